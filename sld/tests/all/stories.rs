@@ -1,7 +1,7 @@
 //! Stories: a node that is cut off and readmitted, limits, tokens and regions that change hands, shutdowns.
 
-mod world;
-
+use crate::world::fake::{FakeMirrors, FakeStore};
+use crate::world::{REGION, Told, World, change, create, inode, number, one, read, write};
 use cluster::config::Command;
 use cluster::testing::{SimClock, SimNet, test_config};
 use cluster::{
@@ -16,8 +16,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
-use world::fake::{FakeMirrors, FakeStore};
-use world::{REGION, Told, World, change, create, inode, number, one, read, write};
 
 /// A cluster of one node whose view and lease the test sets.
 struct Stub {

@@ -1,11 +1,9 @@
 //! Tests of the shared disk on several nodes: reads of what other nodes wrote, tokens and blocks, death and recovery.
 
-mod world;
-
+use crate::world::{REGION, World, change, create, inode, number, read, write};
 use cluster::{BlockNo, MirrorId};
 use sld::{After, Disk, DiskError, FlushTarget, Mode, ObjectId, Operation, Use, Write, WriteClass};
 use std::time::Duration;
-use world::{REGION, World, change, create, inode, number, read, write};
 
 #[tokio::test(start_paused = true)]
 async fn other_nodes_read_each_write() {

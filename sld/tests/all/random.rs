@@ -1,8 +1,7 @@
 //! Random files on three nodes, each an inode with data blocks. Concurrent operations create, read, overwrite, extend,
 //! cut and remove them. Every read under a token must see what the last commit on any node wrote, even when nodes die.
 
-mod world;
-
+use crate::world::{World, inode};
 use bytes::Bytes;
 use cluster::testing::Rng;
 use cluster::{BLOCK_SIZE, BlockNo, NodeId};
@@ -13,7 +12,6 @@ use sld::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use world::{World, inode};
 
 /// A file: a number that changes with every commit, and its data blocks. Each block has the number with which it was written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

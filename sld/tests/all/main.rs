@@ -1,0 +1,10 @@
+//! Tests of whole nodes of this layer. They are one program, because each further one would take a minute to build.
+
+mod disk;
+mod locks;
+mod notices;
+mod random;
+mod stories;
+mod tokens;
+mod world;
+mod writeback;
