@@ -895,9 +895,11 @@ pub fn voters_among(nodes: usize) -> usize {
     }
 }
 
-/// Returns the next changes of the set of voters. A leaving node votes until it is empty. That can take hours, and the others
-/// need its vote if one of them fails.
-fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
+/// Returns the next changes of the set of voters. Between them the set can be a bad one, so Raft's voters change only when there
+/// are none left.
+///
+/// A leaving node votes until it is empty. That can take hours, and the others need its vote if one of them fails.
+pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
     let leaves = |id: &NodeId, node: &NodeInfo| node.leaving && !config.has_copies(*id);
     let staying = || config.nodes.iter().filter(|(id, node)| !leaves(id, node));
     let up = staying().filter(|(_, n)| n.up).count();
@@ -908,6 +910,10 @@ fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
         let new: Vec<Command> = new.map(|(id, _)| Command::SetVoter { node: *id, voter: true }).collect();
         // Add all missing voters or none: two voters are worse than one.
         return if new.len() == wanted - voters { new } else { Vec::new() };
+    }
+    if let Some(node) = config.nodes.get(&leader).filter(|node| leaves(&leader, node)) {
+        // The next leader removes the others. It is certainly reachable itself.
+        return if node.voter { vec![Command::SetVoter { node: leader, voter: false }] } else { Vec::new() };
     }
     // An even number of voters tolerates no more losses than one voter less. Among the staying ones, remove a voter that is
     // down first, and the leader last.

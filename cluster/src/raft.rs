@@ -31,7 +31,7 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 pub use voters::Quorum;
-use voters::{is_current, next_change, node, voter};
+use voters::{is_current, next_change, node, voter, voters_after};
 
 /// Entries before the snapshot that stay in the log, for followers that are a little behind.
 const TRAILING_ENTRIES: u64 = 64;
@@ -325,6 +325,12 @@ impl RaftCore {
             return self.raw.transfer_leader(successor);
         }
         let Some(change) = next_change(&cs, &self.machine.config, raft.id) else { return };
+        let next = voters_after(&cs, &change);
+        let speaks = |id: &u64| *id == raft.id || raft.prs().get(*id).is_some_and(|peer| peer.recent_active);
+        if next.iter().filter(|id| speaks(id)).count() <= next.len() / 2 {
+            // Without a majority of the next voters the cluster would have no leader.
+            return;
+        }
         if let Err(e) = self.raw.propose_conf_change(Vec::new(), change) {
             tracing::debug!("change of the voters not proposed: {e}");
         }

@@ -361,7 +361,10 @@ fn voters_are_one_three_or_five() {
     // The other nodes become voters before a leaving one stops voting.
     assert_eq!(wanted(2, &[1], &[1], &[]), [(2, true)]);
     assert_eq!(wanted(2, &[1, 2], &[1], &[]), [(1, false)]);
-    assert_eq!(wanted(3, &[1, 2, 3], &[1], &[]), [(1, false), (3, false)]);
+    assert_eq!(wanted(3, &[1, 2, 3], &[2], &[]), [(2, false), (3, false)]);
+    // If the leader leaves, it first hands over. Its successor keeps its own vote.
+    assert_eq!(wanted(3, &[1, 2, 3], &[1], &[]), [(1, false)]);
+    assert_eq!(wanted(3, &[2, 3], &[1], &[]), []);
     assert_eq!(with_copies(3, &[1, 2, 3], &[1], &[], true), [], "its copies still move");
     assert!([Timing::default(), Timing::quick(), Timing::patient()].iter().all(|t| t.check().is_ok()));
     assert!(Timing { dead: Duration::from_secs(2), ..Timing::default() }.check().is_err());

@@ -345,3 +345,20 @@ fn leader_that_leaves_hands_over() {
     net.run(60);
     assert_eq!(net.leader(), Some(old));
 }
+
+#[test]
+fn silent_node_never_gets_the_decisive_vote() {
+    let mut net = Net::new();
+    net.grow();
+    let leader = net.leader().unwrap();
+    let others: Vec<u32> = (1..=3).filter(|n| *n != leader).collect();
+    let (silent, leaves) = (others[0], others[1]);
+    net.cut.insert(silent);
+    net.run(40);
+    net.propose(20, Command::SetVoter { node: NodeId(leaves), voter: false });
+    net.run(60);
+    assert_eq!(net.leader(), Some(leader), "the leader still has the vote of the node that leaves");
+    net.propose(21, Command::SetVoter { node: NodeId(silent), voter: false });
+    net.run(60);
+    assert_eq!(net.cores[&leader].status().quorums, [quorum(&[leader])]);
+}

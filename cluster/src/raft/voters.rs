@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - A voter is a node with one particular Raft state (`memory`). The node's later states never vote in its name.
-//! - The voters follow the configuration. The leader keeps its vote until another node leads.
+//! - The voters follow the configuration, as long as the leader hears from a majority of the next ones. The leader keeps its
+//!   vote until another node leads.
 
 use crate::config::Config;
 use crate::ids::NodeId;
@@ -27,6 +28,12 @@ impl Quorum {
         Quorum { nodes: present.into_iter().map(node).collect(), lost: lost.len() }
     }
 
+    /// Whether these nodes are enough for a decision.
+    #[must_use]
+    pub fn decides(&self, has: impl Fn(NodeId) -> bool) -> bool {
+        self.majority(|node| has(node).then_some(())).is_some()
+    }
+
     /// The value that at least a majority has reached.
     pub(super) fn majority<T: Ord>(&self, value: impl Fn(NodeId) -> Option<T>) -> Option<T> {
         let mut values: Vec<T> = self.nodes.iter().filter_map(|node| value(*node)).collect();
@@ -34,6 +41,13 @@ impl Quorum {
         let needed = (self.nodes.len() + self.lost) / 2 + 1;
         let at = values.len().checked_sub(needed)?;
         values.into_iter().nth(at)
+    }
+}
+
+impl FromIterator<NodeId> for Quorum {
+    /// Builds the set of these nodes, which can all vote.
+    fn from_iter<T: IntoIterator<Item = NodeId>>(nodes: T) -> Self {
+        Quorum { nodes: nodes.into_iter().collect(), lost: 0 }
     }
 }
 
@@ -72,8 +86,9 @@ pub(super) fn next_change(cs: &ConfState, config: &Config, leader: u64) -> Optio
     for (id, info) in &config.nodes {
         let id = voter(*id, info.memory);
         match (info.voter || id == leader, cs.voters.contains(&id), cs.learners.contains(&id)) {
-            (true, false, _) => step(ConfChangeType::AddNode, id),
-            (false, true, _) | (false, false, false) => step(ConfChangeType::AddLearnerNode, id),
+            (true, false, true) => step(ConfChangeType::AddNode, id),
+            // The leader hears from a node only if that is a learner at least.
+            (false, true, _) | (_, false, false) => step(ConfChangeType::AddLearnerNode, id),
             _ => {}
         }
     }
@@ -91,6 +106,18 @@ pub(super) fn next_change(cs: &ConfState, config: &Config, leader: u64) -> Optio
     }
     change.set_changes(steps.into());
     Some(change)
+}
+
+/// The voters that remain after a change.
+pub(super) fn voters_after(cs: &ConfState, change: &ConfChangeV2) -> BTreeSet<u64> {
+    let mut voters: BTreeSet<u64> = cs.voters.iter().copied().collect();
+    for single in change.get_changes() {
+        match single.get_change_type() {
+            ConfChangeType::AddNode => voters.insert(single.node_id),
+            ConfChangeType::AddLearnerNode | ConfChangeType::RemoveNode => voters.remove(&single.node_id),
+        };
+    }
+    voters
 }
 
 /// Converts the older encoding of a change to the newer one.

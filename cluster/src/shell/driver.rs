@@ -17,9 +17,9 @@ use crate::BoxFuture;
 use crate::config::{Applied, Command, Config};
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::machine::{Machine, REQUESTS_MAX, Request};
-use crate::membership::{Input, Membership, Output, Timing, Wire};
+use crate::membership::{Input, Membership, Output, Timing, Wire, voters_wanted};
 use crate::node::{Cluster, Layer, ProposeError, View};
-use crate::raft::{RaftCore, RaftTiming, RaftWire, Work};
+use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work};
 use crate::roll::{PeerAddr, Roll};
 use crate::store::{Batch, Store, StoreError};
 use crate::time::Instant;
@@ -204,8 +204,8 @@ impl ClusterNode {
     /// The sets of voters, as far as this node knows. A decision needs a majority of each set. While the voters change, the old
     /// set counts as well. Empty while a change begins.
     #[must_use]
-    pub fn quorums(&self) -> Vec<BTreeSet<NodeId>> {
-        self.shared.membership.lock().raft().quorums.iter().map(|quorum| quorum.nodes.clone()).collect()
+    pub fn quorums(&self) -> Vec<Quorum> {
+        self.shared.membership.lock().raft().quorums.clone()
     }
 
     /// Notifies the receiver when the leader changes.
@@ -549,7 +549,9 @@ impl RaftTask {
                 biased;
                 _ = ticks.tick() => {
                     self.core.tick();
-                    self.core.reconcile();
+                    if voters_wanted(&self.core.machine().config, self.shared.me).is_empty() {
+                        self.core.reconcile();
+                    }
                     self.step_back();
                     self.reintroduce();
                 }
@@ -624,7 +626,7 @@ impl RaftTask {
                 // A node may only send its own requests, and only the leader's own membership may declare nodes dead.
                 let may_ask = match &request.command {
                     Command::NodesDown { .. } => false,
-                    Command::MemoryLost { node, .. } => *node == from,
+                    Command::MemoryLost { node, .. } | Command::NodeKey { node, .. } => *node == from,
                     _ => true,
                 };
                 if request.origin == from
