@@ -16,11 +16,11 @@
 //! Excludes: how nodes agree on commands (`raft`), the decision that a node is down (`membership`).
 
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId, REGION_BLOCKS};
-use crate::layout;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 mod admission;
+mod filesystems;
 mod moves;
 mod spare;
 pub mod stored;
@@ -412,6 +412,16 @@ pub enum Command {
         /// The id of its new Raft state.
         memory: u32,
     },
+    /// A file system gets more mirrors in the free space of the disks. Begins a new epoch, so that all nodes know the mirrors
+    /// before any node writes there. Ignored if the file system has grown meanwhile, because then this is a repetition.
+    FsGrow {
+        /// The file system.
+        fs: FsId,
+        /// The number of mirrors that it has.
+        mirrors: u32,
+        /// Wanted growth in blocks; `None` for all free space.
+        blocks: Option<u64>,
+    },
 }
 
 /// The result of applying a command.
@@ -495,6 +505,7 @@ impl Config {
             Command::DiskBehind { disk, epoch } => self.disk_behind(*disk, *epoch),
             Command::DiskRestored { disk } => self.disk_restored(*disk),
             Command::FsCreate { name, uuid, copies, blocks } => self.fs_create(name, *uuid, *copies, *blocks),
+            Command::FsGrow { fs, mirrors, blocks } => self.fs_grow(*fs, *mirrors, *blocks),
             Command::FsFormatted { fs } => {
                 let info = self.filesystems.get_mut(fs).ok_or_else(|| refuse(format!("there is no file system {fs}")))?;
                 info.formatted = true;
@@ -794,27 +805,6 @@ impl Config {
         }
         self.epoch = self.epoch.next();
         Ok(Applied::Ok)
-    }
-
-    fn fs_create(&mut self, name: &str, uuid: [u8; 16], copies: u8, blocks: Option<u64>) -> Result<Applied, Applied> {
-        check_name("file system", name)?;
-        if let Some((id, _)) = self.fs_named(name) {
-            return Err(refuse(format!("there is a file system named {name:?} already ({id})")));
-        }
-        let plan = layout::plan(self, copies, blocks).map_err(refuse)?;
-        let fs = FsId(self.next.fs);
-        self.next.fs += 1;
-        let mut ids = Vec::with_capacity(plan.len());
-        for mirror in plan {
-            let id = MirrorId(self.next.mirror);
-            self.next.mirror += 1;
-            let members =
-                mirror.areas.into_iter().map(|(disk, base)| Member { disk, base, state: MemberState::InSync }).collect();
-            self.mirrors.insert(id, MirrorInfo { fs, blocks: mirror.blocks, members });
-            ids.push(id);
-        }
-        self.filesystems.insert(fs, FsInfo { name: name.to_owned(), uuid, copies, mirrors: ids, formatted: false });
-        Ok(Applied::Fs(fs))
     }
 
     fn members_synced(&mut self, copies: &[(MirrorId, DiskId)], epoch: Epoch) -> Result<Applied, Applied> {

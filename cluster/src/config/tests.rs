@@ -165,6 +165,34 @@ fn impossible_sizes_are_refused() {
 }
 
 #[test]
+fn file_systems_grow_into_free_space() {
+    let mut config = cluster(3, 24);
+    let fs = create(&mut config, "a", 2, None);
+    let mirrors = config.filesystems[&fs].mirrors.len() as u32;
+    let grow = |blocks| Command::FsGrow { fs, mirrors, blocks };
+    assert!(refused(&mut config, grow(None)).contains("there is no file system"), "its mkfs has not finished");
+    ok(&mut config, Command::FsFormatted { fs });
+    assert!(refused(&mut config, grow(None)).contains("too little free space"));
+    let size = |config: &Config| config.mirrors.values().map(|m| u64::from(m.blocks / REGION)).sum::<u64>();
+    let before = (size(&config), config.filesystems[&fs].mirrors.clone());
+    for n in [1, 2] {
+        config.apply(&Command::DiskAdd { node: NodeId(n), uuid: [n as u8 + 10; 16], blocks: 16 * REGION });
+        if n == 1 {
+            assert!(refused(&mut config, grow(None)).contains("too little free space"), "both copies would be on one node");
+        }
+    }
+    ok(&mut config, grow(Some(u64::from(4 * REGION))));
+    assert!((before.0 + 4..before.0 + 8).contains(&size(&config)), "{}", size(&config));
+    let once = config.clone();
+    ok(&mut config, grow(None));
+    assert_eq!(config, once, "a repetition does nothing");
+    let mirrors = config.filesystems[&fs].mirrors.len() as u32;
+    ok(&mut config, Command::FsGrow { fs, mirrors, blocks: None });
+    assert_eq!(size(&config), before.0 + 16);
+    assert!(config.filesystems[&fs].mirrors.starts_with(&before.1), "the first mirror has the superblock");
+}
+
+#[test]
 fn a_returning_node_syncs_from_its_epoch() {
     let mut config = cluster(2, 1);
     create(&mut config, "fs", 2, None);
@@ -404,6 +432,12 @@ fn random(rng: &mut Prng, config: &Config) -> Command {
         11 if rng.one_in(2) => {
             let blocks = rng.one_in(2).then(|| rng.below(20) * u64::from(REGION));
             Command::FsCreate { name: format!("f{}", rng.below(4)), uuid: [1; 16], copies: rng.below(4) as u8, blocks }
+        }
+        11 if rng.one_in(3) => Command::FsFormatted { fs: FsId(rng.below(6) as u32) },
+        11 => {
+            let fs = FsId(rng.below(6) as u32);
+            let mirrors = config.filesystems.get(&fs).map_or(0, |info| info.mirrors.len() as u32);
+            Command::FsGrow { fs, mirrors, blocks: Some(rng.below(6) * u64::from(REGION)) }
         }
         12 | 13 => Command::Recovered { epoch },
         14 if rng.one_in(3) => Command::NodeRemove { node, accept_loss: rng.one_in(2) },

@@ -1,0 +1,55 @@
+//! File systems get their mirrors: when they are made, and when they grow.
+//!
+//! Invariant: mirrors are only added, and the first one has the superblock.
+//!
+//! Excludes: where the copies go (`layout`), and deleting a file system (`moves`).
+
+use super::{Applied, Config, FsInfo, Member, MemberState, MirrorInfo, check_name, refuse};
+use crate::ids::{FsId, MirrorId};
+use crate::layout;
+
+impl Config {
+    pub(super) fn fs_create(&mut self, name: &str, uuid: [u8; 16], copies: u8, blocks: Option<u64>) -> Result<Applied, Applied> {
+        check_name("file system", name)?;
+        if let Some((id, _)) = self.fs_named(name) {
+            return Err(refuse(format!("there is a file system named {name:?} already ({id})")));
+        }
+        let plan = layout::plan(self, copies, blocks).map_err(refuse)?;
+        let fs = FsId(self.next.fs);
+        self.next.fs += 1;
+        let mirrors = self.add_mirrors(fs, plan);
+        self.filesystems.insert(fs, FsInfo { name: name.to_owned(), uuid, copies, mirrors, formatted: false });
+        Ok(Applied::Fs(fs))
+    }
+
+    pub(super) fn fs_grow(&mut self, fs: FsId, known: u32, blocks: Option<u64>) -> Result<Applied, Applied> {
+        let info = self.filesystems.get(&fs).filter(|info| info.formatted);
+        let info = info.ok_or_else(|| refuse(format!("there is no file system {fs}")))?;
+        if info.mirrors.len() != known as usize {
+            return Ok(Applied::Ok);
+        }
+        if self.can_heal() {
+            return Err(refuse("the cluster needs the free space for missing copies first; try again in a minute"));
+        }
+        let plan = layout::plan(self, info.copies, blocks).map_err(refuse)?;
+        let mirrors = self.add_mirrors(fs, plan);
+        if let Some(info) = self.filesystems.get_mut(&fs) {
+            info.mirrors.extend(mirrors);
+        }
+        self.epoch = self.epoch.next();
+        Ok(Applied::Ok)
+    }
+
+    fn add_mirrors(&mut self, fs: FsId, plan: Vec<layout::Planned>) -> Vec<MirrorId> {
+        let mut ids = Vec::with_capacity(plan.len());
+        for mirror in plan {
+            let id = MirrorId(self.next.mirror);
+            self.next.mirror += 1;
+            let members =
+                mirror.areas.into_iter().map(|(disk, base)| Member { disk, base, state: MemberState::InSync }).collect();
+            self.mirrors.insert(id, MirrorInfo { fs, blocks: mirror.blocks, members });
+            ids.push(id);
+        }
+        ids
+    }
+}
