@@ -3,8 +3,9 @@
 //! `cargo run --release -p pulsar-cluster --example transport [SECONDS]`
 
 use bytes::Bytes;
+use cluster::shell::transport::key_of;
 use cluster::shell::transport::{QuicOptions, QuicTransport};
-use cluster::testing::authority::Authority;
+use cluster::testing::certificates::identity;
 use cluster::{Incarnation, Message, NodeId, Peer, Receiver, Service, Transport};
 use cluster::{PeerAddr, Roll};
 use std::collections::BTreeMap;
@@ -66,19 +67,16 @@ async fn run(
 #[tokio::main(worker_threads = 2)]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let time = Duration::from_secs(std::env::args().nth(1).map_or(Ok(3), |a| a.parse())?);
-    let authority = Authority::new([7; 16])?;
     let mut nodes = Vec::new();
-    for n in [1, 2] {
-        let identity = authority.identity(NodeId(n))?;
-        let listen = "127.0.0.1:0".parse()?;
-        nodes.push(
-            QuicTransport::start(QuicOptions { me: NodeId(n), incarnation: Incarnation(1), listen, identity, join: None })
-                .await?,
-        );
-    }
     let mut peers = BTreeMap::new();
-    for n in &nodes {
-        peers.insert(n.local(), PeerAddr { addr: n.local_addr()?.to_string(), incarnation: Incarnation(1), key: None });
+    for n in [1, 2] {
+        let identity = identity([7; 16], NodeId(n))?;
+        let key = key_of(&identity.certificate);
+        let listen = "127.0.0.1:0".parse()?;
+        let node = QuicTransport::start(QuicOptions { me: NodeId(n), incarnation: Incarnation(1), listen, identity, join: None });
+        let node = node.await?;
+        peers.insert(node.local(), PeerAddr { addr: node.local_addr()?.to_string(), incarnation: Incarnation(1), key });
+        nodes.push(node);
     }
     for n in &nodes {
         n.configure(Incarnation(1), &Roll::from(peers.clone()));

@@ -7,6 +7,7 @@ use cluster::shell::identity::Token;
 use cluster::shell::join::{JoinError, join};
 use cluster::shell::launch::{Running, launch};
 use cluster::shell::state::{init, open};
+use cluster::shell::transport::{ALPN_MEMBER, guest_config};
 use cluster::{NodeId, Transport};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -157,16 +158,21 @@ async fn unauthenticated_nodes_are_refused() {
     let refused = join(&dir.path().join("a"), &guessed, "a", &at[1].to_string()).await;
     assert!(matches!(&refused, Err(JoinError::Refused(why)) if why.contains("token")), "{refused:?}");
 
-    // If another cluster answers at the first one's address, the joining node must not send it the secret.
+    // If another cluster answers at the first one's address, the joining node must not ask it.
     let other = init(&dir.path().join("o1"), "o1", &at[2].to_string(), "other", timing()).unwrap();
     let running = run(&dir.path().join("o1"), at[2]).await;
     let mut misled = token.clone();
-    misled.members = other.members.clone();
+    misled.members[0].addr.clone_from(&other.members[0].addr);
     let refused = join(&dir.path().join("b"), &misled, "b", &at[1].to_string()).await;
     assert!(matches!(refused, Err(JoinError::Unreachable(_))), "{refused:?}");
 
+    let mut other_key = token.clone();
+    other_key.members[0].key[0] ^= 1;
+    let refused = join(&dir.path().join("k"), &other_key, "k", &at[1].to_string()).await;
+    assert!(matches!(refused, Err(JoinError::Unreachable(_))), "{refused:?}");
+
     let mut nobody = token;
-    nobody.members = vec![(NodeId(1), at[1].to_string())];
+    nobody.members[0].addr = at[1].to_string();
     let start = tokio::time::Instant::now();
     let refused = join(&dir.path().join("c"), &nobody, "c", &at[1].to_string()).await;
     assert!(matches!(refused, Err(JoinError::Unreachable(_))), "{refused:?}");
@@ -174,16 +180,7 @@ async fn unauthenticated_nodes_are_refused() {
     assert_eq!(view(&one).config.nodes.len(), 1);
 
     // A client without a certificate can complete its handshake, but its streams are never read.
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(one.identity.tls().authority).unwrap();
-    let mut tls = rustls::ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    tls.alpn_protocols = vec![cluster::shell::transport::ALPN_MEMBER.to_vec()];
-    let config = quinn::ClientConfig::new(Arc::new(quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap()));
+    let config = guest_config(ALPN_MEMBER).unwrap();
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let name = cluster::shell::transport::node_name(NodeId(1), &one.identity.cluster);
     let ended = match endpoint.connect_with(config, at[0], &name).unwrap().await {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use cluster::shell::transport::{QuicOptions, QuicTransport, TlsIdentity, key_of};
-use cluster::testing::authority::Authority;
+use cluster::testing::certificates::{self, Authority};
 use cluster::transport::PeerWatcher;
 use cluster::{Epoch, Incarnation, Message, NodeId, Peer, Receiver, Service, Transport};
 use cluster::{PeerAddr, Roll};
@@ -43,7 +43,16 @@ struct Node {
     addr: PeerAddr,
 }
 
-async fn start(node: u32, identity: TlsIdentity) -> Node {
+fn identity(node: u32) -> TlsIdentity {
+    certificates::identity([7; 16], NodeId(node)).unwrap()
+}
+
+async fn start(node: u32) -> Node {
+    start_as(node, identity(node)).await
+}
+
+async fn start_as(node: u32, identity: TlsIdentity) -> Node {
+    let key = key_of(&identity.certificate);
     let transport = QuicTransport::start(QuicOptions {
         me: NodeId(node),
         incarnation: Incarnation(1),
@@ -58,7 +67,7 @@ async fn start(node: u32, identity: TlsIdentity) -> Node {
         transport.register(service, Arc::new(Listener(send.clone())));
     }
     transport.watch(Arc::new(Listener(send)));
-    let addr = PeerAddr { addr: transport.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key: None };
+    let addr = PeerAddr { addr: transport.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key };
     Node { transport, events, addr }
 }
 
@@ -85,9 +94,8 @@ fn introduce(nodes: &[&Node]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_arrive_in_order_with_their_parts() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let a = start(1, authority.identity(NodeId(1)).unwrap()).await;
-    let mut b = start(2, authority.identity(NodeId(2)).unwrap()).await;
+    let a = start(1).await;
+    let mut b = start(2).await;
     introduce(&[&a, &b]);
     for i in 0..2000u32 {
         let parts = vec![Bytes::from(vec![i as u8; 4096]); (i % 4) as usize];
@@ -107,9 +115,8 @@ async fn messages_arrive_in_order_with_their_parts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_ends_its_sessions() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let mut a = start(1, authority.identity(NodeId(1)).unwrap()).await;
-    let mut b = start(2, authority.identity(NodeId(2)).unwrap()).await;
+    let mut a = start(1).await;
+    let mut b = start(2).await;
     introduce(&[&a, &b]);
     b.transport.send(NodeId(1), Service::Token, Message::new("x"));
     assert!(matches!(next(&mut a).await, Event::Message(..)));
@@ -128,29 +135,32 @@ async fn a_process_ends_its_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_with_foreign_certificates_are_refused() {
+async fn unregistered_nodes_need_the_old_authority() {
     let authority = Authority::new([7; 16]).unwrap();
     let other = Authority::new([7; 16]).unwrap();
-    let mut a = start(1, authority.identity(NodeId(1)).unwrap()).await;
-    // One certificate is from another authority. The other one is valid, but for another node.
-    let mut stranger = start(2, other.identity(NodeId(2)).unwrap()).await;
-    let mut pretender = start(3, authority.identity(NodeId(4)).unwrap()).await;
-    let mut honest = start(5, authority.identity(NodeId(5)).unwrap()).await;
-    introduce(&[&a, &stranger, &pretender, &honest]);
-    stranger.transport.send(NodeId(1), Service::Token, Message::new("stranger"));
-    pretender.transport.send(NodeId(1), Service::Token, Message::new("pretender"));
-    assert_eq!(next(&mut stranger).await, Event::Ended(NodeId(1)));
-    assert_eq!(next(&mut pretender).await, Event::Ended(NodeId(1)));
+    let mut a = start_as(1, authority.identity(NodeId(1)).unwrap()).await;
+    // One certificate is from another authority, and one from the node itself. The third one is valid, but for another node.
+    let stranger = start_as(2, other.identity(NodeId(2)).unwrap()).await;
+    let upstart = start(6).await;
+    let pretender = start_as(3, authority.identity(NodeId(4)).unwrap()).await;
+    let honest = start_as(5, authority.identity(NodeId(5)).unwrap()).await;
+    let mut nodes = [stranger, upstart, pretender, honest];
+    // No key is registered yet.
+    nodes.iter_mut().chain([&mut a]).for_each(|node| node.addr.key = None);
+    let [stranger, upstart, pretender, honest] = &mut nodes;
+    introduce(&[&a, stranger, upstart, pretender, honest]);
+    for refused in [stranger, upstart, pretender] {
+        refused.transport.send(NodeId(1), Service::Token, Message::new("let me in"));
+        assert_eq!(next(refused).await, Event::Ended(NodeId(1)));
+    }
     honest.transport.send(NodeId(1), Service::Token, Message::new("honest"));
     assert_eq!(next(&mut a).await, Event::Message(NodeId(5), Incarnation(1), Message::new("honest")));
-    drop(honest.events.try_recv());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_ends_old_sessions() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let mut a = start(1, authority.identity(NodeId(1)).unwrap()).await;
-    let mut b = start(2, authority.identity(NodeId(2)).unwrap()).await;
+    let mut a = start(1).await;
+    let mut b = start(2).await;
     introduce(&[&a, &b]);
     a.transport.send(NodeId(2), Service::Token, Message::new("first life"));
     assert!(matches!(next(&mut b).await, Event::Message(NodeId(1), Incarnation(1), _)));
@@ -163,9 +173,8 @@ async fn a_restart_ends_old_sessions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_address_is_free_when_shutdown_returns() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let mut a = start(1, authority.identity(NodeId(1)).unwrap()).await;
-    let mut b = start(2, authority.identity(NodeId(2)).unwrap()).await;
+    let mut a = start(1).await;
+    let mut b = start(2).await;
     introduce(&[&a, &b]);
     a.transport.send(NodeId(2), Service::Token, Message::new("x"));
     assert!(matches!(next(&mut b).await, Event::Message(..)));
@@ -199,8 +208,7 @@ impl Receiver for Gated {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_to_oneself_are_bounded() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let mut a = start(1, authority.identity(NodeId(1)).unwrap()).await;
+    let mut a = start(1).await;
     let (send, events) = mpsc::unbounded_channel();
     a.events = events;
     let gate = Arc::new(std::sync::Mutex::new(()));
@@ -223,10 +231,9 @@ async fn messages_to_oneself_are_bounded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn services_learn_of_ended_sessions() {
-    let authority = Authority::new([7; 16]).unwrap();
     for _ in 0..50 {
-        let a = start(1, authority.identity(NodeId(1)).unwrap()).await;
-        let mut b = start(2, authority.identity(NodeId(2)).unwrap()).await;
+        let a = start(1).await;
+        let mut b = start(2).await;
         introduce(&[&a, &b]);
         a.transport.send(NodeId(2), Service::Mirror, Message::new("an answer"));
         assert!(matches!(next(&mut b).await, Event::Message(..)));
@@ -238,9 +245,9 @@ async fn services_learn_of_ended_sessions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_learn_of_early_losses() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let mut a = start(1, authority.identity(NodeId(1)).unwrap()).await;
-    let mut b = start(2, authority.identity(NodeId(2)).unwrap()).await;
+    let mut a = start(1).await;
+    let mut b = start(2).await;
+    b.transport.configure(Incarnation(1), &BTreeMap::from([(NodeId(1), a.addr.clone())]).into());
     // No node listens at this address.
     let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let elsewhere = PeerAddr { addr: nobody.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key: None };
@@ -256,13 +263,14 @@ async fn both_sides_learn_of_early_losses() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_wait_for_their_service() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let a = start(1, authority.identity(NodeId(1)).unwrap()).await;
+    let a = start(1).await;
+    let own = identity(2);
+    let key = key_of(&own.certificate);
     let late = QuicTransport::start(QuicOptions {
         me: NodeId(2),
         incarnation: Incarnation(1),
         listen: "127.0.0.1:0".parse().unwrap(),
-        identity: authority.identity(NodeId(2)).unwrap(),
+        identity: own,
         join: None,
     })
     .await
@@ -270,7 +278,7 @@ async fn messages_wait_for_their_service() {
     let (send, events) = mpsc::unbounded_channel();
     // When the messages of the other service arrive, the first ones have arrived as well.
     late.register(Service::Token, Arc::new(Listener(send.clone())));
-    let addr = PeerAddr { addr: late.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key: None };
+    let addr = PeerAddr { addr: late.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key };
     let mut b = Node { transport: late, events, addr };
     introduce(&[&a, &b]);
     for service in [Service::Mirror, Service::Token] {
@@ -284,8 +292,7 @@ async fn messages_wait_for_their_service() {
 /// When a machine loses power, its connections stay open. The next process must still get a new tether.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_incarnation_gets_its_own_tether() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let a = start(1, authority.identity(NodeId(1)).unwrap()).await;
+    let a = start(1).await;
     let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = peer.local_addr().unwrap().to_string();
     let accept = async |life| {
@@ -299,8 +306,7 @@ async fn a_new_incarnation_gets_its_own_tether() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refusing_peer_is_retried_slowly() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let a = start(1, authority.identity(NodeId(1)).unwrap()).await;
+    let a = start(1).await;
     let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = PeerAddr { addr: peer.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key: None };
     a.transport.configure(Incarnation(1), &BTreeMap::from([(NodeId(2), addr)]).into());
@@ -315,31 +321,23 @@ async fn a_refusing_peer_is_retried_slowly() {
     assert!((1..=20).contains(&tethers), "{tethers} tethers in 2 s");
 }
 
-/// The identities of nodes 1, 2, …, and their keys.
-fn identities<const N: usize>(authority: &Authority) -> ([TlsIdentity; N], [[u8; 32]; N]) {
-    let identities = std::array::from_fn(|i| authority.identity(NodeId(i as u32 + 1)).unwrap());
-    let keys = identities.each_ref().map(|identity: &TlsIdentity| key_of(&identity.certificate).unwrap());
-    (identities, keys)
-}
-
-/// A roll with the key of each node.
-fn roll(nodes: &[&Node], keys: &[[u8; 32]], next: u32) -> Roll {
-    let peers = nodes.iter().zip(keys).map(|(n, key)| (n.transport.local(), PeerAddr { key: Some(*key), ..n.addr.clone() }));
-    Roll { epoch: Epoch(1), nodes: peers.collect(), next }
+/// A roll with these members.
+fn roll(nodes: &[&Node], next: u32) -> Roll {
+    Roll { epoch: Epoch(1), nodes: nodes.iter().map(|n| (n.transport.local(), n.addr.clone())).collect(), next }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_with_other_keys_are_refused() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let ([one, two], keys) = identities(&authority);
-    let (mut a, b) = (start(1, one).await, start(2, two).await);
-    // A thief of the authority's key can sign certificates, but does not have the key of the node that joined.
-    let mut forged = start(2, authority.identity(NodeId(2)).unwrap()).await;
-    let members = roll(&[&a, &b], &keys, 3);
+    let (mut a, b) = (start(1).await, start(2).await);
+    let mut forged = start(2).await;
+    let members = roll(&[&a, &b], 3);
     a.transport.configure(Incarnation(1), &members);
     forged.transport.configure(Incarnation(1), &members);
-    forged.transport.send(NodeId(1), Service::Lock, Message::new("forged"));
-    assert_eq!(next(&mut forged).await, Event::Ended(NodeId(1)));
+    // The first message travels over QUIC, the second over TCP.
+    for service in [Service::Lock, Service::Mirror] {
+        forged.transport.send(NodeId(1), service, Message::new("forged"));
+        assert_eq!(next(&mut forged).await, Event::Ended(NodeId(1)));
+    }
     b.transport.configure(Incarnation(1), &members);
     b.transport.send(NodeId(1), Service::Token, Message::new("real"));
     assert_eq!(next(&mut a).await, Event::Message(NodeId(2), Incarnation(1), Message::new("real")));
@@ -347,12 +345,10 @@ async fn certificates_with_other_keys_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_rolls_are_renewed_by_peers() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let ([one, two, three], keys) = identities(&authority);
-    let (mut a, b, c) = (start(1, one).await, start(2, two).await, start(3, three).await);
+    let (mut a, b, c) = (start(1).await, start(2).await, start(3).await);
     // Node 1 was away when node 3 joined.
-    a.transport.configure(Incarnation(1), &roll(&[&a, &b], &keys, 3));
-    let all = roll(&[&a, &b, &c], &keys, 4);
+    a.transport.configure(Incarnation(1), &roll(&[&a, &b], 3));
+    let all = roll(&[&a, &b, &c], 4);
     b.transport.configure(Incarnation(1), &all);
     c.transport.configure(Incarnation(1), &all);
     c.transport.send(NodeId(1), Service::Token, Message::new("new here"));
@@ -361,13 +357,11 @@ async fn old_rolls_are_renewed_by_peers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_nodes_learn_of_their_removal() {
-    let authority = Authority::new([7; 16]).unwrap();
-    let ([one, two], keys) = identities(&authority);
-    let (mut a, b) = (start(1, one).await, start(2, two).await);
+    let (mut a, b) = (start(1).await, start(2).await);
     introduce(&[&a, &b]);
     b.transport.send(NodeId(1), Service::Token, Message::new("hello"));
     assert_eq!(next(&mut a).await, Event::Message(NodeId(2), Incarnation(1), Message::new("hello")));
-    let removed = Roll { epoch: Epoch(2), ..roll(&[&a], &keys, 3) };
+    let removed = Roll { epoch: Epoch(2), ..roll(&[&a], 3) };
     a.transport.configure(Incarnation(1), &removed);
     // The node is refused even on a connection that is already open.
     b.transport.send(NodeId(1), Service::Lock, Message::new("let me in"));

@@ -83,7 +83,7 @@ impl Clock for SimClock {
     }
 }
 
-/// Seconds since 1970, for expiry of join tokens and certificates. It may jump.
+/// Seconds since 1970, for expiry of join tokens. It may jump.
 #[must_use]
 #[allow(clippy::disallowed_methods)]
 pub fn unix_seconds() -> u64 {

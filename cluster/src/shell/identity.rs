@@ -1,26 +1,26 @@
-//! Identities: the cluster's certificate authority, node certificates, and join tokens.
+//! Identities: the keys and certificates of nodes, and join tokens.
 //!
-//! `init` makes the authority. Every joining node gets the authority's key over the authenticated join connection, so any
-//! member can admit others. A node's certificate names its node id and the cluster. The certificate alone gives no access:
-//! members accept a node only with the key that the configuration has for it.
+//! Each node signs its own certificate. So a certificate proves only that the node has a certain key. The configuration says
+//! which keys belong to members, and only a majority can change it.
 //!
-//! Excludes: checking certificates of connections (`transport`), the join protocol (`join`).
+//! A token's secret is the seed of a signing key. The configuration has the hash of the public key. A joining node signs with
+//! the key, so nobody who answers it learns the secret.
+//!
+//! Excludes: which peers a node accepts (`transport`), the join protocol (`join`).
 
-use super::transport::{TlsIdentity, node_name};
+use super::transport::{TlsIdentity, key_of, node_name};
 use crate::ids::NodeId;
 use crate::membership::Timing;
 use crate::roll::PeerAddr;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    PublicKeyData,
 };
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
-
-/// Bytes of a node's public key: an uncompressed point of P-256.
-pub const PUBLIC_KEY_BYTES: usize = 65;
 
 /// Why an operation on keys or tokens failed.
 #[derive(Debug, thiserror::Error)]
@@ -34,9 +34,9 @@ pub enum IdentityError {
     /// The text is not a valid token.
     #[error("this is not a join token: {0}; copy the whole line that `pulsar token` printed")]
     Token(&'static str),
-    /// The public key has the wrong form.
-    #[error("the public key is not an uncompressed point of P-256")]
-    PublicKey,
+    /// The token has the form of an earlier release.
+    #[error("an earlier release printed this token; run `pulsar token` on an upgraded node, and use the new one")]
+    FormerToken,
 }
 
 /// Random bytes from the operating system.
@@ -47,87 +47,6 @@ pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
     let mut bytes = [0; N];
     rustls::crypto::ring::default_provider().secure_random.fill(&mut bytes).map_err(|_| IdentityError::Random)?;
     Ok(bytes)
-}
-
-/// The cluster's certificate authority, with its key.
-pub struct Authority {
-    cluster: [u8; 16],
-    certificate: CertificateDer<'static>,
-    issuer: Issuer<'static, KeyPair>,
-}
-
-fn authority_params(cluster: &[u8; 16]) -> Result<CertificateParams, rcgen::Error> {
-    let mut params = CertificateParams::new(Vec::new())?;
-    let mut name = DistinguishedName::new();
-    name.push(DnType::CommonName, format!("Pulsar cluster {}", hex(cluster)));
-    params.distinguished_name = name;
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-    Ok(params)
-}
-
-impl Authority {
-    /// A new authority.
-    ///
-    /// # Errors
-    /// If no key can be made.
-    pub fn create(cluster: [u8; 16]) -> Result<Self, IdentityError> {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let params = authority_params(&cluster)?;
-        let certificate = params.self_signed(&key)?.der().clone();
-        Ok(Authority { cluster, certificate, issuer: Issuer::new(params, key) })
-    }
-
-    /// Restores the authority from its stored certificate and key.
-    ///
-    /// # Errors
-    /// If the key is not valid.
-    pub fn load(cluster: [u8; 16], certificate: &[u8], key: &[u8]) -> Result<Self, IdentityError> {
-        let key = KeyPair::try_from(key)?;
-        let certificate = CertificateDer::from(certificate.to_vec());
-        Ok(Authority { cluster, certificate, issuer: Issuer::new(authority_params(&cluster)?, key) })
-    }
-
-    /// Its certificate.
-    #[must_use]
-    pub fn certificate(&self) -> &CertificateDer<'static> {
-        &self.certificate
-    }
-
-    /// Its key, PKCS #8.
-    #[must_use]
-    pub fn key(&self) -> Vec<u8> {
-        self.issuer.key().serialize_der()
-    }
-
-    /// Makes a certificate for a node's public key.
-    ///
-    /// # Errors
-    /// If the key has the wrong form.
-    pub fn certify(&self, node: NodeId, public_key: &[u8]) -> Result<CertificateDer<'static>, IdentityError> {
-        if public_key.len() != PUBLIC_KEY_BYTES || public_key.first() != Some(&4) {
-            return Err(IdentityError::PublicKey);
-        }
-        let mut params = CertificateParams::new(vec![node_name(node, &self.cluster)])?;
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, format!("Pulsar node {}", node.0));
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        Ok(params.signed_by(&PublicKey(public_key), &self.issuer)?.der().clone())
-    }
-}
-
-struct PublicKey<'a>(&'a [u8]);
-
-impl PublicKeyData for PublicKey<'_> {
-    fn der_bytes(&self) -> &[u8] {
-        self.0
-    }
-
-    fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &PKCS_ECDSA_P256_SHA256
-    }
 }
 
 /// A node's own key.
@@ -142,10 +61,23 @@ impl NodeKey {
         Ok(NodeKey(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
     }
 
-    /// The public part.
+    /// The blake3 hash of the public key, as the configuration registers it.
     #[must_use]
-    pub fn public(&self) -> Vec<u8> {
-        self.0.der_bytes().to_vec()
+    pub fn hash(&self) -> [u8; 32] {
+        *blake3::hash(&self.0.subject_public_key_info()).as_bytes()
+    }
+
+    /// Makes the certificate with which the node shows its key.
+    ///
+    /// # Errors
+    /// If the certificate library fails.
+    pub fn certify(&self, node: NodeId, cluster: &[u8; 16]) -> Result<CertificateDer<'static>, IdentityError> {
+        let mut params = CertificateParams::new(vec![node_name(node, cluster)])?;
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, format!("Pulsar node {}", node.0));
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        Ok(params.self_signed(&self.0)?.der().clone())
     }
 
     /// The key, PKCS #8.
@@ -172,9 +104,9 @@ pub struct Identity {
     pub timing: Timing,
     /// Other nodes, as known when it joined.
     pub peers: Vec<(NodeId, String)>,
-    /// The authority's certificate.
+    /// The certificate of the authority that signed the nodes' certificates in earlier releases; empty for newer nodes.
     pub authority: Vec<u8>,
-    /// The authority's key, PKCS #8.
+    /// The key of that authority. Nothing uses it any more.
     pub authority_key: Vec<u8>,
     /// The node's certificate.
     pub certificate: Vec<u8>,
@@ -194,23 +126,21 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
+    /// The blake3 hash of the node's public key.
+    #[must_use]
+    pub fn key_hash(&self) -> Option<[u8; 32]> {
+        key_of(&CertificateDer::from(self.certificate.as_slice()))
+    }
+
     /// The parts that the transport needs.
     #[must_use]
     pub fn tls(&self) -> TlsIdentity {
         TlsIdentity {
             cluster: self.cluster,
-            authority: CertificateDer::from(self.authority.clone()),
+            authority: (!self.authority.is_empty()).then(|| CertificateDer::from(self.authority.clone())),
             certificate: CertificateDer::from(self.certificate.clone()),
             key: PrivateKeyDer::Pkcs8(self.key.clone().into()),
         }
-    }
-
-    /// The authority, which certifies new nodes.
-    ///
-    /// # Errors
-    /// If its key is not valid.
-    pub fn authority(&self) -> Result<Authority, IdentityError> {
-        Authority::load(self.cluster, &self.authority, &self.authority_key)
     }
 }
 
@@ -219,17 +149,61 @@ impl Identity {
 pub struct Token {
     /// The cluster.
     pub cluster: [u8; 16],
-    /// blake3 of the authority's certificate, by which the new node recognizes the cluster.
-    pub authority: [u8; 32],
-    /// The secret by which the cluster recognizes the new node.
+    /// The seed of the key by which the cluster recognizes the new node.
     pub secret: [u8; 32],
     /// Members that the new node can ask.
-    pub members: Vec<(NodeId, String)>,
+    pub members: Vec<Contact>,
+}
+
+/// A member that a new node can ask.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contact {
+    /// The member.
+    pub node: NodeId,
+    /// Its `host:port`.
+    pub addr: String,
+    /// The first half of its key's hash, by which the new node recognizes it.
+    pub key: [u8; 16],
+}
+
+impl Contact {
+    /// A member with this key.
+    #[must_use]
+    pub fn new(node: NodeId, addr: &str, key: &[u8; 32]) -> Self {
+        Contact { node, addr: addr.to_owned(), key: *half(key) }
+    }
+
+    /// Whether this is the member's key.
+    #[must_use]
+    pub fn has(&self, key: &[u8; 32]) -> bool {
+        self.key == *half(key)
+    }
+}
+
+fn half(key: &[u8; 32]) -> &[u8; 16] {
+    key.first_chunk().unwrap_or(&[0; 16])
+}
+
+/// Proves that a node has a token's secret. Holds for one connection only.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Proof {
+    public: [u8; 32],
+    signature: Vec<u8>,
+}
+
+impl Proof {
+    /// Returns the hash of the token that this proves, or `None` if it was not made for this connection.
+    #[must_use]
+    pub fn token(&self, connection: &[u8; 32]) -> Option<[u8; 32]> {
+        UnparsedPublicKey::new(&ED25519, &self.public).verify(connection, &self.signature).ok()?;
+        Some(hash_public(&self.public))
+    }
 }
 
 /// The most members that a token names.
 pub const TOKEN_MEMBERS_MAX: usize = 3;
-const TOKEN_PREFIX: &str = "pulsar-join-1-";
+const TOKEN_PREFIX: &str = "pulsar-join-2-";
+const FORMER_PREFIX: &str = "pulsar-join-1-";
 const TOKEN_CHECK_BYTES: usize = 4;
 
 impl Token {
@@ -237,15 +211,30 @@ impl Token {
     ///
     /// # Errors
     /// If there are no random numbers.
-    pub fn create(cluster: [u8; 16], authority: &[u8], members: Vec<(NodeId, String)>) -> Result<Self, IdentityError> {
-        let members = members.into_iter().take(TOKEN_MEMBERS_MAX).collect();
-        Ok(Token { cluster, authority: *blake3::hash(authority).as_bytes(), secret: random()?, members })
+    pub fn create(cluster: [u8; 16], members: Vec<Contact>) -> Result<Self, IdentityError> {
+        Ok(Token { cluster, secret: random()?, members: members.into_iter().take(TOKEN_MEMBERS_MAX).collect() })
+    }
+
+    fn key(&self) -> Result<Ed25519KeyPair, IdentityError> {
+        Ed25519KeyPair::from_seed_unchecked(&self.secret).map_err(|_| IdentityError::Token("its secret is not usable"))
     }
 
     /// The hash that the configuration keeps of this token.
-    #[must_use]
-    pub fn hash(&self) -> [u8; 32] {
-        hash_secret(&self.secret)
+    ///
+    /// # Errors
+    /// If its secret is not usable.
+    pub fn hash(&self) -> Result<[u8; 32], IdentityError> {
+        Ok(hash_public(self.key()?.public_key().as_ref()))
+    }
+
+    /// Proves on a connection that this node has the token. `connection` is a value that only its two ends know.
+    ///
+    /// # Errors
+    /// If its secret is not usable.
+    pub fn prove(&self, connection: &[u8; 32]) -> Result<Proof, IdentityError> {
+        let key = self.key()?;
+        let public = key.public_key().as_ref().try_into().map_err(|_| IdentityError::Token("its secret is not usable"))?;
+        Ok(Proof { public, signature: key.sign(connection).as_ref().to_vec() })
     }
 
     /// Encodes the token as a string.
@@ -262,7 +251,11 @@ impl Token {
     /// # Errors
     /// If the string is not a token, or is incomplete.
     pub fn parse(text: &str) -> Result<Self, IdentityError> {
-        let text = text.trim().strip_prefix(TOKEN_PREFIX).ok_or(IdentityError::Token("it does not begin as one"))?;
+        let text = text.trim();
+        if text.starts_with(FORMER_PREFIX) {
+            return Err(IdentityError::FormerToken);
+        }
+        let text = text.strip_prefix(TOKEN_PREFIX).ok_or(IdentityError::Token("it does not begin as one"))?;
         let bytes = unbase64url(text).ok_or(IdentityError::Token("it has characters that do not belong to it"))?;
         let at = bytes.len().checked_sub(TOKEN_CHECK_BYTES).ok_or(IdentityError::Token("it is too short"))?;
         let (body, check) = bytes.split_at(at);
@@ -279,10 +272,8 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The hash that the configuration keeps of a token's secret.
-#[must_use]
-pub fn hash_secret(secret: &[u8; 32]) -> [u8; 32] {
-    *blake3::Hasher::new_derive_key("Pulsar join token 1").update(secret).finalize().as_bytes()
+fn hash_public(key: &[u8]) -> [u8; 32] {
+    *blake3::Hasher::new_derive_key("Pulsar join token 2").update(key).finalize().as_bytes()
 }
 
 /// Bytes in hexadecimal.
@@ -332,7 +323,7 @@ mod tests {
 
     #[test]
     fn damaged_tokens_are_refused() {
-        let token = Token::create([3; 16], b"certificate", vec![(NodeId(1), "10.0.0.1:7440".into())]).unwrap();
+        let token = Token::create([3; 16], vec![Contact::new(NodeId(1), "10.0.0.1:7440", &[5; 32])]).unwrap();
         let text = token.print();
         assert_eq!(Token::parse(&format!(" {text}\n")).unwrap(), token);
         for at in 0..text.len() {
@@ -353,14 +344,23 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_authority_still_certifies() {
-        let made = Authority::create([5; 16]).unwrap();
-        let authority = Authority::load([5; 16], made.certificate(), &made.key()).unwrap();
+    fn proofs_hold_for_one_connection() {
+        let token = Token::create([3; 16], Vec::new()).unwrap();
+        let proof = token.prove(&[1; 32]).unwrap();
+        assert_eq!(proof.token(&[1; 32]), Some(token.hash().unwrap()));
+        assert_eq!(proof.token(&[2; 32]), None);
+        let other = Token::create([3; 16], Vec::new()).unwrap();
+        let stolen = Proof { public: proof.public, ..other.prove(&[1; 32]).unwrap() };
+        assert_eq!(stolen.token(&[1; 32]), None);
+    }
+
+    #[test]
+    fn certificates_show_a_nodes_key() {
         let key = NodeKey::create().unwrap();
-        let certificate = authority.certify(NodeId(7), &key.public()).unwrap();
+        let certificate = key.certify(NodeId(7), &[5; 16]).unwrap();
         assert!(is_certificate_of(&certificate, NodeId(7), &[5; 16]));
         assert!(!is_certificate_of(&certificate, NodeId(8), &[5; 16]));
         assert!(!is_certificate_of(&certificate, NodeId(7), &[6; 16]));
-        assert!(authority.certify(NodeId(7), &[4; 10]).is_err());
+        assert_eq!(key_of(&certificate), Some(key.hash()));
     }
 }

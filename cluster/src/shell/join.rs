@@ -1,34 +1,26 @@
-//! Turns a machine into a node: it presents a token's secret, and gets an id and a certificate.
+//! Turns a machine into a node: it proves that it has a token, and gets an id.
 //!
-//! The exchange uses a QUIC connection of its own (ALPN `pulsar-join/1`) with one bidirectional stream:
+//! The exchange uses a QUIC connection of its own (ALPN `pulsar-join/2`) with one bidirectional stream:
 //!
-//! 1. The new node checks the member's certificate against the authority's fingerprint in the token, and sends the secret
-//!    (32 bytes).
-//! 2. The member compares the secret's hash with those in the configuration, in constant time. It reads nothing else before
-//!    that.
-//! 3. The new node sends its public key, name and address, and the member proposes it to the cluster. The member replies with
-//!    the new node's id and certificate, the authority, and the members with their addresses and keys. If the join is refused,
-//!    it replies with the reason.
+//! 1. The new node compares the member's key with the one in the token. With the token's own key, it signs a value that only
+//!    the two ends of this connection know.
+//! 2. The member looks for the token in the configuration. It reads nothing else before that.
+//! 3. The new node sends its key's hash, name and address, and the member proposes it to the cluster. The member replies with
+//!    the new node's id, and the members with their addresses and keys. If the join is refused, it replies with the reason.
 //!
 //! Excludes: the format of a token (`identity`), how the new node comes up (`membership`, when its daemon starts).
 
 use super::clock::unix_seconds;
 use super::driver::ClusterNode;
-use super::identity::{Identity, IdentityError, NodeKey, Token, hash_secret};
+use super::identity::{Contact, Identity, IdentityError, NodeKey, Proof, Token};
 use super::state::{NewState, StateError};
-use super::transport::{ALPN_JOIN, JoinHandler, key_of, node_name};
+use super::transport::{ALPN_JOIN, JoinHandler, certificate_of, guest_config, key_of, node_name};
 use crate::BoxFuture;
 use crate::config::{Applied, Command};
 use crate::ids::NodeId;
 use crate::membership::Timing;
 use crate::node::{Cluster, ProposeError};
 use crate::roll::{PeerAddr, Roll};
-use quinn::crypto::rustls::QuicClientConfig;
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
-use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -36,14 +28,16 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
+/// Bytes of an encoded [`Proof`]: a key, and a signature with its length.
+const PROOF_BYTES: usize = 32 + 1 + 64;
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 /// The most joins that are served at the same time.
 const JOINS_MAX: usize = 4;
 /// How long one join may take.
 const JOIN_TIME: Duration = Duration::from_secs(30);
-/// How long the secret may take to arrive.
-const SECRET_TIME: Duration = Duration::from_secs(5);
+/// How long the proof may take to arrive.
+const PROOF_TIME: Duration = Duration::from_secs(5);
 /// How long a connection to one member may take.
 const DIAL_TIME: Duration = Duration::from_secs(5);
 
@@ -57,7 +51,10 @@ pub enum JoinError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// No member could be reached.
-    #[error("cannot reach any node of the cluster ({0}); check that pulsard runs there, and that no firewall blocks UDP")]
+    #[error(
+        "cannot join through any node that the token names ({0}); check that pulsard runs there and that no firewall blocks UDP, \
+         or use a new token from 'pulsar token'"
+    )]
     Unreachable(String),
     /// The cluster refused the join.
     #[error("the cluster refused: {0}")]
@@ -66,7 +63,7 @@ pub enum JoinError {
 
 #[derive(Serialize, Deserialize)]
 struct Request {
-    public_key: Vec<u8>,
+    key: [u8; 32],
     name: String,
     addr: String,
 }
@@ -81,25 +78,22 @@ enum Answer {
 struct Welcome {
     node: NodeId,
     cluster_name: String,
-    authority: Vec<u8>,
-    authority_key: Vec<u8>,
-    certificate: Vec<u8>,
     timing: Timing,
     members: BTreeMap<NodeId, PeerAddr>,
 }
 
 /// Admits new nodes, on a member.
 pub struct JoinServer {
-    identity: Identity,
+    timing: Timing,
     cluster: OnceLock<Weak<ClusterNode>>,
     slots: Arc<Semaphore>,
 }
 
 impl JoinServer {
-    /// Makes a server with a member's identity. It refuses all joins until [`JoinServer::serve`] is called.
+    /// Makes a server that tells new nodes the cluster's timing. It refuses all joins until [`JoinServer::serve`] is called.
     #[must_use]
-    pub fn new(identity: Identity) -> Arc<Self> {
-        Arc::new(JoinServer { identity, cluster: OnceLock::new(), slots: Arc::new(Semaphore::new(JOINS_MAX)) })
+    pub fn new(timing: Timing) -> Arc<Self> {
+        Arc::new(JoinServer { timing, cluster: OnceLock::new(), slots: Arc::new(Semaphore::new(JOINS_MAX)) })
     }
 
     /// Starts to admit nodes to this cluster.
@@ -110,11 +104,12 @@ impl JoinServer {
     async fn talk(&self, connection: &quinn::Connection) -> Result<(), String> {
         let cluster = self.cluster.get().and_then(Weak::upgrade).ok_or("this node is starting or stopping")?;
         let (mut send, mut recv) = connection.accept_bi().await.map_err(|e| e.to_string())?;
-        let mut secret = [0u8; 32];
-        let read = tokio::time::timeout(SECRET_TIME, recv.read_exact(&mut secret)).await;
-        read.map_err(|_| "no secret came")?.map_err(|e| e.to_string())?;
-        let token = hash_secret(&secret);
-        let answer = if self.known(&cluster, &token) {
+        let mut proof = [0u8; PROOF_BYTES];
+        let read = tokio::time::timeout(PROOF_TIME, recv.read_exact(&mut proof)).await;
+        read.map_err(|_| "no proof came")?.map_err(|e| e.to_string())?;
+        let proof: Proof = postcard::from_bytes(&proof).map_err(|e| e.to_string())?;
+        let token = proof.token(&shared_value(connection)?).filter(|token| is_valid(&cluster, token));
+        let answer = if let Some(token) = token {
             let bytes = recv.read_to_end(REQUEST_BYTES_MAX).await.map_err(|e| e.to_string())?;
             match postcard::from_bytes::<Request>(&bytes) {
                 Ok(request) => self.admit(&cluster, request, token).await,
@@ -135,36 +130,12 @@ impl JoinServer {
         Ok(())
     }
 
-    fn known(&self, cluster: &ClusterNode, token: &[u8; 32]) -> bool {
-        let hash = blake3::Hash::from_bytes(*token);
-        let now = unix_seconds();
-        let view = cluster.view().borrow().clone();
-        // Compares all tokens, each in constant time.
-        view.config.tokens.iter().fold(false, |known, (token, info)| {
-            let same = blake3::Hash::from_bytes(*token) == hash;
-            known | (same & (info.expires_unix > now))
-        })
-    }
-
     async fn admit(&self, cluster: &ClusterNode, request: Request, token: [u8; 32]) -> Answer {
-        let Request { public_key, name, addr } = request;
-        let authority = match self.identity.authority() {
-            Ok(authority) => authority,
-            Err(e) => return Answer::Refused(e.to_string()),
-        };
-        let key = match authority.certify(NodeId(0), &public_key).map(|certificate| key_of(&certificate)) {
-            Ok(Some(key)) => key,
-            Ok(None) => return Answer::Refused(IdentityError::PublicKey.to_string()),
-            Err(e) => return Answer::Refused(e.to_string()),
-        };
+        let Request { key, name, addr } = request;
         let node = match cluster.propose(Command::NodeAdmit { name: name.clone(), addr: addr.clone(), key, token }).await {
             Ok(Applied::Node(node)) => node,
             Ok(other) => return Answer::Refused(format!("unexpected answer {other:?}")),
             Err(ProposeError::Refused(why)) => return Answer::Refused(why),
-            Err(e) => return Answer::Refused(e.to_string()),
-        };
-        let certificate = match authority.certify(node, &public_key) {
-            Ok(certificate) => certificate.to_vec(),
             Err(e) => return Answer::Refused(e.to_string()),
         };
         tracing::info!("{name} at {addr} joins as {node}");
@@ -172,13 +143,22 @@ impl JoinServer {
         Answer::Welcome(Box::new(Welcome {
             node,
             cluster_name: view.config.name.clone(),
-            authority: self.identity.authority.clone(),
-            authority_key: authority.key(),
-            certificate,
-            timing: self.identity.timing,
+            timing: self.timing,
             members: Roll::from(&*view.config).nodes,
         }))
     }
+}
+
+/// Whether the cluster has issued this token, and it has not expired.
+fn is_valid(cluster: &ClusterNode, token: &[u8; 32]) -> bool {
+    cluster.view().borrow().config.tokens.get(token).is_some_and(|info| info.expires_unix > unix_seconds())
+}
+
+/// A value that only the two ends of a connection know.
+fn shared_value(connection: &quinn::Connection) -> Result<[u8; 32], String> {
+    let mut value = [0; 32];
+    connection.export_keying_material(&mut value, b"EXPORTER-pulsar-join", b"").map_err(|_| "the connection has no keys yet")?;
+    Ok(value)
 }
 
 /// Passes join connections from the transport to the server.
@@ -209,13 +189,14 @@ impl JoinHandler for Handler {
 pub async fn join(dir: &Path, token: &Token, name: &str, addr: &str) -> Result<NodeId, JoinError> {
     let new = NewState::prepare(dir)?;
     let key = NodeKey::create()?;
-    let request = Request { public_key: key.public(), name: name.to_owned(), addr: addr.to_owned() };
+    let request = Request { key: key.hash(), name: name.to_owned(), addr: addr.to_owned() };
     let mut tried = Vec::new();
-    for (member, at) in &token.members {
-        match tokio::time::timeout(JOIN_TIME, ask(token, *member, at, &request)).await {
+    for member in &token.members {
+        let at = &member.addr;
+        match tokio::time::timeout(JOIN_TIME, ask(token, member, &request)).await {
             Ok(Ok(Answer::Refused(why))) => return Err(JoinError::Refused(why)),
             Ok(Ok(Answer::Welcome(welcome))) => {
-                let Welcome { node, cluster_name, authority, authority_key, certificate, timing, members } = *welcome;
+                let Welcome { node, cluster_name, timing, members } = *welcome;
                 // Creates the store now, because the daemon would later treat a missing store as a loss of state.
                 drop(new.store()?);
                 new.finish(&Identity {
@@ -226,9 +207,9 @@ pub async fn join(dir: &Path, token: &Token, name: &str, addr: &str) -> Result<N
                     addr: addr.to_owned(),
                     timing,
                     peers: members.iter().filter(|(id, _)| **id != node).map(|(id, peer)| (*id, peer.addr.clone())).collect(),
-                    authority,
-                    authority_key,
-                    certificate,
+                    authority: Vec::new(),
+                    authority_key: Vec::new(),
+                    certificate: key.certify(node, &token.cluster)?.to_vec(),
                     key: key.private(),
                     members,
                 })?;
@@ -241,80 +222,26 @@ pub async fn join(dir: &Path, token: &Token, name: &str, addr: &str) -> Result<N
     Err(JoinError::Unreachable(tried.join("; ")))
 }
 
-async fn ask(token: &Token, member: NodeId, at: &str, request: &Request) -> Result<Answer, String> {
+async fn ask(token: &Token, member: &Contact, request: &Request) -> Result<Answer, String> {
     let text = |e: &dyn std::fmt::Display| e.to_string();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = Arc::new(Pinned { authority: token.authority, provider: Arc::clone(&provider) });
-    let mut tls = rustls::ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|e| text(&e))?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
-    tls.alpn_protocols = vec![ALPN_JOIN.to_vec()];
-    let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(|e| text(&e))?));
-    let addr = tokio::net::lookup_host(at).await.map_err(|e| text(&e))?.next().ok_or("the name has no address")?;
+    let config = guest_config(ALPN_JOIN).map_err(|e| text(&e))?;
+    let addr = tokio::net::lookup_host(&member.addr).await.map_err(|e| text(&e))?.next().ok_or("the name has no address")?;
     let local: std::net::SocketAddr = if addr.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
     let endpoint = quinn::Endpoint::client(local).map_err(|e| text(&e))?;
-    let connecting = endpoint.connect_with(config, addr, &node_name(member, &token.cluster)).map_err(|e| text(&e))?;
+    let connecting = endpoint.connect_with(config, addr, &node_name(member.node, &token.cluster)).map_err(|e| text(&e))?;
     let connection = tokio::time::timeout(DIAL_TIME, connecting).await.map_err(|_| "no answer")?.map_err(|e| text(&e))?;
+    let key = certificate_of(&connection).and_then(|certificate| key_of(&certificate));
+    if !key.is_some_and(|key| member.has(&key)) {
+        return Err("the node at this address does not have the key that the token names".into());
+    }
     let (mut send, mut recv) = connection.open_bi().await.map_err(|e| text(&e))?;
-    send.write_all(&token.secret).await.map_err(|e| text(&e))?;
-    let bytes = postcard::to_allocvec(request).map_err(|e| text(&e))?;
-    send.write_all(&bytes).await.map_err(|e| text(&e))?;
+    let proof = token.prove(&shared_value(&connection)?).map_err(|e| text(&e))?;
+    for bytes in [postcard::to_allocvec(&proof), postcard::to_allocvec(request)] {
+        send.write_all(&bytes.map_err(|e| text(&e))?).await.map_err(|e| text(&e))?;
+    }
     send.finish().map_err(|e| text(&e))?;
     let bytes = recv.read_to_end(ANSWER_BYTES_MAX).await.map_err(|e| text(&e))?;
     connection.close(0u32.into(), b"");
     let _ = tokio::time::timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
     postcard::from_bytes(&bytes).map_err(|e| text(&e))
-}
-
-/// Trusts only the authority with a known fingerprint.
-#[derive(Debug)]
-struct Pinned {
-    authority: [u8; 32],
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let unknown = || rustls::Error::General("this is not the cluster that the token is for".into());
-        let pinned = intermediates.iter().find(|c| *blake3::hash(c).as_bytes() == self.authority).ok_or_else(unknown)?;
-        let mut roots = RootCertStore::empty();
-        roots.add(pinned.clone().into_owned())?;
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&self.provider))
-            .build()
-            .map_err(|e| rustls::Error::General(e.to_string()))?
-            .verify_server_cert(end_entity, &[], server_name, ocsp, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("QUIC has TLS 1.3 only".into()))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
 }

@@ -2,10 +2,10 @@
 
 use super::clock::{BootClock, unix_seconds};
 use super::driver::{ClusterNode, Options, StartError, start};
-use super::identity::{Identity, IdentityError, Token, random};
+use super::identity::{Contact, Identity, IdentityError, Token, random};
 use super::join::{Handler, JoinServer};
 use super::state::{StateDir, StateLock};
-use super::transport::{JoinHandler, QuicOptions, QuicTransport, key_of};
+use super::transport::{JoinHandler, QuicOptions, QuicTransport};
 use crate::config::Command;
 use crate::ids::{Incarnation, NodeId};
 use crate::node::{Cluster, ProposeError};
@@ -56,7 +56,7 @@ pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -
     let StateDir { identity, store, peers, lock } = state;
     let life = store.load().map_err(StartError::from)?.incarnation;
     let lacks_room = store.wait_for_room();
-    let join = JoinServer::new(identity.clone());
+    let join = JoinServer::new(identity.timing);
     let transport = QuicTransport::start(QuicOptions {
         me: identity.node,
         // `start` computes the same next incarnation.
@@ -67,7 +67,7 @@ pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -
     })
     .await
     .map_err(|source| LaunchError::Listen { addr: listen, source })?;
-    let key = key_of(&identity.tls().certificate);
+    let key = identity.key_hash();
     let cluster = start(Options {
         me: identity.node,
         addr: Some(addr.unwrap_or_else(|| identity.addr.clone())),
@@ -88,7 +88,8 @@ pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -
 /// Registers the key of a node that joined before the configuration had keys.
 async fn register_key(cluster: Weak<ClusterNode>, node: NodeId, key: [u8; 32]) {
     let Some(mut views) = cluster.upgrade().map(|cluster| cluster.view()) else { return };
-    while views.wait_for(|view| view.member).await.is_ok() {
+    // The leader may refuse this node until its key is known. Other members forward the request.
+    while views.wait_for(|view| view.config.nodes.contains_key(&node)).await.is_ok() {
         let is_known = views.borrow().config.nodes.get(&node).is_none_or(|node| node.key.is_some());
         let Some(cluster) = cluster.upgrade().filter(|_| !is_known) else { return };
         match cluster.propose(Command::NodeKey { node, key }).await {
@@ -107,14 +108,18 @@ impl Running {
     pub async fn token(&self, lifetime: Duration, uses: Option<u32>) -> Result<Token, ProposeError> {
         let view = self.cluster.view().borrow().clone();
         // Includes this node even if it has only just started and is not up in the configuration yet.
-        let up = view.config.nodes.iter().filter(|(id, n)| n.up || **id == self.identity.node);
-        let mut members: Vec<(NodeId, String)> = up.map(|(id, n)| (*id, n.addr.clone())).collect();
+        let me = self.identity.node;
+        let up = view.config.nodes.iter().filter(|(id, node)| node.up || **id == me);
+        let own_key = self.identity.key_hash();
+        let mut members: Vec<Contact> = up
+            .filter_map(|(id, node)| Some(Contact::new(*id, &node.addr, &node.key.or(own_key.filter(|_| *id == me))?)))
+            .collect();
         // This node comes first, because it certainly runs.
-        members.sort_by_key(|(id, _)| (*id != self.identity.node, *id));
-        let token = Token::create(self.identity.cluster, &self.identity.authority, members)
-            .map_err(|e| ProposeError::Refused(e.to_string()))?;
+        members.sort_by_key(|contact| (contact.node != me, contact.node));
+        let refused = |e: IdentityError| ProposeError::Refused(e.to_string());
+        let token = Token::create(self.identity.cluster, members).map_err(refused)?;
         let expires_unix = unix_seconds().saturating_add(lifetime.as_secs());
-        self.cluster.propose(Command::TokenIssue { hash: token.hash(), expires_unix, uses }).await?;
+        self.cluster.propose(Command::TokenIssue { hash: token.hash().map_err(refused)?, expires_unix, uses }).await?;
         Ok(token)
     }
 

@@ -10,6 +10,8 @@ pub mod driver;
 pub mod identity;
 pub mod join;
 pub mod launch;
+pub mod meter;
+pub mod meters;
 pub mod redb_store;
 mod room;
 pub mod state;

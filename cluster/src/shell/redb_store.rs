@@ -16,7 +16,7 @@ use std::sync::Arc;
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Version of the tables' contents.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 
 /// The store on disk.
 pub struct RedbStore {

@@ -11,7 +11,7 @@
 //! `postcard`, followed by the members at that time. It is written last. A directory without it was not completed, and can be
 //! used again.
 
-use super::identity::{Authority, Identity, IdentityError, NodeKey, Token, random};
+use super::identity::{Contact, Identity, IdentityError, NodeKey, Token, random};
 use super::redb_store::RedbStore;
 use crate::config::{Applied, Command, Config};
 use crate::ids::{Epoch, Incarnation, NodeId};
@@ -59,6 +59,12 @@ pub enum StateError {
          file from a backup, or run 'pulsar recover', which takes the copy from this node's disks"
     )]
     Forgotten(PathBuf),
+    /// The store is gone, and this node knows no other one that could let it back in.
+    #[error(
+        "raft.redb is missing from {0}, and this node knows no other member; run 'pulsar node remove' for it on another node, then \
+         move {0} away and join again"
+    )]
+    Alone(PathBuf),
     /// Another daemon uses the directory.
     #[error("another daemon uses {0}; stop it first")]
     InUse(PathBuf),
@@ -224,6 +230,8 @@ impl StateDir {
         known.as_ref().into_iter().chain(kept).for_each(|config| roll.learn(&Roll::from(config)));
         if roll.next > 0 {
             self.peers = roll.nodes;
+        } else if self.peers.is_empty() {
+            return Err(StateError::Alone(dir.to_owned()));
         }
         Ok(self)
     }
@@ -292,8 +300,8 @@ fn read_identity(path: &Path) -> Result<Identity, StateError> {
     Ok(identity)
 }
 
-/// Makes a cluster with this machine as its first node: the authority, the first configuration, and a join token that is valid
-/// for [`TOKEN_LIFETIME`]. `addr` is the `host:port` at which other nodes reach this one. The timing holds for the whole
+/// Makes a cluster with this machine as its first node: its keys, the first configuration, and a join token that is valid for
+/// [`TOKEN_LIFETIME`]. `addr` is the `host:port` at which other nodes reach this one. The timing holds for the whole
 /// cluster and never changes; joining nodes get it from the cluster. Blocks.
 ///
 /// # Errors
@@ -301,17 +309,17 @@ fn read_identity(path: &Path) -> Result<Identity, StateError> {
 pub fn init(dir: &Path, name: &str, addr: &str, cluster_name: &str, timing: Timing) -> Result<Token, StateError> {
     timing.check().map_err(StateError::Refused)?;
     let cluster: [u8; 16] = random()?;
-    let authority = Authority::create(cluster)?;
     let key = NodeKey::create()?;
     let mut config = Config::default();
     let me = NodeId(1);
-    let token = Token::create(cluster, authority.certificate(), vec![(me, addr.to_owned())])?;
+    let token = Token::create(cluster, vec![Contact::new(me, addr, &key.hash())])?;
     let expires_unix = super::clock::unix_seconds() + TOKEN_LIFETIME.as_secs();
     let commands = [
         Command::Init { cluster, name: cluster_name.to_owned() },
         Command::NodeJoin { name: name.to_owned(), addr: addr.to_owned() },
+        Command::NodeKey { node: me, key: key.hash() },
         Command::SetVoter { node: me, voter: true },
-        Command::TokenAdd { hash: token.hash(), expires_unix },
+        Command::TokenAdd { hash: token.hash()?, expires_unix },
     ];
     for command in &commands {
         if let Applied::Refused(why) = config.apply(command) {
@@ -328,9 +336,9 @@ pub fn init(dir: &Path, name: &str, addr: &str, cluster_name: &str, timing: Timi
         addr: addr.to_owned(),
         timing,
         peers: Vec::new(),
-        authority: authority.certificate().to_vec(),
-        authority_key: authority.key(),
-        certificate: authority.certify(me, &key.public())?.to_vec(),
+        authority: Vec::new(),
+        authority_key: Vec::new(),
+        certificate: key.certify(me, &cluster)?.to_vec(),
         key: key.private(),
         members: BTreeMap::new(),
     })?;

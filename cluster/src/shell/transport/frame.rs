@@ -20,6 +20,7 @@ use crate::ids::{Incarnation, NodeId};
 use crate::transport::{MESSAGE_BYTES_MAX, Message, Service};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::io;
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The version of the framing. Peers with another version are refused. Version 1 had no version of the service's messages,
 /// and version 2 had no number of the session.
@@ -60,9 +61,9 @@ impl Hello {
     ///
     /// # Errors
     /// `InvalidData` if it is not one of this version.
-    pub(super) async fn read(stream: &mut quinn::RecvStream) -> io::Result<Hello> {
+    pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Hello> {
         let mut b = [0u8; HELLO_BYTES];
-        stream.read_exact(&mut b).await.map_err(io::Error::other)?;
+        stream.read_exact(&mut b).await?;
         Hello::decode(&b)
     }
 
@@ -121,12 +122,11 @@ pub(super) fn encode(message: Message) -> io::Result<Vec<Bytes>> {
 ///
 /// # Errors
 /// If the stream breaks, or the data is not a message (`InvalidData`).
-pub(super) async fn read(stream: &mut quinn::RecvStream) -> io::Result<Option<Message>> {
+pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Message>> {
     let mut start = [0u8; 6];
-    match stream.read_exact(&mut start).await {
-        Ok(()) => {}
-        Err(quinn::ReadExactError::FinishedEarly(0)) => return Ok(None),
-        Err(e) => return Err(io::Error::other(e)),
+    match stream.read(&mut start).await? {
+        0 => return Ok(None),
+        some => _ = stream.read_exact(&mut start[some..]).await?,
     }
     let head_len = u32::from_le_bytes([start[0], start[1], start[2], start[3]]) as usize;
     let parts_len = usize::from(u16::from_le_bytes([start[4], start[5]]));
@@ -134,14 +134,19 @@ pub(super) async fn read(stream: &mut quinn::RecvStream) -> io::Result<Option<Me
         return Err(invalid("a message's head is too large"));
     }
     let mut lens = vec![0u8; 4 * parts_len];
-    stream.read_exact(&mut lens).await.map_err(io::Error::other)?;
+    stream.read_exact(&mut lens).await?;
     let lens: Vec<usize> = lens.chunks_exact(4).map(|l| u32::from_le_bytes([l[0], l[1], l[2], l[3]]) as usize).collect();
     let total = lens.iter().try_fold(head_len, |sum, l| sum.checked_add(*l)).unwrap_or(usize::MAX);
     if total > MESSAGE_BYTES_MAX {
         return Err(invalid("a message is too large"));
     }
-    let mut body = BytesMut::zeroed(total);
-    stream.read_exact(&mut body).await.map_err(io::Error::other)?;
+    let mut body = BytesMut::with_capacity(total);
+    while body.len() < total {
+        let left = total - body.len();
+        if stream.read_buf(&mut (&mut body).limit(left)).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
     let mut body = body.freeze();
     let head = body.split_to(head_len);
     let parts = lens.into_iter().map(|l| body.split_to(l)).collect();

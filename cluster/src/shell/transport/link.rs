@@ -8,11 +8,14 @@
 //! - Then a new session starts on a new stream as soon as the peer can be reached, even without a new message. The peer may
 //!   be waiting for a lost message, and may not know of any session whose end would notify it.
 
+use super::bulk::Bulk;
 use super::frame::{Hello, encode};
 use super::{Shared, service_index, started};
 use crate::ids::NodeId;
+use crate::shell::meters;
 use crate::transport::{Message, Peer, Service};
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -74,7 +77,7 @@ impl Link {
     }
 
     /// Takes the chunks of the next messages from the queue.
-    fn take(&self) -> std::io::Result<Vec<bytes::Bytes>> {
+    fn take(&self) -> io::Result<Vec<bytes::Bytes>> {
         let mut chunks = Vec::new();
         let mut bytes = 0;
         let mut q = self.queue.lock();
@@ -133,6 +136,7 @@ pub(super) async fn deliver_locally(shared: Weak<Shared>, service: Service, link
 pub(super) async fn run(shared: Weak<Shared>, node: NodeId, service: Service, link: std::sync::Arc<Link>) {
     // The number of sessions and attempts that may have lost messages.
     let (mut losses, mut pause) = (0, TELL_AFTER);
+    let mut tcp = true;
     loop {
         while link.is_empty() {
             if losses > 0 {
@@ -149,11 +153,16 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, service: Service, li
         let result = connecting.connect(node, service).await;
         drop(connecting);
         let (why, connection) = match result {
-            Ok(connection) => (session(&shared, &connection, service, &link, losses).await, Some(connection)),
+            Ok(connection) => (session(&shared, &connection, (node, service), tcp, &link, losses).await, Some(connection)),
             Err(e) => (e, None),
         };
         let Some(shared) = shared.upgrade() else { return };
         let began = connection.is_some();
+        // The peer answers over QUIC, so large segments must get lost on the way. That happens if a switch allows no jumbo frames.
+        tcp = !(began && why.kind() == io::ErrorKind::TimedOut);
+        if !tcp {
+            tracing::warn!(peer = %node, "data over TCP does not arrive, and goes over QUIC now; check the MTU of the network");
+        }
         connection.iter().for_each(|connection| shared.note_end(connection));
         tracing::debug!(peer = %node, ?service, "the session is over: {why}");
         if link.clear() || began {
@@ -163,35 +172,89 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, service: Service, li
     }
 }
 
+/// The stream of a session.
+enum Stream {
+    Quic(quinn::SendStream),
+    Bulk(Bulk),
+}
+
+impl Stream {
+    async fn open(
+        shared: &Weak<Shared>,
+        connection: &quinn::Connection,
+        node: NodeId,
+        service: Service,
+        tcp: bool,
+    ) -> io::Result<Stream> {
+        if tcp
+            && service == Service::Mirror
+            && let Some(shared) = shared.upgrade()
+        {
+            match Bulk::connect(&shared, node, connection.remote_address()).await {
+                Ok(bulk) => return Ok(Stream::Bulk(bulk)),
+                Err(e) => tracing::debug!(peer = %node, "bulk data goes over QUIC, since there is no TCP connection: {e}"),
+            }
+        }
+        let stream = connection.open_uni().await?;
+        // Small ordered messages go before bulk data.
+        let _ = stream.set_priority(i32::from(service != Service::Mirror));
+        Ok(Stream::Quic(stream))
+    }
+
+    async fn write(&mut self, chunks: &mut [bytes::Bytes]) -> io::Result<()> {
+        match self {
+            Stream::Quic(stream) => Ok(stream.write_all_chunks(chunks).await?),
+            Stream::Bulk(bulk) => bulk.write(chunks).await,
+        }
+    }
+
+    /// Returns when the peer has stopped reading.
+    async fn closed(&mut self) -> io::Error {
+        match self {
+            Stream::Quic(stream) => io::Error::other(format!("the peer stopped reading: {:?}", stream.stopped().await)),
+            Stream::Bulk(bulk) => bulk.closed().await,
+        }
+    }
+
+    /// Ends the session for the peer, too. Data that was not sent is lost.
+    fn reset(&mut self) {
+        if let Stream::Quic(stream) = self {
+            let _ = stream.reset(1u32.into());
+        }
+    }
+}
+
 /// Sends messages over one stream until an error occurs, and returns the error.
 async fn session(
     shared: &Weak<Shared>,
     connection: &quinn::Connection,
-    service: Service,
+    (node, service): (NodeId, Service),
+    tcp: bool,
     link: &Link,
     number: u64,
-) -> std::io::Error {
+) -> io::Error {
+    // The hello has the incarnation that this node has by then.
+    let opened = tokio::select! {
+        biased;
+        e = connection.closed() => return io::Error::other(e),
+        opened = Stream::open(shared, connection, node, service, tcp) => opened,
+    };
+    let mut stream = match opened {
+        Ok(s) => s,
+        Err(e) => return e,
+    };
     let (me, mut incarnation) = match shared.upgrade() {
         Some(s) => (s.me, s.incarnation.subscribe()),
-        None => return std::io::Error::other("the daemon is shutting down"),
+        None => return io::Error::other("the daemon is shutting down"),
     };
     let life = *incarnation.borrow_and_update();
-    let mut stream = match connection.open_uni().await {
-        Ok(s) => s,
-        Err(e) => return std::io::Error::other(e),
-    };
-    // Small ordered messages go before bulk data.
-    let _ = stream.set_priority(match service {
-        Service::Mirror => 0,
-        _ => 1,
-    });
-    if let Err(e) = stream.write_all(&Hello { service, node: me, incarnation: life, number }.encode()).await {
-        return std::io::Error::other(e);
+    if let Err(e) = stream.write(&mut [Hello { service, node: me, incarnation: life, number }.encode()]).await {
+        return e;
     }
     loop {
         if link.overflowed.load(Ordering::Acquire) {
-            let _ = stream.reset(1u32.into());
-            return std::io::Error::other("the peer does not keep up");
+            stream.reset();
+            return io::Error::other("the peer does not keep up");
         }
         let mut chunks = match link.take() {
             Ok(c) => c,
@@ -200,18 +263,24 @@ async fn session(
         if chunks.is_empty() {
             tokio::select! {
                 biased;
-                e = connection.closed() => return std::io::Error::other(e),
+                e = connection.closed() => return io::Error::other(e),
                 _ = incarnation.changed() => {
-                    let _ = stream.reset(2u32.into());
-                    return std::io::Error::other("a new life of this node begins");
+                    stream.reset();
+                    return io::Error::other("a new life of this node begins");
                 }
-                stopped = stream.stopped() => return std::io::Error::other(format!("the peer stopped reading: {stopped:?}")),
+                e = stream.closed() => return e,
                 () = link.wake.notified() => {}
             }
             continue;
         }
-        if let Err(e) = stream.write_all_chunks(&mut chunks).await {
-            return std::io::Error::other(e);
+        let _sending = meters::SEND.begin();
+        meters::SEND.moved(chunks.iter().map(bytes::Bytes::len).sum());
+        tokio::select! {
+            biased;
+            e = connection.closed() => return io::Error::other(e),
+            written = stream.write(&mut chunks) => if let Err(e) = written {
+                return e;
+            },
         }
     }
 }

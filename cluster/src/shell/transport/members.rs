@@ -1,13 +1,12 @@
-//! Decides which nodes this node accepts: only members, each with its own key. The authority's signature is not enough, since
-//! every node that ever joined can sign.
+//! Decides which nodes this node accepts: only members, each with the key that the configuration has for it.
 //!
 //! A node that was away for long may have an old [`Roll`]. When an unknown node connects, it asks its known peers for their
 //! rolls. It sends its own number on a stream, and the peer returns the roll on the same stream.
 //!
 //! Invariants:
 //! - Members that know of a node's removal refuse that node, and tell it why.
-//! - A node that has just joined knows the keys of all members. A node that joined with an earlier release knows none until
-//!   it has a configuration. Until then it accepts every node that the authority has certified.
+//! - A node that has just joined knows all keys that are registered.
+//! - Nodes that joined with an earlier release register their keys when they start. Until then, other nodes accept it only with a certificate from the old authority.
 
 use super::{Shared, tls};
 use crate::ids::NodeId;
@@ -66,17 +65,18 @@ impl Shared {
         }
     }
 
-    /// Decides whether to accept a node with a certificate of the authority. The error says why not.
-    fn judge(&self, node: NodeId, certificate: &CertificateDer<'_>) -> Result<(), (u32, &'static str)> {
-        let roll = self.roll.read();
-        match roll.standing(node) {
-            Standing::Member(Some(key)) if tls::key_of(certificate) != Some(key) => {
-                Err((NOT_THAT_NODE, "the node is known by another key"))
-            }
-            Standing::Member(_) => Ok(()),
+    /// Decides whether to accept a node that has the key in this certificate. The error says why not.
+    pub(super) fn judge(&self, node: NodeId, certificate: &CertificateDer<'_>) -> Result<(), (u32, &'static str)> {
+        let standing = self.roll.read().standing(node);
+        match standing {
+            Standing::Member(Some(key)) if tls::key_of(certificate) == Some(key) => Ok(()),
+            Standing::Member(Some(_)) => Err((NOT_THAT_NODE, "the node is known by another key")),
             Standing::Left => Err((REMOVED, "the node was removed from the cluster")),
-            Standing::Unknown if roll.next == 0 => Ok(()),
             Standing::Unknown => Err((UNKNOWN, "the node is not known here")),
+            Standing::Member(None) => {
+                let is_signed = self.authority.as_ref().is_some_and(|authority| tls::is_signed_by(certificate, authority));
+                is_signed.then_some(()).ok_or((NOT_THAT_NODE, "the node's key is not registered"))
+            }
         }
     }
 
@@ -88,13 +88,17 @@ impl Shared {
         })
     }
 
-    /// Whether the other end of a connection is this node, and a member. Closes the connection if not.
+    /// Whether the other end of a connection is this node, and a member. Closes a QUIC connection if not.
     pub(super) async fn admit(
         shared: &Arc<Shared>,
         node: NodeId,
         certificate: &CertificateDer<'_>,
-        connection: &quinn::Connection,
+        connection: Option<&quinn::Connection>,
     ) -> bool {
+        // Peers connect as soon as the sockets are open, but this node may not know the members yet.
+        if shared.is_configured.subscribe().wait_for(|is_configured| *is_configured).await.is_err() {
+            return false;
+        }
         let mut verdict = if node == shared.me || !tls::is_certificate_of(certificate, node, &shared.cluster) {
             Err((NOT_THAT_NODE, "the certificate is not of that node"))
         } else {
@@ -105,8 +109,8 @@ impl Shared {
             verdict = shared.judge(node, certificate);
         }
         let Err((code, why)) = verdict else { return true };
-        tracing::warn!(claimed = %node, from = %connection.remote_address(), "refused a connection: {why}");
-        connection.close(code.into(), why.as_bytes());
+        tracing::warn!(claimed = %node, from = ?connection.map(quinn::Connection::remote_address), "refused a connection: {why}");
+        connection.iter().for_each(|connection| connection.close(code.into(), why.as_bytes()));
         false
     }
 
@@ -165,7 +169,7 @@ pub(super) async fn answer(
     }
     let Some(shared) = shared.upgrade() else { return };
     let node = NodeId(u32::from_le_bytes(node));
-    if !Shared::admit(&shared, node, &certificate, &connection).await {
+    if !Shared::admit(&shared, node, &certificate, Some(&connection)).await {
         return;
     }
     let bytes = postcard::to_allocvec(&*shared.roll.read()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Messaging over QUIC with mutual TLS (`quinn`), and the tether that detects dead processes.
+//! Messaging over QUIC with mutual TLS (`quinn`), bulk data over TCP, and the tether that detects dead processes.
 //!
 //! Each node connects to every peer that it sends messages to, and accepts connections from its peers. Replies travel on the
 //! node's own connection. The messages of one service to one peer form an ordered stream. When the stream breaks, the session
@@ -7,11 +7,12 @@
 //!
 //! Invariants:
 //! - Those of [`Transport`].
-//! - Nothing is read from a connection until the other end has proved that it is the member that it claims to be (`members`).
+//! - Only the hello is read from a stream until the other end has proved that it is the member that it claims to be (`members`).
 //! - When [`QuicTransport::shutdown`] returns, both sockets are closed and the address can be bound again.
 //!
 //! Excludes: certificates and joining (`identity`), and the list of members (`membership`).
 
+mod bulk;
 mod frame;
 mod link;
 mod members;
@@ -21,7 +22,7 @@ mod socket;
 mod tether;
 mod tls;
 
-pub use tls::{ALPN_JOIN, ALPN_MEMBER, TlsIdentity, is_certificate_of, key_of, node_name};
+pub use tls::{ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_of, key_of, node_name};
 
 use crate::BoxFuture;
 use crate::ids::{Incarnation, NodeId};
@@ -41,7 +42,9 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::io::AsyncRead;
 use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
 
 /// The requested size of the UDP socket's buffers.
 const SOCKET_BYTES: usize = 8 << 20;
@@ -58,7 +61,7 @@ const TELL_MAX: Duration = Duration::from_millis(500);
 /// The pause after a failed attempt, so that a peer that is down causes no load.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Serves connections of nodes that want to join (ALPN `pulsar-join/1`). Data from them cannot be trusted.
+/// Serves connections of nodes that want to join (ALPN `pulsar-join/2`). Data from them cannot be trusted.
 pub trait JoinHandler: Send + Sync + 'static {
     /// Serves the joining node until it is admitted or refused.
     fn join(&self, connection: quinn::Connection) -> BoxFuture<'static, ()>;
@@ -70,7 +73,7 @@ pub struct QuicOptions {
     pub me: NodeId,
     /// The incarnation of this process.
     pub incarnation: Incarnation,
-    /// The address to listen on, with UDP for messages and TCP for tethers.
+    /// The address to listen on, with UDP for messages, and TCP for bulk data and tethers.
     pub listen: SocketAddr,
     /// This node's certificate and key.
     pub identity: TlsIdentity,
@@ -104,13 +107,19 @@ type Receivers = [Option<Arc<dyn Receiver>>; Service::ALL.len()];
 pub(crate) struct Shared {
     me: NodeId,
     cluster: [u8; 16],
+    /// The authority of a cluster from an earlier release.
+    authority: Option<CertificateDer<'static>>,
     incarnation: watch::Sender<Incarnation>,
     endpoint: quinn::Endpoint,
     socket: Arc<Socket>,
     client: quinn::ClientConfig,
+    /// Connects to peers for bulk data.
+    connector: TlsConnector,
     peers: RwLock<BTreeMap<NodeId, PeerState>>,
     /// The members, as far as this node knows.
     roll: RwLock<Roll>,
+    /// Whether this node knows the members.
+    is_configured: watch::Sender<bool>,
     /// Held while this node asks its peers for a newer roll.
     asking: tokio::sync::Mutex<()>,
     /// Whether this node knows that the cluster has removed it.
@@ -144,8 +153,9 @@ impl QuicTransport {
     /// If the address is in use, or the identity is not usable.
     pub async fn start(options: QuicOptions) -> io::Result<Arc<Self>> {
         let transport = Arc::new(tls::transport_config(IDLE_MAX)?);
-        let server = tls::server_config(&options.identity, transport.clone())?;
-        let client = tls::client_config(&options.identity, transport)?;
+        let (server, client) = (tls::server_tls(&options.identity)?, tls::client_tls(&options.identity)?);
+        let (acceptor, connector) = (Arc::new(server.clone()).into(), Arc::new(client.clone()).into());
+        let (server, client) = (tls::server_config(server, transport.clone())?, tls::client_config(client, transport)?);
         let listener = patiently(async || tokio::net::TcpListener::bind(options.listen).await).await?;
         // With port 0 (in tests), UDP uses the port that the system chose for TCP.
         let addr = listener.local_addr()?;
@@ -158,12 +168,15 @@ impl QuicTransport {
         let shared = Arc::new(Shared {
             me: options.me,
             cluster: options.identity.cluster,
+            authority: options.identity.authority,
             incarnation: watch::Sender::new(options.incarnation),
             endpoint: endpoint.clone(),
             socket,
             client,
+            connector,
             peers: RwLock::default(),
             roll: RwLock::default(),
+            is_configured: watch::Sender::new(false),
             asking: tokio::sync::Mutex::default(),
             removed: watch::Sender::new(false),
             receivers: watch::Sender::new(Receivers::default()),
@@ -176,7 +189,7 @@ impl QuicTransport {
             join: options.join,
         });
         let mut tasks = JoinSet::new();
-        tasks.spawn(tether::accept(listener));
+        tasks.spawn(tether::accept(Arc::downgrade(&shared), listener, acceptor));
         tasks.spawn(accept(Arc::downgrade(&shared), endpoint));
         for service in Service::ALL {
             let link = link::of(&shared.local, service).clone();
@@ -245,6 +258,7 @@ impl Transport for QuicTransport {
     fn configure(&self, incarnation: Incarnation, roll: &Roll) {
         self.shared.incarnation.send_if_modified(|i| std::mem::replace(i, incarnation) != incarnation);
         Shared::learn(&self.shared, roll);
+        self.shared.is_configured.send_replace(true);
     }
 
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {
@@ -433,7 +447,7 @@ async fn accept(shared: Weak<Shared>, endpoint: quinn::Endpoint) {
 }
 
 /// The certificate of the other end.
-fn certificate_of(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
+pub(super) fn certificate_of(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     chain.into_iter().next()
 }
@@ -456,7 +470,7 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
         return Ok(());
     }
     let Some(certificate) = certificate_of(&connection) else {
-        connection.close(members::NOT_THAT_NODE.into(), b"a certificate of the cluster is needed");
+        connection.close(members::NOT_THAT_NODE.into(), b"a node's certificate is needed");
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, "a connection without a certificate was refused"));
     };
     let mut tasks = JoinSet::new();
@@ -465,7 +479,7 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
         tokio::select! {
             biased;
             stream = connection.accept_uni() => match stream {
-                Ok(stream) => tasks.spawn(inbound(shared, connection.clone(), certificate, stream)),
+                Ok(stream) => tasks.spawn(inbound(shared, Some(connection.clone()), certificate, stream)),
                 Err(e) => break e,
             },
             streams = connection.accept_bi() => match streams {
@@ -489,18 +503,21 @@ async fn started(receivers: &mut watch::Receiver<Receivers>, service: Service) -
     receivers.borrow()[at].clone()
 }
 
-/// Serves one stream, with the messages of one service from one incarnation of a peer, in order.
+/// Serves one stream, with the messages of one service from one incarnation of a peer, in order. `connection`: the QUIC connection
+/// that carries the stream; `None` for TCP.
 async fn inbound(
     shared: Weak<Shared>,
-    connection: quinn::Connection,
+    connection: Option<quinn::Connection>,
     certificate: CertificateDer<'static>,
-    mut stream: quinn::RecvStream,
+    mut stream: impl AsyncRead + Unpin,
 ) {
-    let Ok(hello) = Hello::read(&mut stream).await.inspect_err(|e| tracing::warn!("refused a stream from a peer: {e}")) else {
-        return connection.close(5u32.into(), b"bad hello");
+    let hello = tokio::time::timeout(CONNECT_MAX, Hello::read(&mut stream)).await;
+    let hello = hello.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "the peer sent no hello in time")));
+    let Ok(hello) = hello.inspect_err(|e| tracing::warn!("refused a stream from a peer: {e}")) else {
+        return connection.iter().for_each(|connection| connection.close(5u32.into(), b"bad hello"));
     };
     let Some(strong) = shared.upgrade() else { return };
-    if !Shared::admit(&strong, hello.node, &certificate, &connection).await {
+    if !Shared::admit(&strong, hello.node, &certificate, connection.as_ref()).await {
         return;
     }
     strong.greeted(hello);

@@ -2,7 +2,7 @@
 //!
 //! When a process ends for any reason, its kernel closes its connections and refuses new ones. So if a tether breaks and a
 //! new one is refused, the peer's process has certainly ended. If only the network were down, nothing would be refused. Nodes
-//! never send data over a tether. If data arrives, the node drops it and closes the connection.
+//! never send data over a tether. If data arrives on a connection, `bulk` serves it.
 //!
 //! Invariants:
 //! - If the other machine disappears silently, its tether ends after some seconds on both sides ([`keep_alive`]).
@@ -10,12 +10,13 @@
 //!
 //! Excludes: the reaction to a dead process (`membership`), and conclusions from silence (heartbeats).
 
-use super::Shared;
+use super::{Shared, bulk};
 use crate::ids::NodeId;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
 
 /// The maximum number of tethers that are accepted at the same time.
 const TETHERS_MAX: usize = 1024;
@@ -30,30 +31,34 @@ const SILENCE_MAX: Duration = Duration::from_secs(8);
 
 /// Makes the kernel probe an idle connection. Otherwise the connection would stay open for ever after the other machine loses
 /// power, and firewalls on the way would forget it.
-fn keep_alive(stream: &TcpStream) {
+pub(super) fn keep_alive(stream: &TcpStream) {
     let socket = socket2::SockRef::from(stream);
     let probes = socket2::TcpKeepalive::new().with_time(PROBE).with_interval(PROBE);
     if let Err(e) = socket.set_tcp_keepalive(&probes).and_then(|()| socket.set_tcp_user_timeout(Some(SILENCE_MAX))) {
-        tracing::debug!("a tether goes without keep-alive: {e}");
+        tracing::debug!("a connection goes without keep-alive: {e}");
     }
 }
 
-/// Accepts tethers and holds each until the other end closes it.
-pub(super) async fn accept(listener: TcpListener) {
+/// Accepts tethers and holds each until the other end closes it. Connections that carry data go to `bulk`.
+pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor: TlsAcceptor) {
     let held = Arc::new(tokio::sync::Semaphore::new(TETHERS_MAX));
     // Dropped with this task, so the tethers end together with the other tasks of the process.
     let mut tasks = tokio::task::JoinSet::new();
     loop {
-        let Ok((mut stream, _)) = listener.accept().await else {
+        let Ok((stream, from)) = listener.accept().await else {
             tokio::time::sleep(RETRY).await;
             continue;
         };
         keep_alive(&stream);
         while tasks.try_join_next().is_some() {}
         if let Ok(permit) = held.clone().try_acquire_owned() {
+            let (shared, acceptor) = (shared.clone(), acceptor.clone());
             tasks.spawn(async move {
-                let mut byte = [0u8; 1];
-                let _ = stream.read(&mut byte).await;
+                if matches!(stream.peek(&mut [0]).await, Ok(1))
+                    && let Err(e) = bulk::serve(shared, acceptor, stream).await
+                {
+                    tracing::debug!(%from, "a connection for data was refused: {e}");
+                }
                 drop(permit);
             });
         }

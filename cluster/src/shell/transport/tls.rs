@@ -1,30 +1,36 @@
-//! TLS of the transport. Both ends must show a certificate of the cluster's own authority before anything they send is read.
+//! TLS of the transport. It proves that the other end has the key in its certificate, and that the certificate names the right
+//! node. The module `members` decides afterwards whether this key belongs to a member.
 //!
 //! The name in a node's certificate is `node-ID.CLUSTER.pulsar`, with the cluster's id in hex. A connection without a
 //! certificate can only use the join protocol, which has its own ALPN name.
 
 use crate::ids::NodeId;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use rustls::RootCertStore;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::client::WantsClientCert;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The ALPN name of traffic between members. Members with different numbers do not understand each other, and cannot connect.
 /// The number grows whenever a message changes. 2: recovery reports open objects, and locks have spaces. 3: notices. 4:
-/// nodes, disks and file systems can leave. 5: heartbeats report the support of earlier leaders.
-pub const ALPN_MEMBER: &[u8] = b"pulsar/5";
+/// nodes, disks and file systems can leave. 5: heartbeats report the support of earlier leaders. 6: nodes sign their own
+/// certificates.
+pub const ALPN_MEMBER: &[u8] = b"pulsar/6";
 /// The ALPN name of the join protocol.
-pub const ALPN_JOIN: &[u8] = b"pulsar-join/1";
+pub const ALPN_JOIN: &[u8] = b"pulsar-join/2";
 
 /// The certificate and key that prove a node's identity.
 #[derive(Debug)]
 pub struct TlsIdentity {
     /// The cluster's id.
     pub cluster: [u8; 16],
-    /// The cluster's certificate authority.
-    pub authority: CertificateDer<'static>,
+    /// The authority that signed the certificates of nodes in earlier releases, if the cluster is that old.
+    pub authority: Option<CertificateDer<'static>>,
     /// This node's certificate.
     pub certificate: CertificateDer<'static>,
     /// The certificate's private key.
@@ -44,7 +50,7 @@ pub fn node_name(node: NodeId, cluster: &[u8; 16]) -> String {
     name
 }
 
-/// Whether a certificate belongs to a node. The caller has already checked that the cluster's authority signed it.
+/// Whether a certificate names this node of this cluster.
 #[must_use]
 pub fn is_certificate_of(certificate: &CertificateDer<'_>, node: NodeId, cluster: &[u8; 16]) -> bool {
     let Ok(name) = ServerName::try_from(node_name(node, cluster)) else { return false };
@@ -58,10 +64,113 @@ pub fn key_of(certificate: &CertificateDer<'_>) -> Option<[u8; 32]> {
     Some(*blake3::hash(&certificate.subject_public_key_info()).as_bytes())
 }
 
-fn roots(identity: &TlsIdentity) -> io::Result<Arc<RootCertStore>> {
-    let mut roots = RootCertStore::empty();
-    roots.add(identity.authority.clone()).map_err(io::Error::other)?;
-    Ok(Arc::new(roots))
+/// Whether this authority signed a certificate.
+pub(super) fn is_signed_by(certificate: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> bool {
+    let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else { return false };
+    let (anchors, usage) = ([anchor], webpki::KeyUsage::client_auth());
+    webpki::EndEntityCert::try_from(certificate).is_ok_and(|certificate| {
+        certificate.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &anchors, &[], UnixTime::now(), usage, None, None).is_ok()
+    })
+}
+
+/// Checks that a peer has the key in its certificate.
+#[derive(Debug)]
+struct KeyOwner {
+    algorithms: WebPkiSupportedAlgorithms,
+    /// Whether a server's certificate must also have the expected name.
+    checks_name: bool,
+}
+
+impl KeyOwner {
+    fn new(provider: &CryptoProvider, checks_name: bool) -> Arc<Self> {
+        Arc::new(KeyOwner { algorithms: provider.signature_verification_algorithms, checks_name })
+    }
+}
+
+fn only_tls13() -> rustls::Error {
+    rustls::Error::General("members use TLS 1.3 only".into())
+}
+
+impl ServerCertVerifier for KeyOwner {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let certificate = webpki::EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        if self.checks_name && certificate.verify_is_valid_for_subject_name(name).is_err() {
+            return Err(CertificateError::NotValidForName.into());
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(only_tls13())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+impl ClientCertVerifier for KeyOwner {
+    fn client_auth_mandatory(&self) -> bool {
+        // Joining nodes have no certificate yet.
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        // The peer says only later which node it is.
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(only_tls13())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
 }
 
 /// Settings of every connection: windows for a fast local network, and a short timeout for silent peers.
@@ -86,35 +195,63 @@ pub(super) fn transport_config(idle: Duration) -> io::Result<quinn::TransportCon
     Ok(t)
 }
 
-/// Settings of the accepting end.
-pub(super) fn server_config(identity: &TlsIdentity, transport: Arc<quinn::TransportConfig>) -> io::Result<quinn::ServerConfig> {
+/// TLS settings of the accepting end.
+pub(super) fn server_tls(identity: &TlsIdentity) -> io::Result<rustls::ServerConfig> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let clients = rustls::server::WebPkiClientVerifier::builder_with_provider(roots(identity)?, provider.clone())
-        .allow_unauthenticated()
-        .build()
-        .map_err(io::Error::other)?;
+    let clients = KeyOwner::new(&provider, false);
     let mut tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?
         .with_client_cert_verifier(clients)
-        .with_single_cert(vec![identity.certificate.clone(), identity.authority.clone()], identity.key.clone_key())
+        .with_single_cert(vec![identity.certificate.clone()], identity.key.clone_key())
         .map_err(io::Error::other)?;
     tls.alpn_protocols = vec![ALPN_MEMBER.to_vec(), ALPN_JOIN.to_vec()];
+    Ok(tls)
+}
+
+/// QUIC settings of the accepting end.
+pub(super) fn server_config(
+    tls: rustls::ServerConfig,
+    transport: Arc<quinn::TransportConfig>,
+) -> io::Result<quinn::ServerConfig> {
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).map_err(io::Error::other)?));
     config.transport_config(transport);
     Ok(config)
 }
 
-/// Settings of the connecting end.
-pub(super) fn client_config(identity: &TlsIdentity, transport: Arc<quinn::TransportConfig>) -> io::Result<quinn::ClientConfig> {
+fn client(checks_name: bool) -> io::Result<rustls::ConfigBuilder<rustls::ClientConfig, WantsClientCert>> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut tls = rustls::ClientConfig::builder_with_provider(provider)
+    let servers = KeyOwner::new(&provider, checks_name);
+    let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(io::Error::other)?
-        .with_root_certificates(roots(identity)?)
-        .with_client_auth_cert(vec![identity.certificate.clone(), identity.authority.clone()], identity.key.clone_key())
+        .map_err(io::Error::other)?;
+    Ok(builder.dangerous().with_custom_certificate_verifier(servers))
+}
+
+/// TLS settings of the connecting end.
+pub(super) fn client_tls(identity: &TlsIdentity) -> io::Result<rustls::ClientConfig> {
+    let mut tls = client(true)?
+        .with_client_auth_cert(vec![identity.certificate.clone()], identity.key.clone_key())
         .map_err(io::Error::other)?;
     tls.alpn_protocols = vec![ALPN_MEMBER.to_vec()];
+    Ok(tls)
+}
+
+/// QUIC settings of a node that has no certificate yet. The caller must check the key of the node that it reaches.
+///
+/// # Errors
+/// If the TLS library refuses the settings.
+pub fn guest_config(protocol: &[u8]) -> io::Result<quinn::ClientConfig> {
+    let mut tls = client(false)?.with_no_client_auth();
+    tls.alpn_protocols = vec![protocol.to_vec()];
+    Ok(quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(io::Error::other)?)))
+}
+
+/// QUIC settings of the connecting end.
+pub(super) fn client_config(
+    tls: rustls::ClientConfig,
+    transport: Arc<quinn::TransportConfig>,
+) -> io::Result<quinn::ClientConfig> {
     let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(io::Error::other)?));
     config.transport_config(transport);
     Ok(config)

@@ -1,11 +1,22 @@
-//! A temporary certificate authority, for tests and the transport's benchmark.
+//! Identities of nodes, for tests and the transport's benchmark.
 
 use crate::ids::NodeId;
+use crate::shell::identity::{IdentityError, NodeKey};
 use crate::shell::transport::{TlsIdentity, node_name};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls_pki_types::PrivateKeyDer;
 
-/// An authority that lives as long as the test.
+/// Creates a node's identity.
+///
+/// # Errors
+/// If no key can be created.
+pub fn identity(cluster: [u8; 16], node: NodeId) -> Result<TlsIdentity, IdentityError> {
+    let key = NodeKey::create()?;
+    let certificate = key.certify(node, &cluster)?;
+    Ok(TlsIdentity { cluster, authority: None, certificate, key: PrivateKeyDer::Pkcs8(key.private().into()) })
+}
+
+/// The authority of a cluster from an earlier release, which signed the nodes' certificates.
 pub struct Authority {
     cluster: [u8; 16],
     certificate: rcgen::Certificate,
@@ -34,7 +45,7 @@ impl Authority {
         let params = CertificateParams::new(vec![node_name(node, &self.cluster)])?;
         Ok(TlsIdentity {
             cluster: self.cluster,
-            authority: self.certificate.der().clone(),
+            authority: Some(self.certificate.der().clone()),
             certificate: params.signed_by(&key, &self.issuer)?.der().clone(),
             key: PrivateKeyDer::Pkcs8(key.serialize_der().into()),
         })

@@ -1,0 +1,205 @@
+//! Meters: how often something happened, how many bytes it moved, and how long it took.
+//!
+//! Each layer declares its meters with [`meters!`](crate::meters). They are statics, so they count for the whole process, which is
+//! one node except in the simulator. `pulsar top` shows them.
+
+use serde::{Deserialize, Serialize};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Number of ranges of durations: four for each power of two, up to 67 s.
+const RANGES: usize = 4 * 26;
+
+/// Counts one kind of work.
+#[derive(Debug)]
+pub struct Meter {
+    layer: &'static str,
+    name: &'static str,
+    bytes: AtomicU64,
+    nanos: AtomicU64,
+    /// Number of pieces of work that are under way, and the sum of the moments at which they began.
+    running: AtomicU64,
+    began: AtomicU64,
+    /// How often the work took a time in each range.
+    times: [AtomicU64; RANGES],
+}
+
+/// Nanoseconds since the first call in this process.
+fn clock() -> u64 {
+    static START: OnceLock<Instant> = OnceLock::new();
+    let now = Instant::now();
+    u64::try_from(now.saturating_duration_since(*START.get_or_init(|| now)).as_nanos()).unwrap_or(u64::MAX)
+}
+
+impl Meter {
+    /// A meter that has counted nothing.
+    #[must_use]
+    pub const fn new(layer: &'static str, name: &'static str) -> Meter {
+        Meter {
+            layer,
+            name,
+            bytes: AtomicU64::new(0),
+            nanos: AtomicU64::new(0),
+            running: AtomicU64::new(0),
+            began: AtomicU64::new(0),
+            times: [const { AtomicU64::new(0) }; RANGES],
+        }
+    }
+
+    /// Starts to measure a piece of work. It ends when the result is dropped.
+    pub fn begin(&'static self) -> Running {
+        let since = clock();
+        self.began.fetch_add(since, Ordering::Relaxed);
+        self.running.fetch_add(1, Ordering::Relaxed);
+        Running { meter: self, since }
+    }
+
+    /// Counts bytes that the work has moved.
+    pub fn moved(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    fn ended(&self, took: Duration) {
+        self.nanos.fetch_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.times[range(took)].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The counts since the process started. The time includes that of work under way.
+    #[must_use]
+    pub fn read(&self) -> Reading {
+        let running = self.running.load(Ordering::Relaxed);
+        let under_way = running.saturating_mul(clock()).saturating_sub(self.began.load(Ordering::Relaxed));
+        Reading {
+            layer: self.layer.into(),
+            name: self.name.into(),
+            bytes: self.bytes.load(Ordering::Relaxed),
+            nanos: self.nanos.load(Ordering::Relaxed).saturating_add(under_way),
+            times: self.times.iter().map(|t| t.load(Ordering::Relaxed)).collect(),
+        }
+    }
+}
+
+/// Work that is under way.
+#[derive(Debug)]
+pub struct Running {
+    meter: &'static Meter,
+    since: u64,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.meter.running.fetch_sub(1, Ordering::Relaxed);
+        self.meter.began.fetch_sub(self.since, Ordering::Relaxed);
+        self.meter.ended(Duration::from_nanos(clock().saturating_sub(self.since)));
+    }
+}
+
+/// The range that a duration belongs to. Range `i` ends before `end(i)`.
+fn range(took: Duration) -> usize {
+    let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).clamp(1, 1 << 60);
+    let power = micros.ilog2();
+    // The two bits after the highest one divide each power of two.
+    let quarter = (micros << 2 >> power) & 3;
+    (4 * power as usize + quarter as usize).min(RANGES - 1)
+}
+
+/// The end of a range, in microseconds.
+fn end(range: usize) -> f64 {
+    let power = 1u64 << (range / 4);
+    power as f64 * (1.25 + 0.25 * (range % 4) as f64)
+}
+
+/// The counts of a meter, or their growth in an interval.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reading {
+    /// The layer that does the work.
+    pub layer: String,
+    /// The work.
+    pub name: String,
+    /// Bytes moved.
+    pub bytes: u64,
+    /// Sum of all durations, in nanoseconds.
+    pub nanos: u64,
+    /// How often the work took a time in each range.
+    pub times: Vec<u64>,
+}
+
+impl Reading {
+    /// The growth since an earlier reading of the same meter.
+    #[must_use]
+    pub fn since(&self, earlier: &Reading) -> Reading {
+        let times = self.times.iter().enumerate().map(|(i, t)| t.saturating_sub(earlier.times.get(i).copied().unwrap_or(0)));
+        Reading {
+            layer: self.layer.clone(),
+            name: self.name.clone(),
+            bytes: self.bytes.saturating_sub(earlier.bytes),
+            nanos: self.nanos.saturating_sub(earlier.nanos),
+            times: times.collect(),
+        }
+    }
+
+    /// How often the work was done.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.times.iter().sum()
+    }
+
+    /// The time in milliseconds within which this share of the work (0.99: all but 1 %) was done. At most a quarter too long.
+    #[must_use]
+    pub fn within_ms(&self, share: f64) -> f64 {
+        let wanted = (self.count() as f64 * share).ceil().max(1.0) as u64;
+        let mut counted = 0;
+        for (i, times) in self.times.iter().enumerate() {
+            counted += times;
+            if counted >= wanted {
+                return end(i) / 1000.0;
+            }
+        }
+        0.0
+    }
+}
+
+/// Declares the meters of a layer, and `ALL`, which lists them.
+#[macro_export]
+macro_rules! meters {
+    ($layer:literal: $($(#[$doc:meta])* $name:ident = $text:literal,)+) => {
+        $($(#[$doc])* pub(crate) static $name: $crate::shell::meter::Meter = $crate::shell::meter::Meter::new($layer, $text);)+
+        /// All meters of this layer, in the order in which reports show them.
+        pub static ALL: &[&$crate::shell::meter::Meter] = &[$(&$name),+];
+    };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_duration_ends_within_its_range() {
+        for micros in (0..5000).chain([65_535, 65_536, 1_000_000, 60_000_000]) {
+            let i = range(Duration::from_micros(micros));
+            let (from, to) = (if i == 0 { 1.0 } else { end(i - 1) }, end(i));
+            let micros = micros.max(1) as f64;
+            assert!(from <= micros && micros < to, "{micros} in {from}..{to}");
+        }
+        assert_eq!(range(Duration::from_secs(1 << 40)), RANGES - 1);
+    }
+
+    #[test]
+    fn readings_tell_what_happened_between_them() {
+        static METER: Meter = Meter::new("test", "work");
+        let took = |ms| METER.ended(Duration::from_millis(ms));
+        took(500);
+        let before = METER.read();
+        (0..98).for_each(|_| took(1));
+        took(90);
+        took(90);
+        METER.moved(4096);
+        let grown = METER.read().since(&before);
+        assert_eq!((grown.count(), grown.bytes, grown.nanos), (100, 4096, 278_000_000));
+        assert!((1.0..1.3).contains(&grown.within_ms(0.5)), "{}", grown.within_ms(0.5));
+        assert!((90.0..113.0).contains(&grown.within_ms(0.99)), "{}", grown.within_ms(0.99));
+        assert_eq!(Reading::default().within_ms(0.5), 0.0);
+    }
+}
