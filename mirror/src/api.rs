@@ -74,7 +74,7 @@ pub struct BlockWrite {
     pub block: BlockNo,
     /// The new tag.
     pub tag: Tag,
-    /// The new contents, 4096 bytes. `None` if only the tag changes because the block is freed.
+    /// The new contents, 4096 bytes. `None` if the block has none: it is freed, or reads as zeros.
     pub data: Option<Bytes>,
 }
 
@@ -83,8 +83,8 @@ pub struct BlockWrite {
 pub struct WriteGroup {
     /// The writes. No block occurs twice.
     pub writes: Vec<BlockWrite>,
-    /// The group holds file data for newly allocated blocks, and nothing durable points to these yet. So it may bypass
-    /// the log, and need not be atomic. Groups that are submitted later are still durable only after it.
+    /// The group holds file data that nothing durable shows yet. So it may bypass the log where the blocks have no contents, and
+    /// need not be atomic. Groups that are submitted later are still durable only after it.
     pub fresh_data: bool,
 }
 
@@ -96,7 +96,7 @@ impl WriteGroup {
 /// A block that was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRead {
-    /// Its contents; zeros if the block was never written or is free.
+    /// Its contents; zeros if it has none.
     pub data: Bytes,
     /// Its tag.
     pub tag: Tag,

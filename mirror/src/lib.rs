@@ -26,5 +26,6 @@ pub use api::{
 pub use events::{CopyStatus, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport};
 pub use format::{OpenError, format_disk};
 pub use shell::device::FileDevice;
+pub use shell::meters;
 pub use shell::mirror::{Mirror, MirrorOptions, OpenDisk, StartError};
 pub use shell::reader::{DiskReader, OfflineBlock};

@@ -439,9 +439,10 @@ impl DiskCore {
                     if applied { "written" } else { "left" },
                 );
                 // Contents go directly home only if they overwrite nothing durable there, and if no older contents are being written there.
+                let is_empty = now.is_some_and(|now| !now.has_data && !now.lost);
                 let direct = write.head.fresh_data
                     && !batch.contains_key(&addr)
-                    && !self.is_allocated(addr)
+                    && (is_empty || !self.is_allocated(addr))
                     && !self.overlay.contains_key(&addr)
                     && !self.writing_home.contains(&addr);
                 let mut in_log = false;

@@ -12,6 +12,7 @@ use crate::events::{MirrorEvent, show};
 use crate::format::{Checksum, block_checksum, digest};
 use crate::message::{Damage, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode, Writer};
 use crate::replica::counter;
+use crate::shell::meters;
 use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
 use crate::shell::tasks::{Tasks, parallel};
@@ -625,6 +626,8 @@ impl Mirrors for Client {
         if *self.closed.borrow() {
             return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
         }
+        let running = meters::WRITE.begin();
+        meters::WRITE.moved(group.writes.iter().filter_map(|w| w.data.as_ref()).map(Bytes::len).sum());
         // Digests are computed outside the lock, because they are the one long computation of a write.
         let digests = group.writes.iter().map(|w| w.data.as_ref().map(|d| digest(d))).collect();
         let (tx, rx) = oneshot::channel();
@@ -644,12 +647,19 @@ impl Mirrors for Client {
         if !lease {
             self.wake.notify_one();
         }
-        Box::pin(async move { rx.await.unwrap_or(Err(MirrorError::Shutdown)) })
+        Box::pin(async move {
+            let _running = running;
+            rx.await.unwrap_or(Err(MirrorError::Shutdown))
+        })
     }
 
     fn read(&self, blocks: Vec<BlockNo>) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
         let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
-        Box::pin(async move { client.read_blocks(blocks).await })
+        Box::pin(async move {
+            let _running = meters::READ.begin();
+            meters::READ.moved(blocks.len() * BLOCK_SIZE);
+            client.read_blocks(blocks).await
+        })
     }
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {

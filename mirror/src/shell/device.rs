@@ -7,8 +7,10 @@
 //! Excludes: the reaction to errors (`patient`, `disk`).
 
 use crate::api::BlockDevice;
+use crate::shell::meters::disks as meters;
 use crate::shell::patient::is_no_room;
 use bytes::Bytes;
+use cluster::shell::meter::Meter;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{File, OpenOptions};
@@ -191,9 +193,13 @@ impl FileDevice {
     fn run<T: Send + 'static>(
         &self,
         lane: usize,
+        meter: &'static Meter,
+        bytes: usize,
         job: impl FnOnce(&File) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'_, io::Result<T>> {
         Box::pin(async move {
+            let _running = meter.begin();
+            meter.moved(bytes);
             let ended = || io::Error::other("the disk's threads have ended");
             let lane = self.lanes.as_ref().map(|lanes| &lanes[lane]).ok_or_else(ended)?;
             let place = Arc::clone(&lane.free).acquire_owned().await.map_err(|_| ended())?;
@@ -259,7 +265,7 @@ impl BlockDevice for FileDevice {
             Ok(offset) => offset,
             Err(e) => return Box::pin(std::future::ready(Err(e))),
         };
-        self.run(READ, move |file| {
+        self.run(READ, &meters::READ, count * BLOCK_SIZE, move |file| {
             let mut pages = Aligned::zeroed(count);
             file.read_exact_at(pages.bytes_mut(), offset)?;
             Ok(Bytes::from_owner(pages))
@@ -273,7 +279,7 @@ impl BlockDevice for FileDevice {
             Ok(_) => return Box::pin(std::future::ready(Err(io::Error::new(io::ErrorKind::InvalidInput, "not whole blocks")))),
             Err(e) => return Box::pin(std::future::ready(Err(e))),
         };
-        self.run(WRITE, move |file| {
+        self.run(WRITE, &meters::WRITE, length, move |file| {
             // Direct I/O needs aligned memory, and blocks from the network are not aligned. So they are copied here once.
             let mut pages = Aligned::zeroed(length / BLOCK_SIZE);
             let mut to = pages.bytes_mut();
@@ -288,7 +294,7 @@ impl BlockDevice for FileDevice {
 
     fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
         let (has_lost, expected) = (Arc::clone(&self.has_lost), self.blocks * BLOCK_SIZE as u64);
-        self.run(WRITE, move |file| {
+        self.run(WRITE, &meters::FLUSH, 0, move |file| {
             if has_lost.load(Ordering::Acquire) {
                 return Err(io::Error::other("an earlier flush has failed"));
             }

@@ -5,6 +5,7 @@ pub(crate) mod clear;
 pub(crate) mod client;
 pub(crate) mod device;
 pub(crate) mod disk;
+pub mod meters;
 pub(crate) mod mirror;
 pub(crate) mod open;
 pub(crate) mod patient;

@@ -93,32 +93,57 @@ impl DiskReader {
         self.core.entry_from(bytes?, addr)
     }
 
-    /// Reads a block of a copy. `mirror` is needed for the checksum.
+    /// Reads neighbouring blocks of a copy, with one read if possible. `mirror` is needed for the checksum.
     ///
     /// # Errors
-    /// If the disk cannot be read, or the place is not on it.
-    pub async fn read(&mut self, mirror: MirrorId, base: u32, index: u32) -> io::Result<OfflineBlock> {
-        let addr = self.place(base, index, 1)?;
-        loop {
-            let (entry, pending) = match self.core.lookup(addr) {
-                Lookup::NeedTags(block) => {
-                    load_tags(&*self.device, &mut self.core, [block].into()).await;
+    /// If the place is not on the disk.
+    pub async fn read_run(&mut self, mirror: MirrorId, base: u32, first: u32, count: u32) -> io::Result<Vec<OfflineBlock>> {
+        let start = self.place(base, first, count)?;
+        let mut found = Vec::with_capacity(count as usize);
+        for addr in start..start + count {
+            found.push(self.find(addr).await);
+            self.core.evict_tags();
+        }
+        let is_home = |found: &Lookup| matches!(found, Lookup::Entry(entry, None) if entry.has_data);
+        let home = self.core.geometry.data_start + u64::from(start);
+        let run = match found.iter().filter(|found| is_home(found)).count() {
+            0 | 1 => None,
+            // If one sector is bad, the others are read singly.
+            _ => self.device.read(home, count as usize).await.ok(),
+        };
+        let mut blocks = Vec::with_capacity(count as usize);
+        for (i, found) in found.into_iter().enumerate() {
+            let is_home = is_home(&found);
+            let (entry, pending) = match found {
+                Lookup::Entry(entry, pending) => (entry, pending),
+                Lookup::Damaged(damage) => {
+                    blocks.push(OfflineBlock::Damaged { version: damage.version });
                     continue;
                 }
-                Lookup::Damaged(damage) => return Ok(OfflineBlock::Damaged { version: damage.version }),
-                Lookup::Entry(entry, pending) => (entry, pending),
+                Lookup::NeedTags(_) => return Err(io::Error::other("the disk's tags cannot be loaded")),
             };
-            self.core.evict_tags();
-            let home = self.core.geometry.data_start + u64::from(addr);
-            let data = match pending {
-                Some(data) => Some(data),
-                None if entry.has_data => match self.device.read(home, 1).await {
+            let data = match &run {
+                _ if !is_home => pending,
+                Some(run) => Some(run.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)),
+                None => match self.device.read(home + i as u64, 1).await {
                     Ok(data) => Some(data),
-                    Err(_) => return Ok(OfflineBlock::Damaged { version: entry.version }),
+                    Err(_) => {
+                        blocks.push(OfflineBlock::Damaged { version: entry.version });
+                        continue;
+                    }
                 },
-                None => None,
             };
-            return Ok(check(mirror, index, entry, data));
+            blocks.push(check(mirror, first + i as u32, entry, data));
+        }
+        Ok(blocks)
+    }
+
+    async fn find(&mut self, addr: u32) -> Lookup {
+        loop {
+            match self.core.lookup(addr) {
+                Lookup::NeedTags(block) => load_tags(&*self.device, &mut self.core, [block].into()).await,
+                found => return found,
+            }
         }
     }
 

@@ -139,11 +139,10 @@ async fn lives(seed: u64, blocks: u32, lives: u32) -> u64 {
         let mut reader = DiskReader::open(Arc::new(device.clone()), Some(CLUSTER)).await.unwrap();
         let tags = reader.tags(100, 0, blocks).await.unwrap();
         for (index, v) in &found {
-            let OfflineBlock::Good { data, tag, version } = reader.read(M, 100, *index).await.unwrap() else {
-                panic!("block {index} is damaged")
-            };
-            assert_eq!(value(&data), *v);
-            assert_eq!(tags[*index as usize], Some((tag, version)));
+            let run = reader.read_run(M, 100, *index, 1).await.unwrap();
+            let [OfflineBlock::Good { data, tag, version }] = &run[..] else { panic!("block {index}: {run:?}") };
+            assert_eq!(value(data), *v);
+            assert_eq!(tags[*index as usize], Some((*tag, *version)));
         }
         base = found;
         drop(tasks);

@@ -73,7 +73,11 @@ impl Run {
                     .map(|(i, v)| {
                         let mut w = write_to(MirrorId(m), *i, *v);
                         if *v == 0 {
-                            (w.data, w.tag) = (None, Tag::default());
+                            w.data = None;
+                            // Every other block is reserved instead of freed.
+                            if i % 2 == 0 {
+                                w.tag = Tag::default();
+                            }
                         }
                         w
                     })
