@@ -11,7 +11,7 @@
 //! node wants a token, or when `flush` is called.
 
 use bytes::Bytes;
-use cluster::BlockNo;
+use cluster::{BLOCK_SIZE, BlockNo};
 use mirror::Tag;
 use serde::{Deserialize, Serialize};
 use std::future::Future;
@@ -20,6 +20,11 @@ use std::time::Duration;
 
 /// Contents of a block: always 4096 bytes, and cheap to clone.
 pub type Block = Bytes;
+
+static ZERO_BLOCK: [u8; BLOCK_SIZE] = [0; BLOCK_SIZE];
+
+/// A block of zeros. All uses share its memory.
+pub const ZEROS: Block = Bytes::from_static(&ZERO_BLOCK);
 
 /// An object that a token protects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -113,6 +118,8 @@ pub enum After {
 pub enum Content {
     /// 4096 bytes.
     Data(Block),
+    /// The block is allocated and reads as zeros, but no zeros are written.
+    Zeros,
     /// The block is free from now on. It is allocated again only after this is durable.
     Free,
 }
@@ -122,7 +129,7 @@ pub enum Content {
 pub enum WriteClass {
     /// A structure: small, ordered, and written through the log.
     Metadata,
-    /// File data in a newly allocated block that nothing durable points to yet.
+    /// File data in a new or reserved block. No durable structure shows the data yet.
     FreshData,
     /// File data that replaces older data of the file.
     OverwrittenData,
@@ -224,6 +231,9 @@ pub trait Disk: Clone + Send + Sync + 'static {
 
     /// Like `acquire`, but returns `None` if that would involve another node or a wait.
     fn try_acquire(&self, wants: &[Want]) -> Option<Self::Tokens>;
+
+    /// Asks for tokens of inodes that an operation will probably want soon. Returns at once.
+    fn ask_ahead(&self, wants: &[Want]);
 
     /// Declares a new object: an inode in a block that `alloc` has just returned. Takes its token exclusively without
     /// asking anyone, because no other node can know the object. Does not wait, and may be called while holding tokens.

@@ -12,7 +12,8 @@ pub mod tokens;
 
 pub use api::{
     After, Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, Write,
-    WriteClass, WriteId,
+    WriteClass, WriteId, ZEROS,
 };
 pub use mirror::{Kind, Tag};
+pub use shell::meters;
 pub use shell::{Heed, Locks, LostLocks, Notices, Options, PulsarDisk, Sld, Status, TokenSet, with_last_known};

@@ -10,7 +10,7 @@
 //! Excludes: other nodes, the order of writes, the cost of anything.
 
 use crate::api::{
-    Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, WriteClass,
+    Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, WriteClass, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome};
 use crate::tokens::holder::Forgotten;
@@ -288,6 +288,8 @@ impl Disk for MemoryDisk {
         Ok(tokens)
     }
 
+    fn ask_ahead(&self, _: &[Want]) {}
+
     fn try_acquire(&self, wants: &[Want]) -> Option<MemoryTokens> {
         let mut tokens = MemoryTokens::default();
         for (object, mode) in Self::sorted(wants) {
@@ -369,7 +371,8 @@ impl Disk for MemoryDisk {
                 panic!("a write to block {}, which does not exist", write.block);
             };
             match &write.content {
-                Content::Data(data) => {
+                content @ (Content::Data(_) | Content::Zeros) => {
+                    let data = if let Content::Data(data) = content { data } else { &ZEROS };
                     assert_eq!(data.len(), BLOCK_SIZE, "a write of {} bytes to block {}", data.len(), write.block);
                     assert!(write.tag.kind != mirror::Kind::Free, "a write to {} with a tag that says free", write.block);
                     assert!(

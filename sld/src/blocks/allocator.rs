@@ -6,6 +6,10 @@
 //! Inodes and other structures use other regions than data, so that neither fragments the other's space. If this node can
 //! get no region for one of them, both share the regions that it has (`share`).
 //!
+//! Small files have their data in the mirror of their inode, so that one group of writes contains both, and their inode in the
+//! mirror of their directory. Directories and large files go to the *home* mirrors in turn, which have a copy on this node. So
+//! the disks share the work, and this node can read the files without the network.
+//!
 //! Invariants:
 //! - A block is given out only if it is free on the disks, its region is leased here, and it is not `busy`.
 //! - A block is `busy` if a node had a token on it as an inode, or had it reserved, when the region was leased.
@@ -24,6 +28,9 @@ use std::ops::Range;
 
 /// Maximum number of regions to keep for each use. Beyond that, the regions with the fewest free blocks go back.
 pub const REGIONS_MAX: usize = 8;
+/// Maximum number of mirrors that directories and large files take turns between. The node keeps a region for data in each,
+/// and one for structures once it has created a directory there.
+const HOMES_MAX: usize = REGIONS_MAX / 2;
 /// A use with fewer free blocks than this gets another region.
 const LOW: u32 = 512;
 /// If a run of data must be shorter than requested, it has at least this many blocks, while any region has such runs.
@@ -175,6 +182,13 @@ pub struct Allocator {
     shared: bool,
     /// Mirrors that cannot be written to now. None of their blocks is given out.
     away: BTreeSet<MirrorId>,
+    /// Mirrors with a copy on this node, or all if there is none. New directories and large files take turns between the first
+    /// ones (`HOMES_MAX`).
+    homes: Vec<MirrorId>,
+    /// Counts the turns of each use.
+    turns: [u32; 2],
+    /// The home whose turn it was for a directory, although this node has no region for structures there.
+    unready: Option<MirrorId>,
     next_load: u64,
 }
 
@@ -189,10 +203,23 @@ fn join(region: RegionId, i: u32) -> BlockNo {
 impl Allocator {
     /// Allocates up to `count` blocks: from `near` on if it is free, otherwise close to it. Returns `None` if no region
     /// for this use has free blocks.
-    pub fn alloc(&mut self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
+    pub fn alloc(&mut self, use_: Use, mut near: Option<BlockNo>, count: u32) -> Option<Extent> {
         let count = count.clamp(1, REGION_BLOCKS);
         // If data is allocated after other data, a file grows.
         let end = near.map(split).filter(|(id, _)| use_ == Use::Data && self.use_of(*id) == Some(Use::Data));
+        let begins_somewhere = match use_ {
+            // A large file begins, or has reached the end of its region.
+            Use::Data => end.is_none() && count >= RUN_MIN,
+            // A directory begins.
+            Use::Meta => near.is_none(),
+        };
+        if begins_somewhere && let Some(home) = self.next_home(use_) {
+            if self.free_at(use_, home) >= count {
+                near = Some(BlockNo::new(home, u32::MAX));
+            } else if use_ == Use::Meta {
+                self.unready = Some(home);
+            }
+        }
         let before = self.growing.iter().position(|g| end == Some((g.region, g.kept.start)));
         let before = before.and_then(|i| self.growing.remove(i));
         let mut found = self.choose(use_, near, count, true);
@@ -212,6 +239,17 @@ impl Allocator {
             }
         }
         Some(self.take(id, at, n))
+    }
+
+    /// Chooses homes evenly, but not strictly in turn. Programs that create directories in groups would otherwise put the same
+    /// one of each group into the same mirror.
+    fn next_home(&mut self, use_: Use) -> Option<MirrorId> {
+        let turn = &mut self.turns[use_ as usize];
+        *turn = turn.wrapping_add(1);
+        // Multiples of the golden ratio, modulo 1, are spread evenly.
+        let place = turn.wrapping_mul(0x9e37_79b9);
+        let homes = self.homes.len().min(HOMES_MAX) as u64;
+        self.homes.get(((u64::from(place) * homes) >> 32) as usize).copied()
     }
 
     fn kept(&self, id: RegionId) -> Vec<Range<u32>> {
@@ -251,9 +289,41 @@ impl Allocator {
         longest
     }
 
-    /// Sets the mirrors that cannot be written to now.
-    pub fn set_away(&mut self, away: BTreeSet<MirrorId>) {
+    /// Sets the mirrors that cannot be written to now, and those that directories and large files take turns between.
+    pub fn set_mirrors(&mut self, away: BTreeSet<MirrorId>, homes: &[MirrorId]) {
         self.away = away;
+        self.homes.retain(|home| homes.contains(home));
+        let new: Vec<MirrorId> = homes.iter().copied().filter(|home| !self.homes.contains(home)).collect();
+        self.homes.extend(new);
+    }
+
+    /// Records that this node has asked for a region in a mirror. If it got none, the next home takes the mirror's place until
+    /// `set_mirrors`.
+    pub fn tried(&mut self, use_: Use, mirror: Option<MirrorId>) {
+        let Some(mirror) = mirror else { return };
+        let got_none = match use_ {
+            Use::Meta => self.unready.take_if(|unready| *unready == mirror).is_some() && self.free_at(use_, mirror) == 0,
+            Use::Data => self.bare_home() == Some(mirror),
+        };
+        if got_none {
+            self.homes.retain(|home| *home != mirror);
+        }
+    }
+
+    /// Number of free blocks that this node knows in a mirror.
+    fn free_at(&self, use_: Use, mirror: MirrorId) -> u32 {
+        let regions = self.regions.range((mirror, 0)..=(mirror, u32::MAX));
+        regions.filter(|(id, r)| r.use_ == use_ && self.is_usable(**id, r)).map(|(_, r)| r.free).sum()
+    }
+
+    /// A home mirror in which this node has no region for data.
+    fn bare_home(&self) -> Option<MirrorId> {
+        let is_loading = |home: MirrorId| self.regions.range((home, 0)..=(home, u32::MAX)).any(|(_, r)| r.loading.is_some());
+        self.homes
+            .iter()
+            .take(HOMES_MAX)
+            .copied()
+            .find(|home| !self.away.contains(home) && self.free_at(Use::Data, *home) < LOW && !is_loading(*home))
     }
 
     /// Whether some mirrors cannot be written to now.
@@ -512,14 +582,19 @@ impl Allocator {
         self.regions.get(&id).map(|r| r.use_)
     }
 
-    /// Returns a use that is short of free blocks, if there is one.
+    /// Returns a use that is short of free blocks, and the mirror in which to lease a region for it. `near`: where the last blocks
+    /// were allocated.
     #[must_use]
-    pub fn short(&self) -> Option<Use> {
+    pub fn short(&self, near: Option<MirrorId>) -> Option<(Use, Option<MirrorId>)> {
         let within_reach = || self.regions.iter().filter(|(id, _)| !self.away.contains(&id.0)).map(|(_, r)| r);
-        [Use::Meta, Use::Data].into_iter().find(|u| {
+        let short = [Use::Meta, Use::Data].into_iter().find(|u| {
             let free: u32 = within_reach().filter(|r| r.use_ == *u && !r.closed).map(|r| r.free).sum();
             free < LOW && !within_reach().any(|r| r.use_ == *u && r.loading.is_some())
-        })
+        });
+        short
+            .map(|use_| (use_, near))
+            .or_else(|| self.unready.map(|home| (Use::Meta, Some(home))))
+            .or_else(|| self.bare_home().map(|home| (Use::Data, Some(home))))
     }
 
     /// Whether a region is leased.
@@ -590,10 +665,10 @@ impl Allocator {
         self.regions.values().map(|r| u64::from(r.free)).sum()
     }
 
-    /// Forgets everything except the mirrors out of reach. Call this when the node has lost its tokens.
+    /// Forgets everything except what is known of the mirrors. Call this when the node has lost its tokens.
     pub fn reset(&mut self) {
-        let away = std::mem::take(&mut self.away);
-        *self = Allocator { next_load: self.next_load, away, ..Allocator::default() };
+        let (away, homes) = (std::mem::take(&mut self.away), std::mem::take(&mut self.homes));
+        *self = Allocator { next_load: self.next_load, away, homes, ..Allocator::default() };
     }
 
     /// Panics if an invariant is broken.
@@ -734,12 +809,56 @@ mod tests {
         let other = (MirrorId(2), 0);
         let load = allocator.leased(other, Use::Meta, &[]);
         assert!(allocator.loaded(other, load, REGION_BLOCKS, &[!0; WORDS]));
-        allocator.set_away(BTreeSet::from([MirrorId(1)]));
+        allocator.set_mirrors(BTreeSet::from([MirrorId(1)]), &[]);
         assert_eq!(allocator.alloc(Use::Meta, Some(near), 1).unwrap().start.mirror, MirrorId(2));
         assert_eq!(allocator.alloc(Use::Data, Some(near), 1), None);
-        assert_eq!(allocator.short(), Some(Use::Data));
-        allocator.set_away(BTreeSet::new());
+        assert_eq!(allocator.short(None), Some((Use::Data, None)));
+        allocator.set_mirrors(BTreeSet::new(), &[]);
         assert_eq!(allocator.alloc(Use::Meta, Some(near), 1).unwrap().start.mirror, MirrorId(1));
+    }
+
+    #[test]
+    fn large_files_take_turns_between_homes() {
+        let mut allocator = lease_both();
+        let homes = [MirrorId(1), MirrorId(2)];
+        allocator.set_mirrors(BTreeSet::new(), &homes);
+        assert_eq!(allocator.short(None), Some((Use::Data, Some(MirrorId(2)))));
+        let load = allocator.leased((MirrorId(2), 0), Use::Data, &[]);
+        assert_eq!(allocator.short(None), None, "it is being leased");
+        assert!(allocator.loaded((MirrorId(2), 0), load, REGION_BLOCKS, &[!0; WORDS]));
+        let inode = allocator.alloc(Use::Meta, None, 1).unwrap().start;
+        let mut begin = |count| {
+            let first = allocator.alloc(Use::Data, Some(inode), count).unwrap();
+            let second = allocator.alloc(Use::Data, Some(after(first)), count).unwrap();
+            assert_eq!(second.start, after(first), "the file goes on where it is");
+            first.start.mirror
+        };
+        let large: BTreeSet<MirrorId> = [begin(256), begin(256)].into();
+        assert_eq!(large, BTreeSet::from(homes));
+        assert_eq!([begin(4), begin(4)], [MirrorId(1); 2], "small files stay with their inode");
+    }
+
+    #[test]
+    fn directories_take_turns_between_homes() {
+        let mut allocator = lease_both();
+        let homes = [MirrorId(1), MirrorId(2)];
+        allocator.set_mirrors(BTreeSet::new(), &homes);
+        let load = allocator.leased((MirrorId(2), 0), Use::Data, &[]);
+        assert!(allocator.loaded((MirrorId(2), 0), load, REGION_BLOCKS, &[!0; WORDS]));
+        assert_eq!(allocator.short(None), None);
+        let make = |allocator: &mut Allocator| allocator.alloc(Use::Meta, None, 1).unwrap().start;
+        assert_eq!([make(&mut allocator).mirror, make(&mut allocator).mirror], [MirrorId(1); 2]);
+        // It was the second home's turn, so the node leases a region there.
+        assert_eq!(allocator.short(None), Some((Use::Meta, Some(MirrorId(2)))));
+        let load = allocator.leased((MirrorId(2), 1), Use::Meta, &[]);
+        assert!(allocator.loaded((MirrorId(2), 1), load, 2 * REGION_BLOCKS, &[!0; WORDS]));
+        allocator.tried(Use::Meta, Some(MirrorId(2)));
+        assert_eq!(allocator.short(None), None);
+        let dirs = [make(&mut allocator), make(&mut allocator)];
+        assert_eq!(BTreeSet::from(dirs.map(|dir| dir.mirror)), BTreeSet::from(homes));
+        for dir in dirs {
+            assert_eq!(allocator.alloc(Use::Meta, Some(dir), 1).unwrap().start.mirror, dir.mirror, "files stay with it");
+        }
     }
 
     #[test]

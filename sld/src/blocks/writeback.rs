@@ -28,8 +28,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of blocks in one group of fresh data: 1 MiB.
 pub const FRESH_RUN: usize = 256;
+/// A run of fresh data with up to this many blocks is logged like other contents, and joins the next group of its mirror if it
+/// can. The disk writes it twice, but flushes once instead of twice.
+const FRESH_LOGGED: usize = 16;
 /// Number of bytes that a freed block counts as, so that frees are limited as well.
 const FREE_BYTES: usize = 128;
+/// Number of bytes that a reserved block counts as. Everything that must come after the block waits until it is durable.
+const RESERVED_BYTES: usize = 1024;
 /// The lowest level of versions that wait for a mirror out of reach. All other levels are below it, so that nothing else waits.
 const FAR: u64 = 1 << 40;
 
@@ -78,6 +83,7 @@ impl Version {
     fn bytes(&self) -> usize {
         match self.content {
             Content::Data(_) => BLOCK_SIZE,
+            Content::Zeros => RESERVED_BYTES,
             Content::Free => FREE_BYTES,
         }
     }
@@ -87,7 +93,7 @@ impl Version {
     }
 
     fn is_data(&self) -> bool {
-        self.class != WriteClass::Metadata && matches!(self.content, Content::Data(_))
+        self.class != WriteClass::Metadata && self.content != Content::Free
     }
 }
 
@@ -678,17 +684,15 @@ impl WriteBack {
     /// Returns the groups that can be submitted now. The caller must submit them, in this order.
     pub fn pump(&mut self) -> Vec<Submission> {
         let mut out = Vec::new();
-        let mut run: Vec<VersionId> = Vec::new();
-        let fresh = std::mem::take(&mut self.fresh);
-        for (block, id) in fresh {
-            let mirror = run.first().and_then(|f| self.versions.get(f)).map(|v| v.block.mirror);
-            if mirror.is_some_and(|m| m != block.mirror) || run.len() >= FRESH_RUN {
-                self.submit(std::mem::take(&mut run), true, &mut out);
+        // The last run of fresh data for each mirror.
+        let mut runs: BTreeMap<MirrorId, Vec<VersionId>> = BTreeMap::new();
+        for (block, id) in std::mem::take(&mut self.fresh) {
+            let run = runs.entry(block.mirror).or_default();
+            if run.len() >= FRESH_RUN {
+                let full = std::mem::take(run);
+                self.submit(full, true, &mut out);
             }
-            run.push(id);
-        }
-        if !run.is_empty() {
-            self.submit(run, true, &mut out);
+            runs.entry(block.mirror).or_default().push(id);
         }
         let mirrors: Vec<MirrorId> = self.queue.keys().copied().collect();
         for mirror in mirrors {
@@ -696,16 +700,34 @@ impl WriteBack {
                 if !set.iter().all(|id| self.ready(*id)) {
                     break;
                 }
-                let ids: Vec<VersionId> = set.iter().copied().collect();
+                let mut ids: Vec<VersionId> = set.iter().copied().collect();
                 for id in &ids {
                     if let Some((key, class)) = self.versions.get(id).map(Version::key) {
                         self.unqueue(*id, key, class);
                     }
                 }
+                match runs.remove(&mirror) {
+                    Some(run) if self.can_join(&run, &ids) => ids.extend(run),
+                    Some(run) => self.submit(run, true, &mut out),
+                    None => {}
+                }
                 self.submit(ids, false, &mut out);
             }
         }
+        for run in runs.into_values() {
+            self.submit(run, true, &mut out);
+        }
         out
+    }
+
+    /// Whether fresh data can be in the same group as other versions. Then both need one flush instead of two.
+    fn can_join(&self, fresh: &[VersionId], others: &[VersionId]) -> bool {
+        // A group has at most one version of a block.
+        let is_only = |id: &VersionId| {
+            let chain = self.versions.get(id).and_then(|v| self.chains.get(&v.block));
+            chain.is_none_or(|chain| chain.len() == 1)
+        };
+        fresh.len() <= FRESH_LOGGED && fresh.len() + others.len() <= WriteGroup::BLOCKS_MAX && fresh.iter().all(is_only)
     }
 
     /// Whether no version in another mirror must become durable first.
@@ -722,7 +744,8 @@ impl WriteBack {
             })
     }
 
-    fn submit(&mut self, ids: Vec<VersionId>, fresh_data: bool, out: &mut Vec<Submission>) {
+    fn submit(&mut self, ids: Vec<VersionId>, is_fresh: bool, out: &mut Vec<Submission>) {
+        let fresh_data = is_fresh && ids.len() > FRESH_LOGGED;
         let ticket = Ticket(self.id());
         let mut writes = Vec::with_capacity(ids.len());
         let mut mirror = MirrorId(0);
@@ -732,6 +755,7 @@ impl WriteBack {
                 mirror = v.block.mirror;
                 let (tag, data) = match &v.content {
                     Content::Data(block) => (v.tag, Some(block.clone())),
+                    Content::Zeros => (v.tag, None),
                     Content::Free => (Tag::default(), None),
                 };
                 writes.push(BlockWrite { block: v.block, tag, data });
@@ -775,6 +799,8 @@ impl WriteBack {
             if !self.chains.contains_key(&v.block) {
                 match v.content {
                     Content::Data(data) => settled.clean.push((v.block, v.object, data)),
+                    // Such blocks are rarely read, so they must not displace others from the cache.
+                    Content::Zeros => {}
                     Content::Free => settled.freed.push((v.block, v.object)),
                 }
             }

@@ -4,8 +4,11 @@
 //! task hands groups to the mirrors, because their order matters.
 
 use super::losses::Losses;
+use super::meters;
 use super::node::Node;
-use crate::api::{Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want};
+use crate::api::{
+    Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, ZEROS,
+};
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
 use crate::blocks::writeback::{FlushId, Settled, Ticket, WriteBack};
@@ -253,6 +256,7 @@ impl DiskShared {
 
     /// Gives up a token that another node wants, and that has no users any more.
     pub(super) fn revoke(self: &Arc<Self>, object: ObjectId, keep: Option<Mode>, generation: u64) {
+        let running = meters::GIVE_UP.begin();
         let mut wait = Duration::ZERO;
         let flush = if let ObjectId::Region(mirror, n) = object {
             let mut state = self.state.lock();
@@ -270,6 +274,7 @@ impl DiskShared {
         }
         let (disk, until) = (self.clone(), tokio::time::Instant::now() + wait);
         self.node.spawn(async move {
+            let _running = running;
             let durable = match flush {
                 Some(done) => done.await.is_ok(),
                 None => true,
@@ -350,6 +355,7 @@ impl DiskShared {
             self.begin_flush(state, targets)
         });
         let done = done.await;
+        let running = done.is_some().then(|| meters::cache::FLUSH.begin());
         if let Some(done) = done
             && done.await.is_err()
         {
@@ -363,6 +369,7 @@ impl DiskShared {
             }
             lost = true;
         }
+        drop(running);
         if lost { Err(DiskError::Lost) } else { Ok(()) }
     }
 
@@ -565,6 +572,11 @@ impl Disk for PulsarDisk {
         let node = &self.shared.node;
         'again: loop {
             let generation = node.wait_serving().await?;
+            let shared: Vec<Want> = wants.iter().copied().filter(|want| want.1 == Mode::Shared).collect();
+            if shared.len() > 1 {
+                // The requests travel together, although this operation takes the tokens one after the other.
+                self.ask_ahead(&shared);
+            }
             let mut tokens = TokenSet { disk: self.shared.clone(), generation, held: Vec::with_capacity(wants.len()) };
             for (object, mode) in &wants {
                 if node.wait_token(*object, *mode, generation).await.is_none() {
@@ -581,6 +593,10 @@ impl Disk for PulsarDisk {
 
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
         self.try_tokens(&sorted(wants))
+    }
+
+    fn ask_ahead(&self, wants: &[Want]) {
+        self.shared.node.step(|t, now, step| t.with(now, step, |h, out| h.ask_ahead(wants, out)));
     }
 
     fn adopt(&self, object: ObjectId) -> TokenSet {
@@ -799,7 +815,7 @@ impl State {
     pub(super) fn local(&mut self, object: ObjectId, block: BlockNo) -> Option<Block> {
         match self.wb.newest(block) {
             Some(Content::Data(data)) => Some(data.clone()),
-            Some(Content::Free) => Some(super::fetch::zeros()),
+            Some(Content::Zeros | Content::Free) => Some(ZEROS),
             None => self.cache.get(object, block),
         }
     }

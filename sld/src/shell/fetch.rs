@@ -1,9 +1,9 @@
 //! Fetches blocks that are not in memory.
 
 use super::disk::{DiskShared, Fetched};
+use super::meters::cache as meters;
 use crate::api::{Block, DiskError, ObjectId};
 use crate::blocks::cache::FetchId;
-use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
 use mirror::{BlockRead, Kind, MirrorError};
 use std::sync::Arc;
@@ -11,12 +11,6 @@ use tokio::sync::oneshot;
 
 /// Maximum number of blocks in one request.
 const REQUEST_BLOCKS: usize = 256;
-
-/// The contents of a block that was never written.
-pub(super) fn zeros() -> Block {
-    static ZEROS: [u8; BLOCK_SIZE] = [0; BLOCK_SIZE];
-    Bytes::from_static(&ZEROS)
-}
 
 /// Converts a mirror's error for the file system.
 pub(super) fn disk_error(error: MirrorError) -> DiskError {
@@ -45,6 +39,8 @@ impl DiskShared {
     fn fetch(self: &Arc<Self>, object: ObjectId, wanted: Vec<(BlockNo, FetchId)>) {
         let disk = self.clone();
         self.node.spawn(async move {
+            let _running = meters::FETCH.begin();
+            meters::FETCH.moved(wanted.len() * BLOCK_SIZE);
             let blocks: Vec<BlockNo> = wanted.iter().map(|w| w.0).collect();
             let many = disk.node.mirrors.read(blocks).await;
             let mut results: Vec<Result<Block, DiskError>> = Vec::with_capacity(wanted.len());

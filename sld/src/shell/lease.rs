@@ -60,29 +60,42 @@ impl DiskShared {
         }
         let (extent, short) = {
             let mut state = self.state.lock();
-            (state.allocator.alloc(use_, near, count)?, state.allocator.short())
+            let extent = state.allocator.alloc(use_, near, count)?;
+            (extent, state.allocator.short(near.map(|n| n.mirror)))
         };
-        if let Some(use_) = short
+        if let Some((use_, mirror)) = short
             && self.leasing.try_lock().is_ok()
         {
             // This leases ahead of need, and only regions that no other node has.
             let disk = self.clone();
             self.node.spawn(async move {
                 let Ok(_one) = disk.leasing.try_lock() else { return };
-                let _ = disk.lease_one(use_, near.map(|n| n.mirror), &[false], false).await;
+                let _ = disk.lease_one(use_, mirror, &[false], false).await;
+                disk.state.lock().allocator.tried(use_, mirror);
                 disk.give_back_surplus();
             });
         }
         Some(extent)
     }
 
-    /// Updates which mirrors can be written to.
+    /// Updates which mirrors can be written to, and which this node prefers: those with a copy here, or else all.
     pub(super) fn look_around(&self, config: &Config) {
         let mirrors = config.filesystems.get(&self.fs).into_iter().flat_map(|fs| &fs.mirrors);
-        let away: BTreeSet<MirrorId> = mirrors.copied().filter(|mirror| !is_within_reach(config, *mirror)).collect();
+        let away: BTreeSet<MirrorId> = mirrors.clone().copied().filter(|mirror| !is_within_reach(config, *mirror)).collect();
+        let me = self.node.cluster.local();
+        let is_here = |mirror: &MirrorId| {
+            config.mirrors.get(mirror).is_some_and(|info| info.members.iter().any(|m| config.node_of(m.disk) == Some(me)))
+        };
+        let mut homes: Vec<MirrorId> = mirrors.clone().copied().filter(is_here).collect();
+        if homes.is_empty() {
+            homes = mirrors.copied().collect();
+        }
+        // Nodes begin with different mirrors.
+        let first = me.0 as usize % homes.len().max(1);
+        homes.rotate_left(first);
         let mut state = self.state.lock();
         state.wb.set_away(away.clone());
-        state.allocator.set_away(away);
+        state.allocator.set_mirrors(away, &homes);
     }
 
     pub(super) async fn alloc(self: &Arc<Self>, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {

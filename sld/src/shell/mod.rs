@@ -5,6 +5,7 @@ mod fetch;
 mod lease;
 mod locks;
 mod losses;
+pub mod meters;
 mod node;
 mod notices;
 

@@ -4,6 +4,7 @@
 //! so that replies to a master always agree with the allocator.
 
 use super::disk::{DiskShared, PulsarDisk};
+use super::meters;
 use crate::api::{DiskError, Mode, ObjectId};
 use crate::blocks::allocator::Question;
 use crate::tokens::holder::{Event, WaiterId};
@@ -231,6 +232,7 @@ impl Node {
                 });
             }
         }
+        let _running = meters::WAIT.begin();
         let (tx, admitted) = oneshot::channel();
         let waiter = self.step_state(|s, now, step| {
             if s.tokens.holder.generation() != generation {
@@ -423,6 +425,12 @@ impl Sld {
         let _ = tokio::time::timeout(GOODBYE, give_up).await;
         self.node.stop();
         result
+    }
+
+    /// How often a node (the first) had to wait until another one gave up a token that this node manages.
+    #[must_use]
+    pub fn waits(&self) -> Vec<(NodeId, NodeId, u64)> {
+        self.node.look(|t| t.waits().iter().map(|((waits, held), times)| (*waits, *held, *times)).collect())
     }
 
     /// Number of objects that this node's token master knows.

@@ -128,6 +128,11 @@ impl Entry {
         self.readers > 0 || self.writer
     }
 
+    /// Whether nothing uses the token, and nothing is about to happen to it.
+    fn is_quiet(&self) -> bool {
+        !self.used() && self.queue.is_empty() && self.asked.is_none() && self.revoke.is_none() && self.flushing.is_none()
+    }
+
     fn fits(&self, mode: Mode) -> bool {
         self.held.is_some_and(|h| h >= mode)
             && !self.writer
@@ -272,6 +277,26 @@ impl Holder {
         waiter
     }
 
+    /// Asks for tokens of inodes for which operations will wait soon. Nothing uses them yet, so this node gives them up at once if
+    /// another one wants them.
+    pub fn ask_ahead(&mut self, wants: &[(ObjectId, Mode)], out: &mut Out) {
+        for (object, mode) in wants {
+            let ObjectId::Inode(packed) = object else { continue };
+            let block = BlockNo::unpack(*packed);
+            // `poll` first has to decide about inodes that this node may be about to adopt.
+            let is_undecided = self.reserved.contains(&block) || self.held(region_of(block)).is_some();
+            if self.zombies > 0 || is_undecided {
+                continue;
+            }
+            let e = self.objects.entry(*object).or_default();
+            if e.is_quiet() && e.held < Some(*mode) {
+                (e.asked, e.steal) = (Some(*mode), true);
+                self.idle.pop(object);
+                self.send(*object, Msg::Request { object: *object, mode: *mode, steal: true }, out);
+            }
+        }
+    }
+
     /// Removes a waiter that was not admitted.
     pub fn cancel(&mut self, object: ObjectId, waiter: WaiterId, out: &mut Out) {
         if let Some(e) = self.objects.get_mut(&object) {
@@ -347,8 +372,7 @@ impl Holder {
     /// Drops an unused exclusive token at once, because its inode no longer exists. Nothing of the inode may be dirty.
     pub fn forget(&mut self, object: ObjectId, out: &mut Out) -> Forgotten {
         let Some(e) = self.objects.get(&object) else { return Forgotten::Absent };
-        let quiet = !e.used() && e.queue.is_empty() && e.asked.is_none() && e.revoke.is_none() && e.flushing.is_none();
-        if !quiet || e.held != Some(Mode::Exclusive) {
+        if !e.is_quiet() || e.held != Some(Mode::Exclusive) {
             return Forgotten::Kept;
         }
         let (seq, untold) = (e.seq, e.untold);
@@ -593,7 +617,7 @@ impl Holder {
             self.send(object, Msg::Request { object, mode, steal: true }, out);
             return;
         }
-        let quiet = !e.used() && e.queue.is_empty() && e.asked.is_none() && e.revoke.is_none() && e.flushing.is_none();
+        let quiet = e.is_quiet();
         if quiet && e.held.is_none() {
             self.objects.remove(&object);
             self.idle.pop(&object);
@@ -747,6 +771,32 @@ impl Holder {
 mod tests {
     use super::*;
     use cluster::{Epoch, Incarnation};
+
+    #[test]
+    fn tokens_asked_ahead_need_no_wait() {
+        let master = NodeId(1);
+        let wants: Vec<_> = (7..9).map(|index| (ObjectId::Inode(index), Mode::Shared)).collect();
+        let membership = Membership { epoch: Epoch(1), up: [(master, Incarnation(1))].into() };
+        let mut history = History::default();
+        history.push(membership.clone());
+        let (mut holder, mut out) = (Holder::new(10), Out::default());
+        holder.epoch(&membership, &history, &mut out);
+        holder.reassert(&mut out);
+        out = Out::default();
+        holder.ask_ahead(&wants, &mut out);
+        holder.ask_ahead(&wants, &mut out);
+        assert_eq!(out.sends.len(), 2, "one request for each");
+        for (object, mode) in &wants {
+            let grant = Msg::Grant { object: *object, mode: *mode, seq: 1, open_elsewhere: false, busy: Vec::new() };
+            holder.receive(master, grant, &mut out);
+            holder.check_invariants();
+        }
+        assert!(holder.try_acquire(&wants) && out.events.is_empty());
+        // An idle token goes at once when another node wants it.
+        wants.iter().for_each(|(object, mode)| holder.done(0, *object, *mode, &mut out));
+        holder.receive(master, Msg::Revoke { object: wants[0].0, seq: 1, keep: None }, &mut out);
+        assert_eq!(out.events, [Event::Revoke { object: wants[0].0, keep: None, generation: 0 }]);
+    }
 
     #[test]
     fn new_masters_reasons_precede_revocations() {

@@ -146,6 +146,8 @@ pub struct Master {
     /// Members whose assertions of this epoch are not complete yet.
     awaiting: BTreeSet<NodeId>,
     parts: BTreeMap<NodeId, Parts>,
+    /// How often a node (the first) had to wait until another one gave up a token.
+    waits: BTreeMap<(NodeId, NodeId), u64>,
     /// Number of the last grant when a node was asked to assert everything. The node's reply may not include later grants.
     asked_at: BTreeMap<NodeId, u64>,
 }
@@ -389,6 +391,7 @@ impl Master {
                 let keep = (first.mode == Mode::Shared).then_some(Mode::Shared);
                 for (n, h) in entry.holders.0.iter_mut().filter(|(n, h)| stands(n, h) && !h.revoking) {
                     h.revoking = true;
+                    *self.waits.entry((first.node, *n)).or_default() += 1;
                     out.push((*n, Msg::Revoke { object, seq: h.seq, keep }));
                 }
                 break;
@@ -441,6 +444,12 @@ impl Master {
                 self.objects.remove(&object);
             }
         }
+    }
+
+    /// How often a node (the first) had to wait until another one gave up a token of this master.
+    #[must_use]
+    pub fn waits(&self) -> &BTreeMap<(NodeId, NodeId), u64> {
+        &self.waits
     }
 
     /// Number of objects that the master knows.

@@ -282,6 +282,12 @@ impl Tokens {
         self.serving
     }
 
+    /// See [`Master::waits`](master::Master::waits).
+    #[must_use]
+    pub fn waits(&self) -> &BTreeMap<(NodeId, NodeId), u64> {
+        self.master.waits()
+    }
+
     /// Number of objects that this node's master knows.
     #[must_use]
     pub fn mastered(&self) -> usize {

@@ -1,0 +1,18 @@
+//! This layer counts these kinds of work.
+
+cluster::meters! { "tokens":
+    /// Operations that need a token from its master, until they have it. Other nodes may have to give it up first.
+    WAIT = "wait for a token",
+    /// Tokens that another node wants, until this node has flushed what they protect and given them up.
+    GIVE_UP = "give up a token",
+}
+
+/// The block cache counts these.
+pub mod cache {
+    cluster::meters! { "cache":
+        /// Blocks that are not in memory.
+        FETCH = "fetch missing blocks",
+        /// Calls that wait until dirty blocks are durable, as `fsync` does.
+        FLUSH = "wait for a flush",
+    }
+}
