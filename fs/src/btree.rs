@@ -232,6 +232,107 @@ pub async fn blocks<D: Disk>(source: Source<'_, D>, inode: &Inode, max: usize) -
     Ok(found)
 }
 
+/// Maximum number of damaged nodes that one call of `mend` replaces.
+const MEND_MAX: usize = 32;
+
+/// Reads a child of an inner node. Returns `None` if the child is damaged.
+async fn readable<D: Disk>(source: Source<'_, D>, inode: &Inode, parent: &Step, index: usize) -> Result<Option<Step>> {
+    let block = child_of(&parent.node, index, parent.block.unwrap_or(inode.ino.block()))?;
+    let low = if index == 0 { parent.low } else { parent.node.key(index) };
+    let high = if index + 1 < parent.node.len() { Some(parent.node.key(index + 1)) } else { parent.high };
+    let child = match source.read(inode.object(), block).await {
+        Ok(bytes) => decode_block(&bytes, block, inode),
+        Err(error) => Err(error),
+    };
+    match child {
+        Ok(mut node) if node.level() + 1 == parent.node.level() => {
+            if let Some(high) = high {
+                node.truncate(high);
+            }
+            Ok(Some(Step { block: Some(block), node, index, low, high }))
+        }
+        Err(error) if !error.is_damage() || matches!(error, FsError::TooNew(_)) => Err(error),
+        _ => Ok(None),
+    }
+}
+
+/// Counts the damaged nodes of a tree, without those below them. Also returns the highest `aux` of the others.
+///
+/// # Errors
+/// Those of the disk; `Corrupt` if a pointer makes no sense.
+pub async fn damaged<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<(usize, u64)> {
+    let (mut count, mut aux) = (0, 0);
+    let mut pending = vec![Step { block: None, node: inode.root()?.clone(), index: 0, low: 0, high: None }];
+    while let Some(step) = pending.pop() {
+        aux = aux.max(step.node.aux());
+        for index in 0..if step.node.level() == 0 { 0 } else { step.node.len() } {
+            match readable(source, inode, &step, index).await? {
+                Some(child) => pending.push(child),
+                None => count += 1,
+            }
+        }
+    }
+    Ok((count, aux))
+}
+
+/// Replaces damaged nodes by empty ones in new blocks, after `after`. The collector frees the old blocks if they belong to the
+/// inode. The caller must have raised the root's `aux` above those that are lost. Returns the number of replaced nodes; 0 if
+/// none is left.
+///
+/// # Errors
+/// `NoSpace`, those of the disk, `Corrupt`. After an error the caller must not write `inode`.
+pub async fn mend<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, after: After) -> Result<usize> {
+    let mut count = 0;
+    let mut pending = vec![Step { block: None, node: inode.root()?.clone(), index: 0, low: 0, high: None }];
+    while let Some(mut step) = pending.pop().filter(|_| count < MEND_MAX) {
+        let (mut leaves, mut edges) = (Vec::new(), vec![after]);
+        for index in 0..if step.node.level() == 0 { 0 } else { step.node.len() } {
+            if let Some(child) = readable(tx.source(), inode, &step, index).await? {
+                pending.push(child);
+                continue;
+            }
+            let low = if index == 0 { step.low } else { step.node.key(index) };
+            let (top, leaf) = empty_subtree(tx, inode, step.node.level() - 1, low, &mut edges).await?;
+            inode.blocks = inode.blocks.saturating_sub(1);
+            let key = step.node.key(index);
+            step.node.remove(key);
+            step.node.insert(key, &top.pack().to_le_bytes());
+            leaves.push(leaf);
+            count += 1;
+        }
+        if !leaves.is_empty() {
+            let pointers = [After::Write(write_node(tx, inode, &step, &edges))];
+            for leaf in leaves {
+                write_node(tx, inode, &leaf, &pointers);
+            }
+        }
+    }
+    Ok(count)
+}
+
+/// Writes nodes of this level and all below it, with an empty leaf at the end. Returns the uppermost block and the leaf.
+async fn empty_subtree<D: Disk>(
+    tx: &mut Transaction<'_, D>,
+    inode: &mut Inode,
+    level: u8,
+    low: u64,
+    edges: &mut Vec<After>,
+) -> Result<(BlockNo, Step)> {
+    let mut block = alloc_node(tx, inode).await?;
+    let mut node = Node::empty(0, NODE_LEN);
+    node.set_aux(inode.root()?.aux());
+    let leaf = Step { block: Some(block), node, index: 0, low, high: None };
+    edges.push(After::Write(write_node(tx, inode, &leaf, &[])));
+    for level in 1..=level {
+        let mut node = Node::empty(level, NODE_LEN);
+        node.insert(low, &block.pack().to_le_bytes());
+        block = alloc_node(tx, inode).await?;
+        let inner = Step { block: Some(block), node, index: 0, low, high: None };
+        edges.push(After::Write(write_node(tx, inode, &inner, edges)));
+    }
+    Ok((block, leaf))
+}
+
 /// Writes a node, after `after`. The root is written as part of the inode, other nodes to their own blocks.
 fn write_node<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, step: &Step, after: &[After]) -> WriteId {
     match step.block {

@@ -17,18 +17,29 @@ use crate::format::{
     ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_NEXT_AT, ExtentRecord, OVERFLOW_AT, OVERFLOW_PARENTS, PARENT_LEN, Superblock, check_header,
     get_u16, get_u64, magic,
 };
-use crate::inode::{Body, FileKind, Ino, Inode, Parent};
+use crate::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, MirrorId};
 use serde::{Deserialize, Serialize};
 use sld::{Disk, DiskError, Kind, Mode, ObjectId, Tag};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
 use std::future::Future;
 
 /// Where a check reads from.
 pub trait BlockSource: Send + Sync {
     /// Reads a block that belongs to an inode. `owner` is the inode number, or the superblock's own packed number.
     fn read(&self, owner: u64, block: BlockNo) -> impl Future<Output = Result<Bytes, DiskError>> + Send;
+    /// Reads neighbouring blocks that belong to an inode.
+    fn read_run(&self, owner: u64, first: BlockNo, count: u32) -> impl Future<Output = Result<Vec<Bytes>, DiskError>> + Send {
+        async move {
+            let mut run = Vec::with_capacity(count as usize);
+            for index in first.index..first.index + count {
+                run.push(self.read(owner, BlockNo::new(first.mirror, index)).await?);
+            }
+            Ok(run)
+        }
+    }
     /// Reads the tags of up to `count` blocks, from `first` on.
     fn tags(&self, first: BlockNo, count: u32) -> impl Future<Output = Result<Vec<Tag>, DiskError>> + Send;
     /// The file system's mirrors with their sizes in blocks.
@@ -202,6 +213,11 @@ pub enum Issue {
         /// The directory.
         ino: Ino,
     },
+    /// A repair of a directory was interrupted, and names can be missing.
+    Mended {
+        /// The directory.
+        ino: Ino,
+    },
     /// Leftover: a removed inode was not freed.
     Orphan {
         /// The inode.
@@ -235,10 +251,67 @@ impl Issue {
         )
     }
 
+    /// The inode whose path tells a person where the issue is.
+    #[must_use]
+    pub fn concerns(&self) -> Option<Ino> {
+        match self {
+            Issue::Superblock { .. } => None,
+            Issue::Unreadable { owner, .. }
+            | Issue::Format { owner, .. }
+            | Issue::UsedTwice { owner, .. }
+            | Issue::OutOfRange { owner, .. } => Some(*owner),
+            Issue::EntryWithoutInode { dir, .. }
+            | Issue::WrongEntryKind { dir, .. }
+            | Issue::WrongHash { dir, .. }
+            | Issue::Unsettled { dir, .. } => Some(*dir),
+            Issue::DirectoryTwice { ino }
+            | Issue::WrongRecordCount { ino, .. }
+            | Issue::WrongBlockCount { ino, .. }
+            | Issue::SubdirsTooFew { ino, .. }
+            | Issue::SubdirsTooMany { ino, .. }
+            | Issue::RecordsWithoutEntry { ino, .. }
+            | Issue::Unnamed { ino, .. }
+            | Issue::CutOff { ino }
+            | Issue::Mended { ino }
+            | Issue::Orphan { ino, .. } => Some(*ino),
+            Issue::WrongTag { owner, .. } | Issue::Leaked { owner, .. } => Some(Ino(*owner)),
+        }
+    }
+
     /// Whether no crash can have caused the issue.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         !self.is_leftover() && !matches!(self, Issue::Unnamed { .. })
+    }
+}
+
+/// Describes the issue in words. It leaves out the inode that it concerns, because a path says more.
+impl fmt::Display for Issue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Issue::Superblock { what } => write!(f, "the superblock is damaged: {what}"),
+            Issue::Unreadable { what, .. } => write!(f, "{what}"),
+            Issue::Format { block, what, .. } => write!(f, "block {block} is damaged: {what}"),
+            Issue::EntryWithoutInode { name, ino, .. } => write!(f, "{name:?} leads to an inode that is damaged or gone ({ino})"),
+            Issue::WrongEntryKind { name, .. } => write!(f, "{name:?} has the type of another inode"),
+            Issue::WrongHash { name, .. } => write!(f, "{name:?} is not where programs look for it"),
+            Issue::DirectoryTwice { .. } => write!(f, "this directory has more than one name"),
+            Issue::WrongRecordCount { stored, counted, .. } => write!(f, "it should have {stored} names, and has {counted}"),
+            Issue::UsedTwice { block, .. } => write!(f, "block {block} belongs to another file, too"),
+            Issue::OutOfRange { block, .. } => write!(f, "it uses block {block}, which does not exist"),
+            Issue::WrongTag { block, .. } => write!(f, "block {block} is in use, but its tag says otherwise"),
+            Issue::WrongBlockCount { stored, counted, .. } => write!(f, "it should have {stored} blocks, and has {counted}"),
+            Issue::SubdirsTooFew { stored, counted, .. } | Issue::SubdirsTooMany { stored, counted, .. } => {
+                write!(f, "it should contain {stored} directories, and contains {counted}")
+            }
+            Issue::Unsettled { name, .. } => write!(f, "{name:?} has remains of an interrupted change"),
+            Issue::RecordsWithoutEntry { records, names, .. } => write!(f, "it remembers {records} names, and has {names}"),
+            Issue::Unnamed { .. } => write!(f, "no directory has an entry for it"),
+            Issue::CutOff { .. } => write!(f, "no path from the root leads to this directory"),
+            Issue::Mended { .. } => write!(f, "its repair was interrupted"),
+            Issue::Orphan { .. } => write!(f, "it was removed, but not freed"),
+            Issue::Leaked { block, .. } => write!(f, "block {block} is allocated, but nothing uses it"),
+        }
     }
 }
 
@@ -257,6 +330,9 @@ pub struct Report {
     /// Number of inodes that have lost their names.
     #[serde(default)]
     pub unnamed: u64,
+    /// Directories with names that cannot be read. A repair can bring them back.
+    #[serde(default)]
+    pub damaged_directories: BTreeSet<Ino>,
     /// Number of directories that the check reached.
     pub directories: u64,
     /// Number of other inodes that the check reached.
@@ -607,6 +683,12 @@ impl<S: BlockSource> Checker<'_, S> {
             self.mark_extents(inode, &std::mem::take(&mut entries));
         }
         let counted = self.report.blocks_used - before;
+        if inode.flags & MENDED != 0 {
+            self.report.add(Issue::Mended { ino });
+        }
+        if inode.is_directory() && (self.partial.contains(&ino.0) || inode.flags & MENDED != 0) {
+            self.report.damaged_directories.insert(ino);
+        }
         if counted != inode.blocks && !self.partial.contains(&ino.0) {
             self.report.add(Issue::WrongBlockCount { ino, stored: inode.blocks, counted });
         }
@@ -758,5 +840,7 @@ const _: () = assert!(BLOCK_SIZE == 4096, "marks and tags are by blocks of 4 KiB
 
 mod unreached;
 
+#[cfg(test)]
+mod random_damage;
 #[cfg(test)]
 mod tests;

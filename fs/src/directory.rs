@@ -31,7 +31,7 @@ use sld::{After, Disk, WriteId};
 /// Size of an encoded entry without its name.
 const ENTRY_LEN: usize = 28;
 /// The highest slot, and so the maximum number of names in a bucket. Slot 0 is unused, so that no position equals a bare hash.
-const SLOT_MAX: u8 = 15;
+pub(crate) const SLOT_MAX: u8 = 15;
 /// Positions below this are reserved for `.` and `..`.
 const FIRST_HASH: u64 = 16;
 

@@ -20,7 +20,8 @@
 //!  48  u64  root         packed block number of the root directory's inode (block 1)
 //!  56  i64  created      seconds since 1970
 //!  64  [64] label        UTF-8, padded with zeros
-//! 128  u64  features     features that a version of Pulsar must support to use this file system: one bit each, none so far
+//! 128  u64  features     features that a version of Pulsar must support to use this file system: one bit each
+//!                       1: inodes with more than 160 bytes of inline attributes
 //! ```
 //!
 //! A superblock with features has version 2. Versions of Pulsar that ignore the features read only version 1, so they refuse it.
@@ -37,7 +38,8 @@
 //!  48  u64  blocks         blocks owned, without the inode itself
 //!  56  4 × (i64 s, u32 ns) atime, mtime, ctime, btime
 //! 104  u64  data_version   grows with every change of the data
-//! 112  u32  flags          1: old data beyond the end, 2: security.capability, 4: access list, 8: default list
+//! 112  u32  flags          1: old data beyond the end, 2: security.capability, 4: access list, 8: default list,
+//!                         16: a repair of the directory has begun
 //! 116  u32  subdirs        directories in this directory
 //! 120  u16  parents        records in the tail
 //! 122  u16  overflow       pointers to blocks with further parent records, in the tail
@@ -48,8 +50,11 @@
 //! 132  u32  links          all parent records, inline and overflow
 //! 136  u64  attributes     first block of further extended attributes, or 0
 //! 192  [2048] body
-//! 2240 [1856] tail: parents × (u64 dir, u64 hash, u64 seq), overflow × u64 block, attribute_len bytes
+//! 2240 [1856] tail: parents × (u64 dir, u64 hash, u64 seq), overflow × u64 block, attribute_len bytes,
+//!             parents × (u8 len, name), as far as they fit
 //! ```
+//!
+//! Only repairs need the names in the tail.
 //!
 //! Overflow block of parent records (kind Attribute). A change writes a new block and never modifies the old one in place.
 //!
@@ -102,8 +107,10 @@ pub const VERSION: u16 = 1;
 const VERSION_FEATURES: u16 = 2;
 /// Versions of structures that this code reads.
 const VERSIONS_READ: RangeInclusive<u16> = VERSION..=VERSION_FEATURES;
-/// Features of file systems that this code supports.
-pub const FEATURES_KNOWN: u64 = 0;
+/// Feature: inodes can have more than [`ATTRIBUTES_ALWAYS`] bytes of inline attributes.
+pub const FEATURE_LONG_ATTRIBUTES: u64 = 1;
+/// Features of file systems that this code supports. New file systems have all of them.
+pub const FEATURES_KNOWN: u64 = FEATURE_LONG_ATTRIBUTES;
 
 /// Magic numbers, by kind of structure.
 pub mod magic {
@@ -131,12 +138,12 @@ pub const TAIL_AT: usize = BODY_AT + BODY_LEN;
 pub const TAIL_LEN: usize = BLOCK_SIZE - TAIL_AT;
 /// Size of a parent record.
 pub const PARENT_LEN: usize = 24;
-/// Parent records that fit in the tail even if inline attributes and overflow pointers take their maximum.
+/// Maximum number of parent records in the tail. Long attributes leave room for fewer.
 pub const PARENTS_INLINE: usize = 60;
 /// Maximum number of overflow blocks of one inode.
 pub const OVERFLOW_MAX: usize = 32;
-/// Maximum size of inline extended attributes.
-pub const ATTRIBUTES_INLINE_MAX: usize = TAIL_LEN - PARENTS_INLINE * PARENT_LEN - OVERFLOW_MAX * 8;
+/// Bytes of inline extended attributes that every inode has room for.
+pub const ATTRIBUTES_ALWAYS: usize = TAIL_LEN - PARENTS_INLINE * PARENT_LEN - OVERFLOW_MAX * 8;
 /// Offset of the records in an overflow block.
 pub const OVERFLOW_AT: usize = 40;
 /// Number of parent records that fit in an overflow block.
@@ -160,7 +167,7 @@ pub const TARGET_MAX: usize = 4095;
 /// Maximum size of a file, in bytes: the largest `off_t`.
 pub const FILE_SIZE_MAX: u64 = i64::MAX as u64;
 
-const _: () = assert!(ATTRIBUTES_INLINE_MAX >= 128, "ACLs and security labels should fit");
+const _: () = assert!(ATTRIBUTES_ALWAYS >= 128, "a short access list should fit");
 const _: () = assert!(TAIL_AT + TAIL_LEN == BLOCK_SIZE);
 
 /// Reads a `u16`. Returns 0 beyond the end.
@@ -253,7 +260,7 @@ impl Time {
 }
 
 /// The superblock.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Superblock {
     /// Identity of the file system.
     pub uuid: [u8; 16],
@@ -395,8 +402,8 @@ mod tests {
         assert!(refused.to_string().contains("feature 40, 63"), "{refused}");
         let mut bytes = Superblock { features: 0, ..superblock }.encode(block);
         assert_eq!(get_u16(&bytes, 4), 1, "others read it as ever");
-        put_u16(&mut bytes, 4, 3);
-        assert!(matches!(Superblock::decode(&bytes, block), Err(FsError::TooNew(what)) if what.contains("version 3")));
+        put_u16(&mut bytes, 4, 4);
+        assert!(matches!(Superblock::decode(&bytes, block), Err(FsError::TooNew(what)) if what.contains("version 4")));
         put_u16(&mut bytes, 4, 0);
         assert!(matches!(Superblock::decode(&bytes, block), Err(FsError::Corrupt { .. })));
     }

@@ -4,8 +4,10 @@
 //! - A tree, data or attribute block that its owner does not point to is freed.
 //! - An inode without parent records that is not open anywhere is freed with everything that it owns.
 //! - An inode that has parent records, but no readable entry for any of them, is never freed. Neither is a removed directory
-//!   with names in it. They get a name in `lost+found` (`ops::rescue`). Records without an entry are dropped after that.
+//!   with names in it. They get a name in `lost+found` (`ops::rescue`). Records without an entry are dropped after that. If a
+//!   repair can give the inode its name back (`ops::repair`), it stays as it is.
 //! - The unsettled names of a directory are settled.
+//! - An inode without its names gets them from its directories. Repairs need them (`Inode::names`).
 //! - Wrong counts of blocks and directories are corrected (`counts`).
 //!
 //! A block that the collector frees is really leaked, for three reasons. Once nothing points to a block, no operation can
@@ -22,10 +24,11 @@ use crate::btree;
 use crate::directory::{self, Listed};
 use crate::error::{FsError, Result};
 use crate::extent;
-use crate::inode::{Body, FileKind, Ino, Inode, Parent};
+use crate::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
 use crate::ops::{FileSystem, Locks, attribute_blocks};
 use crate::parents;
 use crate::transaction::Source;
+use bytes::Bytes;
 use cluster::{BlockNo, MirrorId};
 use serde::{Deserialize, Serialize};
 use sld::{After, Disk, DiskError, FlushTarget, Kind, Mode, Tag};
@@ -35,6 +38,9 @@ use std::collections::BTreeMap;
 const BATCH: u32 = 4096;
 /// Maximum number of blocks of one owner that are checked while its token is held.
 const PORTION: usize = 64;
+
+/// The name in the entry that matches a parent record. Without an entry: the block where it would be, if there is one.
+pub(crate) type Found = std::result::Result<Bytes, Option<BlockNo>>;
 
 /// Options of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,6 +140,11 @@ impl<D: Disk> FileSystem<D> {
             let _tokens = self.tokens(&[(owner.object(), Mode::Shared)]).await?;
             let source = Source::disk(self.disk());
             match self.load(source, owner).await {
+                // A repair of this directory still needs the names in its unreachable blocks.
+                Ok(inode) if inode.flags & MENDED != 0 => {
+                    report.skipped += 1;
+                    return Ok(());
+                }
                 Ok(inode) => suspects.extend(misplaced(source, &inode, some).await?),
                 Err(FsError::Stale) => suspects.extend(some),
                 Err(error) => return Err(error),
@@ -208,7 +219,7 @@ impl<D: Disk> FileSystem<D> {
 
     /// Handles an inode: its names if it is a directory, its counts, its parent records, and whether it is still needed.
     async fn collect_inode(&self, ino: Ino, dry_run: bool, report: &mut GcReport) -> Result<()> {
-        let (is_directory, records, orphan) = {
+        let (is_directory, records, orphan, lacks_names) = {
             let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
             let source = Source::disk(self.disk());
             let inode = match self.load(source, ino).await {
@@ -216,7 +227,7 @@ impl<D: Disk> FileSystem<D> {
                 Err(FsError::Stale) => return Ok(()),
                 Err(error) => return Err(error),
             };
-            (inode.is_directory(), parents::all(source, &inode).await?, inode.is_orphan())
+            (inode.is_directory(), parents::all(source, &inode).await?, inode.is_orphan(), inode.lacks_names())
         };
         if is_directory && !orphan {
             self.collect_names(ino, dry_run, report).await?;
@@ -227,14 +238,24 @@ impl<D: Disk> FileSystem<D> {
         if ino == self.root() {
             return Ok(());
         }
-        let (mut stale, mut hidden) = (Vec::new(), Vec::new());
+        let (mut names, mut stale, mut hidden) = (Vec::new(), Vec::new(), Vec::new());
         for record in &records {
             match self.has_entry(ino, *record).await {
-                Ok(Ok(())) => {}
+                Ok(Ok(name)) => names.push((record.hash, name)),
                 Ok(Err(_)) => stale.push(*record),
                 // The directory block with this name is damaged, so no program can reach the inode by it.
                 Err(error) if error.is_damage() => hidden.push(*record),
                 Err(error) => return Err(error),
+            }
+        }
+        if lacks_names && !names.is_empty() && !dry_run {
+            self.add_names(ino, names).await?;
+        }
+        for (record, is_hidden) in hidden.iter().map(|record| (record, true)).chain(stale.iter().map(|record| (record, false))) {
+            // A repair gives the directory this name back (`ops::repair`).
+            if self.inode(Ino(record.dir)).await.is_ok_and(|dir| is_hidden || dir.flags & MENDED != 0) {
+                report.skipped += 1;
+                return Ok(());
             }
         }
         let is_lost =
@@ -345,15 +366,15 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
-    /// Whether a parent record has a matching entry. If not, returns the block where the entry would be, if there is one.
-    pub(crate) async fn has_entry(&self, ino: Ino, record: Parent) -> Result<std::result::Result<(), Option<BlockNo>>> {
+    /// Looks for the entry that matches a parent record.
+    pub(crate) async fn has_entry(&self, ino: Ino, record: Parent) -> Result<Found> {
         let dir = Ino(record.dir);
         let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;
         self.find_entry(ino, record).await
     }
 
     /// Like `has_entry`, for a caller that holds the directory's token.
-    pub(crate) async fn find_entry(&self, ino: Ino, record: Parent) -> Result<std::result::Result<(), Option<BlockNo>>> {
+    pub(crate) async fn find_entry(&self, ino: Ino, record: Parent) -> Result<Found> {
         let source = Source::disk(self.disk());
         let dir = match self.load(source, Ino(record.dir)).await {
             Ok(dir) if dir.is_directory() => dir,
@@ -361,12 +382,12 @@ impl<D: Disk> FileSystem<D> {
             Err(error) => return Err(error),
         };
         let (bucket, leaf) = directory::bucket(source, &dir, record.hash).await?;
-        let found = bucket.entries.iter().any(|entry| entry.ino == ino && entry.seq == record.seq);
-        Ok(if found { Ok(()) } else { Err(Some(leaf.block)) })
+        let found = bucket.entries.into_iter().find(|entry| entry.ino == ino && entry.seq == record.seq);
+        Ok(found.map(|entry| entry.name).ok_or(Some(leaf.block)))
     }
 
     /// Like `find_entry`, but treats a damaged directory like one without entries.
-    pub(crate) async fn find_readable_entry(&self, ino: Ino, record: Parent) -> Result<std::result::Result<(), Option<BlockNo>>> {
+    pub(crate) async fn find_readable_entry(&self, ino: Ino, record: Parent) -> Result<Found> {
         match self.find_entry(ino, record).await {
             Err(error) if error.is_damage() => Ok(Err(None)),
             found => found,
@@ -374,7 +395,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Drops a parent record that has no entry. Returns false if it has one after all, or is gone.
-    async fn drop_stale_record(&self, ino: Ino, record: Parent, dry_run: bool) -> Result<bool> {
+    pub(crate) async fn drop_stale_record(&self, ino: Ino, record: Parent, dry_run: bool) -> Result<bool> {
         let mut locks = Locks::new([(ino.object(), Mode::Exclusive), (Ino(record.dir).object(), Mode::Shared)]);
         let mut work = self.begin(&mut locks).await?;
         let Err(leaf) = self.find_readable_entry(ino, record).await? else {

@@ -10,10 +10,11 @@
 //! Excludes: the meaning of the body of a directory or file (`directory`, `extent`).
 
 use crate::btree::Node;
+use crate::directory::check_name;
 use crate::error::{FsError, Result};
 use crate::format::{
-    ATTRIBUTES_INLINE_MAX, BODY_AT, BODY_LEN, HEADER_LEN, OVERFLOW_MAX, PARENT_LEN, TAIL_AT, TAIL_LEN, Time, check_header,
-    get_u16, get_u32, get_u64, magic, put_header, put_u16, put_u32, put_u64,
+    ATTRIBUTES_ALWAYS, BODY_AT, BODY_LEN, FEATURE_LONG_ATTRIBUTES, HEADER_LEN, NAME_MAX, OVERFLOW_MAX, PARENT_LEN, TAIL_AT,
+    TAIL_LEN, Time, check_header, get_u16, get_u32, get_u64, magic, put_header, put_u16, put_u32, put_u64,
 };
 use crate::transaction::Transaction;
 use bytes::Bytes;
@@ -96,12 +97,17 @@ impl FileKind {
     }
 }
 
+/// Parent records that always fit in the inode's own block. An exchange gives a directory up to three for a moment.
+const RECORDS_ALWAYS: usize = 4;
+
 /// Flag in [`Inode::flags`]: the inode has the attribute `security.capability`.
 pub const HAS_CAPABILITY: u32 = 2;
 /// Flag in [`Inode::flags`]: the inode has an access list.
 pub const HAS_ACCESS_ACL: u32 = 4;
 /// Flag in [`Inode::flags`]: the inode has a default list.
 pub const HAS_DEFAULT_ACL: u32 = 8;
+/// Flag in [`Inode::flags`]: a repair has replaced damaged blocks of the directory, and has not restored all names yet.
+pub const MENDED: u32 = 16;
 
 /// An inode's own record of one of its names. A directory entry is valid only if its inode has the matching record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -166,7 +172,7 @@ pub struct Inode {
     pub btime: Time,
     /// Grows with every change of the data.
     pub data_version: u64,
-    /// [`crate::extent::RESIDUE`], [`HAS_CAPABILITY`], [`HAS_ACCESS_ACL`], [`HAS_DEFAULT_ACL`].
+    /// [`crate::extent::RESIDUE`], [`HAS_CAPABILITY`], [`HAS_ACCESS_ACL`], [`HAS_DEFAULT_ACL`], [`MENDED`].
     pub flags: u32,
     /// Number of directories in this directory. After a crash it can be too high, but never too low.
     pub subdirs: u32,
@@ -174,11 +180,14 @@ pub struct Inode {
     pub links: u32,
     /// Parent records in the inode's own block. The others are in the overflow blocks.
     pub parents: Vec<Parent>,
+    /// Names for the records in `parents`, with their hashes. Only repairs need them, when the directory is damaged. An inode
+    /// keeps those that fit.
+    pub names: Vec<(u64, Bytes)>,
     /// Overflow blocks of parent records (packed numbers).
     pub overflow: Vec<u64>,
     /// First block of further extended attributes, or 0.
     pub attribute_block: u64,
-    /// Inline extended attributes, at most `ATTRIBUTES_INLINE_MAX` bytes.
+    /// Inline extended attributes, at most `attributes_room` bytes when they were set.
     pub attributes_inline: Bytes,
     /// Contents of the body.
     pub body: Body,
@@ -251,6 +260,7 @@ impl Inode {
             subdirs: 0,
             links: 0,
             parents: Vec::new(),
+            names: Vec::new(),
             overflow: Vec::new(),
             attribute_block: 0,
             attributes_inline: Bytes::new(),
@@ -331,6 +341,27 @@ impl Inode {
         }
     }
 
+    /// Adds a parent record with its name. There must be room for the record.
+    pub(crate) fn add_record(&mut self, record: Parent, name: &[u8]) {
+        self.parents.push(record);
+        self.links += 1;
+        if self.name_of(record).is_none() {
+            self.names.push((record.hash, Bytes::copy_from_slice(name)));
+        }
+    }
+
+    /// The name that goes with a parent record, if the inode has kept it.
+    #[must_use]
+    pub fn name_of(&self, record: Parent) -> Option<&Bytes> {
+        self.names.iter().find(|(hash, _)| *hash == record.hash).map(|(_, name)| name)
+    }
+
+    /// Whether the inode has kept none of its names, although one fits.
+    pub(crate) fn lacks_names(&self) -> bool {
+        let used = self.parents.len() * PARENT_LEN + self.overflow.len() * 8 + self.attributes_inline.len();
+        self.names.is_empty() && !self.parents.is_empty() && TAIL_LEN > used + NAME_MAX
+    }
+
     /// Drops all parent records except these. Only for directories, whose records are all in the inode's block.
     pub(crate) fn keep_records(&mut self, records: &[Parent]) {
         self.parents.retain(|record| records.contains(record));
@@ -345,10 +376,20 @@ impl Inode {
         }
     }
 
-    /// Free bytes in the tail.
+    /// Whether there is room for another parent record in the inode's own block. The pointers to overflow blocks always fit.
     #[must_use]
-    pub fn tail_left(&self) -> usize {
-        TAIL_LEN - self.parents.len() * PARENT_LEN - self.overflow.len() * 8 - self.attributes_inline.len()
+    pub fn has_room_for_record(&self) -> bool {
+        TAIL_LEN >= (self.parents.len() + 1) * PARENT_LEN + OVERFLOW_MAX * 8 + self.attributes_inline.len()
+    }
+
+    /// Room for inline attributes. Some more parent records and a name still fit.
+    #[must_use]
+    pub fn attributes_room(&self, features: u64) -> usize {
+        if features & FEATURE_LONG_ATTRIBUTES == 0 {
+            return ATTRIBUTES_ALWAYS;
+        }
+        let others = self.parents.len().max(RECORDS_ALWAYS) * PARENT_LEN + OVERFLOW_MAX * 8 + 1 + NAME_MAX;
+        TAIL_LEN.saturating_sub(others).max(ATTRIBUTES_ALWAYS)
     }
 
     /// Whether the block has the magic number of an inode. This distinguishes a freed inode (`Stale`) from a damaged one.
@@ -373,14 +414,13 @@ impl Inode {
         let parents = usize::from(get_u16(bytes, 120));
         let overflow = usize::from(get_u16(bytes, 122));
         let attributes = usize::from(get_u16(bytes, 124));
-        if overflow > OVERFLOW_MAX
-            || attributes > ATTRIBUTES_INLINE_MAX
-            || parents * PARENT_LEN + overflow * 8 + attributes > TAIL_LEN
-        {
+        // There is always room for the pointers to come.
+        if overflow > OVERFLOW_MAX || parents * PARENT_LEN + OVERFLOW_MAX * 8 + attributes > TAIL_LEN {
             return Err(bad("the inode's tail overflows"));
         }
         let overflow_at = TAIL_AT + parents * PARENT_LEN;
         let attributes_at = overflow_at + overflow * 8;
+        let parents: Vec<Parent> = (0..parents).map(|i| Parent::get(bytes, TAIL_AT + i * PARENT_LEN)).collect();
         let body_len = usize::from(get_u16(bytes, 128));
         let body = match (bytes[126], kind) {
             (0, FileKind::Fifo | FileKind::CharDevice | FileKind::BlockDevice | FileKind::Socket) => Body::None,
@@ -410,7 +450,8 @@ impl Inode {
             flags: get_u32(bytes, 112),
             subdirs: get_u32(bytes, 116),
             links: get_u32(bytes, 132),
-            parents: (0..parents).map(|i| Parent::get(bytes, TAIL_AT + i * PARENT_LEN)).collect(),
+            names: decode_names(bytes.slice(attributes_at + attributes..), &parents),
+            parents,
             overflow: (0..overflow).map(|i| get_u64(bytes, overflow_at + i * 8)).collect(),
             attribute_block: get_u64(bytes, 136),
             attributes_inline: bytes.slice(attributes_at..attributes_at + attributes),
@@ -455,7 +496,6 @@ impl Inode {
                 bytes[BODY_AT..BODY_AT + BODY_LEN].copy_from_slice(root.bytes());
             }
         }
-        assert!(self.attributes_inline.len() <= ATTRIBUTES_INLINE_MAX && self.overflow.len() <= OVERFLOW_MAX);
         put_u16(&mut bytes, 120, self.parents.len() as u16);
         put_u16(&mut bytes, 122, self.overflow.len() as u16);
         put_u16(&mut bytes, 124, self.attributes_inline.len() as u16);
@@ -469,6 +509,14 @@ impl Inode {
             at += 8;
         }
         bytes[at..at + self.attributes_inline.len()].copy_from_slice(&self.attributes_inline);
+        at += self.attributes_inline.len();
+        for record in &self.parents {
+            let name = self.name_of(*record).map_or(&[][..], Bytes::as_ref);
+            let Some(room) = bytes.get_mut(at..=at + name.len()) else { break };
+            room[0] = name.len() as u8;
+            room[1..].copy_from_slice(name);
+            at += 1 + name.len();
+        }
         Bytes::from(bytes)
     }
 
@@ -501,6 +549,21 @@ impl Inode {
     }
 }
 
+/// Decodes the names that follow the attributes, one for each parent record: its length, then its bytes. Damage costs names only.
+fn decode_names(bytes: Bytes, parents: &[Parent]) -> Vec<(u64, Bytes)> {
+    let mut names = Vec::new();
+    let mut at = 0;
+    for record in parents {
+        let Some(len) = bytes.get(at).map(|len| usize::from(*len)) else { break };
+        let Some(name) = bytes.get(at + 1..at + 1 + len) else { break };
+        if check_name(name).is_ok() {
+            names.push((record.hash, bytes.slice_ref(name)));
+        }
+        at += 1 + len;
+    }
+    names
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -511,7 +574,7 @@ mod tests {
         let ino = Ino(BlockNo::new(MirrorId(3), 99).pack());
         for mode in [0o100_644, 0o040_755, 0o120_777, 0o020_600, 0o010_600, 0o140_600, 0o060_600] {
             let mut inode = Inode::new(ino, 77, mode, 1, 2, Time { seconds: -5, nanos: 999_999_999 });
-            inode.attributes_inline = Bytes::from(vec![3; ATTRIBUTES_INLINE_MAX]);
+            inode.attributes_inline = Bytes::from(vec![3; ATTRIBUTES_ALWAYS]);
             inode.parents = (0..60).map(|i| Parent { dir: i, hash: i << 50, seq: i + 3 }).collect();
             inode.overflow = (0..OVERFLOW_MAX as u64).collect();
             inode.links = 60;
@@ -523,6 +586,24 @@ mod tests {
             assert!(matches!(Inode::decode(&bytes, Ino(ino.0 + 1)), Err(FsError::Corrupt { .. })));
         }
         assert_eq!(Inode::decode(&Bytes::from(vec![0; BLOCK_SIZE]), ino), Err(FsError::Stale));
+    }
+
+    #[test]
+    fn inodes_keep_the_names_that_fit() {
+        let ino = Ino(BlockNo::new(MirrorId(3), 99).pack());
+        let mut inode = Inode::new(ino, 77, 0o100_644, 1, 2, Time::default());
+        for i in 0..20 {
+            inode.add_record(Parent { dir: i, hash: i << 50, seq: i }, &[b'a' + i as u8; 200]);
+        }
+        let found = Inode::decode(&inode.encode(), ino).unwrap();
+        assert_eq!(found.parents, inode.parents);
+        let room = TAIL_LEN - 20 * PARENT_LEN;
+        assert_eq!(found.names, inode.names[..room / 201]);
+        assert_eq!(found.name_of(inode.parents[3]).unwrap(), &[b'd'; 200][..]);
+        // An older version of Pulsar writes zeros there.
+        let mut bytes = inode.encode().to_vec();
+        bytes[TAIL_AT + 20 * PARENT_LEN..].fill(0);
+        assert_eq!(Inode::decode(&Bytes::from(bytes), ino).unwrap().names, []);
     }
 
     #[test]

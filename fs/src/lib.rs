@@ -11,6 +11,7 @@ pub mod directory;
 pub mod error;
 pub mod extent;
 pub mod format;
+pub mod frozen;
 pub mod gc;
 pub mod inode;
 pub mod ops;
@@ -26,4 +27,5 @@ pub use ops::{
     AccessPolicy, AccessTimes, Caller, Clock, DirEntry, FileSystem, FormatParams, NewNode, OnRemoval, OpenFlags, RenameFlags,
     SetAttributes, SetTime, StatFs,
 };
+pub use shell::meters;
 pub use transaction::{Source, Transaction};

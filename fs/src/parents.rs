@@ -82,15 +82,14 @@ async fn write_overflow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, rec
     Ok((block.pack(), After::Write(write)))
 }
 
-/// Adds a record. The caller must write the inode.
+/// Adds a record with its name. The caller must write the inode.
 ///
 /// # Errors
 /// `TooManyLinks`, `NoSpace`, those of the disk.
-pub async fn add<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, record: Parent) -> Result<Change> {
+pub async fn add<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, record: Parent, name: &[u8]) -> Result<Change> {
     let mut change = Change::default();
-    if inode.parents.len() < PARENTS_INLINE && inode.tail_left() >= PARENT_LEN {
-        inode.parents.push(record);
-        inode.links += 1;
+    if inode.parents.len() < PARENTS_INLINE && inode.has_room_for_record() {
+        inode.add_record(record, name);
         return Ok(change);
     }
     for index in 0..inode.overflow.len() {
@@ -106,7 +105,7 @@ pub async fn add<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, record
             return Ok(change);
         }
     }
-    if inode.overflow.len() >= OVERFLOW_MAX || inode.tail_left() < 8 {
+    if inode.overflow.len() >= OVERFLOW_MAX {
         return Err(FsError::TooManyLinks);
     }
     let (block, after) = write_overflow(tx, inode, &[record]).await?;

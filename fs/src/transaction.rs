@@ -8,8 +8,9 @@
 use crate::error::{FsError, Result};
 use bytes::Bytes;
 use cluster::BlockNo;
-use sld::{After, Block, Content, Disk, Extent, ObjectId, Operation, Tag, Use, Write, WriteClass, WriteId};
+use sld::{After, Block, Content, Disk, Extent, ObjectId, Operation, Tag, Use, Write, WriteClass, WriteId, ZEROS};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Where operations read blocks from: the disk, or the disk with the changes of a transaction on top.
 pub struct Source<'a, D: Disk> {
@@ -39,11 +40,15 @@ impl<'a, D: Disk> Source<'a, D> {
         if let Some(content) = self.tx.and_then(|tx| tx.latest(block)) {
             return match content {
                 Content::Data(data) => Ok(data.clone()),
+                Content::Zeros => Ok(ZEROS),
                 Content::Free => Err(FsError::corrupt(block, "a block is used after it is freed")),
             };
         }
         if let Some(data) = self.disk.try_read(object, block) {
             return Ok(data);
+        }
+        if let Some(tx) = self.tx {
+            tx.has_fetched.store(true, Ordering::Relaxed);
         }
         Ok(self.disk.read(object, block).await?)
     }
@@ -55,18 +60,46 @@ pub struct Transaction<'a, D: Disk> {
     op: Operation,
     newest: BTreeMap<BlockNo, WriteId>,
     allocated: Vec<Extent>,
+    has_fetched: AtomicBool,
+    features: u64,
 }
 
 impl<'a, D: Disk> Transaction<'a, D> {
     /// Creates an empty transaction.
     pub fn new(disk: &'a D) -> Self {
-        Transaction { disk, op: Operation::new(), newest: BTreeMap::new(), allocated: Vec::new() }
+        Transaction {
+            disk,
+            op: Operation::new(),
+            newest: BTreeMap::new(),
+            allocated: Vec::new(),
+            has_fetched: AtomicBool::new(false),
+            features: 0,
+        }
+    }
+
+    /// Lets the transaction write structures that need these features of the file system.
+    #[must_use]
+    pub fn with_features(mut self, features: u64) -> Self {
+        self.features = features;
+        self
+    }
+
+    /// The features of the file system that the transaction may use.
+    #[must_use]
+    pub fn features(&self) -> u64 {
+        self.features
     }
 
     /// The disk that the transaction changes.
     #[must_use]
     pub fn disk(&self) -> &'a D {
         self.disk
+    }
+
+    /// Whether a block that was read through this transaction was not in memory.
+    #[must_use]
+    pub fn has_fetched(&self) -> bool {
+        self.has_fetched.load(Ordering::Relaxed)
     }
 
     /// A source that sees this transaction's changes.

@@ -239,7 +239,7 @@ async fn collector_saves_files_without_names() {
         assert!(read == *bytes, "{file} is not as it was");
     }
     let home = fs.lookup(fs.root(), crate::ops::LOST_AND_FOUND).await.unwrap().ino;
-    assert_eq!(fs.lookup(home, format!("#{}", files[60].0.0).as_bytes()).await.unwrap().ino, files[60].0);
+    assert_eq!(fs.lookup(home, b"60").await.unwrap().ino, files[60].0);
     let report = check(&DiskSource(fs.disk().clone()), &mut |_| {}).await.unwrap();
     assert!(report.is_clean(), "{:?}", report.issues);
 }
@@ -275,10 +275,47 @@ async fn collector_saves_files_of_damaged_directories() {
         assert_eq!((done.rescued, done.orphans, done.leaked), (rescued, 0, 0), "{done:?}");
     }
     let home = fs.lookup(fs.root(), crate::ops::LOST_AND_FOUND).await.unwrap().ino;
-    for ino in [file, sub] {
-        assert_eq!(fs.lookup(home, format!("#{}", ino.0).as_bytes()).await.unwrap().ino, ino);
+    for (name, ino) in [(&b"file"[..], file), (b"sub", sub)] {
+        assert_eq!(fs.lookup(home, name).await.unwrap().ino, ino);
     }
     assert_eq!(fs.read(file, 0, 9).await.unwrap().contiguous().to_vec(), b"whole");
     assert_eq!(fs.lookup(sub, b"..").await.unwrap().ino, home);
     assert!(fs.lookup(sub, b"below").await.is_ok() && fs.lookup(fs.root(), b"link").await.is_ok());
+}
+
+#[tokio::test]
+async fn collector_adds_missing_names_to_inodes() {
+    let fs = fresh(&[4096]).await;
+    let make = async |dir, name: &[u8], node| fs.make(&ROOT, dir, name, node, 0o755).await.unwrap().ino;
+    let dir = make(fs.root(), b"dir", NewNode::Directory).await;
+    let files = [make(dir, b"file", NewNode::File).await, make(fs.root(), b"file", NewNode::File).await];
+    for ino in files {
+        // Earlier versions of Pulsar wrote inodes without names.
+        let mut inode = fs.inode(ino).await.unwrap();
+        inode.names.clear();
+        fs.disk().overwrite(ino.block(), inode.tag(1), inode.encode());
+    }
+    fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
+    fs.disk().damage(dir.block());
+    fs.disk().damage(fs.root().block());
+    for ino in files {
+        let inode = fs.inode(ino).await.unwrap();
+        assert_eq!(inode.name_of(inode.parents[0]).unwrap(), &b"file"[..]);
+    }
+}
+
+#[tokio::test]
+async fn rescued_files_keep_distinct_names() {
+    let fs = fresh(&[4096]).await;
+    let mut files = Vec::new();
+    for name in [b"a", b"b"] {
+        let dir = fs.make(&ROOT, fs.root(), name, NewNode::Directory, 0o755).await.unwrap().ino;
+        files.push(fs.make(&ROOT, dir, b"Makefile", NewNode::File, 0o644).await.unwrap().ino);
+        fs.disk().damage(dir.block());
+    }
+    fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
+    let home = fs.lookup(fs.root(), crate::ops::LOST_AND_FOUND).await.unwrap().ino;
+    files.sort();
+    assert_eq!(fs.lookup(home, b"Makefile").await.unwrap().ino, files[0]);
+    assert_eq!(fs.lookup(home, format!("Makefile#{}", files[1].0).as_bytes()).await.unwrap().ino, files[1]);
 }

@@ -19,7 +19,7 @@ use super::time::next_timestamp;
 use crate::error::{FsError, Result};
 use crate::format::Time;
 use crate::inode::{Ino, Inode};
-use crate::transaction::{Source, Transaction};
+use crate::transaction::Source;
 use parking_lot::Mutex;
 use sld::{Disk, Mode};
 use std::collections::BTreeMap;
@@ -185,7 +185,7 @@ impl<D: Disk> FileSystem<D> {
             return Ok(false);
         }
         inode.atime = access.due;
-        let mut tx = Transaction::new(self.disk());
+        let mut tx = self.transaction();
         inode.write(&mut tx, &[]);
         tx.commit()?;
         Ok(true)

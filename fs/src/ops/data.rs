@@ -18,7 +18,6 @@ mod room;
 
 use super::access::Access;
 pub(crate) use super::payload::Twin;
-use super::payload::ZEROS;
 pub use super::payload::{FileData, Payload};
 use super::time::next_timestamp;
 use super::xattr::drop_capability;
@@ -27,17 +26,19 @@ use crate::format::{BODY_LEN, FILE_SIZE_MAX};
 use crate::inode::{Body, FileKind, Inode};
 use crate::transaction::{Source, Transaction};
 use crate::{Attributes, FileSystem, FsError, Ino, Result};
-use beyond::is_in_the_way;
+use beyond::{in_the_way_of_write, is_in_the_way};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{After, Content, Disk, Kind, Mode, Tag, Write, WriteClass};
+use sld::{After, Content, Disk, Kind, Mode, Tag, Write, WriteClass, ZEROS};
 
 /// Size of a block, as a file offset.
 const BS: u64 = BLOCK_SIZE as u64;
 /// Maximum number of bytes that one operation writes. The kernel sends no more in one request.
 const CHUNK: u64 = 1024 * 1024;
+/// Maximum number of bytes that one operation reserves without writing them.
+const RESERVE_CHUNK: u64 = 4 * CHUNK;
 /// Maximum number of blocks that one operation frees.
-const FREE_MAX: u32 = 1024;
+const FREE_MAX: u32 = if cfg!(test) { 64 } else { 1024 };
 
 /// Returns whether the caller is in a group, or has the privilege to act as if it were.
 pub type IsInGroup<'a> = &'a (dyn Fn(u32) -> bool + Sync);
@@ -88,7 +89,7 @@ pub enum At {
 /// Effect of `allocate` on a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allocate {
-    /// Fills holes with blocks of zeros, so that later writes do not lack space.
+    /// Allocates blocks for holes. They read as zeros, and later writes need no new data blocks.
     Reserve,
     /// Zeroes the range. All of it has blocks afterwards.
     Zero,
@@ -113,6 +114,13 @@ enum Fill<'a> {
     Zeros,
     /// Zeros, but only in holes.
     Reserve,
+}
+
+impl Fill<'_> {
+    /// Whether blocks that read as zeros already satisfy it.
+    fn is_zeros(self) -> bool {
+        !matches!(self, Fill::Payload(..))
+    }
 }
 
 /// Result of one attempt of an operation.
@@ -305,7 +313,7 @@ impl<D: Disk> FileSystem<D> {
         loop {
             match self.try_write(ino, at, fill, len, terms).await? {
                 Step::Done(offset) => return Ok(offset),
-                Step::InTheWay(end) => self.hide(ino, end).await?,
+                Step::InTheWay(end) => self.make_way(ino, end).await?,
             }
         }
     }
@@ -329,8 +337,10 @@ impl<D: Disk> FileSystem<D> {
         if end > FILE_SIZE_MAX {
             return Err(FsError::TooLarge);
         }
-        if end > inode.size && is_in_the_way(Source::disk(self.disk()), &inode, offset / BS).await? {
-            return Ok(Step::InTheWay(offset));
+        if end > inode.size
+            && let Some(upto) = in_the_way_of_write(Source::disk(self.disk()), &inode, offset, end).await?
+        {
+            return Ok(Step::InTheWay(upto));
         }
         let merged;
         let fill = match fill {
@@ -347,7 +357,7 @@ impl<D: Disk> FileSystem<D> {
             }
             fill => fill,
         };
-        let mut tx = Transaction::new(self.disk());
+        let mut tx = self.transaction();
         let mut after = put(&mut tx, &mut inode, offset, end, fill).await?;
         inode.size = inode.size.max(end);
         if terms.kill {
@@ -407,7 +417,7 @@ impl<D: Disk> FileSystem<D> {
             return Ok(Step::InTheWay(size));
         }
         terms.apply(&mut inode)?;
-        let mut tx = Transaction::new(self.disk());
+        let mut tx = self.transaction();
         self.changed(&mut inode);
         if size > inode.size {
             let after = grow(&mut tx, &mut inode, size).await?;
@@ -472,7 +482,8 @@ impl<D: Disk> FileSystem<D> {
         }
         let mut at = offset;
         while at < end {
-            let to = end.min(at + (CHUNK - at % BS));
+            let most = if what == Allocate::Reserve { RESERVE_CHUNK } else { CHUNK };
+            let to = end.min(at + (most - at % BS));
             // The parts before this one may be lost, so a retry must not build on them.
             let again = if at == offset { terms.allowed } else { &|| false };
             match self.again_if(again, || self.try_allocate(ino, fill, at, to, keep_size, terms)).await? {
@@ -506,7 +517,7 @@ impl<D: Disk> FileSystem<D> {
             return Ok(Step::InTheWay(shown));
         }
         terms.apply(&mut inode)?;
-        let mut tx = Transaction::new(self.disk());
+        let mut tx = self.transaction();
         let after = put(&mut tx, &mut inode, from, to, fill).await?;
         // As on other file systems, the times change even if all blocks existed already.
         self.changed(&mut inode);
@@ -534,7 +545,7 @@ impl<D: Disk> FileSystem<D> {
         let mut inode = self.load(Source::disk(self.disk()), ino).await?;
         check_file(&inode)?;
         terms.apply(&mut inode)?;
-        let mut tx = Transaction::new(self.disk());
+        let mut tx = self.transaction();
         self.changed(&mut inode);
         if let Body::Inline(bytes) = &inode.body {
             let mut bytes = bytes.to_vec();
@@ -649,9 +660,9 @@ fn data_tag<D: Disk>(tx: &Transaction<'_, D>, inode: &Inode, at: u64) -> Tag {
     Tag { kind: Kind::Data, owner: inode.ino.0, offset: at, birth: tx.disk().cycle() }
 }
 
-fn write_data<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, at: u64, block: BlockNo, data: Bytes, class: WriteClass) {
+fn write_data<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, at: u64, block: BlockNo, content: Content, class: WriteClass) {
     let tag = data_tag(tx, inode, at);
-    tx.push(Write { block, object: inode.object(), content: Content::Data(data), tag, class, after: Vec::new() });
+    tx.push(Write { block, object: inode.object(), content, tag, class, after: Vec::new() });
 }
 
 /// Puts contents into `from..to` of a file: writes data blocks and changes the tree. Changes the inode in memory, except
@@ -677,19 +688,20 @@ async fn put<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, from: u64,
         inode.body = Body::Inline(Bytes::from(body));
         return Ok(Vec::new());
     }
-    let inline = leave_inline(inode);
+    let mut inline = leave_inline(inode);
     let object = inode.object();
     let (mut first, end) = (from / BS, blocks_of(to));
-    if !inline.is_empty() && first > 0 {
+    let reserves = matches!(fill, Fill::Reserve);
+    if !inline.is_empty() && (first > 0 || reserves) {
         // The bytes from the inode go to block 0, wherever the range is.
         let extent = tx.alloc_data(Some(inode.ino.block()), 1).await?;
         inode.blocks += 1;
-        write_data(tx, inode, 0, extent.start, whole_block(&inline), WriteClass::FreshData);
+        write_data(tx, inode, 0, extent.start, Content::Data(whole_block(&inline)), WriteClass::FreshData);
         let run = Run { at: 0, start: extent.start, len: 1, unwritten: false };
         extent::replace(tx, inode, 0, 1, &[run], &[After::DataOf(object)]).await?;
         first = first.max(1);
+        inline.clear();
     }
-    let reserves = matches!(fill, Fill::Reserve);
     if from > size || reserves && to > size {
         // Reserving does not write the old last block, so zero its tail here.
         zero_tail(tx, inode, size, if reserves { u64::MAX } else { first }).await?;
@@ -697,10 +709,18 @@ async fn put<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, from: u64,
     let mapped = extent::map(tx.source(), inode, first.saturating_sub(1), end).await?;
     let (all, fresh) = fill_holes(tx, inode, first, end, &mapped).await?;
     let mut is_changed = fresh > 0;
+    // Zeros need no write if the block has no contents, unless bytes from the inode must go there.
+    let stays_empty = |run: &Place| fill.is_zeros() && inline.is_empty() && (run.fresh || run.run.unwritten);
     for run in &all {
         let was_there = !run.fresh && !run.run.unwritten;
-        is_changed |= run.run.unwritten && !matches!(fill, Fill::Reserve);
-        if !run.fresh && matches!(fill, Fill::Reserve) {
+        if stays_empty(run) {
+            for at in (run.run.at..run.run.end()).filter(|_| run.fresh) {
+                write_data(tx, inode, at, run.run.block(at), Content::Zeros, WriteClass::FreshData);
+            }
+            continue;
+        }
+        is_changed |= run.run.unwritten;
+        if reserves {
             continue;
         }
         for at in run.run.at..run.run.end() {
@@ -726,23 +746,20 @@ async fn put<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, from: u64,
                         Fill::Payload(payload, position) => {
                             base[range].copy_from_slice(&payload.piece(position + (start - from), stop - start));
                         }
-                        Fill::Zeros => base[range].fill(0),
-                        Fill::Reserve => {}
+                        Fill::Zeros | Fill::Reserve => base[range].fill(0),
                     }
                     Bytes::from(base)
                 }
             };
-            let class = if run.fresh { WriteClass::FreshData } else { WriteClass::OverwrittenData };
-            write_data(tx, inode, at, block, data, class);
+            // Until the file's tree says that a reserved block is written, nothing shows its contents.
+            let class = if was_there { WriteClass::OverwrittenData } else { WriteClass::FreshData };
+            write_data(tx, inode, at, block, Content::Data(data), class);
         }
     }
     let mut after = vec![After::DataOf(object)];
     if is_changed {
         inode.blocks += fresh;
-        let runs: Vec<Run> = all
-            .iter()
-            .map(|p| Run { unwritten: p.run.unwritten && !p.fresh && matches!(fill, Fill::Reserve), ..p.run })
-            .collect();
+        let runs: Vec<Run> = all.iter().map(|place| Run { unwritten: stays_empty(place), ..place.run }).collect();
         after = extent::replace(tx, inode, first, end, &runs, &after).await?;
     }
     Ok(after)
@@ -824,7 +841,7 @@ async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, size: u64
         }
         let extent = tx.alloc_data(Some(inode.ino.block()), 1).await?;
         inode.blocks += 1;
-        write_data(tx, inode, 0, extent.start, whole_block(&inline), WriteClass::FreshData);
+        write_data(tx, inode, 0, extent.start, Content::Data(whole_block(&inline)), WriteClass::FreshData);
         let run = Run { at: 0, start: extent.start, len: 1, unwritten: false };
         return extent::replace(tx, inode, 0, 1, &[run], &[After::DataOf(inode.object())]).await;
     }
@@ -856,7 +873,7 @@ async fn zero_within_block<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, 
     if old[range.clone()].iter().any(|byte| *byte != 0) {
         let mut new = old.to_vec();
         new[range].fill(0);
-        write_data(tx, inode, at, block, Bytes::from(new), WriteClass::OverwrittenData);
+        write_data(tx, inode, at, block, Content::Data(Bytes::from(new)), WriteClass::OverwrittenData);
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use super::FileSystem;
 use crate::error::{FsError, Result};
+use crate::extent::RESIDUE;
 use crate::inode::{Attributes, Ino, Parent};
 use crate::parents;
 use crate::transaction::Source;
@@ -143,6 +144,9 @@ impl<D: Disk> FileSystem<D> {
         let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
         let inode = self.load(Source::disk(&self.disk), ino).await?;
         self.count_open(ino);
+        if inode.flags & RESIDUE != 0 {
+            self.found_tail(ino);
+        }
         Ok(inode.attributes())
     }
 

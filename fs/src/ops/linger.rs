@@ -1,4 +1,4 @@
-//! Keeps files that a rename has replaced for a moment, as if they were open.
+//! Keeps files for a moment, as if they were open: those that a rename has replaced, and those that a program is about to open.
 //!
 //! Before a program opens a file, the kernel looks up the name. Then it opens the inode that it found. If a rename on this node
 //! or another replaces the name in between, that inode must still exist. Otherwise the open fails with `ESTALE`, which no program
@@ -7,6 +7,8 @@
 //! This needs a caller that releases the files in time (`let_go`), as the shell does. Without one, replaced files are freed at once.
 
 use super::FileSystem;
+use crate::OpenFlags;
+use crate::error::Result;
 use crate::inode::Ino;
 use parking_lot::Mutex;
 use sld::Disk;
@@ -41,6 +43,16 @@ impl<D: Disk> FileSystem<D> {
             self.count_open(ino);
             self.lingering.queue.lock().push_back((Instant::now(), ino));
         }
+    }
+
+    /// Opens a file for a moment, so that a program that has found it can open it.
+    ///
+    /// # Errors
+    /// Those of `open`.
+    pub async fn open_briefly(&self, ino: Ino) -> Result<()> {
+        self.open(ino, OpenFlags::default()).await?;
+        self.lingering.queue.lock().push_back((Instant::now(), ino));
+        Ok(())
     }
 
     /// Releases files that were kept long enough, or all of them. If that fails, the collector frees the file.

@@ -79,7 +79,7 @@ impl<D: Disk> Work<'_, D> {
         // Then add the inode's record: the commit. It goes after the entries of the inode's other names (rule 9).
         let record = Parent { dir: parent.0, hash: resolved.hash, seq };
         let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
-        let change = parents::add(&mut self.tx, inode, record).await?;
+        let change = parents::add(&mut self.tx, inode, record, &resolved.name).await?;
         inode.ctime = next_timestamp(now, inode.ctime);
         let attributes = inode.attributes();
         let mut after = change.after;

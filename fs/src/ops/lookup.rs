@@ -48,15 +48,21 @@ impl<D: Disk> FileSystem<D> {
 
     async fn try_lookup(&self, parent: Ino, name: &[u8]) -> Result<Attributes> {
         let mut locks = Locks::new([(parent.object(), Mode::Shared)]);
+        let mut is_counted = false;
         loop {
             let mut work = self.begin_read(&mut locks).await?;
             work.load_dir(parent).await?;
             // Rule 2: judge all candidates, flagged or not.
             let Some(resolved) = work.resolve(parent, name, Mode::Shared).await? else {
+                work.visits(parent, name).await;
+                is_counted = true;
                 locks.need(work.needs);
                 continue;
             };
             let winner = resolved.winner().ok_or(FsError::NotFound)?.ino;
+            if work.tx.has_fetched() && !is_counted {
+                work.visits(parent, name).await;
+            }
             return Ok(work.inode(winner)?.attributes());
         }
     }
@@ -127,6 +133,33 @@ impl<D: Disk> FileSystem<D> {
         }
         names.reverse();
         Ok(Some(names.join(&b'/')))
+    }
+
+    /// The path that an inode had last, as far as it is known. Directories on the way can be damaged. An unknown name shows as
+    /// `#` and the inode number.
+    pub async fn likely_path_of(&self, ino: Ino) -> Option<Vec<u8>> {
+        let mut names = Vec::new();
+        let mut at = ino;
+        while at != self.root() && names.len() < DEPTH_MAX {
+            let (dir, name) = match self.name_of(at).await {
+                Ok(Some((dir, name))) => (dir, Some(name)),
+                _ => self.remembered_names(at).await.ok()?.into_iter().next()?,
+            };
+            names.push(name.map_or_else(|| format!("#{}", at.0).into_bytes(), |name| name.to_vec()));
+            at = dir;
+        }
+        names.reverse();
+        Some(names.join(&b'/'))
+    }
+
+    /// The directories in which an inode has a name according to the inode itself, with those names that it has kept.
+    ///
+    /// # Errors
+    /// `Stale` if it is gone; those of the disk.
+    pub async fn remembered_names(&self, ino: Ino) -> Result<Vec<(Ino, Option<Bytes>)>> {
+        let records = self.records(ino).await?;
+        let inode = self.inode(ino).await?;
+        Ok(records.into_iter().map(|record| (Ino(record.dir), inode.name_of(record).cloned())).collect())
     }
 
     /// One of an inode's names, with the directory that contains it.

@@ -83,8 +83,7 @@ impl<D: Disk> FileSystem<D> {
             let (mut inode, _adopted) = self.new_inode(&mut work, caller, parent, node.kind(), mode, now).await?;
             let ino = inode.ino;
             let seq = resolved.counter + 1;
-            inode.parents.push(Parent { dir: parent.0, hash: resolved.hash, seq });
-            inode.links = 1;
+            inode.add_record(Parent { dir: parent.0, hash: resolved.hash, seq }, name);
             match node {
                 NewNode::Special { rdev, kind: FileKind::CharDevice | FileKind::BlockDevice } => inode.rdev = rdev,
                 NewNode::Symlink(target) => {

@@ -41,9 +41,11 @@ mod payload;
 mod reclaim;
 mod remove;
 mod rename;
+mod repair;
 mod rescue;
 mod stream;
 mod time;
+mod walk;
 mod work;
 pub mod xattr;
 
@@ -60,11 +62,11 @@ pub(crate) use work::{Locks, Work};
 
 use crate::directory::NameHash;
 use crate::error::{FsError, Result};
-use crate::format::{Superblock, Time};
+use crate::format::{FEATURES_KNOWN, Superblock, Time};
 use crate::inode::{Attributes, Ino, Inode, Parent};
 use crate::transaction::{Source, Transaction};
 use bytes::Bytes;
-use cluster::BlockNo;
+use cluster::{BlockNo, MirrorId};
 use handles::{Names, Opens};
 use parking_lot::Mutex;
 use sld::{Disk, FlushTarget, Kind, Mode, ObjectId, Tag, Want};
@@ -119,6 +121,8 @@ pub struct FileSystem<D: Disk> {
     names: Mutex<Names>,
     /// Sequential readers, for read-ahead.
     streams: stream::Streams,
+    /// Programs that visit the entries of a directory, to look ahead for them.
+    walks: walk::Walks,
     /// Replaced files that stay open for a moment.
     lingering: linger::Lingering,
     /// Reads that do not show in the inodes' access times yet.
@@ -155,7 +159,7 @@ impl<D: Disk> FileSystem<D> {
             root: root.0,
             created: params.now.seconds,
             label: params.label.clone(),
-            features: 0,
+            features: FEATURES_KNOWN,
         };
         let mut inode =
             Inode::new(root, params.now.as_nanos().max(1), 0o040_000 | params.mode & 0o7777, params.uid, params.gid, params.now);
@@ -181,25 +185,44 @@ impl<D: Disk> FileSystem<D> {
         let tokens = disk.acquire(&[(object, Mode::Shared)]).await?;
         let superblock = Superblock::decode(&disk.read(object, block).await?, block)?;
         drop(tokens);
-        let fs = FileSystem {
+        let fs = FileSystem::new(disk, object, superblock, clock);
+        if !fs.inode(fs.root()).await?.is_directory() {
+            return Err(FsError::corrupt(fs.root().block(), "the root is not a directory"));
+        }
+        Ok(fs)
+    }
+
+    /// Opens a file system of which anything may be damaged, to read the rest. Without the superblock, names can be listed but
+    /// not looked up.
+    pub async fn open_damaged(disk: D, clock: Clock) -> FileSystem<D> {
+        let block = first_block(&disk).unwrap_or(BlockNo::new(MirrorId(0), 0));
+        let object = ObjectId::Inode(block.pack());
+        let superblock = match disk.read(object, block).await {
+            Ok(bytes) => Superblock::decode(&bytes, block).ok(),
+            Err(_) => None,
+        };
+        let root = BlockNo::new(block.mirror, block.index + 1).pack();
+        let superblock = superblock.unwrap_or_else(|| Superblock { root, ..Superblock::default() });
+        FileSystem::new(disk, object, superblock, clock)
+    }
+
+    fn new(disk: D, whole: ObjectId, superblock: Superblock, clock: Clock) -> FileSystem<D> {
+        FileSystem {
             hash: NameHash::new(&superblock.hash_key),
             disk,
-            whole: object,
+            whole,
             superblock,
             clock,
             generation: AtomicU64::new(0),
             opens: Mutex::default(),
             names: Mutex::default(),
             streams: stream::Streams::default(),
+            walks: walk::Walks::default(),
             lingering: linger::Lingering::default(),
             accesses: access::Accesses::default(),
             removed: reclaim::Removed::default(),
             on_removal: OnceLock::new(),
-        };
-        if !fs.inode(fs.root()).await?.is_directory() {
-            return Err(FsError::corrupt(fs.root().block(), "the root is not a directory"));
         }
-        Ok(fs)
     }
 
     /// Sets the function to call when an inode has lost its last name. It can be set only once.
@@ -239,7 +262,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     pub(crate) fn transaction(&self) -> Transaction<'_, D> {
-        Transaction::new(&self.disk)
+        Transaction::new(&self.disk).with_features(self.superblock.features)
     }
 
     /// Takes tokens, without waiting if this node can have them at once. An operation that changes something must call
@@ -303,5 +326,7 @@ pub(crate) async fn load<D: Disk>(source: Source<'_, D>, ino: Ino) -> Result<Ino
 mod crash_tests;
 #[cfg(test)]
 mod removal_tests;
+#[cfg(test)]
+mod repair_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -7,11 +7,7 @@
 
 use bytes::Bytes;
 use cluster::BLOCK_SIZE;
-
-static ZERO_BLOCK: [u8; BLOCK_SIZE] = [0; BLOCK_SIZE];
-
-/// A block of zeros. All uses share its memory.
-pub(crate) const ZEROS: Bytes = Bytes::from_static(&ZERO_BLOCK);
+use sld::ZEROS;
 
 /// Bytes to write, split at the block boundaries of the file. The split does not fit if the bytes are written at another
 /// offset than planned.

@@ -26,6 +26,7 @@ use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
+use tokio::time::timeout;
 
 /// Approximate maximum number of blocks that one operation frees.
 pub(crate) const FREE_MAX: usize = 512;
@@ -33,6 +34,8 @@ pub(crate) const FREE_MAX: usize = 512;
 const JOBS_MAX: usize = 1024;
 /// Maximum time that a query of the free space waits for removed files to be freed.
 const MOMENT: Duration = Duration::from_secs(1);
+/// How long an operation that found no space lets removed files be freed before it tries again.
+const PORTION: Duration = Duration::from_millis(100);
 /// Number of times that an operation starts again after the node was cut off in the middle of it.
 const LOST_MAX: u32 = 64;
 /// Interval for checking whether it is known again which inodes other nodes have open.
@@ -128,7 +131,7 @@ impl<D: Disk> FileSystem<D> {
     /// about to be free.
     pub(crate) async fn free_for_a_moment(&self) {
         if !self.removed.jobs.lock().is_empty() {
-            let _ = tokio::time::timeout(MOMENT, self.free_removed()).await;
+            let _ = timeout(MOMENT, self.free_removed()).await;
         }
     }
 
@@ -149,15 +152,17 @@ impl<D: Disk> FileSystem<D> {
     async fn free(&self, job: Job) {
         let (ino, result) = match job {
             Job::Inode(ino) => (ino, self.reclaim(ino).await.map(|_| ())),
-            Job::Tail(ino) => (ino, self.trim(ino).await),
+            Job::Tail(ino) => (ino, self.patiently(|| self.trim(ino)).await),
         };
         match result {
             Ok(()) | Err(FsError::Stale) => {}
             Err(error) if error.is_damage() => {
                 tracing::error!(%ino, %error, "cannot free all blocks of a removed file: they are damaged; run fsck");
             }
-            Err(error @ FsError::Disk(DiskError::Shutdown)) => tracing::debug!(%ino, %error, "left to the collector"),
-            Err(error) => tracing::warn!(%ino, %error, "a removed file's blocks are left to the collector"),
+            Err(error @ FsError::Disk(DiskError::Shutdown)) => {
+                tracing::debug!(%ino, %error, "the blocks of a file are not free yet")
+            }
+            Err(error) => tracing::warn!(%ino, %error, "the blocks of a removed or truncated file are not free yet"),
         }
     }
 
@@ -183,13 +188,18 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
-    /// Frees what a truncation has left beyond the end of a file. If the caller is killed meanwhile, the queue still has the job.
+    /// Frees what a truncation has left beyond the end of a file, now or in the background.
     pub(crate) async fn free_tail(&self, ino: Ino) {
-        if self.removed.wanted.load(Ordering::Relaxed) {
-            self.removed.jobs.lock().push_back(Job::Tail(ino));
+        self.do_later(Job::Tail(ino)).await;
+    }
+
+    /// Continues a truncation that is unfinished, because a daemon ended meanwhile.
+    pub(crate) fn found_tail(&self, ino: Ino) {
+        let mut jobs = self.removed.jobs.lock();
+        if self.removed.wanted.load(Ordering::Relaxed) && !jobs.contains(&Job::Tail(ino)) {
+            jobs.push_back(Job::Tail(ino));
             self.removed.added.notify_one();
         }
-        self.free(Job::Tail(ino)).await;
     }
 
     /// Runs an operation, and runs it again if the node was cut off before the commit: nothing is lost then. If there is no
@@ -213,7 +223,8 @@ impl<D: Disk> FileSystem<D> {
                 Err(FsError::Disk(DiskError::Lost)) if lost < LOST_MAX && allowed() => lost += 1,
                 // The attempt has released its tokens, so others can remove something meanwhile.
                 Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,
-                Err(FsError::NoSpace) if self.free_removed().await => {}
+                // A large file is freed in portions, and the first one may be enough.
+                Err(FsError::NoSpace) if timeout(PORTION, self.free_removed()).await.unwrap_or(true) => {}
                 Err(FsError::NoSpace) if replaced && self.lingers() => {
                     replaced = false;
                     self.let_all_go().await;
@@ -229,9 +240,17 @@ impl<D: Disk> FileSystem<D> {
     /// # Errors
     /// Those of the disk; `Corrupt`.
     pub async fn reclaim(&self, ino: Ino) -> Result<bool> {
+        self.patiently(|| self.try_reclaim(ino)).await
+    }
+
+    /// Runs a job, and runs it again if the node was cut off, or a part of the file system is out of reach.
+    async fn patiently<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
         let mut lost = 0;
         loop {
-            match self.try_reclaim(ino).await {
+            match attempt().await {
                 Err(FsError::Disk(DiskError::Lost)) if lost < LOST_MAX => lost += 1,
                 Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,
                 result => return result,

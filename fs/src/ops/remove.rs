@@ -50,6 +50,7 @@ impl<D: Disk> FileSystem<D> {
             let mut work = self.begin(&mut locks).await?;
             work.load_dir(parent).await?;
             let Some(resolved) = work.resolve_damaged(parent, name, Mode::Exclusive).await? else {
+                work.removes(parent, name).await;
                 locks.need(work.needs);
                 continue;
             };

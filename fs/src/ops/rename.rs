@@ -296,7 +296,14 @@ impl<D: Disk> Work<'_, D> {
 
     /// Replaces one record of an inode by another, in one write of its block, after `after`. A directory has no other
     /// record afterwards, even if a crash during an exchange had left it a second one.
-    async fn swap_record(&mut self, ino: Ino, from: Parent, to: Parent, now: Time, after: &[After]) -> Result<WriteId> {
+    async fn swap_record(
+        &mut self,
+        ino: Ino,
+        from: Parent,
+        (to, name): (Parent, &[u8]),
+        now: Time,
+        after: &[After],
+    ) -> Result<WriteId> {
         let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         let mut change = parents::Change::default();
         if inode.is_directory() {
@@ -304,7 +311,7 @@ impl<D: Disk> Work<'_, D> {
         } else {
             change = parents::remove(&mut self.tx, inode, from).await?.unwrap_or_default();
         }
-        let added = parents::add(&mut self.tx, inode, to).await?;
+        let added = parents::add(&mut self.tx, inode, to, name).await?;
         inode.ctime = next_timestamp(now, inode.ctime);
         let mut edges: Vec<After> = after.iter().copied().chain(change.after).chain(added.after).collect();
         edges.retain(|edge| *edge != After::Block(ino.block()));
@@ -359,15 +366,15 @@ impl<D: Disk> Work<'_, D> {
         let stands_in = stand_in.ino();
         if let Some(ino) = stands_in {
             let to = Parent { seq: second, ..from };
-            let renumbered = self.swap_record(moved.ino, from, to, now, &after).await?;
+            let renumbered = self.swap_record(moved.ino, from, (to, &old.name), now, &after).await?;
             from = to;
             let shown = new.winner().map(|entry| entry.record(new.dir, new.hash));
-            let write = self.add_hidden(stand_in, shown, hidden_record, now, renumbered).await?;
+            let write = self.add_hidden(stand_in, shown, (hidden_record, &old.name), now, renumbered).await?;
             after.push(After::Write(write));
             names.push((ino, self.tx.block_of(flagged)));
         }
         // Commit: the moved inode swaps its record, in one block write.
-        let commit = self.swap_record(moved.ino, from, new_record, now, &after).await?;
+        let commit = self.swap_record(moved.ino, from, (new_record, &new.name), now, &after).await?;
 
         // Rules 6 and 8: remove the old entry. In one write, remove the displaced entry and clear the new one's flag.
         buckets.old.remove(&old.name, &[moved.seq, second]);
@@ -408,22 +415,21 @@ impl<D: Disk> Work<'_, D> {
         &mut self,
         stand_in: StandIn,
         shown: Option<Parent>,
-        hidden: Parent,
+        (hidden, name): (Parent, &[u8]),
         now: Time,
         renumbered: WriteId,
     ) -> Result<WriteId> {
         let mut after = vec![After::Write(renumbered)];
         match stand_in {
             StandIn::Whiteout(mut inode, inherited) => {
-                inode.parents.push(hidden);
-                inode.links = 1;
+                inode.add_record(hidden, name);
                 after.extend(inherited);
                 Ok(inode.write(&mut self.tx, &after))
             }
             StandIn::Other(entry) => {
                 let inode = self.inodes.get_mut(&entry.ino).ok_or(FsError::Stale)?;
                 inode.keep_records_of_directory(&shown.into_iter().collect::<Vec<_>>());
-                let change = parents::add(&mut self.tx, inode, hidden).await?;
+                let change = parents::add(&mut self.tx, inode, hidden, name).await?;
                 inode.ctime = next_timestamp(now, inode.ctime);
                 after.extend(change.after);
                 after.extend(self.fs.name_blocks(entry.ino).into_iter().map(After::Block));

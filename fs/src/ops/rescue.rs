@@ -8,23 +8,25 @@
 
 use super::{FileSystem, Locks, NewNode};
 use crate::error::{FsError, Result};
+use crate::format::NAME_MAX;
 use crate::inode::{FileKind, Ino, Parent};
 use crate::ops::Caller;
 use crate::parents;
+use bytes::Bytes;
 use sld::{Disk, Mode, Want};
 
 /// Name of the directory in the root where the collector puts such inodes.
 pub const LOST_AND_FOUND: &[u8] = b"lost+found";
 
 impl<D: Disk> FileSystem<D> {
-    /// Gives an inode a name in `lost+found`: its number after a `#`. `records` are its parent records, which have no
-    /// readable entries. Returns false if the inode has a name after all, or is gone.
+    /// Gives an inode a name in `lost+found`: its old one, and its number after a `#` if that name is taken or unknown. `records`
+    /// are its parent records, which have no readable entries. Returns false if the inode has a name after all, or is gone.
     ///
     /// # Errors
     /// `Exists` if the name is taken; `NotDirectory` if `lost+found` is something else; `NoSpace`, `Corrupt`, those of the disk.
     pub(crate) async fn rescue(&self, ino: Ino, records: &[Parent]) -> Result<bool> {
         let home = self.lost_and_found().await?;
-        let name = format!("#{}", ino.0);
+        let mut is_taken = false;
         let mut wants: Vec<Want> = vec![(home.object(), Mode::Exclusive), (ino.object(), Mode::Exclusive)];
         wants.extend(records.iter().map(|record| (Ino(record.dir).object(), Mode::Shared)));
         let mut locks = Locks::new(wants);
@@ -45,12 +47,27 @@ impl<D: Disk> FileSystem<D> {
                     return Ok(false);
                 }
             }
-            let Some(resolved) = work.resolve(home, name.as_bytes(), Mode::Shared).await? else {
+            let own = records.iter().find_map(|record| inode.name_of(*record)).cloned().unwrap_or_default();
+            let is_numbered = is_taken || own.is_empty();
+            let name = if is_numbered { numbered(&own, ino) } else { own.to_vec() };
+            let resolved = match work.resolve(home, &name, Mode::Shared).await {
+                // A damaged file has the name.
+                Err(error) if error.is_damage() && !is_numbered => {
+                    is_taken = true;
+                    continue;
+                }
+                resolved => resolved?,
+            };
+            let Some(resolved) = resolved else {
                 locks.need(work.needs);
                 continue;
             };
             if resolved.winner().is_some() {
-                return Err(FsError::Exists);
+                if is_numbered {
+                    return Err(FsError::Exists);
+                }
+                is_taken = true;
+                continue;
             }
             let (_, entry) = work.attach(ino, &resolved).await?;
             let entry_block = work.tx.block_of(entry);
@@ -58,6 +75,21 @@ impl<D: Disk> FileSystem<D> {
             self.remember_name(ino, entry_block);
             return Ok(true);
         }
+    }
+
+    /// Records the names of an inode in its block, if an earlier version of Pulsar wrote it without them.
+    pub(crate) async fn add_names(&self, ino: Ino, names: Vec<(u64, Bytes)>) -> Result<()> {
+        let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        match work.load(ino).await {
+            Ok(inode) if inode.lacks_names() => {}
+            Ok(_) | Err(FsError::Stale) => return Ok(()),
+            Err(error) => return Err(error),
+        }
+        let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
+        inode.names = names;
+        inode.write(&mut work.tx, &[]);
+        drop(work.commit()?);
+        Ok(())
     }
 
     /// Whether an inode is a directory with valid names in it.
@@ -93,4 +125,12 @@ impl<D: Disk> FileSystem<D> {
             }
         }
     }
+}
+
+/// A name with the inode's number at its end.
+fn numbered(name: &[u8], ino: Ino) -> Vec<u8> {
+    let number = format!("#{}", ino.0);
+    let mut name = name[..name.len().min(NAME_MAX - number.len())].to_vec();
+    name.extend_from_slice(number.as_bytes());
+    name
 }

@@ -5,7 +5,7 @@ use super::{FileSystem, load};
 use crate::directory::{self, Bucket, Entry};
 use crate::error::{FsError, Result};
 use crate::format::Time;
-use crate::inode::{FileKind, Ino, Inode, Parent};
+use crate::inode::{FileKind, Ino, Inode, MENDED, Parent};
 use crate::parents;
 use crate::transaction::Transaction;
 use sld::{After, Disk, Mode, ObjectId, Want, WriteId};
@@ -307,6 +307,9 @@ impl<'a, D: Disk> Work<'a, D> {
         let mut position = 0;
         loop {
             let inode = self.inodes.get(&dir).ok_or(FsError::Stale)?;
+            if inode.flags & MENDED != 0 {
+                return Ok(Some(false));
+            }
             let listed = directory::list(self.tx.source(), inode, position, 16).await?;
             let Some(last) = listed.last() else {
                 return Ok(Some(true));

@@ -12,8 +12,8 @@
 use super::time::next_timestamp;
 use crate::acl::{self, Acl};
 use crate::format::{
-    ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_AT, ATTRIBUTES_INLINE_MAX, ATTRIBUTES_NEXT_AT, NAME_MAX, check_header, get_u32, get_u64,
-    magic, put_header, put_u32, put_u64,
+    ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_AT, ATTRIBUTES_NEXT_AT, NAME_MAX, check_header, get_u32, get_u64, magic, put_header,
+    put_u32, put_u64,
 };
 use crate::inode::{FileKind, HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, Inode};
 use crate::transaction::{Source, Transaction};
@@ -132,12 +132,12 @@ async fn all<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Attributes
 }
 
 /// Encodes the attributes for the inode (the smallest ones, as many as fit) and those for the chain.
-fn place(attributes: &Attributes) -> (Vec<u8>, Vec<u8>) {
+fn place(attributes: &Attributes, room: usize) -> (Vec<u8>, Vec<u8>) {
     let mut order: Vec<(&Vec<u8>, &Bytes)> = attributes.iter().collect();
     order.sort_by_key(|(name, value)| name.len() + value.len());
     let (mut inline, mut stream) = (Vec::new(), Vec::new());
     for (name, value) in order {
-        let fits = inline.len() + RECORD_HEAD + name.len() + value.len() <= ATTRIBUTES_INLINE_MAX;
+        let fits = inline.len() + RECORD_HEAD + name.len() + value.len() <= room;
         encode(name, value, if fits && stream.is_empty() { &mut inline } else { &mut stream });
     }
     (inline, stream)
@@ -261,7 +261,7 @@ impl<D: Disk> FileSystem<D> {
         self.disk().admit().await?;
         let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
         let mut inode = self.load(Source::disk(self.disk()), ino).await?;
-        let mut tx = Transaction::new(self.disk());
+        let mut tx = self.transaction();
         let changed = change_attributes(&mut tx, &mut inode, change).await?;
         inode.ctime = next_timestamp(self.now(), inode.ctime);
         changed.write(&mut tx, &inode);
@@ -304,7 +304,7 @@ async fn change_attributes<D: Disk>(
     for (name, flag) in [(CAPABILITY, HAS_CAPABILITY), (acl::ACCESS, HAS_ACCESS_ACL), (acl::DEFAULT, HAS_DEFAULT_ACL)] {
         inode.flags |= if has(name) { flag } else { 0 };
     }
-    let (inline, stream) = place(&attributes);
+    let (inline, stream) = place(&attributes, inode.attributes_room(tx.features()));
     if stream.len() > ATTRIBUTE_BLOCKS_MAX * STREAM_LEN {
         return Err(FsError::NoSpace);
     }
@@ -408,8 +408,8 @@ mod tests {
         attributes.insert(b"user.a".to_vec(), Bytes::from_static(b"1"));
         attributes.insert(b"user.big".to_vec(), Bytes::from(vec![7; 5000]));
         attributes.insert(b"security.capability".to_vec(), Bytes::from(vec![9; 20]));
-        let (inline, stream) = place(&attributes);
-        assert!(inline.len() <= ATTRIBUTES_INLINE_MAX && stream.len() > 5000);
+        let (inline, stream) = place(&attributes, 160);
+        assert!(inline.len() <= 160 && stream.len() > 5000);
         let block = BlockNo::new(MirrorId(1), 5);
         let mut again = Attributes::new();
         parse(Bytes::from(inline), block, &mut again).unwrap();

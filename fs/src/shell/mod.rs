@@ -2,6 +2,7 @@
 
 mod caller;
 mod kernel;
+pub mod meters;
 mod mount;
 mod requests;
 mod serve;

@@ -16,6 +16,7 @@ use super::requests::fuse::Fuse;
 use super::requests::handles::Handles;
 use super::requests::rename_race::Renames;
 use super::requests::translate::Identity;
+use super::requests::vanished::Vanished;
 use crate::{AccessTimes, Attributes, FileSystem, Ino};
 use cluster::BoxFuture;
 use fuser::{Config, Session, SessionACL};
@@ -152,6 +153,7 @@ impl<D: Disk> Server<D> {
             maps_direct: AtomicBool::new(false),
             notices: options.notices,
             renames: Renames::default(),
+            vanished: Vanished::default(),
             reports: self.mounts.reports.clone(),
             fs: self.fs.clone(),
             siblings,

@@ -54,6 +54,7 @@ impl Graph {
                 }
                 let content = match &write.content {
                     Content::Data(bytes) => Some((write.tag, bytes.clone())),
+                    Content::Zeros => Some((write.tag, sld::ZEROS)),
                     Content::Free => None,
                 };
                 versions.push(Version { block: write.block, operation: number, before: before.into_iter().collect(), content });

@@ -118,6 +118,8 @@ impl Disk for CutOff {
         }
     }
 
+    fn ask_ahead(&self, _: &[Want]) {}
+
     fn try_acquire(&self, wants: &[Want]) -> Option<Self::Tokens> {
         self.reads.0.store(0, Ordering::Relaxed);
         if self.times.load(Ordering::Relaxed) > 0 { None } else { self.disk.try_acquire(wants) }

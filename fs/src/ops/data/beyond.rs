@@ -2,8 +2,10 @@
 //! append wrote them, and a crash came before the new size was durable.
 //!
 //! Invariants:
-//! - When the file grows, their old contents do not show. Those that a truncation left are removed (`trim`). The others are
-//!   made to read as zeros (`hide`).
+//! - When the file grows, their old contents do not show. Those that a truncation left are removed. The others are made to read
+//!   as zeros (`hide`).
+//! - A write removes only those that it grows over, if the inode itself has the whole tree (`make_way`). So a program that
+//!   overwrites a large file need not wait until the truncation is complete.
 //!
 //! Excludes: the rest of the last block (`zero_tail`).
 
@@ -35,6 +37,31 @@ pub(super) async fn is_in_the_way<D: Disk>(source: Source<'_, D>, inode: &Inode,
     Ok(false)
 }
 
+/// Whether a file has blocks in this range.
+async fn has_blocks<D: Disk>(source: Source<'_, D>, inode: &Inode, from: u64, to: u64) -> Result<bool> {
+    Ok(matches!(inode.body, Body::Tree(_)) && extent::next(source, inode, from).await?.is_some_and(|run| run.at < to))
+}
+
+/// Whether a truncation has left blocks that can stay while the file grows. The tree must be in the inode. Otherwise a crash
+/// could combine a changed node with the old size, and show new data in the old file.
+fn can_stay(inode: &Inode) -> bool {
+    inode.flags & RESIDUE != 0 && inode.root().is_ok_and(|root| root.level() == 0)
+}
+
+/// Up to which byte old data must make way for a write of `offset..end` beyond the end of the file; `None` if nothing is in the way.
+pub(super) async fn in_the_way_of_write<D: Disk>(
+    source: Source<'_, D>,
+    inode: &Inode,
+    offset: u64,
+    end: u64,
+) -> Result<Option<u64>> {
+    if !can_stay(inode) {
+        return Ok(is_in_the_way(source, inode, offset / BS).await?.then_some(offset));
+    }
+    // The write must not reuse these blocks. After a crash, the file could still have its old size, with the new data in it.
+    Ok(has_blocks(source, inode, blocks_of(inode.size), blocks_of(end)).await?.then_some(end))
+}
+
 impl<D: Disk> FileSystem<D> {
     /// Removes some blocks in `from..to` from a file, writes its inode and frees the blocks. The caller can have changed the inode
     /// in memory. Returns whether no block is left in the range. If some are left beyond the end, the inode gets the flag `RESIDUE`.
@@ -50,11 +77,13 @@ impl<D: Disk> FileSystem<D> {
             after.push(After::Write(inode.write(tx, &[])));
         }
         let (removed, done) = extent::remove(tx, inode, from, to, FREE_MAX, &after).await?;
-        if beyond {
-            inode.flags = if done { inode.flags & !RESIDUE } else { inode.flags | RESIDUE };
-        }
         let root = inode.root()?;
-        if done && inode.size == 0 && from == 0 && root.level() == 0 && root.is_empty() {
+        let is_empty = root.level() == 0 && root.is_empty();
+        if beyond {
+            let is_clear = (done && to == u64::MAX) || is_empty;
+            inode.flags = if is_clear { inode.flags & !RESIDUE } else { inode.flags | RESIDUE };
+        }
+        if done && inode.size == 0 && from == 0 && is_empty {
             inode.body = Body::Inline(Bytes::new());
         }
         self.write_and_free(tx, inode, removed);
@@ -75,9 +104,29 @@ impl<D: Disk> FileSystem<D> {
             if inode.flags & RESIDUE == 0 {
                 return Ok(());
             }
-            let mut tx = Transaction::new(self.disk());
+            let mut tx = self.transaction();
             let from = blocks_of(inode.size);
             self.cut(&mut tx, &mut inode, from, u64::MAX).await?;
+            tx.commit()?;
+        }
+    }
+
+    /// Prepares a file for a write up to the byte `end`, so that nothing beyond its present end will show.
+    pub(super) async fn make_way(&self, ino: Ino, end: u64) -> Result<()> {
+        loop {
+            self.disk().admit().await?;
+            let tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
+            let mut inode = self.load(Source::disk(self.disk()), ino).await?;
+            if !can_stay(&inode) {
+                drop(tokens);
+                return self.hide(ino, end).await;
+            }
+            let (from, to) = (blocks_of(inode.size), blocks_of(end));
+            if !has_blocks(Source::disk(self.disk()), &inode, from, to).await? {
+                return Ok(());
+            }
+            let mut tx = self.transaction();
+            self.cut(&mut tx, &mut inode, from, to).await?;
             tx.commit()?;
         }
     }
@@ -90,7 +139,7 @@ impl<D: Disk> FileSystem<D> {
             self.disk().admit().await?;
             let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
             let mut inode = self.load(Source::disk(self.disk()), ino).await?;
-            let mut tx = Transaction::new(self.disk());
+            let mut tx = self.transaction();
             let (first, to) = (blocks_of(inode.size).max(from), end.div_ceil(BS));
             let mut runs: Vec<Run> = Vec::new();
             let mut at = first;

@@ -305,6 +305,49 @@ fn truncation_frees_reserved_space() {
 }
 
 #[test]
+fn truncation_leaves_the_work_to_others() {
+    run(async {
+        let f = fixture(&[6000]).await;
+        let free = f.disk_free().await;
+        f.fs.free_in_background();
+        let ino = f.file(b"a").await;
+        let write = |at: u64, byte, blocks: u64| {
+            let payload = Payload::new(at * BS, &vec![byte; (blocks * BS) as usize]);
+            f.fs.write(ino, At::Offset(at * BS), payload, false)
+        };
+        let residue = async || f.fs.inode(ino).await.unwrap().flags & RESIDUE;
+        for round in 0..3 {
+            write(0, 7, 2000).await.unwrap();
+            f.fs.truncate(ino, 0).await.unwrap();
+            assert_eq!(residue().await, RESIDUE, "most of it is left to free");
+            // The second write leaves a hole, and reaches into a part that was not freed either.
+            write(0, 8, 100).await.unwrap();
+            write(700, 9, 1).await.unwrap();
+            assert_eq!(residue().await, RESIDUE, "the writes have freed only what was in their way");
+            if round == 1 {
+                f.fs.truncate(ino, 2000 * BS).await.unwrap();
+                assert_eq!(residue().await, 0);
+            }
+            let data = f.fs.read(ino, 0, (2000 * BS) as u32).await.unwrap().contiguous();
+            let expected = |at: usize| {
+                if at < 100 {
+                    8
+                } else if at == 700 {
+                    9
+                } else {
+                    0
+                }
+            };
+            assert!(data.chunks(BLOCK_SIZE).enumerate().all(|(at, block)| block.iter().all(|byte| *byte == expected(at))));
+            f.fs.free_removed().await;
+            assert_eq!(residue().await, 0);
+            check_blocks(&f, ino, true).await;
+            assert!(f.disk_free().await >= free - 110, "its space is free again");
+        }
+    });
+}
+
+#[test]
 fn a_write_stores_what_fits() {
     run(async {
         const MIB: u64 = 1 << 20;
@@ -384,6 +427,9 @@ fn crashes_never_share_or_mix_up_blocks() {
         for seed in 0..6u64 {
             let mut random = Random::new(seed + 1000);
             let f = fixture(&[40_000]).await;
+            if seed % 3 == 0 {
+                f.fs.free_in_background();
+            }
             let files = [f.file(b"a").await, f.file(b"b").await];
             // Start with enough fragments for a tree with leaves of its own.
             if seed % 2 == 1 {
@@ -533,6 +579,43 @@ async fn pieces(f: &Fixture, ino: Ino) -> usize {
     let inode = f.fs.inode(ino).await.unwrap();
     let runs = extent::map(Source::disk(&f.disk), &inode, 0, u64::MAX).await.unwrap();
     runs.len()
+}
+
+#[tokio::test]
+async fn opening_resumes_an_interrupted_truncation() {
+    let f = fixture(&[6000]).await;
+    let free = f.disk_free().await;
+    f.fs.free_in_background();
+    let ino = f.file(b"a").await;
+    f.fs.write(ino, At::Offset(0), Payload::new(0, &vec![7; 2000 * BLOCK_SIZE]), false).await.unwrap();
+    f.fs.truncate(ino, 0).await.unwrap();
+    // The daemon ends before it has freed the blocks.
+    let f = f.reopen(&[6000], f.disk.image()).await;
+    f.fs.free_in_background();
+    assert!(!f.fs.free_removed().await && f.disk_free().await < free - 1000);
+    f.fs.open(ino, crate::OpenFlags::default()).await.unwrap();
+    assert!(f.fs.free_removed().await);
+    assert_eq!(f.disk_free().await, free - 1);
+}
+
+#[tokio::test]
+async fn reserved_blocks_are_not_written() {
+    let f = fixture(&[6000]).await;
+    let ino = f.file(b"a").await;
+    f.fs.write(ino, At::Offset(0), Payload::new(0, b"begin"), false).await.unwrap();
+    f.disk.record();
+    f.fs.allocate(ino, Allocate::Reserve, 0, 2000 * BS, false).await.unwrap();
+    let writes: Vec<Write> = f.disk.recorded().into_iter().flat_map(|operation| operation.writes).collect();
+    let is_written = |write: &&Write| write.class != WriteClass::Metadata && write.content != Content::Zeros;
+    assert_eq!(writes.iter().filter(is_written).count(), 1, "the bytes that were in the inode");
+    assert_eq!((f.fs.attributes(ino).await.unwrap().blocks512, pieces(&f, ino).await), (16_000, 2));
+    f.fs.write(ino, At::Offset(700 * BS), Payload::new(700 * BS, b"middle"), false).await.unwrap();
+    let data = f.fs.read(ino, 0, (2000 * BS) as u32).await.unwrap().contiguous();
+    let mut expected = vec![0; 2000 * BLOCK_SIZE];
+    expected[..5].copy_from_slice(b"begin");
+    expected[700 * BLOCK_SIZE..][..6].copy_from_slice(b"middle");
+    assert!(data == expected);
+    check_blocks(&f, ino, true).await;
 }
 
 #[tokio::test]

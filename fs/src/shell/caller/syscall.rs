@@ -197,6 +197,11 @@ impl Thread {
         Place::of(self.0, SURELY).await.is_none_or(Place::syncs_one)
     }
 
+    /// Whether the thread is one of the kernel, as those of its file server are.
+    pub(crate) fn is_kernel(self) -> bool {
+        std::fs::read(format!("/proc/{}/cmdline", self.0)).is_ok_and(|line| line.is_empty())
+    }
+
     /// Whether the thread belongs to the program `umount`.
     pub(crate) fn is_umount(self) -> bool {
         std::fs::read(format!("/proc/{}/comm", self.0)).is_ok_and(|name| name == b"umount\n")

@@ -8,6 +8,7 @@
 use super::handles::{self, Handles};
 use super::rename_race::Renames;
 use super::translate::{self, Identity, errno};
+use super::vanished::Vanished;
 use crate::acl;
 use crate::shell::caller::loss_reports::Reports;
 use crate::shell::kernel::cached::{Answer, Append, Changing, Data, KernelCache, Moment, ReplyKind};
@@ -44,6 +45,7 @@ pub(crate) struct Context<D: Disk> {
     /// Notifies other nodes of changes that their kernels would not ask about.
     pub(crate) notices: Option<Arc<Notices>>,
     pub(crate) renames: Renames,
+    pub(crate) vanished: Vanished,
     /// Which programs still need a report of lost data; shared by all mounts of the file system on this node.
     pub(crate) reports: Arc<Reports>,
     /// Open files, and which of them have lost locks or data.
@@ -205,6 +207,9 @@ impl<D: Disk> Context<D> {
         plus: bool,
     ) -> Result<(), FsError> {
         let ino = self.identity.ino(ino);
+        if offset == 0 {
+            self.fs.check_complete(ino).await?;
+        }
         match unnoticed {
             true => self.fs.read_directory_unnoticed(ino, offset, sink, plus).await,
             false => self.fs.read_directory(ino, offset, sink, plus).await,

@@ -21,6 +21,7 @@ use crate::ops::expected_generation;
 use crate::ops::xattr::SetMode;
 use crate::shell::caller::{Thread, permissions};
 use crate::shell::kernel::cached::{Reach, ReplyKind};
+use crate::shell::meters;
 use crate::shell::mount::TRANSFER_MAX;
 use crate::shell::serve::Peer;
 use crate::{Attributes, Caller, DirEntry, FsError, NewNode, SetAttributes};
@@ -121,22 +122,24 @@ fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
     }
 }
 
-/// Gives each request the shared state, the moment at which it began, and its caller.
+/// Gives each request the shared state, the moment at which it began, and its caller. Measures it.
 macro_rules! operation {
-    ($self:ident, $request:ident, |$cx:ident, $start:ident, $caller:ident| $body:block) => {
-        operation!($self, $request, $request.pid(), |$cx, $start, $caller| $body)
+    ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $caller:ident| $body:block) => {
+        operation!($self, $request, $meter, $request.pid(), |$cx, $start, $caller| $body)
     };
     // Closing runs to the end whatever happens to the caller, which may be dying.
-    ($self:ident, $request:ident, to_the_end, |$cx:ident, $start:ident, $caller:ident| $body:block) => {
-        operation!($self, $request, 0, |$cx, $start, $caller| $body)
+    ($self:ident, $request:ident, $meter:ident, to_the_end, |$cx:ident, $start:ident, $caller:ident| $body:block) => {
+        operation!($self, $request, $meter, 0, |$cx, $start, $caller| $body)
     };
-    ($self:ident, $request:ident, $thread:expr, |$cx:ident, $start:ident, $caller:ident| $body:block) => {{
+    ($self:ident, $request:ident, $meter:ident, $thread:expr, |$cx:ident, $start:ident, $caller:ident| $body:block) => {{
         let $cx = $self.0.clone();
         let $caller = caller($request);
         let $start = $cx.cache.begin();
+        let running = meters::$meter.begin();
         $self.drive(
             $thread,
             expected_generation::scope(async move {
+                let _running = running;
                 let _ = (&$caller, &$start);
                 $body
             }),
@@ -188,7 +191,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, LOOKUP, |cx, start, caller| {
             let _asking = cx.cache.ask();
             let dir = cx.identity.ino(parent);
             if name == b"." || name == b".." {
@@ -198,7 +201,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             }
             let _looking = cx.cache.look_in(parent.0);
             let arrived = Instant::now();
-            let result = cx.fs.lookup(dir, &name).await;
+            let result = cx.find(caller.pid, dir, &name).await;
             let result = cx.beside_renames(arrived, caller.pid, parent, &name, result).await;
             if let Ok(found) = &result {
                 cx.make_way(found, parent, &name).await;
@@ -225,7 +228,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, STAT, |cx, start, caller| {
             match cx.current_attributes(start, caller.pid, ino, handle).await {
                 Ok((ttl, attributes)) => reply.attr(&ttl, &cx.identity.attributes(&attributes)),
                 Err(error) => reply.error(error),
@@ -242,7 +245,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, STAT, |cx, start, caller| {
             match cx.current_attributes(start, caller.pid, ino, handle).await {
                 Ok((ttl, attributes)) => reply.statx(&ttl, &cx.extended(&attributes)),
                 Err(error) => reply.error(error),
@@ -284,7 +287,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             mtime: mtime.map(translate::set_time),
             ..SetAttributes::default()
         };
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, SETATTR, |cx, start, caller| {
             if change.size.is_some()
                 && handle.is_some_and(|handle| cx.handles.has_failed(handle))
                 && !Thread(caller.pid).sets_size().await
@@ -321,8 +324,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
-        operation!(self, request, |cx, start, caller| {
-            match cx.fs.read_link(cx.identity.ino(ino)).await {
+        operation!(self, request, READLINK, |cx, start, caller| {
+            let target = cx.fs.read_link(cx.identity.ino(ino)).await;
+            match target.map_err(|error| cx.vanished.error(caller.pid, error)) {
                 Ok(target) => reply.data(&target),
                 Err(error) => reply.error(errno(&error)),
             }
@@ -341,18 +345,19 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         reply: ReplyEntry,
     ) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, MKNOD, |cx, start, caller| {
             let Some(node) = translate::new_node(mode, rdev) else { return reply.error(Errno::EINVAL) };
-            let result = cx.fs.make(&Caller { umask, ..caller }, cx.identity.ino(parent), &name, node, mode & 0o7777).await;
+            let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
+            let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, node, mode & 0o7777)).await;
             cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply);
         });
     }
 
     fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _owner: Owner, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, MKDIR, |cx, start, caller| {
             let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
-            let result = cx.fs.make(&caller, dir, &name, NewNode::Directory, mode & 0o7777).await;
+            let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, NewNode::Directory, mode & 0o7777)).await;
             cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply);
         });
     }
@@ -360,16 +365,17 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, _owner: Owner, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
         let target = target.as_os_str().as_bytes().to_vec();
-        operation!(self, request, |cx, start, caller| {
-            let result = cx.fs.make(&caller, cx.identity.ino(parent), &name, NewNode::Symlink(&target), 0o777).await;
+        operation!(self, request, SYMLINK, |cx, start, caller| {
+            let dir = cx.identity.ino(parent);
+            let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, NewNode::Symlink(&target), 0o777)).await;
             cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply);
         });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, |cx, start, caller| {
-            let result = cx.fs.unlink(&caller, cx.identity.ino(parent), &name).await;
+        operation!(self, request, UNLINK, |cx, start, caller| {
+            let result = cx.by_name(caller.pid, cx.fs.unlink(&caller, cx.identity.ino(parent), &name)).await;
             cx.overtake(parent, caller.pid);
             empty(result, reply);
         });
@@ -377,8 +383,8 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, |cx, start, caller| {
-            let result = cx.fs.rmdir(&caller, cx.identity.ino(parent), &name).await;
+        operation!(self, request, RMDIR, |cx, start, caller| {
+            let result = cx.by_name(caller.pid, cx.fs.rmdir(&caller, cx.identity.ino(parent), &name)).await;
             cx.overtake(parent, caller.pid);
             empty(result, reply);
         });
@@ -396,13 +402,14 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         reply: ReplyEmpty,
     ) {
         let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, RENAME, |cx, start, caller| {
             let Some(flags) = translate::rename_flags(flags) else { return reply.error(Errno::EINVAL) };
             let (from, to) = (cx.identity.ino(parent), cx.identity.ino(new_parent));
             let _moving = cx.cache.move_name(parent.0, new_parent.0);
             let is_exchange = flags == crate::RenameFlags::Exchange;
             let _back = is_exchange.then(|| cx.cache.move_name(new_parent.0, parent.0));
-            let result = cx.fs.rename_returning(&caller, from, &name, to, &new_name, flags).await;
+            let renaming = cx.fs.rename_returning(&caller, from, &name, to, &new_name, flags);
+            let result = cx.by_name(caller.pid, renaming).await;
             cx.renamed(&result, (parent, &name), (new_parent, &new_name));
             cx.overtake(parent, caller.pid);
             cx.overtake(new_parent, caller.pid);
@@ -412,16 +419,16 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn link(&self, request: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, |cx, start, caller| {
-            let result = cx.fs.link(cx.identity.ino(ino), cx.identity.ino(parent), &name).await;
+        operation!(self, request, LINK, |cx, start, caller| {
+            let result = cx.by_name(caller.pid, cx.fs.link(cx.identity.ino(ino), cx.identity.ino(parent), &name)).await;
             cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply);
         });
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _kill: bool, reply: ReplyOpen) {
         let direct = flags.acc_mode() != OpenAccMode::O_RDONLY;
-        operation!(self, request, |cx, start, caller| {
-            let result = cx.fs.open(cx.identity.ino(ino), translate::open_flags(flags)).await;
+        operation!(self, request, OPEN, |cx, start, caller| {
+            let result = cx.open_found(caller.pid, cx.identity.ino(ino), translate::open_flags(flags)).await;
             match result {
                 Ok(attributes) => {
                     reply.opened(cx.handles.open(ino.0, direct, flags.0), cx.open_flags(caller.pid, &attributes, flags));
@@ -444,17 +451,15 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         reply: ReplyCreate,
     ) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, CREATE, |cx, start, caller| {
             let result = async {
                 let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
-                let made = cx.fs.make(&caller, dir, &name, NewNode::File, mode & 0o7777).await?;
+                let is_exclusive = flags & nix::libc::O_EXCL != 0;
+                let made = cx.make_file(&caller, dir, &name, mode & 0o7777, is_exclusive).await?;
                 cx.fs.open(made.ino, translate::open_flags(OpenFlags(flags))).await
             };
             match result.await {
                 Ok(attributes) => cx.created(start, (parent, Some(&name)), &attributes, flags, caller.pid, reply),
-                // Another node was faster. The existing file must be opened as such, with its permissions checked. ESTALE makes
-                // the kernel do that.
-                Err(FsError::Exists) if flags & nix::libc::O_EXCL == 0 => reply.error(Errno::ESTALE),
                 Err(error) => reply.error(errno(&error)),
             }
         });
@@ -471,7 +476,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, TMPFILE, |cx, start, caller| {
             let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
             match cx.fs.make_nameless(&caller, dir, mode & 0o7777).await {
                 Ok(attributes) => cx.created(start, (parent, None), &attributes, flags, caller.pid, reply),
@@ -494,7 +499,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         // A read that bypasses the page cache has an owner (fs/fuse/file.c, `fuse_send_read`). A direct handle also fills pages
         // if the file is mapped.
         let fills_pages = owner.is_none();
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, READ, |cx, start, caller| {
             let (node, size, began) = (cx.identity.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
             let read = match handles::is_unnoticed(handle) {
                 true => cx.fs.read_unnoticed(node, offset, size).await,
@@ -509,7 +514,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                             cx.twins.got(began, ino.0, offset, size.into(), data.clone());
                         }
                     }
-                    reply.data(&data.contiguous());
+                    let data = data.contiguous();
+                    meters::READ.moved(data.len());
+                    reply.data(&data);
                 }
                 Err(error) => reply.error(errno(&error)),
             }
@@ -543,7 +550,8 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         let data_only = flags.0 & nix::libc::O_SYNC != nix::libc::O_SYNC;
         let length = data.len() as u64;
         let payload = Payload::new(offset, data);
-        operation!(self, request, |cx, start, caller| {
+        meters::WRITE.moved(data.len());
+        operation!(self, request, WRITE, |cx, start, caller| {
             let node = cx.identity.ino(ino);
             let pages = stored.then(|| (cx.twins.begin(), payload.clone()));
             let payload = if stored { payload.with_twins(cx.twins.of(ino.0, offset, length)) } else { payload };
@@ -587,7 +595,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        operation!(self, request, to_the_end, |cx, start, caller| {
+        operation!(self, request, CLOSE, to_the_end, |cx, start, caller| {
             cx.cache.processed(ino.0, caller.pid);
             cx.handles.flushed(handle, owner);
             let closing = cx.clone();
@@ -606,7 +614,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        operation!(self, request, to_the_end, |cx, start, caller| {
+        operation!(self, request, RELEASE, to_the_end, |cx, start, caller| {
             let closing = cx.clone();
             let closed = cx.close_with(async move {
                 closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)).await;
@@ -621,7 +629,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if self.0.handles.has_lost_locks(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, FSYNC, |cx, start, caller| {
             let node = cx.identity.ino(ino);
             empty(cx.sync(node, handle, data_only).await, reply);
         });
@@ -643,7 +651,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             return reply.error(Errno::EIO);
         }
         let (first, last) = (start, end);
-        operation!(self, request, |cx, start, caller| { cx.get_lock(ino, owner, first, last, typ, reply).await });
+        operation!(self, request, LOCK, |cx, start, caller| { cx.get_lock(ino, owner, first, last, typ, reply).await });
     }
 
     fn setlk(
@@ -665,13 +673,13 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         let (first, last) = (start, end);
         // Runs to the end even if the caller is being killed. Only the master knows then which locks are held, and an open file's
         // locks may belong to other processes as well. Any signal ends the wait itself.
-        operation!(self, request, to_the_end, |cx, start, caller| {
+        operation!(self, request, LOCK, to_the_end, |cx, start, caller| {
             cx.set_lock(caller.pid, ino, handle, owner, first, last, typ, pid, sleep, reply).await;
         });
     }
 
     fn opendir(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, OPENDIR, |cx, start, caller| {
             if cx.invalidator.recognise(caller.pid) {
                 return reply.opened(ASIDE, FopenFlags::empty());
             }
@@ -690,7 +698,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if handle == ASIDE {
             return reply.ok();
         }
-        operation!(self, request, to_the_end, |cx, start, caller| {
+        operation!(self, request, RELEASE, to_the_end, |cx, start, caller| {
             let closing = cx.clone();
             let closed = cx.close_with(async move { closing.fs.close(closing.identity.ino(ino)).await });
             empty(closed.await.unwrap_or(Ok(())), reply);
@@ -698,7 +706,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, READDIR, |cx, start, caller| {
             let identity = &cx.identity;
             let mut list = |entry: DirEntry| {
                 let node = INodeNo(identity.node(entry.ino));
@@ -712,26 +720,26 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn readdirplus(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, READDIR, |cx, start, caller| {
             cx.list_with_attributes(start, caller.pid, ino, handle == UNNOTICED, offset, reply).await;
         });
     }
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, FSYNC, |cx, start, caller| {
             let node = cx.identity.ino(ino);
             empty(cx.fs.fsync_directory(node).await, reply);
         });
     }
 
     fn syncfs(&self, request: &Request, _ino: INodeNo, reply: ReplyEmpty) {
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, SYNCFS, |cx, start, caller| {
             empty(cx.sync_all(caller.pid).await, reply);
         });
     }
 
     fn statfs(&self, request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, STATFS, |cx, start, caller| {
             match cx.fs.stat_fs().await {
                 Ok(s) => reply.statfs(s.blocks, s.free, s.available, s.blocks, s.free, s.block_size, s.name_max, s.block_size),
                 Err(error) => reply.error(errno(&error)),
@@ -758,7 +766,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             BOTH => SetMode::Both,
             _ => return reply.error(Errno::EINVAL),
         };
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, SETXATTR, |cx, start, caller| {
             let permit = |found: &Attributes| permissions::change_list(&caller, found);
             if name.starts_with(b"security.") {
                 cx.write_back(ino, caller.pid).await;
@@ -775,7 +783,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let name = name.as_bytes().to_vec();
         let is_list = is_list(&name);
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, GETXATTR, |cx, start, caller| {
             let mut began = start;
             let value = loop {
                 let value = cx.fs.get_xattr(cx.identity.ino(ino), &name).await;
@@ -795,14 +803,14 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, GETXATTR, |cx, start, caller| {
             sized(cx.fs.list_xattr(cx.identity.ino(ino), permissions::sees_trusted(&caller)).await, size, reply);
         });
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, SETXATTR, |cx, start, caller| {
             let permit = |found: &Attributes| permissions::change_list(&caller, found);
             let changing = cx.change_list(&name, ino, caller.pid);
             let node = cx.identity.ino(ino);
@@ -835,7 +843,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if !translate::asks_for_generation(command) {
             return reply.error(Errno::ENOTTY);
         }
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, IOCTL, |cx, start, caller| {
             match cx.fs.attributes(cx.identity.ino(ino)).await {
                 // The reply is an `int`, although the command's number stands for a `long`.
                 Ok(attributes) => reply.ioctl(0, &(attributes.generation as u32).to_ne_bytes()),
@@ -857,7 +865,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if self.0.handles.has_lost_locks(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, FALLOCATE, |cx, start, caller| {
             let Some((what, keep_size)) = translate::allocation(mode) else { return reply.error(Errno::EOPNOTSUPP) };
             let kill = permissions::loses_set_ids(&caller);
             let sync = handles::is_synchronous(handle).then_some(false);
@@ -880,7 +888,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if self.0.handles.has_lost_locks(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, LSEEK, |cx, start, caller| {
             let seek = match whence {
                 nix::libc::SEEK_DATA => Seek::Data,
                 nix::libc::SEEK_HOLE => Seek::Hole,
@@ -910,7 +918,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if self.0.handles.has_lost_locks(from.0, from_handle) || self.0.handles.has_lost_locks(to.0, to_handle) {
             return reply.error(Errno::EIO);
         }
-        operation!(self, request, |cx, start, caller| {
+        operation!(self, request, COPY_FILE_RANGE, |cx, start, caller| {
             let length = if cx.handles.may_be_mapped(to.0) { translate::whole_blocks(to_offset, length) } else { length };
             if length == 0 {
                 // The kernel then copies by itself.

@@ -9,3 +9,4 @@ pub(super) mod locks;
 pub(super) mod readdirplus;
 pub(super) mod rename_race;
 pub(super) mod translate;
+pub(super) mod vanished;

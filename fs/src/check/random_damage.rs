@@ -1,0 +1,152 @@
+//! Damages random blocks of a small file system. Whatever the damage, nothing may panic or run forever, and checks and repairs
+//! may make nothing worse.
+//!
+//! `FS_DAMAGE_SEEDS=100..2100 cargo test --release random_damage` runs other seeds than the usual ones.
+
+use super::{DiskSource, check};
+use crate::gc::GcOptions;
+use crate::ops::data::{At, Payload};
+use crate::ops::tests::{ROOT, clock, fresh};
+use crate::ops::xattr::SetMode;
+use crate::ops::{FileSystem, NewNode};
+use crate::testing::fixture::Random;
+use crate::{DirEntry, FileKind, Ino};
+use bytes::Bytes;
+use cluster::{BLOCK_SIZE, BlockNo};
+use sld::testing::{Image, MemoryDisk};
+use std::collections::{BTreeMap, BTreeSet};
+
+const SIZES: [u32; 2] = [4096, 4096];
+
+/// An image of a file system, and an older one.
+async fn images() -> (Image, Image) {
+    let fs = fresh(&SIZES).await;
+    let mut dirs = vec![fs.root()];
+    let mut older = None;
+    for i in 0..600_usize {
+        let dir = dirs[i * 7 % dirs.len()];
+        let name = format!("{i:0>60}");
+        if i % 12 == 0 {
+            dirs.push(fs.make(&ROOT, dir, name.as_bytes(), NewNode::Directory, 0o755).await.unwrap().ino);
+            continue;
+        }
+        let file = fs.make(&ROOT, dir, name.as_bytes(), NewNode::File, 0o644).await.unwrap().ino;
+        // Most files are small. Some have a tree of extents, because every second block is a hole.
+        let blocks = if i % 50 == 1 { 150 } else { 1 };
+        for block in 0..blocks {
+            let data = vec![i as u8; 100 + i * 13 % 5000];
+            fs.write(file, At::Offset(block * 2 * BLOCK_SIZE as u64), Payload::new(0, &data), false).await.unwrap();
+        }
+        if i % 5 == 0 {
+            fs.set_xattr(file, b"user.x", &vec![7; i * 9], SetMode::Any).await.unwrap();
+            fs.link(file, dirs[i % dirs.len()], format!("link{i}").as_bytes()).await.unwrap();
+        }
+        if i == 400 {
+            older = Some(fs.disk().image());
+        }
+    }
+    (fs.disk().image(), older.unwrap())
+}
+
+/// The readable files, by path, with their contents.
+type Files = BTreeMap<String, Bytes>;
+
+async fn read_all(fs: &FileSystem<MemoryDisk>) -> Files {
+    let (mut files, mut seen) = (Files::new(), BTreeSet::from([fs.root()]));
+    let mut pending = vec![(fs.root(), String::new())];
+    while let Some((dir, path)) = pending.pop() {
+        let mut entries: Vec<DirEntry> = Vec::new();
+        let mut sink = |entry| {
+            entries.push(entry);
+            entries.len() < 10_000
+        };
+        let _ = fs.read_directory_unnoticed(dir, 2, &mut sink, true).await;
+        for entry in entries {
+            let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
+            if entry.kind == FileKind::Directory {
+                if seen.insert(entry.ino) {
+                    pending.push((entry.ino, path));
+                }
+            } else if fs.lookup(dir, &entry.name).await.is_ok()
+                && let Ok(data) = fs.read_unnoticed(entry.ino, 0, 2 << 20).await
+            {
+                files.insert(path, data.contiguous());
+            }
+        }
+    }
+    files
+}
+
+/// Damages some blocks. Returns whether the checksums would have revealed all of it.
+fn damage(disk: &MemoryDisk, image: &Image, older: &Image, random: &mut Random) -> bool {
+    let blocks: Vec<BlockNo> = image.keys().copied().collect();
+    let mut is_known = true;
+    for _ in 0..=random.below(6) {
+        let block = blocks[random.below(blocks.len() as u64) as usize];
+        let (tag, data) = &image[&block];
+        let mut bytes = data.to_vec();
+        match random.below(6) {
+            0..=2 => {
+                disk.damage(block);
+                continue;
+            }
+            3 => {
+                for _ in 0..=random.below(8) {
+                    // Most fields are at the beginning.
+                    let most = if random.below(2) == 0 { 256 } else { BLOCK_SIZE as u64 };
+                    bytes[random.below(most) as usize] = random.below(256) as u8;
+                }
+            }
+            4 => match older.get(&block) {
+                Some((tag, data)) => {
+                    disk.overwrite(block, *tag, data.clone());
+                    is_known = false;
+                    continue;
+                }
+                None => bytes.fill(0),
+            },
+            _ => bytes = image[&blocks[random.below(blocks.len() as u64) as usize]].1.to_vec(),
+        }
+        is_known = false;
+        disk.overwrite(block, *tag, Bytes::from(bytes));
+    }
+    is_known
+}
+
+/// Returns whether the check has found damage.
+async fn survive(seed: u64, image: &Image, older: &Image) -> bool {
+    let disk = MemoryDisk::from_image(&SIZES, image.clone());
+    let mut random = Random::new(seed);
+    let is_known = damage(&disk, image, older, &mut random);
+    let fs = FileSystem::open_damaged(disk.clone(), clock()).await;
+    let before = read_all(&fs).await;
+    let found = check(&DiskSource(disk.clone()), &mut |_| {}).await.unwrap();
+    let dirs: BTreeSet<Ino> = found.damaged_directories.clone();
+    let lost = fs.lost_names(&dirs, &mut |_, _| {}).await.unwrap();
+    for dir in &dirs {
+        let _ = fs.mend_directory(*dir, &|| true).await;
+    }
+    let _ = fs.restore_names(&dirs, &lost).await;
+    let _ = fs.collect(GcOptions::default(), &mut |_| true).await;
+    let _ = check(&DiskSource(disk.clone()), &mut |_| {}).await.unwrap();
+    let after = read_all(&fs).await;
+    if is_known {
+        for (path, data) in &before {
+            assert!(after.get(path) == Some(data), "seed {seed}: {path} was readable before the repair");
+        }
+    }
+    !found.is_sound()
+}
+
+#[tokio::test]
+async fn random_damage_is_survived() {
+    let seeds = std::env::var("FS_DAMAGE_SEEDS").unwrap_or_else(|_| "0..25".into());
+    let (from, to) = seeds.split_once("..").expect("a range of seeds");
+    let (image, older) = images().await;
+    let seeds = from.parse().unwrap()..to.parse().unwrap();
+    let mut damaged = 0;
+    for seed in seeds.clone() {
+        damaged += u64::from(survive(seed, &image, &older).await);
+    }
+    assert!(damaged * 2 > seeds.end - seeds.start, "only {damaged} seeds do any damage");
+}

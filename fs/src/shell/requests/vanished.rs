@@ -1,0 +1,153 @@
+//! Replies to calls by name that come too late: another node has removed what they refer to.
+//!
+//! The first reply is `ESTALE`. The kernel then starts the call again, and looks up every name without its cache. It does so only
+//! once. If the call is too late again, it gets `ENOENT`, as on a local file system. No program expects `ESTALE`.
+//!
+//! A thread's next call can also be taken for the second turn. `ENOENT` is true for that call, too: when it came, or since then,
+//! there was nothing.
+//!
+//! Excludes: operations on open files, calls by file handle, and threads of the kernel. They get `ESTALE` each time.
+
+use super::context::Context;
+use crate::shell::caller::Thread;
+use crate::{Attributes, Caller, FileKind, FsError, Ino, NewNode, OpenFlags};
+use parking_lot::Mutex;
+use sld::Disk;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The most threads that are remembered because they must start their call again, and for how long.
+const THREADS_MAX: usize = 256;
+const TURN_LASTS: Duration = Duration::from_secs(5);
+/// How often, at most, the second turn of a call tries to make a file that other nodes make and remove, and after what pause.
+const TRIES_MAX: u32 = 50;
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// Threads that must start their calls again.
+#[derive(Debug, Default)]
+pub(crate) struct Vanished {
+    threads: Mutex<VecDeque<(u32, Instant)>>,
+}
+
+impl Vanished {
+    /// The error that a thread gets, whose operation on a name has failed with this one.
+    pub(crate) fn error(&self, thread: u32, error: FsError) -> FsError {
+        // NFS clients of the kernel's file server rely on ESTALE.
+        let is_over = error == FsError::Stale && self.is_second(thread) && !Thread(thread).is_kernel();
+        if is_over { FsError::NotFound } else { error }
+    }
+
+    /// The thread's call has succeeded.
+    fn forget(&self, thread: u32) {
+        self.threads.lock().retain(|(other, _)| *other != thread);
+    }
+
+    /// Whether the thread must have started its call again.
+    fn is_restarted(&self, thread: u32) -> bool {
+        self.threads.lock().iter().any(|(other, at)| *other == thread && at.elapsed() < TURN_LASTS)
+    }
+
+    /// The thread is about to get `ESTALE`. Returns whether it had one before in this call.
+    fn is_second(&self, thread: u32) -> bool {
+        if thread == 0 {
+            // The thread cannot be seen from here, and has this number in common with others.
+            return false;
+        }
+        let mut threads = self.threads.lock();
+        threads.retain(|(_, at)| at.elapsed() < TURN_LASTS);
+        // The kernel does not start the call again for each error: it may look up a name twice in one turn. So the thread stays.
+        if threads.iter().any(|(other, _)| *other == thread) {
+            return true;
+        }
+        if threads.len() == THREADS_MAX {
+            threads.pop_front();
+        }
+        threads.push_back((thread, Instant::now()));
+        false
+    }
+}
+
+impl<D: Disk> Context<D> {
+    /// Runs the operation for which a thread has looked up names.
+    pub(crate) async fn by_name<T>(
+        &self,
+        thread: u32,
+        operation: impl Future<Output = Result<T, FsError>>,
+    ) -> Result<T, FsError> {
+        let result = operation.await.map_err(|error| self.vanished.error(thread, error));
+        if result.is_ok() {
+            self.vanished.forget(thread);
+        }
+        result
+    }
+
+    /// Looks up a name. In the second turn of a call, a file that is found exists until the call has opened it.
+    pub(crate) async fn find(&self, thread: u32, dir: Ino, name: &[u8]) -> Result<Attributes, FsError> {
+        loop {
+            let found = self.fs.lookup(dir, name).await.map_err(|error| self.vanished.error(thread, error))?;
+            if found.kind != FileKind::File || !self.vanished.is_restarted(thread) {
+                return Ok(found);
+            }
+            match self.fs.open_briefly(found.ino).await {
+                Err(FsError::Stale) => {}
+                _ => return Ok(found),
+            }
+        }
+    }
+
+    /// Opens a file that a call has found. In the second turn it still exists (`find`). So only a call that refers to a file by its
+    /// handle gets a second `ESTALE`. File servers rely on that.
+    pub(crate) async fn open_found(&self, thread: u32, ino: Ino, flags: OpenFlags) -> Result<Attributes, FsError> {
+        let result = self.fs.open(ino, flags).await;
+        match &result {
+            Ok(_) => self.vanished.forget(thread),
+            Err(FsError::Stale) => _ = self.vanished.is_second(thread),
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Makes a file for a call that found none. Another node may have made it since. Unless the call is exclusive, the kernel must
+    /// then start it again, check the permissions of that file and open it.
+    pub(crate) async fn make_file(
+        &self,
+        caller: &Caller,
+        dir: Ino,
+        name: &[u8],
+        mode: u32,
+        exclusive: bool,
+    ) -> Result<Attributes, FsError> {
+        for turn in 0..=TRIES_MAX {
+            match self.by_name(caller.pid, self.fs.make(caller, dir, name, NewNode::File, mode)).await {
+                Err(FsError::Exists) if !exclusive => {}
+                made => return made,
+            }
+            if turn == 0 && !self.vanished.is_second(caller.pid) {
+                return Err(FsError::Stale);
+            }
+            // Since the first turn, others have removed the file and made it again. Nothing signals that the name is free.
+            tokio::time::sleep(PAUSE).await;
+        }
+        Err(FsError::Stale)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_restart_only_once() {
+        let vanished = Vanished::default();
+        let is_second = |thread| vanished.is_second(thread);
+        assert!(!vanished.is_restarted(7) && !is_second(7));
+        assert!(vanished.is_restarted(7) && is_second(7) && is_second(7) && !is_second(8));
+        tokio::time::advance(TURN_LASTS).await;
+        assert!(!is_second(7), "that call has ended");
+        vanished.forget(7);
+        assert!(!is_second(7) && !is_second(0) && !is_second(0));
+        (0..1000).for_each(|thread| _ = is_second(thread));
+        assert_eq!(vanished.threads.lock().len(), THREADS_MAX);
+    }
+}
