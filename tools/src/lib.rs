@@ -4,6 +4,7 @@
 //!   same composition without sockets, disks or FUSE.
 //! - `control`: how commands talk to the daemon of their machine (a unix socket, lines of JSON, passed descriptors).
 //! - `status`, `events`: the daemon's reports on the cluster, which are pure functions of the view.
+//! - `offline`: what works on the disks of a stopped or lost cluster, without a daemon.
 //! - `cli`: the commands. `dev`: a whole cluster on one machine.
 //!
 //! This crate contains no logic of the layers.
@@ -25,6 +26,7 @@ pub mod dev;
 pub mod events;
 pub mod failure;
 pub mod mount;
+pub mod offline;
 pub mod settings;
 pub mod size;
 pub mod status;

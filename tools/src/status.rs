@@ -6,7 +6,8 @@
 //! known state.
 
 use cluster::config::{Config, DiskHealth, Member, MemberState, MirrorInfo};
-use cluster::{Layer, MirrorId, NodeId, View};
+use cluster::raft::Quorum;
+use cluster::{DiskId, Layer, MirrorId, NodeId, View};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +21,8 @@ pub struct Facts {
     pub lease_valid: bool,
     /// The node that leads the configuration, if this node knows.
     pub leader: Option<NodeId>,
-    /// The sets of voters of which majorities decide now. They follow the configuration a moment later.
-    pub quorums: Vec<BTreeSet<NodeId>>,
+    /// The sets of voters of which majorities decide now. They follow the configuration a moment later. Empty while they change.
+    pub quorums: Vec<Quorum>,
     /// Copies being brought up to date.
     pub resync: Vec<Resync>,
     /// Used and free space, by name of the file system; only those whose space is known.
@@ -328,7 +329,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         node: node_name(config, view.me),
         current,
         data_safe: data_safe(config, &lost, &thin),
-        can_lose_node: can_lose_node(config, &up, facts.quorums.iter().chain([&voters]), &lost),
+        can_lose_node: can_lose_node(config, &up, &facts.quorums, &voters, &lost),
         writes_accepted: writes_accepted(view, &lost, facts),
         problems: Vec::new(),
         epoch: config.epoch.0,
@@ -366,7 +367,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
                 voters.len(),
                 list(voters.iter().map(|v| node_name(config, *v)))
             ),
-            action: "check the network between the nodes, and that pulsard runs on them; this node then rejoins by itself".into(),
+            action: "check the network between the nodes, and that pulsard runs on them; this node then rejoins by itself; if they are lost for good, 'pulsar recover' continues the cluster from here".into(),
         });
     }
     problems(view, facts, &lost, &mut status.problems);
@@ -413,22 +414,24 @@ fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -> Answer {
     }
 }
 
-fn can_lose_node<'a>(
+fn can_lose_node(
     config: &Config,
     up: &BTreeSet<NodeId>,
-    quorums: impl Iterator<Item = &'a BTreeSet<NodeId>> + Clone,
+    quorums: &[Quorum],
+    voters: &BTreeSet<NodeId>,
     lost: &[MirrorId],
 ) -> Answer {
     if !lost.is_empty() {
         return answer(Level::Bad, "no: part of the data is already out of reach");
     }
+    if quorums.is_empty() {
+        return answer(Level::Warning, "in a moment: the cluster is changing its voters");
+    }
+    let planned: Quorum = voters.iter().copied().collect();
     let mut must_stay: BTreeMap<NodeId, Vec<&str>> = BTreeMap::new();
     for node in up {
-        let suffices = |voters: &BTreeSet<NodeId>| {
-            let left = voters.iter().filter(|voter| up.contains(voter) && *voter != node).count();
-            left > voters.len() / 2
-        };
-        if !quorums.clone().all(suffices) {
+        let continues = |quorum: &Quorum| quorum.decides(|voter| voter != *node && up.contains(&voter));
+        if !quorums.iter().chain([&planned]).all(continues) {
             must_stay.entry(*node).or_default().push("its majority of voters");
         }
         if config.mirrors.values().any(|m| good_nodes(config, m).iter().all(|n| n == node)) {
@@ -491,7 +494,7 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 fn disks(config: &Config) -> Vec<DiskStatus> {
-    let mut used: BTreeMap<cluster::DiskId, u64> = BTreeMap::new();
+    let mut used: BTreeMap<DiskId, u64> = BTreeMap::new();
     for mirror in config.mirrors.values() {
         for member in &mirror.members {
             *used.entry(member.disk).or_default() += u64::from(mirror.blocks) * BLOCK;
@@ -651,13 +654,24 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
     }
     for id in lost {
         let Some(mirror) = config.mirrors.get(id) else { continue };
-        let nodes = mirror.members.iter().filter(|m| m.state == MemberState::InSync).filter_map(|m| config.node_of(m.disk));
-        add(
-            "no_current_copy",
-            Level::Bad,
-            format!("no current copy of mirror {id} can be reached"),
-            format!("bring back {}: the newest data is there", list(nodes.map(|n| node_name(config, n)))),
-        );
+        let disks: Vec<DiskId> = mirror.members.iter().filter(|m| m.state == MemberState::InSync).map(|m| m.disk).collect();
+        let nodes = || disks.iter().filter_map(|disk| config.node_of(*disk));
+        let is_up = |node: NodeId| config.nodes.get(&node).is_some_and(|n| n.up);
+        let action = match nodes().find(|node| is_up(*node)) {
+            None => format!("bring back {}: the newest data is there", list(nodes().map(|n| node_name(config, n)))),
+            Some(node) if wanted_copies(config, mirror) == 1 => format!(
+                "repair {} on {}: the only copy is there; if the disk is lost, run 'pulsar fs delete {}'",
+                list(disks.iter().map(ToString::to_string)),
+                node_name(config, node),
+                config.filesystems.get(&mirror.fs).map_or("", |fs| &fs.name)
+            ),
+            Some(node) => format!(
+                "repair {} on {name}: the newest data is there; if the disk is lost, stop pulsard on {name}, and run 'pulsar node remove {name} --accept-loss' on another node",
+                list(disks.iter().map(ToString::to_string)),
+                name = node_name(config, node),
+            ),
+        };
+        add("no_current_copy", Level::Bad, format!("no current copy of mirror {id} can be reached"), action);
     }
     for fs in config.filesystems.values().filter(|f| !f.formatted) {
         add(
@@ -726,8 +740,9 @@ pub(crate) mod tests {
         View { me: NodeId(1), config: Arc::new(config), recovered: Layer::Fs, member: true }
     }
 
-    fn facts() -> Facts {
-        Facts { lease_valid: true, leader: Some(NodeId(2)), ..Facts::default() }
+    pub(crate) fn facts() -> Facts {
+        let all = (1..=3).map(NodeId).collect();
+        Facts { lease_valid: true, leader: Some(NodeId(2)), quorums: vec![all], ..Facts::default() }
     }
 
     fn node_down(config: &mut Config, node: u32) {
@@ -751,6 +766,15 @@ pub(crate) mod tests {
         assert_eq!(s.can_lose_node.text, "yes, any one");
         assert_eq!(s.leader.as_deref(), Some("n2"));
         assert_eq!(s.raw_bytes, 3 << 32);
+    }
+
+    #[test]
+    fn voters_without_memory_cannot_help() {
+        let rest = Quorum { nodes: [2, 3].map(NodeId).into(), lost: 1 };
+        let s = assess(&view(three()), &Facts { quorums: vec![rest], ..facts() });
+        assert_eq!(s.can_lose_node.text, "not n2, n3: the cluster would lose its majority of voters");
+        let s = assess(&view(three()), &Facts { quorums: Vec::new(), ..facts() });
+        assert_eq!(s.can_lose_node.level, Level::Warning);
     }
 
     #[test]
@@ -780,6 +804,22 @@ pub(crate) mod tests {
         assert_eq!(s.writes_accepted.level, Level::Bad);
         assert_eq!(s.problems[0].code, "no_current_copy");
         assert!(s.problems[0].action.contains("n3"), "{:?}", s.problems[0]);
+    }
+
+    #[test]
+    fn a_failed_last_copy_has_advice() {
+        let mut config = three();
+        config.disks.get_mut(&DiskId(1)).unwrap().health = DiskHealth::Failed;
+        for copy in config.mirrors.values_mut().flat_map(|m| &mut m.members).filter(|copy| copy.disk != DiskId(1)) {
+            copy.state = MemberState::Stale { since: cluster::Epoch(1) };
+        }
+        let action = |config: &Config| {
+            let problems = assess(&view(config.clone()), &facts()).problems;
+            problems.into_iter().find(|p| p.code == "no_current_copy").map(|p| p.action).unwrap_or_default()
+        };
+        assert!(action(&config).ends_with("run 'pulsar node remove n1 --accept-loss' on another node"), "{}", action(&config));
+        config.filesystems.values_mut().for_each(|fs| fs.copies = 1);
+        assert!(action(&config).contains("run 'pulsar fs delete"), "{}", action(&config));
     }
 
     #[test]

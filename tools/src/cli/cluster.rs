@@ -226,7 +226,7 @@ pub(super) fn init(place: &Place, args: &InitArgs) -> Outcome<u8> {
 
 pub(super) fn join(place: &Place, args: &JoinArgs) -> Outcome<u8> {
     let token = Token::parse(&args.token).context(|| "cannot join".into())?;
-    let member = token.members.iter().find_map(|(_, at)| at.parse().ok());
+    let member = token.members.iter().find_map(|member| member.addr.parse().ok());
     let (file, settings, ()) = make(place, &args.node, member, async |making| making.join(&token).await)?;
     say!("this node is {} at {}; its settings are in {}", settings.name, settings.listen, file.display());
     start_or_tell(place, &args.node, &file, &settings)?;

@@ -62,5 +62,5 @@ pub(super) fn run(place: &Place, args: &FsckArgs) -> Outcome<u8> {
             Failure::new("there is no disk to check: the configuration file lists none, so name the disks").code(exit::USAGE)
         );
     }
-    crate::daemon::offline::check(&disks, args)
+    crate::offline::check::check(&disks, args)
 }

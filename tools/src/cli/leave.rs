@@ -6,6 +6,7 @@ use super::progress::Bar;
 use crate::control::client::QUICK;
 use crate::control::{Answer, Request};
 use crate::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use crate::size::Size;
 use clap::Args;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::Path;
@@ -65,6 +66,10 @@ pub(super) fn filesystem(place: &Place, name: String, yes: bool, dry_run: bool) 
         return Err(Failure::new("the names differ, so nothing was deleted"));
     }
     watch(place, Request::FsDelete { fs: name, dry_run })
+}
+
+pub(super) fn grow(place: &Place, name: String, size: Option<Size>, dry_run: bool) -> Outcome<u8> {
+    watch(place, Request::FsGrow { fs: name, size_bytes: size.map(|size| size.0), dry_run })
 }
 
 /// Asks the user to type the name again.

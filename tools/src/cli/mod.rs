@@ -10,9 +10,11 @@ mod mkfs;
 mod mount;
 mod progress;
 mod recover;
+mod salvage;
 mod status;
 mod tasks;
 mod token;
+mod top;
 
 use crate::control::TaskAction;
 use crate::control::client::Client;
@@ -97,6 +99,8 @@ enum Command {
     },
     /// Show the state of the cluster: is the data safe, can a node be lost now, are writes accepted
     Status(status::StatusArgs),
+    /// Show what this node does, layer by layer, how long it takes, and which nodes wait for each other
+    Top(top::TopArgs),
     /// Show what happens in the cluster: members, recovery, repairs, lost data
     Events(events::EventsArgs),
     /// List or remove nodes
@@ -105,14 +109,14 @@ enum Command {
     /// List, add, replace, remove or adopt disks
     #[command(subcommand)]
     Disk(DiskCommand),
-    /// List or delete file systems
+    /// List, grow or delete file systems
     #[command(subcommand)]
     Fs(FsCommand),
     /// Create a file system (same as mkfs.pulsarfs)
     Mkfs(MkfsArgs),
     /// Mount a file system (same as mount.pulsarfs)
     Mount(MountArgs),
-    /// Check a file system in use, without changing anything (if the cluster is stopped: fsck.pulsarfs)
+    /// Check a file system in use, and repair it if asked to (if the cluster is stopped: fsck.pulsarfs)
     Fsck(tasks::OnlineFsckArgs),
     /// Free the blocks that a crash leaked
     Gc(tasks::GcArgs),
@@ -120,6 +124,8 @@ enum Command {
     Scrub(tasks::ScrubArgs),
     /// Continue with this node alone after a majority of the nodes is lost for good. Stop the daemon first
     Recover(recover::RecoverArgs),
+    /// Copy the files out of the disks of a stopped or lost cluster
+    Salvage(salvage::SalvageArgs),
     /// Flush all writes of this node's programs to disk
     Sync,
     /// Run a whole cluster on this machine, for trials and tests
@@ -206,6 +212,17 @@ enum FsCommand {
         /// Print JSON
         #[arg(long)]
         json: bool,
+    },
+    /// Give free space to a file system, while it is in use
+    Grow {
+        /// Name of the file system
+        name: String,
+        /// Usable space to add [default: all free space]
+        #[arg(long)]
+        by: Option<Size>,
+        /// Only show the new size
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Delete a file system with all its data
     Delete {
@@ -312,11 +329,13 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
     match cli.command {
         Command::Init(args) => cluster::init(place, &args),
         Command::Join(args) => cluster::join(place, &args),
+        Command::Salvage(args) => salvage::run(args),
         Command::Recover(args) => recover::run(place, &args),
         Command::Token(args) => token::run(place, args),
         Command::Start => cluster::start(place),
         Command::Stop { unmount } => cluster::stop(place, unmount),
         Command::Status(args) => status::run(place, &args),
+        Command::Top(args) => top::run(place, &args),
         Command::Events(args) => events::run(place, &args),
         Command::Node(NodeCommand::List { json }) => status::nodes(place, json),
         Command::Node(NodeCommand::Remove { name, accept_loss, how }) => leave::node(place, name, accept_loss, how),
@@ -328,6 +347,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         }
         Command::Disk(DiskCommand::List { json }) => status::disks(place, json),
         Command::Fs(FsCommand::List { json }) => status::filesystems(place, json),
+        Command::Fs(FsCommand::Grow { name, by, dry_run }) => leave::grow(place, name, by, dry_run),
         Command::Fs(FsCommand::Delete { name, yes, dry_run }) => leave::filesystem(place, name, yes, dry_run),
         Command::Mkfs(args) => mkfs::run(place, &args),
         Command::Mount(args) => mount::run(place, &args),

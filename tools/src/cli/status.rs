@@ -323,12 +323,12 @@ pub(super) fn filesystems(place: &Place, as_json: bool) -> Outcome<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::tests::{three, view};
-    use crate::status::{Facts, assess};
+    use crate::status::assess;
+    use crate::status::tests::{facts, three, view};
 
     #[test]
     fn the_three_answers_come_first() {
-        let status = assess(&view(three()), &Facts { lease_valid: true, ..Facts::default() });
+        let status = assess(&view(three()), &facts());
         let text = render(&status, false);
         let first: Vec<&str> = text.lines().take(3).collect();
         assert_eq!(

@@ -42,6 +42,12 @@ pub(super) struct ScrubArgs {
 pub(super) struct OnlineFsckArgs {
     /// Name of the file system
     fs: String,
+    /// Repair damaged directories, and remove what crashes left behind
+    #[arg(long)]
+    repair: bool,
+    /// Only show the repairs
+    #[arg(long, requires = "repair")]
+    dry_run: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -91,9 +97,14 @@ pub(super) fn scrub(place: &Place, args: &ScrubArgs) -> Outcome<u8> {
 }
 
 pub(super) fn fsck(place: &Place, args: &OnlineFsckArgs) -> Outcome<u8> {
-    let answer = watch(place, Request::Fsck { fs: args.fs.clone() }).map_err(|e| Failure::code(e, 8))?;
+    let answer = watch(place, Request::Fsck { fs: args.fs.clone(), repair: args.repair, dry_run: args.dry_run })
+        .map_err(|e| Failure::code(e, 8))?;
     let report = report(&answer, args.json)?;
-    Ok(if report.found == 0 { 0 } else { 4 })
+    Ok(match (report.found, report.repaired) {
+        (0, 0) => 0,
+        (0, _) => 1,
+        _ => 4,
+    })
 }
 
 pub(super) fn sync(place: &Place) -> Outcome<u8> {

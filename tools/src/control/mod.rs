@@ -11,6 +11,7 @@ mod shell;
 
 use crate::events::Event;
 use crate::status::{SCHEMA_VERSION, Status};
+use cluster::shell::meter::Reading;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -119,6 +120,15 @@ pub enum Request {
         /// Only report the consequences.
         dry_run: bool,
     },
+    /// Give free space to a file system.
+    FsGrow {
+        /// Its name.
+        fs: String,
+        /// Usable size to add; `None` for all free space.
+        size_bytes: Option<u64>,
+        /// Only report the new size.
+        dry_run: bool,
+    },
     /// Make a file system.
     Mkfs {
         /// Its name.
@@ -161,11 +171,19 @@ pub enum Request {
         /// What to do.
         action: TaskAction,
     },
-    /// Check a file system in use, without changing anything.
+    /// Check a file system in use.
     Fsck {
         /// Name of the file system.
         fs: String,
+        /// Whether to repair what can be repaired. Otherwise nothing changes.
+        #[serde(default)]
+        repair: bool,
+        /// Only report the repairs.
+        #[serde(default)]
+        dry_run: bool,
     },
+    /// Report what this node has done since its daemon started.
+    Work,
     /// Make everything durable that programs on this node have written.
     Sync,
     /// End the daemon cleanly: it flushes its data, and releases its tokens. Its mounts stay.
@@ -225,6 +243,8 @@ pub enum Answer {
     },
     /// State or result of a long task.
     Task(TaskReport),
+    /// The counts of the node's work.
+    Work(Work),
     /// The request failed.
     Error {
         /// What happened, to what, and what to do.
@@ -248,6 +268,34 @@ impl Answer {
     pub fn is_last(&self) -> bool {
         !matches!(self, Answer::Event(_) | Answer::Progress { .. } | Answer::Note { .. })
     }
+}
+
+/// The counts of a node's work since its daemon started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Work {
+    /// See [`SCHEMA_VERSION`].
+    pub schema_version: u32,
+    /// Name of the node.
+    pub node: String,
+    /// Time since the daemon started.
+    pub uptime_ms: u64,
+    /// The counts of each layer.
+    pub meters: Vec<Reading>,
+    /// Waits for tokens of the nodes in `asked`.
+    pub waits: Vec<Waits>,
+    /// The nodes that have reported waits.
+    pub asked: Vec<String>,
+}
+
+/// How often a node had to wait until another one gave up a token.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Waits {
+    /// The node that waited.
+    pub node: String,
+    /// The node that had the token.
+    pub held_by: String,
+    /// How often.
+    pub times: u64,
 }
 
 /// State or result of the collector, the scrubber or a check.

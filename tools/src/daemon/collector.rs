@@ -10,8 +10,10 @@ use super::peers::Question;
 use super::service::in_full;
 use crate::control::{Answer, TaskAction, TaskReport};
 use crate::events::Kind;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Context, Failure, Outcome};
 use crate::status::SCHEMA_VERSION;
+use cluster::FsId;
+use fs::FileSystem;
 use fs::gc::{GcOptions, GcReport};
 use parking_lot::Mutex;
 use sld::{Disk, Mode, ObjectId};
@@ -106,6 +108,10 @@ fn of_all(nodes: impl Iterator<Item = (String, Option<TaskReport>)>) -> TaskRepo
     TaskReport { lines, ..shown.unwrap_or(idle) }
 }
 
+fn busy(name: &str) -> Failure {
+    Failure::new(format!("the collector is already running on {name}; see 'pulsar gc status'"))
+}
+
 impl Collector {
     /// Stops a run after its current step.
     pub fn stop(&self) {
@@ -152,6 +158,18 @@ impl Collector {
         }
     }
 
+    /// Takes the token of the file system's only collector.
+    ///
+    /// # Errors
+    /// If a collector runs.
+    pub(super) async fn turn<D: Disk>(fs: &FileSystem<D>, id: FsId, name: &str) -> Outcome<D::Tokens> {
+        let turn = [(ObjectId::Task(id.0, TASK), Mode::Exclusive)];
+        match tokio::time::timeout(TURN_TIME_MAX, fs.disk().acquire(&turn)).await {
+            Ok(tokens) => tokens.context(|| "cannot start the collector".into()),
+            Err(_) => Err(busy(name)),
+        }
+    }
+
     /// Starts a run.
     ///
     /// # Errors
@@ -170,23 +188,18 @@ impl Collector {
             name => name.to_string(),
         };
         let (id, fs) = node.filesystem(&name).await?;
-        let busy = || Failure::new(format!("the collector is already running on {name}; see 'pulsar gc status'"));
         {
             let _one = self.starting.lock();
             if self.state.borrow().running {
-                return Err(busy());
+                return Err(busy(&name));
             }
             self.state.send_replace(State { fs: name.clone(), running: true, dry_run, ..State::default() });
         }
-        let turn = [(ObjectId::Task(id.0, TASK), Mode::Exclusive)];
-        let tokens = match tokio::time::timeout(TURN_TIME_MAX, fs.disk().acquire(&turn)).await {
-            Ok(Ok(tokens)) => tokens,
-            other => {
+        let tokens = match Self::turn(&fs, id, &name).await {
+            Ok(tokens) => tokens,
+            Err(e) => {
                 self.state.send_modify(|s| s.running = false);
-                return Err(match other {
-                    Ok(Err(e)) => Failure::new(e.to_string()),
-                    _ => busy(),
-                });
+                return Err(e);
             }
         };
         let (this, weak) = (self.clone(), Arc::downgrade(node));

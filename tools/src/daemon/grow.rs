@@ -54,7 +54,9 @@ impl Service {
         }
         let (_, size) = self.take(wanted, None, tell).await?;
         let path = wanted.path.display();
-        Ok(format!("{path} ({size}) is now part of the cluster. New file systems use it; existing ones keep their size"))
+        Ok(format!(
+            "{path} ({size}) is now part of the cluster. New file systems use it, and 'pulsar fs grow NAME' gives its space to an existing one"
+        ))
     }
 
     pub(super) async fn disk_replace(&self, old: DiskId, wanted: &Wanted, tell: &Tell) -> Outcome<String> {

@@ -76,6 +76,12 @@ pub async fn read(device: &dyn BlockDevice) -> std::io::Result<Option<(u64, Conf
     Ok(newest)
 }
 
+/// Whether a disk has room for a copy of this configuration.
+#[must_use]
+pub fn has_room(config: &Config) -> bool {
+    encode(config, 0).is_some()
+}
+
 /// Writes a configuration, or leaves it out if it is too large.
 ///
 /// # Errors

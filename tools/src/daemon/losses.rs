@@ -118,7 +118,7 @@ fn named(name: &str, ino: Ino, path: Option<&[u8]>) -> String {
 
 /// Makes a path printable, since it may hold any byte. Unprintable ones are escaped, so that no file name can look like another
 /// event.
-pub(super) fn show_path(path: &[u8]) -> String {
+pub(crate) fn show_path(path: &[u8]) -> String {
     let mut shown = String::from("/");
     for chunk in path.utf8_chunks() {
         for c in chunk.valid().chars() {

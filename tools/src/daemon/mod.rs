@@ -9,13 +9,13 @@ mod grow;
 pub mod hint;
 mod hooks;
 pub(crate) mod labels;
-mod losses;
+pub(crate) mod losses;
 pub mod mounts;
 mod moves;
 pub mod node;
-pub mod offline;
 pub mod peers;
 pub mod prepare;
+mod repair;
 pub mod service;
 pub mod setup;
 mod tokens;
@@ -27,13 +27,13 @@ use crate::dev::process::{Process, pid_files};
 use crate::events::Kind;
 use crate::failure::{Context, Failure, Outcome};
 use crate::settings::Settings;
+use cluster::Cluster;
+use cluster::raft::Quorum;
 use cluster::shell::driver::ClusterNode;
 use cluster::shell::{launch, state};
-use cluster::{Cluster, NodeId};
 use mounts::Mounts;
 use node::{Node, Parts};
 use service::Service;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -140,8 +140,7 @@ async fn is_in_majority(cluster: &dyn Cluster) {
 /// Returns when this node has left its cluster, which then needs neither its disks nor its vote.
 async fn has_left(node: &Node, cluster: &ClusterNode) {
     node.has_left().await;
-    let votes =
-        |quorums: &[BTreeSet<NodeId>]| quorums.is_empty() || quorums.iter().any(|voters| voters.contains(&cluster.local()));
+    let votes = |quorums: &[Quorum]| quorums.is_empty() || quorums.iter().any(|quorum| quorum.nodes.contains(&cluster.local()));
     while votes(&cluster.quorums()) {
         tokio::time::sleep(POLL).await;
     }

@@ -1,6 +1,7 @@
 //! The daemon's part of `node remove`, `disk remove`, `disk adopt` and `fs delete`. Each command is first tried on a copy of
 //! the configuration. That shows what it will move and what is at risk, and a refused command changes nothing.
 
+use super::hint;
 use super::labels::{self, Labels};
 use super::node::{Device, propose};
 use super::peers::Question;
@@ -253,6 +254,37 @@ impl Service {
             return Ok("nothing was changed".into());
         }
         Ok(format!("file system {name} is deleted; its space becomes free soon"))
+    }
+
+    /// Gives free space to a file system in use.
+    pub(super) async fn fs_grow(&self, name: &str, size: Option<u64>, dry_run: bool) -> Outcome<String> {
+        self.node.until_member().await?;
+        let before = self.node.config();
+        let Some((fs, info)) = before.fs_named(name) else {
+            return Err(Failure::new(format!("there is no file system {name}; 'pulsar fs list' shows them")));
+        };
+        let mirrors = u32::try_from(info.mirrors.len()).unwrap_or(u32::MAX);
+        let command = Command::FsGrow { fs, mirrors, blocks: size.map(|size| size.div_ceil(BLOCK_SIZE as u64)) };
+        let mut after = Config::clone(&before);
+        if let Applied::Refused(why) = after.apply(&command) {
+            let nodes = info.copies;
+            return Err(Failure::new(format!(
+                "{name} cannot grow: {why}. It needs free space on {nodes} nodes, one for each copy"
+            )));
+        }
+        if hint::has_room(&before) && !hint::has_room(&after) {
+            return Err(Failure::new(format!(
+                "{name} cannot grow: it would have so many parts that the disks have no room for a copy of the configuration, which \
+                 'pulsar salvage' needs. Grow by more at a time"
+            )));
+        }
+        if !dry_run {
+            let cluster = self.node.cluster().clone();
+            in_full(async move { propose(&*cluster, command).await }).await?;
+        }
+        let shown = |config: &Config| human(config.mirrors.values().filter(|mirror| mirror.fs == fs).map(self::size).sum());
+        let has = if dry_run { "would grow" } else { "has grown" };
+        Ok(format!("file system {name} {has} from {} to {}", shown(&before), shown(&after)))
     }
 
     /// Lists the mounts that `is_meant` selects by the names of their node and file system. Fails if a node that is up does not

@@ -10,18 +10,20 @@ use super::damage;
 use super::hint;
 use super::losses::Written;
 use super::peers::{NodeFacts, Peers, Question, ScrubFacts};
-use crate::control::{Answer, TaskAction, TaskReport};
+use crate::control::{Answer, TaskAction, TaskReport, Waits, Work};
 use crate::events::{EventLog, Kind};
 use crate::failure::{Context, Failure, Outcome};
+use crate::offline::check::{paths_of, report_of};
 use crate::status::{self, Facts, MountInfo, Resync, SCHEMA_VERSION, SpaceUse, Status};
 use cluster::config::{Applied, Command, Config, DiskHealth};
+use cluster::raft::Quorum;
 use cluster::{BLOCK_SIZE, Cluster, DiskId, FsId, NodeId, ProposeError, View};
 use fs::check::DiskSource;
 use fs::{FileSystem, FormatParams, Time};
 use mirror::{BlockDevice, Mirror, MirrorOptions, OpenDisk, ScrubReport};
 use parking_lot::Mutex;
 use sld::{Disk, FlushTarget, ObjectId, PulsarDisk, Sld, Usage};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{OnceCell, mpsc, watch};
@@ -30,7 +32,7 @@ use tokio::task::JoinSet;
 /// Nanoseconds since 1970.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 /// Returns the node that leads the configuration, and the sets of voters of which majorities decide now.
-pub type Deciders = Arc<dyn Fn() -> (Option<NodeId>, Vec<BTreeSet<NodeId>>) + Send + Sync>;
+pub type Deciders = Arc<dyn Fn() -> (Option<NodeId>, Vec<Quorum>) + Send + Sync>;
 /// Returns 16 random bytes, for identities and the key of the name hash.
 pub type Random = Arc<dyn Fn() -> [u8; 16] + Send + Sync>;
 
@@ -337,7 +339,9 @@ impl Node {
         let mut views = self.cluster.view();
         match tokio::time::timeout(MEMBER_TIME_MAX, views.wait_for(|view| view.member)).await {
             Ok(is_member) => is_member.map(drop).context(|| "the daemon is stopping".into()),
-            Err(_) => Err(Failure::new("this node cannot reach the majority of its cluster; see 'pulsar status'")),
+            Err(_) => Err(Failure::new(
+                "this node cannot reach the majority of its cluster; see 'pulsar status', or 'pulsar recover' if most nodes are lost",
+            )),
         }
     }
 
@@ -668,7 +672,35 @@ impl Node {
         let state = self.state_lacks_room.lock().clone().map(|why| ("the state directory".to_owned(), why));
         let no_room = disks.chain(state).collect();
         let mounts = self.mounted.get().map(|mounted| mounted()).unwrap_or_default();
-        NodeFacts { resync, disk_errors: self.disk_errors.lock().clone(), silent, no_room, scrub, gc, mounts }
+        let waits = self.sld.waits().into_iter().map(|(waits, held, times)| (waits.0, held.0, times)).collect();
+        NodeFacts { resync, disk_errors: self.disk_errors.lock().clone(), silent, no_room, scrub, gc, mounts, waits }
+    }
+
+    /// What this node has done since its daemon started, and which nodes have waited for each other.
+    pub(super) async fn work(&self) -> Work {
+        let config = self.config();
+        let mut waits: BTreeMap<(u32, u32), u64> = BTreeMap::new();
+        let nodes: Vec<NodeId> = config.up().into_iter().collect();
+        let facts = match self.peers.get() {
+            Some(peers) => peers.ask(&nodes, &Question::Facts, PEERS_TIME_MAX).await,
+            None => BTreeMap::new(),
+        };
+        let asked: Vec<u32> = facts.keys().map(|node| node.0).collect();
+        for (waiter, holder, times) in facts.into_values().flat_map(|known| known.waits) {
+            *waits.entry((waiter, holder)).or_default() += times;
+        }
+        let name = |node: u32| status::node_name(&config, NodeId(node));
+        let waits = waits.into_iter().map(|((node, held), times)| Waits { node: name(node), held_by: name(held), times });
+        let layers =
+            [fs::meters::ALL, sld::meters::ALL, sld::meters::cache::ALL, mirror::meters::ALL, mirror::meters::disks::ALL];
+        Work {
+            schema_version: SCHEMA_VERSION,
+            node: name(self.cluster.local().0),
+            uptime_ms: u64::try_from(self.cluster.now().since(self.started).as_millis()).unwrap_or(u64::MAX),
+            meters: layers.iter().chain([&cluster::shell::meters::ALL]).flat_map(|all| all.iter()).map(|m| m.read()).collect(),
+            waits: waits.collect(),
+            asked: asked.into_iter().map(name).collect(),
+        }
     }
 
     /// Scrubs the disks of all nodes that are up, or reports how far that is.
@@ -700,6 +732,13 @@ impl Node {
     /// If there is no such file system, or it cannot be checked.
     pub async fn fsck(&self, name: &str, answers: &mpsc::Sender<Answer>) -> Outcome<TaskReport> {
         let (_, fs) = self.filesystem(name).await?;
+        let found = self.check(name, answers).await?;
+        Ok(report_of(name, &found, &paths_of(&fs, &found).await))
+    }
+
+    /// Checks a file system, without changing anything.
+    pub(super) async fn check(&self, name: &str, answers: &mpsc::Sender<Answer>) -> Outcome<fs::check::Report> {
+        let (_, fs) = self.filesystem(name).await?;
         let source = DiskSource(fs.disk().clone());
         let mut tell = |p: &fs::check::Progress| {
             // A slow client may miss steps, but not the end.
@@ -719,7 +758,7 @@ impl Node {
             let again = fs::check::check(&source, &mut tell).await.context(what)?;
             found = found.confirmed_by(&again);
         }
-        Ok(super::offline::report_of(name, &found))
+        Ok(found)
     }
 
     /// The collector.

@@ -52,6 +52,9 @@ pub struct NodeFacts {
     /// Its mounts.
     #[serde(default)]
     pub mounts: Vec<MountInfo>,
+    /// How often a node (the first) had to wait until another one gave up a token that this node manages.
+    #[serde(default)]
+    pub waits: Vec<(u32, u32, u64)>,
 }
 
 /// A scrub on one node.

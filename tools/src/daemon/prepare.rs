@@ -276,6 +276,19 @@ fn stable_name_in(names: &Path, path: &Path) -> PathBuf {
     best.map_or_else(|| path.into(), |name| names.join(name))
 }
 
+fn size_of(geometry: &Geometry) -> String {
+    let bytes = |blocks: u64| human(blocks * BLOCK_SIZE as u64);
+    let (size, used) = (geometry.blocks, geometry.data_start + u64::from(geometry.data_blocks));
+    if size - used < size / 100 {
+        return bytes(size);
+    }
+    format!(
+        "{}, of which only {} are used; to use the rest, divide the disk into partitions of up to 16 TiB",
+        bytes(size),
+        bytes(used)
+    )
+}
+
 impl Candidate {
     /// The number of its data blocks.
     #[must_use]
@@ -299,10 +312,10 @@ impl Candidate {
         Ok(())
     }
 
-    /// The disk's size in words.
+    /// The disk's size in words, and what to do if Pulsar cannot use all of it.
     #[must_use]
     pub fn size(&self) -> String {
-        human(self.geometry.blocks * BLOCK_SIZE as u64)
+        size_of(&self.geometry)
     }
 
     /// Keeps the disk, because it is part of a cluster now. A file that was made for it stays.
@@ -354,6 +367,13 @@ impl BlockDevice for Measured {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unused_space_of_large_disks_is_reported() {
+        let size = |tib: u64| size_of(&Geometry::for_disk((tib << 40) / BLOCK_SIZE as u64).unwrap());
+        assert_eq!(size(10), "10.0 TiB");
+        assert!(size(20).starts_with("20.0 TiB, of which only 16.3 TiB are used; to use the rest"), "{}", size(20));
+    }
 
     #[test]
     fn the_most_descriptive_link_wins() {

@@ -97,6 +97,7 @@ impl Service {
             Request::FsDelete { fs, dry_run } => {
                 self.fs_delete(&fs, How { dry_run, ..How::default() }, answers).await.map(Answer::done)
             }
+            Request::FsGrow { fs, size_bytes, dry_run } => self.fs_grow(&fs, size_bytes, dry_run).await.map(Answer::done),
             Request::Mkfs { name, copies, size_bytes, spare } => {
                 let node = self.node.clone();
                 in_full(async move { node.mkfs(&name, copies, size_bytes, spare).await }).await.map(Answer::done)
@@ -128,7 +129,12 @@ impl Service {
                 Collector::answer(&self.node, &fs, action, dry_run, answers).await.map(Answer::Task)
             }
             Request::Scrub { action } => self.node.scrub(action).await.map(Answer::Task),
-            Request::Fsck { fs } => self.node.fsck(&fs, answers).await.map(Answer::Task),
+            Request::Fsck { fs, repair: false, .. } => self.node.fsck(&fs, answers).await.map(Answer::Task),
+            Request::Fsck { fs, repair: true, dry_run } => {
+                let (node, answers) = (self.node.clone(), answers.clone());
+                in_full(async move { node.repair(&fs, dry_run, &answers).await }).await.map(Answer::Task)
+            }
+            Request::Work => Ok(Answer::Work(self.node.work().await)),
             Request::Sync => {
                 self.node.sync().await?;
                 Ok(Answer::done(""))

@@ -20,7 +20,7 @@ fn id(hash: &[u8; 32]) -> String {
 /// The selected tokens: one by its id or by the whole token, or all.
 fn meant(config: &Config, token: Option<&str>) -> Outcome<Vec<[u8; 32]>> {
     let Some(text) = token.map(str::trim) else { return Ok(config.tokens.keys().copied().collect()) };
-    let whole = Token::parse(text).ok().map(|token| token.hash());
+    let whole = Token::parse(text).and_then(|token| token.hash()).ok();
     let is_meant = |hash: &&[u8; 32]| whole.map_or_else(|| id(hash).eq_ignore_ascii_case(text), |whole| **hash == whole);
     let found: Vec<[u8; 32]> = config.tokens.keys().filter(is_meant).copied().collect();
     if found.is_empty() {
@@ -64,13 +64,14 @@ mod tests {
 
     #[test]
     fn tokens_are_named_as_printed() {
-        let token = Token::create([1; 16], b"authority", Vec::new()).unwrap();
+        let token = Token::create([1; 16], Vec::new()).unwrap();
+        let known = token.hash().unwrap();
         let mut config = Config::default();
         config.apply(&Command::Init { cluster: [1; 16], name: "c".into() });
-        for hash in [token.hash(), [0xab; 32]] {
+        for hash in [known, [0xab; 32]] {
             config.apply(&Command::TokenIssue { hash, expires_unix: 9, uses: None });
         }
-        assert_eq!(meant(&config, Some(&format!(" {}\n", token.print()))).unwrap(), [token.hash()]);
+        assert_eq!(meant(&config, Some(&format!(" {}\n", token.print()))).unwrap(), [known]);
         assert_eq!(meant(&config, Some("ABABABAB")).unwrap(), [[0xab; 32]]);
         assert_eq!(meant(&config, None).unwrap().len(), 2);
         assert!(meant(&config, Some("abab")).is_err());

@@ -1,0 +1,207 @@
+//! `pulsar top`.
+
+use super::Place;
+use super::cluster::unexpected;
+use crate::control::client::QUICK;
+use crate::control::{Answer, Request, Work};
+use crate::failure::{Context, Outcome};
+use crate::status::SCHEMA_VERSION;
+use clap::Args;
+use cluster::shell::meter::Reading;
+use serde::Serialize;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+/// `pulsar top`.
+#[derive(Clone, Debug, Args)]
+pub(super) struct TopArgs {
+    /// Seconds between two reports
+    #[arg(long, short = 'd', value_name = "SECONDS", default_value = "2", value_parser = delay)]
+    delay: Duration,
+    /// Number of reports [default: until interrupted on a terminal, otherwise 1]
+    #[arg(long, short = 'n', value_name = "COUNT")]
+    count: Option<u64>,
+    /// Print one JSON object per line
+    #[arg(long)]
+    json: bool,
+}
+
+fn delay(text: &str) -> Result<Duration, String> {
+    let text = text.trim().trim_end_matches('s').trim_end();
+    let seconds = text.parse().ok().filter(|seconds| (0.1..=3600.0).contains(seconds));
+    seconds.map(Duration::from_secs_f64).ok_or_else(|| "expected a number of seconds from 0.1 to 3600".into())
+}
+
+/// What happened between two readings.
+#[derive(Debug, Serialize)]
+struct Report {
+    schema_version: u32,
+    node: String,
+    seconds: f64,
+    work: Vec<Row>,
+    waits: Vec<Waited>,
+}
+
+/// One kind of work.
+#[derive(Debug, Serialize)]
+struct Row {
+    layer: String,
+    name: String,
+    per_s: f64,
+    bytes_per_s: f64,
+    median_ms: f64,
+    p99_ms: f64,
+    /// How many were under way at the same time, on average.
+    at_once: f64,
+}
+
+#[derive(Debug, Serialize)]
+struct Waited {
+    node: String,
+    held_by: String,
+    per_s: f64,
+}
+
+impl Report {
+    fn new(earlier: &Work, now: &Work) -> Report {
+        // After a restart of the daemon, all counts begin at 0 again.
+        let restarted = now.uptime_ms < earlier.uptime_ms;
+        let none = Work::default();
+        let earlier = if restarted { &none } else { earlier };
+        let seconds = (now.uptime_ms - earlier.uptime_ms).max(1) as f64 / 1000.0;
+        let row = |now: &Reading| {
+            let same = earlier.meters.iter().find(|m| (&m.layer, &m.name) == (&now.layer, &now.name));
+            let grown = now.since(same.unwrap_or(&Reading::default()));
+            (grown.count() > 0).then(|| Row {
+                layer: now.layer.clone(),
+                name: now.name.clone(),
+                per_s: grown.count() as f64 / seconds,
+                bytes_per_s: grown.bytes as f64 / seconds,
+                median_ms: grown.within_ms(0.5),
+                p99_ms: grown.within_ms(0.99),
+                at_once: grown.nanos as f64 / 1e9 / seconds,
+            })
+        };
+        // The counts of a node that has answered only once say nothing about this interval.
+        let waits = now.waits.iter().filter(|_| now.asked == earlier.asked).filter_map(|now| {
+            let same = earlier.waits.iter().find(|w| (&w.node, &w.held_by) == (&now.node, &now.held_by));
+            let grown = now.times.saturating_sub(same.map_or(0, |w| w.times));
+            let per_s = grown as f64 / seconds;
+            (grown > 0).then(|| Waited { node: now.node.clone(), held_by: now.held_by.clone(), per_s })
+        });
+        Report {
+            schema_version: SCHEMA_VERSION,
+            node: now.node.clone(),
+            seconds,
+            work: now.meters.iter().filter_map(row).collect(),
+            waits: waits.collect(),
+        }
+    }
+
+    fn render(&self) -> String {
+        let mut lines = vec![format!("{}, during the last {:.1} s", self.node, self.seconds)];
+        if self.work.is_empty() {
+            lines.push("no work".into());
+            return lines.join("\n");
+        }
+        let heads = ["PER SECOND", "MB/S", "MEDIAN MS", "99 % MS", "AT ONCE"];
+        lines.push(format!("{:33}{}", "", heads.map(|head| format!("{head:>12}")).concat()));
+        let mut layer = "";
+        for row in &self.work {
+            let shown = if row.layer == layer { "" } else { &row.layer };
+            layer = &row.layer;
+            let moved = if row.bytes_per_s > 0.0 { short(row.bytes_per_s / 1e6) } else { String::new() };
+            let numbers = [short(row.per_s), moved, short(row.median_ms), short(row.p99_ms), short(row.at_once)];
+            lines.push(format!("{shown:9}{:24}{}", row.name, numbers.map(|number| format!("{number:>12}")).concat()));
+        }
+        lines.extend((!self.waits.is_empty()).then(String::new));
+        for Waited { node, held_by, per_s } in &self.waits {
+            lines.push(format!("{node} waits for tokens of {held_by}, {} times per second", short(*per_s)));
+        }
+        lines.join("\n")
+    }
+}
+
+/// A number with about three digits.
+fn short(number: f64) -> String {
+    match number {
+        n if n >= 100.0 => format!("{n:.0}"),
+        n if n >= 10.0 => format!("{n:.1}"),
+        n if n >= 0.01 => format!("{n:.2}"),
+        n => format!("{n:.3}"),
+    }
+}
+
+fn fetch(place: &Place) -> Outcome<Work> {
+    match place.client()?.call(Request::Work, QUICK)? {
+        Answer::Work(work) => Ok(work),
+        other => Err(unexpected(&other)),
+    }
+}
+
+pub(super) fn run(place: &Place, args: &TopArgs) -> Outcome<u8> {
+    let redraws = std::io::stdout().is_terminal() && !args.json;
+    let count = args.count.unwrap_or(if redraws { u64::MAX } else { 1 });
+    let mut earlier = fetch(place)?;
+    for _ in 0..count {
+        std::thread::sleep(args.delay);
+        let now = fetch(place)?;
+        let report = Report::new(&earlier, &now);
+        if args.json {
+            say!("{}", serde_json::to_string(&report).context(|| "cannot encode the output as JSON".into())?);
+        } else {
+            // Clears the screen and begins at its top.
+            say!("{}{}", if redraws { "\x1b[H\x1b[2J" } else { "" }, report.render());
+        }
+        earlier = now;
+    }
+    Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::Waits;
+
+    fn work(uptime_ms: u64, writes: u64) -> Work {
+        // A range of durations that ends at 1.024 ms.
+        let times = (0..40).map(|range| if range == 39 { writes } else { 0 }).collect();
+        let meter =
+            Reading { layer: "files".into(), name: "write".into(), bytes: writes * 4096, nanos: writes * 1_000_000, times };
+        let waits = vec![Waits { node: "n1".into(), held_by: "n2".into(), times: writes / 10 }];
+        Work {
+            schema_version: SCHEMA_VERSION,
+            node: "n1".into(),
+            uptime_ms,
+            meters: vec![meter],
+            waits,
+            asked: vec!["n1".into()],
+        }
+    }
+
+    #[test]
+    fn reports_show_rates_between_two_readings() {
+        let report = Report::new(&work(5_000, 100), &work(7_000, 1_100));
+        let text = report.render();
+        assert!(text.starts_with("n1, during the last 2.0 s\n"), "{text}");
+        let row: Vec<&str> = text.lines().nth(2).unwrap().split_whitespace().collect();
+        assert_eq!(row, ["files", "write", "500", "2.05", "1.02", "1.02", "0.50"]);
+        assert!(text.ends_with("n1 waits for tokens of n2, 50.0 times per second"), "{text}");
+    }
+
+    #[test]
+    fn counts_begin_anew_after_a_restart() {
+        let report = Report::new(&work(60_000, 5_000), &work(1_000, 100));
+        assert_eq!(report.work[0].per_s, 100.0);
+        assert_eq!(Report::new(&work(1_000, 7), &work(2_000, 7)).render(), "n1, during the last 1.0 s\nno work");
+    }
+
+    #[test]
+    fn delays_are_seconds_within_limits() {
+        assert_eq!(delay("0.5"), Ok(Duration::from_millis(500)));
+        assert_eq!(delay(" 2s "), Ok(Duration::from_secs(2)));
+        for bad in ["0", "-1", "x", "nan", "1e9", ""] {
+            assert!(delay(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Reads the disks of a stopped or lost cluster, without its daemons. Each disk carries the configuration (see
+//! [`hint`]). If there are several copies of a block, the newest one counts, as it will when the cluster
+//! starts again.
+//!
+//! This module only reads. It has the disks as a source of blocks; `check` and `salvage` use it.
+
+pub mod check;
+pub mod salvage;
+
+use crate::cli::exit;
+use crate::daemon::hint;
+use crate::daemon::setup::small_runtime;
+use crate::failure::{Context, Failure, Outcome};
+use crate::status::node_name;
+use bytes::Bytes;
+use cluster::config::{Config, FsInfo, MemberState};
+use cluster::{BlockNo, DiskId, MirrorId};
+use fs::check::BlockSource;
+use mirror::{BlockDevice, DiskReader, FileDevice, Kind, OfflineBlock, Tag, Version};
+use sld::DiskError;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Mutex;
+
+/// The given disks, by their ids in the configuration.
+struct Disks {
+    config: Config,
+    readers: BTreeMap<DiskId, Mutex<DiskReader>>,
+}
+
+/// A file system on these disks.
+struct Source {
+    disks: Arc<Disks>,
+    info: FsInfo,
+    /// Damaged copies of blocks that have another, good copy.
+    repairable: AtomicU64,
+}
+
+fn failed(message: impl Into<String>) -> Failure {
+    Failure::new(message).code(exit::OPERATIONAL)
+}
+
+/// Runs work until it ends or a signal cancels it.
+fn run<T>(work: impl Future<Output = Outcome<T>>, cancelled: &str) -> Outcome<T> {
+    let cancelled = || Failure::new(cancelled).code(exit::CANCELLED);
+    small_runtime()?.block_on(async {
+        let mut terminated = signal(SignalKind::terminate()).context(|| "cannot start".into())?;
+        tokio::select! {
+            biased;
+            _ = tokio::signal::ctrl_c() => Err(cancelled()),
+            _ = terminated.recv() => Err(cancelled()),
+            result = work => result,
+        }
+    })
+}
+
+async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
+    let mut newest: Option<Config> = None;
+    let mut opened = Vec::new();
+    for path in paths {
+        let what = || format!("disk {}", path.display());
+        // Opening the disk for writing fails while a daemon uses it, so this detects that.
+        drop(FileDevice::open(path).context(what).map_err(|e| e.code(exit::OPERATIONAL))?);
+        let device: Arc<dyn BlockDevice> =
+            Arc::new(FileDevice::open_read_only(path).context(what).map_err(|e| e.code(exit::OPERATIONAL))?);
+        let reader = DiskReader::open(device.clone(), None).await.context(what).map_err(|e| e.code(exit::OPERATIONAL))?;
+        let found = hint::read(&*device).await.context(what).map_err(|e| e.code(exit::OPERATIONAL))?;
+        if let Some((_, config)) = found {
+            if let Some(other) = newest.as_ref().filter(|c| c.cluster != config.cluster) {
+                return Err(failed(format!(
+                    "{} belongs to cluster {}, the others to {}; name only disks of one cluster",
+                    what(),
+                    config.name,
+                    other.name
+                )));
+            }
+            if newest.as_ref().is_none_or(|c| (c.epoch, c.filesystems.len()) <= (config.epoch, config.filesystems.len())) {
+                newest = Some(config);
+            }
+        }
+        opened.push((path.clone(), reader));
+    }
+    let config = newest.ok_or_else(|| failed("none of these disks holds the cluster's configuration yet"))?;
+    let mut readers = BTreeMap::new();
+    for (path, reader) in opened {
+        match config.disks.iter().find(|(_, d)| d.uuid == reader.label().uuid) {
+            Some((id, _)) => drop(readers.insert(*id, Mutex::new(reader))),
+            None => eprintln!("{} is not (yet) a disk of cluster {}; skipped", path.display(), config.name),
+        }
+    }
+    Ok(Disks { config, readers })
+}
+
+impl Disks {
+    /// The copies of a mirror on the given disks, each with its first block there. Copies that are out of date count only if
+    /// there is no current one.
+    fn copies(&self, mirror: MirrorId) -> Vec<(&Mutex<DiskReader>, u32)> {
+        let members = self.config.mirrors.get(&mirror).map(|m| m.members.as_slice()).unwrap_or_default();
+        let is_current = self.has_current(mirror);
+        let members = members.iter().filter(|m| !is_current || m.state == MemberState::InSync);
+        members.filter_map(|m| Some((self.readers.get(&m.disk)?, m.base))).collect()
+    }
+
+    fn has_current(&self, mirror: MirrorId) -> bool {
+        let members = self.config.mirrors.get(&mirror).map(|m| m.members.as_slice()).unwrap_or_default();
+        members.iter().any(|m| m.state == MemberState::InSync && self.readers.contains_key(&m.disk))
+    }
+
+    /// The nodes whose disks are missing for a current copy of everything.
+    fn missing(&self, info: &FsInfo) -> BTreeSet<String> {
+        let lost = info.mirrors.iter().filter(|m| !self.has_current(**m));
+        let members = lost.filter_map(|m| self.config.mirrors.get(m)).flat_map(|m| &m.members);
+        let nodes = members.filter(|m| m.state == MemberState::InSync).filter_map(|m| self.config.node_of(m.disk));
+        nodes.map(|n| node_name(&self.config, n)).collect()
+    }
+}
+
+impl Source {
+    fn new(disks: &Arc<Disks>, info: &FsInfo) -> Source {
+        Source { disks: disks.clone(), info: info.clone(), repairable: AtomicU64::new(0) }
+    }
+}
+
+/// Refuses a block that is free, or belongs to another object than the pointer to it says.
+fn owned(owner: u64, block: BlockNo, tag: &Tag, data: Bytes) -> Result<Bytes, DiskError> {
+    match tag.kind {
+        Kind::Super => Ok(data),
+        Kind::Free if block.pack() == owner => Err(DiskError::NoSuchBlock(block)),
+        Kind::Free => Err(DiskError::Corrupt(block)),
+        _ if tag.owner == owner => Ok(data),
+        _ if block.pack() == owner => Err(DiskError::NoSuchBlock(block)),
+        _ => Err(DiskError::Corrupt(block)),
+    }
+}
+
+impl BlockSource for Source {
+    async fn read(&self, owner: u64, block: BlockNo) -> Result<Bytes, DiskError> {
+        self.read_run(owner, block, 1).await?.pop().ok_or(DiskError::Corrupt(block))
+    }
+
+    async fn read_run(&self, owner: u64, first: BlockNo, count: u32) -> Result<Vec<Bytes>, DiskError> {
+        let mut best: Vec<Option<(Version, Tag, Bytes)>> = vec![None; count as usize];
+        let mut damaged = vec![0; count as usize];
+        for (reader, base) in self.disks.copies(first.mirror) {
+            let Ok(found) = reader.lock().await.read_run(first.mirror, base, first.index, count).await else {
+                damaged.iter_mut().for_each(|damaged| *damaged += 1);
+                continue;
+            };
+            for ((best, damaged), found) in best.iter_mut().zip(&mut damaged).zip(found) {
+                match found {
+                    OfflineBlock::Good { data, tag, version } if best.as_ref().is_none_or(|(v, ..)| *v < version) => {
+                        *best = Some((version, tag, data));
+                    }
+                    OfflineBlock::Good { .. } => {}
+                    OfflineBlock::Damaged { .. } => *damaged += 1,
+                }
+            }
+        }
+        let repairable = best.iter().zip(damaged).filter(|(best, _)| best.is_some()).map(|(_, damaged)| damaged).sum();
+        self.repairable.fetch_add(repairable, Ordering::Relaxed);
+        let checked = best.into_iter().zip(first.index..).map(|(best, index)| {
+            let block = BlockNo::new(first.mirror, index);
+            best.ok_or(DiskError::Corrupt(block)).and_then(|(_, tag, data)| owned(owner, block, &tag, data))
+        });
+        checked.collect()
+    }
+
+    async fn tags(&self, first: BlockNo, count: u32) -> Result<Vec<Tag>, DiskError> {
+        let size = self.disks.config.mirrors.get(&first.mirror).map_or(0, |m| m.blocks);
+        let count = count.min(size.saturating_sub(first.index));
+        let mut best: Vec<Option<(Tag, Version)>> = vec![None; count as usize];
+        for (reader, base) in self.disks.copies(first.mirror) {
+            let Ok(found) = reader.lock().await.tags(base, first.index, count).await else { continue };
+            for (best, found) in best.iter_mut().zip(found) {
+                if let Some((_, version)) = found
+                    && best.is_none_or(|(_, v)| v < version)
+                {
+                    *best = found;
+                }
+            }
+        }
+        best.into_iter().map(|tag| tag.map(|(t, _)| t).ok_or(DiskError::Corrupt(first))).collect()
+    }
+
+    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
+        let sizes = self.info.mirrors.iter().map(|id| (*id, self.disks.config.mirrors.get(id).map_or(0, |m| m.blocks)));
+        sizes.collect()
+    }
+}

@@ -1,0 +1,519 @@
+//! `pulsar salvage`: copies the files out of the disks of a stopped or lost cluster. It needs no daemon, no keys and no majority,
+//! and it goes on where something is damaged.
+//!
+//! First it copies what can be reached from the root. Then it looks for inodes that no directory leads to any more, because
+//! a directory is damaged. These still know their directories, and mostly their names.
+//!
+//! Invariant: it writes only below a directory that it has made, and never to the disks.
+
+use super::{Disks, Source, failed, open, run};
+use crate::daemon::losses::show_path;
+use crate::failure::{Context, Outcome};
+use crate::size::human;
+use bytes::Bytes;
+use cluster::config::FsInfo;
+use cluster::{BLOCK_SIZE, BlockNo};
+use fs::frozen::Frozen;
+use fs::ops::data::Seek;
+use fs::{Attributes, DirEntry, FileKind, FileSystem, FsError, Ino, Time};
+use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
+use nix::sys::time::TimeSpec;
+use rustix::fs::XattrFlags;
+use sld::{Disk, Kind};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::{File, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, PermissionsExt, lchown, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// What to salvage.
+#[derive(Clone, Debug)]
+pub struct What {
+    /// The disks.
+    pub disks: Vec<PathBuf>,
+    /// The directory for the copies. Each file system gets a directory in it.
+    pub to: PathBuf,
+    /// Only this file system.
+    pub fs: Option<String>,
+}
+
+/// Called with the number of blocks done, and of all blocks.
+pub type Tell = dyn Fn(u64, u64) + Send + Sync;
+
+/// Bytes that are copied at a time.
+const PIECE: u32 = 1 << 20;
+/// The search for the rest of a file ends after this many bytes of which nothing is known. They may be a hole.
+const UNKNOWN_MAX: u64 = 1 << 40;
+/// Names that are listed at a time.
+const BATCH: usize = 1000;
+/// Tags that are read at a time.
+const TAGS: u32 = 8192;
+/// Files whose directories are gone.
+const LOST: &str = "lost+found";
+
+/// Copies the files. Returns whether everything could be copied.
+///
+/// # Errors
+/// If the disks cannot be read at all, or the copies cannot be written.
+pub fn salvage(what: &What, tell: &Tell) -> Outcome<bool> {
+    run(salvage_all(what, tell), "cancelled; the copies are incomplete")
+}
+
+async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
+    let disks = Arc::new(open(&what.disks).await?);
+    let wanted = |info: &&FsInfo| info.formatted && what.fs.as_ref().is_none_or(|name| *name == info.name);
+    let systems: Vec<&FsInfo> = disks.config.filesystems.values().filter(wanted).collect();
+    if systems.is_empty() {
+        return Err(failed(match &what.fs {
+            Some(name) => format!("there is no file system {name} on these disks"),
+            None => "there is no file system on these disks".into(),
+        }));
+    }
+    std::fs::create_dir_all(&what.to).context(|| format!("cannot create {}", what.to.display()))?;
+    let mut complete = true;
+    for info in systems {
+        let top = what.to.join(&info.name);
+        let exists = |e: &io::Error| e.kind() == io::ErrorKind::AlreadyExists;
+        match std::fs::create_dir(&top) {
+            Err(e) if exists(&e) => {
+                return Err(failed(format!("{} exists; remove it, or name another directory with --to", top.display())));
+            }
+            made => made.context(|| format!("cannot create {}", top.display()))?,
+        }
+        complete &= salvage_one(&disks, info, top, tell).await?;
+    }
+    Ok(complete)
+}
+
+async fn salvage_one(disks: &Arc<Disks>, info: &FsInfo, top: PathBuf, tell: &Tell) -> Outcome<bool> {
+    let name = &info.name;
+    let missing = disks.missing(info);
+    if !missing.is_empty() {
+        let nodes = missing.iter().cloned().collect::<Vec<_>>().join(", ");
+        say!(
+            "{name}: some data has no current copy on these disks; older copies are used if there are any. {nodes} had current ones"
+        );
+    }
+    let fs = FileSystem::open_damaged(Frozen::new(Source::new(disks, info)), Arc::new(Time::default)).await;
+    let mut work = Salvage {
+        fs,
+        name: name.clone(),
+        top,
+        is_root: nix::unistd::geteuid().is_root(),
+        places: BTreeMap::new(),
+        directories: Vec::new(),
+        linked: BTreeMap::new(),
+        copied: BTreeSet::new(),
+        damaged: BTreeSet::new(),
+        lost: None,
+        files: 0,
+        bytes: 0,
+        problems: u64::from(!missing.is_empty()),
+        done: 0,
+        total: 0,
+        tell,
+    };
+    let inodes = work.survey().await;
+    let root = work.fs.root();
+    let attributes = work.fs.attributes(root).await.ok();
+    work.enter(root, work.top.clone(), attributes);
+    work.copy_below(root).await?;
+    work.copy_unreached(inodes).await?;
+    let directories = work.directories.len();
+    work.finish_directories().await?;
+    say!("{name}: {} files and {directories} directories copied to {}, {}", work.files, work.top.display(), human(work.bytes));
+    if work.problems > 0 {
+        say!("{name}: {} problems, as listed above", work.problems);
+    }
+    Ok(work.problems == 0)
+}
+
+struct Salvage<'a> {
+    fs: FileSystem<Frozen<Source>>,
+    name: String,
+    top: PathBuf,
+    is_root: bool,
+    /// Where each directory was copied to.
+    places: BTreeMap<Ino, PathBuf>,
+    /// The copied directories, whose owners and times are set in the end.
+    directories: Vec<(PathBuf, Option<Attributes>)>,
+    /// The first copy of each file with several names.
+    linked: BTreeMap<Ino, PathBuf>,
+    copied: BTreeSet<Ino>,
+    /// Directories of which not all names could be read.
+    damaged: BTreeSet<Ino>,
+    lost: Option<PathBuf>,
+    files: u64,
+    bytes: u64,
+    problems: u64,
+    done: u64,
+    total: u64,
+    tell: &'a Tell,
+}
+
+/// Whether an error of the target ends the work. All others concern one file only.
+fn is_fatal(error: &io::Error) -> bool {
+    use nix::libc::{EDQUOT, EIO, ENOSPC, EROFS};
+    matches!(error.raw_os_error(), Some(EDQUOT | EIO | ENOSPC | EROFS))
+}
+
+impl Salvage<'_> {
+    fn problem(&mut self, path: &Path, what: &str) {
+        self.problems += 1;
+        let path = path.strip_prefix(&self.top).unwrap_or(path);
+        say!("{}: {}: {what}", self.name, show_path(path.as_os_str().as_bytes()));
+    }
+
+    /// Counts the blocks to copy, and finds all inodes.
+    async fn survey(&mut self) -> BTreeSet<Ino> {
+        let mut inodes = BTreeSet::new();
+        let disk = self.fs.disk().clone();
+        for (mirror, blocks) in disk.mirrors() {
+            let mut index = 0;
+            while index < blocks {
+                let first = BlockNo::new(mirror, index);
+                let count = TAGS.min(blocks - index);
+                // One damaged tag must not hide the others.
+                let tags = match disk.tags(first, count).await {
+                    Ok(tags) => tags,
+                    Err(_) => {
+                        let mut tags = Vec::new();
+                        for i in index..index + count {
+                            let one = disk.tags(BlockNo::new(mirror, i), 1).await.ok().and_then(|mut tags| tags.pop());
+                            tags.push(one.unwrap_or_default());
+                        }
+                        tags
+                    }
+                };
+                for (tag, i) in tags.iter().zip(index..) {
+                    self.total += u64::from(tag.kind == Kind::Data);
+                    if tag.kind == Kind::Inode {
+                        inodes.insert(Ino(BlockNo::new(mirror, i).pack()));
+                    }
+                }
+                index += count;
+            }
+        }
+        inodes
+    }
+
+    /// Records a directory that was made for an inode.
+    fn enter(&mut self, ino: Ino, path: PathBuf, attributes: Option<Attributes>) {
+        self.copied.insert(ino);
+        self.places.insert(ino, path.clone());
+        self.directories.push((path, attributes));
+    }
+
+    /// Copies everything below a directory that was entered.
+    async fn copy_below(&mut self, top: Ino) -> Outcome<()> {
+        let mut pending = vec![top];
+        while let Some(dir) = pending.pop() {
+            let Some(path) = self.places.get(&dir).cloned() else { continue };
+            let mut cookie = 2;
+            loop {
+                let mut entries: Vec<DirEntry> = Vec::new();
+                let mut sink = |entry| {
+                    entries.push(entry);
+                    entries.len() < BATCH
+                };
+                let listed = self.fs.read_directory_unnoticed(dir, cookie, &mut sink, false).await;
+                let count = entries.len();
+                for entry in entries {
+                    cookie = entry.next_cookie;
+                    let to = path.join(OsStr::from_bytes(&entry.name));
+                    if fs::directory::check_name(&entry.name).is_err() || matches!(&entry.name[..], b"." | b"..") {
+                        self.problem(&path, "a name in this directory is damaged");
+                        continue;
+                    }
+                    match self.fs.attributes(entry.ino).await {
+                        Ok(attributes) if attributes.generation != entry.generation => {
+                            self.problem(&to, "lost: another file has taken the place of its inode");
+                        }
+                        Ok(attributes) => {
+                            if self.copy(&attributes, &to).await? {
+                                pending.push(entry.ino);
+                            }
+                        }
+                        Err(FsError::Stale) => self.problem(&to, "lost: its inode is gone"),
+                        Err(error) => self.problem(&to, &format!("lost: {error}")),
+                    }
+                }
+                if let Err(error) = listed {
+                    self.damaged.insert(dir);
+                    self.problem(&path, &format!("the directory is damaged; names may be missing ({error})"));
+                    break;
+                }
+                if count < BATCH {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies inodes that no directory leads to, into the directories that they remember.
+    async fn copy_unreached(&mut self, inodes: BTreeSet<Ino>) -> Outcome<()> {
+        let mut waiting = Vec::new();
+        for ino in inodes {
+            let first = self.linked.get(&ino).cloned();
+            if first.is_none() && self.copied.contains(&ino) {
+                continue;
+            }
+            let Ok(names) = self.fs.remembered_names(ino).await else { continue };
+            match first {
+                Some(first) => self.link_again(&first, &names)?,
+                None if names.is_empty() => {}
+                None => waiting.push((ino, names)),
+            }
+        }
+        // A directory that is found brings back those in it.
+        let mut last_round = false;
+        while !waiting.is_empty() {
+            let before = waiting.len();
+            let unreached: BTreeSet<Ino> = waiting.iter().map(|(ino, _)| *ino).collect();
+            let mut later = Vec::new();
+            for (ino, names) in waiting {
+                if self.copied.contains(&ino) {
+                    continue;
+                }
+                let known = names.iter().find_map(|(dir, name)| Some((self.places.get(dir)?.clone(), name.clone())));
+                let comes_later = names.iter().any(|(dir, _)| *dir != ino && unreached.contains(dir));
+                let (dir, name) = match known {
+                    Some(place) => place,
+                    None if comes_later && !last_round => {
+                        later.push((ino, names));
+                        continue;
+                    }
+                    None => (self.lost_and_found()?, names[0].1.clone()),
+                };
+                self.copy_found(ino, &dir, name.as_deref()).await?;
+            }
+            last_round = later.len() == before;
+            waiting = later;
+        }
+        Ok(())
+    }
+
+    /// Gives a copied file the further names that damaged directories have lost.
+    fn link_again(&mut self, first: &Path, names: &[(Ino, Option<Bytes>)]) -> Outcome<()> {
+        for (dir, name) in names {
+            let (Some(place), Some(name)) = (self.places.get(dir).filter(|_| self.damaged.contains(dir)), name) else { continue };
+            let to = place.join(OsStr::from_bytes(name));
+            match std::fs::hard_link(first, &to) {
+                Err(e) if e.kind() != io::ErrorKind::AlreadyExists => self.failed(&to, e)?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_found(&mut self, ino: Ino, dir: &Path, name: Option<&[u8]>) -> Outcome<()> {
+        let attributes = match self.fs.attributes(ino).await {
+            Ok(attributes) => attributes,
+            Err(FsError::Stale) => return Ok(()),
+            Err(error) => {
+                self.copied.insert(ino);
+                self.problem(&dir.join(format!("#{}", ino.0)), &format!("lost: {error}"));
+                return Ok(());
+            }
+        };
+        let mut to = dir.join(OsStr::from_bytes(name.unwrap_or_default()));
+        if name.is_none() || to.symlink_metadata().is_ok() {
+            let mut numbered = name.unwrap_or_default().to_vec();
+            numbered.extend_from_slice(format!("#{}", ino.0).as_bytes());
+            to = dir.join(OsStr::from_bytes(&numbered));
+        }
+        self.problem(&to, "found without an entry in its directory, and copied");
+        if self.copy(&attributes, &to).await? {
+            self.copy_below(ino).await?;
+        }
+        Ok(())
+    }
+
+    /// The directory for inodes whose own directories are gone. The file system may have something else of that name, even a
+    /// link that leads out of the copies.
+    fn lost_and_found(&mut self) -> Outcome<PathBuf> {
+        if let Some(path) = &self.lost {
+            return Ok(path.clone());
+        }
+        let mut path = self.top.join(LOST);
+        for number in 1.. {
+            match std::fs::create_dir(&path) {
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => path = self.top.join(format!("{LOST}#{number}")),
+                made => {
+                    made.context(|| format!("cannot create {}", path.display()))?;
+                    break;
+                }
+            }
+        }
+        self.lost = Some(path.clone());
+        Ok(path)
+    }
+
+    /// Copies an inode. Returns true for a directory, whose contents must follow.
+    async fn copy(&mut self, attributes: &Attributes, to: &Path) -> Outcome<bool> {
+        let ino = attributes.ino;
+        if let Some(first) = self.linked.get(&ino) {
+            if let Err(e) = std::fs::hard_link(first, to) {
+                self.failed(to, e)?;
+            }
+            return Ok(false);
+        }
+        if !self.copied.insert(ino) {
+            self.problem(to, "this directory was copied already, under another name");
+            return Ok(false);
+        }
+        if attributes.kind == FileKind::Directory {
+            return match std::fs::create_dir(to) {
+                Ok(()) => {
+                    self.enter(ino, to.to_owned(), Some(*attributes));
+                    Ok(true)
+                }
+                Err(e) => {
+                    self.copied.remove(&ino);
+                    self.failed(to, e).map(|()| false)
+                }
+            };
+        }
+        let made = match attributes.kind {
+            FileKind::File => self.copy_data(attributes, to).await,
+            FileKind::Symlink => match self.fs.read_link(ino).await {
+                Ok(target) => symlink(OsStr::from_bytes(&target), to),
+                Err(error) => {
+                    self.problem(to, &format!("lost: {error}"));
+                    return Ok(false);
+                }
+            },
+            _ => {
+                let (kind, mode) =
+                    (SFlag::from_bits_truncate(attributes.mode), Mode::from_bits_truncate(attributes.mode & 0o600));
+                mknod(to, kind & SFlag::S_IFMT, mode, attributes.rdev.into()).map_err(io::Error::from)
+            }
+        };
+        if let Err(e) = made {
+            self.copied.remove(&ino);
+            return self.failed(to, e).map(|()| false);
+        }
+        self.files += 1;
+        if attributes.nlink > 1 {
+            self.linked.insert(ino, to.to_owned());
+        }
+        self.dress(attributes, to).await?;
+        Ok(false)
+    }
+
+    /// Handles an error of the target.
+    fn failed(&mut self, to: &Path, error: io::Error) -> Outcome<()> {
+        if is_fatal(&error) {
+            return Err(error).context(|| format!("cannot write {}; the copies are incomplete", to.display()));
+        }
+        self.problem(to, &format!("not copied: {error}"));
+        Ok(())
+    }
+
+    async fn copy_data(&mut self, attributes: &Attributes, to: &Path) -> io::Result<()> {
+        let file = File::create_new(to)?;
+        let (mut lost, mut unknown) = (0, 0);
+        let mut offset = 0;
+        while offset < attributes.size && unknown < UNKNOWN_MAX {
+            // If it is unknown where the data is, single blocks cannot be read either.
+            let is_known = match self.fs.seek(attributes.ino, offset, Seek::Data).await {
+                Ok(data) => {
+                    offset = data;
+                    true
+                }
+                Err(FsError::NoAddress) => break,
+                Err(_) => false,
+            };
+            let length = PIECE.min(u32::try_from(attributes.size - offset).unwrap_or(PIECE));
+            match self.fs.read_unnoticed(attributes.ino, offset, length).await {
+                Ok(data) => write_sparse(&file, &data.contiguous(), offset)?,
+                Err(_) if !is_known => unknown += u64::from(length),
+                Err(_) => {
+                    for at in (offset..offset + u64::from(length)).step_by(BLOCK_SIZE) {
+                        match self.fs.read_unnoticed(attributes.ino, at, BLOCK_SIZE as u32).await {
+                            Ok(data) => write_sparse(&file, &data.contiguous(), at)?,
+                            Err(_) => lost += 1,
+                        }
+                    }
+                }
+            }
+            offset += u64::from(length);
+            self.bytes += u64::from(length);
+            self.done += u64::from(length).div_ceil(BLOCK_SIZE as u64);
+            (self.tell)(self.done.min(self.total), self.total);
+        }
+        file.set_len(attributes.size)?;
+        if unknown > 0 {
+            self.problem(to, "the list of its blocks is damaged; parts of it are lost, and read as zeros");
+        }
+        if lost > 0 {
+            let text = format!("{} of {} are lost, and read as zeros", human(lost * BLOCK_SIZE as u64), human(attributes.size));
+            self.problem(to, &text);
+        }
+        Ok(())
+    }
+
+    /// Sets owner, extended attributes, permissions and times, in this order: a new owner clears some of the others, and a file
+    /// may allow no changes afterwards.
+    async fn dress(&mut self, attributes: &Attributes, to: &Path) -> Outcome<()> {
+        if self.is_root
+            && let Err(e) = lchown(to, Some(attributes.uid), Some(attributes.gid))
+        {
+            self.failed(to, e)?;
+        }
+        match self.fs.list_xattr(attributes.ino, true).await {
+            Ok(names) => {
+                for name in names.split(|b| *b == 0).filter(|name| !name.is_empty()) {
+                    let Ok(value) = self.fs.get_xattr(attributes.ino, name).await else { continue };
+                    if let Err(e) = rustix::fs::lsetxattr(to, name, &value, XattrFlags::empty()) {
+                        let name = String::from_utf8_lossy(name).into_owned();
+                        self.problem(to, &format!("the attribute {name} could not be set: {}", io::Error::from(e)));
+                    }
+                }
+            }
+            Err(error) => self.problem(to, &format!("its extended attributes are lost: {error}")),
+        }
+        // Without root's rights, all copies belong to the caller. The rights that others had to them must not become the caller's.
+        let mask = if self.is_root { 0o7777 } else { 0o700 };
+        if attributes.kind != FileKind::Symlink
+            && let Err(e) = std::fs::set_permissions(to, Permissions::from_mode(attributes.mode & mask))
+        {
+            self.failed(to, e)?;
+        }
+        let time = |time: Time| TimeSpec::new(time.seconds, i64::from(time.nanos));
+        let (atime, mtime) = (time(attributes.atime), time(attributes.mtime));
+        if let Err(e) = utimensat(nix::fcntl::AT_FDCWD, to, &atime, &mtime, UtimensatFlags::NoFollowSymlink) {
+            self.failed(to, e.into())?;
+        }
+        Ok(())
+    }
+
+    /// Sets owners and times of the directories, the innermost first, since copying into them changes their times.
+    async fn finish_directories(&mut self) -> Outcome<()> {
+        for (path, attributes) in std::mem::take(&mut self.directories).iter().rev() {
+            if let Some(attributes) = attributes {
+                self.dress(attributes, path).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes data, but leaves holes where whole blocks are zero.
+fn write_sparse(file: &File, data: &[u8], offset: u64) -> io::Result<()> {
+    let is_zero = |block: &[u8]| block.iter().all(|byte| *byte == 0);
+    let blocks: Vec<&[u8]> = data.chunks(BLOCK_SIZE).collect();
+    let mut at = 0;
+    for run in blocks.chunk_by(|a, b| is_zero(a) == is_zero(b)) {
+        let end = at + run.iter().map(|block| block.len()).sum::<usize>();
+        if !is_zero(run[0]) {
+            file.write_all_at(&data[at..end], offset + at as u64)?;
+        }
+        at = end;
+    }
+    Ok(())
+}
