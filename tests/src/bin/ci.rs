@@ -61,20 +61,8 @@ const STEPS: [Step; 10] = [
     Step { name: "sim", what: "simulated clusters", run: simulate },
     Step { name: "planted", what: "planted bugs are found", run: planted },
     Step { name: "model", what: "model checks", run: model },
-    Step {
-        name: "cluster",
-        what: "real clusters",
-        run: |c| {
-            mounted(
-                c,
-                &[
-                    "cluster", "nodes", "identity", "posix", "mappings", "restarts", "formats", "faults", "reach", "sectors",
-                    "devices", "leaving", "rounds",
-                ],
-            )
-        },
-    },
-    Step { name: "programs", what: "real programs", run: |c| mounted(c, &["programs"]) },
+    Step { name: "cluster", what: "real clusters", run: |c| mounted(c, &["--skip", "programs::"]) },
+    Step { name: "programs", what: "real programs", run: |c| mounted(c, &["programs::"]) },
 ];
 
 fn cargo(context: &Context, args: &[&str], env: &[(&str, &str)]) -> Tally {
@@ -189,12 +177,10 @@ fn model(context: &Context) -> Tally {
     cargo_test(context, &["test", "--release", "-p", "pulsar-tests", "--lib", "model", "--", "--include-ignored"])
 }
 
-/// Runs tests that start daemons and mount file systems, one at a time.
-fn mounted(context: &Context, tests: &[&str]) -> Tally {
-    let mut args = vec!["test", "--release", "-p", "pulsar-tests", "--no-fail-fast"];
-    args.extend(tests.iter().flat_map(|test| ["--test", test]));
-    args.extend(["--", "--ignored", "--test-threads", "1"]);
-    cargo_test(context, &args)
+/// Runs tests that start daemons and mount file systems, one at a time. `which` selects them.
+fn mounted(context: &Context, which: &[&str]) -> Tally {
+    let test = ["test", "--release", "-p", "pulsar-tests", "--test", "clusters", "--", "--ignored", "--test-threads", "1"];
+    cargo_test(context, &[&test[..], which].concat())
 }
 
 /// Describes what this machine lacks for a step.

@@ -123,10 +123,13 @@ impl Program {
 
     /// Runs operations that belong together. An error without an excuse is a failure.
     async fn all(&mut self, ops: Vec<Op>) -> bool {
+        let began = self.doubts();
         for op in ops {
             let doubts = self.doubts();
             if let Err(error) = self.run(op.clone()).await {
-                if !self.excused(error, doubts) {
+                // The node may have lost the file, if it had just created it.
+                let is_gone = error == errno::ESTALE && matches!(op, Op::Write { .. }) && self.is_in_doubt(began);
+                if !is_gone && !self.excused(error, doubts) {
                     self.shared.fail(format!("n{}: {op:?} fails with errno {error}", self.node + 1));
                 }
                 return false;

@@ -86,7 +86,14 @@ impl Disks {
 /// Applies a random fault to the disk of the only node that is down.
 pub(super) async fn spoil(world: &mut World, node: usize, disks: &Disks) -> Result<(), String> {
     match world.rng.below(6) {
-        0..=2 => disks.restore(world, node, Epoch(u64::MAX)).await,
+        0..=2 => {
+            // Until the cluster misses the node, it cannot detect an image of the same epoch (docs/testing.md).
+            let id = world.id(node);
+            let is_missed = world.config().is_some_and(|config| config.nodes.get(&id).is_none_or(|n| !n.up));
+            let Some(Device { disk, .. }) = world.disk(node) else { return Ok(()) };
+            let label = read_label(&disk).await.map_err(|e| format!("the label of n{}: {e}", node + 1))?;
+            disks.restore(world, node, if is_missed { Epoch(u64::MAX) } else { label.epoch }).await
+        }
         3 => {
             world.cover("unreadable sectors");
             let Some(Device { disk, .. }) = world.disk(node) else { return Ok(()) };
@@ -112,7 +119,10 @@ async fn replace(world: &mut World, node: usize) -> Result<(), String> {
     let Some((old, id)) = world.disk(node).and_then(|device| Some((device.uuid, device.id(&config)?))) else { return Ok(()) };
     let device = world.new_device().await?;
     let (owner, uuid, blocks) = (world.id(node), device.uuid, device.blocks());
-    world.propose(Command::DiskMissing { disk: id }).await?;
+    if let Err(error) = world.propose(Command::DiskMissing { disk: id }).await {
+        let has_left = world.config().is_some_and(|config| !config.disks.contains_key(&id));
+        return if has_left { Ok(()) } else { Err(error) };
+    }
     let Applied::Disk(new) = world.propose(Command::DiskAdd { node: owner, uuid, blocks }).await? else {
         return Err("the new disk was not added".into());
     };

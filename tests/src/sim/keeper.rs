@@ -84,25 +84,22 @@ pub(super) async fn keep(cluster: Arc<dyn Cluster>, mirror: Weak<Mirror>, bay: A
         return;
     }
     let config = views.borrow().config.clone();
-    let here = bay.all();
-    for (id, disk) in config.disks.iter().filter(|(_, disk)| disk.node == me && !disk.is_out()) {
-        let missing = Command::DiskMissing { disk: *id };
-        while here.iter().all(|device| device.uuid != disk.uuid)
-            && cluster.propose(missing.clone()).await == Err(ProposeError::Unavailable)
-        {
-            tokio::time::sleep(RETRY).await;
-        }
-    }
     let mut is_first = true;
     let mut served: BTreeSet<[u8; 16]> =
-        here.iter().filter(|d| is_served(&mirror, d.id(&config))).map(|device| device.uuid).collect();
+        bay.all().iter().filter(|d| is_served(&mirror, d.id(&config))).map(|device| device.uuid).collect();
     loop {
         let config = views.borrow_and_update().config.clone();
+        let here = bay.all();
         let mut all = true;
-        for device in bay.all() {
+        // An adoption by this node's last process can be decided late, after the disk has moved on.
+        let own = config.disks.iter().filter(|(_, disk)| disk.node == me && !disk.is_out());
+        for (id, _) in own.filter(|(_, disk)| here.iter().all(|device| device.uuid != disk.uuid)) {
+            all &= cluster.propose(Command::DiskMissing { disk: *id }).await != Err(ProposeError::Unavailable);
+        }
+        for device in here {
             all &= serve(&*cluster, &mirror, &config, &device, &mut served).await;
         }
-        take_back(&*cluster, &mirror, std::mem::take(&mut is_first)).await;
+        all &= take_back(&*cluster, &mirror, std::mem::take(&mut is_first)).await;
         tokio::select! {
             biased;
             changed = views.changed() => if changed.is_err() { return },
@@ -161,16 +158,19 @@ async fn serve(
     disk.is_none_or(|disk| mirror.add_open(id, disk).is_ok())
 }
 
-/// Reports working disks that the cluster does not use. A disk that had failed is reported only once per process.
-async fn take_back(cluster: &dyn Cluster, mirror: &Weak<Mirror>, failed: bool) {
+/// Reports working disks that the cluster does not use. A disk that had failed is reported only once per process. Returns false
+/// if the caller must try again.
+async fn take_back(cluster: &dyn Cluster, mirror: &Weak<Mirror>, failed: bool) -> bool {
     let config = cluster.view().borrow().config.clone();
-    let Some(status) = mirror.upgrade().map(|mirror| mirror.status()) else { return };
+    let Some(status) = mirror.upgrade().map(|mirror| mirror.status()) else { return true };
+    let mut all = true;
     for disk in status.disks.into_iter().filter(|d| !d.faulted && !d.silent && d.no_room.is_none()).map(|d| d.disk) {
         let back = match config.disks.get(&disk).map(|d| d.health) {
             Some(DiskHealth::Missing) => Command::DiskFound { disk },
             Some(DiskHealth::Failed) if failed => Command::DiskRestored { disk },
             _ => continue,
         };
-        let _ = cluster.propose(back).await;
+        all &= cluster.propose(back).await != Err(ProposeError::Unavailable);
     }
+    all
 }

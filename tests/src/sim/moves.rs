@@ -47,12 +47,19 @@ impl World {
         let rest: BTreeSet<NodeId> =
             self.up().into_iter().filter(|n| *n != node && Some(*n) != away).map(|n| self.id(n)).collect();
         let (Some(config), Some(quorums)) = (self.config(), self.quorums()) else { return false };
-        let decide = |voters: &BTreeSet<NodeId>| voters.intersection(&rest).count() * 2 > voters.len();
         let is_there = |copy: &cluster::config::Member| {
             let node = config.node_of(copy.disk).filter(|_| config.serves(copy.disk));
             copy.state == cluster::config::MemberState::InSync && node.is_some_and(|node| rest.contains(&node))
         };
-        !quorums.is_empty() && quorums.iter().all(decide) && config.mirrors.values().all(|m| m.members.iter().any(is_there))
+        !quorums.is_empty()
+            && quorums.iter().all(|quorum| quorum.decides(|node| rest.contains(&node)))
+            && config.mirrors.values().all(|m| m.members.iter().any(is_there))
+    }
+
+    /// Whether the running nodes can decide.
+    fn has_majority(&self) -> bool {
+        let up: BTreeSet<NodeId> = self.up().into_iter().map(|node| self.id(node)).collect();
+        self.quorums().is_some_and(|quorums| quorums.iter().all(|quorum| quorum.decides(|node| up.contains(&node))))
     }
 
     /// Proposes a command until a majority has decided on it. Returns false if the cluster refuses it.
@@ -80,7 +87,8 @@ impl World {
     /// If the new machine does not join.
     pub async fn lose(&mut self, node: usize) -> Result<bool, String> {
         let id = self.id(node);
-        let is_dead = |w: &World| w.config().is_some_and(|c| c.nodes.get(&id).is_none_or(|n| !n.up));
+        // The others can remove it once they know that it is dead, and only with a majority.
+        let is_dead = |w: &World| w.config().is_some_and(|c| c.nodes.get(&id).is_none_or(|n| !n.up)) && w.has_majority();
         let dead = tokio::time::timeout(DEAD_MAX, self.until("a lost node is taken for dead", is_dead)).await;
         if dead.is_err() || !self.is_removed(id) && !self.order(Command::NodeRemove { node: id, accept_loss: false }).await? {
             self.cover("lost node has to come back");
@@ -192,6 +200,8 @@ impl World {
             }
             for device in left {
                 self.cover("disk left");
+                // A user makes room on a full host before he formats a disk there.
+                device.disk.clear_faults();
                 let old = device.disk.fork();
                 let device = Device::format(device.disk, self.new_uuid()).await?;
                 if self.planted == Some(Planted::KeptContents) {

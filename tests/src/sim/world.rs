@@ -12,15 +12,15 @@ use super::keeper::{Bay, CLUSTER, Device};
 use super::stack::{Stack, StackDisk, StackOptions};
 use cluster::config::{Applied, Command, MemberState};
 use cluster::membership::{Timing, voters_among};
-use cluster::raft::bootstrap;
+use cluster::raft::{Quorum, bootstrap};
 use cluster::shell::driver::{self, ClusterNode};
 use cluster::store::{MemoryStore, Store};
 use cluster::testing::{Gate, NetOptions, Rng, SimNet};
-use cluster::{Cluster, Config, FsId, Incarnation, Layer, NodeId, ProposeError};
+use cluster::{Cluster, Config, DiskId, FsId, Incarnation, Layer, NodeId, ProposeError};
 use fs::FileSystem;
 use mirror::testing::{DiskOptions, Fault, SimDisk};
 use mirror::{Tag, Version};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -293,7 +293,7 @@ impl World {
     }
 
     /// The sets of voters, as the leader knows them. A decision needs a majority of each.
-    pub(super) fn quorums(&self) -> Option<Vec<BTreeSet<NodeId>>> {
+    pub(super) fn quorums(&self) -> Option<Vec<Quorum>> {
         let leads = |p: &&Process| p.cluster.leader() == Some(p.cluster.local());
         self.nodes.iter().filter_map(|n| n.process.as_ref()).filter(leads).map(|p| p.cluster.quorums()).next_back()
     }
@@ -397,7 +397,7 @@ impl World {
 
     pub(super) fn is_voting(&self, config: &Config) -> bool {
         let staying = || config.nodes.values().filter(|n| !n.leaving);
-        let voters: BTreeSet<NodeId> = config.nodes.iter().filter(|(_, n)| n.voter).map(|(id, _)| *id).collect();
+        let voters: Quorum = config.nodes.iter().filter(|(_, n)| n.voter).map(|(id, _)| *id).collect();
         let count = staying().filter(|n| n.voter).count();
         count == voters_among(count.max(staying().filter(|n| n.up).count())) && self.quorums() == Some(vec![voters])
     }
@@ -637,8 +637,10 @@ impl World {
                 .flat_map(|(id, m)| m.members.iter().map(move |c| format!("{id}/{}={:?}", c.disk, c.state)))
                 .filter(|c| !c.ends_with("InSync"))
                 .collect();
+            let place = |id: DiskId| view.config.node_of(id).filter(|_| view.config.serves(id));
+            let disks: Vec<_> = node.bay.all().iter().map(|device| device.id(&view.config).map(|id| (id, place(id)))).collect();
             text.push_str(&format!(
-                "n{}: {} member={} recovered={:?} up={:?} leader={:?} lease={} not in sync: {}\n    {}\n",
+                "n{}: {} member={} recovered={:?} up={:?} leader={:?} lease={} not in sync: {} disks: {disks:?}\n    {}\n",
                 index + 1,
                 view.epoch(),
                 view.member,
@@ -650,7 +652,7 @@ impl World {
                 process.stack.dump(),
             ));
         }
-        text
+        text + &format!("voters {:?}\n", self.quorums())
     }
 }
 

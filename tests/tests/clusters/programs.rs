@@ -33,6 +33,22 @@ fn script(name: &str, env: &[(&str, &str)]) {
     cluster.fsck(1);
 }
 
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn the_benchmark_measures_two_nodes() {
+    let cluster = RealCluster::up(&Options::default());
+    let mounts = cluster.mounts();
+    let plot = cluster.dir().join("plot.svg");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
+    command.args(["--runs", "1", "--seconds", "0.05", "--mib", "8", "--plot"]).arg(&plot);
+    command.arg(format!("n1={},{}", mounts[0].display(), mounts[1].display())).arg(format!("n2={}", mounts[1].display()));
+    let output = run(command, LONG).unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
+    assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
+    assert!(output.text.contains("| another node's files: stat | per s |"), "{}", output.text);
+    assert!(std::fs::read_to_string(plot).unwrap().ends_with("</svg>\n"));
+    cluster.fsck(1);
+}
+
 macro_rules! scripts {
     ($($test:ident: $name:literal $(, $key:literal = $value:literal)*;)*) => {
         $(

@@ -712,9 +712,9 @@ fn synced_mappings_are_coherent() {
 fn status_is_correct_in_every_state() {
     let cluster = RealCluster::up(&Options::default());
     cluster.wait_healthy();
+    cluster.wait_status(1, "any node can be lost", Duration::from_secs(15), |s| s["can_lose_node"]["level"] == "ok");
     let status = cluster.status(1).expect("a status");
     assert_eq!(status["schema_version"], 1);
-    assert_eq!(status["can_lose_node"]["level"], "ok", "{status:#}");
     assert!(status["problems"].as_array().is_some_and(Vec::is_empty), "{status:#}");
 
     cluster.stop(&[3]);

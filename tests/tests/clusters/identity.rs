@@ -106,7 +106,7 @@ fn reused_inode_numbers_get_another_generation() {
     }
 }
 
-/// semantics.md: "If another node removed it, calls return `ESTALE`."
+/// semantics.md: "If another node removed it, calls return `ESTALE` instead of `ENOENT`."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn stale_handles_never_open_reused_inodes() {

@@ -626,6 +626,7 @@ fn contradictory_renames_are_refused() {
 
 /// semantics.md: "`st_blocks` counts data, tree and attributes."
 /// semantics.md: "`SEEK_HOLE` and `SEEK_DATA` find the holes."
+/// semantics.md: "`SEEK_DATA` takes reserved space for a hole until a program writes there."
 /// semantics.md: "`fallocate` refuses `COLLAPSE_RANGE`, `INSERT_RANGE` and `UNSHARE_RANGE` (`EOPNOTSUPP`)."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
@@ -651,8 +652,11 @@ fn space_is_counted_as_documented() {
     sys::fallocate(&file, 0, 256 * K, 64 * K).expect("reserved");
     let reserved = blocks();
     assert!((128..160).contains(&reserved), "{reserved}");
-    assert_eq!(sys::seek(&file, 0, libc::SEEK_DATA).expect("zeros are data"), 256 * K);
-    assert_eq!(sys::seek(&file, 256 * K as i64, libc::SEEK_HOLE).expect("a hole"), 320 * K);
+    assert_eq!(sys::seek(&file, 0, libc::SEEK_DATA).expect_err("a hole").raw_os_error(), Some(libc::ENXIO));
+    file.write_all_at(&[1; 4096], 260 * K).expect("it can be written");
+    assert_eq!(sys::seek(&file, 0, libc::SEEK_DATA).expect("data"), 260 * K);
+    assert_eq!(sys::seek(&file, 260 * K as i64, libc::SEEK_HOLE).expect("a hole"), 264 * K);
+    assert_eq!(blocks(), reserved, "the write needed no space");
     sys::fallocate(&file, libc::FALLOC_FL_KEEP_SIZE, 2048 * K, 64 * K).expect("reserved beyond the end");
     assert_eq!(file.metadata().expect("it is there").len(), 1024 * K);
     assert!(blocks() >= reserved + 128);

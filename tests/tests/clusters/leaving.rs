@@ -418,6 +418,9 @@ fn one_survivor_of_three_continues() {
 fn votes_again(cluster: &RealCluster, node: usize, files: u32) {
     cluster.start(&[node]);
     cluster.wait_healthy();
+    for observer in 1..=3 {
+        cluster.wait_status(observer, "any node can be lost", SOON, |status| status["can_lose_node"]["level"] == "ok");
+    }
     let other = if node == 1 { 2 } else { 1 };
     cluster.kill(&[other]);
     check(cluster.mount(node).join("load"), files);
@@ -471,4 +474,53 @@ fn a_sole_voter_recovers_from_its_disks() {
             std::thread::sleep(Duration::from_millis(50));
         }
     });
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn full_file_systems_grow_in_use() {
+    let cluster = RealCluster::up(&Options { disk_size: "256M", ..Options::default() });
+    let total = |node: usize| nix::sys::statvfs::statvfs(&cluster.mount(node)).expect("its size").blocks();
+    let before = total(3);
+    let write = |node: usize, name: &str| {
+        let data = name.repeat(1 << 20);
+        let mut written = 0;
+        while fs::write(cluster.mount(node).join(format!("{name}{written}")), &data).is_ok() {
+            written += 1;
+            if written == 400 {
+                break;
+            }
+        }
+        sh(&cluster.mount(node), &format!("rm -f {name}{written}; sync"));
+        written
+    };
+    let first = write(1, "a");
+    assert!((100..400).contains(&first), "{first} MiB were written before the file system was full");
+    refused(&cluster, 1, &["fs", "grow", "dev"], "too little free space");
+    for node in [1, 2] {
+        let disk = cluster.dir().join(format!("state/n{node}/more.img")).display().to_string();
+        pulsar(&cluster, node, &["disk", "add", &disk, "--size", "512M"]);
+    }
+    assert!(pulsar(&cluster, 3, &["fs", "grow", "dev", "--dry-run"]).contains("would grow"));
+    assert_eq!(total(3), before);
+    pulsar(&cluster, 3, &["fs", "grow", "dev"]);
+    for node in 1..=3 {
+        within(SOON, "all nodes see the new size", {
+            let mount = cluster.mount(node);
+            move || while nix::sys::statvfs::statvfs(&mount).expect("its size").blocks() < before + 100_000 {}
+        });
+    }
+    let second = write(3, "b");
+    assert!(second > 300, "{second} MiB fit into the new space");
+    // The new space has two copies, too.
+    cluster.kill(&[2]);
+    for (name, count) in [("a", first), ("b", second)] {
+        for i in 0..count {
+            let data = fs::read(cluster.mount(1).join(format!("{name}{i}"))).expect("a file");
+            assert!(data.len() == 1 << 20 && data.iter().all(|byte| *byte == name.as_bytes()[0]), "{name}{i}");
+        }
+    }
+    cluster.start(&[2]);
+    cluster.wait_healthy();
+    cluster.fsck(1);
 }

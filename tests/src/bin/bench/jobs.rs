@@ -1,0 +1,282 @@
+//! The jobs that call the file system directly.
+
+use crate::programs::SourceTree;
+use crate::{Effort, Place};
+use cluster::prng::Prng;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tests::cluster::clock;
+
+/// Jobs that need the same preparation.
+pub(crate) struct Suite {
+    pub(crate) name: &'static str,
+    pub(crate) run: fn(&Work) -> io::Result<Vec<Figure>>,
+}
+
+/// One measured figure.
+pub(crate) struct Figure {
+    pub(crate) job: &'static str,
+    pub(crate) value: f64,
+    pub(crate) unit: Unit,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unit {
+    MegabytesPerSecond,
+    PerSecond,
+    Seconds,
+}
+
+pub(crate) const SUITES: &[Suite] = &[
+    Suite { name: "large file", run: large_file },
+    Suite { name: "blocks", run: blocks },
+    Suite { name: "names", run: names },
+    Suite { name: "small files", run: small_files },
+    Suite { name: "other node", run: other_node },
+];
+
+const BLOCK: usize = 4096;
+const PIECE: usize = 1 << 20;
+
+/// A work directory, which is removed in the end.
+pub(crate) struct Work<'a> {
+    pub(crate) dir: PathBuf,
+    /// The same directory on another node.
+    pub(crate) other: Option<PathBuf>,
+    pub(crate) effort: Effort,
+    pub(crate) tree: &'a SourceTree,
+}
+
+impl<'a> Work<'a> {
+    pub(crate) fn new(place: &Place, effort: Effort, tree: &'a SourceTree) -> Result<Work<'a>, String> {
+        let name = format!("bench-{}", std::process::id());
+        let dir = place.dir.join(&name);
+        fs::create_dir(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+        Ok(Work { dir, other: place.other.as_ref().map(|other| other.join(name)), effort, tree })
+    }
+
+    /// Repeats a step until the time is over. Returns how often it ran per second.
+    fn rate(&self, most: u64, mut step: impl FnMut(u64) -> io::Result<()>) -> io::Result<f64> {
+        let begun = clock();
+        let mut done = 0;
+        while done < most && (done % 16 != 0 || clock().saturating_sub(begun) < self.effort.time) {
+            step(done)?;
+            done += 1;
+        }
+        Ok(done as f64 / seconds_since(begun))
+    }
+}
+
+impl Drop for Work<'_> {
+    fn drop(&mut self) {
+        if let Err(e) = fs::remove_dir_all(&self.dir) {
+            eprintln!("cannot remove {}: {e}", self.dir.display());
+        }
+        // What this job has left to write must not slow the next one.
+        nix::unistd::sync();
+    }
+}
+
+pub(crate) fn seconds_since(begun: Duration) -> f64 {
+    clock().saturating_sub(begun).as_secs_f64().max(1e-6)
+}
+
+/// Empties the kernel's caches, which needs root.
+pub(crate) fn drop_caches() -> io::Result<()> {
+    nix::unistd::sync();
+    fs::write("/proc/sys/vm/drop_caches", "3")
+}
+
+fn random(length: usize, seed: u64) -> Vec<u8> {
+    let mut prng = Prng::new(seed);
+    (0..length / 8).flat_map(|_| prng.next_u64().to_le_bytes()).collect()
+}
+
+fn large_file(work: &Work) -> io::Result<Vec<Figure>> {
+    let path = work.dir.join("large");
+    let piece = random(PIECE, 1);
+    let pieces = work.effort.bytes / PIECE as u64;
+    let rate = |begun| (pieces * PIECE as u64) as f64 / 1e6 / seconds_since(begun);
+    let unit = Unit::MegabytesPerSecond;
+    let mut figures = Vec::new();
+
+    let begun = clock();
+    let mut file = File::create(&path)?;
+    (0..pieces).try_for_each(|_| file.write_all(&piece))?;
+    file.sync_all()?;
+    figures.push(Figure { job: "write 1 MiB blocks, then fsync", value: rate(begun), unit });
+
+    let read = || -> io::Result<f64> {
+        let mut buffer = vec![0; PIECE];
+        let mut file = File::open(&path)?;
+        let begun = clock();
+        (0..pieces).try_for_each(|_| file.read_exact(&mut buffer))?;
+        if buffer != piece {
+            return Err(io::Error::other("the file has wrong contents"));
+        }
+        Ok(rate(begun))
+    };
+    match drop_caches() {
+        Ok(()) => figures.push(Figure { job: "read 1 MiB blocks, not in the kernel's cache", value: read()?, unit }),
+        Err(e) => eprintln!("no cold read, because the caches cannot be emptied: {e}"),
+    }
+    read()?;
+    figures.push(Figure { job: "read 1 MiB blocks again", value: read()?, unit });
+    Ok(figures)
+}
+
+/// Runs `step` in several threads, each with a file of its own. Returns the sum of their rates.
+fn threads(
+    work: &Work,
+    count: u64,
+    open: &OpenOptions,
+    step: impl Fn(&File, &mut Prng) -> io::Result<()> + Sync,
+) -> io::Result<f64> {
+    let step = &step;
+    std::thread::scope(|scope| {
+        let running: Vec<_> = (0..count)
+            .map(|thread| {
+                scope.spawn(move || {
+                    let file = open.open(work.dir.join(format!("blocks{thread}")))?;
+                    let mut prng = Prng::new(thread);
+                    work.rate(u64::MAX, |_| step(&file, &mut prng))
+                })
+            })
+            .collect();
+        running.into_iter().map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")))).sum()
+    })
+}
+
+fn blocks(work: &Work) -> io::Result<Vec<Figure>> {
+    let length = (work.effort.bytes / 4).next_multiple_of(PIECE as u64);
+    for thread in 0..4 {
+        let mut file = File::create(work.dir.join(format!("blocks{thread}")))?;
+        let piece = random(PIECE, thread);
+        (0..length / PIECE as u64).try_for_each(|_| file.write_all(&piece))?;
+        file.sync_all()?;
+    }
+    let block = random(BLOCK, 9);
+    let place = |prng: &mut Prng| prng.below(length / BLOCK as u64) * BLOCK as u64;
+    let read = |file: &File, prng: &mut Prng| file.read_exact_at(&mut [0; BLOCK], place(prng));
+    let write = |file: &File, prng: &mut Prng| file.write_all_at(&block, place(prng));
+    let durable = |file: &File, prng: &mut Prng| write(file, prng).and_then(|()| file.sync_data());
+    let mixed = |file: &File, prng: &mut Prng| if prng.below(10) < 7 { read(file, prng) } else { write(file, prng) };
+    let unit = Unit::PerSecond;
+    let (reads, writes) = (File::options().read(true).clone(), File::options().read(true).write(true).clone());
+    Ok(vec![
+        Figure { job: "write 4 KiB at random + fsync", value: threads(work, 1, &writes, durable)?, unit },
+        Figure { job: "write 4 KiB at random + fsync, 4 threads", value: threads(work, 4, &writes, durable)?, unit },
+        Figure { job: "read 4 KiB at random", value: threads(work, 1, &reads, read)?, unit },
+        Figure { job: "read and write 4 KiB at random (70:30), 2 threads", value: threads(work, 2, &writes, mixed)?, unit },
+        Figure { job: "write 4 KiB at random", value: threads(work, 1, &writes, write)?, unit },
+    ])
+}
+
+/// The most files of one job.
+const FILES_MAX: u64 = 5000;
+
+fn names(work: &Work) -> io::Result<Vec<Figure>> {
+    let path = |name: &str, i: u64| work.dir.join(format!("{name}{i}"));
+    let count = std::cell::Cell::new(0);
+    let unit = Unit::PerSecond;
+    let create = work.rate(FILES_MAX, |i| {
+        count.set(i + 1);
+        File::create_new(path("a", i)).map(drop)
+    })?;
+    let made = count.get();
+    let stat = work.rate(made, |i| fs::metadata(path("a", i)).map(drop))?;
+    let rename = work.rate(made, |i| fs::rename(path("a", i), path("b", i)))?;
+    let unlink = work.rate(made, |i| match fs::remove_file(path("b", i)) {
+        // The renames ran out of time before this one.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => fs::remove_file(path("a", i)),
+        done => done,
+    })?;
+    let mkdir = work.rate(FILES_MAX, |i| fs::create_dir(path("d", i)))?;
+    Ok(vec![
+        Figure { job: "create", value: create, unit },
+        Figure { job: "stat", value: stat, unit },
+        Figure { job: "rename", value: rename, unit },
+        Figure { job: "unlink", value: unlink, unit },
+        Figure { job: "mkdir", value: mkdir, unit },
+    ])
+}
+
+fn small_files(work: &Work) -> io::Result<Vec<Figure>> {
+    let block = random(BLOCK, 3);
+    let path = |name: &str, i: u64| work.dir.join(format!("{name}{i}"));
+    let count = std::cell::Cell::new(0);
+    let unit = Unit::PerSecond;
+    let create = work.rate(FILES_MAX, |i| {
+        count.set(i + 1);
+        File::create_new(path("a", i))?.write_all(&block)
+    })?;
+    let read = work.rate(count.get(), |i| match fs::read(path("a", i))? == block {
+        true => Ok(()),
+        false => Err(io::Error::other("a file has wrong contents")),
+    })?;
+    let dir = File::open(&work.dir)?;
+    let durable = work.rate(FILES_MAX, |i| {
+        let mut file = File::create_new(path("s", i))?;
+        file.write_all(&block)?;
+        file.sync_all()?;
+        dir.sync_all()
+    })?;
+    Ok(vec![
+        Figure { job: "create a file of 4 KiB", value: create, unit },
+        Figure { job: "open and read a file of 4 KiB", value: read, unit },
+        Figure { job: "create a file of 4 KiB + fsync + fsync of its directory", value: durable, unit },
+    ])
+}
+
+/// Works on what another node has just made.
+fn other_node(work: &Work) -> io::Result<Vec<Figure>> {
+    const DIRS: u64 = 20;
+    const FILES: u64 = 50;
+    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    let make = |name: &str| -> io::Result<PathBuf> {
+        let top = work.dir.join(name);
+        fs::create_dir(&top)?;
+        for dir in 0..DIRS {
+            let dir = top.join(format!("d{dir}"));
+            fs::create_dir(&dir)?;
+            (0..FILES).try_for_each(|i| fs::write(dir.join(format!("f{i}")), name))?;
+        }
+        Ok(other.join(name))
+    };
+    let unit = Unit::PerSecond;
+    let made = make("stat")?;
+    let begun = clock();
+    for i in 0..DIRS * FILES {
+        fs::metadata(made.join(format!("d{}/f{}", i / FILES, i % FILES)))?;
+    }
+    let stat = (DIRS * FILES) as f64 / seconds_since(begun);
+    let made = make("list")?;
+    let begun = clock();
+    let listed = list(&made)?;
+    let list = listed as f64 / seconds_since(begun);
+    let made = make("remove")?;
+    let begun = clock();
+    fs::remove_dir_all(made)?;
+    let remove = (DIRS * (FILES + 1)) as f64 / seconds_since(begun);
+    Ok(vec![
+        Figure { job: "another node's files: stat", value: stat, unit },
+        Figure { job: "another node's files: list with sizes", value: list, unit },
+        Figure { job: "another node's files: remove", value: remove, unit },
+    ])
+}
+
+/// Lists a tree with all sizes, as `ls -lR` does. Returns the number of entries.
+fn list(dir: &Path) -> io::Result<u64> {
+    let mut count = 0;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        count += 1;
+        if entry.metadata()?.is_dir() {
+            count += list(&entry.path())?;
+        }
+    }
+    Ok(count)
+}

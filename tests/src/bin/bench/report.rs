@@ -1,0 +1,165 @@
+//! The report: a table, JSON, and a plot.
+
+use crate::jobs::{Figure, Unit};
+use serde_json::json;
+use std::fmt::Write;
+
+/// All figures, by job in the order of the first run.
+#[derive(Default)]
+pub(crate) struct Figures {
+    jobs: Vec<Job>,
+}
+
+struct Job {
+    name: &'static str,
+    unit: Unit,
+    /// (label of the file system, value), one for each run.
+    values: Vec<(String, f64)>,
+}
+
+impl Job {
+    fn values(&self, label: &str) -> Vec<f64> {
+        let mut values: Vec<f64> = self.values.iter().filter(|(l, _)| l == label).map(|(_, value)| *value).collect();
+        values.sort_by(f64::total_cmp);
+        values
+    }
+
+    fn median(&self, label: &str) -> Option<f64> {
+        let values = self.values(label);
+        values.get(values.len() / 2).copied()
+    }
+
+    /// How many times as fast as the base a file system is.
+    fn ratio(&self, label: &str, base: &str) -> Option<f64> {
+        let (value, base) = (self.median(label)?, self.median(base)?);
+        Some(if self.unit == Unit::Seconds { base / value } else { value / base })
+    }
+}
+
+fn unit(unit: Unit) -> &'static str {
+    match unit {
+        Unit::MegabytesPerSecond => "MB/s",
+        Unit::PerSecond => "per s",
+        Unit::Seconds => "s",
+    }
+}
+
+/// A number with about three digits.
+fn short(value: f64) -> String {
+    match value {
+        v if v >= 100.0 => format!("{v:.0}"),
+        v if v >= 10.0 => format!("{v:.1}"),
+        v => format!("{v:.2}"),
+    }
+}
+
+impl Figures {
+    pub(crate) fn add(&mut self, label: &str, measured: Vec<Figure>) {
+        for Figure { job, value, unit } in measured {
+            let at = self.jobs.iter().position(|known| known.name == job).unwrap_or_else(|| {
+                self.jobs.push(Job { name: job, unit, values: Vec::new() });
+                self.jobs.len() - 1
+            });
+            self.jobs[at].values.push((label.into(), value));
+        }
+    }
+
+    /// A Markdown table of the medians. All but the first file system also show their ratio to the first.
+    pub(crate) fn table(&self, labels: &[&str]) -> String {
+        let mut text = format!("| job | unit | {} |\n|---|---|{}", labels.join(" | "), "---|".repeat(labels.len()));
+        for job in &self.jobs {
+            let _ = write!(text, "\n| {} | {} |", job.name, unit(job.unit));
+            for (i, label) in labels.iter().enumerate() {
+                let value = job.median(label).map_or_else(|| "-".into(), short);
+                let ratio = job.ratio(label, labels[0]).filter(|_| i > 0).map_or_else(String::new, |r| format!(" ({r:.2} ×)"));
+                let _ = write!(text, " {value}{ratio} |");
+            }
+        }
+        text
+    }
+
+    pub(crate) fn json(&self, labels: &[&str]) -> String {
+        let row = |job: &Job, label: &str| {
+            let values = job.values(label);
+            Some(json!({
+                "job": job.name, "unit": unit(job.unit), "label": label, "median": job.median(label)?,
+                "min": values.first()?, "max": values.last()?, "runs": values.len(), "ratio": job.ratio(label, labels[0]),
+            }))
+        };
+        let rows: Vec<_> = self.jobs.iter().flat_map(|job| labels.iter().filter_map(move |label| row(job, label))).collect();
+        format!("{:#}\n", json!({ "schema_version": 1, "figures": rows }))
+    }
+
+    /// Draws the ratios to the first file system as bars, on a logarithmic scale. A bar to the right is faster.
+    pub(crate) fn plot(&self, labels: &[&str]) -> String {
+        const NAMES: f64 = 400.0;
+        const HALF: f64 = 220.0;
+        const ROW: f64 = 16.0;
+        let middle = NAMES + HALF;
+        let others = &labels[1..];
+        let mut bars = String::new();
+        let mut y = 60.0 + ROW * others.len() as f64;
+        let top = y - 6.0;
+        for job in self.jobs.iter().filter(|job| others.iter().any(|label| job.ratio(label, labels[0]).is_some())) {
+            let _ = writeln!(bars, r#"<text x="{}" y="{}" text-anchor="end">{}</text>"#, NAMES - 8.0, y + 11.0, escape(job.name));
+            for (i, label) in others.iter().enumerate() {
+                let Some(ratio) = job.ratio(label, labels[0]) else { continue };
+                // A factor of 100 fills each half.
+                let length = (ratio.log10() / 2.0).clamp(-1.0, 1.0) * HALF;
+                let (from, after) = (middle + length.min(0.0), if length < 0.0 { middle + 4.0 } else { middle + length + 4.0 });
+                let _ = writeln!(
+                    bars,
+                    r#"<rect x="{from:.1}" y="{y:.1}" width="{:.1}" height="{}" class="c{}"/><text x="{after:.1}" y="{:.1}">{} ×</text>"#,
+                    length.abs().max(1.0),
+                    ROW - 3.0,
+                    i % 4,
+                    y + 11.0,
+                    short(ratio)
+                );
+                y += ROW;
+            }
+            y += 6.0;
+        }
+        let mut head = format!(r#"<text x="8" y="22" class="title">Speed, compared with {}</text>"#, escape(labels[0]));
+        for (i, label) in others.iter().enumerate() {
+            let at = 36.0 + ROW * i as f64;
+            let _ = write!(head, r#"<rect x="8" y="{at}" width="12" height="12" class="c{}"/>"#, i % 4);
+            let _ = writeln!(head, r#"<text x="26" y="{}">{}</text>"#, at + 11.0, escape(label));
+        }
+        let (width, height) = (middle + HALF + 60.0, y + 10.0);
+        format!(
+            r#"<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">
+<style>
+svg {{ background: #fff; font: 12px sans-serif }} text {{ fill: #222 }} .title {{ font-size: 16px }} line {{ stroke: #888 }}
+.c0 {{ fill: #2a78b5 }} .c1 {{ fill: #d9822b }} .c2 {{ fill: #4c9a52 }} .c3 {{ fill: #a05aa0 }}
+@media (prefers-color-scheme: dark) {{ svg {{ background: #1b1d20 }} text {{ fill: #ddd }} }}
+</style>
+{head}{bars}<line x1="{middle}" x2="{middle}" y1="{top}" y2="{y}"/>
+</svg>
+"#
+        )
+    }
+}
+
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ratios_above_one_mean_faster() {
+        let mut figures = Figures::default();
+        for (label, rate, time) in [("disk", 100.0, 4.0), ("a<b", 50.0, 1.0), ("disk", 300.0, 4.0), ("disk", 200.0, 4.0)] {
+            let rate = Figure { job: "write", value: rate, unit: Unit::PerSecond };
+            figures.add(label, vec![rate, Figure { job: "tar", value: time, unit: Unit::Seconds }]);
+        }
+        let table = figures.table(&["disk", "a<b"]);
+        assert!(table.ends_with("| write | per s | 200 | 50.0 (0.25 ×) |\n| tar | s | 4.00 | 1.00 (4.00 ×) |"), "{table}");
+        let json: serde_json::Value = serde_json::from_str(&figures.json(&["disk", "a<b"])).unwrap();
+        assert_eq!((&json["figures"][0]["runs"], &json["figures"][3]["ratio"]), (&json!(3), &json!(4.0)));
+        assert!(figures.plot(&["disk", "a<b"]).contains("a&lt;b"));
+    }
+}

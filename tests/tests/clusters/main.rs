@@ -1,0 +1,18 @@
+//! Tests of real clusters. They need root and /dev/fuse. `ci` runs them, one at a time. They are one program, because each
+//! further one would take a minute to build.
+
+mod cluster;
+mod devices;
+mod faults;
+mod formats;
+mod identity;
+mod leaving;
+mod mappings;
+mod nodes;
+mod posix;
+mod programs;
+mod reach;
+mod restarts;
+mod rounds;
+mod salvage;
+mod sectors;

@@ -1,0 +1,118 @@
+//! Copies files out of the disk of a lost cluster. The tests need root and /dev/fuse. `ci` runs them.
+
+use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+use tests::cluster::{Options, Output, RealCluster, run, sh};
+
+const BLOCK: usize = 4096;
+/// Extended attributes, among them an access control list that lets user 77 read a directory.
+const ATTRIBUTES: &[(&str, &str, &[u8])] = &[
+    ("a/file", "user.note", b"kept"),
+    (
+        "a/b",
+        "system.posix_acl_access",
+        &[
+            2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255, 2, 0, 4, 0, 77, 0, 0, 0, 4, 0, 5, 0, 255, 255, 255, 255, 16, 0, 5, 0,
+            255, 255, 255, 255, 32, 0, 5, 0, 255, 255, 255, 255,
+        ],
+    ),
+];
+
+/// Copies the files from the first node's disk alone.
+fn salvage(cluster: &RealCluster, to: &Path) -> Output {
+    let mut command = Command::new(cluster.program());
+    command.arg("salvage").arg(cluster.disk(1)).arg("--to").arg(to);
+    run(command, Duration::from_secs(120)).expect("salvage runs")
+}
+
+/// Describes all files below a directory, as `ls` and `sha256sum` do.
+fn described(dir: &Path) -> String {
+    sh(
+        dir,
+        "find . -type d -printf '%P %m %U %G %T@\\n' -o -printf '%P %y %m %U %G %n %s %l %T@\\n' | sort; \
+         find . -type f -exec sha256sum {} + | sort -k2",
+    )
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn one_disk_gives_all_files_back() {
+    let cluster = RealCluster::up(&Options { nodes: 2, disk_size: "512M", ..Options::default() });
+    let mount = cluster.mount(2);
+    sh(
+        &mount,
+        "mkdir -p a/b secret; chmod 700 secret; echo text > a/file; ln a/file a/b/link; ln -s ../file a/b/symlink; mkfifo a/pipe
+         seq 1 2000000 > a/large; truncate -s 1G a/holes; echo end >> a/holes; cp -r /etc/ssl secret/
+         chown 12:34 a/file; chmod 4755 a/large
+         touch -d 2001-02-03T04:05:06.789 a/file a/b secret; mkdir many; for i in $(seq 400); do echo $i > many/number-$i; done
+         touch -d 2002-03-04 many",
+    );
+    for (path, name, value) in ATTRIBUTES {
+        lsetxattr(mount.join(path), *name, value, XattrFlags::empty()).expect("an attribute");
+    }
+    let before = described(&mount);
+    cluster.stop(&[1, 2]);
+
+    let to = cluster.dir().join("saved");
+    let output = salvage(&cluster, &to);
+    assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
+    assert_same(&before, &described(&to.join("dev")));
+    for (path, name, value) in ATTRIBUTES {
+        let mut found = [0; 100];
+        let length = lgetxattr(to.join("dev").join(path), *name, &mut found[..]).expect("an attribute");
+        assert_eq!(&found[..length], *value, "{name} of {path}");
+    }
+    assert!(fs::metadata(to.join("dev/a/holes")).expect("a file").blocks() < 100, "holes stay holes");
+    let again = salvage(&cluster, &to);
+    assert_eq!(again.code, 8, "{}", again.text);
+    assert!(again.errors.contains("exists; remove it, or name another directory"), "{}", again.errors);
+
+    destroy_names(&cluster.disk(1));
+    let to = cluster.dir().join("rescued");
+    let output = salvage(&cluster, &to);
+    assert_eq!(output.code, 4, "{}{}", output.text, output.errors);
+    assert!(output.text.contains("dev: /many: the directory is damaged"), "{}", output.text);
+    assert_same(&before, &described(&to.join("dev")));
+
+    // The cluster repairs itself, even if every copy of these names is gone.
+    destroy_names(&cluster.disk(2));
+    cluster.start(&[1, 2]);
+    cluster.wait_healthy();
+    assert!(fs::read_dir(mount.join("many")).expect("a directory").any(|entry| entry.is_err()), "it is damaged");
+    let output = cluster.pulsar(1, &["fsck", "dev"]).expect("a check");
+    assert_eq!(output.code, 4, "{}", output.text);
+    assert!(output.text.contains("dev: damage: /many: block"), "{}", output.text);
+    let output = cluster.pulsar(1, &["fsck", "dev", "--repair"]).expect("a repair");
+    assert_eq!(output.code, 1, "{}{}", output.text, output.errors);
+    sh(&mount, "touch -d 2002-03-04 many");
+    assert_same(&before, &described(&mount));
+    cluster.fsck(2);
+}
+
+/// Destroys the blocks with the names of a large directory.
+#[track_caller]
+fn destroy_names(disk: &Path) {
+    let disk = File::options().read(true).write(true).open(disk).expect("the disk");
+    let mut data = vec![0; BLOCK];
+    let mut destroyed = 0;
+    for at in 0..disk.metadata().expect("its size").len() / BLOCK as u64 {
+        disk.read_exact_at(&mut data, at * BLOCK as u64).expect("a block");
+        if data.starts_with(b"PTRE") && data.windows(7).any(|text| text == b"number-") {
+            disk.write_all_at(&[0xff; BLOCK], at * BLOCK as u64).expect("a write");
+            destroyed += 1;
+        }
+    }
+    assert!(destroyed > 1, "{destroyed} blocks with names");
+}
+
+/// Compares two descriptions, and shows only what differs.
+#[track_caller]
+fn assert_same(before: &str, after: &str) {
+    let missing: Vec<&str> = before.lines().filter(|line| !after.lines().any(|l| l == *line)).take(10).collect();
+    let added: Vec<&str> = after.lines().filter(|line| !before.lines().any(|l| l == *line)).take(10).collect();
+    assert!(missing.is_empty() && added.is_empty(), "missing: {missing:#?}\nadded: {added:#?}");
+}
