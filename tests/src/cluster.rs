@@ -125,11 +125,13 @@ pub struct Options {
     pub copies: usize,
     /// Whether each node has its own network namespace.
     pub netns: bool,
+    /// How soon the cluster declares a silent node dead, in the words of `dev up`.
+    pub timings: &'static str,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Options { nodes: 3, disk_size: "1G", copies: 2, netns: false }
+        Options { nodes: 3, disk_size: "1G", copies: 2, netns: false, timings: "normal" }
     }
 }
 
@@ -151,6 +153,7 @@ impl RealCluster {
         let cluster = Self::none(options.nodes);
         let (nodes, copies) = (options.nodes.to_string(), options.copies.min(options.nodes).to_string());
         let mut args = vec!["up", "--nodes", &nodes, "--copies", &copies, "--disk-size", options.disk_size];
+        args.extend(["--timings", options.timings]);
         if options.netns {
             args.push("--netns");
         }

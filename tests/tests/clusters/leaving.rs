@@ -226,6 +226,15 @@ fn lost_first_node_is_replaced() {
     replace(1);
 }
 
+/// With patient timings the votes come last, long after the disks and the mounts.
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn new_clusters_survive_their_first_node() {
+    let cluster = RealCluster::up(&Options { timings: "patient", ..Options::default() });
+    cluster.kill(&[1]);
+    cluster.wait_status(2, "it is down", SOON, |s| s["nodes"][0]["up"] == false);
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn two_of_five_are_replaced() {

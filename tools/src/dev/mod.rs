@@ -16,6 +16,7 @@ use crate::settings::{Settings, write_atomically};
 use crate::size::Size;
 use crate::status::{Level, Status};
 use clap::{Args, Subcommand};
+use cluster::membership::voters_among;
 use netns::Network;
 use nix::sys::signal::Signal;
 use process::Process;
@@ -304,6 +305,7 @@ impl Dev {
             let up = s.nodes.iter().filter(|n| n.up).count();
             up == self.record.nodes && s.disks.len() == self.record.nodes && s.recovered == "fs" && s.current
         })?;
+        self.wait_for_votes()?;
         let copies = self.record.copies.to_string();
         self.command(1, &["mkfs", FS_NAME, "--copies", &copies])?;
         say!("created file system '{FS_NAME}', {copies} copies of every block");
@@ -314,6 +316,17 @@ impl Dev {
         self.save()?;
         self.hints();
         Ok(())
+    }
+
+    /// Waits until the cluster can lose any node. At first only the first node votes, and each node learns of its own vote a
+    /// moment after the leader.
+    fn wait_for_votes(&self) -> Outcome<()> {
+        if voters_among(self.record.nodes) == 1 {
+            return Ok(());
+        }
+        self.wait_for("the nodes to get their votes", Duration::from_secs(60), |_| {
+            self.all().all(|node| self.status_of(node).is_some_and(|s| s.can_lose_node.level == Level::Ok))
+        })
     }
 
     /// Finds a free address for each node.
