@@ -43,7 +43,9 @@ impl<D: Disk> Context<D> {
             Ok(attributes) => attributes,
             Err(error) => {
                 let remains = self.cache.remains(ino.0).filter(|_| error == FsError::Stale);
-                return remains.map(|attributes| (Duration::ZERO, attributes)).ok_or_else(|| errno(&error));
+                return remains
+                    .map(|attributes| (Duration::ZERO, attributes))
+                    .ok_or_else(|| errno(&self.error_at(thread, ino, error)));
             }
         };
         if handle.is_some_and(|handle| self.handles.has_lost_locks(ino.0, handle)) {
