@@ -448,14 +448,15 @@ impl DiskCore {
                 let mut in_log = false;
                 if applied {
                     batch.insert(addr, slot.entry());
-                    if let Some(data) = &write.data[i] {
-                        if direct {
-                            plan.home.push((addr, data.clone()));
-                        } else {
-                            payload.push(data.clone());
-                            in_log = true;
-                        }
+                }
+                match &write.data[i] {
+                    Some(data) if applied && direct => plan.home.push((addr, data.clone())),
+                    // A repeated group is uncertain again. After a restart, other copies need it as its writer sent it.
+                    Some(data) if applied || write.head.wseq != 0 => {
+                        payload.push(data.clone());
+                        in_log = true;
                     }
+                    _ => {}
                 }
                 slots.push(LogSlot { slot, in_log, applied });
             }

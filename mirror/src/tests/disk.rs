@@ -404,3 +404,19 @@ async fn resync_replaces_versions_of_older_epochs() {
     disk.write_wait(write(5, 50, 2)).await;
     assert_eq!(contents(&disk, 2).await[&1], 50);
 }
+
+#[tokio::test(start_paused = true)]
+async fn repeated_groups_keep_their_own_contents() {
+    let device = new_disk(1).await;
+    let (disk, tasks) = open(&device).await;
+    for (wseq, value) in [(1, 10), (2, 20), (1, 10)] {
+        assert_eq!(disk.write_wait(incoming(wseq, 0, false, &[(0, value)])).await, Outcome::Written);
+    }
+    drop((disk, tasks));
+    device.crash(1);
+    let (disk, _tasks) = open(&device).await;
+    let (groups, _) = disk.uncertain(M, None, usize::MAX).await.unwrap();
+    let values: Vec<u64> = groups.iter().flat_map(|(_, data)| data.iter().flatten().map(value)).collect();
+    assert_eq!(values, [10, 20]);
+    assert_eq!(contents(&disk, 1).await[&0], 20);
+}
