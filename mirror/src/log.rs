@@ -97,6 +97,7 @@ impl Record {
     /// Encodes the head. Also returns its checksum, which is the chain of the next record.
     #[must_use]
     pub(crate) fn encode(&self, uuid: &[u8; 16], chain: &Checksum) -> (Bytes, Checksum) {
+        assert!(self.slots.len() <= WriteGroup::BLOCKS_MAX, "a replay would take this record for the end of the log");
         let mut b = vec![0; head_blocks(self.slots.len()) * BLOCK_SIZE];
         put(&mut b, 0, &MAGIC.to_le_bytes());
         put(&mut b, 4, &VERSION.to_le_bytes());

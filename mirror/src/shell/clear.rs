@@ -5,7 +5,7 @@
 //! - An area is reported as cleared only after that is durable.
 //! - The work can be interrupted at any time: blocks that are already cleared have no tag, and are skipped.
 
-use crate::api::Version;
+use crate::api::{Version, WriteGroup};
 use crate::message::TAGS_MAX;
 use crate::shell::client::Client;
 use crate::shell::disk::{Disk, Outcome};
@@ -19,8 +19,6 @@ use std::time::Duration;
 const GIVE_WAY: Duration = Duration::from_millis(5);
 /// Pause before a retry.
 const RETRY: Duration = Duration::from_millis(500);
-/// Maximum number of blocks whose tags one record clears.
-const PIECE: usize = 4096;
 
 /// Clears all areas here that the configuration lists. The caller drops this future when a newer epoch begins.
 pub(crate) async fn clear(client: &Client, view: &View) {
@@ -54,7 +52,7 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
         let tags = disk.tags(area.base + first, count).await.ok()?;
         let is_used = |tag: &Option<_>| tag.is_none_or(|t: crate::format::TagEntry| t.version != Version(0));
         let used: Vec<u32> = (first..).zip(&tags).filter(|(_, tag)| is_used(tag)).map(|(index, _)| index).collect();
-        for piece in used.chunks(PIECE) {
+        for piece in used.chunks(WriteGroup::BLOCKS_MAX) {
             let before = client.server.activity.load(Ordering::Relaxed);
             if client.server.clear(id, area, piece).await? != Outcome::Written {
                 return None;

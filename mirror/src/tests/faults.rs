@@ -292,3 +292,21 @@ async fn only_copies_keep_what_they_can_read() {
         assert_eq!(read_all(&world, n, 0..100).await, expected, "node {n}");
     }
 }
+
+/// The area has more blocks than fit into one record of the log.
+#[tokio::test(start_paused = true)]
+async fn large_areas_clear_in_readable_records() {
+    let world = World::new(7, 2, 2).await;
+    for mirror in [M, MirrorId(2)] {
+        world.at(1).submit(mirror, group((0..BLOCKS).map(|i| write_to(mirror, i, 1)).collect())).await.unwrap();
+    }
+    world.group.change(|config| {
+        config.mirrors.values_mut().for_each(|mirror| mirror.members.retain(|copy| copy.disk != DiskId(1)));
+        let area = cluster::config::Waste { mirror: M, base: 0, blocks: 2 * BLOCKS };
+        config.disks.get_mut(&DiskId(1)).unwrap().waste.push(area);
+        config.epoch = config.epoch.next();
+    });
+    until(|| world.group.config().disks[&DiskId(1)].waste.is_empty()).await;
+    let tags = world.nodes[&1].1.disk(DiskId(1)).tags(0, 2 * BLOCKS).await.unwrap();
+    assert!(tags.iter().all(|tag| tag.is_some_and(|tag| tag.version == Version(0))));
+}
