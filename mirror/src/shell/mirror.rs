@@ -151,7 +151,6 @@ impl Mirror {
             mirror.add_open(id, disk)?;
         }
         let receiver = Ear {
-            client: Arc::downgrade(&mirror.client),
             server: Arc::downgrade(&mirror.server),
             rpc: Arc::downgrade(&mirror.rpc),
             tasks: Arc::downgrade(&mirror.tasks),
@@ -454,7 +453,6 @@ async fn until_newer<T>(
 
 /// Receives messages from other nodes.
 struct Ear {
-    client: Weak<Client>,
     server: Weak<Server>,
     rpc: Weak<Rpc>,
     tasks: Weak<Tasks>,
@@ -512,7 +510,5 @@ impl Receiver for Ear {
         if let Some(rpc) = self.rpc.upgrade() {
             rpc.session_ended(node);
         }
-        // This has no effect. The client learns of the loss from `rpc`.
-        drop(self.client.upgrade());
     }
 }
