@@ -119,7 +119,7 @@ pub struct DiskInfo {
 /// An area of a disk that still holds the contents of a former copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waste {
-    /// The mirror whose copy was there.
+    /// The mirror whose copy was there; 0 if that is unknown.
     pub mirror: MirrorId,
     /// First block within the disk's data area.
     pub base: u32,
@@ -422,6 +422,12 @@ pub enum Command {
         /// Wanted growth in blocks; `None` for all free space.
         blocks: Option<u64>,
     },
+    /// A disk that was set back may have former copies in its free space again. Begins a new epoch, in which its node clears
+    /// that space. Ignored if the disk has none.
+    ClearFreeSpace {
+        /// The disk.
+        disk: DiskId,
+    },
 }
 
 /// The result of applying a command.
@@ -518,6 +524,7 @@ impl Config {
             Command::DiskLeave { disk, leave } => self.disk_leave(*disk, *leave),
             Command::Heal => Ok(self.heal_all()),
             Command::AreaCleared { disk, area } => self.area_cleared(*disk, area),
+            Command::ClearFreeSpace { disk } => Ok(self.clear_free_space(*disk)),
             Command::FsDelete { fs } => self.fs_delete(*fs),
             Command::DiskAdopt { disk, node } => self.disk_adopt(*disk, *node),
             Command::TokenIssue { hash, expires_unix, uses } => {

@@ -81,6 +81,11 @@ pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<V
 
 /// The free pieces of each usable disk. The last piece of a disk is listed even if it is empty.
 pub(crate) fn free_space(config: &Config) -> Vec<Free> {
+    free_space_on(config, |disk| config.serves(disk) && config.stays(disk))
+}
+
+/// Like `free_space`, for the selected disks.
+pub(crate) fn free_space_on(config: &Config, on: impl Fn(DiskId) -> bool) -> Vec<Free> {
     let mut taken: BTreeMap<DiskId, Vec<(u32, u32)>> = BTreeMap::new();
     for mirror in config.mirrors.values() {
         for member in &mirror.members {
@@ -88,7 +93,7 @@ pub(crate) fn free_space(config: &Config) -> Vec<Free> {
         }
     }
     let mut free = Vec::new();
-    for (id, disk) in config.disks.iter().filter(|(id, _)| config.serves(**id) && config.stays(**id)) {
+    for (id, disk) in config.disks.iter().filter(|(id, _)| on(**id)) {
         let mut areas = taken.remove(id).unwrap_or_default();
         areas.extend(disk.waste.iter().map(|w| (w.base, w.base.saturating_add(w.blocks))));
         areas.sort_unstable();

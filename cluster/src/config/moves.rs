@@ -7,7 +7,7 @@
 //! [`Command::Heal`]: super::Command::Heal
 
 use super::{Applied, Config, DiskHealth, Member, MemberState, MirrorInfo, Waste, refuse};
-use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId};
+use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
 use crate::layout;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,7 +62,7 @@ impl Config {
         let has_copy = |disk| mirror.members.iter().any(|m| m.disk == disk) || is_left(disk);
         let free = layout::free_space(self);
         let room = |node: NodeId| free.iter().filter(|f| f.node == node).map(|f| f.regions).sum::<u64>();
-        let large = |f: &layout::Free| f.regions * u64::from(crate::ids::REGION_BLOCKS) >= u64::from(mirror.blocks);
+        let large = |f: &layout::Free| f.regions * u64::from(REGION_BLOCKS) >= u64::from(mirror.blocks);
         let fits = free.iter().filter(|f| large(f) && !taken.contains(&f.node) && !has_copy(f.disk));
         let best = fits.max_by_key(|f| (room(f.node), f.regions, std::cmp::Reverse(f.disk)))?;
         Some(Wanted { mirror: id, disk: best.disk, base: best.base })
@@ -347,6 +347,18 @@ impl Config {
         self.heal(self.epoch);
         self.shed();
         Ok(Applied::Ok)
+    }
+
+    pub(super) fn clear_free_space(&mut self, disk: DiskId) -> Applied {
+        let free = layout::free_space_on(self, |other| other == disk).into_iter().filter(|piece| piece.regions > 0);
+        let area =
+            |piece: layout::Free| Waste { mirror: MirrorId(0), base: piece.base, blocks: piece.regions as u32 * REGION_BLOCKS };
+        let areas: Vec<_> = free.map(|piece| (disk, area(piece))).collect();
+        if !areas.is_empty() {
+            self.note_waste(areas);
+            self.epoch = self.epoch.next();
+        }
+        Applied::Ok
     }
 
     pub(super) fn area_cleared(&mut self, disk: DiskId, area: &Waste) -> Result<Applied, Applied> {

@@ -23,10 +23,10 @@
 
 use crate::api::Version;
 use crate::events::MirrorEvent;
-use crate::format::{block_checksum, digest, seal};
+use crate::format::{Label, block_checksum, digest, seal};
 use crate::log::RecordKind;
 use crate::message::{Reply, Request, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
-use crate::replica::{Incoming, counter};
+use crate::replica::{DiskCore, Incoming, counter};
 use crate::shell::client::{Client, sources};
 use crate::shell::disk::Outcome;
 use crate::shell::server::Copy;
@@ -46,7 +46,16 @@ type Groups = BTreeMap<(Writer, u64), Vec<(WriteHead, Vec<Option<Bytes>>)>>;
 /// Recovers this node's disks for an epoch. The caller drops this future when a newer epoch begins.
 pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
     client.server.all_open().await;
-    for (disk, epoch, since) in behind(client, view) {
+    let behind = behind(client, view);
+    for (id, disk) in client.server.disks() {
+        let is_behind = behind.iter().any(|(other, ..)| *other == id);
+        if view.config.serves(id) && (is_behind || disk.with(|core| has_missed_moves(view, id, core.label()))) {
+            while client.cluster.propose(Command::ClearFreeSpace { disk: id }).await == Err(ProposeError::Unavailable) {
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+    for (disk, epoch, since) in behind {
         report_behind(client, disk, epoch, since).await;
     }
     exchange_clocks(client, view).await;
@@ -95,6 +104,13 @@ pub(crate) fn places(config: &Config, disk: DiskId, count: impl Fn(&MemberState)
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
 }
 
+/// Whether copies have come to a disk or left it in epochs that its label does not know.
+fn has_missed_moves(view: &View, disk: DiskId, label: &Label) -> bool {
+    let recovered = view.config.nodes.get(&view.me).map_or(Epoch(0), |n| n.recovered);
+    let has_missed = label.epoch != Epoch(0) && label.epoch < recovered;
+    has_missed && label.copies != places(&view.config, disk, |_| true)
+}
+
 /// Finds disks here that lack something that the configuration expects of them. Returns for each disk the last epoch in
 /// whose recovery it took part, and the epoch since which its copies may lack writes.
 fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
@@ -105,8 +121,9 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
         MemberState::Stale { since } | MemberState::Syncing { since } => *since > epoch,
     };
     let is_behind = |id: DiskId, epoch: Epoch| copies.iter().any(|(_, disk, copy)| *disk == id && has_less(&copy.state, epoch));
-    let disks = client.server.disks().into_iter().map(|(id, disk)| (id, disk.with(|c| (c.label().epoch, c.label().copies))));
-    // A disk without a noted epoch cannot be behind.
+    // Format 1 notes no epoch, so such a disk must pass for current. A disk that never had any block cannot.
+    let noted = |core: &mut DiskCore| (core.label().epoch.max(Epoch(u64::from(core.clock() == 0))), core.label().copies);
+    let disks = client.server.disks().into_iter().map(|(id, disk)| (id, disk.with(noted)));
     let behind = disks.filter(|(id, (epoch, _))| *epoch != Epoch(0) && is_behind(*id, *epoch));
     let since = |id: DiskId, epoch: Epoch, whole: u64| {
         // A copy that was being made in that epoch, or was added later, also lacks older writes.

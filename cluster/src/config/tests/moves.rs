@@ -183,3 +183,17 @@ fn stored_versions_are_read() {
     let read = postcard::from_bytes::<stored::Config2>(&stored::encode_2(&config)).unwrap();
     assert_eq!(Config::from(read), config);
 }
+
+#[test]
+fn doubtful_free_space_waits_until_cleared() {
+    let mut config = cluster(2, 8);
+    create(&mut config, "fs", 2, Some(u64::from(REGION)));
+    let epoch = config.epoch;
+    for _ in 0..2 {
+        ok(&mut config, Command::ClearFreeSpace { disk: DiskId(1) });
+        assert_eq!(config.epoch, epoch.next(), "a repetition changes nothing");
+    }
+    refused(&mut config, Command::FsCreate { name: "more".into(), uuid: [5; 16], copies: 2, blocks: None });
+    clear_all(&mut config);
+    create(&mut config, "more", 2, Some(7 * u64::from(REGION)));
+}
