@@ -191,6 +191,12 @@ impl MemoryStore {
         Self::default()
     }
 
+    /// A store that holds a state, as if it was restored from a backup.
+    #[must_use]
+    pub fn with(saved: Saved) -> Self {
+        MemoryStore { state: Mutex::new(MemoryState { durable: saved.clone(), newest: saved, saves: 0 }) }
+    }
+
     /// How many batches were saved.
     #[must_use]
     pub fn saves(&self) -> u64 {

@@ -72,6 +72,8 @@ pub enum Planted {
     KeptContents,
     /// Wall clocks differ by more than a minute.
     WildClocks,
+    /// A node keeps its vote although a backup has replaced its store.
+    OldVotes,
 }
 
 impl Planted {
@@ -87,7 +89,7 @@ impl Planted {
         let mode = if seed.is_multiple_of(2) { Mode::Exact } else { Mode::Concurrent };
         let mode = match self {
             Planted::NoFsync => Mode::Concurrent,
-            Planted::UnseenImages | Planted::WildClocks => Mode::Exact,
+            Planted::UnseenImages | Planted::WildClocks | Planted::OldVotes => Mode::Exact,
             // Every mode checks copies that have moved, and this one is the fastest.
             Planted::HastyCopies | Planted::UnclearedAreas | Planted::KeptContents => Mode::Exact,
             // The concurrent mode also finds it, but takes much longer.

@@ -73,3 +73,14 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
     let hard = Hard { term, vote: 0, commit: index };
     Ok(Batch { snapshot: Some(snapshot), reset_log: true, compact_to: Some(index), hard: Some(hard), ..Batch::default() })
 }
+
+/// Whether a node whose store has this configuration must become a new voter. `seen` is the newest epoch on its disks.
+#[must_use]
+pub fn is_outdated(config: &Config, me: NodeId, seen: Epoch) -> bool {
+    seen > config.epoch && others_vote(config, me)
+}
+
+/// Whether any other node could admit this one as a new voter.
+pub(crate) fn others_vote(config: &Config, me: NodeId) -> bool {
+    config.nodes.iter().any(|(id, node)| *id != me && node.voter)
+}

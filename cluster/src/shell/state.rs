@@ -17,7 +17,7 @@ use crate::config::{Applied, Command, Config};
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::membership::Timing;
 use crate::raft::bootstrap;
-use crate::raft::refound::newest;
+use crate::raft::refound::{is_outdated, newest, others_vote};
 use crate::roll::{PeerAddr, Roll};
 use crate::store::{Batch, Store, StoreError};
 use nix::fcntl::{Flock, FlockArg};
@@ -207,10 +207,9 @@ impl StateDir {
     pub fn check_memory(mut self, dir: &Path, seen: Epoch, kept: Option<&Config>) -> Result<StateDir, StateError> {
         let saved = self.store.load()?;
         let me = self.identity.node;
-        let others_vote = |config: &Config| config.nodes.iter().any(|(id, node)| *id != me && node.voter);
         let known = newest(&saved).ok();
         if let Some(config) = &known {
-            if seen <= config.epoch || !others_vote(config) {
+            if !is_outdated(config, me, seen) {
                 return Ok(self);
             }
             tracing::warn!(
@@ -222,7 +221,7 @@ impl StateDir {
         } else if saved.memory == 0 {
             // The node has just joined.
             return Ok(self);
-        } else if kept.is_some_and(|config| !others_vote(config)) {
+        } else if kept.is_some_and(|config| !others_vote(config, me)) {
             return Err(StateError::Forgotten(dir.to_owned()));
         }
         tracing::warn!("this node has lost its copy of the cluster's state: it asks the other nodes to admit it as a new voter");

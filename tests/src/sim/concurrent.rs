@@ -458,6 +458,9 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
                 if let (3, Some(to)) = (change, victim) {
                     world.hand_over(node, to).await?;
                 }
+                if change == 4 {
+                    world.spoil_store(node).await;
+                }
                 world.start(node).await?;
             }
             // The node is trusted when it is a member again. That can take a while if others are away.

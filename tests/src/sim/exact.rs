@@ -190,6 +190,7 @@ impl Run<'_> {
                     disks::spoil(self.world, node, &self.disks).await?;
                     spoilt = Some(node);
                 }
+                7 => self.world.spoil_store(node).await,
                 _ => {}
             }
             self.world.start(node).await?;

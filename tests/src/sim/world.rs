@@ -12,12 +12,15 @@ use super::keeper::{Bay, CLUSTER, Device};
 use super::stack::{Stack, StackDisk, StackOptions};
 use cluster::config::{Applied, Command, MemberState};
 use cluster::membership::{Timing, voters_among};
+use cluster::raft::refound::{is_outdated, newest};
 use cluster::raft::{Quorum, bootstrap};
+use cluster::roll::Roll;
 use cluster::shell::driver::{self, ClusterNode};
-use cluster::store::{MemoryStore, Store};
+use cluster::store::{MemoryStore, Saved, Store};
 use cluster::testing::{Gate, NetOptions, Rng, SimNet};
-use cluster::{Cluster, Config, DiskId, FsId, Incarnation, Layer, NodeId, ProposeError};
+use cluster::{Cluster, Config, DiskId, Epoch, FsId, Incarnation, Layer, NodeId, ProposeError};
 use fs::FileSystem;
+use mirror::format::read_label;
 use mirror::testing::{DiskOptions, Fault, SimDisk};
 use mirror::{Tag, Version};
 use std::collections::BTreeMap;
@@ -70,6 +73,10 @@ struct Process {
 pub(super) struct Node {
     id: NodeId,
     store: Arc<MemoryStore>,
+    /// The store as it was at the node's last start.
+    backup: Saved,
+    /// The members that the node knows without its store.
+    roll: Roll,
     pub(super) bay: Arc<Bay>,
     clock: LeaseClock,
     wall: WallClock,
@@ -190,10 +197,11 @@ impl World {
         let seed = self.rng.next_u64();
         let n = &mut self.nodes[node];
         n.lives += 1;
+        n.backup = n.store.load().map_err(|e| e.to_string())?;
         let cluster = driver::start(driver::Options {
             me: n.id,
             addr: None,
-            peers: BTreeMap::new(),
+            peers: n.roll.nodes.clone(),
             store: Arc::clone(&n.store) as Arc<dyn Store>,
             transport: self.net.endpoint(n.id, Incarnation(n.lives)),
             clock: Arc::new(n.clock.clone()),
@@ -480,6 +488,26 @@ impl World {
         self.start_stack(node).await
     }
 
+    /// Replaces the store of a node that is down by a backup, if its disks reveal that. Otherwise the node loses its store. Does
+    /// nothing if the other nodes need its vote.
+    pub(super) async fn spoil_store(&mut self, node: usize) {
+        let Some(config) = self.config().filter(|config| self.is_voting(config) && self.is_spare(node, None)) else { return };
+        let n = &mut self.nodes[node];
+        let mut seen = Epoch(0);
+        for device in n.bay.all() {
+            seen = seen.max(read_label(&device.disk).await.map_or(Epoch(0), |label| label.epoch));
+        }
+        let is_old = newest(&n.backup).is_ok_and(|old| is_outdated(&old, n.id, seen));
+        // The daemon takes the new incarnation from the wall clock, which is far above all earlier ones.
+        n.lives += 10_000;
+        let empty = Saved { memory: n.lives as u32, incarnation: Incarnation(n.lives), ..Saved::default() };
+        let keeps_backup = is_old && self.planted == Some(Planted::OldVotes);
+        n.store = Arc::new(MemoryStore::with(if keeps_backup { n.backup.clone() } else { empty }));
+        n.roll = Roll::from(&*config);
+        tracing::info!("fault: the store of n{} is {}", node + 1, if is_old { "set back" } else { "lost" });
+        self.cover(if is_old { "store set back" } else { "store lost" });
+    }
+
     /// Stops a node cleanly. Its changes are durable, and its disk needs no replay.
     ///
     /// # Errors
@@ -663,6 +691,16 @@ impl Node {
         let clock = LeaseClock::new(rng.below(1_000_000) * 1_000_000_000, rng.below(400) as i64 - 200);
         let wall = WallClock::default();
         wall.set(rng.below(20) as i64);
-        Node { id, store: Arc::default(), bay, clock, wall, lives: 0, process: None }
+        Node {
+            id,
+            store: Arc::default(),
+            backup: Saved::default(),
+            roll: Roll::default(),
+            bay,
+            clock,
+            wall,
+            lives: 0,
+            process: None,
+        }
     }
 }
