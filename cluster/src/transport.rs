@@ -46,8 +46,8 @@ impl Service {
             // 2: separate spaces for `flock` and `fcntl` locks, search for deadlocks. 3: requests that found no room are
             // repeated.
             Service::Lock => 3,
-            // 2: reports of blocks whose contents are lost.
-            Service::Mirror => 2,
+            // 2: reports of blocks whose contents are lost. 3: a mirror offers only its emptiest regions.
+            Service::Mirror => 3,
             _ => 1,
         }
     }

@@ -116,8 +116,27 @@ pub struct RegionFree {
 pub struct Space {
     /// Total number of blocks.
     pub blocks: u64,
-    /// Number of free blocks in each region. Only durable allocations count.
-    pub free: Vec<u32>,
+    /// Number of free blocks. Only durable allocations count.
+    pub free: u64,
+    /// The regions with the most free blocks, in no order: (region, free blocks). At most [`Space::OFFERS_MAX`].
+    pub offers: Vec<(u32, u32)>,
+}
+
+impl Space {
+    /// Maximum number of regions that a mirror offers. So a lease costs the same in mirrors of any size.
+    pub const OFFERS_MAX: usize = 256;
+
+    /// Sums up a mirror of `blocks` blocks from the number of free blocks in each of its regions.
+    #[must_use]
+    pub fn of(blocks: u32, regions: Vec<u32>) -> Space {
+        let mut offers: Vec<(u32, u32)> = (0..).zip(regions).filter(|(_, free)| *free > 0).collect();
+        let free = offers.iter().map(|(_, free)| u64::from(*free)).sum();
+        if offers.len() > Self::OFFERS_MAX {
+            offers.select_nth_unstable_by_key(Self::OFFERS_MAX, |(region, free)| (std::cmp::Reverse(*free), *region));
+            offers.truncate(Self::OFFERS_MAX);
+        }
+        Space { blocks: u64::from(blocks), free, offers }
+    }
 }
 
 /// Why a block could not be read or written.

@@ -9,6 +9,7 @@
 //! [`Mirror`] is one node's part, and [`Mirrors`] is the interface for the layer above.
 
 pub mod api;
+mod bitmap;
 mod client;
 mod events;
 pub mod format;

@@ -14,8 +14,9 @@
 //!
 //! Excludes: the right to write (`server` fences by epoch), I/O.
 
-use crate::api::{Kind, REGION_BLOCKS, Version};
-use crate::format::{BITS_PER_BLOCK, Checksum, Geometry, Label, TAG_BYTES, TAGS_PER_BLOCK, TagEntry};
+use crate::api::{Kind, Version};
+use crate::bitmap::Bitmap;
+use crate::format::{Checksum, Geometry, Label, TAG_BYTES, TAGS_PER_BLOCK, TagEntry};
 use crate::log::{LogSlot, LogState, Mark, Record, RecordKind};
 use crate::message::{Damage, Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
@@ -141,8 +142,7 @@ pub(crate) struct DiskCore {
     marks: VecDeque<Mark>,
     /// Everything up to this record is durable.
     durable: u64,
-    bitmap: Vec<u64>,
-    bitmap_dirty: BTreeSet<u32>,
+    pub bitmap: Bitmap,
     tags: LruCache<u32, TagBlock>,
     tags_max: usize,
     tags_dirty: usize,
@@ -179,18 +179,13 @@ impl DiskCore {
     pub(crate) fn new(label: Label, bitmap: &[u8], tags_max: usize) -> Self {
         let tail = Mark { pos: label.tail_pos, sequence: label.tail_sequence, chain: label.tail_chain };
         let geometry = label.geometry;
-        let words = (geometry.bitmap_blocks as usize * BLOCK_SIZE) / 8;
-        let mut map = Vec::with_capacity(words);
-        map.extend(bitmap.chunks_exact(8).take(words).map(|c| c.iter().rev().fold(0u64, |w, b| w << 8 | u64::from(*b))));
-        map.resize(words, 0);
         DiskCore {
             geometry,
             uuid: label.uuid,
             log: LogState::new(geometry.log_blocks, tail),
             marks: VecDeque::new(),
             durable: tail.sequence - 1,
-            bitmap: map,
-            bitmap_dirty: BTreeSet::new(),
+            bitmap: Bitmap::new(geometry.bitmap_blocks, bitmap),
             tags: LruCache::unbounded(),
             tags_max: tags_max.max(64),
             tags_dirty: 0,
@@ -323,17 +318,11 @@ impl DiskCore {
         } else {
             debug_assert!(false, "tag block not loaded");
         }
-        let (word, bit) = (addr as usize / 64, addr % 64);
-        let old = self.bitmap[word];
-        let new = if entry.is_allocated() { old | 1 << bit } else { old & !(1 << bit) };
-        if new != old {
-            self.bitmap[word] = new;
-            self.bitmap_dirty.insert(addr / BITS_PER_BLOCK);
-        }
+        self.bitmap.set(addr, entry.is_allocated());
     }
 
     pub(crate) fn is_allocated(&self, addr: u32) -> bool {
-        self.bitmap.get(addr as usize / 64).is_some_and(|w| w >> (addr % 64) & 1 != 0)
+        self.bitmap.get(addr)
     }
 
     pub(crate) fn lookup(&mut self, addr: u32) -> Lookup {
@@ -651,16 +640,8 @@ impl DiskCore {
         dirty.sort_unstable_by_key(|(b, ..)| *b);
         let tag_marks = dirty.iter().map(|(.., mark)| *mark).collect();
         let tags = dirty.into_iter().map(|(b, bytes, _)| (b, bytes)).collect();
-        let bitmap = std::mem::take(&mut self.bitmap_dirty).into_iter().map(|b| (b, self.bitmap_block(b))).collect();
+        let bitmap = self.bitmap.take_dirty();
         Checkpoint { upto: self.log.head(), home, tags, tag_marks, bitmap }
-    }
-
-    fn bitmap_block(&self, block: u32) -> Bytes {
-        let words = BLOCK_SIZE / 8;
-        let start = block as usize * words;
-        let mut bytes = Vec::with_capacity(BLOCK_SIZE);
-        self.bitmap[start..start + words].iter().for_each(|w| bytes.extend_from_slice(&w.to_le_bytes()));
-        bytes.into()
     }
 
     /// Ends a checkpoint whose writes are durable. Returns the label to write if the tail can move.
@@ -717,11 +698,6 @@ impl DiskCore {
         self.label = label;
     }
 
-    /// Marks bitmap blocks that were rebuilt, and so differ from those on the disk.
-    pub(crate) fn bitmap_remade(&mut self, blocks: Vec<u32>) {
-        self.bitmap_dirty.extend(blocks);
-    }
-
     // --- replay ---
 
     /// Skips records that cannot be read, up to the next one that can.
@@ -753,53 +729,6 @@ impl DiskCore {
     /// Whether all places of a record are on this disk.
     pub(crate) fn fits(&self, record: &Record) -> bool {
         record.slots.iter().all(|s| record.base.checked_add(s.slot.index).is_some_and(|a| a < self.geometry.data_blocks))
-    }
-
-    // --- space ---
-
-    /// Free blocks of a region of a copy; a set bit means free. `blocks` is the size of the copy.
-    pub(crate) fn region_free(&self, base: u32, region: u32, blocks: u32) -> Vec<u64> {
-        let first = region * REGION_BLOCKS;
-        (0..REGION_BLOCKS / 64)
-            .map(|word| first + word * 64)
-            .map(|index| match blocks.saturating_sub(index) {
-                0 => 0,
-                left @ 1..64 => !self.allocated(base + index) & ((1 << left) - 1),
-                _ => !self.allocated(base + index),
-            })
-            .collect()
-    }
-
-    /// Returns which of the 64 blocks from `start` on are allocated, one bit each.
-    fn allocated(&self, start: u32) -> u64 {
-        let word = |at: usize| self.bitmap.get(at).copied().unwrap_or(0);
-        let (at, shift) = (start as usize / 64, start % 64);
-        if shift == 0 { word(at) } else { word(at) >> shift | word(at + 1) << (64 - shift) }
-    }
-
-    /// Number of free blocks in each region of a copy.
-    pub(crate) fn free_counts(&self, base: u32, blocks: u32) -> Vec<u32> {
-        (0..blocks.div_ceil(REGION_BLOCKS))
-            .map(|region| {
-                let start = base + region * REGION_BLOCKS;
-                let len = (blocks - region * REGION_BLOCKS).min(REGION_BLOCKS);
-                len - self.count_allocated(start, len)
-            })
-            .collect()
-    }
-
-    fn count_allocated(&self, start: u32, len: u32) -> u32 {
-        let end = start + len;
-        let mut count = 0;
-        let mut at = start;
-        while at < end {
-            let (word, bit) = (at as usize / 64, at % 64);
-            let take = (64 - bit).min(end - at);
-            let mask = if take == 64 { u64::MAX } else { ((1 << take) - 1) << bit };
-            count += (self.bitmap.get(word).copied().unwrap_or(0) & mask).count_ones();
-            at += take;
-        }
-        count
     }
 
     /// Asserts what must hold between steps.

@@ -124,8 +124,7 @@ impl State {
     /// Gives the allocator one more region, as if a node leased it.
     fn lease(&mut self, use_: Use, near: Option<BlockNo>) -> bool {
         let regions = |s: &Space| (0..s.blocks.div_ceil(REGION_BLOCKS)).map(|r| s.region(r).1).collect();
-        let spaces: Vec<_> =
-            self.mirrors.iter().map(|(id, s)| (*id, mirror::Space { blocks: u64::from(s.blocks), free: regions(s) })).collect();
+        let spaces: Vec<_> = self.mirrors.iter().map(|(id, s)| (*id, mirror::Space::of(s.blocks, regions(s)))).collect();
         let candidates = self.allocator.candidates(&spaces, near.map(|n| n.mirror), |_| true);
         let Some(id) = candidates.into_iter().find(|id| !self.allocator.is_leased(*id)) else { return false };
         let load = self.allocator.leased(id, use_, &[]);

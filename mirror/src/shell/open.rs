@@ -131,7 +131,7 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
         at += count;
     }
     let mut core = DiskCore::new(label, &bitmap, tags_max);
-    core.bitmap_remade(remade);
+    core.bitmap.mark_dirty(remade);
     drop(bitmap);
     let mut log =
         LogReader { device, start: g.log_start, blocks: g.log_blocks, chunk: (0, Bytes::new()), unreadable: BTreeSet::new() };

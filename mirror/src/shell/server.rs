@@ -399,13 +399,13 @@ impl Server {
                 if region >= copy.blocks.div_ceil(crate::api::REGION_BLOCKS) {
                     return Err(Reply::Refused);
                 }
-                let words = copy.disk.with(|c| c.region_free(copy.base, region, copy.blocks));
+                let words = copy.disk.with(|c| c.bitmap.region_free(copy.base, region, copy.blocks));
                 Reply::Free { words, clock: self.clock.load(Ordering::Acquire) }
             }
             Request::Space { mirror } => {
                 let copy = copy(mirror)?;
-                let free = copy.disk.with(|c| c.free_counts(copy.base, copy.blocks));
-                Reply::Space(Space { blocks: u64::from(copy.blocks), free })
+                let free = copy.disk.with(|c| c.bitmap.free_counts(copy.base, copy.blocks));
+                Reply::Space(Space::of(copy.blocks, free))
             }
             Request::Uncertain { mirror, after } => {
                 let copy = copy(mirror)?;

@@ -195,7 +195,7 @@ async fn every_node_reads_each_write() {
     assert!(c.submit(M, group(vec![write(5, 51)])).await.unwrap() > v2);
     assert_eq!(read(&a, 5).await, 51);
     let space = a.space(M).await.unwrap();
-    assert_eq!((space.blocks, space.free), (u64::from(BLOCKS), vec![BLOCKS - 3]));
+    assert_eq!((space.blocks, space.offers), (u64::from(BLOCKS), vec![(0, BLOCKS - 3)]));
     a.submit(M, group(vec![free(6)])).await.unwrap();
     assert_eq!(read(&c, 6).await, 0);
     let map = c.region_free(M, 0).await.unwrap();

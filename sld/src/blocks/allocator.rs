@@ -614,8 +614,8 @@ impl Allocator {
     ) -> Vec<RegionId> {
         let mut all = Vec::new();
         for (mirror, space) in spaces {
-            for (n, free) in space.free.iter().enumerate() {
-                let id = (*mirror, n as u32);
+            for (n, free) in &space.offers {
+                let id = (*mirror, *n);
                 let range = join(id, 0)..=join(id, REGION_BLOCKS - 1);
                 let known = match self.regions.get(&id) {
                     Some(r) if r.closed || r.loading.is_some() => continue,

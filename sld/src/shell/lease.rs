@@ -200,17 +200,41 @@ impl DiskShared {
         passes: &[bool],
         anew: bool,
     ) -> Result<Lease, DiskError> {
-        let (spaces, mut is_all) = self.spaces().await?;
+        let config = self.node.cluster.view().borrow().config.clone();
+        // The wanted mirror mostly has room. Then the cost of a lease does not depend on the number of mirrors.
+        if let Some(mirror) = near.filter(|mirror| is_within_reach(&config, *mirror))
+            && let Ok(Ok(space)) = tokio::time::timeout(PATIENCE, self.node.mirrors.space(mirror)).await
+            && self.lease_among(&[(mirror, space)], use_, near, &[false], anew).await? == Lease::Got
+        {
+            return Ok(Lease::Got);
+        }
+        let (spaces, is_all) = self.spaces().await?;
+        match self.lease_among(&spaces, use_, near, passes, anew).await? {
+            Lease::Full if !is_all => Ok(Lease::Unheard),
+            lease => Ok(lease),
+        }
+    }
+
+    /// Like `lease_one`, among the regions that these mirrors offer.
+    async fn lease_among(
+        self: &Arc<Self>,
+        spaces: &[(MirrorId, Space)],
+        use_: Use,
+        near: Option<MirrorId>,
+        passes: &[bool],
+        anew: bool,
+    ) -> Result<Lease, DiskError> {
+        let mut is_all = true;
         let me = self.node.cluster.local();
         let mut mine: BTreeSet<RegionId> = BTreeSet::new();
-        for (mirror, space) in &spaces {
-            let ids = (0..space.free.len()).map(|n| (*mirror, n as u32));
+        for (mirror, space) in spaces {
+            let ids = space.offers.iter().map(|(region, _)| (*mirror, *region));
             mine.extend(ids.filter(|id| self.node.is_master(me, object(*id))));
         }
         let candidates = {
             let mut state = self.state.lock();
             state.lease_for = use_;
-            state.allocator.candidates(&spaces, near, |id| mine.contains(&id))
+            state.allocator.candidates(spaces, near, |id| mine.contains(&id))
         };
         for steal in passes {
             let most = if *steal { usize::MAX } else { ASK_MAX };
@@ -299,7 +323,7 @@ impl DiskShared {
         let mut state = self.state.lock();
         let state = &mut *state;
         for (mirror, space) in &spaces {
-            state.last_free.insert(*mirror, space.free.iter().map(|free| u64::from(*free)).sum());
+            state.last_free.insert(*mirror, space.free);
         }
         let mut usage = Usage { is_partial: !is_all, ..Usage::default() };
         for (mirror, blocks) in mirrors {

@@ -1,5 +1,6 @@
 //! Tests of whole nodes of this layer. They are one program, because each further one would take a minute to build.
 
+mod costs;
 mod disk;
 mod locks;
 mod notices;

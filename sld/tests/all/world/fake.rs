@@ -35,6 +35,8 @@ struct Store {
     delay_us: u64,
     reads: u64,
     groups: u64,
+    /// Number of regions that the mirrors have offered.
+    offers: usize,
     /// Whether groups can never be written.
     refuse: bool,
     /// A mirror that does not reply.
@@ -58,6 +60,7 @@ impl FakeStore {
             delay_us,
             reads: 0,
             groups: 0,
+            offers: 0,
             refuse: false,
             silent: None,
         })))
@@ -118,6 +121,10 @@ impl FakeStore {
 
     pub(crate) fn reads(&self) -> u64 {
         self.0.lock().reads
+    }
+
+    pub(crate) fn offers(&self) -> usize {
+        self.0.lock().offers
     }
 
     pub(crate) fn groups(&self) -> u64 {
@@ -279,7 +286,7 @@ impl Mirrors for FakeMirrors {
         let store = self.store.clone();
         Box::pin(async move {
             store.answers(mirror).await;
-            let s = store.0.lock();
+            let mut s = store.0.lock();
             let size = s.sizes.get(&mirror).copied().unwrap_or(0);
             let mut free: Vec<u32> =
                 (0..size.div_ceil(REGION_BLOCKS)).map(|r| (size - r * REGION_BLOCKS).min(REGION_BLOCKS)).collect();
@@ -288,7 +295,9 @@ impl Mirrors for FakeMirrors {
                     free[(b.index / REGION_BLOCKS) as usize] -= 1;
                 }
             }
-            Ok(Space { blocks: u64::from(size), free })
+            let space = Space::of(size, free);
+            s.offers += space.offers.len();
+            Ok(space)
         })
     }
 

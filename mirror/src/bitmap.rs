@@ -1,0 +1,111 @@
+//! The allocated blocks of one disk: one bit for each block, and a count for each region.
+//!
+//! Invariant: the counts match the bits. So a query of the free space need not read the bits, which take 32 MiB for each TiB.
+
+use crate::api::REGION_BLOCKS;
+use crate::format::BITS_PER_BLOCK;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+
+const WORDS_PER_BLOCK: usize = BITS_PER_BLOCK as usize / 64;
+const WORDS_PER_REGION: usize = REGION_BLOCKS as usize / 64;
+
+#[derive(Clone)]
+pub(crate) struct Bitmap {
+    words: Vec<u64>,
+    /// Number of allocated blocks in each region of the disk.
+    counts: Vec<u32>,
+    /// Blocks of the bitmap that differ from those on the disk.
+    dirty: BTreeSet<u32>,
+}
+
+fn count_ones(words: &[u64]) -> u32 {
+    words.iter().map(|word| word.count_ones()).sum()
+}
+
+impl Bitmap {
+    /// Decodes a bitmap of `blocks` blocks. Missing bytes count as zeros.
+    pub(crate) fn new(blocks: u64, bytes: &[u8]) -> Bitmap {
+        let mut words: Vec<u64> = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+        words.resize(blocks as usize * WORDS_PER_BLOCK, 0);
+        Bitmap { counts: words.chunks(WORDS_PER_REGION).map(count_ones).collect(), words, dirty: BTreeSet::new() }
+    }
+
+    pub(crate) fn get(&self, addr: u32) -> bool {
+        self.words.get(addr as usize / 64).is_some_and(|word| word >> (addr % 64) & 1 != 0)
+    }
+
+    pub(crate) fn set(&mut self, addr: u32, is_allocated: bool) {
+        if self.get(addr) != is_allocated {
+            self.words[addr as usize / 64] ^= 1 << (addr % 64);
+            let count = &mut self.counts[(addr / REGION_BLOCKS) as usize];
+            *count = if is_allocated { *count + 1 } else { *count - 1 };
+            self.dirty.insert(addr / BITS_PER_BLOCK);
+        }
+    }
+
+    /// Marks blocks of the bitmap that were rebuilt from the tags.
+    pub(crate) fn mark_dirty(&mut self, blocks: Vec<u32>) {
+        self.dirty.extend(blocks);
+    }
+
+    /// Returns the blocks that the caller must write: (number in the bitmap, contents).
+    pub(crate) fn take_dirty(&mut self) -> Vec<(u32, Bytes)> {
+        let encode = |block: u32| {
+            let words = &self.words[block as usize * WORDS_PER_BLOCK..][..WORDS_PER_BLOCK];
+            (block, words.iter().flat_map(|word| word.to_le_bytes()).collect())
+        };
+        std::mem::take(&mut self.dirty).into_iter().map(encode).collect()
+    }
+
+    /// Free blocks of a region of a copy; a set bit means free. `blocks` is the size of the copy.
+    pub(crate) fn region_free(&self, base: u32, region: u32, blocks: u32) -> Vec<u64> {
+        let first = region * REGION_BLOCKS;
+        (0..REGION_BLOCKS / 64)
+            .map(|word| first + word * 64)
+            .map(|index| match blocks.saturating_sub(index) {
+                0 => 0,
+                left @ 1..64 => !self.allocated(base + index) & ((1 << left) - 1),
+                _ => !self.allocated(base + index),
+            })
+            .collect()
+    }
+
+    /// Returns which of the 64 blocks from `start` on are allocated, one bit each.
+    fn allocated(&self, start: u32) -> u64 {
+        let word = |at: usize| self.words.get(at).copied().unwrap_or(0);
+        let (at, shift) = (start as usize / 64, start % 64);
+        if shift == 0 { word(at) } else { word(at) >> shift | word(at + 1) << (64 - shift) }
+    }
+
+    /// Number of free blocks in each region of a copy.
+    pub(crate) fn free_counts(&self, base: u32, blocks: u32) -> Vec<u32> {
+        let free = |region: u32| match base.is_multiple_of(REGION_BLOCKS) && region < blocks / REGION_BLOCKS {
+            true => REGION_BLOCKS - self.counts[(base / REGION_BLOCKS + region) as usize],
+            false => count_ones(&self.region_free(base, region, blocks)),
+        };
+        (0..blocks.div_ceil(REGION_BLOCKS)).map(free).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::testing::Rng;
+
+    #[test]
+    fn counts_match_the_bits() {
+        let (mut bitmap, mut rng) = (Bitmap::new(2, &[]), Rng::new(1));
+        for _ in 0..100_000 {
+            bitmap.set(rng.below(4 * u64::from(REGION_BLOCKS)) as u32, rng.percent(60));
+        }
+        let stored: Vec<u8> = bitmap.take_dirty().into_iter().flat_map(|(_, bytes)| bytes).collect();
+        for base in [0, 100, REGION_BLOCKS] {
+            let blocks: Vec<u32> = (base..base + 40_000).collect();
+            let count = |region: &[u32]| region.iter().filter(|addr| !bitmap.get(**addr)).count() as u32;
+            let free: Vec<u32> = blocks.chunks(REGION_BLOCKS as usize).map(count).collect();
+            assert_eq!(bitmap.free_counts(base, 40_000), free);
+            assert_eq!(Bitmap::new(2, &stored).free_counts(base, 40_000), free);
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Counts the work that operations cause in large and in busy clusters.
+
+use crate::world::{REGION, World, change, create, read};
+use sld::{Disk, Use};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Counts the regions that mirrors offer while a file grows by 512 MiB.
+async fn offers(nodes: u32, regions: u32) -> usize {
+    let world = World::new(nodes, regions * REGION, 1).await;
+    let disk = world.disk(1);
+    let mut near = create(&disk, 0).await;
+    sleep(Duration::from_secs(1)).await;
+    let before = world.store.offers();
+    for _ in 0..512 {
+        let extent = disk.alloc(Use::Data, Some(near), 256).await.unwrap();
+        near = cluster::BlockNo::new(extent.start.mirror, extent.start.index + extent.len);
+        sleep(Duration::from_millis(5)).await;
+    }
+    world.store.offers() - before
+}
+
+/// Three nodes with 64 GiB each are compared with a hundred that have 1 TiB each.
+#[tokio::test(start_paused = true)]
+async fn leases_cost_the_same_in_large_clusters() {
+    let (small, large) = (offers(3, 1024).await, offers(100, 16_384).await);
+    assert!(small > 0 && large <= 2 * small, "{small} offers, and {large} in the large cluster");
+}
