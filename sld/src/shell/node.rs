@@ -26,6 +26,8 @@ use tokio::task::JoinSet;
 const TICK: Duration = Duration::from_millis(50);
 /// Pause before a lease that has run out is checked again.
 const LEASE_POLL: Duration = Duration::from_millis(10);
+/// How long a node keeps a token that several nodes keep asking for. A hand-over takes about a millisecond on solid-state disks.
+const TURN: Duration = Duration::from_millis(3);
 /// Maximum time that a shutdown takes to release the tokens.
 const GOODBYE: Duration = Duration::from_secs(5);
 
@@ -138,7 +140,7 @@ impl Node {
 
     /// Performs the part of a step that must happen under the lock.
     fn settle(
-        &self,
+        self: &Arc<Self>,
         state: &mut TokenState,
         now: cluster::Instant,
         step: &mut Step,
@@ -159,6 +161,10 @@ impl Node {
                         if let Some(tx) = state.waiters.remove(waiter) {
                             let _ = tx.send(());
                         }
+                        continue;
+                    }
+                    Event::Turn { object } => {
+                        self.spawn(self.clone().end_turn(*object));
                         continue;
                     }
                     Event::Revoke { object, .. }
@@ -195,6 +201,11 @@ impl Node {
                 }
             }
         }
+    }
+
+    async fn end_turn(self: Arc<Self>, object: ObjectId) {
+        tokio::time::sleep(TURN).await;
+        self.step(|t, now, step| t.with(now, step, |h, out| h.end_turn(object, out)));
     }
 
     /// Gives access to the tokens.
@@ -377,6 +388,7 @@ impl Sld {
             tasks: Mutex::new(Some(JoinSet::new())),
             stopped: watch::Sender::new(false),
         });
+        node.look(|t| t.holder.take_turns());
         node.transport.register(Service::Token, Arc::new(Inbox(Arc::downgrade(&node))));
         node.spawn(node.clone().run());
         Arc::new(Sld { node })

@@ -4,6 +4,9 @@
 //! stops new admissions and waits for the present users. Then the shell flushes, and the token is given up. A grant
 //! always serves the first waiter before the token can go again, so neither this node nor the others starve.
 //!
+//! If a node had to give a token up while operations waited for it, its next exclusive grant begins a *turn*. Revokes take effect
+//! only after the turn, so that many operations share the cost of the hand-over.
+//!
 //! Invariants:
 //! - An operation is admitted only under a token that covers its mode. While a revoke waits, the node admits only the waiter for
 //!   which the master granted the token.
@@ -58,6 +61,11 @@ pub enum Event {
     /// just been allocated, it may be about to be adopted. Otherwise it must never be adopted in this lease. Once that is
     /// decided, the shell must call `consent`.
     Asking {
+        /// The object.
+        object: ObjectId,
+    },
+    /// A turn begins. The shell must call `end_turn` in a moment.
+    Turn {
         /// The object.
         object: ObjectId,
     },
@@ -121,9 +129,17 @@ struct Entry {
     /// Set while the shell handles `Event::Revoke`: the mode that may stay.
     flushing: Option<Option<Mode>>,
     open_elsewhere: bool,
+    /// Whether operations waited when this node gave the token up.
+    is_contended: bool,
+    has_turn: bool,
 }
 
 impl Entry {
+    /// The revoke that is in effect.
+    fn revoking(&self) -> Option<Option<Mode>> {
+        self.revoke.filter(|_| !self.has_turn)
+    }
+
     fn used(&self) -> bool {
         self.readers > 0 || self.writer
     }
@@ -181,6 +197,7 @@ pub struct Holder {
     /// Number of operations that began before the last reset and still run. No operation is admitted before they have ended.
     zombies: u64,
     held_count: usize,
+    takes_turns: bool,
 }
 
 impl Holder {
@@ -200,6 +217,19 @@ impl Holder {
             generation: 0,
             zombies: 0,
             held_count: 0,
+            takes_turns: false,
+        }
+    }
+
+    /// Enables turns. The shell needs a timer for them.
+    pub fn take_turns(&mut self) {
+        self.takes_turns = true;
+    }
+
+    /// The shell's answer to `Event::Turn`.
+    pub fn end_turn(&mut self, object: ObjectId, out: &mut Out) {
+        if self.objects.get_mut(&object).is_some_and(|e| std::mem::take(&mut e.has_turn)) {
+            self.poll(object, out);
         }
     }
 
@@ -254,7 +284,7 @@ impl Holder {
         if self.zombies > 0 {
             return false;
         }
-        let free = |e: &Entry, mode| e.fits(mode) && e.queue.is_empty() && e.revoke.is_none() && e.flushing.is_none();
+        let free = |e: &Entry, mode| e.fits(mode) && e.queue.is_empty() && e.revoking().is_none() && e.flushing.is_none();
         if !wants.iter().all(|(o, m)| self.objects.get(o).is_some_and(|e| free(e, *m))) {
             return false;
         }
@@ -421,6 +451,10 @@ impl Holder {
                 e.untold = false;
                 e.revoke = None; // it was for an older grant, and the master has decided otherwise
                 e.owed = !e.queue.is_empty();
+                e.has_turn = mode == Mode::Exclusive && std::mem::take(&mut e.is_contended);
+                if e.has_turn {
+                    out.events.push(Event::Turn { object });
+                }
                 match object {
                     ObjectId::Region(mirror, region) => {
                         // Inodes that this node wants or holds must not be allocated either.
@@ -515,6 +549,8 @@ impl Holder {
         // A new master may demand more than the previous one. Then the shell must drop that as well, before it is given up.
         if let Some(keep) = e.revoke.filter(|keep| done <= *keep) {
             e.revoke = None;
+            e.has_turn = false;
+            e.is_contended |= self.takes_turns && !e.queue.is_empty();
             let was = e.held;
             e.held = e.held.and_then(|h| keep.map(|k| k.min(h)));
             if was.is_some() && e.held.is_none() {
@@ -561,7 +597,7 @@ impl Holder {
         let Some(e) = self.objects.get_mut(&object) else { return };
         let mut ask = None;
         if self.zombies == 0 {
-            if let Some(keep) = e.revoke {
+            if let Some(keep) = e.revoking() {
                 if !e.used() && e.flushing.is_none() {
                     match e.queue.front().copied() {
                         Some((waiter, mode)) if e.owed && e.fits(mode) => {

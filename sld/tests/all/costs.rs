@@ -26,3 +26,19 @@ async fn leases_cost_the_same_in_large_clusters() {
     let (small, large) = (offers(3, 1024).await, offers(100, 16_384).await);
     assert!(small > 0 && large <= 2 * small, "{small} offers, and {large} in the large cluster");
 }
+
+#[tokio::test(start_paused = true)]
+async fn busy_writers_share_hand_overs() {
+    let world = World::new(3, REGION, 2).await;
+    let block = create(&world.disk(1), 0).await;
+    let writer = async |node| {
+        for number in 1..=100 {
+            change(&world.disk(node), block, number).await;
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::join!(writer(1), writer(2), writer(3));
+    assert_eq!(read(&world.disk(1), block).await, 100);
+    assert!(world.store.groups() < 180, "{} flushes for 300 changes", world.store.groups());
+    world.check();
+}

@@ -186,6 +186,7 @@ impl World {
                             node.allocator.forgotten(BlockNo::unpack(p));
                         }
                     }
+                    Event::Turn { .. } => unreachable!("these nodes take no turns"),
                     Event::Asking { object } => {
                         let ObjectId::Inode(p) = object else { unreachable!() };
                         if node.allocator.asked(BlockNo::unpack(p), Question::Local) {
