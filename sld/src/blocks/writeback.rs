@@ -31,6 +31,8 @@ pub const FRESH_RUN: usize = 256;
 /// A run of fresh data with up to this many blocks is logged like other contents, and joins the next group of its mirror if it
 /// can. The disk writes it twice, but flushes once instead of twice.
 const FRESH_LOGGED: usize = 16;
+/// Maximum number of data blocks that a merge puts before the versions of other objects.
+const MERGED_DATA_MAX: usize = 64;
 /// Number of bytes that a freed block counts as, so that frees are limited as well.
 const FREE_BYTES: usize = 128;
 /// Number of bytes that a reserved block counts as. Everything that must come after the block waits until it is durable.
@@ -347,6 +349,13 @@ impl WriteBack {
             return false;
         }
         if w.is_data() != v.is_data() {
+            return false;
+        }
+        // A new inode's name comes after its first version. The fsync of a neighbour writes that name, and must not wait for
+        // this file's data.
+        let is_large = |object| self.objects.get(object).is_some_and(|o| o.data_unwanted > MERGED_DATA_MAX);
+        let is_foreign = |id| self.versions.get(id).is_some_and(|other| other.object != w.object);
+        if w.first && v.data_of.iter().any(|(object, _)| is_large(object)) && w.dependents.iter().any(is_foreign) {
             return false;
         }
         // A merge must not prolong a flush that has already begun.

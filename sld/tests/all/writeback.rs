@@ -554,3 +554,22 @@ fn pressure_never_splits_a_write() {
     let sizes: Vec<usize> = wb.pump().iter().map(|group| group.group.writes.len()).collect();
     assert_eq!(sizes, [10]);
 }
+
+#[test]
+fn names_never_wait_for_large_data() {
+    let (file, dir) = (ObjectId::Inode(1), ObjectId::Inode(2));
+    let write = |object, index, class, after| {
+        let (block, content) = (BlockNo::new(MirrorId(1), index), Content::Data(content(0)));
+        Write { block, object, content, tag: Tag::default(), class, after }
+    };
+    let mut op = Operation::new();
+    let inode = op.push(write(file, 1, WriteClass::Metadata, vec![]));
+    op.push(write(dir, 2, WriteClass::Metadata, vec![After::Write(inode)]));
+    op.writes.extend((100..400).map(|index| write(file, index, WriteClass::FreshData, vec![])));
+    op.push(write(file, 1, WriteClass::Metadata, vec![After::DataOf(file)]));
+    let mut wb = WriteBack::default();
+    wb.commit(Instant(1), op, |_| true);
+    wb.flush(&[FlushTarget::Object(dir)]);
+    assert_eq!(wb.pump().iter().map(|group| group.group.writes.len()).sum::<usize>(), 2);
+    wb.check_invariants();
+}
