@@ -28,6 +28,8 @@ use tokio::task::JoinSet;
 const AGE_TICK: Duration = Duration::from_millis(250);
 /// Maximum number of bytes older than `age_start` that each check asks to write.
 const AGE_BYTES: usize = 4 << 20;
+/// Minimum number of bytes that a commit asks to write when too many are dirty. Each portion costs the disks a flush.
+const PORTION_BYTES: usize = 1 << 20;
 
 /// Wakes a caller that waits for a fetch.
 pub(super) type Fetched = oneshot::Sender<Result<Block, DiskError>>;
@@ -723,7 +725,7 @@ impl Disk for PulsarDisk {
             let unwanted = state.wb.unwanted_bytes();
             let kick = unwanted > max / 4;
             if kick {
-                state.wb.want_old(cluster::Instant(0), 0, (max / 8).max(unwanted.saturating_sub(4 * bytes)));
+                state.wb.want_old(cluster::Instant(0), 0, (max / 8).max(unwanted.saturating_sub((4 * bytes).max(PORTION_BYTES))));
             }
             let wakes: Vec<_> = settled.flushed.iter().filter_map(|f| state.flushes.remove(f)).collect();
             for wake in wakes {
