@@ -23,9 +23,15 @@ struct Fetch<W> {
     waiters: Vec<W>,
 }
 
+struct Cached {
+    object: ObjectId,
+    data: Block,
+    hits: u8,
+}
+
 /// The clean blocks of one disk. `W` stands for a caller that waits for a fetch.
 pub struct Cache<W> {
-    blocks: LruCache<BlockNo, (ObjectId, Block)>,
+    blocks: LruCache<BlockNo, Cached>,
     objects: HashMap<ObjectId, HashSet<BlockNo>>,
     blocks_max: usize,
     /// The object is part of the key: a fetch under one object's token says nothing about the block under another's.
@@ -60,25 +66,31 @@ impl<W> Cache<W> {
 
     /// Returns a block if it is cached.
     pub fn get(&mut self, object: ObjectId, block: BlockNo) -> Option<Block> {
-        self.blocks.get(&block).filter(|(o, _)| *o == object).map(|(_, b)| b.clone())
+        let cached = self.blocks.get_mut(&block).filter(|cached| cached.object == object)?;
+        cached.hits = cached.hits.saturating_add(1);
+        if cached.hits == 2 {
+            // The block may outlive its neighbours, and must not keep their common buffer alive. Read-ahead explains one hit.
+            cached.data = Block::copy_from_slice(&cached.data);
+        }
+        Some(cached.data.clone())
     }
 
     /// Whether a block is cached or being fetched.
     #[must_use]
     pub fn has(&self, object: ObjectId, block: BlockNo) -> bool {
-        self.blocks.peek(&block).is_some_and(|(o, _)| *o == object) || self.fetches.contains_key(&(block, object))
+        self.blocks.peek(&block).is_some_and(|cached| cached.object == object) || self.fetches.contains_key(&(block, object))
     }
 
     /// Caches a block, and drops the least recently used ones beyond the limit.
     pub fn insert(&mut self, object: ObjectId, block: BlockNo, data: Block) {
-        if let Some((old, _)) = self.blocks.put(block, (object, data))
+        if let Some(Cached { object: old, .. }) = self.blocks.put(block, Cached { object, data, hits: 0 })
             && old != object
         {
             self.unlist(old, block);
         }
         self.objects.entry(object).or_default().insert(block);
         while self.blocks.len() > self.blocks_max {
-            let Some((block, (object, _))) = self.blocks.pop_lru() else { break };
+            let Some((block, Cached { object, .. })) = self.blocks.pop_lru() else { break };
             self.unlist(object, block);
         }
     }
@@ -94,7 +106,7 @@ impl<W> Cache<W> {
 
     /// Drops a block that was written, and its fetches, because both are outdated.
     pub fn written(&mut self, block: BlockNo) {
-        if let Some((object, _)) = self.blocks.pop(&block) {
+        if let Some(Cached { object, .. }) = self.blocks.pop(&block) {
             self.unlist(object, block);
         }
         let all = (block, ObjectId::Inode(0))..=(block, ObjectId::Task(u32::MAX, u32::MAX));
@@ -186,5 +198,17 @@ mod tests {
         let again = c.join(o, b(3), Some(3)).unwrap();
         assert!(c.fetched(o, b(3), id, Some(Bytes::from_static(b"old"))).is_empty());
         assert_eq!(c.fetched(o, b(3), again, Some(Bytes::from_static(b"new"))), vec![3]);
+    }
+
+    #[test]
+    fn hot_blocks_release_their_buffers() {
+        let (object, block) = (ObjectId::Inode(1), BlockNo::unpack(1));
+        let (mut cache, buffer) = (Cache::<()>::new(0), Bytes::from(vec![7; 1 << 20]));
+        cache.insert(object, block, buffer.slice(..BLOCK_SIZE));
+        for _ in 0..2 {
+            assert!(!buffer.is_unique());
+            assert_eq!(cache.get(object, block).unwrap(), buffer[..BLOCK_SIZE]);
+        }
+        assert!(buffer.is_unique());
     }
 }
