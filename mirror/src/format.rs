@@ -18,6 +18,7 @@
 //! Excludes: the order of I/O (`shell::disk`).
 
 use crate::api::{BlockDevice, Kind, Tag, Version};
+pub use crate::zones::Zones;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, Epoch, MirrorId};
 use std::io;
@@ -201,6 +202,8 @@ pub struct Label {
     pub epoch: Epoch,
     /// A digest of the positions of the copies that were in sync in that epoch; 0 if unknown. Any other copy may also lack older blocks.
     pub copies: u64,
+    /// When each zone has last changed, as far as the records before the tail show.
+    pub zones: Zones,
 }
 
 fn get<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
@@ -224,6 +227,7 @@ pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes[at..at + value.len()].copy_from_slice(value);
 }
 
+const LABEL_ZONES_AT: usize = 1024;
 const LABEL_SUM_AT: usize = BLOCK_SIZE - 32;
 
 impl Label {
@@ -258,6 +262,7 @@ impl Label {
         put(&mut b, 176, &FEATURES_KNOWN.to_le_bytes());
         put(&mut b, 184, &self.epoch.0.to_le_bytes());
         put(&mut b, 192, &self.copies.to_le_bytes());
+        put(&mut b, LABEL_ZONES_AT, &self.zones.encode());
         let sum = blake3::hash(&b[..LABEL_SUM_AT]);
         put(&mut b, LABEL_SUM_AT, sum.as_bytes());
         b.into()
@@ -300,6 +305,7 @@ impl Label {
             clock: word(12),
             epoch,
             copies: get_u64(b, 192),
+            zones: Zones::decode(g, &b[LABEL_ZONES_AT..]),
         };
         // The limit leaves room for sequence and generation to grow for ever.
         let high = u64::MAX / 2;
@@ -342,6 +348,7 @@ pub async fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8;
         clock: 0,
         epoch: Epoch(0),
         copies: 0,
+        zones: Zones::empty(&geometry),
     };
     device.write(label.generation % 2, vec![label.encode()]).await?;
     device.flush().await?;
@@ -522,17 +529,19 @@ mod tests {
     use super::*;
 
     fn label() -> Label {
+        let geometry = Geometry::for_disk(100_000).unwrap();
         Label {
             cluster: [1; 16],
             uuid: [2; 16],
             generation: 7,
-            geometry: Geometry::for_disk(100_000).unwrap(),
+            geometry,
             tail_pos: 17,
             tail_sequence: 99,
             tail_chain: [3; 16],
             clock: 1234,
             epoch: Epoch(21),
             copies: 7,
+            zones: Zones::empty(&geometry),
         }
     }
 

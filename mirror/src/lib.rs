@@ -20,6 +20,7 @@ mod shell;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod zones;
 
 pub use api::{
     BlockDevice, BlockRead, BlockWrite, Kind, MirrorError, Mirrors, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup,

@@ -16,7 +16,7 @@
 
 use crate::api::{Kind, Version};
 use crate::bitmap::Bitmap;
-use crate::format::{Checksum, Geometry, Label, TAG_BYTES, TAGS_PER_BLOCK, TagEntry};
+use crate::format::{Checksum, Geometry, Label, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, Zones};
 use crate::log::{LogSlot, LogState, Mark, Record, RecordKind};
 use crate::message::{Damage, Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
@@ -143,6 +143,7 @@ pub(crate) struct DiskCore {
     /// Everything up to this record is durable.
     durable: u64,
     pub bitmap: Bitmap,
+    pub zones: Zones,
     tags: LruCache<u32, TagBlock>,
     tags_max: usize,
     tags_dirty: usize,
@@ -186,6 +187,7 @@ impl DiskCore {
             marks: VecDeque::new(),
             durable: tail.sequence - 1,
             bitmap: Bitmap::new(geometry.bitmap_blocks, bitmap),
+            zones: label.zones.clone(),
             tags: LruCache::unbounded(),
             tags_max: tags_max.max(64),
             tags_dirty: 0,
@@ -319,6 +321,7 @@ impl DiskCore {
             debug_assert!(false, "tag block not loaded");
         }
         self.bitmap.set(addr, entry.is_allocated());
+        self.zones.note(addr, entry.version.epoch());
     }
 
     pub(crate) fn is_allocated(&self, addr: u32) -> bool {
@@ -675,6 +678,7 @@ impl DiskCore {
         label.tail_sequence = mark.sequence;
         label.tail_chain = mark.chain;
         label.clock = self.clock;
+        label.zones.clone_from(&self.zones);
         Some(label)
     }
 

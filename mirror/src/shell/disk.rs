@@ -514,6 +514,7 @@ impl Disk {
 
     /// Records that the disk took part in an epoch's recovery, and with which copies. Returns false if the disk has failed.
     pub(crate) async fn note_epoch(self: &Arc<Self>, epoch: Epoch, copies: u64) -> bool {
+        self.with(|c| c.zones.limit(epoch.max(c.label().epoch)));
         let disk = Arc::clone(self);
         // This runs in a task of its own, because the caller may stop waiting. The result of a flush that is under way
         // must still be handled, and its label remembered.
@@ -859,7 +860,9 @@ impl Disk {
 
 /// Records that the disk may lack something. Everything on it must then be compared with other copies, if there are any.
 async fn doubt(device: &dyn BlockDevice, core: &mut DiskCore) -> io::Result<()> {
-    let label = Label { generation: core.label().generation + 1, epoch: Epoch(1), ..core.label().clone() };
+    core.zones.forget();
+    let label =
+        Label { generation: core.label().generation + 1, epoch: Epoch(1), zones: core.zones.clone(), ..core.label().clone() };
     device.write(label.generation % 2, vec![label.encode()]).await?;
     device.flush().await?;
     core.relabel(label);

@@ -117,7 +117,9 @@ async fn one(client: &Client, view: &View, mirror: MirrorId, disk: DiskId, copy:
         let before = client.server.activity.load(Ordering::Relaxed);
         let differ = compare(client, view, mirror, copy, first, count, since).await?;
         found += differ.len() as u64;
-        give_way(client, before).await;
+        if !copy.is_unchanged(first, count, since) {
+            give_way(client, before).await;
+        }
         for piece in differ.chunks(READ_BLOCKS_MAX) {
             let before = client.server.activity.load(Ordering::Relaxed);
             copied += fetch(client, view, mirror, copy, piece).await?;
@@ -178,6 +180,9 @@ async fn compare(
         }
     }
     let mut theirs: BTreeMap<u32, Change> = theirs?.into_iter().map(|c| (c.index, c)).collect();
+    if theirs.is_empty() && copy.is_unchanged(first, count, since) {
+        return Some(Vec::new());
+    }
     let ours = copy.disk.tags(copy.base + first, count).await.ok()?;
     let (mut differ, mut equal) = (Vec::new(), Vec::new());
     for (ours, index) in ours.into_iter().zip(first..) {

@@ -64,6 +64,12 @@ impl Copy {
     pub(crate) fn is_syncing(&self) -> bool {
         matches!(self.state, MemberState::Syncing { .. })
     }
+
+    /// Whether no block of a stretch can have a version from epoch `since` on. This reads nothing from the disk.
+    pub(crate) fn is_unchanged(&self, first: u32, count: u32, since: Epoch) -> bool {
+        let start = self.base.saturating_add(first);
+        self.disk.with(|c| c.zones.are_older(start..start.saturating_add(count), since))
+    }
 }
 
 /// Whether a writer is alive according to a configuration.
@@ -384,7 +390,7 @@ impl Server {
             }
             Request::Changed { mirror, first, count, since } => {
                 let copy = copy(mirror)?;
-                let entries = tags(&copy, first, count).await?;
+                let entries = if copy.is_unchanged(first, count, since) { Vec::new() } else { tags(&copy, first, count).await? };
                 let changes = entries.into_iter().zip(first..).filter_map(|(e, index)| match e {
                     Some(e) if e.version > Version(0) && e.version.epoch() >= since => {
                         Some(Change { index, version: e.version, checksum: e.checksum })

@@ -196,6 +196,7 @@ fn empty() -> DiskCore {
         clock: 0,
         epoch: Epoch(1),
         copies: 0,
+        zones: crate::format::Zones::empty(&geometry),
     };
     let mut core = DiskCore::new(label, &[], 64);
     core.install_tags(0, &[0; BLOCK_SIZE], 0);

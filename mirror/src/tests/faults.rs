@@ -310,3 +310,21 @@ async fn large_areas_clear_in_readable_records() {
     let tags = world.nodes[&1].1.disk(DiskId(1)).tags(0, 2 * BLOCKS).await.unwrap();
     assert!(tags.iter().all(|tag| tag.is_some_and(|tag| tag.version == Version(0))));
 }
+
+#[tokio::test(start_paused = true)]
+async fn resync_reads_no_tags_of_unchanged_zones() {
+    let mut world = World::new(8, 3, 2).await;
+    world.at(1).submit(M, group(vec![write(0, 1)])).await.unwrap();
+    settle(&world, 1).await;
+    let mut reads = Vec::new();
+    for _ in 0..3 {
+        world.disks[&1].reset_counts();
+        world.crash(2, 1);
+        world.group.down(NodeId(2));
+        world.up(2).await;
+        world.in_sync().await;
+        reads.push(world.disks[&1].counts().reads);
+    }
+    assert!(reads[0] > 0 && reads[2] == 0, "{reads:?}");
+    world.copies_agree().await;
+}
