@@ -19,16 +19,19 @@ use crate::replica::{Incoming, counter};
 use crate::shell::client::{Client, check_found, sources};
 use crate::shell::disk::{Got, Outcome};
 use crate::shell::server::Copy;
+use crate::shell::tasks::parallel;
 use bytes::Bytes;
 use cluster::config::MemberState;
-use cluster::{BlockNo, Command, DiskId, Epoch, Layer, MirrorId, View};
+use cluster::{BlockNo, BoxFuture, Command, DiskId, Epoch, Layer, MirrorId, View};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Pause after each piece while other reads and writes go on.
+/// Number of pieces that travel at the same time, so that both disks and the network work at once.
+const PIECES: usize = 4;
+/// Pause between the pieces while other reads and writes go on.
 const GIVE_WAY: Duration = Duration::from_millis(5);
 /// Maximum time, roughly, that finished copies wait for others to be reported with them.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
@@ -120,9 +123,11 @@ async fn one(client: &Client, view: &View, mirror: MirrorId, disk: DiskId, copy:
         if !copy.is_unchanged(first, count, since) {
             give_way(client, before).await;
         }
-        for piece in differ.chunks(READ_BLOCKS_MAX) {
+        for pieces in differ.chunks(PIECES * READ_BLOCKS_MAX) {
             let before = client.server.activity.load(Ordering::Relaxed);
-            copied += fetch(client, view, mirror, copy, piece).await?;
+            let start = |piece| -> BoxFuture<'_, _> { Box::pin(fetch(client, view, mirror, copy, piece)) };
+            let fetches = pieces.chunks(READ_BLOCKS_MAX).map(start).collect();
+            copied += parallel(PIECES, fetches).await.into_iter().sum::<Option<u64>>()?;
             give_way(client, before).await;
             note(client, progress, (mirror, disk), (started, &mut told), (u64::from(first), found, copied));
         }
@@ -363,7 +368,7 @@ async fn write(
         wseq: 0,
         completed_upto: 0,
         clock: 0,
-        fresh_data: false,
+        fresh_data: true,
         slots,
     };
     let (base, is_syncing) = (copy.base, copy.is_syncing());
