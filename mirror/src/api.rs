@@ -214,4 +214,12 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// Makes every write that completed before this call durable. After an error any of these writes may be lost. If only
     /// space was lacking, the caller must write them again. After any other error it must fault the disk and never retry.
     fn flush(&self) -> BoxFuture<'_, io::Result<()>>;
+
+    /// Runs `write`, and then `flush`. A device can do that faster than two calls.
+    fn write_and_flush(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            self.write(at, parts).await?;
+            self.flush().await
+        })
+    }
 }

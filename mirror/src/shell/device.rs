@@ -10,11 +10,11 @@ use crate::api::BlockDevice;
 use crate::shell::meters::disks as meters;
 use crate::shell::patient::is_no_room;
 use bytes::Bytes;
-use cluster::shell::meter::Meter;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use nix::fcntl::{Flock, FlockArg};
+use std::cell::Cell;
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Seek, Write};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,6 +56,13 @@ impl AsRef<[u8]> for Aligned {
         // SAFETY: as in `bytes_mut`.
         unsafe { std::slice::from_raw_parts(self.0.as_ptr().cast::<u8>(), self.0.len() * BLOCK_SIZE) }
     }
+}
+
+/// Maximum size of a buffer that a thread keeps for its next write.
+const SPARE_BYTES_MAX: usize = 1 << 20;
+
+thread_local! {
+    static SPARE: Cell<Option<Aligned>> = const { Cell::new(None) };
 }
 
 type Job = Box<dyn FnOnce(&File) + Send>;
@@ -168,7 +175,6 @@ impl FileDevice {
         } else {
             None
         };
-        use std::io::Seek;
         let bytes = (&file).seek(io::SeekFrom::End(0))?;
         let file = Arc::new(file);
         let (open, closed) = mpsc::channel::<()>();
@@ -193,13 +199,9 @@ impl FileDevice {
     fn run<T: Send + 'static>(
         &self,
         lane: usize,
-        meter: &'static Meter,
-        bytes: usize,
         job: impl FnOnce(&File) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'_, io::Result<T>> {
         Box::pin(async move {
-            let _running = meter.begin();
-            meter.moved(bytes);
             let ended = || io::Error::other("the disk's threads have ended");
             let lane = self.lanes.as_ref().map(|lanes| &lanes[lane]).ok_or_else(ended)?;
             let place = Arc::clone(&lane.free).acquire_owned().await.map_err(|_| ended())?;
@@ -214,6 +216,45 @@ impl FileDevice {
             let done = rx.await.map_err(|_| ended())?;
             done.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", self.path.display())))
         })
+    }
+
+    /// The job of a write.
+    fn writing(&self, at: u64, parts: Vec<Bytes>) -> impl FnOnce(&File) -> io::Result<()> + Send + use<> {
+        let length: usize = parts.iter().map(Bytes::len).sum();
+        let offset = self.check(at, (length / BLOCK_SIZE) as u64);
+        move |file| {
+            if !length.is_multiple_of(BLOCK_SIZE) {
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, "not whole blocks"));
+            }
+            let _running = meters::WRITE.begin();
+            meters::WRITE.moved(length);
+            // Direct I/O needs aligned memory, and blocks from the network are not aligned. So they are copied here once.
+            let mut pages = SPARE
+                .take()
+                .filter(|spare| spare.as_ref().len() >= length)
+                .unwrap_or_else(|| Aligned::zeroed(length / BLOCK_SIZE));
+            let mut to = pages.bytes_mut();
+            parts.iter().try_for_each(|part| to.write_all(part))?;
+            let written = file.write_all_at(&pages.as_ref()[..length], offset?);
+            SPARE.set((length <= SPARE_BYTES_MAX).then_some(pages));
+            written
+        }
+    }
+
+    /// The job of a flush.
+    fn flushing(&self) -> impl FnOnce(&File) -> io::Result<()> + Send + use<> {
+        let (has_lost, expected) = (Arc::clone(&self.has_lost), self.blocks * BLOCK_SIZE as u64);
+        move |file| {
+            if has_lost.load(Ordering::Acquire) {
+                return Err(io::Error::other("an earlier flush has failed"));
+            }
+            let _running = meters::FLUSH.begin();
+            let done = file.sync_data().and_then(|()| whole(file, expected));
+            if done.as_ref().is_err_and(|e| !is_no_room(e)) {
+                has_lost.store(true, Ordering::Release);
+            }
+            done
+        }
     }
 
     fn check(&self, at: u64, count: u64) -> io::Result<u64> {
@@ -240,10 +281,11 @@ fn in_use(path: &Path) -> io::Error {
 }
 
 /// Returns an error if a file has shrunk. A write beyond the end of a truncated file succeeds, although all that was there is gone.
-fn whole(file: &File, expected: u64) -> io::Result<()> {
-    let found = file.metadata()?;
-    if found.is_file() && found.len() < expected {
-        let text = format!("somebody cut the file off while it was in use: it has {} of {expected} bytes", found.len());
+fn whole(mut file: &File, expected: u64) -> io::Result<()> {
+    // After a `stat`, the next write would have to store a new time in the file's inode.
+    let found = file.seek(io::SeekFrom::End(0))?;
+    if found < expected {
+        let text = format!("somebody cut the file off while it was in use: it has {found} of {expected} bytes");
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
     }
     Ok(())
@@ -265,7 +307,9 @@ impl BlockDevice for FileDevice {
             Ok(offset) => offset,
             Err(e) => return Box::pin(std::future::ready(Err(e))),
         };
-        self.run(READ, &meters::READ, count * BLOCK_SIZE, move |file| {
+        self.run(READ, move |file| {
+            let _running = meters::READ.begin();
+            meters::READ.moved(count * BLOCK_SIZE);
             let mut pages = Aligned::zeroed(count);
             file.read_exact_at(pages.bytes_mut(), offset)?;
             Ok(Bytes::from_owner(pages))
@@ -273,37 +317,16 @@ impl BlockDevice for FileDevice {
     }
 
     fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
-        let length: usize = parts.iter().map(Bytes::len).sum();
-        let offset = match self.check(at, (length / BLOCK_SIZE) as u64) {
-            Ok(offset) if length.is_multiple_of(BLOCK_SIZE) => offset,
-            Ok(_) => return Box::pin(std::future::ready(Err(io::Error::new(io::ErrorKind::InvalidInput, "not whole blocks")))),
-            Err(e) => return Box::pin(std::future::ready(Err(e))),
-        };
-        self.run(WRITE, &meters::WRITE, length, move |file| {
-            // Direct I/O needs aligned memory, and blocks from the network are not aligned. So they are copied here once.
-            let mut pages = Aligned::zeroed(length / BLOCK_SIZE);
-            let mut to = pages.bytes_mut();
-            for part in &parts {
-                let (now, rest) = to.split_at_mut(part.len());
-                now.copy_from_slice(part);
-                to = rest;
-            }
-            file.write_all_at(pages.as_ref(), offset)
-        })
+        self.run(WRITE, self.writing(at, parts))
     }
 
     fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
-        let (has_lost, expected) = (Arc::clone(&self.has_lost), self.blocks * BLOCK_SIZE as u64);
-        self.run(WRITE, &meters::FLUSH, 0, move |file| {
-            if has_lost.load(Ordering::Acquire) {
-                return Err(io::Error::other("an earlier flush has failed"));
-            }
-            let done = file.sync_data().and_then(|()| whole(file, expected));
-            if done.as_ref().is_err_and(|e| !is_no_room(e)) {
-                has_lost.store(true, Ordering::Release);
-            }
-            done
-        })
+        self.run(WRITE, self.flushing())
+    }
+
+    fn write_and_flush(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
+        let (write, flush) = (self.writing(at, parts), self.flushing());
+        self.run(WRITE, |file| write(file).and_then(|()| flush(file)))
     }
 }
 

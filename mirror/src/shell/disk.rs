@@ -447,11 +447,12 @@ impl Disk {
                 left = 0;
             }
         }
-        self.device.write(start + plan.pos, first).await?;
-        if !second.is_empty() {
-            self.device.write(start, second).await?;
+        if second.is_empty() {
+            self.device.write_and_flush(start + plan.pos, first).await?;
+        } else {
+            self.device.write(start + plan.pos, first).await?;
+            self.device.write_and_flush(start, second).await?;
         }
-        self.device.flush().await?;
         let mut core = self.core.lock();
         core.commit(plan);
         core.evict_tags();

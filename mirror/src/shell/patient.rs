@@ -55,6 +55,24 @@ struct Unflushed {
     writes: VecDeque<(u64, u64, Vec<Bytes>)>,
 }
 
+impl Unflushed {
+    fn push(&mut self, at: u64, parts: Vec<Bytes>) {
+        self.last += 1;
+        self.writes.push_back((self.last, at, parts));
+    }
+
+    /// Returns the number of the last write, and whether an earlier flush may have lost writes.
+    fn begin_flush(&mut self) -> (u64, bool) {
+        (self.last, std::mem::replace(&mut self.in_doubt, true))
+    }
+
+    /// A flush has made the writes up to this number durable.
+    fn cover(&mut self, last: u64) {
+        (self.flushed, self.in_doubt) = (last, false);
+        self.writes.retain(|(number, ..)| *number > last);
+    }
+}
+
 #[derive(Default)]
 struct Calls {
     last: u64,
@@ -174,10 +192,7 @@ impl PatientDevice {
     pub(crate) async fn write_now(&self, at: u64, parts: Vec<Bytes>) -> io::Result<()> {
         let _order = self.order.read().await;
         self.call(self.device.write(at, parts.clone())).await?;
-        let mut unflushed = self.unflushed.lock();
-        unflushed.last += 1;
-        let number = unflushed.last;
-        unflushed.writes.push_back((number, at, parts));
+        self.unflushed.lock().push(at, parts);
         Ok(())
     }
 
@@ -223,6 +238,23 @@ impl BlockDevice for PatientDevice {
         })
     }
 
+    fn write_and_flush(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            if let Ok(_one) = self.flushing.try_lock() {
+                let (last, in_doubt) = self.unflushed.lock().begin_flush();
+                if !in_doubt {
+                    match self.call(self.device.write_and_flush(at, parts.clone())).await {
+                        Err(error) if is_no_room(&error) => {}
+                        done => return done.map(|()| self.unflushed.lock().cover(last)),
+                    }
+                }
+            }
+            // Only the separate calls can wait for another flush or for space, and repeat lost writes.
+            self.write(at, parts).await?;
+            self.flush().await
+        })
+    }
+
     fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let wanted = self.unflushed.lock().last;
@@ -235,7 +267,7 @@ impl BlockDevice for PatientDevice {
                     if wanted > 0 && unflushed.flushed >= wanted {
                         return Ok(());
                     }
-                    (unflushed.last, std::mem::replace(&mut unflushed.in_doubt, true))
+                    unflushed.begin_flush()
                 };
                 if in_doubt {
                     self.repeat_writes().await?;
@@ -247,13 +279,7 @@ impl BlockDevice for PatientDevice {
                     }
                     Err(error) => return Err(error),
                     Ok(()) => {
-                        let mut unflushed = self.unflushed.lock();
-                        unflushed.flushed = last;
-                        unflushed.in_doubt = false;
-                        while unflushed.writes.front().is_some_and(|(number, ..)| *number <= last) {
-                            unflushed.writes.pop_front();
-                        }
-                        drop(unflushed);
+                        self.unflushed.lock().cover(last);
                         if waited {
                             self.has_room();
                         }
