@@ -528,6 +528,15 @@ impl Inode {
 
     /// Writes the inode in its current state. The write comes after `after`.
     pub fn write<D: Disk>(&self, tx: &mut Transaction<'_, D>, after: &[After]) -> WriteId {
+        if self.kind() == FileKind::File && matches!(self.body, Body::Tree(_)) {
+            // A new name or size must not overtake data that a program has overwritten before.
+            return self.write_only_after(tx, &[after, &[After::DataOf(self.object())]].concat());
+        }
+        self.write_only_after(tx, after)
+    }
+
+    /// Like `write`, but the inode comes after a file's data only if `after` says so.
+    pub(crate) fn write_only_after<D: Disk>(&self, tx: &mut Transaction<'_, D>, after: &[After]) -> WriteId {
         let tag = self.tag(tx.disk().cycle());
         tx.write(self.object(), self.ino.block(), self.encode(), tag, after)
     }

@@ -366,7 +366,7 @@ impl<D: Disk> FileSystem<D> {
         let powerless = drop_capability(&mut tx, &mut inode).await?;
         after.extend(&powerless.after);
         self.changed(&mut inode);
-        let written = After::Write(inode.write(&mut tx, &after));
+        let written = After::Write(inode.write_only_after(&mut tx, &after));
         powerless.free(&mut tx, &inode, written);
         tx.commit()?;
         Ok(Step::Done(offset))
@@ -755,6 +755,10 @@ async fn put<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, from: u64,
             let class = if was_there { WriteClass::OverwrittenData } else { WriteClass::FreshData };
             write_data(tx, inode, at, block, Content::Data(data), class);
         }
+    }
+    if !is_changed && to <= size && all.iter().all(|place| place.run.start.mirror != inode.ino.block().mirror) {
+        // The inode shows these blocks already. An order between two mirrors would cost each fsync a second round trip.
+        return Ok(Vec::new());
     }
     let mut after = vec![After::DataOf(object)];
     if is_changed {
