@@ -635,3 +635,18 @@ fn one_of_two_concurrent_renames_succeeds() {
     assert!(both > ROUNDS / 2, "{both} of {ROUNDS}");
     cluster.fsck(2);
 }
+
+/// Deployments swap a link in this way.
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn swapped_links_never_vanish() {
+    let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
+    let (here, there) = (cluster.mount(1), cluster.mount(2));
+    sh(&here, "mkdir release; ln -s release current");
+    let swaps = std::thread::spawn(move || sh(&here, "for i in $(seq 300); do ln -s release new; mv -T new current; done"));
+    while !swaps.is_finished() {
+        assert!(std::fs::symlink_metadata(there.join("current")).expect("the link").is_symlink());
+        assert!(std::fs::metadata(there.join("current")).expect("its target").is_dir());
+    }
+    swaps.join().expect("all swaps succeed");
+}

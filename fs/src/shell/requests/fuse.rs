@@ -319,7 +319,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             if matters.into_inner() && result.is_ok() {
                 cx.announce(ino).await;
             }
-            cx.changed(start, caller.pid, result.map_err(|error| cx.error_at(caller.pid, ino, error)), reply);
+            cx.changed(start, caller.pid, result.map_err(|error| cx.vanished.note(caller.pid, error)), reply);
         });
     }
 
@@ -689,7 +689,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 Ok(_) => reply.opened(FileHandle(0), FopenFlags::empty()),
                 // A working directory that was removed can be opened, but the kernel lets no program list it.
                 Err(FsError::Stale) if cx.cache.remains(ino.0).is_some() => reply.opened(ASIDE, FopenFlags::empty()),
-                Err(error) => reply.error(errno(&cx.error_at(caller.pid, ino, error))),
+                Err(error) => reply.error(errno(&cx.vanished.note(caller.pid, error))),
             }
         });
     }
@@ -793,7 +793,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 }
                 began = cx.cache.begin();
             };
-            sized(value.map_err(|error| cx.error_at(caller.pid, ino, error)), size, reply);
+            sized(value.map_err(|error| cx.vanished.note(caller.pid, error)), size, reply);
             if is_list && cx.siblings.has_others() {
                 // Another mount may change the list without moving a token. An invalidation makes the kernel drop the list even
                 // if the reply is still on its way.

@@ -45,7 +45,7 @@ impl<D: Disk> Context<D> {
                 let remains = self.cache.remains(ino.0).filter(|_| error == FsError::Stale);
                 return remains
                     .map(|attributes| (Duration::ZERO, attributes))
-                    .ok_or_else(|| errno(&self.error_at(thread, ino, error)));
+                    .ok_or_else(|| errno(&self.vanished.note(thread, error)));
             }
         };
         if handle.is_some_and(|handle| self.handles.has_lost_locks(ino.0, handle)) {

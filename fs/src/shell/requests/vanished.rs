@@ -10,8 +10,7 @@
 
 use super::context::Context;
 use crate::shell::caller::Thread;
-use crate::{Attributes, Caller, FileKind, FsError, Ino, NewNode, OpenFlags};
-use fuser::INodeNo;
+use crate::{Attributes, Caller, FsError, Ino, NewNode, OpenFlags};
 use parking_lot::Mutex;
 use sld::Disk;
 use std::collections::VecDeque;
@@ -21,8 +20,6 @@ use tokio::time::Instant;
 /// The most threads that are remembered because they must start their call again, and for how long.
 const THREADS_MAX: usize = 256;
 const TURN_LASTS: Duration = Duration::from_secs(5);
-/// The most inodes that are remembered of a second turn.
-const FOUND_MAX: usize = 32;
 /// How often, at most, the second turn of a call tries to make a file that other nodes make and remove, and after what pause.
 const TRIES_MAX: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(1);
@@ -30,16 +27,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// Threads that must start their calls again.
 #[derive(Debug, Default)]
 pub(crate) struct Vanished {
-    threads: Mutex<VecDeque<Restart>>,
-}
-
-/// The second turn of a thread's call.
-#[derive(Debug)]
-struct Restart {
-    thread: u32,
-    since: Instant,
-    /// The inodes that the thread has found by name in this turn, the last one first.
-    found: VecDeque<Ino>,
+    threads: Mutex<VecDeque<(u32, Instant)>>,
 }
 
 impl Vanished {
@@ -50,29 +38,24 @@ impl Vanished {
         if is_over { FsError::NotFound } else { error }
     }
 
-    /// Like `error`, for a request about one inode. The kernel sends these for each part of a path, but also for descriptors.
-    fn error_at(&self, thread: u32, ino: Ino, error: FsError) -> FsError {
-        if error != FsError::Stale {
-            return error;
+    /// Notes the error of a request about one inode. The kernel sends these for each part of a path, and starts the call again
+    /// after `ESTALE`. In that turn the inodes stay (`Context::find`).
+    pub(crate) fn note(&self, thread: u32, error: FsError) -> FsError {
+        if error == FsError::Stale {
+            self.forget(thread);
+            self.is_second(thread);
         }
-        let by_name = self.error(thread, error);
-        let is_on_path = self.threads.lock().iter().any(|restart| restart.thread == thread && restart.found.contains(&ino));
-        if is_on_path { by_name } else { FsError::Stale }
+        error
     }
 
     /// The thread's call has succeeded.
     fn forget(&self, thread: u32) {
-        self.threads.lock().retain(|restart| restart.thread != thread);
+        self.threads.lock().retain(|(other, _)| *other != thread);
     }
 
-    /// The thread has found an inode by name. Returns whether the thread must have started its call again.
-    fn found(&self, thread: u32, ino: Ino) -> bool {
-        let mut threads = self.threads.lock();
-        let restart = threads.iter_mut().find(|restart| restart.thread == thread && restart.since.elapsed() < TURN_LASTS);
-        let Some(restart) = restart else { return false };
-        restart.found.push_front(ino);
-        restart.found.truncate(FOUND_MAX);
-        true
+    /// Whether the thread must have started its call again.
+    fn is_restarted(&self, thread: u32) -> bool {
+        self.threads.lock().iter().any(|(other, at)| *other == thread && at.elapsed() < TURN_LASTS)
     }
 
     /// The thread is about to get `ESTALE`. Returns whether it had one before in this call.
@@ -82,15 +65,15 @@ impl Vanished {
             return false;
         }
         let mut threads = self.threads.lock();
-        threads.retain(|restart| restart.since.elapsed() < TURN_LASTS);
+        threads.retain(|(_, at)| at.elapsed() < TURN_LASTS);
         // The kernel does not start the call again for each error: it may look up a name twice in one turn. So the thread stays.
-        if threads.iter().any(|restart| restart.thread == thread) {
+        if threads.iter().any(|(other, _)| *other == thread) {
             return true;
         }
         if threads.len() == THREADS_MAX {
             threads.pop_front();
         }
-        threads.push_back(Restart { thread, since: Instant::now(), found: VecDeque::new() });
+        threads.push_back((thread, Instant::now()));
         false
     }
 }
@@ -109,16 +92,11 @@ impl<D: Disk> Context<D> {
         result
     }
 
-    /// The error for a request about one inode, which the thread may have reached by a path.
-    pub(crate) fn error_at(&self, thread: u32, ino: INodeNo, error: FsError) -> FsError {
-        self.vanished.error_at(thread, self.identity.ino(ino), error)
-    }
-
-    /// Looks up a name. In the second turn of a call, a file that is found exists until the call has opened it.
+    /// Looks up a name. In the second turn of a call, the inode that is found exists until the call has used it.
     pub(crate) async fn find(&self, thread: u32, dir: Ino, name: &[u8]) -> Result<Attributes, FsError> {
         loop {
             let found = self.fs.lookup(dir, name).await.map_err(|error| self.vanished.error(thread, error))?;
-            if !self.vanished.found(thread, found.ino) || found.kind != FileKind::File {
+            if !self.vanished.is_restarted(thread) {
                 return Ok(found);
             }
             match self.fs.open_briefly(found.ino).await {
@@ -131,13 +109,9 @@ impl<D: Disk> Context<D> {
     /// Opens a file that a call has found. In the second turn it still exists (`find`). So only a call that refers to a file by its
     /// handle gets a second `ESTALE`. File servers rely on that.
     pub(crate) async fn open_found(&self, thread: u32, ino: Ino, flags: OpenFlags) -> Result<Attributes, FsError> {
-        let result = self.fs.open(ino, flags).await;
-        match &result {
-            Ok(_) => self.vanished.forget(thread),
-            Err(FsError::Stale) => _ = self.vanished.is_second(thread),
-            Err(_) => {}
-        }
-        result
+        let opened = self.fs.open(ino, flags).await.map_err(|error| self.vanished.note(thread, error))?;
+        self.vanished.forget(thread);
+        Ok(opened)
     }
 
     /// Makes a file for a call that found none. Another node may have made it since. Unless the call is exclusive, the kernel must
@@ -173,22 +147,13 @@ mod tests {
     async fn calls_restart_only_once() {
         let vanished = Vanished::default();
         let is_second = |thread| vanished.is_second(thread);
-        assert!(!vanished.found(7, Ino(1)) && !is_second(7));
-        assert!(vanished.found(7, Ino(1)) && is_second(7) && is_second(7) && !is_second(8));
+        assert!(!vanished.is_restarted(7) && !is_second(7));
+        assert!(vanished.is_restarted(7) && is_second(7) && is_second(7) && !is_second(8));
         tokio::time::advance(TURN_LASTS).await;
         assert!(!is_second(7), "that call has ended");
         vanished.forget(7);
         assert!(!is_second(7) && !is_second(0) && !is_second(0));
         (0..1000).for_each(|thread| _ = is_second(thread));
         assert_eq!(vanished.threads.lock().len(), THREADS_MAX);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn paths_vanish_but_descriptors_stay_stale() {
-        let (vanished, thread) = (Vanished::default(), std::process::id());
-        let error = |ino| vanished.error_at(thread, Ino(ino), FsError::Stale);
-        assert_eq!([error(1), error(1)], [FsError::Stale, FsError::Stale]);
-        assert!(vanished.found(thread, Ino(2)));
-        assert_eq!([error(1), error(2)], [FsError::Stale, FsError::NotFound]);
     }
 }
