@@ -48,6 +48,8 @@ impl Service {
             Service::Lock => 3,
             // 2: reports of blocks whose contents are lost. 3: a mirror offers only its emptiest regions.
             Service::Mirror => 3,
+            // 2: commands that grow a file system and clear free space.
+            Service::Raft => 2,
             _ => 1,
         }
     }

@@ -6,6 +6,7 @@ use crate::api::REGION_BLOCKS;
 use crate::format::BITS_PER_BLOCK;
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 const WORDS_PER_BLOCK: usize = BITS_PER_BLOCK as usize / 64;
 const WORDS_PER_REGION: usize = REGION_BLOCKS as usize / 64;
@@ -42,6 +43,11 @@ impl Bitmap {
             *count = if is_allocated { *count + 1 } else { *count - 1 };
             self.dirty.insert(addr / BITS_PER_BLOCK);
         }
+    }
+
+    /// Number of allocated blocks in these regions of the disk.
+    pub(crate) fn count(&self, regions: Range<u32>) -> u32 {
+        self.counts.iter().skip(regions.start as usize).take(regions.len()).sum()
     }
 
     /// Marks blocks of the bitmap that were rebuilt from the tags.

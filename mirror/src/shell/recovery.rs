@@ -21,9 +21,10 @@
 //!
 //! Excludes: replies to the writer. A living writer sends its groups again, and finds them there.
 
-use crate::api::Version;
+use crate::api::{REGION_BLOCKS, Version};
+use crate::bitmap::Bitmap;
 use crate::events::MirrorEvent;
-use crate::format::{Label, block_checksum, digest, seal};
+use crate::format::{block_checksum, digest, seal};
 use crate::log::RecordKind;
 use crate::message::{Reply, Request, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
 use crate::replica::{DiskCore, Incoming, counter};
@@ -49,7 +50,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
     let behind = behind(client, view);
     for (id, disk) in client.server.disks() {
         let is_behind = behind.iter().any(|(other, ..)| *other == id);
-        if view.config.serves(id) && (is_behind || disk.with(|core| has_missed_moves(view, id, core.label()))) {
+        if view.config.serves(id) && (is_behind || disk.with(|core| has_stray_blocks(&view.config, id, &core.bitmap))) {
             while client.cluster.propose(Command::ClearFreeSpace { disk: id }).await == Err(ProposeError::Unavailable) {
                 tokio::time::sleep(RETRY).await;
             }
@@ -104,11 +105,13 @@ pub(crate) fn places(config: &Config, disk: DiskId, count: impl Fn(&MemberState)
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
 }
 
-/// Whether copies have come to a disk or left it in epochs that its label does not know.
-fn has_missed_moves(view: &View, disk: DiskId, label: &Label) -> bool {
-    let recovered = view.config.nodes.get(&view.me).map_or(Epoch(0), |n| n.recovered);
-    let has_missed = label.epoch != Epoch(0) && label.epoch < recovered;
-    has_missed && label.copies != places(&view.config, disk, |_| true)
+/// Whether a disk has blocks in regions that the configuration takes for clear.
+fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
+    let Some(info) = config.disks.get(&disk) else { return false };
+    let copies = config.mirrors.values().flat_map(|m| m.members.iter().filter(|c| c.disk == disk).map(|c| (c.base, m.blocks)));
+    let known = copies.chain(info.waste.iter().map(|area| (area.base, area.blocks)));
+    let used = |(base, blocks): (u32, u32)| bitmap.count(base / REGION_BLOCKS..(base + blocks) / REGION_BLOCKS);
+    used((0, info.blocks)) > known.map(used).sum()
 }
 
 /// Finds disks here that lack something that the configuration expects of them. Returns for each disk the last epoch in
