@@ -62,12 +62,17 @@ pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<V
     }
     let mib = |regions: u64| regions * u64::from(REGION_BLOCKS) / 256;
     let Some((regions, slot, mirrors)) = best else {
-        return Err(format!("too little free space: {copies} copies of at least {} MiB do not fit", mib(1)));
+        return Err(format!("too little free space: {copies} copies of at least {} MiB do not fit{}", mib(1), clearing(config)));
     };
     if let Some(wanted) = wanted
         && regions < wanted
     {
-        return Err(format!("too little free space: {} MiB requested, {} MiB available", mib(wanted), mib(regions)));
+        return Err(format!(
+            "too little free space: {} MiB requested, {} MiB available{}",
+            mib(wanted),
+            mib(regions),
+            clearing(config)
+        ));
     }
     let slot_blocks = slot as u32 * REGION_BLOCKS;
     let mut base: Vec<u32> = free.iter().map(|f| f.base).collect();
@@ -77,6 +82,15 @@ pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<V
         area
     };
     Ok(mirrors.into_iter().map(|on| Planned { blocks: slot_blocks, areas: on.into_iter().map(&mut place).collect() }).collect())
+}
+
+/// The end of a refusal for lack of space, if more space will soon be free.
+pub(crate) fn clearing(config: &Config) -> String {
+    let areas = config.disks.iter().filter(|(id, _)| config.serves(**id)).flat_map(|(_, disk)| &disk.waste);
+    match areas.map(|area| u64::from(area.blocks) / 256).sum::<u64>() {
+        0 => String::new(),
+        mib => format!(". The nodes are still clearing {mib} MiB of old copies; try again in some minutes"),
+    }
 }
 
 /// The free pieces of each usable disk. The last piece of a disk is listed even if it is empty.

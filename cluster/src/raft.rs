@@ -286,7 +286,10 @@ impl RaftCore {
         let last = self.raw.raft.raft_log.last_index();
         if message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last {
             // The crate would panic. The message shows that this node has lost entries that it had acknowledged.
-            return tracing::error!("the leader {from} expects log entry {}, but this node's log ends at {last}", message.commit);
+            return tracing::error!(
+                "the leader {from} expects log entry {}, but this node's log ends at {last}; stop pulsard, delete raft.redb in its state directory, and start it",
+                message.commit
+            );
         }
         if let Err(e) = self.raw.step(message) {
             tracing::debug!("raft message of {from} not used: {e}");

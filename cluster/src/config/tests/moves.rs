@@ -193,7 +193,8 @@ fn doubtful_free_space_waits_until_cleared() {
         ok(&mut config, Command::ClearFreeSpace { disk: DiskId(1) });
         assert_eq!(config.epoch, epoch.next(), "a repetition changes nothing");
     }
-    refused(&mut config, Command::FsCreate { name: "more".into(), uuid: [5; 16], copies: 2, blocks: None });
+    let why = refused(&mut config, Command::FsCreate { name: "more".into(), uuid: [5; 16], copies: 2, blocks: None });
+    assert!(why.contains("still clearing 448 MiB"), "{why}");
     clear_all(&mut config);
     create(&mut config, "more", 2, Some(7 * u64::from(REGION)));
 }
