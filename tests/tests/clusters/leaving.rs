@@ -155,10 +155,11 @@ fn check(dir: PathBuf, files: u32) {
 
 #[track_caller]
 fn wait_whole(cluster: &RealCluster, node: usize, nodes: usize) {
-    cluster.wait_status(node, "all data is on two nodes", SOON, |status| {
+    cluster.wait_status(node, "all data has all its copies", SOON, |status| {
         let copies = |mirror: &serde_json::Value| {
             let copies = mirror["copies"].as_array().cloned().unwrap_or_default();
-            copies.len() == 2 && copies.iter().all(|copy| copy["state"] == "in_sync" && copy["reachable"] == true)
+            status["filesystems"][0]["copies"] == copies.len()
+                && copies.iter().all(|copy| copy["state"] == "in_sync" && copy["reachable"] == true)
         };
         status["data_safe"]["level"] == "ok"
             && status["can_lose_node"]["level"] == "ok"
@@ -188,8 +189,9 @@ fn destroy(cluster: &RealCluster, node: usize) {
 }
 
 /// Replaces a lost node under load. The new one gets the same name and address.
-fn replace(lost: usize) {
+fn replace(choose: impl FnOnce(&RealCluster) -> usize) {
     let cluster = RealCluster::up(&Options::default());
+    let lost = choose(&cluster);
     let (stays, other) = (lost % 3 + 1, (lost + 1) % 3 + 1);
     let name = format!("n{lost}");
     let load = Load::start(cluster.mount(stays).join("load"));
@@ -216,14 +218,22 @@ fn replace(lost: usize) {
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn lost_node_is_replaced_under_load() {
-    replace(3);
+fn lost_leader_is_replaced_under_load() {
+    replace(|cluster| {
+        // The first node has a test of its own, so another one must lead.
+        cluster.kill(&[1]);
+        cluster.wait_status(2, "it is down", SOON, |s| s["nodes"][0]["up"] == false);
+        cluster.start(&[1]);
+        wait_whole(cluster, 2, 3);
+        let status = cluster.status(2).expect("a status");
+        (1..=3).find(|node| status["leader"] == format!("n{node}")).expect("a leader")
+    });
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn lost_first_node_is_replaced() {
-    replace(1);
+    replace(|_| 1);
 }
 
 /// With patient timings the votes come last, long after the disks and the mounts.
@@ -233,24 +243,23 @@ fn new_clusters_survive_their_first_node() {
     let cluster = RealCluster::up(&Options { timings: "patient", ..Options::default() });
     cluster.kill(&[1]);
     cluster.wait_status(2, "it is down", SOON, |s| s["nodes"][0]["up"] == false);
+    sh(&cluster.mount(2), "echo still here >a; sync a");
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn two_of_five_are_replaced() {
-    let cluster = RealCluster::up(&Options { nodes: 5, ..Options::default() });
+    let cluster = RealCluster::up(&Options { nodes: 5, copies: 3, ..Options::default() });
     let load = Load::start(cluster.mount(2).join("load"));
-    let mut joined = Vec::new();
-    for lost in ["n1", "n4"] {
-        let listen = address(&cluster, 2, lost);
-        destroy(&cluster, lost[1..].parse().expect("its number"));
-        cluster.wait_status(2, "it is down", SOON, |s| {
-            s["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(|n| n["name"] == lost && n["up"] == false))
-        });
-        pulsar(&cluster, 2, &["node", "remove", lost]);
-        joined.push(Joined::new(&cluster, 2, lost, &listen));
-        wait_whole(&cluster, 2, 5);
+    let lost = ["n1", "n4"].map(|name| (name, address(&cluster, 2, name)));
+    destroy(&cluster, 1);
+    destroy(&cluster, 4);
+    cluster.wait_status(2, "they are down", SOON, |s| s["nodes"][0]["up"] == false && s["nodes"][3]["up"] == false);
+    for (name, _) in &lost {
+        pulsar(&cluster, 2, &["node", "remove", name]);
     }
+    let joined = lost.map(|(name, listen)| Joined::new(&cluster, 2, name, &listen));
+    wait_whole(&cluster, 2, 5);
     let files = load.stop();
     cluster.kill(&[2]);
     check(joined[1].mount.join("load"), files);
