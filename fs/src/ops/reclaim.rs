@@ -8,7 +8,7 @@
 //!
 //! Invariants:
 //! - A job stays in the queue until it is done. So if its task is cancelled half-way, others finish the job.
-//! - One job runs at a time. If more than `JOBS_MAX` jobs wait, a caller that adds one also runs one.
+//! - Jobs take turns, one at a time. If more than `JOBS_MAX` jobs wait, a caller that adds one also finishes one.
 
 use super::data::Allowed;
 use super::{FileSystem, Locks};
@@ -20,16 +20,20 @@ use crate::inode::{Body, FileKind, Ino, Inode};
 use crate::transaction::{Source, Transaction};
 use cluster::BlockNo;
 use parking_lot::Mutex;
-use sld::{Disk, DiskError, Mode};
+use sld::{Disk, DiskError, FlushTarget, Mode};
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Approximate maximum number of blocks that one operation frees.
 pub(crate) const FREE_MAX: usize = 512;
+/// Number of operations in one turn of a job.
+const TURN_OPERATIONS: usize = 8;
+/// While programs work, a pause of this many times its length follows each turn of a large file.
+const PAUSE_FACTOR: u32 = 3;
 /// Number of waiting jobs from which on a caller that adds one also runs one.
 const JOBS_MAX: usize = 1024;
 /// Maximum time that a query of the free space waits for removed files to be freed.
@@ -52,12 +56,24 @@ enum Job {
     Tail(Ino),
 }
 
+/// The result of a turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Turn {
+    /// The queue was empty.
+    Idle,
+    Finished,
+    /// This inode needs more turns.
+    Unfinished(Ino),
+}
+
 /// The queue of jobs that run in the background.
 #[derive(Debug, Default)]
 pub(crate) struct Removed {
     wanted: AtomicBool,
     jobs: Mutex<VecDeque<Job>>,
     added: Notify,
+    /// Counts the operations of programs.
+    operations: AtomicUsize,
     /// Held by the task that runs the first job.
     owner: AsyncMutex<()>,
 }
@@ -121,7 +137,7 @@ impl<D: Disk> FileSystem<D> {
     /// Frees all removed files in the queue. Returns whether there were any.
     pub async fn free_removed(&self) -> bool {
         let mut any = false;
-        while self.free_next().await {
+        while self.free_next().await != Turn::Idle {
             any = true;
         }
         any
@@ -135,27 +151,52 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
-    /// Runs the first job. Returns false if there is none.
-    async fn free_next(&self) -> bool {
-        if self.removed.jobs.lock().is_empty() {
-            return false;
+    /// Like `free_removed`, but leaves most of the time to programs that work meanwhile.
+    pub async fn free_gently(&self) {
+        loop {
+            let (began, operations) = (Instant::now(), self.removed.operations.load(Ordering::Relaxed));
+            match self.free_next().await {
+                Turn::Idle => return,
+                Turn::Finished => {}
+                Turn::Unfinished(ino) => {
+                    // Otherwise the frees would fill the write-behind, and programs would wait for room there.
+                    let _ = timeout(MOMENT, self.disk().flush_quietly(&[FlushTarget::Object(ino.object())])).await;
+                    if self.removed.operations.load(Ordering::Relaxed) != operations {
+                        tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).min(PORTION)).await;
+                    }
+                }
+            }
         }
-        let _owner = self.removed.owner.lock().await;
-        let job = self.removed.jobs.lock().front().copied();
-        if let Some(job) = job {
-            self.free(job).await;
-            self.removed.jobs.lock().pop_front();
-        }
-        true // Even if another task has done the job meanwhile.
     }
 
-    async fn free(&self, job: Job) {
+    /// Gives the first job a turn. If the job needs more, it goes to the end of the queue.
+    async fn free_next(&self) -> Turn {
+        if self.removed.jobs.lock().is_empty() {
+            return Turn::Idle;
+        }
+        let _owner = self.removed.owner.lock().await;
+        let first = self.removed.jobs.lock().front().copied();
+        // Another task may have finished the job meanwhile.
+        let Some(job @ (Job::Inode(ino) | Job::Tail(ino))) = first else { return Turn::Finished };
+        let is_finished = self.free(job, TURN_OPERATIONS).await;
+        let mut jobs = self.removed.jobs.lock();
+        jobs.pop_front();
+        if is_finished {
+            return Turn::Finished;
+        }
+        jobs.push_back(job);
+        Turn::Unfinished(ino)
+    }
+
+    /// Runs at most `operations` operations of a job. Returns false if the job needs more.
+    async fn free(&self, job: Job, operations: usize) -> bool {
         let (ino, result) = match job {
-            Job::Inode(ino) => (ino, self.reclaim(ino).await.map(|_| ())),
-            Job::Tail(ino) => (ino, self.patiently(|| self.trim(ino)).await),
+            Job::Inode(ino) => (ino, self.patiently(|| self.try_reclaim(ino, operations)).await.map(|end| end.is_some())),
+            Job::Tail(ino) => (ino, self.patiently(|| self.trim(ino, operations)).await),
         };
         match result {
-            Ok(()) | Err(FsError::Stale) => {}
+            Ok(is_finished) => return is_finished,
+            Err(FsError::Stale) => {}
             Err(error) if error.is_damage() => {
                 tracing::error!(%ino, %error, "cannot free all blocks of a removed file: they are damaged; run fsck");
             }
@@ -164,11 +205,13 @@ impl<D: Disk> FileSystem<D> {
             }
             Err(error) => tracing::warn!(%ino, %error, "the blocks of a removed or truncated file are not free yet"),
         }
+        true
     }
 
     async fn do_later(&self, job: Job) {
         if !self.removed.wanted.load(Ordering::Relaxed) {
-            return self.free(job).await;
+            self.free(job, usize::MAX).await;
+            return;
         }
         let many = {
             let mut jobs = self.removed.jobs.lock();
@@ -177,7 +220,7 @@ impl<D: Disk> FileSystem<D> {
         };
         self.removed.added.notify_one();
         if many {
-            self.free_next().await;
+            while let Turn::Unfinished(_) = self.free_next().await {}
         }
     }
 
@@ -217,6 +260,7 @@ impl<D: Disk> FileSystem<D> {
     where
         F: Future<Output = Result<T>>,
     {
+        self.removed.operations.fetch_add(1, Ordering::Relaxed);
         let (mut lost, mut replaced) = (0, true);
         loop {
             match attempt().await {
@@ -240,7 +284,7 @@ impl<D: Disk> FileSystem<D> {
     /// # Errors
     /// Those of the disk; `Corrupt`.
     pub async fn reclaim(&self, ino: Ino) -> Result<bool> {
-        self.patiently(|| self.try_reclaim(ino)).await
+        Ok(self.patiently(|| self.try_reclaim(ino, usize::MAX)).await? == Some(true))
     }
 
     /// Runs a job, and runs it again if the node was cut off, or a part of the file system is out of reach.
@@ -258,20 +302,21 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
-    async fn try_reclaim(&self, ino: Ino) -> Result<bool> {
+    /// Like `reclaim`, but returns `None` if `operations` operations were not enough.
+    async fn try_reclaim(&self, ino: Ino, mut operations: usize) -> Result<Option<bool>> {
         let mut locks = Locks::new([(ino.object(), Mode::Exclusive)]);
-        loop {
+        while operations > 0 {
             let mut work = self.begin(&mut locks).await?;
             match work.load(ino).await {
                 Ok(inode) if inode.is_orphan() => {}
-                Ok(_) | Err(FsError::Stale) => return Ok(false),
+                Ok(_) | Err(FsError::Stale) => return Ok(Some(false)),
                 Err(error) => return Err(error),
             }
             if self.is_open(ino) {
-                return Ok(false);
+                return Ok(Some(false));
             }
             match self.disk().open_elsewhere(ino.object()) {
-                Some(true) => return Ok(false),
+                Some(true) => return Ok(Some(false)),
                 Some(false) => {}
                 None => {
                     drop(work);
@@ -284,7 +329,7 @@ impl<D: Disk> FileSystem<D> {
                     Some(true) => {}
                     Some(false) => {
                         tracing::error!(%ino, "a removed directory still contains names; the collector keeps it");
-                        return Ok(false);
+                        return Ok(Some(false));
                     }
                     None => {
                         locks.need(work.needs);
@@ -294,7 +339,7 @@ impl<D: Disk> FileSystem<D> {
             }
             if work.free_small(ino, &[]).await? {
                 work.commit()?;
-                return Ok(true);
+                return Ok(Some(true));
             }
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
             if inode.kind() == FileKind::File && matches!(inode.body, Body::Tree(_)) {
@@ -311,7 +356,9 @@ impl<D: Disk> FileSystem<D> {
             }
             work.commit()?;
             locks = Locks::new([(ino.object(), Mode::Exclusive)]);
+            operations -= 1;
         }
+        Ok(None)
     }
 }
 

@@ -305,3 +305,19 @@ async fn eexist_comes_before_enoent() {
     assert_eq!(f.fs.link(gone, f.fs.root(), b"b").await, Err(FsError::Exists));
     assert_eq!(f.fs.link(gone, f.fs.root(), b"c").await, Err(FsError::NotFound));
 }
+
+#[tokio::test]
+async fn small_removals_overtake_large_ones() {
+    let f = fixture(&[16_384]).await;
+    f.fs.free_in_background();
+    let (large, small) = (f.file(b"large").await, f.file(b"small").await);
+    for (name, ino, blocks) in [(b"large", large, 10_000), (b"small", small, 600)] {
+        f.fs.allocate(ino, Allocate::Reserve, 0, blocks * BLOCK_SIZE as u64, false).await.unwrap();
+        f.unlink(name).await;
+    }
+    f.disk.record();
+    f.fs.free_gently().await;
+    let writes = f.disk.recorded().into_iter().flat_map(|operation| operation.writes);
+    let freed = writes.filter(|write| write.content == sld::Content::Free).map(|write| Ino(write.block.pack()));
+    assert_eq!(freed.filter(|ino| [large, small].contains(ino)).collect::<Vec<_>>(), [small, large]);
+}

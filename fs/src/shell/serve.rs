@@ -242,7 +242,7 @@ async fn tend<D: Disk>(fs: Weak<FileSystem<D>>, mounts: Weak<Mounts>, mut stop: 
 /// Frees large removed files in the background.
 async fn free<D: Disk>(fs: Arc<FileSystem<D>>, mut stop: watch::Receiver<bool>) {
     loop {
-        fs.free_removed().await;
+        fs.free_gently().await;
         tokio::select! {
             biased;
             _ = stop.wait_for(|stopped| *stopped) => return,

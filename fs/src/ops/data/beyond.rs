@@ -95,20 +95,22 @@ impl<D: Disk> FileSystem<D> {
         removed.free(tx, inode, written);
     }
 
-    /// Completes truncations: removes old blocks beyond the end of the file, some per operation.
-    pub(crate) async fn trim(&self, ino: Ino) -> Result<()> {
-        loop {
+    /// Completes truncations: removes old blocks beyond the end of the file, some per operation. Returns false if `operations`
+    /// operations were not enough.
+    pub(crate) async fn trim(&self, ino: Ino, operations: usize) -> Result<bool> {
+        for _ in 0..operations {
             self.disk().admit().await?;
             let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
             let mut inode = self.load(Source::disk(self.disk()), ino).await?;
             if inode.flags & RESIDUE == 0 {
-                return Ok(());
+                return Ok(true);
             }
             let mut tx = self.transaction();
             let from = blocks_of(inode.size);
             self.cut(&mut tx, &mut inode, from, u64::MAX).await?;
             tx.commit()?;
         }
+        Ok(false)
     }
 
     /// Prepares a file for a write up to the byte `end`, so that nothing beyond its present end will show.
@@ -133,7 +135,7 @@ impl<D: Disk> FileSystem<D> {
 
     /// Prepares a file to grow up to the byte `end`, so that nothing beyond its present end will show.
     pub(super) async fn hide(&self, ino: Ino, end: u64) -> Result<()> {
-        self.trim(ino).await?;
+        self.trim(ino, usize::MAX).await?;
         let mut from = 0;
         loop {
             self.disk().admit().await?;
