@@ -631,3 +631,20 @@ async fn appends_make_one_extent() {
         assert_eq!(pieces(&f, ino).await, 1);
     }
 }
+
+#[tokio::test]
+async fn only_times_overtake_overwritten_data() {
+    let f = fixture(&[256, 256, 256]).await;
+    let ino = f.file(b"large").await;
+    f.fs.write(ino, At::Offset(0), Payload::new(0, &vec![1; 400 * BLOCK_SIZE]), false).await.unwrap();
+    let elsewhere =
+        f.disk.image().into_iter().find(|(block, (tag, _))| tag.kind == Kind::Data && block.mirror != ino.block().mirror);
+    let (_, (tag, _)) = elsewhere.unwrap();
+    f.disk.record();
+    f.fs.write(ino, At::Offset(tag.offset * BS), Payload::new(0, &[2; BLOCK_SIZE]), false).await.unwrap();
+    f.chmod(ino, 0o600).await;
+    let graph = Graph::new(&f.disk.recorded());
+    let [data, times, mode] = [0, 1, 2];
+    assert_eq!(graph.versions.len(), 3);
+    assert!(!graph.closure([times]).contains(&data) && graph.closure([mode]).contains(&data));
+}
