@@ -276,7 +276,7 @@ pub enum Command {
         /// The disk.
         disk: DiskId,
     },
-    /// Makes a file system in the free space of the disks. This lays out its mirrors, deterministically.
+    /// Creates a file system in the free space of the disks. This lays out its mirrors, deterministically.
     FsCreate {
         /// Its name, which must be free.
         name: String,
@@ -435,9 +435,9 @@ pub enum Command {
 pub enum Applied {
     /// Done, or there was nothing to do.
     Ok,
-    /// A node id was given out.
+    /// The cluster assigned a node id.
     Node(NodeId),
-    /// A disk id was given out.
+    /// The cluster assigned a disk id.
     Disk(DiskId),
     /// A file system was made.
     Fs(FsId),

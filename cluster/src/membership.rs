@@ -750,7 +750,7 @@ impl Membership {
         }
     }
 
-    /// Declares all nodes dead whose lease or process has certainly ended, in one command.
+    /// Declares a node dead once its lease or process has certainly ended. One command covers all such nodes.
     fn declare(&mut self, now: Instant, out: &mut Vec<Output>) {
         let timing = self.timing;
         let Some(unbound) = self.lead.as_ref().map(|lead| self.unbound(lead)) else { return };

@@ -274,7 +274,7 @@ impl RaftCore {
     pub fn step(&mut self, from: NodeId, bytes: &[u8]) {
         let message = match Message::parse_from_bytes(bytes) {
             Ok(message) => message,
-            Err(e) => return tracing::warn!("{from} sent a raft message that cannot be read: {e}"),
+            Err(e) => return tracing::warn!("{from} sent a malformed raft message: {e}"),
         };
         if node(message.from) != from || node(message.to) != node(self.raw.raft.id) {
             return tracing::warn!("{from} sent a raft message from {} to {}", message.from, message.to);
@@ -292,7 +292,7 @@ impl RaftCore {
             );
         }
         if let Err(e) = self.raw.step(message) {
-            tracing::debug!("raft message of {from} not used: {e}");
+            tracing::debug!("ignored a raft message from {from}: {e}");
         }
         if self.raw.raft.leader_id != raft::INVALID_ID {
             self.hurried = 0;
@@ -324,7 +324,7 @@ impl RaftCore {
         }
         let cs = raft.prs().conf().to_conf_state();
         if let Some(successor) = self.successor().filter(|_| cs.voters_outgoing.is_empty()) {
-            tracing::debug!("this node is to vote no longer, and hands the lead to {}", node(successor));
+            tracing::debug!("this node is losing its vote, and transfers leadership to {}", node(successor));
             return self.raw.transfer_leader(successor);
         }
         let Some(change) = next_change(&cs, &self.machine.config, raft.id) else { return };
@@ -335,7 +335,7 @@ impl RaftCore {
             return;
         }
         if let Err(e) = self.raw.propose_conf_change(Vec::new(), change) {
-            tracing::debug!("change of the voters not proposed: {e}");
+            tracing::debug!("cannot propose a voter change: {e}");
         }
     }
 

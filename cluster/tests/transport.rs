@@ -114,7 +114,7 @@ async fn messages_arrive_in_order_with_their_parts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_ends_its_sessions() {
+async fn peers_notice_a_transport_shutdown() {
     let mut a = start(1).await;
     let mut b = start(2).await;
     introduce(&[&a, &b]);

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn mode_and_default_list_limit_new_files() {
+    fn mode_and_default_acl_limit_new_files() {
         let list = Acl::decode(&acl(FULL)).unwrap().unwrap();
         let (mode, inherited) = list.inherit(0o100_666);
         assert_eq!(mode, 0o100_664);

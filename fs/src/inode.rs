@@ -148,7 +148,7 @@ pub enum Body {
 pub struct Inode {
     /// Inode number.
     pub ino: Ino,
-    /// Differs for each use of the block as an inode.
+    /// Changes each time the block is reused for an inode.
     pub generation: u64,
     /// File type and permissions, as in `st_mode`.
     pub mode: u32,

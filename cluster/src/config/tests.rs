@@ -106,7 +106,7 @@ fn member_changes_begin_epochs() {
 }
 
 #[test]
-fn three_nodes_two_copies_are_balanced() {
+fn two_copies_balance_across_three_nodes() {
     let mut config = cluster(3, 80);
     let fs = create(&mut config, "home", 2, None);
     let info = &config.filesystems[&fs];

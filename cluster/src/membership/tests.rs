@@ -102,7 +102,7 @@ impl Leader {
 }
 
 #[test]
-fn leases_end_with_the_majoritys_support() {
+fn leases_end_without_a_majority() {
     let mut leader = Leader::new(5, true);
     assert_eq!(leader.beat(100, 2, 5, None), Duration::ZERO, "no majority yet");
     assert_eq!(leader.beat(120, 3, 5, None), Duration::ZERO);

@@ -318,7 +318,7 @@ impl Shared {
 
     fn to_raft(&self, input: ToRaft) {
         if self.raft.try_send(input).is_err() {
-            tracing::debug!("the agreement's queue is full; an input is dropped");
+            tracing::debug!("the consensus queue is full; dropped an input");
         }
     }
 
@@ -456,7 +456,7 @@ fn decode<T: DeserializeOwned>(from: Peer, message: &Message) -> Option<T> {
     match postcard::from_bytes(&message.head) {
         Ok(wire) => Some(wire),
         Err(e) => {
-            tracing::warn!("{} sent a message that cannot be read: {e}", from.node);
+            tracing::warn!("{} sent a malformed message: {e}", from.node);
             None
         }
     }

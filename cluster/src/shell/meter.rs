@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_duration_ends_within_its_range() {
+    fn every_duration_falls_in_its_bucket() {
         for micros in (0..5000).chain([65_535, 65_536, 1_000_000, 60_000_000]) {
             let i = range(Duration::from_micros(micros));
             let (from, to) = (if i == 0 { 1.0 } else { end(i - 1) }, end(i));

@@ -44,7 +44,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoreError> {
 }
 
 impl RedbStore {
-    /// Opens the file, or creates it. Blocks.
+    /// Opens the file, or creates it. This call blocks.
     ///
     /// # Errors
     /// If it cannot be read, is damaged, of another version, or open in another process.

@@ -78,7 +78,7 @@ impl PatientFile {
         let file = PatientFile { file: FileBackend::new(file)?, space, unsynced: Mutex::default(), room };
         // Files of older versions have holes, so their space is reserved here.
         if let Err(error) = file.reserve(file.file.len()?) {
-            tracing::debug!("the space of the store is not reserved: {error}");
+            tracing::debug!("cannot reserve space for the store: {error}");
         }
         Ok(file)
     }

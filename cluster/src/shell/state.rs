@@ -299,9 +299,9 @@ fn read_identity(path: &Path) -> Result<Identity, StateError> {
     Ok(identity)
 }
 
-/// Makes a cluster with this machine as its first node: its keys, the first configuration, and a join token that is valid for
-/// [`TOKEN_LIFETIME`]. `addr` is the `host:port` at which other nodes reach this one. The timing holds for the whole
-/// cluster and never changes; joining nodes get it from the cluster. Blocks.
+/// Creates a cluster with this machine as its first node: its keys, the first configuration, and a join token that is valid for
+/// [`TOKEN_LIFETIME`]. `addr` is the `host:port` at which other nodes reach this one. The timing applies to the whole
+/// cluster and never changes; joining nodes get it from the cluster. This call blocks.
 ///
 /// # Errors
 /// If the directory holds a node already or cannot be written, or a name is not valid.

@@ -142,7 +142,7 @@ impl<D: Disk> FileSystem<D> {
         if admitted && let Some(_tokens) = self.disk().try_acquire(&[(ino.object(), Mode::Exclusive)]) {
             match self.set_access_time(access).await {
                 Ok(_) | Err(FsError::Stale) => {}
-                Err(error) => tracing::debug!(%ino, %error, "an access time is not set"),
+                Err(error) => tracing::debug!(%ino, %error, "cannot update an access time"),
             }
             return;
         }
@@ -161,7 +161,7 @@ impl<D: Disk> FileSystem<D> {
             match self.set_due(access).await {
                 Ok(true) => changed.push(ino),
                 Ok(false) | Err(FsError::Stale) => {}
-                Err(error) => tracing::debug!(%ino, %error, "an access time is not set"),
+                Err(error) => tracing::debug!(%ino, %error, "cannot update an access time"),
             }
         }
         changed
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn shared_reads_set_their_time_later() {
+    async fn shared_reads_defer_the_atime_update() {
         let f = fixture(&[1000]).await;
         let file = f.file(b"f").await;
         f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false).await.unwrap();

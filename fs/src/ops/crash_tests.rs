@@ -199,7 +199,7 @@ async fn perform(fs: &FileSystem<MemoryDisk>, dirs: &[Ino], dir2: &mut Dir2, nam
     Some(Done { op, created, slots: slots.into_iter().collect(), inodes, within })
 }
 
-/// Returns the names that a mounted state shows, after checking that listings and lookups agree.
+/// Returns the names that are visible in a mounted crash state, after checking that listings and lookups agree.
 async fn visible(fs: &FileSystem<MemoryDisk>, dirs: &[Ino], dir2: Dir2, context: &dyn Fn() -> String) -> Names {
     let mut names = Names::new();
     let mut counts: BTreeMap<Ino, (u32, u32)> = BTreeMap::new();
@@ -487,7 +487,7 @@ async fn known_counterexamples_never_happen() {
     }
 }
 
-/// Two directories with different parents change places. In every crash state, both names are old or both are new. `..`,
+/// A rename swaps two directories with different parents. In every crash state, both names are old or both are new. `..`,
 /// the contents of the directories and later operations agree with the names.
 #[tokio::test]
 async fn crashes_never_split_an_exchange() {

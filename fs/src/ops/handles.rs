@@ -211,7 +211,7 @@ impl<D: Disk> FileSystem<D> {
     /// Called when the kernel forgets an inode. Nothing is kept for it, so there is nothing to do.
     pub fn forget(&self, _ino: Ino, _lookups: u64) {}
 
-    /// Makes a file durable: its data and attributes, and the entries of its names (rule 13).
+    /// Makes a file durable: its data and attributes, and the entries of its names (rule 13 in `ops/mod.rs`).
     ///
     /// # Errors
     /// `Disk(Lost)`, once, if any of it was lost; those of the disk.

@@ -298,7 +298,7 @@ impl<D: Disk> FileSystem<D> {
         self.load(Source::disk(&self.disk), ino).await
     }
 
-    /// Returns a generation for a new inode. It is greater than all that this node has given out. It is also close to the
+    /// Returns a generation for a new inode. It is greater than any that this node has assigned. It is also close to the
     /// time in nanoseconds, so that it differs from those that other nodes gave to the same block before.
     pub(crate) fn next_generation(&self) -> u64 {
         let now = self.now().as_nanos().max(1);

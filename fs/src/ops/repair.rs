@@ -178,7 +178,7 @@ impl<D: Disk> FileSystem<D> {
                 Ok(true) => restored += 1,
                 Ok(false) | Err(FsError::Stale) => {}
                 Err(error) if !error.is_damage() => return Err(error),
-                Err(error) => tracing::warn!(%ino, %error, "a name cannot be restored"),
+                Err(error) => tracing::warn!(%ino, %error, "cannot restore a name"),
             }
         }
         // The flag may go only once the names are safe.

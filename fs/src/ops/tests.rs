@@ -464,7 +464,7 @@ fn acl(owner: u16, named: u16, group: u16, mask: u16, other: u16) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn lists_and_modes_follow_each_other() {
+async fn acl_and_mode_stay_in_sync() {
     use crate::acl::{ACCESS, DEFAULT};
     use crate::ops::xattr::SetMode::Any;
     let fs = fresh(&[4096]).await;
@@ -492,7 +492,7 @@ async fn lists_and_modes_follow_each_other() {
 }
 
 #[tokio::test]
-async fn new_files_inherit_the_default_list() {
+async fn new_files_inherit_the_default_acl() {
     use crate::acl::{ACCESS, DEFAULT};
     use crate::ops::xattr::SetMode::Any;
     let fs = fresh(&[4096]).await;
@@ -529,7 +529,7 @@ async fn new_files_inherit_the_default_list() {
 
 /// ext4 does the same. On XFS a whiteout inherits nothing.
 #[tokio::test]
-async fn a_whiteout_inherits_the_default_list() {
+async fn a_whiteout_inherits_the_default_acl() {
     use crate::acl::{ACCESS, DEFAULT};
     use crate::ops::xattr::SetMode::Any;
     let fs = fresh(&[4096]).await;

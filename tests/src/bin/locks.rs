@@ -380,7 +380,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Checks circles of waiters for locks of open files, over two files. Nothing breaks these circles.
+    /// Checks cycles of waiters for locks of open files, over two files. Nothing breaks these cycles.
     fn circles(&self) -> Checked {
         for (near, far) in self.pairs() {
             for kind in ["flock", "ofd"] {
@@ -411,7 +411,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Checks that circles of `fcntl` waiters are broken, over one file and over several.
+    /// Checks that cycles of `fcntl` waiters are broken, over one file and over several.
     fn deadlocks(&self) -> Checked {
         let (f, g) = (self.file(), self.file());
         for (near, far) in self.pairs() {

@@ -169,7 +169,7 @@ fn locker(file: &Path) -> Worker {
 }
 
 /// semantics.md: "`flock` and `fcntl` locks exclude programs on all nodes, and end with their process or their node."
-/// semantics.md: "`F_SETLKW` returns `EDEADLK` to one process of a circle, also across nodes."
+/// semantics.md: "`F_SETLKW` returns `EDEADLK` to one process in a deadlock, even across nodes."
 /// semantics.md: "A signal ends a wait with `EINTR`, even with `SA_RESTART`."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]

@@ -100,7 +100,7 @@ fn remounts_change_options_and_survive_restarts() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn names_moved_by_others_are_gone() {
+fn remote_renames_invalidate_old_names() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (here, there) = (cluster.mount(1), cluster.mount(2));
     for turn in 0..10 {

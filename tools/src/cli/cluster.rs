@@ -30,7 +30,7 @@ const DISKS_POLL: Duration = Duration::from_millis(50);
 pub(super) struct DiskArg {
     /// The device or file.
     pub path: PathBuf,
-    /// The size of the file, if it is to be made.
+    /// The size of the file, if the command must create it.
     pub size: Option<Size>,
 }
 

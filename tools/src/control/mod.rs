@@ -129,7 +129,7 @@ pub enum Request {
         /// Only report the new size.
         dry_run: bool,
     },
-    /// Make a file system.
+    /// Create a file system.
     Mkfs {
         /// Its name.
         name: String,

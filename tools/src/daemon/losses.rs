@@ -38,7 +38,7 @@ pub(super) fn tell(node: &Weak<Node>, fs: &Weak<PulsarFs>, name: &str, files: Ve
     node.spawn(async move { tell_names(&events, &fs, &name, &files, PATH_TIME_MAX).await });
 }
 
-/// The data that programs have written to the open file systems of this node. Used while the daemon ends.
+/// The data that programs have written to the open file systems of this node. Used during shutdown.
 pub(super) struct Written {
     cluster: Arc<dyn Cluster>,
     filesystems: Vec<(String, Arc<PulsarFs>)>,

@@ -102,7 +102,7 @@ fn consequences(before: &Config, after: &Config) -> Vec<String> {
 
 impl Service {
     /// Tries a command on a copy of the configuration, reports the consequences, and proposes it to the cluster. Returns the
-    /// copies that are made anew, or `None` after a dry run.
+    /// copies to rebuild, or `None` after a dry run.
     async fn change(&self, command: Command, how: How, answers: &mpsc::Sender<Answer>) -> Outcome<Option<BTreeSet<Copy>>> {
         let before = self.node.config();
         let mut after = Config::clone(&before);

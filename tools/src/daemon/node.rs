@@ -415,7 +415,7 @@ impl Node {
         Ok(())
     }
 
-    /// Makes a file system. If an earlier mkfs was interrupted, completes it.
+    /// Creates a file system. If an earlier mkfs was interrupted, completes it.
     ///
     /// # Errors
     /// If the cluster refuses: the name is taken, or there is too little space, or too few nodes have disks.

@@ -111,7 +111,7 @@ impl<'a> Making<'a> {
         Ok(())
     }
 
-    /// Makes a cluster with this node as its first one. Returns a join token.
+    /// Creates a cluster with this node as its first one. Returns a join token.
     ///
     /// # Errors
     /// If a name is not valid, or something cannot be written.

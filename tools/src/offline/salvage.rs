@@ -1,5 +1,5 @@
 //! `pulsar salvage`: copies the files out of the disks of a stopped or lost cluster. It needs no daemon, no keys and no majority,
-//! and it goes on where something is damaged.
+//! and it continues past damage.
 //!
 //! First it copies what can be reached from the root. Then it looks for inodes that no directory leads to any more, because
 //! a directory is damaged. These still know their directories, and mostly their names.

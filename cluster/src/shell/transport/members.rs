@@ -100,7 +100,7 @@ impl Shared {
             return false;
         }
         let mut verdict = if node == shared.me || !tls::is_certificate_of(certificate, node, &shared.cluster) {
-            Err((NOT_THAT_NODE, "the certificate is not of that node"))
+            Err((NOT_THAT_NODE, "the certificate does not belong to that node"))
         } else {
             shared.judge(node, certificate)
         };

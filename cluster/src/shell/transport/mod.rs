@@ -247,7 +247,7 @@ impl Transport for QuicTransport {
         if let Some(peer) = self.shared.peers.read().get(&to) {
             link::of(&peer.links, service).push(message);
         } else {
-            tracing::debug!(peer = %to, ?service, "a message for a node whose address is not known is dropped");
+            tracing::debug!(peer = %to, ?service, "dropped a message for a node with no known address");
         }
     }
 

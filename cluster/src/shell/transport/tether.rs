@@ -35,7 +35,7 @@ pub(super) fn keep_alive(stream: &TcpStream) {
     let socket = socket2::SockRef::from(stream);
     let probes = socket2::TcpKeepalive::new().with_time(PROBE).with_interval(PROBE);
     if let Err(e) = socket.set_tcp_keepalive(&probes).and_then(|()| socket.set_tcp_user_timeout(Some(SILENCE_MAX))) {
-        tracing::debug!("a connection goes without keep-alive: {e}");
+        tracing::debug!("cannot enable keep-alive on a connection: {e}");
     }
 }
 
@@ -57,7 +57,7 @@ pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor
                 if matches!(stream.peek(&mut [0]).await, Ok(1))
                     && let Err(e) = bulk::serve(shared, acceptor, stream).await
                 {
-                    tracing::debug!(%from, "a connection for data was refused: {e}");
+                    tracing::debug!(%from, "refused a data connection: {e}");
                 }
                 drop(permit);
             });

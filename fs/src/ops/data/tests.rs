@@ -243,7 +243,7 @@ fn sparse_files_have_their_full_size() {
 }
 
 #[test]
-fn a_full_disk_refuses_and_forgets_nothing() {
+fn a_full_disk_keeps_accepted_writes() {
     run(async {
         let f = fixture(&[600]).await;
         let ino = f.file(b"a").await;

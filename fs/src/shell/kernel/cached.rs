@@ -1,8 +1,8 @@
 //! A record of what the kernel may have cached for one mount.
 //!
 //! For each inode that the kernel knows, this table records how often the kernel looked it up. It records whether the kernel may
-//! have cached attributes, and until when names, on the strength of a token. It also has the version of the data that the kernel
-//! was seen to have, and how old its pages may be.
+//! have cached attributes under a token, and when its cached names expire. It also records the last data version observed in
+//! the kernel, and how old the kernel's pages may be.
 //!
 //! Invariants:
 //! - `attributes` and `Names::sent_at` are set before a reply leaves that the kernel may cache. Only code that then invalidates

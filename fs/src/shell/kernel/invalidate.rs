@@ -108,7 +108,7 @@ impl Device {
             let count = some.len() as u64;
             let head = [if cfg!(target_endian = "big") { count << 32 } else { count }, 0];
             if let Err(error) = self.send(FUSE_NOTIFY_PRUNE, &[&head, some].concat()) {
-                tracing::debug!(%error, "the kernel cannot be made to forget inodes");
+                tracing::debug!(%error, "cannot evict inodes from the kernel's cache");
                 return false;
             }
         }
@@ -303,7 +303,7 @@ impl Invalidator {
         };
         if let Err(unseen) = looked.await {
             // The inode is gone, or the mount is, or a call that allocates or truncates the file takes seconds.
-            tracing::debug!(ino, ?unseen, "the kernel could not be made to take in an inode's owner");
+            tracing::debug!(ino, ?unseen, "cannot refresh an inode's owner in the kernel's cache");
         }
     }
 
@@ -333,11 +333,11 @@ impl Invalidator {
                 break;
             }
             if row >= SHOWN_AFTER && !for_read && row % SHOWN_AFTER == 0 && Thread(thread).stats().await {
-                tracing::debug!(ino, "a file is being changed for long; who is shown its attributes does not wait");
+                tracing::debug!(ino, "a change to a file is slow; readers of its attributes stop waiting");
                 return Err(ProbeError::Now);
             }
             if row >= ROWS_MAX && !self.cache.is_changing(ino) {
-                tracing::debug!(ino, "the kernel did not take in the attributes that it asked for");
+                tracing::debug!(ino, "the kernel did not cache the attributes that it requested");
                 return Err(ProbeError::Now);
             }
             tokio::time::sleep(ASK_AGAIN).await;

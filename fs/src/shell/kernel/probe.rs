@@ -27,7 +27,7 @@ use std::sync::OnceLock;
 /// Why the kernel cannot be asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeError {
-    /// Not now: the attempt failed, or the mount is only just being made.
+    /// A temporary error: the attempt failed, or the mount is still starting.
     Now,
     /// Never: the mount is not visible from here, or this process may not ask.
     Ever,
@@ -74,7 +74,7 @@ impl Probe {
     /// Makes the kernel ask us for an inode's attributes, on this thread. Returns them, and what the kernel has cached then.
     ///
     /// # Errors
-    /// See [`ProbeError`]; also if the inode is gone.
+    /// See [`ProbeError`]. A missing inode is an error as well.
     pub(crate) fn ask(&self, ino: u64, generation: u64) -> Result<Comparison, ProbeError> {
         let ask = || {
             let directory = self.directory.as_ref().ok_or(Errno::ENOTSUP)?;

@@ -46,7 +46,7 @@ fn lower(directory: &Path) -> io::Result<bool> {
     match put(MoveMountFlags::MOVE_MOUNT_BENEATH) {
         Ok(()) => unmount(directory, Unmount::Abort).map(|()| true),
         Err(error) => {
-            tracing::debug!(%error, "the kernel moves no mount beneath another one");
+            tracing::debug!(%error, "the kernel cannot move a mount beneath another");
             put(MoveMountFlags::empty())?;
             Ok(false)
         }

@@ -7,9 +7,9 @@
 //! So look-ups by threads in such a call get special care. If a look-up finds an inode that the kernel has just got under another
 //! name, the reply is `ESTALE`. The kernel then starts the call again, and looks up every name without its cache.
 //!
-//! In this second turn the kernel looks up the first name before the second. If neither that nor any other look-up found the
+//! In this retry the kernel looks up the first name before the second. If neither that nor any other look-up found the
 //! inode, the second name gets a normal reply. If one of them did, other nodes are moving the inode back and forth. Then the
-//! second name is looked up again until that is over, for a while. (In the first turn the kernel may look up the second name
+//! second name is looked up again until that is over, for a while. (On the first try the kernel may look up the second name
 //! twice in a row, if it had something else cached under that name.)
 //!
 //! Invariants:
@@ -39,7 +39,7 @@ use tokio::time::Instant;
 /// The most threads that are remembered because they must start their rename again, and for how long.
 const MARKS_MAX: usize = 64;
 const MARK_LASTS: Duration = Duration::from_secs(5);
-/// How often in a row the kernel looks up a name in one turn, at most.
+/// How often in a row the kernel looks up a name in one attempt, at most.
 const IN_A_ROW_MAX: u32 = 2;
 /// The most levels of a moved directory's tree that the kernel is made to forget.
 const LEVELS_MAX: usize = 16;

@@ -3,8 +3,8 @@
 //! The first reply is `ESTALE`. The kernel then starts the call again, and looks up every name without its cache. It does so only
 //! once. If the call is too late again, it gets `ENOENT`, as on a local file system. No program expects `ESTALE`.
 //!
-//! A thread's next call can also be taken for the second turn. `ENOENT` is true for that call, too: when it came, or since then,
-//! there was nothing.
+//! A thread's next call can be mistaken for the retry. `ENOENT` is still correct: the name was missing at some moment
+//! during that call.
 //!
 //! Excludes: operations on open files, calls by file handle, and threads of the kernel. They get `ESTALE` each time.
 
@@ -106,7 +106,7 @@ impl<D: Disk> Context<D> {
         }
     }
 
-    /// Opens a file that a call has found. In the second turn it still exists (`find`). So only a call that refers to a file by its
+    /// Opens a file that a call has found. In the retry it still exists (`find`). So only a call that refers to a file by its
     /// handle gets a second `ESTALE`. File servers rely on that.
     pub(crate) async fn open_found(&self, thread: u32, ino: Ino, flags: OpenFlags) -> Result<Attributes, FsError> {
         let opened = self.fs.open(ino, flags).await.map_err(|error| self.vanished.note(thread, error))?;
@@ -132,7 +132,7 @@ impl<D: Disk> Context<D> {
             if turn == 0 && !self.vanished.is_second(caller.pid) {
                 return Err(FsError::Stale);
             }
-            // Since the first turn, others have removed the file and made it again. Nothing signals that the name is free.
+            // Since the first attempt, other nodes have removed and recreated the file. Nothing signals that the name is free.
             tokio::time::sleep(PAUSE).await;
         }
         Err(FsError::Stale)
