@@ -6,7 +6,7 @@ use std::fmt;
 /// Bytes in a block, the unit of storage, caching and checksums.
 pub const BLOCK_SIZE: usize = 4096;
 /// The size of a mirror is a multiple of this: 64 MiB, the unit in which nodes lease space.
-pub(crate) const REGION_BLOCKS: u32 = 16_384;
+pub const REGION_BLOCKS: u32 = 16_384;
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal) => {

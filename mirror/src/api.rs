@@ -5,8 +5,7 @@ use cluster::{BlockNo, BoxFuture, MirrorId};
 use serde::{Deserialize, Serialize};
 use std::io;
 
-/// Blocks in a region, the unit in which free space is leased to nodes: 64 MiB. A mirror's size is a multiple of it.
-pub const REGION_BLOCKS: u32 = 16_384;
+pub use cluster::ids::REGION_BLOCKS;
 
 /// The version of a block. Versions of one block grow. The high 24 bits are the epoch of the write. The low bits are a
 /// counter that orders the writes of successive holders of the block's token. It is Lamport's logical clock, and every
