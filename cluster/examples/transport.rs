@@ -1,4 +1,4 @@
-//! Measures the transport by itself: bulk MB/s one way, and 4 KiB requests answered per second, over loopback.
+//! Measures the transport in isolation: bulk MB/s one way, and 4 KiB requests answered per second, over loopback.
 //!
 //! `cargo run --release -p pulsar-cluster --example transport [SECONDS]`
 

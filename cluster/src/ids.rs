@@ -26,7 +26,7 @@ id!(
     /// A member of the cluster: 1, 2, 3 … in order of joining.
     NodeId(u32), "n");
 id!(
-    /// A disk that a node gives to the cluster.
+    /// A disk that a node contributes to the cluster.
     DiskId(u32), "d");
 id!(
     /// A mirror: `copies` equal areas on disks of different nodes. The first one is 1.
@@ -60,7 +60,7 @@ pub struct BlockNo {
 }
 
 impl BlockNo {
-    /// A block's address from its parts.
+    /// Builds a block's address from its parts.
     #[must_use]
     pub const fn new(mirror: MirrorId, index: u32) -> Self {
         BlockNo { mirror, index }
@@ -73,7 +73,7 @@ impl BlockNo {
         ((self.mirror.0 as u64) << 32) | self.index as u64
     }
 
-    /// The reverse of [`BlockNo::pack`].
+    /// The inverse of [`BlockNo::pack`].
     #[must_use]
     pub const fn unpack(packed: u64) -> Self {
         BlockNo { mirror: MirrorId((packed >> 32) as u32), index: packed as u32 }

@@ -1,5 +1,5 @@
-//! Places the mirrors of a new file system. It cuts the free space of disks into equal slots, and joins slots of different
-//! nodes to mirrors.
+//! Places the mirrors of a new file system. It cuts the free space of disks into equal slots, and combines slots of different
+//! nodes into mirrors.
 //!
 //! Invariants: the layout is deterministic. The areas of a mirror are on disks of different nodes, all of which are up. Areas
 //! never overlap.
@@ -25,7 +25,7 @@ pub(crate) struct Planned {
     pub(crate) areas: Vec<(DiskId, u32)>,
 }
 
-/// A contiguous piece of free space on a disk.
+/// A contiguous extent of free space on a disk.
 #[derive(Clone, Debug)]
 pub(crate) struct Free {
     pub(crate) disk: DiskId,
@@ -84,7 +84,7 @@ pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<V
     Ok(mirrors.into_iter().map(|on| Planned { blocks: slot_blocks, areas: on.into_iter().map(&mut place).collect() }).collect())
 }
 
-/// The end of a refusal for lack of space, if more space will soon be free.
+/// The suffix for an out-of-space message, if more space will soon be free.
 pub(crate) fn clearing(config: &Config) -> String {
     let areas = config.disks.iter().filter(|(id, _)| config.serves(**id)).flat_map(|(_, disk)| &disk.waste);
     match areas.map(|area| u64::from(area.blocks) / 256).sum::<u64>() {
@@ -93,7 +93,7 @@ pub(crate) fn clearing(config: &Config) -> String {
     }
 }
 
-/// The free pieces of each usable disk. The last piece of a disk is listed even if it is empty.
+/// The free extents of each usable disk. The last extent of a disk is listed even if it is empty.
 pub(crate) fn free_space(config: &Config) -> Vec<Free> {
     free_space_on(config, |disk| config.serves(disk) && config.stays(disk))
 }
@@ -144,7 +144,7 @@ fn candidates(free: &[Free], copies: usize, wanted: Option<u64>) -> Vec<u64> {
     sizes
 }
 
-/// Joins slots of different nodes. Takes them from the nodes with the most slots left, which leaves the fewest unused. Among
+/// Combines slots of different nodes. Takes them from the nodes with the most slots left, which leaves the fewest unused. Among
 /// equals, it prefers nodes that share the fewest mirrors. Returns indices into `free`.
 fn join(free: &[Free], copies: usize, slot: u64, limit: u64) -> Vec<Vec<usize>> {
     let mut left: Vec<u64> = free.iter().map(|f| f.regions / slot).collect();

@@ -13,22 +13,22 @@ use crate::ids::{Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most replies stored for one node.
+/// The maximum number of replies stored for one node.
 pub const ANSWERS_MAX: usize = 256;
-/// The most requests that a node may have in flight.
+/// The maximum number of requests that a node may have in flight.
 pub const REQUESTS_MAX: usize = 64;
 const _: () = assert!(REQUESTS_MAX < ANSWERS_MAX, "an answer must not be dropped before its request is done");
 
 /// A command with the data that identifies the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The node that sent it.
+    /// The node that sent the request.
     pub origin: NodeId,
-    /// Identifies a start of the node's daemon. It stays the same when the cluster readmits the node without a restart.
+    /// Identifies one run of the node's daemon. It stays the same when the cluster readmits the node without a restart.
     pub life: Incarnation,
-    /// Counts the requests of this start, from 1.
+    /// The request's sequence number within this run, starting at 1.
     pub number: u64,
-    /// All requests of this start up to this number were answered or abandoned.
+    /// All requests of this run up to this number were answered or abandoned.
     pub done: u64,
     /// The command to apply.
     pub command: Command,
@@ -37,7 +37,7 @@ pub struct Request {
 /// The replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// The configuration.
+    /// The configuration after the last applied request.
     pub config: Config,
     answers: BTreeMap<NodeId, Answers>,
 }
@@ -116,8 +116,8 @@ mod tests {
         assert_eq!(machine.apply(&request(1, 1, 0, "a")), first, "the same answer again");
         assert_eq!(machine.apply(&request(1, 2, 1, "b")), Some(Applied::Node(NodeId(2))));
         assert_eq!(machine.apply(&request(1, 1, 0, "a")), None, "confirmed, so forgotten");
-        assert_eq!(machine.apply(&request(2, 1, 0, "c")), Some(Applied::Node(NodeId(3))), "a new life");
-        assert_eq!(machine.apply(&request(1, 3, 0, "d")), None, "an old life");
+        assert_eq!(machine.apply(&request(2, 1, 0, "c")), Some(Applied::Node(NodeId(3))), "a new incarnation");
+        assert_eq!(machine.apply(&request(1, 3, 0, "d")), None, "an old incarnation");
         assert_eq!(machine.config.nodes.len(), 3);
     }
 

@@ -5,7 +5,7 @@
 //! so with a command, so all members agree on it before it takes effect.
 //!
 //! Invariants:
-//! - When a silent node is declared dead, its lease has ended on every clock:
+//! - When a silent node is declared dead, its lease has expired on every clock:
 //!   - A lease granted for a heartbeat ends at most `lease` after the node *sent* that heartbeat. The leader declares a
 //!     silent node dead only when more than `lease` has passed since it *received* the last one.
 //!   - A lease also ends at most `lease` after the last time at which a majority of the voters supported the leader. A voter
@@ -13,14 +13,14 @@
 //!     and before it supported any later leader. So every later leader is elected after the stamp.
 //!   - A new leader waits for more than `lease` before it declares a silent node dead. It counts from its election, or from
 //!     an earlier moment after which no earlier leader can have had the support of a majority.
-//!   - A leader grants leases only after it has applied an entry of its own term. Before that, an earlier leader's
-//!     declaration may still be on its way. It grants none to a node that it has begun to declare dead.
-//! - A node whose process has certainly ended holds no lease. The leader declares it dead at once, but only that incarnation.
+//!   - A leader grants leases only after it has applied an entry of its own term. Before that, an earlier leader's declaration
+//!     may still be in flight. It grants none to a node that it has begun to declare dead.
+//! - A node whose process has definitely exited holds no lease. The leader declares it dead at once, but only that incarnation.
 //! - A node holds a lease only for the incarnation that is up in the configuration.
 //! - A layer is reported as recovered only when every node that is up in the epoch has reported it, in that epoch and
 //!   incarnation.
 //!
-//! The clocks of nodes may differ by any amount. Their speeds may differ by as much as `dead - lease` allows.
+//! The clocks of nodes may differ by any amount. Their rates may differ by as much as `dead - lease` allows.
 //!
 //! Excludes: how members agree on commands (`raft`), and what the layers do to recover.
 
@@ -35,8 +35,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The cluster's times. They are chosen when the cluster is created, and are the same on all nodes. If one node's `lease`
-/// were longer than another's `dead`, a node could use its lease after it was declared dead.
+/// The cluster's timeouts and intervals. They are chosen when the cluster is created, and are the same on all nodes. If one
+/// node's `lease` were longer than another's `dead`, a node could use its lease after it was declared dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
     /// The interval between a node's heartbeats.
@@ -74,7 +74,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// For tests and clusters on one machine. Silence is noticed after 1.2 s.
+    /// For tests and clusters on one machine. The cluster detects a silent node after 1.2 s.
     #[must_use]
     pub fn quick() -> Self {
         Timing {
@@ -89,7 +89,7 @@ impl Timing {
         }
     }
 
-    /// For networks with high latency. Silence is noticed after 10 s.
+    /// For networks with high latency. The cluster detects a silent node after 10 s.
     #[must_use]
     pub fn patient() -> Self {
         Timing {
@@ -104,14 +104,14 @@ impl Timing {
         }
     }
 
-    /// The silence after which a node's lease has certainly ended. A leader that declares one node dead includes all others
+    /// The silence after which a node's lease has definitely expired. A leader that declares one node dead includes all others
     /// that have been silent for this long. It also declares a node dead after this time if it never got a heartbeat from it.
     /// Between `lease` and `dead`.
     fn surely_expired(&self) -> Duration {
         self.lease + (self.dead.saturating_sub(self.lease)) / 2
     }
 
-    /// Checks that the times fit together.
+    /// Checks that the timeouts are consistent.
     ///
     /// # Errors
     /// If the times contradict each other.
@@ -138,7 +138,7 @@ pub enum Wire {
     Grant(Grant),
     /// From the leader to every node: how far an epoch has recovered.
     Barrier {
-        /// The epoch.
+        /// The epoch that is recovering.
         epoch: Epoch,
         /// The last layer that all nodes have recovered.
         recovered: Layer,
@@ -156,7 +156,7 @@ impl Wire {
     }
 }
 
-/// Says that a node is alive.
+/// Reports that a node is alive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// The node's incarnation.
@@ -173,7 +173,7 @@ pub struct Heartbeat {
     pub epoch: Epoch,
     /// The layer up to which the node has recovered in that epoch.
     pub layer: Layer,
-    /// Nodes whose processes have ended, with the last incarnation of each.
+    /// Nodes whose processes have exited, with the last incarnation of each.
     pub gone: Vec<(NodeId, Incarnation)>,
 }
 
@@ -199,22 +199,22 @@ pub struct Grant {
 /// Input of the core.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Time passes. Must come several times per `heartbeat`.
+    /// Time passes. The owner must send this several times per `heartbeat`.
     Tick,
     /// A message from another node.
     Message {
-        /// The sender.
+        /// The node that sent the message.
         from: NodeId,
-        /// The message.
+        /// The decoded message.
         wire: Wire,
     },
     /// This node has adopted a new configuration.
     Config(Arc<Config>),
     /// The new state of Raft. The core must get it before this node sends anything in the new term.
     Raft(RaftStatus),
-    /// The process of another node has certainly ended.
+    /// The process of another node has definitely exited.
     ProcessGone {
-        /// The node.
+        /// The node whose process exited.
         node: NodeId,
         /// Its last incarnation that has ended. All earlier ones have ended as well.
         upto: Incarnation,
@@ -223,14 +223,14 @@ pub enum Input {
     Finish {
         /// The epoch in which it recovered.
         epoch: Epoch,
-        /// The layer.
+        /// The layer that finished its recovery.
         layer: Layer,
     },
     /// The reply to [`Output::NewIncarnation`]. The incarnation is durable.
     Incarnation(Incarnation),
 }
 
-/// Requests of the core to its owner.
+/// Requests from the core to its owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Send a message.
@@ -243,7 +243,7 @@ pub enum Output {
     Lease(Instant),
     /// All nodes have recovered this layer of the epoch.
     Recovered(Epoch, Layer),
-    /// The process of Raft's leader has ended.
+    /// The process of Raft's leader has exited.
     LeaderGone(NodeId),
 }
 
@@ -302,7 +302,7 @@ impl Support {
 #[derive(Clone, Debug)]
 struct Lead {
     elected: Instant,
-    /// When it was elected, or resumed after a standstill.
+    /// When this leader was elected, or resumed after a stall.
     since: Instant,
     peers: BTreeMap<NodeId, Followed>,
     /// Nodes that the leader is declaring dead, with the time of the last proposal.
@@ -545,7 +545,7 @@ impl Membership {
         let still = now.since(self.last_tick) > self.timing.lease / 2;
         self.last_tick = now;
         if still && let Some(lead) = &mut self.lead {
-            // This process or the whole machine stood still, so the leader cannot know which nodes were silent.
+            // This process or the whole machine stalled, so the leader cannot know which nodes were silent.
             lead.since = now;
         }
         self.beat(now, out);
@@ -744,13 +744,13 @@ impl Membership {
         let own = self.support.before(self.raft.term);
         let of = |node| if node == self.me { own } else { lead.peers.get(&node).and_then(|peer| peer.unbound) };
         match self.raft.majority(|node| of(node).map(Reverse)) {
-            // If the process stood still since its election, other voters may have supported other leaders meanwhile.
+            // If the process stalled since its election, other voters may have supported other leaders meanwhile.
             Some(Reverse(unbound)) if lead.since == lead.elected => unbound.max(self.voters.1).min(lead.since),
             _ => lead.since,
         }
     }
 
-    /// Declares a node dead once its lease or process has certainly ended. One command covers all such nodes.
+    /// Declares a node dead once its lease has definitely expired or its process has exited. One command covers all such nodes.
     fn declare(&mut self, now: Instant, out: &mut Vec<Output>) {
         let timing = self.timing;
         let Some(unbound) = self.lead.as_ref().map(|lead| self.unbound(lead)) else { return };
@@ -760,8 +760,8 @@ impl Membership {
         if !self.raft.ready || !supported {
             return;
         }
-        // Returns how long a node has been silent, and the limit for that. A node that has sent this leader no heartbeat in
-        // its current incarnation has no lease from it. Such a node is dead when the leases of earlier leaders have ended.
+        // Returns how long a node has been silent, and the limit for that. A node that has sent this leader no heartbeat in its
+        // current incarnation has no lease from it. Such a node is dead when the leases of earlier leaders have expired.
         let silence = |id: &NodeId, incarnation: Incarnation| {
             let peer = lead.peers.get(id);
             if let Some(peer) = peer.filter(|p| p.incarnation > incarnation) {
@@ -862,7 +862,7 @@ impl Membership {
 
     /// Panics if an invariant does not hold.
     pub fn check_invariants(&self, now: Instant) {
-        assert!(self.lease_until <= now + self.timing.lease, "a lease beyond its length");
+        assert!(self.lease_until <= now + self.timing.lease, "the lease exceeds its maximum duration");
         assert!(self.member() || self.lease_until == Instant(0), "a lease without membership");
         assert_eq!(self.lead.is_some(), self.raft.leading);
     }
@@ -895,8 +895,8 @@ pub fn voters_among(nodes: usize) -> usize {
     }
 }
 
-/// Returns the next changes of the set of voters. Between them the set can be a bad one, so Raft's voters change only when there
-/// are none left.
+/// Returns the next changes to the set of voters. An intermediate set can be unsuitable, so Raft's voters change only when no
+/// changes remain.
 ///
 /// A leaving node votes until it is empty. That can take hours, and the others need its vote if one of them fails.
 pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
@@ -912,11 +912,11 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
         return if new.len() == wanted - voters { new } else { Vec::new() };
     }
     if let Some(node) = config.nodes.get(&leader).filter(|node| leaves(&leader, node)) {
-        // The next leader removes the others. It is certainly reachable itself.
+        // The next leader removes the others. That leader is known to be reachable.
         return if node.voter { vec![Command::SetVoter { node: leader, voter: false }] } else { Vec::new() };
     }
-    // An even number of voters tolerates no more losses than one voter less. Among the staying ones, remove a voter that is
-    // down first, and the leader last.
+    // An even number of voters tolerates no more losses than the odd number below it. Among the remaining voters, remove a voter
+    // that is down first, and the leader last.
     let mut surplus: Vec<(&NodeId, &NodeInfo)> = staying().filter(|(_, n)| n.voter).collect();
     surplus.sort_by_key(|(id, n)| (n.up, **id == leader, Reverse(**id)));
     surplus.truncate(voters - wanted);

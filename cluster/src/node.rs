@@ -28,11 +28,11 @@ pub enum Layer {
 /// One epoch, as this node knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
-    /// This node.
+    /// The id of this node.
     pub me: NodeId,
     /// The configuration, with the epoch in it.
     pub config: Arc<Config>,
-    /// How far the recovery of this epoch has come on *all* members that are up in it.
+    /// How far the recovery of this epoch has progressed on *all* members that are up in it.
     pub recovered: Layer,
     /// Whether this daemon is a member in this epoch: up, with its current incarnation. Otherwise it has lost its tokens and
     /// waits until the cluster readmits it.
@@ -40,7 +40,7 @@ pub struct View {
 }
 
 impl View {
-    /// The epoch.
+    /// The epoch that this view describes.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.config.epoch
@@ -60,26 +60,26 @@ pub enum ProposeError {
 
 /// The interface of the cluster for the layers above.
 ///
-/// If the cluster declared a live node dead, it readmits the node under a new incarnation, without a restart. A receiver of
-/// views sees only the newest one, so a layer may miss the view in which the node was no member. The layer has lost everything
-/// that it held if `member` is false, or if `view.config.nodes[me].incarnation` has changed since it acquired it.
+/// If the cluster declared a live node dead, it readmits the node under a new incarnation, without a restart. A receiver of views
+/// sees only the newest one, so a layer may miss the view in which the node was not a member. The layer has lost everything that
+/// it held if `member` is false, or if `view.config.nodes[me].incarnation` has changed since it acquired it.
 ///
 /// `view().borrow()` is the fence: it shows an epoch before this node reports [`Layer::Cluster`] for it.
 pub trait Cluster: Send + Sync + 'static {
-    /// This node.
+    /// The id of this node.
     fn local(&self) -> NodeId;
 
     /// The current view. The receiver is notified of each change (a new epoch, or recovery reaching the next layer).
     fn view(&self) -> watch::Receiver<Arc<View>>;
 
-    /// The end of the node lease. After it, this node must not serve from what it holds, because it may be declared dead at any
+    /// The end of the node lease. After it, this node must not serve from its caches, because it may be declared dead at any
     /// moment.
     fn lease_until(&self) -> Instant;
 
     /// The current time on the clock of `lease_until`.
     fn now(&self) -> Instant;
 
-    /// Whether the node lease holds now.
+    /// Whether the node lease is still valid.
     fn lease_valid(&self) -> bool {
         self.now() < self.lease_until()
     }
@@ -90,6 +90,6 @@ pub trait Cluster: Send + Sync + 'static {
     /// Changes the configuration. Resolves when the change is committed and applied here.
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>>;
 
-    /// Messaging.
+    /// The transport for messages to other nodes.
     fn transport(&self) -> Arc<dyn Transport>;
 }

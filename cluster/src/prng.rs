@@ -2,12 +2,12 @@
 //!
 //! Excludes: anything secret. Keys and tokens come from the operating system.
 
-/// The generator.
+/// A SplitMix64 generator, whose output depends only on its seed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Prng(u64);
 
 impl Prng {
-    /// A generator with a seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Prng(seed)

@@ -37,9 +37,9 @@ use voters::{is_current, next_change, node, voter, voters_after};
 const TRAILING_ENTRIES: u64 = 64;
 /// A new snapshot is made after this many entries.
 const SNAPSHOT_ENTRIES: u64 = 256;
-/// The most bytes of entries in one message.
+/// The maximum number of bytes of entries in one message.
 const APPEND_BYTES_MAX: u64 = 1 << 20;
-/// How many elections in a row a node starts early, after its own start or after the leader's process has ended.
+/// How many elections in a row a node starts early, after its own start or after the leader's process has exited.
 const HURRIED_ELECTIONS: u32 = 8;
 
 /// A message between the cores of two nodes.
@@ -81,8 +81,8 @@ impl RaftStatus {
 /// The timing of elections, in ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// After this silence of the leader, or at random up to twice as long, other nodes may start an election. A leader steps
-    /// down if no majority responds for this time.
+    /// After the leader has been silent for this long, or at random up to twice as long, other nodes may start an election. A
+    /// leader steps down if no majority responds for this time.
     pub election_ticks: u64,
     /// Ticks between the leader's heartbeats.
     pub heartbeat_ticks: u64,
@@ -160,8 +160,8 @@ impl RaftCore {
             max_inflight_msgs: 64,
             check_quorum: true,
             pre_vote: true,
-            // The crate draws its election timeout from this range with `thread_rng`. The range is out of reach, so only this
-            // core starts elections, timed by its own seed.
+            // The crate draws its election timeout from this range with `thread_rng`. That timeout never fires, so only this core
+            // starts elections, timed by its own seed.
             min_election_tick: usize::MAX / 2,
             max_election_tick: usize::MAX / 2 + 1,
             ..raft::Config::default()
@@ -256,7 +256,7 @@ impl RaftCore {
         };
     }
 
-    /// The process of a node has certainly ended. If it was the leader, this node starts an election early.
+    /// The process of a node has definitely exited. If it was the leader, this node starts an election early.
     pub fn process_gone(&mut self, gone: NodeId) {
         let raft = &mut self.raw.raft;
         if raft.leader_id == raft::INVALID_ID || node(raft.leader_id) != gone || raft.state == StateRole::Leader {
@@ -266,7 +266,7 @@ impl RaftCore {
         self.hurried = HURRIED_ELECTIONS;
         let me = raft.id;
         let before = raft.prs().conf().voters().ids().iter().filter(|v| *v < me && node(*v) != gone).count() as u64;
-        // The voters stand for election one after the other, so that the first one is not disturbed.
+        // The voters stand for election one after the other, so that the first one runs unopposed.
         self.patience = raft.election_elapsed as u64 + 1 + 2 * before;
     }
 
@@ -339,8 +339,7 @@ impl RaftCore {
         }
     }
 
-    /// The node that must take over the lead, if this node is to lose its vote. It is the voter that stays and has most of the
-    /// log.
+    /// The node that must become the leader if this node loses its vote: the remaining voter with the longest log.
     fn successor(&self) -> Option<u64> {
         let raft = &self.raw.raft;
         let config = &self.machine.config;
@@ -414,7 +413,7 @@ impl RaftCore {
         Work { send, save: Some(save), ..Work::default() }
     }
 
-    /// The oldest batch that `poll` gave out is durable.
+    /// The oldest batch that `poll` returned is durable.
     pub fn saved(&mut self) {
         match self.saving.pop_front() {
             None => {}
@@ -442,7 +441,7 @@ impl RaftCore {
         Work { changed: true, restored: true, ..Work::default() }
     }
 
-    /// Whether the commits of all waiting changes of the voters are durable.
+    /// Whether the commits of all pending voter changes are durable.
     fn may_apply(&self) -> bool {
         let change = self.committed.iter().rev().find(|e| e.get_entry_type() != EntryType::EntryNormal);
         change.is_none_or(|e| e.index <= self.durable_commit)
@@ -549,8 +548,8 @@ pub fn bootstrap(config: Config, first: NodeId) -> Batch {
     Batch { snapshot: Some(snapshot), reset_log: true, compact_to: Some(1), hard: Some(hard), ..Batch::default() }
 }
 
-/// The version, which is the first byte of an encoded machine. Version 1 has no feature bits. Version 2 does not know disks and
-/// nodes that leave.
+/// The version, which is the first byte of an encoded machine. Version 1 has no feature bits. Version 2 does not support leaving
+/// disks and nodes.
 const MACHINE_VERSION: u8 = 3;
 
 /// Feature bits, which follow the version. Each marks something in the replicated state that an older program of the same

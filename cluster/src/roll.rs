@@ -1,21 +1,21 @@
 //! The roll lists the members for the transport: where each one listens, and which key it has.
 //!
-//! The configuration is the source. A node that was away for long knows an old one, perhaps from before the present leader had
-//! joined. It then learns the roll from a peer that it knows.
+//! The configuration is the source. A node that was offline for a long time has an old one, perhaps from before the current
+//! leader joined. It then learns the roll from a peer that it knows.
 //!
 //! Invariants:
 //! - A node's key never changes. The transport refuses every peer that uses its name with another key.
-//! - The cluster gives out each number once. A node has left if its number is below `next` and not listed.
+//! - The cluster allocates each number once. A node has left if its number is below `next` and not listed.
 
 use crate::config::Config;
 use crate::ids::{Epoch, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Where a peer is, as the configuration says.
+/// A peer's address, incarnation and key, from the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerAddr {
-    /// `host:port`.
+    /// The `host:port` at which the peer listens.
     pub addr: String,
     /// The incarnation of the daemon that listens there.
     pub incarnation: Incarnation,
@@ -23,12 +23,12 @@ pub struct PeerAddr {
     pub key: Option<[u8; 32]>,
 }
 
-/// See the module's description.
+/// The members of the cluster as of one epoch, with their addresses and keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roll {
     /// The epoch that this roll comes from; 0 if no configuration is known.
     pub epoch: Epoch,
-    /// The members.
+    /// The address and key of each member.
     pub nodes: BTreeMap<NodeId, PeerAddr>,
     /// The next free node number.
     pub next: u32,
@@ -39,7 +39,7 @@ pub struct Roll {
 pub enum Standing {
     /// A member, known by this key if there is one.
     Member(Option<[u8; 32]>),
-    /// It was removed.
+    /// The cluster removed the node.
     Left,
     /// This roll does not know the node, perhaps because the roll is old.
     Unknown,
@@ -55,7 +55,7 @@ impl From<&Config> for Roll {
 }
 
 impl From<BTreeMap<NodeId, PeerAddr>> for Roll {
-    /// Makes the roll of a node without a configuration, from the members that it knows. If it knows their keys, the list was
+    /// Builds the roll of a node without a configuration, from the members that it knows. If it knows their keys, the list was
     /// complete when it joined, so missing numbers belong to nodes that have left.
     fn from(nodes: BTreeMap<NodeId, PeerAddr>) -> Roll {
         let last = nodes.last_key_value().filter(|_| nodes.values().any(|peer| peer.key.is_some()));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn old_rolls_bring_nobody_back() {
+    fn old_rolls_never_restore_removed_nodes() {
         let mut known = roll(5, &[1, 2], 4);
         known.learn(&roll(3, &[1, 2, 3], 4));
         assert_eq!(known.standing(NodeId(3)), Standing::Left);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn joining_nodes_know_the_members_only() {
+    fn joining_nodes_know_only_members() {
         let known = Roll::from(BTreeMap::new());
         assert_eq!((known.standing(NodeId(1)), known.next), (Standing::Unknown, 0));
         let known = Roll::from(roll(1, &[1, 3], 9).nodes);

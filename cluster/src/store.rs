@@ -17,11 +17,11 @@ use serde::{Deserialize, Serialize};
 pub struct LogEntry {
     /// Its position in the log. The first is 1.
     pub index: u64,
-    /// The term of the leader that made it.
+    /// The term of the leader that appended the entry.
     pub term: u64,
     /// Whether it changes the set of voters, and in which encoding.
     pub kind: EntryKind,
-    /// Its contents.
+    /// The encoded request or voter change.
     pub data: Vec<u8>,
 }
 
@@ -50,7 +50,7 @@ pub struct Hard {
 /// The voters and learners.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voters {
-    /// The voters.
+    /// The ids of the current voters.
     pub voters: Vec<u64>,
     /// Nodes that follow the log without a vote.
     pub learners: Vec<u64>,
@@ -58,7 +58,7 @@ pub struct Voters {
     pub outgoing: Vec<u64>,
     /// Voters that become learners when the change is complete.
     pub learners_next: Vec<u64>,
-    /// Whether the change completes by itself.
+    /// Whether the change completes automatically.
     pub auto_leave: bool,
 }
 
@@ -67,11 +67,11 @@ pub struct Voters {
 pub struct SnapshotData {
     /// The index of that entry.
     pub index: u64,
-    /// Its term.
+    /// The term of that entry.
     pub term: u64,
-    /// The voters after it.
+    /// The voters after that entry.
     pub voters: Voters,
-    /// The machine's state after it.
+    /// The machine's state after that entry.
     pub machine: Vec<u8>,
 }
 

@@ -43,8 +43,8 @@ impl Service {
     #[must_use]
     pub fn version(self) -> u8 {
         match self {
-            // 2: separate spaces for `flock` and `fcntl` locks, search for deadlocks. 3: requests that found no room are
-            // repeated.
+            // 2: separate spaces for `flock` and `fcntl` locks, deadlock detection. 3: requests that found the queue full are
+            // retried.
             Service::Lock => 3,
             // 2: reports of blocks whose contents are lost. 3: a mirror offers only its emptiest regions.
             Service::Mirror => 3,
@@ -77,7 +77,7 @@ impl Message {
         self.head.len() + self.parts.iter().map(Bytes::len).sum::<usize>()
     }
 
-    /// Whether there is nothing in it.
+    /// Whether the message is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -90,7 +90,7 @@ pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// Where a message came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer {
-    /// The node.
+    /// The node that sent the message.
     pub node: NodeId,
     /// The incarnation that it announced when the session began.
     pub incarnation: Incarnation,
@@ -110,7 +110,7 @@ pub trait Receiver: Send + Sync + 'static {
 
 /// The sending end.
 pub trait Transport: Send + Sync + 'static {
-    /// This node.
+    /// The id of this node.
     fn local(&self) -> NodeId;
 
     /// Sends a message to a peer. Never blocks and never fails. Connects first if there is no connection. If that fails, or the
@@ -128,15 +128,15 @@ pub trait Transport: Send + Sync + 'static {
         let _ = (incarnation, roll);
     }
 
-    /// Sets the watcher, which is notified when a peer's process has ended. A transport that cannot detect that never calls it.
+    /// Sets the watcher, which is notified when a peer's process has exited. A transport that cannot detect that never calls it.
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {
         let _ = watcher;
     }
 }
 
-/// Is notified when the processes of peers have ended.
+/// Is notified when the processes of peers have exited.
 pub trait PeerWatcher: Send + Sync + 'static {
-    /// The peer's process has certainly ended, and is not only silent. All its incarnations up to `upto` have ended. Must not
+    /// The peer's process has definitely exited, and is not merely silent. All its incarnations up to `upto` have ended. Must not
     /// block.
     fn process_gone(&self, node: NodeId, upto: Incarnation);
 }

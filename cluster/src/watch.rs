@@ -51,7 +51,7 @@ pub struct Closed;
 /// A reference to the value, which cannot change while this exists. Hold it only for a moment, and never across an `await`.
 pub type Ref<'a, T> = MappedRwLockReadGuard<'a, T>;
 
-/// Makes a sender and a receiver.
+/// Creates a sender and a receiver.
 pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
     let sender = Sender::new(value);
     let receiver = sender.subscribe();
@@ -59,7 +59,7 @@ pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
 }
 
 impl<T> Sender<T> {
-    /// A sender with a first value.
+    /// Creates a sender with an initial value.
     pub fn new(value: T) -> Self {
         let state = RwLock::new(State { value, version: 0, closed: false });
         Sender { shared: Arc::new(Shared { state, wake: Notify::new() }) }
@@ -150,7 +150,8 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Waits until the value is as wanted, which it may be already. All values that it checks count as seen. Can be cancelled.
+    /// Waits until the value satisfies the predicate, which it may already do. All values that it checks count as seen. Can be
+    /// cancelled.
     ///
     /// # Errors
     /// If the value is not as wanted, and the sender was dropped.
@@ -179,7 +180,7 @@ mod tests {
 
     #[tokio::test]
     async fn waiters_wake_in_order() {
-        // If chance decided, twenty tasks would wake in order once in 10^12 runs.
+        // If the order were random, twenty tasks would wake in order once in 10^12 runs.
         let (sender, receiver) = channel(0);
         let order = Arc::new(Mutex::new(Vec::new()));
         let tasks: Vec<_> = (0..20)
@@ -220,7 +221,7 @@ mod tests {
         assert_eq!(receiver.changed().await, Err(Closed));
         assert_eq!(receiver.wait_for(|v| *v == 3).await, Ok(()));
         assert_eq!(receiver.wait_for(|v| *v == 4).await, Err(Closed));
-        assert_eq!(late.changed().await, Err(Closed), "it has seen what was there when it was made");
+        assert_eq!(late.changed().await, Err(Closed), "a new receiver has seen the current value");
     }
 
     #[tokio::test]

@@ -40,7 +40,7 @@ impl Store for SlowStore {
     }
 }
 
-/// A store on a disk that can be full. Saving then waits until there is room.
+/// A store on a disk that can be full. Saving then waits until there is space.
 struct FullStore {
     inner: Arc<MemoryStore>,
     full: watch::Receiver<bool>,
@@ -70,7 +70,7 @@ struct World {
     clocks: BTreeMap<u32, SimClock>,
     lives: BTreeMap<u32, u64>,
     reports: Reports,
-    /// Whether the test plays the layers: it then reports each layer as recovered when it is due.
+    /// Whether the test stands in for the layers: it then reports each layer as recovered when it is due.
     layers: bool,
 }
 
@@ -116,7 +116,9 @@ impl World {
             5
         }) as usize;
         world
-            .until("voters are made", move |w| w.view(1).unwrap().config.nodes.values().filter(|n| n.voter).count() == voters)
+            .until("the voters are chosen", move |w| {
+                w.view(1).unwrap().config.nodes.values().filter(|n| n.voter).count() == voters
+            })
             .await;
         tokio::time::sleep(Duration::from_secs(2)).await;
         world
@@ -174,7 +176,7 @@ impl World {
         self.nodes.insert(id, node);
     }
 
-    /// Ends a node's process. If `noticed`, its machine still runs, so the other nodes notice soon.
+    /// Kills a node's process. If `noticed`, its machine still runs, so the other nodes notice soon.
     fn kill(&mut self, id: u32, noticed: bool) {
         let node = self.nodes.remove(&id).unwrap();
         node.shutdown();
@@ -291,7 +293,7 @@ async fn nodes_without_raft_state_rejoin() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_node_makes_a_cluster() {
+async fn one_node_forms_a_cluster() {
     let world = World::of(1, 1).await;
     let view = world.view(1).unwrap();
     assert_eq!((view.epoch(), view.recovered, view.member), (Epoch(1), Layer::Fs, true));
@@ -327,7 +329,7 @@ async fn a_missing_voter_is_replaced() {
     let lost = (1..=4).find(|n| *n != spare && *n != leader).unwrap();
     world.kill(lost, true);
     tokio::time::sleep(Duration::from_secs(40)).await;
-    assert!(world.view(leader).unwrap().config.nodes[&NodeId(lost)].voter, "not in a hurry");
+    assert!(world.view(leader).unwrap().config.nodes[&NodeId(lost)].voter, "the voter is not replaced early");
     tokio::time::sleep(Duration::from_secs(40)).await;
     let nodes = &world.view(leader).unwrap().config.nodes;
     assert!(nodes[&NodeId(spare)].voter && !nodes[&NodeId(lost)].voter);
@@ -383,7 +385,7 @@ async fn a_silent_leader_is_replaced() {
     assert!(took < Duration::from_millis(6000), "{took:?}");
 }
 
-/// One node's disk is full while another node restarts. Those two must continue, and the full one returns when it has room.
+/// One node's disk is full while another node restarts. Those two must continue, and the full one returns when it has space.
 async fn one_is_full(seed: u64, leader_is_full: bool) {
     let mut world = World::of(seed, 3).await;
     let leader = world.leader().unwrap();
@@ -422,7 +424,7 @@ async fn two_silent_nodes_cost_one_epoch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quick_restart_is_one_epoch() {
+async fn a_quick_restart_costs_one_epoch() {
     let mut world = World::of(9, 3).await;
     let leader = world.leader().unwrap();
     let victim = (1..=3).find(|n| *n != leader).unwrap();
@@ -431,7 +433,7 @@ async fn a_quick_restart_is_one_epoch() {
     node.shutdown();
     world.net.kill(NodeId(victim));
     world.start(victim);
-    world.until("the new life is up", |w| w.view(leader).unwrap().epoch() > before.epoch()).await;
+    world.until("the new incarnation is up", |w| w.view(leader).unwrap().epoch() > before.epoch()).await;
     world.settled(3).await;
     let after = world.view(leader).unwrap();
     assert_eq!(after.epoch(), before.epoch().next());
@@ -485,7 +487,7 @@ async fn cut_and_heal(seed: u64, cut_leader: bool) {
     let after = world.view(alone).unwrap();
     assert!(after.member);
     let life = |v: &View| v.config.nodes[&NodeId(alone)].incarnation;
-    assert!(life(&after) > life(&before), "let in again without a restart, as another life");
+    assert!(life(&after) > life(&before), "readmitted without a restart, as a new incarnation");
     assert!(after.config.tokens.contains_key(&[2; 32]));
 }
 
@@ -511,7 +513,7 @@ async fn a_leaders_minority_loses_its_leases() {
             world.net.cut(NodeId(leader), NodeId(*other));
             world.net.cut(NodeId(follower), NodeId(*other));
         }
-        world.until("the majority goes on", |w| others.iter().all(|n| w.view(*n).unwrap().config.up().len() == 3)).await;
+        world.until("the majority continues", |w| others.iter().all(|n| w.view(*n).unwrap().config.up().len() == 3)).await;
         world.net.heal_all();
         world.settled(5).await;
     }
@@ -534,11 +536,11 @@ async fn the_barrier_awaits_all_nodes_and_layers() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(world.view(1).unwrap().recovered, Layer::Cluster, "an old report, and one with a gap");
     two.finish(Epoch(2), Layer::Mirror);
-    world.until("n1 has done its part long ago", |w| (1..=2).all(|n| w.view(n).unwrap().recovered == Layer::Sld)).await;
+    world.until("n1's earlier report counts", |w| (1..=2).all(|n| w.view(n).unwrap().recovered == Layer::Sld)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_stays_behind_after_shutdown() {
+async fn shutdown_leaks_nothing() {
     let mut world = World::of(14, 3).await;
     let node = world.nodes.remove(&3).unwrap();
     let weak = Arc::downgrade(&node);

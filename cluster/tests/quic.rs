@@ -24,7 +24,7 @@ fn addrs(count: usize) -> Vec<SocketAddr> {
     (0..count).map(|_| SocketAddr::from((ip, NEXT.fetch_add(1, Ordering::Relaxed)))).collect()
 }
 
-/// Short times that still tolerate a busy machine.
+/// Short timeouts that still tolerate a busy machine.
 fn timing() -> Timing {
     Timing { lease: Duration::from_millis(1500), dead: Duration::from_millis(2200), ..Timing::quick() }
 }
@@ -36,7 +36,7 @@ async fn run(dir: &Path, addr: SocketAddr) -> Running {
 fn with_layers(running: Running) -> Running {
     let weak = Arc::downgrade(&running.cluster);
     let mut view = running.cluster.view();
-    // Play the layers: all of them recover at once.
+    // Stand in for the layers: all of them recover at once.
     tokio::spawn(async move {
         loop {
             let now = view.borrow_and_update().clone();
@@ -98,7 +98,7 @@ async fn three_machines_survive_losing_one() {
     settled(&[&one, &two, &three], 3).await;
     assert!(join(&dirs[2], &token, "n4", "127.0.0.1:1").await.is_err(), "the directory is taken");
 
-    // After a while there are three voters. Then the first node, which led, can go.
+    // After a while there are three voters. Then the first node, which was the leader, can stop.
     for _ in 0..1000 {
         if view(&one).config.nodes.values().all(|n| n.voter) {
             break;
@@ -113,7 +113,7 @@ async fn three_machines_survive_losing_one() {
     settled(&[&two, &three], 2).await;
     assert!(view(&two).epoch() > epoch);
     // The time depends on the machine, so it is only printed. The checks above make sure that it happens.
-    println!("a dead leader's cluster was whole again after {:?}", gone.elapsed());
+    println!("the cluster recovered from a dead leader after {:?}", gone.elapsed());
 
     let again = tokio::time::Instant::now();
     let one = run(&dirs[0], at[0]).await;
@@ -139,7 +139,7 @@ async fn three_machines_survive_losing_one() {
         nodes.push(run(&dirs[n], at[n]).await);
     }
     settled(&nodes.iter().collect::<Vec<_>>(), 3).await;
-    println!("a restarted cluster was whole after {:?}", again.elapsed());
+    println!("a restarted cluster recovered after {:?}", again.elapsed());
     for node in &nodes {
         node.shutdown().await;
     }

@@ -73,7 +73,7 @@ async fn start_as(node: u32, identity: TlsIdentity) -> Node {
 
 /// Returns the next event. The time limit only matters if the test fails.
 async fn next(node: &mut Node) -> Event {
-    tokio::time::timeout(Duration::from_secs(20), node.events.recv()).await.expect("nothing came").unwrap()
+    tokio::time::timeout(Duration::from_secs(20), node.events.recv()).await.expect("no event arrived").unwrap()
 }
 
 /// Reads events until all of these have arrived, in any order. Ignores others.
@@ -207,7 +207,7 @@ impl Receiver for Gated {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_to_oneself_are_bounded() {
+async fn the_local_message_queue_is_bounded() {
     let mut a = start(1).await;
     let (send, events) = mpsc::unbounded_channel();
     a.events = events;
@@ -298,7 +298,7 @@ async fn a_new_incarnation_gets_its_own_tether() {
     let accept = async |life| {
         let peers = BTreeMap::from([(NodeId(2), PeerAddr { addr: addr.clone(), incarnation: Incarnation(life), key: None })]);
         a.transport.configure(Incarnation(1), &peers.clone().into());
-        tokio::time::timeout(Duration::from_secs(20), peer.accept()).await.expect("no tether came").unwrap()
+        tokio::time::timeout(Duration::from_secs(20), peer.accept()).await.expect("no tether arrived").unwrap()
     };
     let _first = accept(1).await;
     let _second = accept(2).await;
@@ -344,7 +344,7 @@ async fn certificates_with_other_keys_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_rolls_are_renewed_by_peers() {
+async fn peers_refresh_outdated_rolls() {
     let (mut a, b, c) = (start(1).await, start(2).await, start(3).await);
     // Node 1 was away when node 3 joined.
     a.transport.configure(Incarnation(1), &roll(&[&a, &b], 3));
@@ -366,5 +366,5 @@ async fn removed_nodes_learn_of_their_removal() {
     // The node is refused even on a connection that is already open.
     b.transport.send(NodeId(1), Service::Lock, Message::new("let me in"));
     let mut told = b.transport.removed();
-    tokio::time::timeout(Duration::from_secs(20), told.wait_for(|told| *told)).await.expect("nobody told it").unwrap();
+    tokio::time::timeout(Duration::from_secs(20), told.wait_for(|told| *told)).await.expect("no removal notice").unwrap();
 }

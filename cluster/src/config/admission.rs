@@ -73,7 +73,7 @@ mod tests {
         assert!(matches!(admit(&mut config, "a"), Applied::Refused(_)), "there is no token");
         config.apply(&Command::TokenIssue { hash: [7; 32], expires_unix: 10, uses: Some(2) });
         assert_eq!(admit(&mut config, "a"), Applied::Node(NodeId(1)));
-        assert_eq!(admit(&mut config, "a"), Applied::Node(NodeId(1)), "its answer was lost");
+        assert_eq!(admit(&mut config, "a"), Applied::Node(NodeId(1)), "a retry after a lost reply");
         assert_eq!(admit(&mut config, "b"), Applied::Node(NodeId(2)));
         assert!(matches!(admit(&mut config, "c"), Applied::Refused(why) if why.contains("used up")));
         assert_eq!(config.nodes.len(), 2);
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn joins_tried_again_get_new_numbers() {
+    fn retried_joins_get_new_ids() {
         let mut config = config();
         config.apply(&Command::TokenIssue { hash: [7; 32], expires_unix: 10, uses: None });
         let again = |key| Command::NodeAdmit { name: "a".into(), addr: "a:1".into(), key: [key; 32], token: [7; 32] };
@@ -96,7 +96,7 @@ mod tests {
         assert_eq!(config.apply(&again(2)), Applied::Node(NodeId(2)));
         assert_eq!(config.nodes.len(), 1);
         config.apply(&Command::NodeUp { node: NodeId(2), incarnation: Incarnation(1), addr: "a:1".into() });
-        assert!(matches!(config.apply(&again(3)), Applied::Refused(_)), "it has been a member");
+        assert!(matches!(config.apply(&again(3)), Applied::Refused(_)), "the node was already a member");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! File systems get their mirrors: when they are made, and when they grow.
+//! Allocates mirrors to a file system when it is created and when it grows.
 //!
 //! Invariant: mirrors are only added, and the first one has the superblock.
 //!

@@ -1,4 +1,4 @@
-//! Copies that move: leaving disks and nodes, lost machines, and deleted file systems.
+//! Moves and drops copies when disks or nodes leave, machines are lost, or file systems are deleted.
 //!
 //! A copy moves in two steps. First the mirror gets an additional copy elsewhere. When that is in sync, the mirror drops the
 //! copy on the leaving disk. A mirror can have fewer copies than its file system asks for while there is no room for them.
@@ -38,7 +38,7 @@ impl Config {
         self.lacking().any(|mirror| self.place(mirror).is_some())
     }
 
-    /// Mirrors with fewer copies than wanted. Copies on leaving disks do not count.
+    /// Mirrors with fewer copies than required. Copies on leaving disks do not count.
     pub fn lacking(&self) -> impl Iterator<Item = MirrorId> + '_ {
         self.mirrors.iter().filter(|(_, mirror)| self.lacks(mirror) > 0).map(|(id, _)| *id)
     }
@@ -68,7 +68,7 @@ impl Config {
         Some(Wanted { mirror: id, disk: best.disk, base: best.base })
     }
 
-    /// Creates missing copies, as far as there is room. Returns whether it created any. If so, the caller must start `epoch`.
+    /// Creates missing copies, as space permits. Returns whether it created any. If so, the caller must start `epoch`.
     fn heal(&mut self, epoch: Epoch) -> bool {
         let lacking: Vec<(MirrorId, usize)> = self.mirrors.iter().map(|(id, m)| (*id, self.lacks(m))).collect();
         let mut made = false;
@@ -291,8 +291,8 @@ impl Config {
         Ok(())
     }
 
-    /// Drops surplus copies: those beyond the wanted number, and second ones on the same node. They are left over when a disk
-    /// stays after all.
+    /// Drops surplus copies: those beyond the required number, and duplicates on the same node. They are left over when a disk's
+    /// removal is cancelled.
     fn drop_surplus(&mut self) {
         let mut left = Vec::new();
         let ids: Vec<MirrorId> = self.mirrors.keys().copied().collect();

@@ -1,5 +1,5 @@
-//! The configuration as earlier versions of the program encoded it. Snapshots of existing clusters contain it. Each disk
-//! carries a copy, with which a stopped cluster is checked.
+//! The configuration as earlier versions of the program encoded it. Snapshots of existing clusters contain it. Each disk carries
+//! a copy, which is used to check a stopped cluster.
 
 use super::{Config, DiskHealth, DiskInfo, FsInfo, MirrorInfo, NextIds, NodeInfo, TokenInfo};
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};

@@ -185,7 +185,7 @@ fn file_systems_grow_into_free_space() {
     assert!((before.0 + 4..before.0 + 8).contains(&size(&config)), "{}", size(&config));
     let once = config.clone();
     ok(&mut config, grow(None));
-    assert_eq!(config, once, "a repetition does nothing");
+    assert_eq!(config, once, "a duplicate command does nothing");
     let mirrors = config.filesystems[&fs].mirrors.len() as u32;
     ok(&mut config, Command::FsGrow { fs, mirrors, blocks: None });
     assert_eq!(size(&config), before.0 + 16);
@@ -362,13 +362,13 @@ fn a_new_disk_replaces_a_failed_one() {
     let synced = moved.iter().map(|(id, ..)| (*id, right)).collect();
     ok(&mut config, Command::MembersSynced { copies: synced, epoch: epoch.next() });
     assert!(copies(&config, right).iter().all(|(.., state)| *state == InSync));
-    assert!(config.disks[&old].is_out(), "it is still known for what it is");
+    assert!(config.disks[&old].is_out(), "the replaced disk stays out of service");
     let missing = DiskId(2);
     let spare = add(&mut config, 2, 94, 8);
     ok(&mut config, Command::DiskMissing { disk: missing });
     ok(&mut config, Command::DiskReplace { old: missing, new: spare });
     ok(&mut config, Command::DiskFound { disk: missing });
-    assert!(config.disks[&missing].is_out(), "what is on it is of no use");
+    assert!(config.disks[&missing].is_out(), "the disk's contents are obsolete");
 }
 
 #[test]
@@ -396,7 +396,7 @@ fn tokens_are_bounded() {
 }
 
 #[test]
-fn voters_never_run_out() {
+fn the_last_voter_keeps_its_vote() {
     let mut config = cluster(2, 0);
     ok(&mut config, Command::SetVoter { node: NodeId(1), voter: true });
     refused(&mut config, Command::SetVoter { node: NodeId(1), voter: false });
@@ -498,7 +498,7 @@ fn invariants_hold_under_random_commands() {
             synced += usize::from(matches!(command, Command::MembersSynced { .. }) && steps == 1);
         }
     }
-    assert!(created > 100 && synced > 100 && moved > 50, "the test reaches what it is for: {created} {synced} {moved}");
+    assert!(created > 100 && synced > 100 && moved > 50, "too little coverage: {created} {synced} {moved}");
 }
 
 /// The logs of existing clusters contain these numbers.
@@ -532,9 +532,9 @@ fn disks_that_are_behind_must_resync() {
     }
 }
 
-/// The disk of such a node may have been set back while everything was off.
+/// The disk of such a node may have been rolled back while everything was off.
 #[test]
-fn nodes_that_just_came_up_replace_nobody() {
+fn newly_started_nodes_supersede_no_copies() {
     let mut config = cluster(3, 1);
     create(&mut config, "f", 2, None);
     up(&mut config, 1, 2);

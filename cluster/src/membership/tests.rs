@@ -136,7 +136,7 @@ fn an_uninformed_leader_grants_nothing() {
 }
 
 #[test]
-fn silent_nodes_die_after_all_leases() {
+fn silent_nodes_die_after_leases_expire() {
     let mut leader = Leader::new(3, true);
     leader.beat(50, 2, 5, None);
     leader.beat(60, 3, 5, None);
@@ -223,9 +223,9 @@ fn after_silence(voters_change: bool, unbound: u64) -> u64 {
 fn leases_of_silent_leaders_end_early() {
     let declared = |voters_change, unbound| after_silence(voters_change, unbound) / 100;
     assert_eq!(declared(false, 1500), 40, "the others have had 1500 ms to find their new leader");
-    assert_eq!(declared(false, 200), 48, "n3 has heard of the old leader until 2300 ms");
+    assert_eq!(declared(false, 200), 48, "n3 supported the old leader until 2300 ms");
     assert_eq!(declared(false, 0), 50, "n3 does not know");
-    assert_eq!(declared(true, 1500), 50, "others have voted before");
+    assert_eq!(declared(true, 1500), 50, "the set of voters has changed");
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn a_paused_leader_declares_nobody_dead() {
 }
 
 #[test]
-fn long_silent_nodes_die_with_dead_processes() {
+fn only_exited_incarnations_are_declared_dead() {
     let mut leader = Leader::new(4, true);
     for at in [50, 150] {
         for n in 2..=4 {
@@ -267,7 +267,7 @@ fn long_silent_nodes_die_with_dead_processes() {
 }
 
 #[test]
-fn a_follower_keeps_to_its_grants() {
+fn a_follower_validates_its_grants() {
     let config = Arc::new(config(3));
     let mut core = Membership::new(NodeId(2), Incarnation(1), None, Arc::clone(&config), TIMING);
     let mut out = Vec::new();
@@ -293,10 +293,10 @@ fn a_follower_keeps_to_its_grants() {
     };
     assert_eq!(give(&mut core, 10, grant(0, 1800, 1)), ms(1800));
     assert_eq!(core.recovered(), Layer::Mirror);
-    assert_eq!(give(&mut core, 20, grant(0, 0, 1)), ms(1800), "a lease is not taken back");
-    assert_eq!(give(&mut core, 30, grant(20, 1900, 2)), ms(1800), "another life's");
+    assert_eq!(give(&mut core, 20, grant(0, 0, 1)), ms(1800), "a lease is never shortened");
+    assert_eq!(give(&mut core, 30, grant(20, 1900, 2)), ms(1800), "a grant for another incarnation");
     assert_eq!(give(&mut core, 30, grant(500, 1900, 1)), ms(1800), "a heartbeat that was never sent");
-    assert_eq!(give(&mut core, 40, grant(30, 99_000, 1)), ms(2030), "no longer than a lease is");
+    assert_eq!(give(&mut core, 40, grant(30, 99_000, 1)), ms(2030), "capped at the lease duration");
     let mut dead = Config::clone(&config);
     dead.apply(&Command::NodesDown { nodes: vec![(NodeId(2), Incarnation(1))] });
     let mut out = Vec::new();
@@ -334,7 +334,7 @@ fn copies_that_block_writes_are_dropped() {
 }
 
 #[test]
-fn voters_are_one_three_or_five() {
+fn voter_count_is_one_three_or_five() {
     let with_copies = |nodes: u32, voters: &[u32], leaving: &[u32], down: &[u32], has_copies: bool| -> Vec<(u32, bool)> {
         let mut config = crate::testing::test_config(nodes, 1, 1);
         if !has_copies {
@@ -365,7 +365,7 @@ fn voters_are_one_three_or_five() {
     // If the leader leaves, it first hands over. Its successor keeps its own vote.
     assert_eq!(wanted(3, &[1, 2, 3], &[1], &[]), [(1, false)]);
     assert_eq!(wanted(3, &[2, 3], &[1], &[]), []);
-    assert_eq!(with_copies(3, &[1, 2, 3], &[1], &[], true), [], "its copies still move");
+    assert_eq!(with_copies(3, &[1, 2, 3], &[1], &[], true), [], "the node's copies are still moving");
     assert!([Timing::default(), Timing::quick(), Timing::patient()].iter().all(|t| t.check().is_ok()));
     assert!(Timing { dead: Duration::from_secs(2), ..Timing::default() }.check().is_err());
 }

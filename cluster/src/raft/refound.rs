@@ -1,4 +1,4 @@
-//! Continues the cluster from one node, after a majority of the voters was lost for good.
+//! Restores the cluster from one node, after a majority of the voters was lost for good.
 //!
 //! Invariants:
 //! - This node keeps every entry of its log, because the lost majority may have committed it.
@@ -48,7 +48,7 @@ fn machine(saved: &Saved) -> Result<Machine, RaftError> {
     Ok(machine)
 }
 
-/// Makes the batch that turns a node into the only voter once its store has saved it.
+/// Builds the batch that turns a node into the only voter once its store has saved it.
 ///
 /// # Errors
 /// If the log cannot be read, or the node is no member.

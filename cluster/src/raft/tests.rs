@@ -155,11 +155,11 @@ fn nodes_without_raft_state_never_vote() {
     net.forget(forgets, 7);
     net.cut = BTreeSet::from([leader]);
     net.run(100);
-    assert_eq!(net.leader(), None, "two that know nothing of it could elect a leader");
+    assert_eq!(net.leader(), None, "two nodes without the entry elected a leader");
 
     net.cut.clear();
     net.run(60);
-    assert!(net.cores[&forgets].machine().config.nodes.is_empty(), "the leader speaks to a memory that is lost");
+    assert!(net.cores[&forgets].machine().config.nodes.is_empty(), "the leader still addresses the lost Raft state");
     net.reintroduce(41);
     net.run(60);
     assert_eq!(net.cores[&net.leader().unwrap()].status().quorums, [quorum(&[1, 2, 3])]);
@@ -173,7 +173,7 @@ fn nodes_without_raft_state_never_vote() {
 }
 
 #[test]
-fn lost_voters_count_for_majorities() {
+fn lost_voters_count_towards_quorum_size() {
     let config = |memory| {
         let mut config = first_config();
         config.apply(&Command::NodeJoin { name: "n2".into(), addr: "h2:1".into() });
@@ -183,7 +183,7 @@ fn lost_voters_count_for_majorities() {
     };
     let quorum = Quorum::of(&[1, 2, 3], &config(7));
     let speak = |nodes: &'static [u32]| move |node: NodeId| nodes.contains(&node.0).then_some(());
-    assert_eq!(quorum.majority(speak(&[1, 3])), None, "its new memory has not promised anything");
+    assert_eq!(quorum.majority(speak(&[1, 3])), None, "the new Raft state has promised nothing");
     assert_eq!(quorum.majority(speak(&[1, 2])), Some(()));
     assert_eq!(Quorum::of(&[1, 2, 3], &config(0)).majority(speak(&[1, 3])), Some(()));
 }
@@ -337,7 +337,7 @@ fn leader_that_leaves_hands_over() {
     let quorums = net.cores[&new].status().quorums;
     let stay: Vec<u32> = (1..=3).filter(|n| *n != old).collect();
     assert_eq!(quorums, [quorum(&stay)]);
-    // The leader loses its vote, so the only voter that is left takes over the lead.
+    // The leader loses its vote, so the only voter that is left becomes the leader.
     net.propose(21, Command::SetVoter { node: NodeId(old), voter: true });
     (1..=3)
         .filter(|n| *n != old)

@@ -1,10 +1,10 @@
-//! The voters. A node that has lost its Raft state would break promises that it no longer knows, so it comes back as a new
+//! The voters. A node that has lost its Raft state would break promises that it no longer remembers, so it comes back as a new
 //! voter.
 //!
 //! Invariants:
 //! - A voter is a node with one particular Raft state (`memory`). The node's later states never vote in its name.
-//! - The voters follow the configuration, as long as the leader hears from a majority of the next ones. The leader keeps its
-//!   vote until another node leads.
+//! - The voters follow the configuration, as long as the leader can reach a majority of the new set. The leader keeps its vote
+//!   until another node leads.
 
 use crate::config::Config;
 use crate::ids::NodeId;
@@ -66,7 +66,7 @@ pub(super) fn is_current(id: u64, config: &Config) -> bool {
     config.nodes.get(&node(id)).is_some_and(|info| voter(node(id), info.memory) == id)
 }
 
-/// The next step from the current voters to the wanted ones. The leader keeps its vote until another node leads.
+/// The next step from the current voters to the target set. The leader keeps its vote until another node leads.
 pub(super) fn next_change(cs: &ConfState, config: &Config, leader: u64) -> Option<ConfChangeV2> {
     let mut change = ConfChangeV2::default();
     if !cs.voters_outgoing.is_empty() {
@@ -87,7 +87,7 @@ pub(super) fn next_change(cs: &ConfState, config: &Config, leader: u64) -> Optio
         let id = voter(*id, info.memory);
         match (info.voter || id == leader, cs.voters.contains(&id), cs.learners.contains(&id)) {
             (true, false, true) => step(ConfChangeType::AddNode, id),
-            // The leader hears from a node only if that is a learner at least.
+            // A node sends messages to the leader only if it is at least a learner.
             (false, true, _) | (_, false, false) => step(ConfChangeType::AddLearnerNode, id),
             _ => {}
         }

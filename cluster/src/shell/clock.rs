@@ -5,7 +5,7 @@ use crate::time::Instant;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A clock that never goes back and runs on while the machine is suspended.
+/// A clock that never goes backwards and keeps running while the machine is suspended.
 pub trait Clock: Send + Sync + 'static {
     /// The current time.
     fn now(&self) -> Instant;
@@ -15,15 +15,15 @@ pub trait Clock: Send + Sync + 'static {
 const COMPARED: u64 = 1_000_000;
 /// Smaller steps, in nanoseconds, are corrections of the wall clock.
 const STEP_MIN: i64 = 50_000_000;
-/// The most nanoseconds that one step can add, since people may set the wall clock to anything. It is longer than any lease.
+/// The maximum number of nanoseconds that one step can add, since people may set the wall clock to anything. It is longer than
+/// any lease.
 const STEP_MAX: i64 = 10_000_000_000;
 
-/// Reads CLOCK_BOOTTIME. Unlike CLOCK_MONOTONIC, it includes the time while the machine was suspended and the other nodes went
-/// on.
+/// Reads CLOCK_BOOTTIME. Unlike CLOCK_MONOTONIC, it includes the time while the machine was suspended and the other nodes kept
+/// running.
 ///
-/// CLOCK_BOOTTIME stands still while a virtual machine is paused. When the machine resumes and its wall clock is set, the wall
-/// clock steps forward. This clock then makes the same step, so that a lease that has expired for the others has expired here
-/// as well.
+/// CLOCK_BOOTTIME stops while a virtual machine is paused. When the machine resumes and its wall clock is set, the wall clock
+/// steps forward. This clock then makes the same step, so that a lease that has expired for the others has expired here as well.
 #[derive(Debug, Default)]
 pub struct BootClock {
     compared: AtomicU64,
@@ -34,12 +34,12 @@ pub struct BootClock {
 /// The last reading of the wall clock.
 #[derive(Debug, Default)]
 struct Wall {
-    /// Nanoseconds by which it was ahead of CLOCK_BOOTTIME.
+    /// Nanoseconds by which the wall clock was ahead of CLOCK_BOOTTIME.
     ahead: Option<i64>,
 }
 
 impl Wall {
-    /// Returns the time that has passed while CLOCK_BOOTTIME stood still.
+    /// Returns the time that has passed while CLOCK_BOOTTIME was stopped.
     fn step(&mut self, boot: u64, wall: u64) -> u64 {
         let ahead = wall.cast_signed().wrapping_sub(boot.cast_signed());
         let step = self.ahead.replace(ahead).map_or(0, |before| ahead.saturating_sub(before));
@@ -48,7 +48,7 @@ impl Wall {
 }
 
 fn read(clock: nix::time::ClockId) -> u64 {
-    // Every Linux that runs this program has both clocks. A clock that stood still would keep a lease forever.
+    // Every Linux that runs this program has both clocks. A stopped clock would keep a lease valid forever.
     let Ok(time) = nix::time::clock_gettime(clock) else {
         panic!("this system has no clock {clock:?}");
     };
@@ -97,7 +97,7 @@ mod tests {
     const S: u64 = 1_000_000_000;
 
     #[test]
-    fn pauses_of_the_wall_clock_count() {
+    fn wall_clock_jumps_count_as_pauses() {
         let mut wall = Wall::default();
         assert_eq!(wall.step(7 * S, 1_000 * S), 0, "nothing to compare with");
         assert_eq!(wall.step(8 * S, 1_001 * S), 0);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_never_goes_back() {
+    fn the_clock_is_monotonic() {
         let clock = BootClock::default();
         let mut last = clock.now();
         for _ in 0..100_000 {

@@ -1,11 +1,11 @@
-//! Runs the cores of one node, Raft and membership, and shows their state to the layers above.
+//! Runs the cores of one node, Raft and membership, and publishes their state to the layers above.
 //!
 //! A task owns the Raft core and its store, which may be slow. The membership core is behind a short lock and is stepped
 //! wherever its messages arrive, so that heartbeats never wait for a disk.
 //!
 //! Invariants:
 //! - Membership gets Raft's status before any message that follows from it is sent.
-//! - A new configuration is shown to the layers (`view`) before membership reports it as adopted.
+//! - A new configuration is published to the layers (`view`) before membership reports it as adopted.
 //! - A node that has been unable to save its state for the time `absent` sends nothing if others wait for it. They declare it
 //!   dead and continue. It sends again once its state is saved.
 //! - Every task ends with [`ClusterNode::shutdown`] or when the node is dropped.
@@ -34,27 +34,27 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
-/// The most inputs that may wait for the Raft task. Further inputs are dropped like lost messages, and their senders repeat
-/// them.
+/// The maximum number of inputs that may wait for the Raft task. Further inputs are dropped like lost messages, and their senders
+/// resend them.
 const RAFT_QUEUE_MAX: usize = 1024;
-/// The most inputs that the Raft task handles before it makes their results durable together.
+/// The maximum number of inputs that the Raft task handles before it makes their results durable together.
 const RAFT_BATCH_MAX: usize = 64;
 /// Ticks of the membership core per heartbeat.
 const TICKS_PER_HEARTBEAT: u32 = 4;
 
 /// The parts and settings of a node.
 pub struct Options {
-    /// The node.
+    /// The id of the node to start.
     pub me: NodeId,
-    /// Where it listens, if that may differ from what the configuration says.
+    /// The address at which the node listens, if it may differ from the one in the configuration.
     pub addr: Option<String>,
     /// The members that this node knows while it has no configuration, because it has just joined.
     pub peers: BTreeMap<NodeId, PeerAddr>,
-    /// Its saved state.
+    /// The store that holds the node's Raft state.
     pub store: Arc<dyn Store>,
-    /// Messaging.
+    /// The transport for messages to other nodes.
     pub transport: Arc<dyn Transport>,
-    /// Its clock.
+    /// The clock that times leases and heartbeats.
     pub clock: Arc<dyn Clock>,
     /// The seed for its random election timeouts.
     pub seed: u64,
@@ -71,7 +71,7 @@ pub enum StartError {
     /// The saved state is not usable.
     #[error(transparent)]
     Raft(#[from] crate::raft::RaftError),
-    /// The timing contradicts itself.
+    /// The timing settings are inconsistent.
     #[error("the cluster's timing settings contradict each other: {0}")]
     Timing(String),
 }
@@ -84,7 +84,7 @@ pub struct ClusterNode {
 
 struct Shared {
     me: NodeId,
-    /// This start of the daemon. Requests are numbered within it.
+    /// Identifies this run of the daemon. Requests are numbered within it.
     life: Incarnation,
     timing: Timing,
     clock: Arc<dyn Clock>,
@@ -332,7 +332,7 @@ impl Shared {
         self.leader.send_if_modified(|old| std::mem::replace(old, leader) != leader);
     }
 
-    /// Shows a configuration to the layers, then passes it to membership.
+    /// Publishes a configuration to the layers, then passes it to membership.
     fn show_config(&self, config: &Arc<Config>) {
         // The transport comes first, because the layers send messages to every node that they see.
         self.configure_transport(config);
@@ -542,7 +542,7 @@ impl RaftTask {
 
     async fn serve(&mut self) -> Result<(), StoreError> {
         let mut ticks = tokio::time::interval(self.shared.timing.raft_tick);
-        // If the process stood still, the missed ticks are skipped. Otherwise they would look like a silent leader.
+        // If the process stalled, the missed ticks are skipped. Otherwise they would look like a silent leader.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -574,7 +574,8 @@ impl RaftTask {
         }
     }
 
-    /// Stops sending if the state could not be saved for long and others wait for this node. The disk may be full or may hang.
+    /// Stops sending if the state could not be saved for a long time and others wait for this node. The disk may be full or may
+    /// hang.
     fn step_back(&self) {
         let shared = &self.shared;
         let stuck = self.saving.is_some() && shared.clock.now().since(self.saving_since) >= shared.timing.absent;

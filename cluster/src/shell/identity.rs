@@ -3,8 +3,8 @@
 //! Each node signs its own certificate. So a certificate proves only that the node has a certain key. The configuration says
 //! which keys belong to members, and only a majority can change it.
 //!
-//! A token's secret is the seed of a signing key. The configuration has the hash of the public key. A joining node signs with
-//! the key, so nobody who answers it learns the secret.
+//! A token's secret is the seed of a signing key. The configuration has the hash of the public key. A joining node signs with the
+//! key, so the responding peer never learns the secret.
 //!
 //! Excludes: which peers a node accepts (`transport`), the join protocol (`join`).
 
@@ -28,7 +28,7 @@ pub enum IdentityError {
     /// The certificate library reported an error.
     #[error("cannot create the certificate: {0}")]
     Certificate(#[from] rcgen::Error),
-    /// The operating system gives no random numbers.
+    /// The operating system provides no random numbers.
     #[error("the operating system provides no random numbers")]
     Random,
     /// The text is not a valid token.
@@ -53,7 +53,7 @@ pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
 pub struct NodeKey(KeyPair);
 
 impl NodeKey {
-    /// A new key.
+    /// Generates a new key.
     ///
     /// # Errors
     /// If none can be made.
@@ -67,7 +67,7 @@ impl NodeKey {
         *blake3::hash(&self.0.subject_public_key_info()).as_bytes()
     }
 
-    /// Makes the certificate with which the node shows its key.
+    /// Creates the certificate in which the node presents its key.
     ///
     /// # Errors
     /// If the certificate library fails.
@@ -90,15 +90,15 @@ impl NodeKey {
 /// The stored identity of a node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The cluster.
+    /// The id of the node's cluster.
     pub cluster: [u8; 16],
     /// The cluster's name, when the node joined.
     pub cluster_name: String,
-    /// The node.
+    /// The id that the cluster assigned to the node.
     pub node: NodeId,
-    /// Its name.
+    /// The node's name, unique in the cluster.
     pub name: String,
-    /// Where the others reach it.
+    /// The `host:port` at which other nodes reach this one.
     pub addr: String,
     /// The cluster's timing.
     pub timing: Timing,
@@ -147,27 +147,27 @@ impl Identity {
 /// A join token: the string with which a new node joins the cluster. Users must keep it secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// The cluster.
+    /// The id of the cluster to join.
     pub cluster: [u8; 16],
     /// The seed of the key by which the cluster recognizes the new node.
     pub secret: [u8; 32],
-    /// Members that the new node can ask.
+    /// Members that the new node can contact.
     pub members: Vec<Contact>,
 }
 
-/// A member that a new node can ask.
+/// A member that a new node can contact.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
-    /// The member.
+    /// The member's node id.
     pub node: NodeId,
-    /// Its `host:port`.
+    /// The `host:port` at which the member listens.
     pub addr: String,
     /// The first half of its key's hash, by which the new node recognizes it.
     pub key: [u8; 16],
 }
 
 impl Contact {
-    /// A member with this key.
+    /// Creates the contact for a member with this key.
     #[must_use]
     pub fn new(node: NodeId, addr: &str, key: &[u8; 32]) -> Self {
         Contact { node, addr: addr.to_owned(), key: *half(key) }
@@ -184,7 +184,7 @@ fn half(key: &[u8; 32]) -> &[u8; 16] {
     key.first_chunk().unwrap_or(&[0; 16])
 }
 
-/// Proves that a node has a token's secret. Holds for one connection only.
+/// Proves that a node has a token's secret. Valid for one connection only.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Proof {
     public: [u8; 32],
@@ -200,14 +200,14 @@ impl Proof {
     }
 }
 
-/// The most members that a token names.
+/// The maximum number of members that a token names.
 pub const TOKEN_MEMBERS_MAX: usize = 3;
 const TOKEN_PREFIX: &str = "pulsar-join-2-";
 const FORMER_PREFIX: &str = "pulsar-join-1-";
 const TOKEN_CHECK_BYTES: usize = 4;
 
 impl Token {
-    /// A new token for a cluster.
+    /// Generates a new token for a cluster.
     ///
     /// # Errors
     /// If there are no random numbers.
@@ -255,14 +255,14 @@ impl Token {
         if text.starts_with(FORMER_PREFIX) {
             return Err(IdentityError::FormerToken);
         }
-        let text = text.strip_prefix(TOKEN_PREFIX).ok_or(IdentityError::Token("it does not begin as one"))?;
-        let bytes = unbase64url(text).ok_or(IdentityError::Token("it has characters that do not belong to it"))?;
+        let text = text.strip_prefix(TOKEN_PREFIX).ok_or(IdentityError::Token("it has the wrong prefix"))?;
+        let bytes = unbase64url(text).ok_or(IdentityError::Token("it contains invalid characters"))?;
         let at = bytes.len().checked_sub(TOKEN_CHECK_BYTES).ok_or(IdentityError::Token("it is too short"))?;
         let (body, check) = bytes.split_at(at);
         if &blake3::hash(body).as_bytes()[..TOKEN_CHECK_BYTES] != check {
             return Err(IdentityError::Token("a part of it is missing or changed"));
         }
-        postcard::from_bytes(body).map_err(|_| IdentityError::Token("its contents are not understood"))
+        postcard::from_bytes(body).map_err(|_| IdentityError::Token("its contents cannot be decoded"))
     }
 }
 
@@ -276,7 +276,7 @@ fn hash_public(key: &[u8]) -> [u8; 32] {
     *blake3::Hasher::new_derive_key("Pulsar join token 2").update(key).finalize().as_bytes()
 }
 
-/// Bytes in hexadecimal.
+/// Formats bytes as hexadecimal.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write;
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn proofs_hold_for_one_connection() {
+    fn proofs_are_bound_to_one_connection() {
         let token = Token::create([3; 16], Vec::new()).unwrap();
         let proof = token.prove(&[1; 32]).unwrap();
         assert_eq!(proof.token(&[1; 32]), Some(token.hash().unwrap()));
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_show_a_nodes_key() {
+    fn certificates_contain_the_node_key() {
         let key = NodeKey::create().unwrap();
         let certificate = key.certify(NodeId(7), &[5; 16]).unwrap();
         assert!(is_certificate_of(&certificate, NodeId(7), &[5; 16]));

@@ -32,7 +32,7 @@ use tokio::sync::Semaphore;
 const PROOF_BYTES: usize = 32 + 1 + 64;
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 const ANSWER_BYTES_MAX: usize = 256 << 10;
-/// The most joins that are served at the same time.
+/// The maximum number of joins that are served at the same time.
 const JOINS_MAX: usize = 4;
 /// How long one join may take.
 const JOIN_TIME: Duration = Duration::from_secs(30);
@@ -47,7 +47,7 @@ pub enum JoinError {
     /// The state directory cannot be used.
     #[error(transparent)]
     State(#[from] StateError),
-    /// A key could not be made.
+    /// A key could not be generated.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// No member could be reached.
@@ -90,7 +90,7 @@ pub struct JoinServer {
 }
 
 impl JoinServer {
-    /// Makes a server that tells new nodes the cluster's timing. It refuses all joins until [`JoinServer::serve`] is called.
+    /// Creates a server that sends new nodes the cluster's timing. It refuses all joins until [`JoinServer::serve`] is called.
     #[must_use]
     pub fn new(timing: Timing) -> Arc<Self> {
         Arc::new(JoinServer { timing, cluster: OnceLock::new(), slots: Arc::new(Semaphore::new(JOINS_MAX)) })
@@ -106,7 +106,7 @@ impl JoinServer {
         let (mut send, mut recv) = connection.accept_bi().await.map_err(|e| e.to_string())?;
         let mut proof = [0u8; PROOF_BYTES];
         let read = tokio::time::timeout(PROOF_TIME, recv.read_exact(&mut proof)).await;
-        read.map_err(|_| "no proof came")?.map_err(|e| e.to_string())?;
+        read.map_err(|_| "no proof arrived")?.map_err(|e| e.to_string())?;
         let proof: Proof = postcard::from_bytes(&proof).map_err(|e| e.to_string())?;
         let token = proof.token(&shared_value(connection)?).filter(|token| is_valid(&cluster, token));
         let answer = if let Some(token) = token {
@@ -169,7 +169,7 @@ impl JoinHandler for Handler {
         let server = Arc::clone(&self.0);
         Box::pin(async move {
             let Ok(_slot) = Arc::clone(&server.slots).try_acquire_owned() else {
-                return connection.close(2u32.into(), b"too many nodes join at once; try again");
+                return connection.close(2u32.into(), b"too many nodes are joining at once; try again");
             };
             match tokio::time::timeout(JOIN_TIME, server.talk(&connection)).await {
                 Ok(Ok(())) => {}

@@ -19,11 +19,11 @@ use std::time::Duration;
 pub struct Running {
     /// The cluster, for the layers above.
     pub cluster: Arc<ClusterNode>,
-    /// Messaging.
+    /// The transport for messages to other nodes.
     pub transport: Arc<QuicTransport>,
     /// This node's identity.
     pub identity: Identity,
-    /// The error while there is no room to write the configuration. The write waits until there is room.
+    /// The error while there is no space to write the configuration. The write waits until space is available.
     pub lacks_room: watch::Receiver<Option<String>>,
     _lock: StateLock,
 }
@@ -34,15 +34,15 @@ pub enum LaunchError {
     /// A socket could not be bound.
     #[error("cannot listen on {addr} (UDP and TCP): {source}")]
     Listen {
-        /// The address.
+        /// The address that could not be bound.
         addr: SocketAddr,
-        /// The cause.
+        /// The error from the operating system.
         source: std::io::Error,
     },
     /// The node did not start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// A key or a random number could not be made.
+    /// A key or a random number could not be generated.
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
@@ -101,7 +101,7 @@ async fn register_key(cluster: Weak<ClusterNode>, node: NodeId, key: [u8; 32]) {
 }
 
 impl Running {
-    /// Makes a join token that expires after `lifetime` and admits `uses` machines (`None`: any number).
+    /// Creates a join token that expires after `lifetime` and admits `uses` machines (`None`: any number).
     ///
     /// # Errors
     /// If the cluster does not answer.
@@ -114,7 +114,7 @@ impl Running {
         let mut members: Vec<Contact> = up
             .filter_map(|(id, node)| Some(Contact::new(*id, &node.addr, &node.key.or(own_key.filter(|_| *id == me))?)))
             .collect();
-        // This node comes first, because it certainly runs.
+        // This node comes first, because it is known to be running.
         members.sort_by_key(|contact| (contact.node != me, contact.node));
         let refused = |e: IdentityError| ProposeError::Refused(e.to_string());
         let token = Token::create(self.identity.cluster, members).map_err(refused)?;

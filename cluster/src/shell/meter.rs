@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Number of ranges of durations: four for each power of two, up to 67 s.
+/// Number of latency buckets: four for each power of two, up to 67 s.
 const RANGES: usize = 4 * 26;
 
 /// Counts one kind of work.
@@ -19,10 +19,10 @@ pub struct Meter {
     name: &'static str,
     bytes: AtomicU64,
     nanos: AtomicU64,
-    /// Number of pieces of work that are under way, and the sum of the moments at which they began.
+    /// The number of operations in flight, and the sum of their start times.
     running: AtomicU64,
     began: AtomicU64,
-    /// How often the work took a time in each range.
+    /// The latency histogram: the number of operations in each bucket.
     times: [AtomicU64; RANGES],
 }
 
@@ -34,7 +34,7 @@ fn clock() -> u64 {
 }
 
 impl Meter {
-    /// A meter that has counted nothing.
+    /// Creates a meter with all counts at zero.
     #[must_use]
     pub const fn new(layer: &'static str, name: &'static str) -> Meter {
         Meter {
@@ -48,7 +48,7 @@ impl Meter {
         }
     }
 
-    /// Starts to measure a piece of work. It ends when the result is dropped.
+    /// Starts to time an operation. The measurement ends when the result is dropped.
     pub fn begin(&'static self) -> Running {
         let since = clock();
         self.began.fetch_add(since, Ordering::Relaxed);
@@ -66,7 +66,7 @@ impl Meter {
         self.times[range(took)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The counts since the process started. The time includes that of work under way.
+    /// The counts since the process started. The time includes operations in flight.
     #[must_use]
     pub fn read(&self) -> Reading {
         let running = self.running.load(Ordering::Relaxed);
@@ -81,7 +81,7 @@ impl Meter {
     }
 }
 
-/// Work that is under way.
+/// Times an operation in flight until it is dropped.
 #[derive(Debug)]
 pub struct Running {
     meter: &'static Meter,
@@ -96,7 +96,7 @@ impl Drop for Running {
     }
 }
 
-/// The range that a duration belongs to. Range `i` ends before `end(i)`.
+/// The bucket that a duration belongs to. Bucket `i` ends before `end(i)`.
 fn range(took: Duration) -> usize {
     let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).clamp(1, 1 << 60);
     let power = micros.ilog2();
@@ -105,29 +105,29 @@ fn range(took: Duration) -> usize {
     (4 * power as usize + quarter as usize).min(RANGES - 1)
 }
 
-/// The end of a range, in microseconds.
+/// The upper bound of a bucket, in microseconds.
 fn end(range: usize) -> f64 {
     let power = 1u64 << (range / 4);
     power as f64 * (1.25 + 0.25 * (range % 4) as f64)
 }
 
-/// The counts of a meter, or their growth in an interval.
+/// The counts of a meter, or their increase in an interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reading {
     /// The layer that does the work.
     pub layer: String,
-    /// The work.
+    /// The name of the kind of work.
     pub name: String,
     /// Bytes moved.
     pub bytes: u64,
     /// Sum of all durations, in nanoseconds.
     pub nanos: u64,
-    /// How often the work took a time in each range.
+    /// The latency histogram: the number of operations in each bucket.
     pub times: Vec<u64>,
 }
 
 impl Reading {
-    /// The growth since an earlier reading of the same meter.
+    /// The increase since an earlier reading of the same meter.
     #[must_use]
     pub fn since(&self, earlier: &Reading) -> Reading {
         let times = self.times.iter().enumerate().map(|(i, t)| t.saturating_sub(earlier.times.get(i).copied().unwrap_or(0)));
@@ -140,13 +140,13 @@ impl Reading {
         }
     }
 
-    /// How often the work was done.
+    /// The number of completed operations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.times.iter().sum()
     }
 
-    /// The time in milliseconds within which this share of the work (0.99: all but 1 %) was done. At most a quarter too long.
+    /// The latency quantile for this share (0.99: the 99th percentile), in milliseconds. It overestimates by at most a quarter.
     #[must_use]
     pub fn within_ms(&self, share: f64) -> f64 {
         let wanted = (self.count() as f64 * share).ceil().max(1.0) as u64;
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn readings_tell_what_happened_between_them() {
+    fn two_readings_yield_the_interval_counts() {
         static METER: Meter = Meter::new("test", "work");
         let took = |ms| METER.ended(Duration::from_millis(ms));
         took(500);

@@ -1,4 +1,4 @@
-//! This layer counts these kinds of work.
+//! The meters of the cluster layer.
 
 crate::meters! { "network":
     /// Messages that were written to streams, several at a time.

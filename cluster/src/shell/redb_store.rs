@@ -26,7 +26,7 @@ pub struct RedbStore {
 
 impl Drop for RedbStore {
     fn drop(&mut self) {
-        // A call that still waits for room would keep the daemon from ending.
+        // A call that still waits for space would keep the daemon from exiting.
         self.room.give_up();
     }
 }
@@ -80,7 +80,7 @@ impl RedbStore {
         Ok(RedbStore { database: Arc::new(database), room })
     }
 
-    /// From now on, a write that finds no room waits instead of failing. The returned receiver shows the error meanwhile.
+    /// From now on, a write that finds no space waits instead of failing. The returned receiver shows the error meanwhile.
     pub fn wait_for_room(&self) -> watch::Receiver<Option<String>> {
         self.room.be_patient();
         self.room.lacks()

@@ -1,11 +1,11 @@
-//! The file of the store. If its file system is full, calls wait until there is room. `redb` would otherwise fail, and
-//! reject all later calls.
+//! The file of the store. If its file system is full, calls wait until there is space. `redb` would otherwise fail, and reject
+//! all later calls.
 //!
 //! Invariants:
-//! - After a sync that found no room, all writes since the last successful sync are repeated before the next one. The kernel
-//!   may have dropped them.
-//! - Calls wait only between `be_patient` and `give_up`. Earlier, a command that makes a node should fail. Later, the daemon
-//!   must be able to end.
+//! - After a sync that found no space, all writes since the last successful sync are repeated before the next one. The kernel may
+//!   have dropped them.
+//! - Calls wait only between `be_patient` and `give_up`. Earlier, a command that creates a node should fail. Later, the daemon
+//!   must be able to exit.
 
 use crate::watch;
 use nix::fcntl::{FallocateFlags, fallocate};
@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The pause before a call that found no room is retried.
+/// The pause before a call that found no space is retried.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Whether calls wait for room, and the error that they got.
+/// Whether calls wait for space, and the error that they got.
 pub(super) struct Room {
     patient: AtomicBool,
     lacks: watch::Sender<Option<String>>,
@@ -32,17 +32,17 @@ impl Room {
         Arc::new(Room { patient: AtomicBool::new(false), lacks: watch::Sender::new(None) })
     }
 
-    /// From now on, calls wait for room.
+    /// From now on, calls wait for space.
     pub(super) fn be_patient(&self) {
         self.patient.store(true, Ordering::Release);
     }
 
-    /// Makes waiting calls and all later ones fail if there is no room.
+    /// Makes waiting calls and all later ones fail if there is no space.
     pub(super) fn give_up(&self) {
         self.patient.store(false, Ordering::Release);
     }
 
-    /// The error of a call that waits for room.
+    /// The error of a call that waits for space.
     pub(super) fn lacks(&self) -> watch::Receiver<Option<String>> {
         self.lacks.subscribe()
     }
@@ -56,12 +56,12 @@ impl Room {
     }
 }
 
-/// A file whose calls wait for room.
+/// A file whose calls wait for space.
 pub(super) struct PatientFile {
     file: FileBackend,
     /// The same open file, to reserve its space.
     space: File,
-    /// Writes since the last good sync, in their order.
+    /// Writes since the last successful sync, in order.
     unsynced: Mutex<Vec<(u64, Vec<u8>)>>,
     room: Arc<Room>,
 }
@@ -95,7 +95,7 @@ impl PatientFile {
         }
     }
 
-    /// Repeats a call while there is no room for it.
+    /// Retries a call while it fails for lack of space.
     fn wait<T>(&self, mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         let mut waited = false;
         loop {

@@ -42,9 +42,9 @@ pub enum StateError {
     /// The operating system reported an error.
     #[error("{path}: {source}")]
     Io {
-        /// The file.
+        /// The path that caused the error.
         path: PathBuf,
-        /// The cause.
+        /// The error from the operating system.
         source: std::io::Error,
     },
     /// The directory holds a node already.
@@ -71,12 +71,12 @@ pub enum StateError {
     /// The file is not the identity of a node.
     #[error("{0} is not the identity of a Pulsar node")]
     Foreign(PathBuf),
-    /// The file has another version.
+    /// The file has an unsupported version.
     #[error("{path} has version {found}, but this program supports only version {VERSION}; use the program that wrote it")]
     Version {
-        /// The file.
+        /// The path of the identity file.
         path: PathBuf,
-        /// Its version.
+        /// The version found in the file.
         found: u16,
     },
     /// The file does not match its checksum.
@@ -85,7 +85,7 @@ pub enum StateError {
     /// The request was refused, for the reason given.
     #[error("{0}")]
     Refused(String),
-    /// A key or a random number could not be made.
+    /// A key or a random number could not be generated.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The store failed.
@@ -119,7 +119,7 @@ pub(super) struct NewState {
 }
 
 impl NewState {
-    /// Makes the directory, and checks that no node is in it.
+    /// Creates the directory, and checks that no node is in it.
     pub(super) fn prepare(dir: &Path) -> Result<Self, StateError> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io(dir))?;
         let lock = lock(dir)?;
@@ -134,7 +134,7 @@ impl NewState {
         Ok(NewState { dir: dir.to_owned(), _lock: lock })
     }
 
-    /// The store, empty.
+    /// Creates the empty store.
     pub(super) fn store(&self) -> Result<RedbStore, StateError> {
         Ok(RedbStore::open(&self.dir.join("raft.redb"))?)
     }
@@ -179,7 +179,7 @@ pub fn open(dir: &Path) -> Result<StateDir, StateError> {
     Ok(StateDir { identity, store, peers, lock })
 }
 
-/// Makes an empty store, with which the node becomes a new voter. Keeps an existing store beside it, as `raft.redb.old`.
+/// Creates an empty store, with which the node becomes a new voter. Keeps an existing store beside it, as `raft.redb.old`.
 fn begin_memory(dir: &Path) -> Result<RedbStore, StateError> {
     let (file, new, old) = (dir.join("raft.redb"), dir.join("raft.redb.new"), dir.join("raft.redb.old"));
     let missing = |e: &std::io::Error| e.kind() == std::io::ErrorKind::NotFound;
@@ -196,8 +196,8 @@ fn begin_memory(dir: &Path) -> Result<RedbStore, StateError> {
 }
 
 impl StateDir {
-    /// Checks whether the store is the newest one that this node had. A voter with an old store would break promises that are
-    /// missing in it. So the node begins with an empty store, as a new voter.
+    /// Checks whether the store is the newest one that this node had. A voter with an old store would break promises that the
+    /// store does not record. So the node begins with an empty store, as a new voter.
     ///
     /// `seen` is the newest epoch on the node's disks, which take part in an epoch only when the store has recorded it. `kept`
     /// is the configuration that they carry.

@@ -40,7 +40,7 @@ impl Survivor {
         Ok(Survivor { dir: dir.to_owned(), state, saved, config, has_forgotten: lost })
     }
 
-    /// The node.
+    /// The id of the surviving node.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.state.identity.node

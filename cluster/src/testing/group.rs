@@ -97,7 +97,7 @@ impl FixedGroup {
         FixedGroup { net: net.clone(), state: Arc::new(Mutex::new(state)) }
     }
 
-    /// The network.
+    /// The simulated network that connects the group.
     #[must_use]
     pub fn net(&self) -> &SimNet {
         &self.net
@@ -139,7 +139,7 @@ impl FixedGroup {
         let (sender, view) = watch::channel(Arc::new(View { me: node, config, recovered, member }));
         let lease = Arc::new(Mutex::new(None));
         let adopted = state.config.epoch;
-        // A new node does not lower what the epoch has reached. `up` starts a new epoch for it.
+        // A new node does not undo the epoch's recovery progress. `up` starts a new epoch for it.
         state.members.insert(node, MemberNode { incarnation, view: sender, adopted, finished: recovered });
         state.raise();
         drop(state);
@@ -180,7 +180,7 @@ impl FixedGroup {
         applied
     }
 
-    /// Ends a node's process and notifies the others with a new epoch. This is the simplest form of a crash. To test what
+    /// Kills a node's process and notifies the others with a new epoch. This is the simplest form of a crash. To test what
     /// happens before the new epoch, call `net().kill(node)` first.
     pub fn down(&self, node: NodeId) {
         self.net.kill(node);
@@ -192,7 +192,7 @@ impl FixedGroup {
         self.apply(&Command::NodesDown { nodes: vec![(node, incarnation)] });
     }
 
-    /// Ends all processes at once, without a new epoch.
+    /// Kills all processes at once, without a new epoch.
     pub fn all_down(&self) {
         let nodes: Vec<_> = {
             let mut state = self.state.lock();
@@ -258,7 +258,7 @@ impl FixedGroup {
 }
 
 impl GroupState {
-    /// Shows the newest configuration to every member that has adopted its epoch.
+    /// Publishes the newest configuration to every member that has adopted its epoch.
     fn publish(&mut self) {
         let config = Arc::new(self.config.clone());
         for (node, member) in &self.members {

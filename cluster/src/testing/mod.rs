@@ -99,7 +99,7 @@ impl Rng {
         range.start + self.below(range.end.saturating_sub(range.start))
     }
 
-    /// True in `percent` of a hundred calls.
+    /// Returns true with a probability of `percent` %.
     pub fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }

@@ -1,4 +1,4 @@
-//! The simulated network: sessions, delays, cuts and deaths.
+//! The simulated network: sessions, delays, partitions and crashes.
 
 use super::{Gate, Rng};
 use crate::ids::{Incarnation, NodeId};
@@ -27,7 +27,7 @@ pub struct NetOptions {
     pub death_ms: Range<u64>,
     /// On average, one in this many messages breaks its session for no reason. 0: none does.
     pub break_one_in: u64,
-    /// The maximum number of bytes that are on their way or held back in one direction. Beyond it, the session ends.
+    /// The maximum number of bytes that are in flight or held back in one direction. Beyond it, the session ends.
     pub queue_bytes: usize,
     /// Decides which messages are delivered. It counts only those of `Mirror`, `Token` and `Lock`, but stops all others with
     /// them.
@@ -54,7 +54,7 @@ impl Default for NetOptions {
 pub struct Count {
     /// The number of messages.
     pub messages: u64,
-    /// The number of their bytes.
+    /// The total size of the messages in bytes.
     pub bytes: u64,
 }
 
@@ -130,7 +130,7 @@ enum What {
         pair: (NodeId, NodeId),
         session: u64,
     },
-    /// A node notices that another node's process has ended.
+    /// A node notices that another node's process has exited.
     Gone {
         at: NodeId,
         node: NodeId,
@@ -254,12 +254,12 @@ impl SimNet {
         Arc::new(SimEndpoint { net: Arc::clone(&self.shared), node, process })
     }
 
-    /// Ends a node's process. Messages to and from it are lost, and the other nodes notice soon.
+    /// Kills a node's process. Messages to and from it are lost, and the other nodes notice soon.
     pub fn kill(&self, node: NodeId) {
         self.remove(node, false);
     }
 
-    /// Takes a node's machine away silently. The other nodes notice only after `silence_ms`.
+    /// Powers off a node's machine without closing its connections. The other nodes notice only after `silence_ms`.
     pub fn vanish(&self, node: NodeId) {
         self.remove(node, true);
     }
@@ -344,7 +344,7 @@ impl SimNet {
         !self.shared.state.lock().cuts.is_empty()
     }
 
-    /// Breaks the session of two nodes, if there is one. Messages on their way are lost, and both sides notice soon.
+    /// Breaks the session of two nodes, if there is one. Messages in flight are lost, and both sides notice soon.
     pub fn break_session(&self, a: NodeId, b: NodeId) {
         let mut state = self.shared.state.lock();
         let now = self.shared.now();
@@ -635,7 +635,7 @@ pub struct SimEndpoint {
 }
 
 impl SimEndpoint {
-    /// The node's state. `None` if this process has ended, although its last tasks may still be running.
+    /// The node's state. `None` if this process has exited, although its last tasks may still be running.
     fn own<'a>(&self, state: &'a mut NetState) -> Option<&'a mut NodeState> {
         state.nodes.get_mut(&self.node).filter(|n| n.process == self.process)
     }

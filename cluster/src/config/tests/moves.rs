@@ -45,7 +45,7 @@ fn lost_node_is_replaced_by_others() {
     assert_eq!(joined, Applied::Node(NodeId(4)));
     up(&mut config, 4, 1);
     let back = Command::DiskAdd { node: NodeId(4), uuid: [3; 16], blocks: 20 * REGION };
-    assert!(refused(&mut config, back).contains("erase"), "what it has must not pass for new");
+    assert!(refused(&mut config, back).contains("erase"), "a removed disk must not pass for a new one");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn removing_only_copies_needs_consent() {
 }
 
 #[test]
-fn deleted_file_systems_block_no_removal() {
+fn deleting_a_file_system_unblocks_removal() {
     let mut config = cluster(3, 20);
     create(&mut config, "data", 2, Some(6 * u64::from(REGION)));
     let scratch = create(&mut config, "scratch", 1, Some(6 * u64::from(REGION)));
@@ -100,7 +100,7 @@ fn node_moves_its_copies_before_it_leaves() {
     let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
     ok(&mut config, Command::NodeLeave { node: NodeId(1), leave: true });
-    assert!(config.mirrors.values().all(|m| m.members.iter().filter(|m| m.state == InSync).count() == 2), "nothing is given up");
+    assert!(config.mirrors.values().all(|m| m.members.iter().filter(|m| m.state == InSync).count() == 2), "no copy is dropped");
     assert!(config.mirrors.values().any(|m| m.members.len() == 3));
     sync_all(&mut config);
     assert!(is_whole_without(&config, 1));
@@ -121,7 +121,7 @@ fn move_without_room_is_refused() {
     ok(&mut config, leave(true));
     let before = config.clone();
     ok(&mut config, leave(false));
-    assert!(config.mirrors.values().all(|m| m.members.iter().all(|m| m.disk != other)), "it stays after all");
+    assert!(config.mirrors.values().all(|m| m.members.iter().all(|m| m.disk != other)), "the move was cancelled");
     assert!(!config.disks[&other].waste.is_empty());
     config = before;
     sync_all(&mut config);
@@ -129,7 +129,7 @@ fn move_without_room_is_refused() {
 }
 
 #[test]
-fn space_is_used_again_when_cleared() {
+fn cleared_space_is_reused() {
     let mut config = cluster(2, 8);
     let all = create(&mut config, "all", 2, None);
     ok(&mut config, Command::FsDelete { fs: all });
@@ -142,12 +142,12 @@ fn space_is_used_again_when_cleared() {
 }
 
 #[test]
-fn failed_disk_without_copies_can_go() {
+fn failed_disk_without_copies_can_leave() {
     let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
     ok(&mut config, Command::DiskFault { disk: DiskId(2) });
     ok(&mut config, Command::DiskLeave { disk: DiskId(2), leave: true });
-    assert!(!config.disks.contains_key(&DiskId(2)), "its copies are of no use");
+    assert!(!config.disks.contains_key(&DiskId(2)), "the disk's copies are obsolete");
     sync_all(&mut config);
     assert!(is_whole_without(&config, 2));
 }
@@ -166,7 +166,7 @@ fn healthy_disks_of_lost_nodes_are_adopted() {
     assert_eq!(config.node_of(DiskId(2)), Some(NodeId(1)));
     assert!(
         config.mirrors.values().all(|m| m.members.iter().any(|m| m.state == InSync && config.serves(m.disk))),
-        "all is there"
+        "no data is lost"
     );
     ok(&mut config, Command::NodeRemove { node: NodeId(2), accept_loss: false });
     sync_all(&mut config);
@@ -185,13 +185,13 @@ fn stored_versions_are_read() {
 }
 
 #[test]
-fn doubtful_free_space_waits_until_cleared() {
+fn suspect_space_is_cleared_before_reuse() {
     let mut config = cluster(2, 8);
     create(&mut config, "fs", 2, Some(u64::from(REGION)));
     let epoch = config.epoch;
     for _ in 0..2 {
         ok(&mut config, Command::ClearFreeSpace { disk: DiskId(1) });
-        assert_eq!(config.epoch, epoch.next(), "a repetition changes nothing");
+        assert_eq!(config.epoch, epoch.next(), "a duplicate command changes nothing");
     }
     let why = refused(&mut config, Command::FsCreate { name: "more".into(), uuid: [5; 16], copies: 2, blocks: None });
     assert!(why.contains("still clearing 448 MiB"), "{why}");

@@ -1,12 +1,12 @@
 //! Bulk data over TCP with TLS, which takes far less processor time for each byte than QUIC.
 //!
-//! The mirror's messages go this way. Their session still belongs to a QUIC connection to the same peer, and ends with it. So
-//! silence, a removal and a new incarnation of the peer are noticed in one place. If no TCP connection can be made, or data on it
-//! does not arrive, the messages travel on the QUIC connection.
+//! The mirror's messages take this path. Their session still belongs to a QUIC connection to the same peer, and ends with it. So
+//! silence, a removal and a new incarnation of the peer are detected in one place. If no TCP connection can be made, or data on
+//! it does not arrive, the messages travel on the QUIC connection.
 //!
 //! Invariants:
 //! - Both ends prove that they are the members that they claim to be.
-//! - When a session ends, the kernel sends nothing more of it.
+//! - When a session ends, the kernel sends none of its remaining data.
 //!
 //! Excludes: the sessions (`link`), and the connections that carry no data (`tether`).
 
@@ -22,7 +22,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, client, rustls};
 
-/// The most encrypted data that waits for the kernel in one connection.
+/// The maximum amount of encrypted data that one connection buffers for the kernel.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The sending end of a connection.
@@ -34,7 +34,7 @@ fn refused(why: &str) -> io::Error {
 
 fn certificate_of(connection: &rustls::CommonState) -> io::Result<CertificateDer<'static>> {
     let chain = connection.peer_certificates().unwrap_or_default();
-    chain.first().map(|first| first.clone().into_owned()).ok_or_else(|| refused("the peer has shown no certificate"))
+    chain.first().map(|first| first.clone().into_owned()).ok_or_else(|| refused("the peer presented no certificate"))
 }
 
 async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
@@ -48,7 +48,7 @@ impl Bulk {
         let stream = in_time(TcpStream::connect(addr)).await?;
         tether::keep_alive(&stream);
         stream.set_nodelay(true)?;
-        // Closing the socket drops what the kernel has not sent.
+        // Closing the socket discards any data that the kernel has not sent.
         socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
         let name = ServerName::try_from(node_name(node, &shared.cluster)).map_err(io::Error::other)?;
         let mut stream = in_time(shared.connector.connect(name, stream)).await?;

@@ -35,7 +35,7 @@ const PARTS_MAX: usize = 4096;
 pub(super) struct Hello {
     /// The service that sends and receives the messages.
     pub(super) service: Service,
-    /// The sender.
+    /// The id of the sending node.
     pub(super) node: NodeId,
     /// The sender's incarnation.
     pub(super) incarnation: Incarnation,

@@ -158,7 +158,8 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, service: Service, li
         };
         let Some(shared) = shared.upgrade() else { return };
         let began = connection.is_some();
-        // The peer answers over QUIC, so large segments must get lost on the way. That happens if a switch allows no jumbo frames.
+        // The peer answers over QUIC, so large segments are evidently dropped in transit. That happens if a switch does not allow
+        // jumbo frames.
         tcp = !(began && why.kind() == io::ErrorKind::TimedOut);
         if !tcp {
             tracing::warn!(peer = %node, "data over TCP does not arrive, and goes over QUIC now; check the MTU of the network");
@@ -233,7 +234,7 @@ async fn session(
     link: &Link,
     number: u64,
 ) -> io::Error {
-    // The hello has the incarnation that this node has by then.
+    // The hello carries this node's incarnation at the time when the stream opens.
     let opened = tokio::select! {
         biased;
         e = connection.closed() => return io::Error::other(e),
@@ -254,7 +255,7 @@ async fn session(
     loop {
         if link.overflowed.load(Ordering::Acquire) {
             stream.reset();
-            return io::Error::other("the peer does not keep up");
+            return io::Error::other("the peer is not keeping up");
         }
         let mut chunks = match link.take() {
             Ok(c) => c,
@@ -266,7 +267,7 @@ async fn session(
                 e = connection.closed() => return io::Error::other(e),
                 _ = incarnation.changed() => {
                     stream.reset();
-                    return io::Error::other("a new life of this node begins");
+                    return io::Error::other("this node has a new incarnation");
                 }
                 e = stream.closed() => return e,
                 () = link.wake.notified() => {}

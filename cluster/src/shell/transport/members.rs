@@ -1,12 +1,13 @@
 //! Decides which nodes this node accepts: only members, each with the key that the configuration has for it.
 //!
-//! A node that was away for long may have an old [`Roll`]. When an unknown node connects, it asks its known peers for their
-//! rolls. It sends its own number on a stream, and the peer returns the roll on the same stream.
+//! A node that was offline for a long time may have an old [`Roll`]. When an unknown node connects, it asks its known peers for
+//! their rolls. It sends its own number on a stream, and the peer returns the roll on the same stream.
 //!
 //! Invariants:
-//! - Members that know of a node's removal refuse that node, and tell it why.
+//! - Members that know of a node's removal refuse that node, and send it the reason.
 //! - A node that has just joined knows all keys that are registered.
-//! - Nodes that joined with an earlier release register their keys when they start. Until then, other nodes accept it only with a certificate from the old authority.
+//! - Nodes that joined with an earlier release register their keys when they start. Until then, other nodes accept them only with
+//!   a certificate from the old authority.
 
 use super::{Shared, tls};
 use crate::ids::NodeId;

@@ -48,7 +48,7 @@ use tokio_rustls::TlsConnector;
 
 /// The requested size of the UDP socket's buffers.
 const SOCKET_BYTES: usize = 8 << 20;
-/// The silence after which the connection to a peer is closed.
+/// The idle time after which the connection to a peer is closed.
 const IDLE_MAX: Duration = Duration::from_secs(3);
 /// The maximum duration of a handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
@@ -69,7 +69,7 @@ pub trait JoinHandler: Send + Sync + 'static {
 
 /// Settings of the transport.
 pub struct QuicOptions {
-    /// This node.
+    /// The id of this node.
     pub me: NodeId,
     /// The incarnation of this process.
     pub incarnation: Incarnation,
@@ -213,8 +213,8 @@ impl QuicTransport {
         self.shared.removed.subscribe()
     }
 
-    /// Ends all tasks and connections, and releases the address. Waits briefly until the peers know, but they also notice by
-    /// themselves.
+    /// Ends all tasks and connections, and releases the address. Waits briefly until the peers are notified, although they would
+    /// also detect the shutdown.
     pub async fn shutdown(&self) {
         let tasks = self.shared.tasks.lock().take();
         self.shared.endpoint.close(0u32.into(), b"shutting down");
@@ -324,11 +324,11 @@ impl Shared {
     fn process_gone(&self, node: NodeId, upto: Incarnation) {
         let connections = self.peers.read().get(&node).map(|p| p.connections.clone());
         for cell in connections.into_iter().flatten() {
-            // A connection that is being made leads to the new process, or fails by itself.
+            // A pending connection attempt either reaches the new process or fails.
             if let Ok(mut connection) = cell.connection.try_lock()
                 && let Some(connection) = connection.take()
             {
-                connection.close(6u32.into(), b"your process was taken for gone");
+                connection.close(6u32.into(), b"your process was presumed dead");
             }
         }
         let watcher = self.watcher.read().clone();
@@ -384,7 +384,7 @@ impl Shared {
             tokio::net::lookup_host(addr).await?.next().ok_or_else(|| io::Error::other(format!("{addr} has no address")))?;
         let connecting = self.endpoint.connect_with(self.client.clone(), addr, &node_name(node, &self.cluster));
         let connection = connecting.map_err(io::Error::other)?.await.map_err(io::Error::other)?;
-        let certificate = certificate_of(&connection).ok_or_else(|| io::Error::other("it has shown no certificate"))?;
+        let certificate = certificate_of(&connection).ok_or_else(|| io::Error::other("it presented no certificate"))?;
         self.check(node, &certificate, &connection)?;
         Ok(connection)
     }
@@ -402,7 +402,7 @@ impl Shared {
     }
 }
 
-/// Binds a socket. If the address is in use, tries again for a while, because a daemon that is just ending may still have it.
+/// Binds a socket. If the address is in use, tries again for a while, because an exiting daemon may still hold it.
 async fn patiently<T>(bind: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..BIND_TRIES_MAX {
         match bind().await {
@@ -455,7 +455,7 @@ pub(super) fn certificate_of(connection: &quinn::Connection) -> Option<Certifica
 async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Result<()> {
     let connection = tokio::time::timeout(CONNECT_MAX, incoming.into_future())
         .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the handshake takes too long"))?
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the handshake timed out"))?
         .map_err(io::Error::other)?;
     let alpn = connection
         .handshake_data()
@@ -465,7 +465,7 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
         let join = shared.upgrade().and_then(|s| s.join.clone());
         match join {
             Some(join) => join.join(connection).await,
-            None => connection.close(3u32.into(), b"this node does not take in others; ask a voter"),
+            None => connection.close(3u32.into(), b"this node does not accept joins; ask a voter"),
         }
         return Ok(());
     }

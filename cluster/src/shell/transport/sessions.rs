@@ -101,11 +101,11 @@ mod tests {
             "the peer may have answered in the first one after its end here"
         );
         assert_eq!(sessions.begin(hello(1, 2)), Begun::AfterLoss, "the last one has not ended here");
-        assert!(!sessions.is_newest(hello(1, 1)) && !sessions.end(hello(1, 1)), "it has been told already");
+        assert!(!sessions.is_newest(hello(1, 1)) && !sessions.end(hello(1, 1)), "the service was already notified");
         assert!(sessions.is_newest(hello(1, 2)) && sessions.end(hello(1, 2)));
-        assert_eq!(sessions.begin(hello(1, 4)), Begun::AfterLoss, "one was lost on its way");
+        assert_eq!(sessions.begin(hello(1, 4)), Begun::AfterLoss, "one session was lost in transit");
         assert_eq!(sessions.begin(hello(1, 3)), Begun::TooLate);
-        assert_eq!(sessions.begin(hello(2, 0)), Begun::AfterLoss, "the old process's has not ended here");
+        assert_eq!(sessions.begin(hello(2, 0)), Begun::AfterLoss, "the old process's session is still open here");
         assert!(!sessions.end(hello(1, 4)) && sessions.end(hello(2, 0)));
         assert_eq!(sessions.begin(hello(3, 0)), Begun::First);
         let other = Hello { service: Service::Mirror, ..hello(3, 7) };

@@ -90,7 +90,7 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
-/// Waits for one task until the socket can send.
+/// Lets one task wait until the socket can send.
 #[derive(Debug)]
 struct Poller {
     socket: Arc<Socket>,

@@ -1,11 +1,11 @@
 //! The tether: an idle TCP connection to each peer, which shows at once when the peer's process has died.
 //!
-//! When a process ends for any reason, its kernel closes its connections and refuses new ones. So if a tether breaks and a
-//! new one is refused, the peer's process has certainly ended. If only the network were down, nothing would be refused. Nodes
-//! never send data over a tether. If data arrives on a connection, `bulk` serves it.
+//! When a process exits for any reason, its kernel closes its connections and refuses new ones. So if a tether breaks and a new
+//! one is refused, the peer's process has definitely exited. If only the network were down, nothing would be refused. Nodes never
+//! send data over a tether. If data arrives on a connection, `bulk` serves it.
 //!
 //! Invariants:
-//! - If the other machine disappears silently, its tether ends after some seconds on both sides ([`keep_alive`]).
+//! - If the other machine disappears silently, its tether ends after a few seconds on both sides ([`keep_alive`]).
 //! - A tether to an old incarnation ends when the node learns of a later one.
 //!
 //! Excludes: the reaction to a dead process (`membership`), and conclusions from silence (heartbeats).
@@ -24,13 +24,13 @@ const TETHERS_MAX: usize = 1024;
 const RETRY: Duration = Duration::from_millis(200);
 /// The maximum duration of an attempt.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
-/// The silence after which the kernel probes the other machine, and the interval between probes.
+/// The idle time after which the kernel probes the other machine, and the interval between probes.
 const PROBE: Duration = Duration::from_secs(2);
 /// The time without a reply after which the connection is closed.
 const SILENCE_MAX: Duration = Duration::from_secs(8);
 
-/// Makes the kernel probe an idle connection. Otherwise the connection would stay open for ever after the other machine loses
-/// power, and firewalls on the way would forget it.
+/// Makes the kernel probe an idle connection. Otherwise the connection would stay open forever after the other machine loses
+/// power, and firewalls along the path would forget it.
 pub(super) fn keep_alive(stream: &TcpStream) {
     let socket = socket2::SockRef::from(stream);
     let probes = socket2::TcpKeepalive::new().with_time(PROBE).with_interval(PROBE);
@@ -65,7 +65,7 @@ pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor
     }
 }
 
-/// Keeps a tether to a peer, and reports when the peer's process has ended.
+/// Keeps a tether to a peer, and reports when the peer's process has exited.
 pub(super) async fn watch(shared: Weak<Shared>, node: NodeId) {
     let mut was_tied = false;
     loop {
@@ -92,8 +92,8 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId) {
                         () = heard => {}
                     }
                 }
-                // Reconnect at once, to learn whether the process has ended. But pause if the peer has no room for more
-                // tethers and closes each one immediately.
+                // Reconnect at once, to learn whether the process has exited. But pause if the peer has no room for more tethers
+                // and closes each one immediately.
                 if since.elapsed() > RETRY {
                     continue;
                 }

@@ -45,7 +45,7 @@ pub fn node_name(node: NodeId, cluster: &[u8; 16]) -> String {
     for byte in cluster {
         let _ = write!(name, "{byte:02x}");
     }
-    // If the last label had only digits, the name would be taken for part of an IP address.
+    // If the last label had only digits, the name would be mistaken for part of an IP address.
     name.push_str(".pulsar");
     name
 }
@@ -146,7 +146,7 @@ impl ClientCertVerifier for KeyOwner {
         _: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        // The peer says only later which node it is.
+        // The peer identifies itself later.
         Ok(ClientCertVerified::assertion())
     }
 
