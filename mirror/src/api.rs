@@ -53,7 +53,7 @@ pub enum Kind {
 }
 
 /// Information that a disk stores about a block besides its contents. Every write supplies it, and every read returns it.
-/// The disk stores a checksum with it, which `mirror` itself makes and checks.
+/// The disk stores a checksum with it, which `mirror` itself computes and verifies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Tag {
     /// The purpose; `Free` if the block is not allocated.
@@ -82,8 +82,9 @@ pub struct BlockWrite {
 pub struct WriteGroup {
     /// The writes. No block occurs twice.
     pub writes: Vec<BlockWrite>,
-    /// The group holds file data that nothing durable shows yet. So it may bypass the log where the blocks have no contents, and
-    /// need not be atomic. Groups that are submitted later are still durable only after it.
+    /// The group holds file data that nothing durable refers to yet.
+    /// So it may bypass the log where the blocks have no contents, and need not be atomic.
+    /// Groups that are submitted later are still durable only after it.
     pub fresh_data: bool,
 }
 
@@ -95,11 +96,11 @@ impl WriteGroup {
 /// A block that was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRead {
-    /// Its contents; zeros if it has none.
+    /// The block's 4096 bytes; zeros if it has no contents.
     pub data: Bytes,
-    /// Its tag.
+    /// The tag that the last write supplied.
     pub tag: Tag,
-    /// Its version.
+    /// The version of the last write; 0 if the block was never written.
     pub version: Version,
 }
 
@@ -125,7 +126,7 @@ impl Space {
     /// Maximum number of regions that a mirror offers. So a lease costs the same in mirrors of any size.
     pub const OFFERS_MAX: usize = 256;
 
-    /// Sums up a mirror of `blocks` blocks from the number of free blocks in each of its regions.
+    /// Summarises a mirror of `blocks` blocks from the number of free blocks in each of its regions.
     #[must_use]
     pub fn of(blocks: u32, regions: Vec<u32>) -> Space {
         let mut offers: Vec<(u32, u32)> = (0..).zip(regions).filter(|(_, free)| *free > 0).collect();
@@ -144,13 +145,13 @@ pub enum MirrorError {
     /// No copy that can be reached has the block's newest version intact.
     #[error("block {block} is damaged on every copy that can be reached; restore it from a backup, or run fsck")]
     Corrupt {
-        /// The block.
+        /// The damaged block.
         block: BlockNo,
     },
     /// The block is outside its mirror, or there is no such mirror.
     #[error("block {block} does not exist")]
     NoSuchBlock {
-        /// The block.
+        /// The requested block.
         block: BlockNo,
     },
     /// The cluster declared this node dead after it submitted the write. The write may or may not have happened. The
@@ -164,8 +165,8 @@ pub enum MirrorError {
 
 /// Access to the blocks of all mirrors from one node.
 ///
-/// Calls wait while no in-sync member of a mirror can be reached, and while this node's lease has run out. If an epoch
-/// change or the death of a peer interrupts a request, this layer repeats it in the new epoch.
+/// Calls wait while no in-sync member of a mirror can be reached, and while this node's lease has expired. If an epoch
+/// change or the death of a peer interrupts a request, this layer retries it in the new epoch.
 pub trait Mirrors: Send + Sync + 'static {
     /// Writes a group to all in-sync and syncing members. Resolves when the group is durable on all of them.
     ///
@@ -173,7 +174,8 @@ pub trait Mirrors: Send + Sync + 'static {
     /// futures are polled. So after any crash, the durable groups are a prefix.
     ///
     /// A version consists of the epoch and a counter from this node's logical clock. The counter is fixed when the group is first
-    /// sent, and the epoch is that of the attempt. Returns the version that was finally used, which all blocks of the group share.
+    /// sent, and the epoch is that of the attempt. Returns the version that was finally used, which all blocks of the
+    /// group share.
     fn submit(&self, mirror: MirrorId, group: WriteGroup) -> BoxFuture<'static, Result<Version, MirrorError>>;
 
     /// Reads blocks of any mirrors, in order. Prefers a local copy, and repairs a damaged copy from a good one.
@@ -210,8 +212,8 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// The blocks are durable only after `flush`.
     fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>>;
 
-    /// Makes every write that completed before this call durable. After an error any of these writes may be lost. If only
-    /// space was lacking, the caller must write them again. After any other error it must fault the disk and never retry.
+    /// Makes every write that completed before this call durable. After an error any of these writes may be lost. If the disk
+    /// was only full, the caller must write them again. After any other error it must fault the disk and never retry.
     fn flush(&self) -> BoxFuture<'_, io::Result<()>>;
 
     /// Runs `write`, and then `flush`. A device can do that faster than two calls.

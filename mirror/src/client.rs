@@ -7,7 +7,7 @@
 //!   is that of the attempt.
 //! - In a new epoch, every incomplete group is sent again, to the copies of that epoch.
 //! - After a lost message, nothing more goes to that copy until the groups that it lacks have been sent again, in order. The
-//!   copy's server refuses groups that were on their way to the next session already.
+//!   copy's server refuses groups that were already in flight on the next session.
 //! - The number of bytes in flight per mirror is limited. Further groups wait here, unsent.
 //!
 //! Excludes: reads, transport.
@@ -37,7 +37,7 @@ pub(crate) struct Target {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Facts {
     pub epoch: Epoch,
-    /// This life of the node as a writer, if the node is a member.
+    /// This incarnation of the node as a writer, if the node is a member.
     pub writer: Option<Writer>,
     /// Whether the mirrors have recovered, so that writes may be sent.
     pub ready: bool,
@@ -50,7 +50,7 @@ pub(crate) struct Facts {
 pub(crate) enum Output {
     /// Send a group to a copy, then call `written` or `lost`.
     Send { target: Target, epoch: Epoch, head: WriteHead, data: Vec<Bytes> },
-    /// Tell a copy that groups are complete.
+    /// Notify a copy that groups are complete.
     Completed { target: Target, epoch: Epoch, mirror: MirrorId, writer: Writer, upto: u64 },
     /// Report the result of a group to its caller.
     Done(u64, Result<Version, MirrorError>),
@@ -112,7 +112,7 @@ struct Queue {
     completed: u64,
     /// The last complete group that the copies know of.
     announced: u64,
-    /// Copies that lack a group that was sent. Nothing more goes to them until `tick` repeats it.
+    /// Copies that lack a group that was sent. Nothing more goes to them until `tick` resends it.
     broken: BTreeSet<DiskId>,
 }
 
@@ -120,7 +120,7 @@ struct Queue {
 pub(crate) struct ClientCore {
     facts: Facts,
     queues: BTreeMap<MirrorId, Queue>,
-    /// The highest counter made here.
+    /// The highest counter that this node has issued.
     last_counter: u64,
 }
 
@@ -144,7 +144,7 @@ impl ClientCore {
         queue.groups.push_back(Group { ticket, writes, digests, wseq, counter: 0, waiting: BTreeSet::new() });
     }
 
-    /// Sends the groups that may be sent. `clock` makes a counter greater than all before. `lease` says whether this node's lease is valid.
+    /// Sends the groups that may be sent. `clock` returns a new, higher counter. `lease` says whether the node lease is valid.
     pub(crate) fn pump(&mut self, mirror: MirrorId, lease: bool, clock: &mut dyn FnMut() -> u64, out: &mut Vec<Output>) {
         let Some(writer) = self.facts.writer else { return };
         let Some(targets) = self.facts.mirrors.get(&mirror).filter(|t| !t.is_empty()) else { return };
@@ -173,7 +173,7 @@ impl ClientCore {
         }
     }
 
-    /// The group is durable on a copy.
+    /// Records that a group is durable on a copy.
     pub(crate) fn written(&mut self, mirror: MirrorId, wseq: u64, disk: DiskId, epoch: Epoch, out: &mut Vec<Output>) {
         if epoch != self.facts.epoch {
             return;
@@ -232,7 +232,7 @@ impl ClientCore {
         self.queues.values().any(|q| !q.broken.is_empty() || q.sent < q.groups.len() || q.announced < q.completed)
     }
 
-    /// Repeats what was lost. If no group has told the copies what is complete, sends them a message for that. The shell
+    /// Resends lost groups. Also notifies the copies of completed groups, unless a later group has done so. The shell
     /// calls this after a pause.
     pub(crate) fn tick(&mut self, lease: bool, out: &mut Vec<Output>) {
         let (Some(writer), true, true) = (self.facts.writer, self.facts.ready, lease) else { return };
@@ -254,7 +254,7 @@ impl ClientCore {
         }
     }
 
-    /// Ends all groups with `Shutdown`.
+    /// Fails all groups with `Shutdown`.
     pub(crate) fn close(&mut self, out: &mut Vec<Output>) {
         for queue in std::mem::take(&mut self.queues).into_values() {
             out.extend(queue.groups.into_iter().map(|g| Output::Done(g.ticket, Err(MirrorError::Shutdown))));

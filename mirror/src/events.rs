@@ -10,7 +10,7 @@ use serde::Serialize;
 pub enum MirrorEvent {
     /// A copy of a block was damaged and has been rewritten from a good one.
     Repaired {
-        /// The block.
+        /// The repaired block.
         block: BlockNo,
         /// The disk with the bad copy.
         disk: DiskId,
@@ -19,78 +19,78 @@ pub enum MirrorEvent {
     },
     /// Tags of a disk could not be read. Their blocks count as damaged, and are repaired from other copies.
     TagsLost {
-        /// The disk.
+        /// The disk with the unreadable tags.
         disk: DiskId,
-        /// Number of blocks.
+        /// Number of affected blocks.
         blocks: u64,
-        /// The error.
+        /// The text of the read error.
         why: String,
     },
     /// No good copy of a block can be reached.
     Corrupt {
-        /// The block.
+        /// The damaged block.
         block: BlockNo,
         /// The inode that owns the block, according to its tag; 0 if the tag is damaged as well.
         owner: u64,
     },
-    /// A disk has failed. It serves nothing more.
+    /// A disk has failed. It no longer serves requests.
     DiskFaulted {
-        /// The disk.
+        /// The failed disk.
         disk: DiskId,
-        /// The error.
+        /// The error that faulted the disk.
         why: String,
     },
-    /// A disk was set back to an older state. Its copies are being brought up to date.
+    /// A disk was rolled back to an older state. Its copies are being brought up to date.
     DiskBehind {
-        /// The disk.
+        /// The outdated disk.
         disk: DiskId,
         /// The last epoch in whose recovery it took part.
         epoch: Epoch,
     },
     /// The storage under a disk has run out of space, or has space again. Writes that need space wait.
     DiskRoom {
-        /// The disk.
+        /// The affected disk.
         disk: DiskId,
         /// The error, if there is no space.
         lacks: Option<String>,
     },
     /// A disk has stopped responding, or responds again.
     DiskSilent {
-        /// The disk.
+        /// The affected disk.
         disk: DiskId,
-        /// Whether it has stopped.
+        /// True if the disk has stopped responding, false if it responds again.
         silent: bool,
     },
     /// A copy is being brought up to date.
     ResyncStarted {
-        /// The mirror.
+        /// The mirror that the copy belongs to.
         mirror: MirrorId,
-        /// The copy.
+        /// The disk that holds the copy.
         disk: DiskId,
         /// The last epoch in which it was in sync.
         since: Epoch,
     },
     /// Progress of a resync, every few seconds.
     ResyncProgress {
-        /// The mirror.
+        /// The mirror that the copy belongs to.
         mirror: MirrorId,
-        /// The copy.
+        /// The disk that holds the copy.
         disk: DiskId,
         /// The progress so far.
         progress: ResyncProgress,
     },
     /// A copy is up to date.
     ResyncFinished {
-        /// The mirror.
+        /// The mirror that the copy belongs to.
         mirror: MirrorId,
-        /// The copy.
+        /// The disk that holds the copy.
         disk: DiskId,
         /// Number of blocks that were copied.
         copied: u64,
     },
     /// A scrub of this node's disks has ended.
     ScrubFinished {
-        /// The results.
+        /// Counts of the blocks that the scrub checked and repaired.
         report: ScrubReport,
     },
 }
@@ -102,11 +102,11 @@ pub struct ScrubReport {
     pub running: bool,
     /// Whether the scrub has reached its end.
     pub finished: bool,
-    /// Number of blocks that were passed so far, on the copies on this node's disks. Free blocks count.
+    /// Number of blocks scanned so far, on the copies on this node's disks. Free blocks count.
     pub looked: u64,
     /// Total number of blocks of these copies.
     pub blocks: u64,
-    /// Number of allocated blocks among those passed. All their copies were read.
+    /// Number of allocated blocks among those scanned. All their copies were read.
     pub checked: u64,
     /// Number of copies that were repaired.
     pub repaired: u64,
@@ -132,7 +132,7 @@ pub struct ResyncProgress {
 /// A copy on one of this node's disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct CopyStatus {
-    /// The mirror.
+    /// The mirror that the copy belongs to.
     pub mirror: MirrorId,
     /// `in-sync`, `stale` or `syncing`.
     pub state: &'static str,
@@ -143,7 +143,7 @@ pub struct CopyStatus {
 /// One of this node's disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DiskStatus {
-    /// The disk.
+    /// The disk's id in the configuration.
     pub disk: DiskId,
     /// Whether it has failed.
     pub faulted: bool,
@@ -157,9 +157,9 @@ pub struct DiskStatus {
     pub log_blocks: u64,
     /// Number of blocks whose contents are in the log but not home yet.
     pub not_home: u64,
-    /// Number of writes that were skipped although nothing explains it. It is 0 unless there is a bug.
+    /// Number of writes that were skipped for no known reason. It is 0 unless there is a bug.
     pub conflicts: u64,
-    /// Its copies.
+    /// The copies that the disk holds.
     pub copies: Vec<CopyStatus>,
 }
 

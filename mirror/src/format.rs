@@ -1,8 +1,8 @@
 //! Disk format: label, areas and tag table. The log's records are in `log`.
 //!
 //! ```text
-//! block 0, 1   label (two copies, written in turn; the valid one with the higher generation counts)
-//! block 2 .. 7 left to the daemon: a copy of the cluster's configuration, for checks of a stopped cluster
+//! block 0, 1   label (two copies, written alternately; the valid one with the higher generation counts)
+//! block 2 .. 7 reserved for the daemon: a copy of the cluster's configuration, for checks of a stopped cluster
 //! block 8 ..   log        circular, 1/16 of the disk, 16 MiB to 256 MiB
 //!              bitmap     1 bit per data block, set: allocated
 //!              tags       64 bytes per data block
@@ -90,7 +90,7 @@ pub enum OpenError {
     /// The disk has fewer blocks than when it was formatted.
     #[error("the disk has {found} blocks of 4 KiB but was formatted with {expected}; it was cut off")]
     Shrunk {
-        /// The present number of blocks.
+        /// The current number of blocks.
         found: u64,
         /// The number of blocks at formatting.
         expected: u64,
@@ -197,12 +197,13 @@ pub struct Label {
     pub tail_chain: Checksum,
     /// At least the highest counter of any version that was written before the tail.
     pub clock: u64,
-    /// The last epoch in whose recovery the disk took part. If the cluster expects a later one, the disk was set back to
+    /// The last epoch in whose recovery the disk took part. If the cluster expects a later one, the disk was rolled back to
     /// an older state. 0 if there was none. Also 0 if the last program that used the disk does not record the epoch.
     pub epoch: Epoch,
-    /// A digest of the positions of the copies that were in sync in that epoch; 0 if unknown. Any other copy may also lack older blocks.
+    /// A digest of the positions of the copies that were in sync in that epoch; 0 if unknown.
+    /// Any other copy may also lack older blocks.
     pub copies: u64,
-    /// When each zone has last changed, as far as the records before the tail show.
+    /// When each zone last changed, according to the records before the tail.
     pub zones: Zones,
 }
 
@@ -307,7 +308,7 @@ impl Label {
             copies: get_u64(b, 192),
             zones: Zones::decode(g, &b[LABEL_ZONES_AT..]),
         };
-        // The limit leaves room for sequence and generation to grow for ever.
+        // The limit leaves room for sequence and generation to grow forever.
         let high = u64::MAX / 2;
         if stored != made || label.tail_pos >= g.log_blocks || label.tail_sequence > high || label.generation > high {
             return Err(OpenError::LabelDamaged);
@@ -323,7 +324,7 @@ impl Label {
 pub async fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8; 16]) -> Result<Label, OpenError> {
     let blocks = device.blocks();
     let geometry = Geometry::for_disk(blocks).ok_or(OpenError::TooSmall { found: blocks })?;
-    // The label is cleared first, so that a half-formatted disk does not pass for a complete one.
+    // The label is cleared first, so that a half-formatted disk is not mistaken for a complete one.
     let zero = Bytes::from(vec![0; 256 * BLOCK_SIZE]);
     device.write(0, vec![zero.slice(..LOG_START as usize * BLOCK_SIZE)]).await?;
     device.flush().await?;
@@ -394,7 +395,7 @@ pub async fn read_label(device: &dyn BlockDevice) -> Result<Label, OpenError> {
         }
         (Ok(a), Err(_)) => a,
         (Err(_), Ok(b)) => b,
-        // An unknown version says more than damage, and damage says more than a missing label.
+        // Report the most specific error: first an unknown version, then damage, then a missing label.
         (Err(e @ (OpenError::Version { .. } | OpenError::Features { .. })), _)
         | (_, Err(e @ (OpenError::Version { .. } | OpenError::Features { .. }))) => return Err(e),
         (Err(OpenError::NotPulsar), Err(e)) | (Err(e), _) => return Err(e),
@@ -427,7 +428,7 @@ impl Kind {
 pub struct TagEntry {
     /// Version of contents and tag; 0 if the block was never written.
     pub version: Version,
-    /// The tag that the upper layer gave.
+    /// The tag that the upper layer supplied.
     pub tag: Tag,
     /// Whether the block has contents. Without them it reads as zeros.
     pub has_data: bool,
@@ -572,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_of_other_programs() {
+    fn decoding_checks_label_version_and_features() {
         let with = |at: usize, value: &[u8]| {
             let mut block = label().encode().to_vec();
             put(&mut block, at, value);
@@ -586,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_detect_damage_and_wrong_places() {
+    fn entries_detect_damage_and_misplacement() {
         let e = TagEntry {
             version: Version(77 << 40 | 5),
             tag: Tag { kind: Kind::Data, owner: 1, offset: 2, birth: 3 },

@@ -8,8 +8,8 @@
 //! - A record is valid only if its checksum, its sequence number and its chain are right. The chain is the checksum of
 //!   the record before it. Every payload block must also match the checksum in its slot.
 //! - `durable`, in each record, is the highest sequence number that was durable when the record was written. An invalid
-//!   record up to that number is damage, and the log continues behind it.
-//! - Any other invalid record is a torn end. What follows it is not part of the log, even if it looks whole: the chain
+//!   record up to that number is damage, and the log continues after it.
+//! - Any other invalid record is a torn end. Later records are not part of the log, even if they look intact: the chain
 //!   excludes the remains of an earlier end.
 //! - Records are applied in order. For each block, the last slot marked `applied` wins. So a replay is harmless if the
 //!   tables already contain some of the records.
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn space_is_counted_right_round_and_round() {
+    fn space_accounting_survives_wraparound() {
         let start = Mark { pos: 90, sequence: 5, chain: [0; 16] };
         let mut log = LogState::new(100, start);
         assert_eq!((log.used(), log.free()), (0, 99));

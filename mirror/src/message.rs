@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cluster::{BLOCK_SIZE, DiskId, Epoch, Incarnation, Message, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// One life of a node, as the origin of writes.
+/// One incarnation of a node, as the origin of writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Writer {
     /// The node; 0 if there is no writer (resync, repair).
@@ -40,10 +40,10 @@ impl Slot {
     }
 }
 
-/// The reason for a write. It decides whether the write replaces the block's present version.
+/// The reason for a write. It decides whether the write replaces the block's current version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WriteMode {
-    /// A write by its writer.
+    /// An ordinary write from a client.
     Normal,
     /// Recovery writes the group again on behalf of its writer.
     Recover,
@@ -66,7 +66,7 @@ pub(crate) struct WriteHead {
     pub wseq: u64,
     /// The writer's groups to this mirror are complete on all members up to this one.
     pub completed_upto: u64,
-    /// The highest counter that the writer has made; 0 if not given. If a block has a higher one, another writer wrote it
+    /// The highest counter that the writer has issued; 0 if not given. If a block has a higher one, another writer wrote it
     /// without this writer's knowledge. That means a bug in the handling of tokens.
     pub clock: u64,
     /// See `WriteGroup::fresh_data`.
@@ -110,17 +110,9 @@ pub(crate) enum Request {
         since: Epoch,
     },
     /// Asks for the free blocks of a region. Reply: `Free`.
-    RegionFree {
-        /// The mirror.
-        mirror: MirrorId,
-        /// The region.
-        region: u32,
-    },
+    RegionFree { mirror: MirrorId, region: u32 },
     /// Asks for the space of a mirror. Reply: `Space`.
-    Space {
-        /// The mirror.
-        mirror: MirrorId,
-    },
+    Space { mirror: MirrorId },
     /// Asks for the uncertain groups that follow `after`. Reply: `Uncertain`.
     Uncertain {
         mirror: MirrorId,
@@ -213,7 +205,8 @@ pub(crate) enum Reply {
     Free {
         /// One bit per block.
         words: Vec<u64>,
-        /// The server's clock. A node that allocates one of the blocks must write it with a greater version than the one that freed it.
+        /// The server's clock. A node that allocates one of the blocks must write it with a greater version than the
+        /// one that freed it.
         clock: u64,
     },
     Space(Space),
@@ -244,7 +237,7 @@ pub(crate) enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Wire {
     Request {
-        /// Number of the request. The reply repeats it.
+        /// Number of the request. The reply echoes it.
         id: u64,
         /// The sender's epoch.
         epoch: Epoch,
@@ -254,7 +247,7 @@ pub(crate) enum Wire {
     Reply {
         /// Number of the request.
         id: u64,
-        /// Epoch of the request. A restarted node uses the same numbers again, and recognises replies to its earlier life
+        /// Epoch of the request. A restarted node uses the same numbers again, and recognises replies to its earlier incarnation
         /// by their older epoch.
         epoch: Epoch,
         reply: Reply,

@@ -8,9 +8,10 @@
 //! - Everything that is visible (tags, bitmap, overlay) is durable: `commit` runs only after the flush.
 //! - For each block and writer, a write of an earlier group never replaces one of a later group. The counter of a version
 //!   is fixed when its group is first sent. The epoch of a version is the one in which the write was last confirmed.
-//! - The counters of successive writers of a block grow (Lamport), so the higher counter wins. Of equal counters, the later epoch wins.
+//! - The counters of successive writers of a block grow (Lamport), so the higher counter wins.
+//!   Of equal counters, the later epoch wins.
 //! - While a copy is being synced, writes replace whatever it has of older epochs. Only writes of recovery do not.
-//! - A record stays in the log until its blocks are home and its group is certain or carried on.
+//! - A record stays in the log until its blocks are home and its group is certain or carried forward.
 //!
 //! Excludes: the right to write (`server` fences by epoch), I/O.
 
@@ -150,7 +151,7 @@ pub(crate) struct DiskCore {
     /// Unreadable tag blocks that were not reported yet, with the error.
     tags_lost: Vec<(u32, String)>,
     changes: u64,
-    /// Grows with every checkpoint. It shows the loader of a tag block that its read may be outdated.
+    /// Grows with every checkpoint. It lets the loader of a tag block detect that its read may be outdated.
     generation: u64,
     overlay: BTreeMap<u32, Pending>,
     writing_home: BTreeSet<u32>,
@@ -163,7 +164,7 @@ pub(crate) struct DiskCore {
     clock: u64,
     /// Set on open if part of the log cannot be read. The disk may then lack acknowledged writes.
     pub is_doubtful: bool,
-    /// Number of writes that were skipped although nothing explains why their counter is lower than the block's.
+    /// Number of writes that were skipped because their counter was unexpectedly lower than the block's.
     pub conflicts: u64,
 }
 
@@ -226,7 +227,7 @@ impl DiskCore {
         self.tags.contains(&block)
     }
 
-    /// Callers note this before they read a tag block, and pass it to `install_tags`, which then recognises outdated reads.
+    /// Callers save this before they read a tag block, and pass it to `install_tags`, which then recognises outdated reads.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
@@ -301,7 +302,7 @@ impl DiskCore {
         self.tags.peek(&block).map(|t| t.bytes.as_slice())
     }
 
-    /// Decodes an entry that was read past the cache. `None` if the tag is damaged, or if this copy never got an intact one.
+    /// Decodes an entry that was read around the cache. `None` if the tag is damaged, or if this copy never got an intact one.
     pub(crate) fn entry_from(&self, bytes: &[u8], addr: u32) -> Option<TagEntry> {
         let entry = TagEntry::decode(bytes, addr).filter(|e| e.version != Version(0) || !self.is_allocated(addr))?;
         (!entry.lost || entry.tag.kind != Kind::Free).then_some(entry)
@@ -344,7 +345,7 @@ impl DiskCore {
     pub(crate) fn follows(&mut self, epoch: Epoch, head: &WriteHead) -> bool {
         let (of, accepted) = &mut self.accepted;
         if *of != epoch {
-            // Groups that wait since an older epoch are dropped, and their writers send them again.
+            // Groups still queued from an older epoch are dropped, and their writers send them again.
             (*of, *accepted) = (epoch, BTreeMap::new());
         }
         let last = accepted.entry((head.mirror, head.writer)).or_default();
@@ -369,7 +370,7 @@ impl DiskCore {
         missing
     }
 
-    /// Whether `slot` replaces the block's present version.
+    /// Whether `slot` replaces the block's current version.
     fn replaces(&mut self, write: &Incoming, slot: &Slot, now: Option<TagEntry>) -> bool {
         let Some(now) = now else { return true };
         match write.head.mode {
@@ -383,14 +384,14 @@ impl DiskCore {
         }
         // While this copy is being synced, a write replaces contents of older epochs, whatever the counters say. The copies in
         // sync agreed on these when the epoch recovered, and this copy may have something else. A write of recovery does
-        // not: resync may have brought something newer already.
+        // not: resync may have copied something newer already.
         if write.is_syncing && write.head.mode != WriteMode::Recover && now.version.epoch() < write.epoch {
             // This includes the same version, because its contents may be damaged here.
             return true;
         }
         let (old, new) = (counter(now.version), counter(slot.version));
-        // A lower counter is right if the writer itself made the higher one, in a later group. It is also right while the
-        // copy is being synced: resync may have brought a version that was made after this request was sent.
+        // A lower counter is valid if the writer itself issued the higher one, in a later group. It is also valid while the
+        // copy is being synced: resync may have copied a version that was made after this request was sent.
         if new < old && !write.is_syncing && write.head.clock != 0 && write.head.clock < old {
             tracing::error!("{}:{} has a version that its writer does not know of", write.head.mirror, slot.index);
             self.conflicts += 1;
@@ -398,7 +399,8 @@ impl DiskCore {
         new > old || (new == old && slot.version > now.version)
     }
 
-    /// Decides what each incoming group changes, and lays out the writes. The log must have room, and `missing` must return nothing.
+    /// Decides what each incoming group changes, and lays out the writes.
+    /// The log must have room, and `missing` must return nothing.
     pub(crate) fn plan(&mut self, writes: Vec<Incoming>) -> Plan {
         self.pinned = writes.iter().flat_map(|w| w.head.slots.iter().map(|s| (w.base + s.index) / TAGS_PER_BLOCK)).collect();
         let start = self.log.head();
@@ -430,7 +432,8 @@ impl DiskCore {
                     now.map(|n| (n.version.epoch(), counter(n.version))),
                     if applied { "written" } else { "left" },
                 );
-                // Contents go directly home only if they overwrite nothing durable there, and if no older contents are being written there.
+                // Contents go directly home only if they overwrite nothing durable there, and if no older contents are
+                // being written there.
                 let is_empty = now.is_some_and(|now| !now.has_data && !now.lost);
                 let direct = write.head.fresh_data
                     && !batch.contains_key(&addr)
@@ -452,7 +455,7 @@ impl DiskCore {
                 }
                 slots.push(LogSlot { slot, in_log, applied });
             }
-            // The group may have become certain while its repetition waited. A replay must not make it uncertain again.
+            // The group may have become certain while its carry record was queued. A replay must not make it uncertain again.
             let key = (write.head.writer, write.head.wseq);
             let is_certain = write.kind == RecordKind::Carry
                 && self.uncertain.get(&write.head.mirror).is_none_or(|groups| !groups.contains_key(&key));
@@ -522,7 +525,7 @@ impl DiskCore {
                         return;
                     }
                     if record.kind == RecordKind::Carry && live {
-                        // The group became certain while its repetition was being written.
+                        // The group became certain while its carry record was being written.
                         return;
                     }
                     let head = WriteHead {
@@ -600,7 +603,7 @@ impl DiskCore {
         groups.any(|u| u.head.slots.iter().any(|s| s.index == index && s.version == version))
     }
 
-    /// Returns repetitions of the uncertain groups whose records are before `upto`. Once they are at the head of the log,
+    /// Returns carry records for the uncertain groups whose records are before `upto`. Once they are at the head of the log,
     /// it can be freed up to `upto`.
     pub(crate) fn carry(&self, upto: u64) -> Vec<Incoming> {
         self.uncertain
@@ -630,7 +633,7 @@ impl DiskCore {
         self.tags_dirty > self.tags_max / 2
     }
 
-    /// Collects what must be written home so that the log up to its present head is no longer needed.
+    /// Collects what must be written home so that the log up to its current head is no longer needed.
     pub(crate) fn checkpoint_begin(&mut self) -> Checkpoint {
         let home: Vec<_> = self.overlay.iter().map(|(addr, p)| (*addr, p.data.clone(), p.sequence)).collect();
         self.writing_home = home.iter().map(|(addr, ..)| *addr).collect();
@@ -690,7 +693,7 @@ impl DiskCore {
         self.label = label;
     }
 
-    /// Returns a label that says that the disk took part in an epoch's recovery, with these copies. `None` if the present
+    /// Returns a label that says that the disk took part in an epoch's recovery, with these copies. `None` if the current
     /// label already covers that epoch.
     pub(crate) fn label_of(&self, epoch: Epoch, copies: u64) -> Option<Label> {
         let generation = self.label.generation + 1;
@@ -730,7 +733,7 @@ impl DiskCore {
         self.durable = record.sequence;
     }
 
-    /// Whether all places of a record are on this disk.
+    /// Whether all block addresses in a record are on this disk.
     pub(crate) fn fits(&self, record: &Record) -> bool {
         record.slots.iter().all(|s| record.base.checked_add(s.slot.index).is_some_and(|a| a < self.geometry.data_blocks))
     }

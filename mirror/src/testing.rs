@@ -1,7 +1,7 @@
 //! `SimDisk`: a disk in memory. It loses unflushed writes in a crash, takes virtual time, and fails on demand.
 //!
 //! The same seed and the same calls give the same faults. The disk outlives the node that uses it. Clones are the same
-//! disk, so the next life of a node finds what the last one made durable.
+//! disk, so the next incarnation of a node finds what the last one made durable.
 
 use crate::api::BlockDevice;
 use bytes::{Bytes, BytesMut};
@@ -35,7 +35,7 @@ impl Default for DiskOptions {
     }
 }
 
-/// A fault that a test injects. The next call that it fits uses it up, unless the fault says otherwise.
+/// A fault that a test injects. The next matching call consumes it, unless the fault says otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Reads that touch the block fail with EIO until the block is written again.
@@ -44,11 +44,13 @@ pub enum Fault {
     Gone,
     /// The next write fails with EIO. Any part of it may have happened.
     WriteError,
-    /// The next flush fails with EIO, and loses everything that was not durable yet. Reads still show the lost data until a crash.
+    /// The next flush fails with EIO, and loses everything that was not durable yet.
+    /// Reads still show the lost data until a crash.
     FlushError,
     /// From now on, writes to blocks that were never written find no space, as in a sparse file on a full file system.
     NoRoom,
-    /// The next flush finds no space, and loses everything that was not durable yet. Reads still show the lost data until a crash.
+    /// The next flush finds no space, and loses everything that was not durable yet.
+    /// Reads still show the lost data until a crash.
     FlushNoRoom,
     /// The next write is acknowledged but never happens.
     LostWrite,
@@ -56,11 +58,11 @@ pub enum Fault {
     MisdirectedWrite(u64),
     /// From now on, one write in this many is acknowledged but never happens.
     LosesWrites(u64),
-    /// From now on, every flush is acknowledged but does nothing, like one of a lying cache.
+    /// From now on, every flush is acknowledged but does nothing, as with a lying cache.
     LyingFlush,
 }
 
-/// Counts of what the disk has done.
+/// I/O counters of the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskCounts {
     /// Number of calls of `read`.
@@ -164,12 +166,12 @@ impl SimDisk {
     }
 
     /// Simulates a power loss. Any subset of the unflushed writes survives, block by block. So a write of several blocks
-    /// can be torn between blocks, but never within 4 KiB. Calls under way never return.
+    /// can be torn between blocks, but never within 4 KiB. Calls in flight never return.
     pub fn crash(&self, seed: u64) {
         self.shared.state.lock().crash(&mut Rng::new(seed));
     }
 
-    /// Simulates a power loss after which the unflushed block writes survive that `keep(position, block)` selects.
+    /// Simulates a power loss. Only the unflushed block writes that `keep(position, block)` selects survive.
     pub fn crash_keeping(&self, mut keep: impl FnMut(usize, u64) -> bool) {
         let mut state = self.shared.state.lock();
         let pending = std::mem::take(&mut state.pending);
@@ -182,8 +184,8 @@ impl SimDisk {
         state.life += 1;
     }
 
-    /// Simulates the death of the process while the machine goes on. All writes survive, because the page cache does.
-    /// Calls under way never return.
+    /// Simulates the death of the process while the machine keeps running. All writes survive, because the page cache does.
+    /// Calls in flight never return.
     pub fn process_died(&self) {
         let mut state = self.shared.state.lock();
         state.settle();
@@ -303,7 +305,7 @@ impl SimDisk {
         self.shared.state.lock().counts = DiskCounts::default();
     }
 
-    /// Waits for the duration of a call, and while the disk is frozen. Returns the life in which the call began.
+    /// Waits for the duration of a call, and while the disk is frozen. Returns the incarnation in which the call began.
     async fn take_time(&self, which: impl Fn(&DiskOptions) -> Range<u64>) -> u64 {
         let (life, delay) = {
             let mut state = self.shared.state.lock();
@@ -334,7 +336,7 @@ impl SimDisk {
         }
     }
 
-    /// Never returns if the life in which the call began is over.
+    /// Never returns if the incarnation in which the call began is over.
     async fn hang_if_dead(&self, life: u64) {
         if self.shared.state.lock().life != life {
             std::future::pending::<()>().await;
@@ -554,7 +556,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn faults_happen_on_order() {
+    async fn injected_faults_take_effect() {
         let disk = SimDisk::new(64, 1);
         disk.inject(Fault::LostWrite);
         disk.write(0, vec![block(1)]).await.unwrap();

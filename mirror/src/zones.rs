@@ -39,7 +39,7 @@ impl Zones {
         self.bounds.iter().flat_map(|bound| bound.to_le_bytes()).collect()
     }
 
-    /// Notes that a block gets a version of this epoch.
+    /// Records that a block gets a version of this epoch.
     pub(crate) fn note(&mut self, addr: u32, epoch: Epoch) {
         if let Some(bound) = self.bounds.get_mut((addr / self.size) as usize).filter(|bound| **bound != UNKNOWN) {
             *bound = bound_of(epoch).max(*bound);

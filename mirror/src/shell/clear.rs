@@ -1,7 +1,8 @@
-//! Clears areas of this node's disks that copies have left. The next copy there must find blocks that were never written.
+//! Clears areas of this node's disks that copies have vacated. The next copy there must find blocks that were never written.
 //!
 //! Invariants:
-//! - Nothing is cleared that a new copy may have written: the server queues each piece only while the configuration lists the area.
+//! - Nothing is cleared that a new copy may have written: the server queues each piece only while the configuration
+//!   lists the area.
 //! - An area is reported as cleared only after that is durable.
 //! - The work can be interrupted at any time: blocks that are already cleared have no tag, and are skipped.
 
@@ -68,6 +69,6 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
     if !disk.barrier().await {
         return None;
     }
-    // Once the cluster knows the area as clear, a damaged record in the log must not bring back the old contents.
+    // Once the cluster records the area as clear, a damaged record in the log must not bring back the old contents.
     disk.checkpoint_once().await.ok()
 }

@@ -26,7 +26,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, broadcast, oneshot};
 
-/// Pause before a refused or lost request is repeated.
+/// Pause before a refused or lost request is retried.
 const RETRY: Duration = Duration::from_millis(20);
 /// Number of times that a read retries if a damaged copy of a block is newer than the good one. The good copy may be
 /// about to get the newer version.
@@ -245,7 +245,7 @@ impl Client {
         }
     }
 
-    /// Waits until the view changes, but not longer than a moment. Returns at once if `epoch` is over.
+    /// Waits until the view changes, or a short timeout expires. Returns at once if `epoch` is over.
     async fn pause(&self, epoch: Epoch) {
         let mut views = self.cluster.view();
         if views.borrow_and_update().epoch() != epoch {
@@ -298,7 +298,7 @@ impl Client {
             let mut pieces: BTreeMap<(MirrorId, u32), Vec<usize>> = BTreeMap::new();
             for (i, block) in blocks.iter().enumerate().filter(|(i, _)| out[*i].is_none()) {
                 Self::check_block(&view, *block)?;
-                // Neighbouring blocks are read from one copy, and different stretches from different copies.
+                // Neighbouring blocks are read from one copy, and different ranges from different copies.
                 pieces.entry((block.mirror, block.index / 1024)).or_default().push(i);
             }
             let mut reads: Vec<BoxFuture<'_, Piece>> = Vec::new();
@@ -518,7 +518,7 @@ impl Client {
             .collect())
     }
 
-    /// Stops the client. Everything that waits ends with `Shutdown`.
+    /// Stops the client. All pending calls fail with `Shutdown`.
     pub(crate) fn close(&self) {
         self.closed.send_replace(true);
         self.step(|core, out| core.close(out));
@@ -628,7 +628,7 @@ impl Mirrors for Client {
         }
         let running = meters::WRITE.begin();
         meters::WRITE.moved(group.writes.iter().filter_map(|w| w.data.as_ref()).map(Bytes::len).sum());
-        // Digests are computed outside the lock, because they are the one long computation of a write.
+        // Digests are computed outside the lock, because they are the only expensive step of a write.
         let digests = group.writes.iter().map(|w| w.data.as_ref().map(|d| digest(d))).collect();
         let (tx, rx) = oneshot::channel();
         let ticket = {

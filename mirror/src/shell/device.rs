@@ -4,7 +4,7 @@
 //! threads do the reads and others the writes, so that a flush never waits behind reads. This is the only type of the
 //! crate that uses threads and the operating system.
 //!
-//! Excludes: the reaction to errors (`patient`, `disk`).
+//! Excludes: error handling (`patient`, `disk`).
 
 use crate::api::BlockDevice;
 use crate::shell::meters::disks as meters;
@@ -22,14 +22,14 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 
-/// Maximum number of reads under way.
+/// Maximum number of reads in flight.
 const READERS: usize = 4;
-/// Maximum number of writes and flushes under way. `disk` never needs more, so none waits here for others.
+/// Maximum number of writes and flushes in flight. `disk` never needs more, so none waits here for others.
 const WRITERS: usize = 10;
 /// Indices into `FileDevice::lanes`.
 const READ: usize = 0;
 const WRITE: usize = 1;
-/// Maximum time that dropping a device waits for calls under way. A disk that hangs must not block its owner.
+/// Maximum time that dropping a device waits for calls in flight. A disk that hangs must not block its owner.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Memory aligned for direct I/O.
@@ -103,7 +103,7 @@ pub struct FileDevice {
     direct: bool,
     /// One lane for reads, and one for writes and flushes. `None` only while the device is being dropped.
     lanes: Option<[Lane; 2]>,
-    /// Whether a flush has failed for good. The kernel reports a loss only once, so every later flush must report it again.
+    /// Whether a flush has failed permanently. The kernel reports a loss only once, so every later flush must report it again.
     has_lost: Arc<AtomicBool>,
     /// Disconnected once all threads have closed the file.
     closed: Mutex<mpsc::Receiver<()>>,
@@ -163,7 +163,7 @@ impl FileDevice {
             Some(file) => file,
             None => options.custom_flags(exclusive).open(&path)?,
         };
-        // O_EXCL is enough for a block device. A lock would be in the way of udev, which locks each device that it
+        // O_EXCL is enough for a block device. A lock would interfere with udev, which locks each device that it
         // examines, and gives up if a device stays locked.
         let lock = if write && kind.is_file() {
             // The lock belongs to the open file, which the clone shares.
@@ -208,7 +208,7 @@ impl FileDevice {
             let (tx, rx) = oneshot::channel();
             let job: Job = Box::new(move |file| {
                 let done = job(file);
-                // Free the place before the caller gets the result, and even if the caller has gone.
+                // Release the permit before the caller gets the result, and even if the caller has gone.
                 drop(place);
                 let _ = tx.send(done);
             });
@@ -218,7 +218,7 @@ impl FileDevice {
         })
     }
 
-    /// The job of a write.
+    /// Builds the job that performs a write.
     fn writing(&self, at: u64, parts: Vec<Bytes>) -> impl FnOnce(&File) -> io::Result<()> + Send + use<> {
         let length: usize = parts.iter().map(Bytes::len).sum();
         let offset = self.check(at, (length / BLOCK_SIZE) as u64);
@@ -241,7 +241,7 @@ impl FileDevice {
         }
     }
 
-    /// The job of a flush.
+    /// Builds the job that performs a flush.
     fn flushing(&self) -> impl FnOnce(&File) -> io::Result<()> + Send + use<> {
         let (has_lost, expected) = (Arc::clone(&self.has_lost), self.blocks * BLOCK_SIZE as u64);
         move |file| {
@@ -270,7 +270,7 @@ impl Drop for FileDevice {
     fn drop(&mut self) {
         self.lanes = None;
         if let Ok(closed) = self.closed.lock() {
-            // Nobody sends anything: the wait ends when all threads have ended.
+            // No thread sends on this channel: the wait ends when all threads have exited.
             let _ = closed.recv_timeout(CLOSE_TIME_MAX);
         }
     }
@@ -280,7 +280,7 @@ fn in_use(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, format!("{} is in use (mounted, or opened by another program)", path.display()))
 }
 
-/// Returns an error if a file has shrunk. A write beyond the end of a truncated file succeeds, although all that was there is gone.
+/// Returns an error if a file has shrunk. A write past the end of a truncated file succeeds and would hide the loss.
 fn whole(mut file: &File, expected: u64) -> io::Result<()> {
     // After a `stat`, the next write would have to store a new time in the file's inode.
     let found = file.seek(io::SeekFrom::End(0))?;
@@ -356,7 +356,7 @@ mod tests {
         assert!(reader.write(0, vec![data.slice(..BLOCK_SIZE)]).await.is_err());
         std::fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(4096).unwrap();
         device.write(5, vec![data.slice(..BLOCK_SIZE)]).await.unwrap();
-        assert_eq!(device.flush().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "it was cut off meanwhile");
+        assert_eq!(device.flush().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "the file was truncated while open");
         drop(device);
         assert!(FileDevice::open(dir.path()).is_err());
         assert!(FileDevice::create(&path, 1).is_err(), "exists");

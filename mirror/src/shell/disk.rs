@@ -1,12 +1,12 @@
-//! One disk at work. A committer makes groups durable in the order of their arrival, many with one flush. A checkpointer
+//! Runs one disk. A committer makes groups durable in arrival order, many with one flush. A checkpointer
 //! writes them home.
 //!
 //! Invariants:
 //! - Groups become durable in the order of `write`. A group is answered only after the flush that covers it.
-//! - The first failed write or flush faults the disk, which then writes and serves nothing more. If only space is
-//!   lacking, writes wait (`patient`).
+//! - The first failed write or flush faults the disk, which then stops writing and serving. If the disk is merely
+//!   full, writes wait (`patient`).
 //! - Contents and tags that cannot be read are damaged. The other copies repair them, if the disk still takes writes.
-//! - A checkpoint has at most `CHECKPOINT_PARALLEL` calls under way, so that the log waits for no more than these.
+//! - A checkpoint has at most `CHECKPOINT_PARALLEL` calls in flight, so that the log waits for no more than these.
 //! - Only the committer appends to the log. Only the checkpointer writes tags, bitmap and logged contents home. Labels
 //!   are written only under `labelling`.
 
@@ -33,7 +33,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 const RUN_BLOCKS_MAX: usize = 256;
 /// Number of parallel reads for one request.
 const READ_PARALLEL: usize = 8;
-/// Number of parallel writes that put fresh contents into their places, before the log records them.
+/// Number of parallel writes that send fresh contents home, before the log records them.
 const FRESH_PARALLEL: usize = 4;
 /// Number of parallel writes of a checkpoint.
 const CHECKPOINT_PARALLEL: usize = 4;
@@ -74,8 +74,9 @@ enum Work {
     Barrier(oneshot::Sender<()>),
 }
 
-/// The queue needs no limit of its own, because its writers may have only so much in flight: `WINDOW_BYTES` and `WINDOW_GROUPS` (of
-/// `client`) per mirror and writer. A full queue could not refuse groups anyway: the groups behind a refused one would overtake it.
+/// The queue needs no limit of its own, because its writers may have only so much in flight: `WINDOW_BYTES` and
+/// `WINDOW_GROUPS` (of `client`) per mirror and writer. A full queue could not refuse groups anyway: the groups behind
+/// a refused one would overtake it.
 #[derive(Default)]
 struct Queue {
     work: VecDeque<Work>,
@@ -87,16 +88,9 @@ struct Queue {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum News {
     /// The disk has failed.
-    Faulted {
-        /// The error.
-        why: String,
-    },
+    Faulted { why: String },
     /// The tags of these blocks of the data area cannot be read, so the blocks are damaged.
-    TagsLost {
-        blocks: Range<u32>,
-        /// The error.
-        why: String,
-    },
+    TagsLost { blocks: Range<u32>, why: String },
 }
 
 pub(crate) type OnNews = Box<dyn Fn(News) + Send + Sync>;
@@ -115,7 +109,7 @@ pub(crate) struct Disk {
     on_news: OnNews,
     /// Held during a checkpoint.
     checkpointing: tokio::sync::Mutex<()>,
-    /// Held while a label is written, from the moment when it is made.
+    /// Held from the creation of a label until it is written.
     labelling: Arc<tokio::sync::Mutex<()>>,
     pub questions: Semaphore,
 }
@@ -208,7 +202,7 @@ impl Disk {
         self.device.lacks_room_for_long().await;
     }
 
-    /// The condition that holds the disk up, if any.
+    /// The condition that stalls the disk, if any.
     pub(crate) fn condition(&self) -> watch::Receiver<Condition> {
         self.device.condition()
     }
@@ -218,7 +212,7 @@ impl Disk {
         f(&mut self.core.lock())
     }
 
-    /// Marks the disk as failed for good. Everything that waits ends with `Faulted`, and the disk serves nothing more.
+    /// Marks the disk as permanently failed. All pending calls fail with `Faulted`, and the disk stops serving.
     pub(crate) fn fault(&self, why: &io::Error) {
         if self.faulted.swap(true, Ordering::AcqRel) {
             return;
@@ -319,7 +313,7 @@ impl Disk {
             let released = self.released.notified();
             tokio::pin!(released);
             released.as_mut().enable();
-            // Some room is reserved, so that uncertain groups can always be carried on.
+            // Some room is reserved, so that uncertain groups can always be carried forward.
             let (room, reserve) = self.with(|c| (c.log().free(), c.log().blocks() / 8));
             let mut batch = Vec::new();
             let (mut blocks, mut starved) = (0, false);
@@ -372,6 +366,8 @@ impl Disk {
         }
     }
 
+    /// Makes a batch durable through the log, then reports the outcome to each write's callback. If fresh data finds no space
+    /// at home, requeues the batch instead. Returns any other I/O error, so that the caller faults the disk.
     async fn commit(&self, batch: Vec<(Incoming, Done)>) -> io::Result<()> {
         let (writes, dones): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let fresh = writes.iter().any(|w| w.head.fresh_data).then(|| writes.clone());
@@ -389,9 +385,9 @@ impl Disk {
         result
     }
 
-    /// Queues writes again after their fresh contents found no space at their places. The log has had its space since the
+    /// Requeues writes whose fresh contents found no space at home. The log's space was allocated when the
     /// disk was formatted, so it takes the contents for now. Besides, a write in the queue can be dropped when an epoch
-    /// ends, but a write under way cannot.
+    /// ends, but a write in flight cannot.
     fn again_through_log(&self, writes: Vec<Incoming>, dones: Vec<Done>) {
         let mut queue = self.queue.lock();
         if self.is_faulted() {
@@ -464,7 +460,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Performs writes of a checkpoint, with neighbouring blocks joined. `blocks` is sorted: (block from `start` on, contents).
+    /// Performs writes of a checkpoint, with neighbouring blocks coalesced.
+    /// `blocks` is sorted: (block from `start` on, contents).
     async fn write_runs(&self, start: u64, blocks: Vec<(u32, Bytes)>) -> io::Result<()> {
         let writes = runs(start, blocks).map(|(at, run)| self.device.write(at, run));
         parallel(CHECKPOINT_PARALLEL, writes.collect()).await.into_iter().collect()
@@ -517,7 +514,7 @@ impl Disk {
     pub(crate) async fn note_epoch(self: &Arc<Self>, epoch: Epoch, copies: u64) -> bool {
         self.with(|c| c.zones.limit(epoch.max(c.label().epoch)));
         let disk = Arc::clone(self);
-        // This runs in a task of its own, because the caller may stop waiting. The result of a flush that is under way
+        // This runs in a task of its own, because the caller may stop waiting. The result of a flush that is in flight
         // must still be handled, and its label remembered.
         let written = tokio::spawn(async move {
             let _one_at_a_time = disk.labelling.lock().await;
@@ -534,7 +531,7 @@ impl Disk {
         written.await.is_ok() && !self.is_faulted()
     }
 
-    /// If uncertain groups keep more than half of the log, repeats them at its head, so that the next checkpoint can free
+    /// If uncertain groups pin more than half of the log, repeats them at its head, so that the next checkpoint can free
     /// it. Their contents are home by now, and are not repeated.
     fn carry(&self, upto: u64) {
         let carried = {
@@ -549,7 +546,7 @@ impl Disk {
         if self.is_faulted() || queue.work.iter().any(|w| matches!(w, Work::Log(i, _) if i.kind == RecordKind::Carry)) {
             return;
         }
-        // The repetitions go first, because groups that wait for room wait for them.
+        // The carry records go first, because groups that wait for log space depend on them.
         for incoming in carried.into_iter().rev() {
             queue.work.push_front(Work::Log(incoming, Box::new(|_| {})));
         }
@@ -572,7 +569,7 @@ impl Disk {
         self.device.read(at, 1).await
     }
 
-    /// Tests the disk: writes the present label over the older copy, and reads it.
+    /// Tests the disk: writes the current label over the older copy, and reads it.
     async fn try_out(&self) -> io::Result<()> {
         let labelling = Arc::clone(&self.labelling).lock_owned().await;
         let (device, label) = (Arc::clone(&self.device), self.with(|c| c.label().clone()));
@@ -663,8 +660,8 @@ impl Disk {
         Ok(got.into_iter().flatten().collect())
     }
 
-    /// Returns a digest of what is stored at a block's place, whatever its tag says. The outer `None` means that the
-    /// place cannot be read, the inner one that the block is free.
+    /// Returns a digest of the data at a block's home, whatever its tag says. The outer `None` means that the
+    /// home cannot be read, the inner one that the block is free.
     pub(crate) async fn contents(&self, addr: u32) -> Result<Option<Option<Digest>>, Faulted> {
         let (start, allocated) = self.with(|c| (c.geometry.data_start, c.is_allocated(addr)));
         if !allocated {
@@ -674,7 +671,7 @@ impl Disk {
         if self.is_faulted() { Err(Faulted) } else { Ok(data.ok().map(|data| Some(digest(&data)))) }
     }
 
-    /// Reads contents from their places. `None` stands for blocks that the device cannot read.
+    /// Reads contents from their homes. `None` stands for blocks that the device cannot read.
     async fn read_home(&self, start: u64, blocks: &[(usize, u32, TagEntry)]) -> Vec<Option<Bytes>> {
         let mut runs: Vec<(u32, usize)> = Vec::new();
         for (_, addr, _) in blocks {
@@ -708,7 +705,7 @@ impl Disk {
         parallel(READ_PARALLEL, reads).await.into_iter().flatten().collect()
     }
 
-    /// Returns the tag entries of consecutive data blocks; `None` for damaged ones. Reads past the cache.
+    /// Returns the tag entries of consecutive data blocks; `None` for damaged ones. Bypasses the cache.
     pub(crate) async fn tags(&self, first: u32, count: u32) -> Result<Vec<Option<TagEntry>>, Faulted> {
         let mut out = Vec::with_capacity(count as usize);
         let mut at = first;
@@ -727,7 +724,7 @@ impl Disk {
         Ok(out)
     }
 
-    /// Returns the present contents of tag blocks: from memory if they are there, otherwise from the disk.
+    /// Returns the current contents of tag blocks: from memory if they are there, otherwise from the disk.
     async fn tag_run(&self, block: u32, blocks: u32) -> Result<Vec<u8>, Faulted> {
         loop {
             if self.is_faulted() {
@@ -784,7 +781,7 @@ impl Disk {
         });
         let mut out = Vec::with_capacity(groups.len());
         for (mut head, mut data, base) in groups {
-            // Contents that are not in the log are read from their place. If a later write has replaced them, its
+            // Contents that are not in the log are read from their home. If a later write has replaced them, its
             // contents and version stand in for them: that version is newer on every copy.
             let lack: Vec<usize> = (0..head.slots.len()).filter(|i| head.slots[*i].has_data && data[*i].is_none()).collect();
             let addrs: Vec<u32> = lack.iter().map(|i| base + head.slots[*i].index).collect();
@@ -823,7 +820,7 @@ impl Disk {
         Ok((out, more))
     }
 
-    /// Stops accepting work, and writes everything home. If something holds the disk up, the rest stays in the log.
+    /// Stops accepting work, and writes everything home. If the disk is stalled, the rest stays in the log.
     pub(crate) async fn close(&self) {
         let mut condition = self.condition();
         tokio::select! {
@@ -859,7 +856,7 @@ impl Disk {
     }
 }
 
-/// Records that the disk may lack something. Everything on it must then be compared with other copies, if there are any.
+/// Records that the disk may be missing writes. Everything on it must then be compared with other copies, if there are any.
 async fn doubt(device: &dyn BlockDevice, core: &mut DiskCore) -> io::Result<()> {
     core.zones.forget();
     let label =
@@ -870,7 +867,7 @@ async fn doubt(device: &dyn BlockDevice, core: &mut DiskCore) -> io::Result<()> 
     Ok(())
 }
 
-/// Joins neighbouring blocks into writes: (place, contents). `blocks` is sorted: (block from `start` on, contents).
+/// Coalesces neighbouring blocks into writes: (place, contents). `blocks` is sorted: (block from `start` on, contents).
 fn runs(start: u64, blocks: Vec<(u32, Bytes)>) -> impl Iterator<Item = (u64, Vec<Bytes>)> {
     let mut blocks = blocks.into_iter().peekable();
     std::iter::from_fn(move || {

@@ -1,4 +1,4 @@
-//! This layer counts these kinds of work.
+//! Meters for the work of the mirror layer.
 
 cluster::meters! { "mirrors":
     /// Groups of writes, until they are durable on every copy.
@@ -7,14 +7,14 @@ cluster::meters! { "mirrors":
     READ = "read from a copy",
 }
 
-/// Each disk counts these. The times include the wait for one of the disk's threads.
+/// Per-disk meters. The times include the wait for one of the disk's threads.
 pub mod disks {
     cluster::meters! { "disks":
-        /// Reads.
+        /// Reads from the device.
         READ = "read",
-        /// Writes.
+        /// Writes to the device.
         WRITE = "write",
-        /// Flushes.
+        /// Flushes of the device.
         FLUSH = "flush",
     }
 }

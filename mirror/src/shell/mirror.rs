@@ -32,7 +32,7 @@ const EVENTS_MAX: usize = 1024;
 /// Maximum number of requests from other nodes that wait or are being served. Further ones are refused.
 const QUESTIONS_WAITING_MAX: usize = 4096;
 
-/// Settings.
+/// Limits and timeouts of the mirror layer.
 #[derive(Clone, Copy, Debug)]
 pub struct MirrorOptions {
     /// Maximum number of tag blocks in memory per disk. Each has 4 KiB and covers 64 blocks.
@@ -47,13 +47,13 @@ impl Default for MirrorOptions {
     }
 }
 
-/// Why the layer did not start, or did not take a disk.
+/// Why the layer did not start, or rejected a disk.
 #[derive(Debug, thiserror::Error)]
 #[error("disk {disk}: {error}")]
 pub struct StartError {
-    /// The disk.
+    /// The rejected disk.
     pub disk: DiskId,
-    /// The error.
+    /// Why the disk cannot be used.
     pub error: OpenError,
 }
 
@@ -70,7 +70,7 @@ impl OpenDisk {
         self.core.as_ref().map_or(Epoch(0), |core| core.label().epoch)
     }
 
-    /// Opens a disk of a cluster. Damage is no error here: the mirror layer reports it when it gets the disk.
+    /// Opens a disk of a cluster. Damage is not an error here: the mirror layer reports it when it gets the disk.
     ///
     /// # Errors
     /// If the disk does not respond.
@@ -106,7 +106,7 @@ impl Mirror {
     ///
     /// # Errors
     /// If a disk does not respond, is not formatted, or has another format version. Also if it belongs to another
-    /// cluster, or is another disk than expected.
+    /// cluster, or is not the expected disk.
     pub async fn start(
         cluster: Arc<dyn Cluster>,
         disks: Vec<(DiskId, Arc<dyn BlockDevice>)>,
@@ -271,7 +271,7 @@ impl Mirror {
                 let view = self.cluster.view().borrow().clone();
                 let has_copies = view.config.mirrors.values().any(|mirror| mirror.members.iter().any(|copy| copy.disk == id));
                 if is_new && !has_copies {
-                    // The copies that it gets from now on are whole. An image from before this moment has none of them.
+                    // The copies that the disk gets from now on are complete. An image from before this moment has none of them.
                     let (disk, copies) = (Arc::clone(&disk), recovery::places(&view.config, id, |_| true));
                     tasks.spawn(async move {
                         disk.note_epoch(view.epoch(), copies).await;
@@ -348,7 +348,7 @@ impl Mirror {
         self.server.events.subscribe()
     }
 
-    /// The present state of the layer.
+    /// The current state of the layer.
     #[must_use]
     pub fn status(&self) -> MirrorStatus {
         let config = Arc::clone(&self.server.view().config);
@@ -417,7 +417,7 @@ impl Mirror {
         });
     }
 
-    /// Stops cleanly. Calls that wait end with `Shutdown`, and the disks write everything home.
+    /// Stops cleanly. Pending calls fail with `Shutdown`, and the disks write everything home.
     pub async fn shutdown(&self) {
         self.client.close();
         self.tasks.abort();
@@ -494,7 +494,7 @@ impl Receiver for Ear {
             }
             Wire::Request { id, epoch, disk, request } => {
                 let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-                    // The sender asks again after a pause.
+                    // The sender retries after a pause.
                     return rpc.answer(from.node, id, epoch, Reply::Refused, Vec::new());
                 };
                 tasks.spawn(async move {

@@ -1,6 +1,6 @@
 //! Opens a disk: reads its label and bitmap, and replays the log into memory. It only reads. The daemon and `reader` use it.
 //!
-//! Invariant: an unreadable sector costs no more than what is in it. In the log that is the contents of blocks, or one
+//! Invariant: an unreadable sector loses only its own data. In the log that is the contents of blocks, or one
 //! record; later records still count. A bitmap block is rebuilt from the tags, and a tag block leaves its blocks damaged.
 
 use crate::api::BlockDevice;
@@ -22,7 +22,7 @@ const READ_PARALLEL: usize = 8;
 /// Number of blocks to search for a later record after a bad one. It exceeds the longest batch that is written at once.
 const LOOK_AHEAD: u64 = BATCH_BLOCKS_MAX + 2 * RECORD_BLOCKS_MAX;
 
-/// Reads the blocks of the log in order, and continues at its start after its end.
+/// Reads the blocks of the log in order, and wraps around at its end.
 struct LogReader<'a> {
     device: &'a dyn BlockDevice,
     start: u64,
@@ -119,7 +119,7 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
                         Ok(read) => bitmap.extend_from_slice(&read),
                         Err(e) => {
                             tracing::warn!(
-                                "block {block} of the disk's bitmap cannot be read ({e}); it is made anew from the tags"
+                                "block {block} of the disk's bitmap cannot be read ({e}); rebuilding it from the tags"
                             );
                             bitmap.extend_from_slice(&bitmap_from_tags(device, &g, block as u32).await);
                             remade.push(block as u32);
@@ -137,7 +137,7 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
         LogReader { device, start: g.log_start, blocks: g.log_blocks, chunk: (0, Bytes::new()), unreadable: BTreeSet::new() };
     let mut state = core.log().clone();
     loop {
-        // Many records are replayed together, so that their tags can be read in the order of their places.
+        // Many records are replayed together, so that their tags can be read in disk order.
         let (mut records, mut bytes) = (Vec::new(), 0);
         while bytes < REPLAY_BYTES {
             let head = state.head();

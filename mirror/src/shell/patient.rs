@@ -6,7 +6,7 @@
 //! - After a flush that found no space, every write since the last good flush is repeated before the next flush. The
 //!   kernel may have dropped what it could not write, and reports that only once. Any other error of a flush is final.
 //! - A flush whose caller has stopped waiting may have found no space. So it is treated like one that did.
-//! - Only one flush is under way at a time. So the flush that gets the error also repeats the writes.
+//! - Only one flush is in flight at a time. So the flush that gets the error also repeats the writes.
 //! - While writes are repeated, no other write begins. So older contents never replace newer ones.
 //!
 //! Excludes: the consequences if a disk does not respond (`server`).
@@ -22,15 +22,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::RwLock;
 
-/// Pause before a retry after an error for lack of space.
+/// Pause before a retry after an out-of-space error.
 const ROOM_PAUSE: Duration = Duration::from_secs(1);
 /// Number of checks after which a call has exceeded the limit, if it is the oldest one all the time. Checks are counted
-/// instead of time, because the disk is not to blame while the whole machine or the daemon stands still.
+/// instead of time, because the disk is not to blame while the whole machine or the daemon is paused.
 const LOOKS: u32 = 4;
 /// Interval between checks of a disk that does not respond.
 const SILENT_POLL: Duration = Duration::from_millis(100);
 
-/// Conditions that hold a device up.
+/// Conditions that stall a device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     /// Whether the disk must be left out. Either a call has not returned within the limit, or work that others wait for
@@ -66,7 +66,7 @@ impl Unflushed {
         (self.last, std::mem::replace(&mut self.in_doubt, true))
     }
 
-    /// A flush has made the writes up to this number durable.
+    /// Records that a flush has made the writes up to this number durable.
     fn cover(&mut self, last: u64) {
         (self.flushed, self.in_doubt) = (last, false);
         self.writes.retain(|(number, ..)| *number > last);
@@ -91,7 +91,7 @@ pub(crate) struct PatientDevice {
     condition: watch::Sender<Condition>,
 }
 
-/// A call that is under way. It ends when it returns, or when its caller stops waiting.
+/// A call that is in flight. It ends when it returns, or when its caller stops waiting.
 struct Call<'a>(&'a PatientDevice, u64);
 
 impl Drop for Call<'_> {
@@ -113,7 +113,7 @@ impl PatientDevice {
         })
     }
 
-    /// The present condition, with a signal for each change.
+    /// The current condition, with a signal for each change.
     pub(crate) fn condition(&self) -> watch::Receiver<Condition> {
         self.condition.subscribe()
     }
@@ -199,7 +199,7 @@ impl PatientDevice {
     async fn repeat_writes(&self) -> io::Result<()> {
         let _alone = self.order.write().await;
         let writes: Vec<_> = self.unflushed.lock().writes.iter().map(|(_, at, parts)| (*at, parts.clone())).collect();
-        tracing::warn!("{} writes are repeated, since their flush may have lost them", writes.len());
+        tracing::warn!("retrying {} writes because their flush may have lost them", writes.len());
         for (at, parts) in writes {
             while let Err(error) = self.call(self.device.write(at, parts.clone())).await {
                 if !is_no_room(&error) {

@@ -22,9 +22,9 @@ pub enum OfflineBlock {
     Good {
         /// The contents; zeros if the block is free or was never written.
         data: Bytes,
-        /// The tag.
+        /// The tag that the last write supplied.
         tag: Tag,
-        /// The version.
+        /// The version of the last write.
         version: Version,
     },
     /// The tag or the contents are damaged.
@@ -108,7 +108,7 @@ impl DiskReader {
         let home = self.core.geometry.data_start + u64::from(start);
         let run = match found.iter().filter(|found| is_home(found)).count() {
             0 | 1 => None,
-            // If one sector is bad, the others are read singly.
+            // If one sector is bad, the others are read one by one.
             _ => self.device.read(home, count as usize).await.ok(),
         };
         let mut blocks = Vec::with_capacity(count as usize);

@@ -4,7 +4,7 @@
 //! order of each writer's numbers, with versions of the new epoch. A writer's groups reach each copy in order, so the
 //! union is the longest prefix that any copy has. Afterwards all copies have it.
 //!
-//! The union includes groups of living writers, although these will send them again. A writer may die before it does so,
+//! The union includes groups of live writers, although these will send them again. A writer may die before it does so,
 //! together with the only copy that has the group. That copy would come back with a version older than the last epoch in
 //! which it was in sync, and resync ignores such versions.
 //!
@@ -15,11 +15,11 @@
 //!   written since has a higher counter, and stays as it is.
 //! - After the exchange of clocks, every counter made in this epoch is greater than any that any disk has seen.
 //! - Groups that are uncertain here stay so until all members have finished. So all members find the same union.
-//! - A disk that was set back to an older state does not count as in sync. Its label says in which epoch it last took part.
+//! - A disk that was rolled back to an older state does not count as in sync. Its label says in which epoch it last took part.
 //! - No epoch recovers without the disks on which it has copies. A disk that was opened later would not agree with the
 //!   others, and nothing would bring it up to date.
 //!
-//! Excludes: replies to the writer. A living writer sends its groups again, and finds them there.
+//! Excludes: replies to the writer. A live writer sends its groups again, and finds them there.
 
 use crate::api::{REGION_BLOCKS, Version};
 use crate::bitmap::Bitmap;
@@ -39,7 +39,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Pause before a request is repeated to a peer that could not be reached.
+/// Pause before retrying a request to an unreachable peer.
 const RETRY: Duration = Duration::from_millis(20);
 
 type Groups = BTreeMap<(Writer, u64), Vec<(WriteHead, Vec<Option<Bytes>>)>>;
@@ -64,7 +64,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
         .server
         .copies()
         .into_iter()
-        // A disk that is out may still have the last in-sync copy. Nobody waits for such a disk.
+        // An excluded disk may still have the last in-sync copy. Recovery does not wait for such a disk.
         .filter(|(_, disk, c)| view.config.serves(*disk) && !matches!(c.state, MemberState::Stale { .. }) && !c.disk.is_faulted())
         .collect();
     // After most changes there is nothing to exchange, and each copy costs one request per peer. So many copies are
@@ -75,13 +75,13 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
             tokio::select! {
                 biased;
                 () = reconcile(client, view, mirror, disk, copy) => {}
-                // The next epoch leaves this disk out.
+                // The next epoch excludes this disk.
                 () = device.lacks_room_for_long() => std::future::pending().await,
             }
         })
     });
     crate::shell::tasks::parallel(16, work.collect()).await;
-    // Disks that are out took no part in this recovery.
+    // Excluded disks took no part in this recovery.
     for (id, disk) in client.server.disks().into_iter().filter(|(id, _)| view.config.serves(*id)) {
         let copies = places(&view.config, id, |state| *state == MemberState::InSync);
         tokio::select! {
@@ -105,7 +105,7 @@ pub(crate) fn places(config: &Config, disk: DiskId, count: impl Fn(&MemberState)
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
 }
 
-/// Whether a disk has blocks in regions that the configuration takes for clear.
+/// Whether a disk has blocks in regions that the configuration considers clear.
 fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
     let Some(info) = config.disks.get(&disk) else { return false };
     let copies = config.mirrors.values().flat_map(|m| m.members.iter().filter(|c| c.disk == disk).map(|c| (c.base, m.blocks)));
@@ -124,7 +124,7 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
         MemberState::Stale { since } | MemberState::Syncing { since } => *since > epoch,
     };
     let is_behind = |id: DiskId, epoch: Epoch| copies.iter().any(|(_, disk, copy)| *disk == id && has_less(&copy.state, epoch));
-    // Format 1 notes no epoch, so such a disk must pass for current. A disk that never had any block cannot.
+    // Format 1 records no epoch, so recovery assumes that such a disk is current, unless it never held a block.
     let noted = |core: &mut DiskCore| (core.label().epoch.max(Epoch(u64::from(core.clock() == 0))), core.label().copies);
     let disks = client.server.disks().into_iter().map(|(id, disk)| (id, disk.with(noted)));
     let behind = disks.filter(|(id, (epoch, _))| *epoch != Epoch(0) && is_behind(*id, *epoch));
@@ -142,17 +142,17 @@ async fn report_behind(client: &Client, disk: DiskId, epoch: Epoch, since: Epoch
     loop {
         match client.cluster.propose(Command::DiskBehind { disk, epoch: since }).await {
             Ok(_) => {
-                tracing::warn!("{disk} has nothing that is newer than epoch {epoch}: its copies are brought up to date");
+                tracing::warn!("{disk} has no data newer than epoch {epoch}; resyncing its copies");
                 let _ = client.events.send(MirrorEvent::DiskBehind { disk, epoch });
                 std::future::pending::<()>().await;
             }
             Err(ProposeError::Refused(why)) => {
                 // The disk has the last current copy of a mirror. Nothing was written to that mirror while the disk was away.
-                tracing::warn!("{disk} had no part in recoveries after epoch {epoch}, and is used as it is: {why}");
+                tracing::warn!("{disk} missed all recoveries after epoch {epoch}; using it as is: {why}");
                 return;
             }
             Err(e @ ProposeError::Unavailable) => {
-                tracing::warn!("reporting that {disk} was set back: {e}");
+                tracing::warn!("cannot report that {disk} was rolled back: {e}");
                 tokio::time::sleep(RETRY).await;
             }
         }
@@ -220,7 +220,7 @@ async fn own(mirror: MirrorId, copy: &Copy, groups: &mut Groups) -> bool {
     }
 }
 
-/// Collects a peer's uncertain groups, and repeats the request until the peer replies. If a copy that is being synced has
+/// Collects a peer's uncertain groups, and retries the request until the peer replies. If a copy that is being synced has
 /// failed, it is skipped.
 async fn theirs(client: &Client, view: &View, mirror: MirrorId, node: NodeId, disk: DiskId, in_sync: bool, groups: &mut Groups) {
     let mut after = None;
@@ -238,7 +238,7 @@ async fn theirs(client: &Client, view: &View, mirror: MirrorId, node: NodeId, di
                 }
                 after = last;
             }
-            // If an in-sync copy has failed, the loop goes on until a newer epoch leaves that copy out.
+            // If an in-sync copy has failed, the loop continues until a newer epoch excludes that copy.
             Some((Reply::Faulted, _)) if !in_sync => return,
             _ => tokio::time::sleep(RETRY).await,
         }

@@ -2,10 +2,10 @@
 //!
 //! The copy already gets every new write. Other blocks can differ only if their version, here or at the source, is recent.
 //! A version is recent if its epoch is the one in which the copy was last in sync, or a later one. So it is enough to
-//! compare tags, and only blocks that differ travel.
+//! compare tags, and only blocks that differ are transferred.
 //!
 //! Invariants:
-//! - Resync never replaces what was written since the copy came back with older contents of a source.
+//! - Resync never overwrites a block that was written since the copy came back with a source's older contents.
 //! - A copy is reported as in sync only after everything that was found is durable here.
 //! - Resync copies no version that is still uncertain. The copy gets such a version from its writer, like all others.
 //! - The work can be interrupted at any time: blocks that were copied no longer differ. A new epoch starts the comparison again.
@@ -29,9 +29,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Number of pieces that travel at the same time, so that both disks and the network work at once.
+/// Number of pieces in flight at the same time, so that both disks and the network work at once.
 const PIECES: usize = 4;
-/// Pause between the pieces while other reads and writes go on.
+/// Pause between the pieces while other reads and writes are active.
 const GIVE_WAY: Duration = Duration::from_millis(5);
 /// Maximum time, roughly, that finished copies wait for others to be reported with them.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 const OTHERS_FIRST: Duration = Duration::from_secs(1);
 /// Pause before a retry.
 const RETRY: Duration = Duration::from_millis(50);
-/// Number of pauses of `GIVE_WAY` after which a resync no longer waits for writes that are under way. It then starts again.
+/// Number of pauses of `GIVE_WAY` after which a resync no longer waits for writes that are in flight. It then starts again.
 const ARRIVAL_TRIES: u32 = 2_000;
 
 /// Progress of this node's resyncs.
@@ -166,7 +166,7 @@ fn note(
     }
 }
 
-/// Finds the blocks of a stretch that may differ from those of a source.
+/// Finds the blocks of a range that may differ from those of a source.
 async fn compare(
     client: &Client,
     view: &View,
@@ -292,7 +292,7 @@ async fn fetch(client: &Client, view: &View, mirror: MirrorId, copy: &Copy, bloc
     Some(copied)
 }
 
-/// Waits until the copy has got versions from their writers. If it copied them from the source, and both the source and the
+/// Waits until the copy has received versions from their writers. If it copied them from the source, and both the source and the
 /// writer died, the other copies might never have them. Returns `None` if the caller must try again.
 async fn arrival(copy: &Copy, mut versions: Vec<(u32, Version)>) -> Option<()> {
     for _ in 0..ARRIVAL_TRIES {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: every request gets exactly one result: the peer's reply, or `None` when the session ends.
 //!
-//! Excludes: the repetition of lost requests.
+//! Excludes: retries of lost requests.
 
 use crate::message::{Reply, Request, Wire};
 use bytes::Bytes;
@@ -100,7 +100,7 @@ impl Rpc {
         }
     }
 
-    /// Ends the requests to a node that have no reply yet. They are lost.
+    /// Fails all outstanding requests to a node, because they are lost.
     pub(crate) fn session_ended(&self, node: NodeId) {
         let lost: Vec<OnReply> = {
             let mut pending = self.pending.lock();
@@ -114,7 +114,7 @@ impl Rpc {
         }
     }
 
-    /// Drops all requests that wait, with everything that they hold.
+    /// Drops all pending requests, with everything that they hold.
     pub(crate) fn close(&self) {
         let waiting = std::mem::take(&mut self.pending.lock().waiting);
         drop(waiting);

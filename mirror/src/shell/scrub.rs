@@ -1,6 +1,6 @@
 //! Scrub: reads all copies of the allocated blocks on this node's disks, and repairs damaged ones.
 //!
-//! Excludes: copies that are being synced (resync renews them), free blocks.
+//! Excludes: copies that are being synced (resync rewrites them), free blocks.
 
 use crate::api::{BlockRead, Kind};
 use crate::events::ScrubReport;
@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of comparisons before a difference in versions counts as damage. Until then, writes may be under way.
+/// Number of comparisons before a difference in versions counts as damage. Until then, writes may be in flight.
 const TRIES: u32 = 5;
 const RETRY: Duration = Duration::from_millis(50);
 
@@ -62,7 +62,7 @@ pub(crate) async fn repair_area(client: &Client, disk: DiskId, area: Range<u32>)
     }
     let left = report.lock().unrepaired;
     if left > 0 {
-        tracing::error!("{disk}: {left} damaged blocks could not be repaired for now; reading them, or a scrub, tries again");
+        tracing::error!("{disk}: {left} damaged blocks could not be repaired yet; the next read or scrub will retry");
     }
 }
 
@@ -122,7 +122,7 @@ async fn settle(
             // The good copy may still get the version that the damaged one has.
             Err(damage) if moving && counter(damage.version) > counter(read.version) => return false,
             Err(damage) => bad.push((source, damage.version)),
-            // This copy has missed a write. A write that is under way looks the same.
+            // This copy has missed a write. A write that is in flight looks the same.
             Ok((theirs, _)) if theirs.version != read.version => {
                 if moving {
                     return false;

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A request of an older epoch than the adopted one is refused. Adoption and the acceptance of writes exclude each
 //!   other. So after adoption, no write of an older epoch is accepted.
-//! - Writes are queued in the order of their arrival. A group is refused if the one before it has not arrived.
+//! - Writes are queued in arrival order. A group is refused if the one before it has not arrived.
 //! - No callback runs while the state is locked.
 
 use crate::api::{Space, Version, WriteGroup};
@@ -65,7 +65,7 @@ impl Copy {
         matches!(self.state, MemberState::Syncing { .. })
     }
 
-    /// Whether no block of a stretch can have a version from epoch `since` on. This reads nothing from the disk.
+    /// Whether no block of a range can have a version from epoch `since` on. This reads nothing from the disk.
     pub(crate) fn is_unchanged(&self, first: u32, count: u32, since: Epoch) -> bool {
         let start = self.base.saturating_add(first);
         self.disk.with(|c| c.zones.are_older(start..start.saturating_add(count), since))
@@ -117,7 +117,7 @@ impl Server {
     }
 
     /// Waits until all disks of this node on which the adopted epoch has copies are open. If a disk cannot be opened, the
-    /// cluster gives it up in a newer epoch.
+    /// cluster excludes it in a newer epoch.
     pub(crate) async fn all_open(&self) {
         loop {
             let opened = self.opened.notified();
@@ -131,7 +131,7 @@ impl Server {
                 })
             };
             let Some(disk) = closed else { return };
-            tracing::info!("the recovery waits until {disk} is open");
+            tracing::info!("recovery is waiting for {disk} to open");
             opened.await;
         }
     }
@@ -271,7 +271,7 @@ impl Server {
         rx.await.unwrap_or(Outcome::Faulted)
     }
 
-    /// Resets blocks of an area that a copy has left, as if they had never been written. If `blocks` is empty, forgets the
+    /// Resets blocks of an area that a copy has vacated, as if they had never been written. If `blocks` is empty, forgets the
     /// copy's uncertain groups instead. Returns `None` if the area is in use again, or if the disk accepts no more work.
     pub(crate) async fn clear(&self, disk: DiskId, area: &Waste, blocks: &[u32]) -> Option<Outcome> {
         let (tx, rx) = oneshot::channel();
@@ -307,7 +307,7 @@ impl Server {
         }
     }
 
-    // --- questions ---
+    // --- queries ---
 
     /// Answers any request except a write.
     pub(crate) async fn serve(&self, epoch: Epoch, disk: DiskId, request: Request) -> (Reply, Vec<Bytes>) {
@@ -338,7 +338,7 @@ impl Server {
         let mut condition = found.condition();
         tokio::select! {
             biased;
-            // The client turns to another copy, or learns from the next epoch that this disk is missing.
+            // The client falls back to another copy, or learns from the next epoch that this disk is missing.
             _ = condition.wait_for(|c| c.silent) => (Reply::Faulted, Vec::new()),
             answer = answer => answer,
         }
@@ -461,14 +461,14 @@ impl Server {
     async fn report(&self, disk: DiskId, command: Command, known: impl Fn(DiskHealth) -> bool) {
         while self.cluster.view().borrow().config.disks.get(&disk).is_some_and(|d| !known(d.health)) {
             if let Err(e) = self.cluster.propose(command.clone()).await {
-                tracing::warn!("telling the cluster of {disk}: {e}");
+                tracing::warn!("cannot report the health of {disk}: {e}");
                 tokio::time::sleep(std::time::Duration::from_millis(200)).await;
             }
         }
     }
 
-    /// Reports what holds a disk up. A disk that does not respond counts as missing until it does, and the cluster goes
-    /// on without it.
+    /// Reports why a disk is stalled. A disk that does not respond counts as missing until it does, and the cluster
+    /// continues without it.
     pub(crate) async fn follow_condition(&self, id: DiskId, disk: Arc<Disk>) {
         let mut conditions = disk.condition();
         let mut told = Condition::default();
@@ -505,7 +505,7 @@ async fn tags(copy: &Copy, first: u32, count: u32) -> Result<Vec<Option<crate::f
 type Notes = Vec<(Arc<Disk>, Incoming)>;
 
 impl State {
-    /// Notes copies that begin to be synced. Their uncertain groups no longer matter, because everything that the copies
+    /// Records which copies start syncing. Their uncertain groups no longer matter, because everything that the copies
     /// have of their last epochs will be compared with a good copy. The note must be durable, so that the groups do not
     /// come back as uncertain once the copy is in sync.
     fn note_syncing(&mut self, view: &View, only: Option<DiskId>) -> Notes {

@@ -1,4 +1,4 @@
-//! Small helpers: tasks that end with their owner, and futures that run side by side.
+//! Small helpers: tasks that end with their owner, and futures that run concurrently.
 
 use cluster::BoxFuture;
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ impl Tasks {
     }
 }
 
-/// Runs futures side by side, at most `limit` at a time. Returns the results in the order of the futures.
+/// Runs futures concurrently, at most `limit` at a time. Returns the results in the order of the futures.
 pub(crate) async fn parallel<'a, T>(limit: usize, futures: Vec<BoxFuture<'a, T>>) -> Vec<T> {
     let mut results: Vec<Option<T>> = futures.iter().map(|_| None).collect();
     let mut waiting = futures.into_iter().enumerate();

@@ -71,7 +71,7 @@ impl Writer {
         })
     }
 
-    /// Repeats what was lost.
+    /// Resends lost groups.
     pub fn tick(&mut self) -> Vec<Message> {
         self.step(|core, out| core.tick(true, out))
     }
@@ -141,7 +141,7 @@ impl Copy {
         Some(message)
     }
 
-    /// Loses what is not durable, and starts again from the log.
+    /// Drops all state that is not durable, and restarts from the log.
     pub fn lose_power(&mut self) {
         self.queue.clear();
         self.core = empty();

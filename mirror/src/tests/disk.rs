@@ -1,4 +1,4 @@
-//! Tests of one disk alone: the log goes round and round, and the power fails at any moment.
+//! Tests of one disk alone: the log wraps repeatedly, and the power fails at any moment.
 
 use super::*;
 use crate::format::{OpenError, block_checksum};
@@ -65,7 +65,7 @@ async fn contents(disk: &Disk, blocks: u32) -> BTreeMap<u32, u64> {
     out
 }
 
-/// Writes until the power fails, several times over. Each time, what is on the disk must be a prefix of the writes that
+/// Writes until the power fails, several times over. Each time, the disk must hold a prefix of the writes that
 /// includes everything acknowledged.
 async fn lives(seed: u64, blocks: u32, lives: u32) -> u64 {
     let device = new_disk(seed).await;
@@ -78,7 +78,7 @@ async fn lives(seed: u64, blocks: u32, lives: u32) -> u64 {
         assert_eq!(contents(&disk, blocks).await, base);
         let acked: Arc<Mutex<u64>> = Arc::new(Mutex::new(wseq));
         let mut sent: Vec<(u64, Vec<(u32, u64)>)> = Vec::new();
-        // Some writers never report what is complete. Then records must be carried on.
+        // Some writers never report completed groups. The disk must then carry their records forward.
         let says = rng.percent(70);
         for _ in 0..rng.range(5..60) {
             for _ in 0..rng.range(1..6) {
@@ -160,7 +160,7 @@ async fn power_failures_keep_acknowledged_records() {
         blocks += lives(seed, 300, 5).await;
     }
     // Each log has 4096 blocks.
-    assert!(blocks > 12 * 4096, "the logs did not go round: {blocks}");
+    assert!(blocks > 12 * 4096, "the logs did not wrap: {blocks}");
 }
 
 /// Writes batches one after the other, each with its own flush.
@@ -197,7 +197,7 @@ async fn a_damaged_log_loses_only_damaged_records() {
         copy.flip_bit(log + bad, 9);
         for life in 0..2 {
             let (disk, _tasks) = open(&copy).await;
-            assert_eq!(disk.with(|c| c.label().epoch), Epoch(1), "it asks to be compared with other copies");
+            assert_eq!(disk.with(|c| c.label().epoch), Epoch(1), "the label forces a comparison with other copies");
             for block in 1..=6u32 {
                 let got = disk.read(&[100 + block]).await.unwrap().remove(0);
                 let expected = if u64::from(block) == bad / 2 + 1 { (bad % 2 == 0).then_some(0) } else { Some(u64::from(block)) };
@@ -208,7 +208,7 @@ async fn a_damaged_log_loses_only_damaged_records() {
                 assert_eq!(value, expected, "block {block} after damage to block {bad} of the log");
             }
             disk.with(|c| c.check_invariants());
-            // The disk goes on after the damage, even after a checkpoint.
+            // The disk keeps working after the damage, even after a checkpoint.
             assert_eq!(disk.write_wait(incoming(7 + life, 5, false, &[(7, 7 + life)])).await, Outcome::Written);
             disk.checkpoint_once().await.unwrap();
             disk.with(|c| c.check_invariants());
@@ -218,8 +218,8 @@ async fn a_damaged_log_loses_only_damaged_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_old_logs_end_stays_ignored() {
-    // One batch has two records. The first gets damaged, and the second stays whole. Then a new record of the same length
+async fn replay_ignores_leftover_records() {
+    // One batch has two records. The first gets damaged, and the second stays intact. Then a new record of the same length
     // takes the place of the first.
     let device = new_disk(6).await;
     {
@@ -304,7 +304,7 @@ async fn labels_are_checked() {
     assert!(matches!(other, Err(OpenError::OtherCluster { .. })));
     assert!(matches!(check(&device, expected(CLUSTER, [2; 16])).await, Err(OpenError::OtherDisk { .. })));
     assert!(matches!(check(&SimDisk::new(DISK, 1), Expected::default()).await, Err(OpenError::NotPulsar)));
-    // The two copies of the label are written in turn. If the newer one is damaged, the older one counts, and its log is
+    // The two copies of the label are written alternately. If the newer one is damaged, the older one counts, and its log is
     // still there.
     written(&device, 3).await;
     {
@@ -344,7 +344,7 @@ async fn certain_groups_stay_certain_after_a_replay() {
     let device = new_disk(9).await;
     let (disk, _tasks) = open(&device).await;
     disk.write_wait(incoming(1, 0, false, &[(1, 1)])).await;
-    // The group becomes certain while its repetition waits.
+    // The group becomes certain while its carry record is queued.
     let carried = disk.with(|c| c.carry(u64::MAX));
     assert_eq!(carried.len(), 1);
     disk.write_wait(Incoming::forget(M, None, Epoch(1))).await;

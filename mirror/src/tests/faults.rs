@@ -34,7 +34,7 @@ async fn half_changed(seed: u64) -> World {
     world
 }
 
-/// Waits until a node's disk has everything at home, and nothing in its log to repeat.
+/// Waits until a node's disk has everything at home, and nothing in its log to replay.
 async fn settle(world: &World, n: u32) {
     let disk = world.nodes[&n].1.disk(DiskId(n));
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -47,7 +47,7 @@ fn now(index: u32) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn resync_never_passes_off_old_blocks() {
+async fn resync_never_exposes_stale_blocks() {
     let mut world = half_changed(1).await;
     for index in [4, 5, 10] {
         world.disks[&1].inject(Fault::ReadError(home_of(&world, 1, index)));
@@ -91,7 +91,7 @@ async fn unreadable_tags_cost_only_changed_blocks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn disks_that_drop_out_destroy_nothing() {
+async fn disconnected_disks_lose_no_data() {
     let mut world = half_changed(8).await;
     // After the shutdown the tags are only on the disk.
     world.nodes[&1].1.shutdown().await;
@@ -113,7 +113,7 @@ async fn disks_that_drop_out_destroy_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn passing_errors_leave_tags_as_they_are() {
+async fn transient_errors_leave_tags_intact() {
     let mut world = half_changed(9).await;
     world.nodes[&1].1.shutdown().await;
     world.crash(1, 1);
@@ -158,7 +158,7 @@ async fn older_copies_never_replace_damaged_newer_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn disks_that_were_set_back_catch_up() {
+async fn rolled_back_disks_catch_up() {
     let mut world = World::new(4, 3, 2).await;
     let a = world.at(1);
     a.submit(M, group((0..100).map(|i| write(i, 1000)).collect())).await.unwrap();
@@ -228,7 +228,7 @@ async fn images_of_new_disks_are_completed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unreadable_sectors_do_not_stop_a_start() {
+async fn unreadable_sectors_do_not_prevent_startup() {
     let mut world = World::new(5, 3, 2).await;
     let a = world.at(1);
     a.submit(M, group((0..100).map(|i| write(i, 1000)).collect())).await.unwrap();
@@ -253,7 +253,7 @@ async fn unreadable_sectors_do_not_stop_a_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restored_disks_prove_their_contents() {
+async fn resync_verifies_contents_of_restored_disks() {
     let mut world = World::new(6, 3, 2).await;
     let a = world.at(1);
     a.submit(M, group((0..100).map(|i| write(i, 1000)).collect())).await.unwrap();
@@ -273,7 +273,7 @@ async fn restored_disks_prove_their_contents() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_copies_keep_what_they_can_read() {
+async fn a_sole_copy_keeps_its_readable_blocks() {
     let mut world = half_changed(7).await;
     let a = world.at(1);
     for i in 0..20 {

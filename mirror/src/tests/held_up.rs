@@ -17,7 +17,7 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_wait_while_a_disk_lacks_room() {
+async fn writes_wait_while_a_disk_is_full() {
     let world = World::new(71, 3, 2).await;
     let a = world.at(1);
     let mut events = world.nodes[&1].1.events();
@@ -27,7 +27,7 @@ async fn writes_wait_while_a_disk_lacks_room() {
         let writes = |round| (0..120).map(|i| write(200 + i, round * 200 + u64::from(i))).collect();
         rounds.map(|round| a.submit(M, WriteGroup { writes: writes(round), fresh_data: round == 0 })).collect()
     };
-    // The log has its space, so it takes even fresh contents.
+    // The log's space is preallocated, so it accepts even fresh contents.
     for write in submit(0..5) {
         within(60, write).await.unwrap();
     }
@@ -37,8 +37,8 @@ async fn writes_wait_while_a_disk_lacks_room() {
     tokio::time::sleep(Duration::from_secs(100)).await;
     assert_eq!(world.health(1), DiskHealth::Good);
     assert!(world.nodes[&1].1.status().disks[0].no_room.is_some());
-    assert_eq!(within(1, read(&a, 1)).await, 7, "reads go on");
-    // If the log is full as well, the next epoch leaves the disk out.
+    assert_eq!(within(1, read(&a, 1)).await, 7, "reads continue");
+    // If the log is full as well, the next epoch excludes the disk.
     world.group.change(|_| {});
     until(|| world.group.recovered() >= Layer::Mirror).await;
     world.disks[&1].clear_faults();
@@ -56,7 +56,7 @@ async fn writes_wait_while_a_disk_lacks_room() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flush_without_room_repeats_its_writes() {
+async fn a_flush_retries_writes_after_enospc() {
     let disk = SimDisk::new(64, 1);
     let device = PatientDevice::new(Arc::new(disk.clone()), SILENCE_MAX);
     device.write(3, vec![block(1)]).await.unwrap();
@@ -118,7 +118,7 @@ async fn silent_disks_are_missing_until_they_answer() {
         within(60, write).await.unwrap();
     }
     assert_eq!(world.health(2), DiskHealth::Missing);
-    // The disk's node goes on with the other copy.
+    // The disk's node continues with the other copy.
     assert_eq!(within(1, read(&b, 9)).await, 9);
     world.disks[&2].thaw();
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -128,7 +128,7 @@ async fn silent_disks_are_missing_until_they_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recovery_passes_by_a_silent_last_copy() {
+async fn recovery_skips_an_unresponsive_last_copy() {
     let world = World::new(73, 3, 2).await;
     world.at(1).submit(M, group(vec![write(1, 7)])).await.unwrap();
     // Wait until the block is at home, and no longer in memory.
@@ -139,7 +139,7 @@ async fn recovery_passes_by_a_silent_last_copy() {
         let mirrors = world.at(3);
         async move { read(&mirrors, 1).await }
     });
-    // The second silent disk is noticed when the read turns to it.
+    // The second silent disk is noticed when the read falls back to it.
     tokio::time::sleep(Duration::from_secs(120)).await;
     assert_eq!((world.health(1), world.health(2)), (DiskHealth::Missing, DiskHealth::Missing));
     assert!(world.group.recovered() >= Layer::Mirror && !reading.is_finished());

@@ -175,9 +175,9 @@ async fn until(condition: impl Fn() -> bool) {
     within(60, holds).await;
 }
 
-/// Panics if `work` takes longer in virtual time, so that no test waits for ever.
+/// Panics if `work` takes longer in virtual time, so that no test waits forever.
 async fn within<T>(seconds: u64, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(seconds), work).await.expect("it waits for ever")
+    tokio::time::timeout(Duration::from_secs(seconds), work).await.expect("the call timed out")
 }
 
 #[tokio::test(start_paused = true)]

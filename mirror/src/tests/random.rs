@@ -21,7 +21,7 @@ struct Domain {
     base: BTreeMap<u32, u64>,
     sent: Vec<Sent>,
     acked: usize,
-    /// The writer has died. What has survived is unknown until the next check.
+    /// The writer has died. The next check determines which groups survived.
     over: bool,
 }
 
@@ -100,7 +100,7 @@ impl Run {
         }
     }
 
-    /// All nodes write, and some write home. Returns a few milliseconds later, when the caller lets something happen.
+    /// All nodes write, and some write home. Returns a few milliseconds later, when the caller injects an event.
     async fn hurry(&mut self) {
         for n in 1..=3 {
             (0..self.rng.below(3)).for_each(|_| self.burst(n));
@@ -166,7 +166,7 @@ impl Run {
                 state.extend(sent.writes.iter().copied());
                 fits |= k + 1 >= d.acked && state == found;
             }
-            assert!(fits, "n{node} m{m}: what is there is no prefix with the {} acknowledged of {}", d.acked, d.sent.len());
+            assert!(fits, "n{node} m{m}: the contents are not a prefix with the {} acknowledged of {}", d.acked, d.sent.len());
             *d = Domain { base: found, ..Domain::default() };
         }
         self.world.copies_agree().await;
@@ -229,7 +229,7 @@ fn seeds() -> (u64, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn random_crashes_lose_nothing_that_was_acknowledged() {
+async fn random_crashes_lose_no_acknowledged_write() {
     let (from, to) = seeds();
     let mut crashes = 0;
     for seed in from..to {

@@ -122,7 +122,7 @@ async fn half_written(world: &World) -> (impl Sized + use<>, cluster::Command) {
 async fn cut_off_nodes_keep_uncertain_groups() {
     let mut world = World::new(31, 3, 2).await;
     let (writing, both_down) = half_written(&world).await;
-    // Both nodes live, and learn that the epoch has recovered.
+    // Both nodes are alive, and learn that the epoch has recovered.
     world.group.apply(&both_down);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(world.group.recovered() >= Layer::Mirror);
@@ -205,7 +205,7 @@ async fn dead_nodes_cannot_write() {
     assert_eq!(within(10, waiting).await, Err(MirrorError::Fenced));
     assert_eq!(within(10, a.submit(M, group(vec![write(1, 8)]))).await, Err(MirrorError::Fenced));
     world.disks[&2].thaw();
-    // The others go on, and agree on what the dead node has left.
+    // The others continue, and agree on what the dead node has left.
     let c = world.at(3);
     let found = within(60, read(&c, 1)).await;
     assert!(found == 7 || found == 0);
@@ -347,9 +347,9 @@ async fn unreadable_tags_are_repaired() {
     }
 }
 
-/// While a write is under way, one copy has the new version and the other the old one.
+/// While a write is in flight, one copy has the new version and the other the old one.
 #[tokio::test(start_paused = true)]
-async fn a_repair_never_replaces_what_is_newer() {
+async fn a_repair_never_replaces_newer_versions() {
     let world = World::new(33, 3, 2).await;
     let a = world.at(1);
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
@@ -384,7 +384,7 @@ async fn a_repair_ends_with_its_epoch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_writes_in_anothers_name() {
+async fn nodes_cannot_impersonate_other_writers() {
     let world = World::new(28, 3, 2).await;
     let epoch = world.group.config().epoch;
     let head = |mode, node, incarnation| WriteHead {
@@ -473,11 +473,11 @@ async fn a_clean_stop_leaves_nothing_to_replay() {
     world.in_sync().await;
     let a = world.at(2);
     assert_eq!(read(&a, 19).await, 5);
-    assert!(a.clock() >= clock, "counters never go back");
+    assert!(a.clock() >= clock, "counters never decrease");
 }
 
 #[tokio::test(start_paused = true)]
-async fn later_mirrors_and_disks_work() {
+async fn mirrors_and_disks_added_later_work() {
     let mut world = World::new(21, 3, 2).await;
     let spare = SimDisk::new(DISK, 99);
     format_disk(&spare, [7; 16], [4; 16]).await.unwrap();
@@ -541,7 +541,7 @@ async fn a_replacement_disk_gets_all_data() {
     });
     world.nodes[&1].1.add_disk(DiskId(4), Arc::new(spare.clone())).await.unwrap();
     world.group.apply(&cluster::Command::DiskReplace { old: DiskId(1), new: DiskId(4) });
-    // Programs go on in the meantime.
+    // Programs keep running in the meantime.
     within(60, a.submit(M, group(vec![write(14, 6)]))).await.unwrap();
     world.in_sync().await;
     let copy = world.nodes[&1].1.copy_of(DiskId(4), 0..2 * BLOCKS).await;
@@ -629,7 +629,7 @@ async fn copies_move_before_their_disk_leaves() {
             mirror.members.push(Member { disk: DiskId(4), base, state: MemberState::Syncing { since: cluster::Epoch(0) } });
         }
     });
-    // Programs go on in the meantime.
+    // Programs keep running in the meantime.
     within(60, a.submit(M, group(vec![write(14, 6)]))).await.unwrap();
     until(|| !world.group.config().disks.contains_key(&DiskId(1))).await;
     within(60, a.submit(M, group(vec![write(15, 8)]))).await.unwrap();
