@@ -57,7 +57,7 @@ pub enum DiskError {
     /// There is no free block.
     #[error("no space left on the file system")]
     NoSpace,
-    /// No free block can be reached, but mirrors out of reach may have some. The caller must retry later, without tokens.
+    /// No free block can be reached, but unreachable mirrors may have some. The caller must retry later, without tokens.
     #[error("no space left in the reachable part of the file system")]
     OutOfReach,
     /// A block is damaged on all copies.
@@ -66,7 +66,7 @@ pub enum DiskError {
     /// A pointer leads outside the disk, or to an inode that no longer exists.
     #[error("block {0} does not exist")]
     NoSuchBlock(BlockNo),
-    /// The node was cut off. What the operation held or had written behind is gone.
+    /// The node was cut off. The operation's tokens and unwritten data are lost.
     #[error("this node was cut off from the cluster; data that it had not yet written is lost")]
     Lost,
     /// The daemon is stopping.
@@ -91,9 +91,9 @@ pub struct Usage {
     /// Free blocks that can be allocated now, as far as this node knows. Its own allocations count as used even before
     /// they are written. If no mirror can be reached, this is the last known value.
     pub free: u64,
-    /// Free blocks of mirrors out of reach, according to their last replies. 0 if no mirror can be reached.
+    /// Free blocks of unreachable mirrors, according to their last replies. 0 if no mirror can be reached.
     pub free_away: u64,
-    /// Whether some mirrors are out of reach.
+    /// Whether some mirrors are unreachable.
     pub is_partial: bool,
 }
 
@@ -129,7 +129,7 @@ pub enum Content {
 pub enum WriteClass {
     /// A structure: small, ordered, and written through the log.
     Metadata,
-    /// File data in a new or reserved block. No durable structure shows the data yet.
+    /// File data in a new or reserved block. No durable structure refers to the data yet.
     FreshData,
     /// File data that replaces older data of the file.
     OverwrittenData,
@@ -197,7 +197,8 @@ pub trait Upcalls: Send + Sync + 'static {
     /// again. The file system must invalidate what the kernel caches under this token. `keep` is the mode that stays;
     /// `None` if the token goes completely.
     ///
-    /// Some cached state cannot be invalidated, and expires by itself. So the disk gives up the token only after the returned time.
+    /// Some cached state cannot be invalidated, and expires by itself.
+    /// So the disk gives up the token only after the returned time.
     fn revoked(&self, object: ObjectId, keep: Option<Mode>) -> Duration;
 
     /// All tokens are gone, because this node was declared dead.
@@ -208,7 +209,7 @@ pub trait Upcalls: Send + Sync + 'static {
     fn lost(&self, objects: &[ObjectId]);
 }
 
-/// The purpose of allocated blocks. The two kinds lie apart, so that neither fragments the other's space.
+/// The purpose of allocated blocks. The two kinds are kept apart, so that neither fragments the other's space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Use {
     /// Inodes and other structures, allocated block by block.
@@ -232,7 +233,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Like `acquire`, but returns `None` if that would involve another node or a wait.
     fn try_acquire(&self, wants: &[Want]) -> Option<Self::Tokens>;
 
-    /// Asks for tokens of inodes that an operation will probably want soon. Returns at once.
+    /// Prefetches tokens of inodes that an operation will probably want soon. Returns at once.
     fn ask_ahead(&self, wants: &[Want]);
 
     /// Declares a new object: an inode in a block that `alloc` has just returned. Takes its token exclusively without
@@ -254,7 +255,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn read_ahead(&self, object: ObjectId, blocks: &[BlockNo]);
 
     /// Allocates up to `count` contiguous blocks, but at least 1. They begin at `near` if it is free, otherwise close to
-    /// it, preferably in the same mirror. Mirrors out of reach are not used. The allocation becomes durable only when
+    /// it, preferably in the same mirror. Mirrors unreachable are not used. The allocation becomes durable only when
     /// something is written to the blocks. Give unused blocks back with `unalloc`.
     fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> impl Future<Output = Result<Extent, DiskError>> + Send;
 
@@ -286,15 +287,16 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn take_loss(&self, object: ObjectId) -> bool;
 
     /// Declares whether this node has the object open. The master learns this when the token is given up, so that
-    /// `open_elsewhere` is right on the node that gets the token. The declaration holds until it is withdrawn. If the node is cut
-    /// off, the masters forget it. They learn it again when the cluster readmits the node, before the node serves anything.
+    /// `open_elsewhere` is correct on the node that gets the token. The declaration holds until it is withdrawn.
+    /// If the node is cut off, the masters forget it. They learn it again when the cluster readmits the node, before
+    /// the node serves anything.
     fn set_open(&self, object: ObjectId, open: bool);
 
     /// Whether another node has the object open. `None` if that is not known yet, because a node has just joined or come
     /// back. The caller must hold the object's token exclusively.
     fn open_elsewhere(&self, object: ObjectId) -> Option<bool>;
 
-    /// Space of the file system. Returns within seconds, even if mirrors are out of reach.
+    /// Space of the file system. Returns within seconds, even if mirrors are unreachable.
     fn usage(&self) -> impl Future<Output = Result<Usage, DiskError>> + Send;
 
     /// Tags of blocks as they are on the disks, for the collector and the checker. See `mirror::Mirrors::tags`.

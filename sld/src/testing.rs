@@ -1,7 +1,7 @@
 //! `MemoryDisk`: one node's shared logical disk in memory, without a cluster. It is for tests of the file system alone,
 //! and for making an image of a file system.
 //!
-//! Everything is durable at once, and tokens are a fair readers-writer lock per object. Blocks are given out by the same
+//! Everything is durable at once, and tokens are a fair readers-writer lock per object. Blocks are handed out by the same
 //! allocator as on a real disk.
 //!
 //! A disk can record the operations that were committed to it ([`MemoryDisk::record`]). A test can then enumerate the
@@ -44,12 +44,13 @@ struct Shared {
 struct State {
     mirrors: BTreeMap<MirrorId, Space>,
     allocator: Allocator,
-    /// Blocks that were freed by recorded operations. A crash could undo that, so they are not given out before the recording ends.
+    /// Blocks that were freed by recorded operations. A crash could undo that, so they are not allocated before the
+    /// recording ends.
     leaving: Vec<BlockNo>,
     blocks: Image,
     open: BTreeSet<ObjectId>,
     open_elsewhere: BTreeSet<ObjectId>,
-    /// Whether it is unknown what other nodes have open.
+    /// Whether the open files of other nodes are unknown.
     in_doubt: bool,
     lost: Vec<FlushTarget>,
     refused: u32,
@@ -173,7 +174,7 @@ impl MemoryDisk {
         MemoryDisk { shared: Arc::new(Shared { state: Mutex::new(state), locks: Mutex::new(HashMap::new()), zeros }) }
     }
 
-    /// The present contents of the disk.
+    /// The current contents of the disk.
     #[must_use]
     pub fn image(&self) -> Image {
         self.shared.state.lock().blocks.clone()
@@ -194,12 +195,12 @@ impl MemoryDisk {
         state.recorded.take().unwrap_or_default()
     }
 
-    /// Simulates that it is unknown what other nodes have open.
+    /// Simulates a state in which the open files of other nodes are unknown.
     pub fn set_in_doubt(&self, in_doubt: bool) {
         self.shared.state.lock().in_doubt = in_doubt;
     }
 
-    /// Simulates that another node has an object open.
+    /// Simulates another node that has an object open.
     pub fn set_open_elsewhere(&self, object: ObjectId, open: bool) {
         let mut state = self.shared.state.lock();
         if open {
@@ -494,7 +495,7 @@ mod tests {
         let mut seen = BTreeSet::new();
         for _ in 0..128 {
             let extent = disk.alloc(Use::Meta, None, 1).await.unwrap();
-            assert!(seen.insert(extent.start), "{} was given out twice", extent.start);
+            assert!(seen.insert(extent.start), "{} was allocated twice", extent.start);
         }
         assert_eq!(disk.alloc(Use::Meta, None, 1).await, Err(DiskError::NoSpace));
         let block = BlockNo::new(MirrorId(2), 7);

@@ -1,6 +1,6 @@
 //! Free blocks in the regions that this node leases, and blocks that it has allocated and that are not durable yet.
 //!
-//! A block goes through these states: free, *unwritten* (given out), *written* (an operation wrote to it), durable. From
+//! A block goes through these states: free, *unwritten* (allocated), *written* (an operation wrote to it), durable. From
 //! each state it may go back. A block that this node has freed is *leaving* until it has come back.
 //!
 //! Inodes and other structures use other regions than data, so that neither fragments the other's space. If this node can
@@ -11,9 +11,9 @@
 //! the disks share the work, and this node can read the files without the network.
 //!
 //! Invariants:
-//! - A block is given out only if it is free on the disks, its region is leased here, and it is not `busy`.
+//! - A block is allocated only if it is free on the disks, its region is leased here, and it is not `busy`.
 //! - A block is `busy` if a node had a token on it as an inode, or had it reserved, when the region was leased.
-//! - A leaving block is not given out before it has come back, even if it has long been free on the disks. Otherwise
+//! - A leaving block is not allocated before it has come back, even if it has long been free on the disks. Otherwise
 //!   its late return would take it from its new owner.
 //! - When a region is handed over, the list of its blocks that are not durable yet goes with it (`reserved`).
 //!
@@ -26,18 +26,18 @@ use mirror::{REGION_BLOCKS, Space};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-/// Maximum number of regions to keep for each use. Beyond that, the regions with the fewest free blocks go back.
+/// Maximum number of regions to keep for each use. Beyond that, the regions with the fewest free blocks are released.
 pub const REGIONS_MAX: usize = 8;
-/// Maximum number of mirrors that directories and large files take turns between. The node keeps a region for data in each,
+/// Maximum number of mirrors that directories and large files rotate between. The node keeps a region for data in each,
 /// and one for structures once it has created a directory there.
 const HOMES_MAX: usize = REGIONS_MAX / 2;
 /// A use with fewer free blocks than this gets another region.
 const LOW: u32 = 512;
 /// If a run of data must be shorter than requested, it has at least this many blocks, while any region has such runs.
 const RUN_MIN: u32 = 64;
-/// A growing file has the next blocks for itself: as many as it got recently, within these limits.
+/// The allocator keeps the next blocks for a growing file: as many as the file got recently, within these limits.
 const AHEAD: (u32, u32) = (16, 1024);
-/// Maximum number of growing files for which blocks are kept. Those that grew last count.
+/// Maximum number of growing files for which blocks are kept. The most recently extended files take priority.
 const GROWING_MAX: usize = 32;
 const WORDS: usize = (REGION_BLOCKS / 64) as usize;
 
@@ -53,7 +53,7 @@ enum Pending {
 
 #[derive(Clone, Debug)]
 struct Region {
-    /// A set bit means that the block may be given out.
+    /// A set bit means that the block may be allocated.
     words: Vec<u64>,
     free: u32,
     cursor: u32,
@@ -62,7 +62,7 @@ struct Region {
     /// Set while the region's free blocks are being read. It has the number of the load, and the blocks that have changed
     /// since (true: came back).
     loading: Option<(u64, BTreeMap<u32, bool>)>,
-    /// The region will be given up, and no more of its blocks are given out.
+    /// The region will be given up, so the allocator skips it.
     closed: bool,
 }
 
@@ -142,14 +142,14 @@ struct Growing {
     len: u32,
 }
 
-/// A question about an inode that may be about to be adopted. It is answered when that is decided.
+/// A query about an inode that this node may be about to adopt. The reply waits for that decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Question {
     /// From the inode's master. The answer goes to `Holder::answer`.
     Revoke {
         /// The number of the master's request.
         seq: u64,
-        /// The mode that may stay.
+        /// The mode that the holder may keep.
         keep: Option<Mode>,
     },
     /// From an operation of this node. The answer goes to `Holder::consent`.
@@ -173,21 +173,21 @@ pub struct Allocator {
     /// Blocks that an operation of this node has freed, and that have not come back yet. True if the region has been leased here
     /// ever since. Otherwise another node may have allocated the block in the meantime.
     leaving: BTreeMap<BlockNo, bool>,
-    /// Pending blocks that the master knows as reserved, because their region was handed over.
+    /// Pending blocks that the master records as reserved, because their region was handed over.
     reserved: BTreeSet<BlockNo>,
     questions: BTreeMap<BlockNo, Vec<Question>>,
     /// The file that grew last is at the end.
     growing: VecDeque<Growing>,
     /// Whether each region serves both uses, because one of them can get no region.
     shared: bool,
-    /// Mirrors that cannot be written to now. None of their blocks is given out.
+    /// Mirrors that cannot be written to now. The allocator skips their blocks.
     away: BTreeSet<MirrorId>,
-    /// Mirrors with a copy on this node, or all if there is none. New directories and large files take turns between the first
+    /// Mirrors with a copy on this node, or all if there is none. New directories and large files rotate between the first
     /// ones (`HOMES_MAX`).
     homes: Vec<MirrorId>,
     /// Counts the turns of each use.
     turns: [u32; 2],
-    /// The home whose turn it was for a directory, although this node has no region for structures there.
+    /// The home that was next in line for a directory, but where this node has no region for structures.
     unready: Option<MirrorId>,
     next_load: u64,
 }
@@ -210,7 +210,7 @@ impl Allocator {
         let begins_somewhere = match use_ {
             // A large file begins, or has reached the end of its region.
             Use::Data => end.is_none() && count >= RUN_MIN,
-            // A directory begins.
+            // The caller is creating a directory.
             Use::Meta => near.is_none(),
         };
         if begins_somewhere && let Some(home) = self.next_home(use_) {
@@ -241,8 +241,8 @@ impl Allocator {
         Some(self.take(id, at, n))
     }
 
-    /// Chooses homes evenly, but not strictly in turn. Programs that create directories in groups would otherwise put the same
-    /// one of each group into the same mirror.
+    /// Chooses homes evenly, but not strictly round-robin. Programs that create directories in groups would otherwise
+    /// put the same one of each group into the same mirror.
     fn next_home(&mut self, use_: Use) -> Option<MirrorId> {
         let turn = &mut self.turns[use_ as usize];
         *turn = turn.wrapping_add(1);
@@ -289,7 +289,7 @@ impl Allocator {
         longest
     }
 
-    /// Sets the mirrors that cannot be written to now, and those that directories and large files take turns between.
+    /// Sets the mirrors that cannot be written to now, and those that directories and large files rotate between.
     pub fn set_mirrors(&mut self, away: BTreeSet<MirrorId>, homes: &[MirrorId]) {
         self.away = away;
         self.homes.retain(|home| homes.contains(home));
@@ -310,7 +310,7 @@ impl Allocator {
         }
     }
 
-    /// Number of free blocks that this node knows in a mirror.
+    /// Number of free blocks that this node knows of in a mirror.
     fn free_at(&self, use_: Use, mirror: MirrorId) -> u32 {
         let regions = self.regions.range((mirror, 0)..=(mirror, u32::MAX));
         regions.filter(|(id, r)| r.use_ == use_ && self.is_usable(**id, r)).map(|(_, r)| r.free).sum()
@@ -336,7 +336,7 @@ impl Allocator {
         !region.closed && region.free > 0 && !self.away.contains(&id.0)
     }
 
-    /// Whether any leased region has free blocks that can be given out, for either use.
+    /// Whether any leased region has free blocks that can be allocated, for either use.
     #[must_use]
     pub fn has_any(&self) -> bool {
         self.regions.iter().any(|(id, r)| self.is_usable(*id, r))
@@ -393,7 +393,8 @@ impl Allocator {
     }
 
     /// Cancels the return of a block that was freed here. Either its freeing can never be written, or the block is being
-    /// written to. In the second case another node may have allocated the block since, and this node has got the object in it.
+    /// written to. In the second case another node may have allocated the block since, and this node has acquired the
+    /// object in it.
     pub fn stays(&mut self, block: BlockNo) {
         self.leaving.remove(&block);
     }
@@ -479,7 +480,7 @@ impl Allocator {
     }
 
     /// Handles a question about a block as an inode. If the block has just been allocated, the answer must wait until its use
-    /// is decided, and this returns false. Otherwise the block will not be given out in this lease, and this returns true.
+    /// is decided, and this returns false. Otherwise the block will not be allocated in this lease, and this returns true.
     pub fn asked(&mut self, block: BlockNo, question: Question) -> bool {
         if self.pending.get(&block) == Some(&Pending::Unwritten) {
             self.questions.entry(block).or_default().push(question);
@@ -496,7 +497,7 @@ impl Allocator {
             r.busy.insert(i);
             let changes = r.loading.take();
             r.set(i, false);
-            r.loading = changes; // this is no change on the disks
+            r.loading = changes; // the disks have not changed
         }
     }
 
@@ -527,7 +528,8 @@ impl Allocator {
         self.next_load
     }
 
-    /// Sets the free blocks of a region as they are on the disks. Returns false if the lease has ended, or a newer load has begun.
+    /// Sets the free blocks of a region as they are on the disks.
+    /// Returns false if the lease has ended, or a newer load has begun.
     pub fn loaded(&mut self, id: RegionId, load: u64, blocks: u32, free: &[u64]) -> bool {
         let Some(r) = self.regions.get_mut(&id) else { return false };
         if r.loading.as_ref().is_none_or(|(n, _)| *n != load) {
@@ -556,7 +558,7 @@ impl Allocator {
         true
     }
 
-    /// Stops giving out blocks of a region. Returns its written blocks that are not durable yet. The caller should flush them.
+    /// Stops allocating blocks of a region. Returns its written blocks that are not durable yet. The caller should flush them.
     pub fn close(&mut self, id: RegionId) -> Vec<BlockNo> {
         if let Some(r) = self.regions.get_mut(&id) {
             r.closed = true;
@@ -582,8 +584,8 @@ impl Allocator {
         self.regions.get(&id).map(|r| r.use_)
     }
 
-    /// Returns a use that is short of free blocks, and the mirror in which to lease a region for it. `near`: where the last blocks
-    /// were allocated.
+    /// Returns a use that is short of free blocks, and the mirror in which to lease a region for it.
+    /// `near`: where the last blocks were allocated.
     #[must_use]
     pub fn short(&self, near: Option<MirrorId>) -> Option<(Use, Option<MirrorId>)> {
         let within_reach = || self.regions.iter().filter(|(id, _)| !self.away.contains(&id.0)).map(|(_, r)| r);
@@ -665,7 +667,7 @@ impl Allocator {
         self.regions.values().map(|r| u64::from(r.free)).sum()
     }
 
-    /// Forgets everything except what is known of the mirrors. Call this when the node has lost its tokens.
+    /// Forgets everything except the state of the mirrors. Call this when the node has lost its tokens.
     pub fn reset(&mut self) {
         let (away, homes) = (std::mem::take(&mut self.away), std::mem::take(&mut self.homes));
         *self = Allocator { next_load: self.next_load, away, homes, ..Allocator::default() };
@@ -723,11 +725,11 @@ mod tests {
         let block = join(REGION, 7);
         allocator.leaves(block);
         allocator.gone(REGION);
-        // Another node has given the block out, and written to it.
+        // Another node has allocated the block, and written to it.
         lease(&mut allocator, 0);
         come_back(&mut allocator, block);
         assert_eq!(allocator.alloc(Use::Meta, None, 1), None);
-        // No other node has given the block out, so the state on the disks decides.
+        // No other node has allocated the block, so the state on the disks decides.
         lease(&mut allocator, 1 << 7);
         assert_eq!(allocator.alloc(Use::Meta, None, 1), Some(Extent { start: block, len: 1 }));
     }
@@ -771,7 +773,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_grow_together_stay_whole() {
+    fn concurrently_growing_files_avoid_fragmentation() {
         let mut allocator = lease_both();
         let inode = allocator.alloc(Use::Meta, None, 1).unwrap();
         let mut ends = [inode.start; 4];
@@ -790,7 +792,7 @@ mod tests {
     }
 
     #[test]
-    fn single_data_blocks_keep_away_from_inodes() {
+    fn single_data_blocks_avoid_inode_regions() {
         let mut allocator = lease_both();
         let mut last = allocator.alloc(Use::Meta, None, 1).unwrap();
         for _ in 0..10 {
@@ -803,7 +805,7 @@ mod tests {
     }
 
     #[test]
-    fn mirrors_out_of_reach_are_left_out() {
+    fn allocation_skips_unreachable_mirrors() {
         let mut allocator = lease_both();
         let near = allocator.alloc(Use::Meta, None, 1).unwrap().start;
         let other = (MirrorId(2), 0);
@@ -818,7 +820,7 @@ mod tests {
     }
 
     #[test]
-    fn large_files_take_turns_between_homes() {
+    fn large_files_rotate_between_homes() {
         let mut allocator = lease_both();
         let homes = [MirrorId(1), MirrorId(2)];
         allocator.set_mirrors(BTreeSet::new(), &homes);
@@ -830,7 +832,7 @@ mod tests {
         let mut begin = |count| {
             let first = allocator.alloc(Use::Data, Some(inode), count).unwrap();
             let second = allocator.alloc(Use::Data, Some(after(first)), count).unwrap();
-            assert_eq!(second.start, after(first), "the file goes on where it is");
+            assert_eq!(second.start, after(first), "the file grows contiguously");
             first.start.mirror
         };
         let large: BTreeSet<MirrorId> = [begin(256), begin(256)].into();
@@ -839,7 +841,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_take_turns_between_homes() {
+    fn directories_rotate_between_homes() {
         let mut allocator = lease_both();
         let homes = [MirrorId(1), MirrorId(2)];
         allocator.set_mirrors(BTreeSet::new(), &homes);
@@ -857,7 +859,11 @@ mod tests {
         let dirs = [make(&mut allocator), make(&mut allocator)];
         assert_eq!(BTreeSet::from(dirs.map(|dir| dir.mirror)), BTreeSet::from(homes));
         for dir in dirs {
-            assert_eq!(allocator.alloc(Use::Meta, Some(dir), 1).unwrap().start.mirror, dir.mirror, "files stay with it");
+            assert_eq!(
+                allocator.alloc(Use::Meta, Some(dir), 1).unwrap().start.mirror,
+                dir.mirror,
+                "files stay with their directory"
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! Clean blocks in memory, each under the object whose token keeps it valid, and the fetches that are under way.
+//! Clean blocks in memory, each under the object whose token keeps it valid, and the fetches that are in flight.
 //!
 //! Invariants:
 //! - A cached block is the newest version that exists anywhere: its object's token is held, and the block is not dirty here.
@@ -58,7 +58,7 @@ impl<W> Cache<W> {
         self.blocks.len() * BLOCK_SIZE
     }
 
-    /// Number of fetches under way.
+    /// Number of fetches in flight.
     #[must_use]
     pub fn fetching(&self) -> usize {
         self.fetches.len()
@@ -69,7 +69,7 @@ impl<W> Cache<W> {
         let cached = self.blocks.get_mut(&block).filter(|cached| cached.object == object)?;
         cached.hits = cached.hits.saturating_add(1);
         if cached.hits == 2 {
-            // The block may outlive its neighbours, and must not keep their common buffer alive. Read-ahead explains one hit.
+            // The block may outlive its neighbours, and must not keep their common buffer alive. Read-ahead accounts for one hit.
             cached.data = Block::copy_from_slice(&cached.data);
         }
         Some(cached.data.clone())

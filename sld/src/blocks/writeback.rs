@@ -3,11 +3,11 @@
 //! Every version has a *level*. It is at least the level of each version that it comes after, and higher if that version
 //! is in another mirror. All dirty versions of one mirror and level fit into one group, and groups are atomic.
 //!
-//! If contents of several operations merge into one version of a block, their edges may form a circle. Such a circle lies
+//! If contents of several operations merge into one version of a block, their edges may form a cycle. Such a cycle lies
 //! within one mirror and level, so it is written as one group. New contents merge into a block's newest version if they
 //! need no higher level than it has.
 //!
-//! A mirror writes its levels in order. Versions that must wait for a mirror out of reach get levels above all others, so
+//! A mirror writes its levels in order. Versions that must wait for an unreachable mirror get levels above all others, so
 //! that only they wait.
 //!
 //! Invariants:
@@ -37,7 +37,7 @@ const MERGED_DATA_MAX: usize = 64;
 const FREE_BYTES: usize = 128;
 /// Number of bytes that a reserved block counts as. Everything that must come after the block waits until it is durable.
 const RESERVED_BYTES: usize = 1024;
-/// The lowest level of versions that wait for a mirror out of reach. All other levels are below it, so that nothing else waits.
+/// The lowest level of versions that wait for an unreachable mirror. All other levels are below it, so that nothing else waits.
 const FAR: u64 = 1 << 40;
 
 /// Identifies a version. Later versions have higher numbers.
@@ -103,7 +103,7 @@ impl Version {
 struct Object {
     all: BTreeSet<VersionId>,
     data: BTreeMap<MirrorId, BTreeSet<VersionId>>,
-    /// An upper limit of the levels of the data in each mirror.
+    /// An upper bound on the levels of the data in each mirror.
     data_level: BTreeMap<MirrorId, u64>,
     data_unwanted: usize,
     /// Versions that come after this object's data.
@@ -115,9 +115,9 @@ struct Object {
 pub struct Submission {
     /// Must be passed to `acked`.
     pub ticket: Ticket,
-    /// The mirror.
+    /// The mirror to submit the group to.
     pub mirror: MirrorId,
-    /// The group.
+    /// The writes that become durable together.
     pub group: WriteGroup,
 }
 
@@ -162,7 +162,7 @@ pub struct WriteBack {
     /// Fresh data that is wanted and not submitted.
     fresh: BTreeMap<BlockNo, VersionId>,
     tickets: BTreeMap<Ticket, Vec<VersionId>>,
-    /// Groups that are acknowledged but not settled, because an earlier group of the same mirror is still under way.
+    /// Groups that are acknowledged but not settled, because an earlier group of the same mirror is still in flight.
     acked_early: BTreeSet<Ticket>,
     flushes: BTreeMap<FlushId, usize>,
     next: u64,
@@ -225,8 +225,9 @@ impl WriteBack {
         self.objects.iter().filter(|(_, o)| !o.all.is_empty()).map(|(object, _)| *object).collect()
     }
 
-    /// Applies an operation. `first` says whether a block was never written since it was allocated here. Returns what
-    /// this has settled: versions of blocks that were freed before they were written.
+    /// Applies an operation in memory, and records the order in which its writes must become durable (their `after` edges).
+    /// `first` says whether a block was never written since it was allocated here.
+    /// Returns the versions that this call settles: those of blocks that were freed before they were written.
     pub fn commit(&mut self, now: Instant, operation: Operation, first: impl Fn(BlockNo) -> bool) -> Settled {
         let start = VersionId(self.next + 1);
         let mut made: Vec<Option<VersionId>> = Vec::with_capacity(operation.writes.len());
@@ -287,7 +288,7 @@ impl WriteBack {
 
     fn put(&mut self, mut v: Version) -> VersionId {
         let newest = self.chains.get(&v.block).and_then(|c| c.back().copied());
-        // The mirror's order already ensures edges to versions that were submitted to the same mirror before.
+        // The mirror's order already enforces edges to versions that were submitted to the same mirror before.
         let mirror = v.block.mirror;
         v.deps.retain(|d| {
             Some(*d) != newest && self.versions.get(d).is_some_and(|d| d.ticket.is_none() || d.block.mirror != mirror)
@@ -424,7 +425,7 @@ impl WriteBack {
         if !data_of.is_empty() {
             return false;
         }
-        // A version that came after a dropped one inherits its conditions. It must come after everything that the dropped
+        // A version that came after a dropped one inherits its dependencies. It must come after everything that the dropped
         // version, and the block's versions before that, came after.
         let mut inherited: BTreeSet<VersionId> = BTreeSet::new();
         let mut inherited_data: Vec<(ObjectId, VersionId)> = Vec::new();
@@ -589,7 +590,7 @@ impl WriteBack {
         }
     }
 
-    /// The versions that wait for mirrors out of reach.
+    /// The versions that wait for unreachable mirrors.
     fn held(&self) -> BTreeSet<VersionId> {
         let stuck = self.versions.iter().filter(|(_, v)| self.away.contains(&v.block.mirror));
         let mut stack: Vec<VersionId> = stuck.map(|(id, _)| *id).collect();
@@ -657,8 +658,8 @@ impl WriteBack {
         Some(flush)
     }
 
-    /// Asks for versions to be written, oldest first. These are versions that were born up to `old`, but at most `budget` bytes
-    /// of them. Beyond that it continues until at most `unwanted_max` bytes are left that are not wanted.
+    /// Asks for versions to be written, oldest first. These are versions that were created by time `old`, but at most
+    /// `budget` bytes of them. Beyond that it continues until at most `unwanted_max` bytes are left that are not wanted.
     ///
     /// The changes that one operation makes to an object stay together. So a crash never shows half of a `write()`.
     pub fn want_old(&mut self, old: Instant, budget: usize, unwanted_max: usize) {
@@ -778,7 +779,7 @@ impl WriteBack {
     /// Handles a group that has become durable.
     ///
     /// Acknowledgements of one mirror are settled in the order of submission, whatever the order of their arrival.
-    /// Otherwise a block's newer version could be settled first, and the older one would pass for the newest contents.
+    /// Otherwise a block's newer version could be settled first, and the older one would be mistaken for the newest contents.
     pub fn acked(&mut self, ticket: Ticket) -> Settled {
         let mut settled = Settled::default();
         let Some(mirror) = self.mirror_of(ticket) else { return settled };
@@ -832,7 +833,7 @@ impl WriteBack {
         (lost, settled)
     }
 
-    /// Drops everything. Returns the dirty blocks with their objects, and the flushes that will never end.
+    /// Drops everything. Returns the dirty blocks with their objects, and the flushes that will never complete.
     pub fn reset(&mut self) -> (Vec<(BlockNo, ObjectId)>, Vec<FlushId>) {
         let lost: BTreeMap<BlockNo, ObjectId> = self.versions.values().map(|v| (v.block, v.object)).collect();
         let flushes = self.flushes.keys().copied().collect();
@@ -849,7 +850,7 @@ impl WriteBack {
             bytes += v.bytes();
             if !v.wanted {
                 unwanted += v.bytes();
-                assert!(v.ticket.is_none(), "{id:?} submitted unasked");
+                assert!(v.ticket.is_none(), "{id:?} submitted but not wanted");
             }
             if v.ticket.is_none() && v.class != WriteClass::FreshData {
                 *batches.entry((v.block.mirror, v.level)).or_default() += 1;

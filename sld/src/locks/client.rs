@@ -1,10 +1,10 @@
 //! Lock client: the locks that this node's processes hold and wait for. Pure.
 //!
 //! Invariants:
-//! - A lock is held here only after its master has granted it in the present incarnation of this node.
-//! - Every request is repeated under the same ticket until it is answered. After an epoch change it goes to the new
+//! - A lock is held here only after its master has granted it in the current incarnation of this node.
+//! - Every request is resent under the same ticket until it is answered. After an epoch change it goes to the new
 //!   master, and after a lost session to the same one. The re-assertion of held locks goes first on the same stream.
-//! - A search for a circle of waiting owners passes each waiting request of this node once.
+//! - A search for a cycle of waiting owners visits each waiting request of this node once.
 //!
 //! Excludes: the decision on grants (`master`), waking the process that waits (the shell).
 
@@ -27,14 +27,14 @@ struct Pending {
     request: LockRequest,
     /// Whether the process no longer wants to wait. The master gets a cancellation.
     cancelling: bool,
-    /// Whether the reason is that the wait would never end.
+    /// Whether a deadlock caused the cancellation.
     deadlock: bool,
-    /// Searches that have passed this request.
+    /// Searches that have visited this request.
     chased: BTreeSet<(LockOwner, u64, u64)>,
 }
 
 impl Pending {
-    /// Whether this request waits, and must not close a circle.
+    /// Whether this request waits, and must not close a cycle.
     fn waits(&self) -> bool {
         matches!(self.request, LockRequest::Lock { wait: Wait::UnlessDeadlock, .. }) && !self.cancelling
     }
@@ -133,11 +133,11 @@ impl LockClient {
         }
     }
 
-    /// Handles the end of a session with a master, or a master that had no room. Messages under way may be lost.
+    /// Handles the end of a session with a master, or a master that had no room. Messages in flight may be lost.
     pub fn session_ended(&mut self, node: NodeId, master_of: MasterOf<'_>, out: &mut Vec<LockOutput>) {
         if self.members.contains(&node) {
             self.repeat_to(node, master_of, out);
-            // Searches that went through this node may be lost as well. If this node is part of a circle, the circle is
+            // Searches that went through this node may be lost as well. If this node is part of a cycle, the cycle is
             // found from here.
             self.round += 1;
             let round = self.round;
@@ -280,7 +280,7 @@ impl LockClient {
                 let lock = HeldLock { owner, range: p.range, kind: *kind, pid: *pid };
                 let mut table = self.held.remove(&p.target).unwrap_or_default();
                 if table.conflict(&lock.owner, lock.range, lock.kind).is_some() {
-                    // Another process of this node has given the range up, and the answer to that was lost with a session.
+                    // Another process of this node has unlocked the range, and the answer to that was lost with a session.
                     self.give_up_pending(p.target, &mut table);
                 }
                 table.lock(lock);
@@ -301,7 +301,7 @@ impl LockClient {
     }
 
     /// The locks that this node's processes rely on: those that were granted, without those that are being given up. The
-    /// master may have released the latter already, and granted them to others, although its answer is still on the way.
+    /// master may have released the latter already, and granted them to others, although its answer is still in flight.
     #[must_use]
     pub fn relied_on(&self) -> BTreeMap<LockTarget, LockTable<LockOwner>> {
         let mut held = self.held.clone();
@@ -318,7 +318,7 @@ impl LockClient {
         self.pending.contains_key(&ticket)
     }
 
-    /// Removes what processes are giving up from a table of this node's locks.
+    /// Removes the ranges that processes are releasing from a table of this node's locks.
     fn give_up_pending(&self, target: LockTarget, table: &mut LockTable<LockOwner>) {
         for p in self.pending.values().filter(|p| p.target == target) {
             match p.request {
@@ -344,7 +344,11 @@ impl LockClient {
             table.check_invariants();
             assert!(!table.is_empty());
             for h in table.held() {
-                assert_eq!((h.owner.node, h.owner.incarnation), (self.me, self.incarnation), "{target:?} of another life");
+                assert_eq!(
+                    (h.owner.node, h.owner.incarnation),
+                    (self.me, self.incarnation),
+                    "{target:?} belongs to another incarnation"
+                );
             }
         }
     }

@@ -2,8 +2,8 @@
 //! members have not re-asserted. Pure.
 //!
 //! Invariants:
-//! - These messages are passed to the master again in the order of their arrival, before any later one.
-//! - If there is no room for a request, its sender must repeat everything once the master can act on it. Until the sender
+//! - These messages are passed to the master again in arrival order, before any later one.
+//! - If there is no room for a request, its sender must resend everything once the master can act on it. Until the sender
 //!   starts to do so, its other requests are dropped.
 //! - There is always room for re-assertions, because no epoch recovers without them.
 
@@ -18,7 +18,7 @@ pub struct Deferred {
     messages: Vec<Early>,
     /// Maximum number of requests among them.
     max: usize,
-    /// Nodes whose requests were dropped, with the latest epoch of these requests, and whether the node was asked to repeat them.
+    /// Nodes whose requests were dropped, with the latest epoch of these requests, and whether the node was asked to resend them.
     dropped: BTreeMap<NodeId, (Epoch, bool)>,
 }
 
@@ -71,7 +71,7 @@ impl Deferred {
         dropped
     }
 
-    /// Returns whether a message is accepted. A sender repeats its re-assertion before everything else. So nothing is
+    /// Returns whether a message is accepted. A sender resends its re-assertion before everything else. So nothing is
     /// missing from then on.
     fn listens(&mut self, from: NodeId, message: &LockMessage) -> bool {
         match (self.dropped.get(&from), message) {
@@ -95,7 +95,7 @@ impl Deferred {
     }
 }
 
-/// The epoch of a message that its sender repeats on request; `None` for other messages.
+/// The epoch of a message that its sender resends on request; `None` for other messages.
 fn repeated(message: &LockMessage) -> Option<Epoch> {
     match message {
         LockMessage::Request { epoch, .. } | LockMessage::Waits { epoch, .. } => Some(*epoch),

@@ -3,9 +3,9 @@
 //! Invariants:
 //! - In an epoch, nothing is granted before every member has re-asserted what it holds.
 //! - An incarnation that is not a member of the epoch neither holds locks nor waits for them.
-//! - A request waits only while it conflicts with a lock that is held. Waiting requests are checked in the order of their arrival.
+//! - A request waits only while it conflicts with a lock that is held. Waiting requests are checked in arrival order.
 //!
-//! Excludes: the choice of masters (`Membership`), the memory of a client (`client`).
+//! Excludes: the choice of masters (`Membership`), client state (`client`).
 
 use super::message::{Chase, LockAnswer, LockMessage, LockOwner, LockRequest, LockTarget, Wait};
 use super::table::{HeldLock, LockKind, LockRange, LockTable};
@@ -76,7 +76,7 @@ impl LockMaster {
 
     /// Handles a message. Returns it if it came too early: its sender is in a later epoch, or some members have not
     /// re-asserted yet. The caller must pass these messages again later, in the same order. Messages that come too late
-    /// are dropped, because their senders repeat them.
+    /// are dropped, because their senders resend them.
     pub fn receive(&mut self, from: NodeId, message: LockMessage, out: &mut LockSends) -> Option<Early> {
         match message {
             LockMessage::Reassert { epoch, .. } | LockMessage::Request { epoch, .. } | LockMessage::Waits { epoch, .. }
@@ -147,7 +147,7 @@ impl LockMaster {
         self.targets.values().flat_map(|o| &o.waiters).any(|w| w.owner.node == node && w.ticket == ticket)
     }
 
-    /// Returns which owner waits for which, if the wait must not close a circle. For checks.
+    /// Returns which owner waits for which, if the wait must not close a cycle. For checks.
     #[must_use]
     pub fn waits(&self) -> Vec<(LockOwner, LockOwner)> {
         let edges = |o: &Locked| {
@@ -232,7 +232,7 @@ impl LockMaster {
                         state.waiters.push_back(Waiter { owner, ticket, range, kind, pid, wait });
                         self.waiting += 1;
                         if wait == Wait::UnlessDeadlock {
-                            // A circle closes when its last owner begins to wait.
+                            // A cycle closes when its last owner begins to wait.
                             let chase = Chase { owner, ticket, round: 0, victim: (owner, ticket) };
                             self.chase(chase, target, owner.node, ticket, out);
                         }

@@ -1,6 +1,6 @@
 //! Messages of the lock service (`Service::Lock`), encoded with `postcard`.
 //!
-//! Every message carries the epoch of its sender, and a master acts only on those of its own epoch. A client repeats
+//! Every message carries the epoch of its sender, and a master acts only on those of its own epoch. A client resends
 //! unanswered requests when its epoch changes, when a session ends, or when a master asks for it.
 //!
 //! A repeated request may have arrived before. So every request has a ticket. If a master has already answered a ticket,
@@ -24,7 +24,7 @@ pub enum LockSpace {
 /// The target of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LockTarget {
-    /// The file.
+    /// The file to lock.
     pub object: ObjectId,
     /// The kind of lock.
     pub space: LockSpace,
@@ -35,16 +35,16 @@ pub struct LockTarget {
 pub enum Wait {
     /// Do not wait.
     No,
-    /// Wait, for ever if necessary.
+    /// Wait, forever if necessary.
     Forever,
-    /// Wait, unless owners that all wait in this way would wait for each other in a circle.
+    /// Wait, unless owners that all wait in this way would wait for each other in a cycle.
     UnlessDeadlock,
 }
 
 /// The owner of a lock: a kernel's lock owner number, in one incarnation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LockOwner {
-    /// The node.
+    /// The node on which the owner runs.
     pub node: NodeId,
     /// The incarnation of its node. The locks end with it.
     pub incarnation: Incarnation,
@@ -59,14 +59,14 @@ pub enum LockRequest {
     Lock {
         /// Whether the lock is shared or exclusive.
         kind: LockKind,
-        /// The process that asks, for `F_GETLK`.
+        /// The requesting process, for `F_GETLK`.
         pid: u32,
         /// How the request treats a conflicting lock.
         wait: Wait,
     },
-    /// Unlocks what the owner holds of the range.
+    /// Releases the owner's locks within the range.
     Unlock,
-    /// Asks for a lock that would keep this one from being taken.
+    /// Looks up a lock that would conflict with this one.
     Query {
         /// Whether the lock is shared or exclusive.
         kind: LockKind,
@@ -90,7 +90,7 @@ pub enum LockAnswer {
     Deadlock,
 }
 
-/// One search for a circle of owners that wait for each other (edge chasing: Chandy, Misra and Haas, 1983). It begins with a
+/// One search for a cycle of owners that wait for each other (edge chasing: Chandy, Misra and Haas, 1983). It begins with a
 /// request that must wait. From each waiting owner it continues to the owners of the conflicting locks. It ends when no owner
 /// waits any more, or when it returns to its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -101,7 +101,7 @@ pub struct Chase {
     pub ticket: u64,
     /// Distinguishes a repeated search from the first one, whose messages may be lost.
     pub round: u64,
-    /// The greatest request that the search has passed. So all searches around the same circle choose the same request to give up.
+    /// The greatest request that the search has visited. So all searches around the same cycle abort the same request.
     pub victim: (LockOwner, u64),
 }
 
@@ -129,7 +129,7 @@ pub enum LockMessage {
         owner: LockOwner,
         /// The bytes to lock.
         range: LockRange,
-        /// The request.
+        /// The action to perform on the range.
         request: LockRequest,
         /// Tickets whose answers have arrived. The master can forget these answers.
         answered: Vec<u64>,
@@ -140,7 +140,7 @@ pub enum LockMessage {
         epoch: Epoch,
         /// The request's ticket.
         ticket: u64,
-        /// The answer.
+        /// The outcome of the request.
         answer: LockAnswer,
     },
     /// Client to every member at the start of an epoch: the locks that the client holds on objects of this master.
@@ -160,7 +160,7 @@ pub enum LockMessage {
     InTheWay {
         /// The master's epoch.
         epoch: Epoch,
-        /// The search.
+        /// The deadlock search to continue.
         chase: Chase,
         /// The numbers of these owners.
         owners: Vec<u64>,
@@ -169,7 +169,7 @@ pub enum LockMessage {
     Waits {
         /// The client's epoch.
         epoch: Epoch,
-        /// The search.
+        /// The deadlock search to continue.
         chase: Chase,
         /// The target for which the request waits.
         target: LockTarget,
@@ -177,12 +177,12 @@ pub enum LockMessage {
         ticket: u64,
     },
     /// Master to client: there was no room for requests that arrived before the epoch had recovered. The client must
-    /// repeat everything.
+    /// resend everything.
     Again {
         /// The master's epoch.
         epoch: Epoch,
     },
-    /// Master to client: a search has gone round a circle. The client must give up this request, which is part of it.
+    /// Master to client: a search has found a cycle. The client must abort this request, which is part of it.
     Circle {
         /// The master's epoch.
         epoch: Epoch,

@@ -3,7 +3,7 @@
 //! Locks of `fcntl` and of `flock` never conflict with each other: a file can be locked in two separate spaces ([`LockTarget`]).
 //!
 //! Each object's locks are kept by its master, which is also the master of its token. A node remembers what its own
-//! processes hold, and re-asserts that when an epoch begins. So locks survive every change except the end of their node.
+//! processes hold, and re-asserts that when an epoch begins. So locks survive every change except the death of their node.
 //! A node that is cut off loses its locks with its membership.
 
 pub mod client;
@@ -185,13 +185,13 @@ mod tests {
                 60..=64 => self.adopt(node),
                 65..=90 => {
                     let object = ObjectId::Inode(self.below(3) as u64);
-                    // A wait for a flock closes no circle, and stops an owner that could close one.
+                    // A wait for a flock closes no cycle, and stops an owner that could close one.
                     let space =
                         if self.below(if self.single { 16 } else { 4 }) == 0 { LockSpace::Flock } else { LockSpace::Record };
                     let (a, b) = (self.below(8) as u64, self.below(8) as u64);
                     let range = LockRange { start: a.min(b), end: a.max(b) };
                     let kind = if self.below(2) == 0 { LockKind::Read } else { LockKind::Write };
-                    // Processes with one thread mostly take locks and wait, so that circles arise.
+                    // Processes with one thread mostly take locks and wait, so that cycles arise.
                     let request = match if self.single { [1, 1, 1, 3][self.below(4)] } else { self.below(5) } {
                         0 => LockRequest::Lock { kind, pid: 1, wait: Wait::No },
                         1 if space == LockSpace::Flock => LockRequest::Lock { kind, pid: 1, wait: Wait::Forever },
@@ -251,7 +251,7 @@ mod tests {
             let mut all: BTreeMap<LockTarget, LockTable<LockOwner>> = BTreeMap::new();
             for (node, client) in &self.clients {
                 client.check_invariants();
-                assert!(self.is_in(*node) || client.relied_on().is_empty(), "a node that is out holds locks");
+                assert!(self.is_in(*node) || client.relied_on().is_empty(), "a non-member holds locks");
                 for (target, table) in &client.relied_on() {
                     for lock in table.held() {
                         let table = all.entry(*target).or_default();
@@ -296,7 +296,7 @@ mod tests {
         fn check_waiters(&self) {
             for (node, ticket) in self.open.keys().filter(|(node, _)| self.is_in(*node)) {
                 let waits = self.up.keys().any(|master| self.masters[master].has_waiter(*node, *ticket));
-                assert!(waits, "{node:?} has no answer to {ticket}, and nobody knows");
+                assert!(waits, "{node:?} has no answer to {ticket}, and no master has queued it");
             }
         }
 
@@ -333,7 +333,7 @@ mod tests {
             w.settle();
             found += w.deadlocks;
         }
-        assert!(found > 200, "the schedule hardly makes circles: {found}");
+        assert!(found > 200, "the schedule creates too few cycles: {found}");
     }
 
     #[test]
@@ -347,7 +347,7 @@ mod tests {
             w.settle();
             granted += w.granted;
         }
-        assert!(granted > 10_000, "the schedule hardly grants anything: {granted}");
+        assert!(granted > 10_000, "the schedule grants too few locks: {granted}");
     }
 
     #[test]

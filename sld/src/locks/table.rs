@@ -1,6 +1,6 @@
 //! The byte-range locks of one object in one space, with the semantics of POSIX record locks. Pure.
 //!
-//! An owner's locks never conflict with each other. A new lock replaces what it covers of the old ones, and splits or
+//! An owner's locks never conflict with each other. A new lock replaces the overlapping parts of the old ones, and splits or
 //! merges them. A flock is a lock on the whole range, in a table of its own.
 //!
 //! Invariants:
@@ -40,7 +40,7 @@ impl LockRange {
         self.start <= other.end && other.start <= self.end
     }
 
-    /// Whether the ranges overlap, or one begins directly behind the other.
+    /// Whether the ranges overlap, or one begins directly after the other.
     fn touches(self, other: LockRange) -> bool {
         self.overlaps(other) || self.end.checked_add(1) == Some(other.start) || other.end.checked_add(1) == Some(self.start)
     }
@@ -49,7 +49,7 @@ impl LockRange {
 /// A lock that is held.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct HeldLock<O> {
-    /// The owner.
+    /// The owner that holds the lock.
     pub owner: O,
     /// The locked bytes.
     pub range: LockRange,
@@ -97,7 +97,7 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
         self.held.iter().filter(move |h| h.owner != owner && h.range.overlaps(range)).filter(excludes)
     }
 
-    /// Takes a lock that does not conflict. It replaces what the owner held of these bytes.
+    /// Takes a lock that does not conflict. It replaces the owner's previous locks on these bytes.
     ///
     /// # Panics
     /// If the lock conflicts. Callers must check with `conflict` first.
@@ -116,7 +116,7 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
         self.held.splice(first..end, [merged]);
     }
 
-    /// Unlocks what the owner holds of these bytes. Returns whether it held any.
+    /// Releases the owner's locks on these bytes. Returns whether it held any.
     pub fn unlock(&mut self, owner: &O, range: LockRange) -> bool {
         // The locks of one owner do not overlap, so they end in the order in which they begin.
         let first = self.held.partition_point(|h| (&h.owner, h.range.end) < (owner, range.start));
@@ -133,7 +133,7 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
         true
     }
 
-    /// Turns what the owner holds of these bytes into `Read` locks.
+    /// Downgrades the owner's locks on these bytes to `Read`.
     pub fn downgrade(&mut self, owner: &O, range: LockRange) {
         let parts: Vec<HeldLock<O>> = self
             .held
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_matches_single_byte_locks() {
+    fn the_table_matches_a_per_byte_model() {
         let mut state = 0x9e37_79b9_7f4a_7c15_u64;
         let mut next = |n: u64| {
             state ^= state << 13;

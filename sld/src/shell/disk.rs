@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 const AGE_TICK: Duration = Duration::from_millis(250);
 /// Maximum number of bytes older than `age_start` that each check asks to write.
 const AGE_BYTES: usize = 4 << 20;
-/// Minimum number of bytes that a commit asks to write when too many are dirty. Each portion costs the disks a flush.
+/// Minimum number of bytes that a commit asks to write when too many are dirty. Each batch costs the disks a flush.
 const PORTION_BYTES: usize = 1 << 20;
 
 /// Wakes a caller that waits for a fetch.
@@ -51,7 +51,7 @@ pub(super) struct State {
     /// Flushes that have failed, or had nothing left to do. Their callers continue once the upcalls were made.
     broken: Vec<oneshot::Sender<()>>,
     pub(super) usage: Usage,
-    /// Until when `usage` is valid.
+    /// The time at which `usage` expires.
     pub(super) usage_until: cluster::Instant,
     /// Free blocks of each mirror, according to its last reply.
     pub(super) last_free: BTreeMap<MirrorId, u64>,
@@ -154,7 +154,8 @@ impl DiskShared {
                     let settled = state.wb.acked(ticket);
                     state.settled(settled, &mut outcome)
                 };
-                // Freed blocks come first. Once a flush ends, tokens may go, and with them the knowledge that the blocks were ours.
+                // Freed blocks come first. Once a flush ends, tokens may go, and with them the knowledge that the
+                // blocks were ours.
                 self.came_back(&freed);
                 self.outcome(outcome);
                 for wake in wakes {
@@ -235,21 +236,21 @@ impl DiskShared {
         });
     }
 
-    /// Handles a question about an inode that is not held here. Returns false if the answer must wait. Call this under
-    /// the lock of the tokens.
+    /// Handles a query about an inode that is not held here. Returns false if the answer must wait. Call this under
+    /// the `tokens` lock.
     pub(super) fn asked(&self, object: ObjectId, question: Question) -> bool {
         let ObjectId::Inode(packed) = object else { return true };
         self.state.lock().allocator.asked(BlockNo::unpack(packed), question)
     }
 
-    /// Handles the grant of an inode's token whose region is leased here. Call this under the lock of the tokens.
+    /// Handles the grant of an inode's token whose region is leased here. Call this under the `tokens` lock.
     pub(super) fn known(&self, object: ObjectId) {
         if let ObjectId::Inode(packed) = object {
             self.state.lock().allocator.known(BlockNo::unpack(packed));
         }
     }
 
-    /// Records that no node has a token any more on an inode that was freed. Call this under the lock of the tokens.
+    /// Records that no node has a token any more on an inode that was freed. Call this under the `tokens` lock.
     pub(super) fn forgotten(&self, object: ObjectId) {
         if let ObjectId::Inode(packed) = object {
             self.state.lock().allocator.forgotten(BlockNo::unpack(packed));
@@ -345,6 +346,8 @@ impl DiskShared {
         Some(rx)
     }
 
+    /// Makes the targets durable, with everything that they come after. Fails with `Shutdown` if the node has stopped.
+    /// Fails with `Lost` if the targets have an unreported loss, or lose data during the wait. This counts as the loss report.
     pub(super) async fn flush(self: &Arc<Self>, targets: &[FlushTarget]) -> Result<(), DiskError> {
         if self.node.is_stopped() {
             return Err(DiskError::Shutdown);
@@ -509,7 +512,7 @@ impl PulsarDisk {
         PulsarDisk { shared }
     }
 
-    /// The present state of the disk.
+    /// The current state of the disk.
     #[must_use]
     pub fn status(&self) -> Status {
         let tokens = self.shared.node.look(|t| t.holder.held_count()) as u64;
@@ -524,8 +527,8 @@ impl PulsarDisk {
         }
     }
 
-    /// For how long nothing that was written here could be made durable. Either there is no majority, or the remaining
-    /// writes are for mirrors out of reach.
+    /// How long this node has been unable to make any write durable. Either there is no majority, or the remaining
+    /// writes are for unreachable mirrors.
     #[must_use]
     pub fn is_stuck_for(&self) -> Duration {
         let cluster = &self.shared.node.cluster;
@@ -576,7 +579,7 @@ impl Disk for PulsarDisk {
             let generation = node.wait_serving().await?;
             let shared: Vec<Want> = wants.iter().copied().filter(|want| want.1 == Mode::Shared).collect();
             if shared.len() > 1 {
-                // The requests travel together, although this operation takes the tokens one after the other.
+                // The requests are sent together, although this operation takes the tokens one after the other.
                 self.ask_ahead(&shared);
             }
             let mut tokens = TokenSet { disk: self.shared.clone(), generation, held: Vec::with_capacity(wants.len()) };
@@ -801,7 +804,7 @@ impl DiskShared {
 }
 
 impl State {
-    /// Applies the effects of settled versions. Returns the blocks that have come back, and wakes for the callers of
+    /// Applies the effects of settled versions. Returns the blocks that have come back, and the wakers for the callers of
     /// flushes that are complete.
     fn settled(&mut self, settled: Settled, outcome: &mut Outcome) -> (Vec<(BlockNo, ObjectId)>, Vec<oneshot::Sender<()>>) {
         for block in settled.durable {

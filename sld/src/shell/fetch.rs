@@ -23,7 +23,7 @@ pub(super) fn disk_error(error: MirrorError) -> DiskError {
 }
 
 /// Returns the data that was read for an object, if the block's tag names that object as the owner. A wrong pointer must
-/// not show data of other objects. (A free block has no owner.)
+/// not expose data of other objects. (A free block has no owner.)
 fn owned(object: ObjectId, block: BlockNo, read: BlockRead) -> Result<Block, DiskError> {
     match object {
         ObjectId::Inode(number) if !matches!(read.tag.kind, Kind::Free | Kind::Super) && read.tag.owner != number => {
@@ -49,7 +49,7 @@ impl DiskShared {
                     results.extend(reads.into_iter().zip(&wanted).map(|(read, (block, _))| owned(object, *block, read)));
                 }
                 Err(error) if wanted.len() == 1 => results.push(Err(disk_error(error))),
-                // The blocks are read one by one, so that a bad one does not spoil the others.
+                // The blocks are read one by one, so that a bad one does not fail the others.
                 _ => {
                     for (block, _) in &wanted {
                         let one = disk.node.mirrors.read(vec![*block]).await;
@@ -86,7 +86,7 @@ impl DiskShared {
         let mut found: Vec<Option<Block>> = vec![None; blocks.len()];
         loop {
             self.node.wait_serving().await?;
-            // An operation that began before the node was cut off must not mix old data with present data.
+            // An operation that began before the node was cut off must not mix old data with current data.
             if self.node.look(|t| t.holder.zombies() && t.holder.held(object).is_none()) {
                 return Err(DiskError::Lost);
             }

@@ -115,7 +115,7 @@ impl DiskShared {
                 return Err(self.node.broken());
             }
             let mirror = near.map(|n| n.mirror);
-            // While there is room for the other use, no other node must give up a region for this one.
+            // While there is room for the other use, no other node needs to give up a region for this one.
             if self.state.lock().allocator.has_any() {
                 if self.lease_one(use_, mirror, &[false], true).await? != Lease::Got {
                     self.state.lock().allocator.share();
@@ -126,7 +126,7 @@ impl DiskShared {
                 Lease::Got => {}
                 Lease::Unheard => {
                     drop(one);
-                    // This state can last, and other nodes may want what the operation holds.
+                    // This state can persist, and other nodes may want what the operation holds.
                     if self.state.lock().allocator.has_away() {
                         return Err(DiskError::OutOfReach);
                     }
@@ -148,7 +148,7 @@ impl DiskShared {
         }
     }
 
-    /// Makes it durable that blocks are free.
+    /// Makes pending frees durable.
     async fn flush_freed(&self) -> Result<(), DiskError> {
         let blocks = self.state.lock().wb.freed_blocks();
         let targets: Vec<FlushTarget> = blocks.into_iter().map(FlushTarget::Block).collect();
@@ -201,7 +201,7 @@ impl DiskShared {
         anew: bool,
     ) -> Result<Lease, DiskError> {
         let config = self.node.cluster.view().borrow().config.clone();
-        // The wanted mirror mostly has room. Then the cost of a lease does not depend on the number of mirrors.
+        // The wanted mirror usually has room. Then the cost of a lease does not depend on the number of mirrors.
         if let Some(mirror) = near.filter(|mirror| is_within_reach(&config, *mirror))
             && let Ok(Ok(space)) = tokio::time::timeout(PATIENCE, self.node.mirrors.space(mirror)).await
             && self.lease_among(&[(mirror, space)], use_, near, &[false], anew).await? == Lease::Got
@@ -258,7 +258,7 @@ impl DiskShared {
                     Ok(Ok(true)) if self.state.lock().allocator.free() > before => return Ok(Lease::Got),
                     Ok(Ok(_)) => {}
                     Ok(Err(_)) => return Err(self.node.broken()),
-                    // The region's mirror may be out of reach, or a mirror that its holder must write to first.
+                    // The region's mirror may be unreachable, or a mirror that its holder must write to first.
                     Err(_) => return Ok(Lease::Unheard),
                 }
             }
@@ -266,7 +266,7 @@ impl DiskShared {
         Ok(if is_all { Lease::Full } else { Lease::Unheard })
     }
 
-    /// Starts a lease that was granted. Call this under the lock of the tokens.
+    /// Starts a lease that was granted. Call this under the `tokens` lock.
     pub(super) fn lease_begins(&self, region: ObjectId, busy: &[u32]) -> u64 {
         let ObjectId::Region(mirror, n) = region else { return 0 };
         let mut state = self.state.lock();

@@ -2,9 +2,9 @@
 //!
 //! Invariants:
 //! - An interrupted wait ends when the master has said whether it granted the lock first. It also ends when the node
-//!   loses its place in the cluster.
-//! - If the future of a wait is dropped, the wait is cancelled, and the range is unlocked. That includes what the owner
-//!   held of the range before. So only futures of owners that no longer exist may be dropped.
+//!   loses its cluster membership.
+//! - If the future of a wait is dropped, the wait is cancelled, and the range is unlocked. That includes the owner's
+//!   earlier locks on the range. So only futures of owners that no longer exist may be dropped.
 
 use crate::api::{DiskError, ObjectId};
 use crate::locks::master::Early;
@@ -81,7 +81,7 @@ impl Locks {
     }
 
     /// Takes a lock for `owner` (a kernel's lock owner number). Returns a conflict if the request may not `wait`, or if too many
-    /// requests wait already. Returns `Deadlock` if the wait would never end, because owners wait for each other in a circle. If
+    /// requests wait already. Returns `Deadlock` if the wait would never end, because owners wait for each other in a cycle. If
     /// `interrupted` completes first, returns `Cancelled`, or `Done` if the lock was granted before the master knew of that.
     ///
     /// # Errors
@@ -100,7 +100,7 @@ impl Locks {
         self.ask(target, owner, range, LockRequest::Lock { kind, pid, wait }, interrupted).await
     }
 
-    /// Unlocks what `owner` holds of the range. Sends no message if the owner holds nothing of the object.
+    /// Releases the locks of `owner` within the range. Sends no message if the owner has no lock on the object.
     ///
     /// # Errors
     /// `Shutdown` when the service stops.
@@ -206,7 +206,7 @@ fn master_of(membership: &Membership, object: ObjectId) -> NodeId {
 }
 
 impl Node {
-    /// Steps the cores, and performs the results in order. Sending never blocks.
+    /// Steps the cores, and executes their outputs in order. Sending never blocks.
     fn step<R>(&self, f: impl FnOnce(&mut State, &mut Vec<LockOutput>) -> R) -> R {
         let mut lost = Vec::new();
         let r = {

@@ -1,9 +1,9 @@
-//! Data that was written behind and is lost, until it has been reported. Each loss is reported once. No other module
+//! Tracks lost write-behind data until the loss is reported. Each loss is reported once. No other module
 //! keeps track of losses.
 //!
 //! Invariants:
 //! - At most [`OBJECTS_MAX`] objects are remembered: those lost last. The limit exceeds what can be dirty at a time. So a
-//!   loss is forgotten only if later losses follow before anybody has asked about it. The log then has an error.
+//!   loss is forgotten only if later losses follow before any caller has checked for it. The node then logs an error.
 //! - If a block is allocated again, losses of its former contents do not concern its new file.
 
 use crate::api::{FlushTarget, ObjectId};
@@ -15,7 +15,7 @@ const OBJECTS_MAX: usize = 1 << 17;
 
 #[derive(Debug, Default)]
 pub(super) struct Losses {
-    /// The time of each object's last loss, as a number that grows.
+    /// The time of each object's last loss, as a sequence number.
     objects: BTreeMap<ObjectId, u64>,
     blocks: BTreeMap<BlockNo, ObjectId>,
     last: u64,
@@ -100,7 +100,7 @@ mod tests {
         let mut l = Losses::default();
         l.add([(b(1), o(1)), (b(2), o(1)), (b(3), o(3)), (b(4), o(4))]);
         for target in [FlushTarget::Object(o(1)), FlushTarget::Block(b(2)), FlushTarget::All] {
-            assert!(l.has(&target) && l.has(&target), "a look takes nothing away");
+            assert!(l.has(&target) && l.has(&target), "a check does not consume the loss");
         }
         assert!(l.report(&FlushTarget::Object(o(1))));
         assert!(!l.has(&FlushTarget::Object(o(1))) && !l.report(&FlushTarget::Object(o(1))));
@@ -120,6 +120,6 @@ mod tests {
         l.bound(3);
         assert!((1..8).all(|i| !l.report(&FlushTarget::Object(o(i))) && !l.report(&FlushTarget::Block(b(i)))));
         assert!([0, 8, 9].into_iter().all(|i| l.report(&FlushTarget::Object(o(i)))));
-        assert!(l.report(&FlushTarget::All), "that something was lost is not forgotten");
+        assert!(l.report(&FlushTarget::All), "a flush of everything still reports the loss");
     }
 }

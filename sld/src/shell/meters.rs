@@ -1,4 +1,4 @@
-//! This layer counts these kinds of work.
+//! Meters for the work of the shared logical disk.
 
 cluster::meters! { "tokens":
     /// Operations that need a token from its master, until they have it. Other nodes may have to give it up first.
@@ -7,7 +7,7 @@ cluster::meters! { "tokens":
     GIVE_UP = "give up a token",
 }
 
-/// The block cache counts these.
+/// Meters of the block cache.
 pub mod cache {
     cluster::meters! { "cache":
         /// Blocks that are not in memory.

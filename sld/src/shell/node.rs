@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 
 /// Interval at which acknowledgements and late messages are sent.
 const TICK: Duration = Duration::from_millis(50);
-/// Pause before a lease that has run out is checked again.
+/// Pause before a lease that has expired is checked again.
 const LEASE_POLL: Duration = Duration::from_millis(10);
 /// How long a node keeps a token that several nodes keep asking for. A hand-over takes about a millisecond on solid-state disks.
 const TURN: Duration = Duration::from_millis(3);
@@ -98,7 +98,7 @@ enum Action {
 }
 
 impl Node {
-    /// Steps the tokens, and performs the results.
+    /// Steps the tokens, and executes their outputs.
     pub(super) fn step<R>(self: &Arc<Self>, f: impl FnOnce(&mut Tokens, cluster::Instant, &mut Step) -> R) -> R {
         self.step_state(|s, now, step| f(&mut s.tokens, now, step))
     }
@@ -271,7 +271,7 @@ impl Node {
         *self.stopped.borrow()
     }
 
-    /// The error of a wait that was broken off.
+    /// The error that an aborted wait returns.
     pub(super) fn broken(&self) -> DiskError {
         if self.is_stopped() { DiskError::Shutdown } else { DiskError::Lost }
     }
@@ -397,7 +397,7 @@ impl Sld {
     /// The disk of a file system. Every call with the same id returns the same disk.
     #[must_use]
     pub fn disk(&self, fs: FsId) -> PulsarDisk {
-        // This runs under the lock of the tokens. So the disk starts with their present generation, and learns of every
+        // This runs under the `tokens` lock. So the disk starts with their current generation, and learns of every
         // later reset.
         let shared = self.node.look(|t| {
             let generation = t.holder.generation();
@@ -451,7 +451,7 @@ impl Sld {
         self.node.look(|t| t.mastered())
     }
 
-    /// Describes the whole state of the tokens, for reports of failures.
+    /// Describes the whole state of the tokens, for failure reports.
     #[must_use]
     pub fn dump(&self) -> String {
         self.node.look(|tokens| format!("{tokens:?}"))

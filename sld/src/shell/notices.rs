@@ -5,12 +5,12 @@
 //! every node has acted on the notice.
 //!
 //! Invariants:
-//! - `tell` ends when each member that was up at its beginning has acted on the notice, or has ended that incarnation. It
-//!   also ends when this node is no longer a member.
-//! - Notices are repeated, since messages can be lost. While a node acts on a notice, it ignores repetitions.
+//! - `tell` returns when each member that was up at the call has acted on the notice, or has ended that incarnation. It
+//!   also returns when this node is no longer a member.
+//! - The sender resends notices, since messages can be lost. While a node acts on a notice, it ignores duplicates.
 //! - The number of notices that a node acts on at a time is limited. Further ones are dropped, and arrive again later.
 //!
-//! Excludes: the actions upon a notice (the file system's mounts), tokens. The caller of `tell` must hold none.
+//! Excludes: notice handlers (the file system's mounts), tokens. The caller of `tell` must hold none.
 
 use crate::api::ObjectId;
 use cluster::{BoxFuture, Cluster, Incarnation, Message, NodeId, Peer, Receiver, Service, Transport, View};
@@ -78,12 +78,12 @@ impl Notices {
         Arc::new(Notices { node })
     }
 
-    /// Adds an action upon notices of other nodes. It is removed when it returns `None`.
+    /// Adds a handler for notices from other nodes. It is removed when it returns `None`.
     pub fn on_notice(&self, heed: Heed) {
         self.node.heeds.lock().push(Arc::new(heed));
     }
 
-    /// Runs the actions upon a notice on this node.
+    /// Runs this node's handlers for a notice.
     pub async fn heed(&self, object: ObjectId) {
         self.node.heed(object).await;
     }
@@ -152,7 +152,7 @@ impl Drop for Heeding<'_> {
 }
 
 impl Node {
-    /// The present incarnation of this node, or its last one.
+    /// The current incarnation of this node, or its last one.
     fn life(&self) -> Incarnation {
         let view = self.cluster.view();
         let view = view.borrow();
@@ -230,6 +230,6 @@ impl Receiver for Inbox {
         }
     }
 
-    /// Notices that were lost with the session are repeated anyway.
+    /// Notices that were lost with the session are resent anyway.
     fn session_ended(&self, _node: NodeId) {}
 }

@@ -1,8 +1,8 @@
 //! Tokens that this node holds, and the operations that use them.
 //!
-//! Within the node, a token is a readers-writer lock, and waiters are served in the order of their arrival. A revoke
-//! stops new admissions and waits for the present users. Then the shell flushes, and the token is given up. A grant
-//! always serves the first waiter before the token can go again, so neither this node nor the others starve.
+//! Within the node, a token is a readers-writer lock, and waiters are served in arrival order. A revoke
+//! stops new admissions and waits for the current users. Then the shell flushes, and the token is given up. A grant
+//! always serves the first waiter before the token can be revoked, so neither this node nor the others starve.
 //!
 //! If a node had to give a token up while operations waited for it, its next exclusive grant begins a *turn*. Revokes take effect
 //! only after the turn, so that many operations share the cost of the hand-over.
@@ -37,11 +37,11 @@ pub struct WaiterId(pub u64);
 pub enum Event {
     /// The waiter has the token.
     Admitted(WaiterId),
-    /// The token has no users any more. The shell must tell the file system, flush, and then call `flushed`.
+    /// The token has no users any more. The shell must notify the file system, flush, and then call `flushed`.
     Revoke {
-        /// The object.
+        /// The object whose token is being revoked.
         object: ObjectId,
-        /// The mode that may stay.
+        /// The mode that the holder may keep.
         keep: Option<Mode>,
         /// Must be passed to `flushed`.
         generation: u64,
@@ -50,45 +50,46 @@ pub enum Event {
     /// allocated, an adoption may follow. Otherwise the inode must never be adopted in this lease. Once that is decided,
     /// the shell must call `answer`.
     Unknown {
-        /// The object.
+        /// The inode that the master asks for.
         object: ObjectId,
         /// The number of the master's request.
         seq: u64,
-        /// The mode that may stay.
+        /// The mode that the holder may keep.
         keep: Option<Mode>,
     },
     /// An operation of this node wants an inode that is not held here, but whose region is leased here. If its block has
     /// just been allocated, it may be about to be adopted. Otherwise it must never be adopted in this lease. Once that is
     /// decided, the shell must call `consent`.
     Asking {
-        /// The object.
+        /// The inode that the operation wants.
         object: ObjectId,
     },
     /// A turn begins. The shell must call `end_turn` in a moment.
     Turn {
-        /// The object.
+        /// The object whose token this node keeps during the turn.
         object: ObjectId,
     },
     /// A region is leased.
     Leased {
-        /// The region.
+        /// The newly leased region.
         region: ObjectId,
         /// Blocks that must not be allocated.
         busy: Vec<u32>,
     },
     /// A region is available only if another node gives it up.
     Denied {
-        /// The region.
+        /// The requested region.
         region: ObjectId,
     },
     /// The token of an inode that no longer exists was given up, and no node has it.
     Forgotten {
-        /// The object.
+        /// The freed inode.
         object: ObjectId,
     },
-    /// The token of an inode was granted, and the inode's region is leased here. Its block must not be allocated for another inode.
+    /// The token of an inode was granted, and the inode's region is leased here.
+    /// Its block must not be allocated for another inode.
     Known {
-        /// The object.
+        /// The inode whose token was granted.
         object: ObjectId,
     },
 }
@@ -307,7 +308,7 @@ impl Holder {
         waiter
     }
 
-    /// Asks for tokens of inodes for which operations will wait soon. Nothing uses them yet, so this node gives them up at once if
+    /// Prefetches tokens of inodes that operations will need soon. Nothing uses them yet, so this node gives them up at once if
     /// another one wants them.
     pub fn ask_ahead(&mut self, wants: &[(ObjectId, Mode)], out: &mut Out) {
         for (object, mode) in wants {
@@ -557,7 +558,7 @@ impl Holder {
                 self.held_count -= 1;
             }
             let (seq, held, untold) = (e.seq, e.held, e.untold);
-            // If the master does not know of the token, it need not learn of its end. It asks if it must know.
+            // If the master does not know of the token, it need not learn of its release. It asks if it must know.
             if was.is_some() && (!untold || self.opens.contains(&object)) {
                 self.send_release(object, seq, held, reserved, out);
             }
@@ -676,7 +677,7 @@ impl Holder {
 
     /// Begins a new epoch in which this node keeps what it holds.
     pub fn epoch(&mut self, membership: &Membership, history: &History, out: &mut Out) {
-        // Doubts from the previous epoch stay. Its masters may not have reported everything, but the present ones will.
+        // Doubts from the previous epoch stay. Its masters may not have reported everything, but the current ones will.
         if !self.doubts.is_empty() || membership.up.iter().any(|(n, life)| self.membership.up.get(n) != Some(life)) {
             self.doubts = membership.up.keys().copied().collect();
         }
@@ -698,17 +699,17 @@ impl Holder {
         }
     }
 
-    /// Asserts to all masters what this node holds of the objects that moved. Only requests about these objects were sent before.
+    /// Asserts to all masters this node's tokens on the objects that moved. Only requests about these objects were sent before.
     pub fn reassert(&mut self, out: &mut Out) {
         let Some(history) = self.unasserted.take() else { return };
         let masters: Vec<NodeId> = self.membership.up.keys().copied().collect();
         self.assert_to(&masters, &history, false, out);
     }
 
-    /// Asserts to one master everything that concerns it, and repeats the requests to it.
+    /// Asserts to one master everything that concerns it, and resends the requests to it.
     pub fn reassert_all(&mut self, master: NodeId, history: &History, out: &mut Out) {
         if self.unasserted.is_some() {
-            return; // `reassert` must come first, and the master will judge that again
+            return; // `reassert` must come first, and the master will evaluate that again
         }
         self.assert_to(&[master], history, true, out);
         let is = |o: &ObjectId| self.membership.master(*o).map(|m| m.0) == Some(master);
@@ -828,14 +829,14 @@ mod tests {
             holder.check_invariants();
         }
         assert!(holder.try_acquire(&wants) && out.events.is_empty());
-        // An idle token goes at once when another node wants it.
+        // The holder releases an idle token as soon as another node wants it.
         wants.iter().for_each(|(object, mode)| holder.done(0, *object, *mode, &mut out));
         holder.receive(master, Msg::Revoke { object: wants[0].0, seq: 1, keep: None }, &mut out);
         assert_eq!(out.events, [Event::Revoke { object: wants[0].0, keep: None, generation: 0 }]);
     }
 
     #[test]
-    fn new_masters_reasons_precede_revocations() {
+    fn a_stricter_revoke_needs_a_second_flush() {
         let (object, master) = (ObjectId::Task(1, 1), NodeId(1));
         let mut holder = Holder::new(10);
         let mut history = History::default();
@@ -859,7 +860,7 @@ mod tests {
         let shared = Some(Mode::Shared);
         assert_eq!(receive(&mut holder, Msg::Revoke { object, seq: 7, keep: shared }), event(shared));
         enter(&mut holder, 2);
-        assert_eq!(receive(&mut holder, Msg::Revoke { object, seq: 7, keep: None }), [], "the shell is still at it");
+        assert_eq!(receive(&mut holder, Msg::Revoke { object, seq: 7, keep: None }), [], "the shell is still flushing");
         let mut out = Out::default();
         holder.flushed(0, object, Vec::new(), &mut out);
         assert!(out.events == event(None) && out.sends.is_empty(), "{out:?}");

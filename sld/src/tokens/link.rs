@@ -6,9 +6,9 @@
 //! - Unacknowledged messages are sent again: after a session has ended, in a new epoch, and when the acknowledgement is late.
 //!
 //! Bounds: the queue of unacknowledged messages is limited by what a holder and a master can have outstanding. That is a
-//! few messages per object in motion.
+//! few messages per object whose token is changing hands.
 //!
-//! Excludes: the meaning of messages (`master`, `holder`), the present epoch (`tokens`).
+//! Excludes: the meaning of messages (`master`, `holder`), the current epoch (`tokens`).
 
 use crate::tokens::message::{Envelope, Msg};
 use cluster::{Epoch, Incarnation, Instant};
@@ -29,7 +29,7 @@ pub struct Link {
     pub incarnation: Incarnation,
     next: u64,
     unacked: VecDeque<(u64, Msg)>,
-    /// Messages below this number have been sent in the present session, as far as this node knows.
+    /// Messages below this number have been sent in the current session, as far as this node knows.
     sent: u64,
     received: u64,
     acked_to_peer: u64,

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - At most one node holds an object exclusively, and then no other node holds it at all.
-//! - Requests for an object are granted in the order of their arrival. If a request needs other nodes to give up the
+//! - Requests for an object are granted in arrival order. If a request needs other nodes to give up the
 //!   token, each of them is asked once per request.
 //! - Nothing is granted before the mirrors have recovered. An object that moved to this node in this epoch is granted
 //!   only after every member has asserted what it holds.
@@ -28,7 +28,7 @@ struct Held {
     mode: Mode,
     /// Number of the grant; 0 if the node adopted the token.
     seq: u64,
-    /// Whether a revoke is on its way. No other is sent before the node has replied.
+    /// Whether a revoke is in flight. No other is sent before the node has replied.
     revoking: bool,
 }
 
@@ -100,7 +100,7 @@ impl Entry {
         self.wanted.iter().flat_map(|w| &w.opens).copied()
     }
 
-    /// Tells the exclusive holder if another node has the object open.
+    /// Notifies the exclusive holder if another node has the object open.
     fn tell_open(&self, object: ObjectId, out: &mut Sends) {
         if let Some((holder, _)) = self.holders.0.iter().find(|(_, h)| h.mode == Mode::Exclusive)
             && self.opens().any(|n| n != *holder)
@@ -265,7 +265,7 @@ impl Master {
         }
     }
 
-    /// Called when all members have asserted what they have open. Tells holders what their grants could not say yet.
+    /// Called when all members have asserted what they have open. Notifies holders of opens that their grants omitted.
     fn tell_opens(&self, out: &mut Sends) {
         for (object, e) in &self.objects {
             e.tell_open(*object, out);
@@ -332,7 +332,7 @@ impl Master {
         }
         self.seq = self.seq.max(a.seq);
         match entry.holders.get_mut(from) {
-            // The report may be older than a grant that is on its way. Or a revoke is on its way with a number that this
+            // The report may be older than a grant that is in flight. Or a revoke is in flight with a number that this
             // master has presumed, and the node will reply to that.
             Some(held) if held.seq > a.seq => held.mode = held.mode.max(a.mode),
             Some(held) if held.seq == a.seq => held.mode = a.mode,
@@ -374,7 +374,7 @@ impl Master {
         }
     }
 
-    /// Grants what can be granted. For the first request that cannot be granted, asks the nodes in its way to give up the token.
+    /// Grants as many requests as possible. For the first blocked request, revokes the conflicting tokens.
     fn pump(&mut self, object: ObjectId, out: &mut Sends) {
         let ready = self.mirrors_recovered && (self.awaiting.is_empty() || !self.history.moved(object));
         while let Some(entry) = self.objects.get_mut(&object).filter(|_| ready) {
@@ -469,7 +469,7 @@ impl Master {
         for (object, e) in &self.objects {
             assert!(!e.is_empty(), "{object:?}: empty entry kept");
             if e.holders.0.iter().any(|(_, h)| h.mode == Mode::Exclusive) {
-                assert_eq!(e.holders.0.len(), 1, "{object:?}: exclusive beside others: {e:?}");
+                assert_eq!(e.holders.0.len(), 1, "{object:?}: exclusive token has other holders: {e:?}");
             }
             assert!(e.holders.0.is_sorted_by_key(|(n, _)| *n), "{object:?}: {e:?}");
             let nodes: BTreeSet<NodeId> = e.queue().map(|w| w.node).collect();

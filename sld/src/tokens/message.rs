@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 /// A token that a holder reports to a master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Asserted {
-    /// The object.
+    /// The object that the token protects.
     pub object: ObjectId,
-    /// The mode.
+    /// The mode in which the node holds the token.
     pub mode: Mode,
     /// The number of its grant.
     pub seq: u64,
@@ -29,23 +29,23 @@ pub struct Asserted {
 pub enum Msg {
     /// Holder to master: requests a token. Each node has at most one outstanding request per object.
     Request {
-        /// The object.
+        /// The object whose token the node wants.
         object: ObjectId,
-        /// The mode.
+        /// The requested mode.
         mode: Mode,
         /// Whether other nodes must give the token up. Otherwise the reply is `Denied` if they would have to.
         steal: bool,
     },
     /// Master to holder: denies a request, because another node has the token and `steal` was not set.
     Denied {
-        /// The object.
+        /// The object of the denied request.
         object: ObjectId,
     },
     /// Master to holder: grants a token, or changes the mode of one that the node has.
     Grant {
-        /// The object.
+        /// The object that the token protects.
         object: ObjectId,
-        /// The mode.
+        /// The granted mode.
         mode: Mode,
         /// Number of the grant. It grows with every grant of a master.
         seq: u64,
@@ -58,20 +58,20 @@ pub enum Msg {
     /// Master to holder: the node must give up grant `seq`, down to `keep`. The lessee of a region also gets this for an
     /// inode that it may have adopted, with a new number.
     Revoke {
-        /// The object.
+        /// The object whose token the master revokes.
         object: ObjectId,
         /// The number of the grant.
         seq: u64,
-        /// The mode that may stay.
+        /// The mode that the holder may keep.
         keep: Option<Mode>,
     },
     /// Holder to master: gives up a token, with or without a revoke.
     Release {
-        /// The object.
+        /// The object whose token the node releases.
         object: ObjectId,
         /// The number of the grant.
         seq: u64,
-        /// The mode that stays.
+        /// The mode that the node keeps.
         keep: Option<Mode>,
         /// Whether this node has the object open.
         open: bool,
@@ -83,7 +83,7 @@ pub enum Msg {
     /// Holder to master: gives up the token of an inode that no longer exists. The reply is `Forgotten` if no other node
     /// has the token, waits for it, or has the inode open. Only then may the block become another inode without a request.
     Forget {
-        /// The object.
+        /// The freed inode.
         object: ObjectId,
         /// The number of the grant.
         seq: u64,
@@ -92,7 +92,7 @@ pub enum Msg {
     },
     /// Master to holder: no node knows the object any more.
     Forgotten {
-        /// The object.
+        /// The inode that `Forget` named.
         object: ObjectId,
     },
     /// Holder to master: the node has adopted an object whose region it no longer holds.
@@ -102,20 +102,20 @@ pub enum Msg {
     },
     /// Holder to master: the node has opened or closed an object whose token it does not hold.
     Open {
-        /// The object.
+        /// The object that the node opened or closed.
         object: ObjectId,
         /// Whether it is open.
         open: bool,
     },
     /// Holder to master: blocks that were handed over as reserved no longer are.
     Unreserve {
-        /// The blocks.
+        /// The blocks whose reservation ends.
         blocks: Vec<BlockNo>,
     },
-    /// Holder to new master, after an epoch change: what the node holds of the objects that moved to this master. If
+    /// Holder to new master, after an epoch change: the node's tokens on the objects that moved to this master. If
     /// `full` is set, it covers all objects of the master. May come in parts.
     Reassert {
-        /// The epochs over which the sender judged what has moved.
+        /// The epochs that the sender used to determine which objects moved.
         history: Vec<Epoch>,
         /// Whether it covers all objects of this master, instead of only those that moved.
         full: bool,
@@ -134,7 +134,7 @@ pub enum Msg {
     Nothing,
     /// Master to holder: another node has the object open. The grant may not have said so.
     Opened {
-        /// The object. The receiver held it exclusively.
+        /// The open object, which the receiver held exclusively.
         object: ObjectId,
     },
     /// Master to holder, once in an epoch: all members have reported to this master what they have open. Where that concerns
@@ -189,14 +189,14 @@ pub struct Envelope {
     pub ack: u64,
     /// Number of the first message.
     pub first: u64,
-    /// The messages.
+    /// The messages, in the order of sending.
     pub messages: Vec<Msg>,
 }
 
 /// The members that are up in an epoch, each with its incarnation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// The epoch.
+    /// The epoch that this membership describes.
     pub epoch: Epoch,
     /// The nodes that are up.
     pub up: BTreeMap<NodeId, Incarnation>,
@@ -246,8 +246,8 @@ impl Membership {
     }
 }
 
-/// The memberships since tokens were last in order everywhere. Whether an object has moved is judged over all of them. A
-/// holder and a master that have lived through different epochs find out by comparing the lists.
+/// The memberships since tokens were last consistent on all nodes. All of them determine whether an object has moved. A
+/// holder and a master that have seen different epochs detect that by comparing the lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     members: Vec<Membership>,
@@ -268,14 +268,14 @@ impl History {
         self.members.push(membership);
     }
 
-    /// Records that all tokens are in order in the newest epoch.
+    /// Records that all tokens are consistent in the newest epoch.
     pub fn settle(&mut self) {
         if let Some(last) = self.members.pop() {
             self.members = vec![last];
         }
     }
 
-    /// The epochs.
+    /// The epochs in the history, oldest first.
     #[must_use]
     pub fn epochs(&self) -> Vec<Epoch> {
         self.members.iter().map(|m| m.epoch).collect()
@@ -290,7 +290,7 @@ impl History {
     }
 }
 
-/// Wraps a question about objects whose answer depends only on their masters. If objects come in order, it is asked once per
+/// Memoises a query whose result depends only on an object's master. If objects come in order, the query runs once per
 /// region, and not once per object. There may be hundreds of thousands of objects, and all nodes wait while an epoch begins.
 pub fn by_region<T: Copy>(ask: impl Fn(ObjectId) -> T) -> impl FnMut(ObjectId) -> T {
     let mut last = None;
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_judged_by_their_regions() {
+    fn per_region_queries_match_per_object_results() {
         let m = members(1, &[(1, 1), (2, 1), (3, 1)]);
         let asked = std::cell::Cell::new(0);
         let mut master = by_region(|object| {
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn only_lost_nodes_objects_move() {
+    fn only_objects_of_dead_masters_move() {
         let mut h = History::default();
         h.push(members(1, &[(1, 1), (2, 1), (3, 1)]));
         assert!(h.moved(ObjectId::Region(1, 1)), "everything is new in the first epoch");
@@ -372,7 +372,7 @@ mod tests {
         h.push(members(3, &[(1, 1), (2, 1), (3, 2)]));
         for r in 0..100 {
             let o = ObjectId::Region(1, r);
-            assert_eq!(h.moved(o), before.master(o).unwrap().0 == NodeId(3), "moved away and back to a new life");
+            assert_eq!(h.moved(o), before.master(o).unwrap().0 == NodeId(3), "moved away and back to a new incarnation");
         }
     }
 }

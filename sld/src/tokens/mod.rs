@@ -1,8 +1,8 @@
 //! One node's part in the token protocol: its holder, its master, its links to the other nodes, and the epochs.
 //!
 //! Invariants:
-//! - A message acts only if its sender and its receiver are in the same epoch. Older messages are dropped, and their
-//!   sender repeats them in the new epoch if they still matter. Newer ones are kept until this node is in their epoch.
+//! - A message takes effect only if its sender and its receiver are in the same epoch. Older messages are dropped, and their
+//!   sender resends them in the new epoch if they still matter. Newer ones are kept until this node is in their epoch.
 //! - In a new epoch, the node asserts what it holds once the mirrors have recovered. It reports that it is done when all members
 //!   have asserted to its master. If a member is new, the node must also know that they have asserted to the other masters.
 //! - A node that joins or is readmitted serves nothing before all masters know what it has open. Nodes that see it serve can
@@ -32,7 +32,7 @@ pub struct Step {
     pub envelopes: Vec<(NodeId, Envelope)>,
     /// Events of the holder, in order.
     pub events: Vec<Event>,
-    /// Whether the node has lost all that it held.
+    /// Whether the node has lost all its tokens.
     pub reset: bool,
     /// The epoch for which this node's token layer has recovered, if it just has.
     pub finished: Option<Epoch>,
@@ -236,7 +236,7 @@ impl Tokens {
         }
     }
 
-    /// Handles the messages of this node to itself, and then hands out what must be sent.
+    /// Handles this node's messages to itself, and then emits the outgoing envelopes.
     fn settle(&mut self, now: Instant, step: &mut Step) {
         while let Some(msg) = self.local.pop_front() {
             self.act(self.me, msg, step);
@@ -258,7 +258,7 @@ impl Tokens {
         }
     }
 
-    /// Sends acknowledgements, and repeats late messages. The shell calls this about every 50 ms.
+    /// Sends acknowledgements, and resends overdue messages. The shell calls this about every 50 ms.
     pub fn tick(&mut self, now: Instant, step: &mut Step) {
         self.flush_links(now, true, step);
     }
@@ -270,7 +270,7 @@ impl Tokens {
         }
     }
 
-    /// The present epoch.
+    /// The current epoch.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch

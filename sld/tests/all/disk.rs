@@ -21,7 +21,7 @@ async fn other_nodes_read_each_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wrong_pointer_shows_nothing_of_others() {
+async fn bad_pointers_never_expose_other_files() {
     let w = World::new(2, 4 * REGION, 1).await;
     let (mine, other) = (create(&w.disk(1), 7).await, create(&w.disk(1), 8).await);
     assert_eq!(read(&w.disk(2), mine).await, 7);
@@ -57,7 +57,7 @@ async fn cached_reads_send_no_messages() {
     assert_eq!(w.store.reads(), reads);
     disk.flush(&[FlushTarget::Object(inode(b))]).await.unwrap();
     assert_eq!(number(&w.store.peek(b).unwrap().0), 199);
-    assert_eq!(w.store.allocated().len(), 101, "what it comes after is durable, too");
+    assert_eq!(w.store.allocated().len(), 101, "its dependencies are also durable");
     assert!(w.store.groups() < 10, "many blocks in few groups: {}", w.store.groups());
     w.check();
 }
@@ -72,7 +72,7 @@ async fn survivors_keep_their_tokens() {
     change(&w.disk(2), c, 33).await;
     w.disk(2).flush(&[FlushTarget::All]).await.unwrap();
     w.down(2);
-    assert!(w.disk(1).try_acquire(&[(inode(a), Mode::Exclusive)]).is_some(), "what it holds it goes on using");
+    assert!(w.disk(1).try_acquire(&[(inode(a), Mode::Exclusive)]).is_some(), "the survivor still has its token");
     w.recovered().await;
     assert_eq!(read(&w.disk(1), b).await, 2);
     assert_eq!(change(&w.disk(3), c, 34).await, 33);
@@ -126,7 +126,7 @@ async fn blocks_are_never_allocated_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn space_is_found_beside_lost_mirrors() {
+async fn allocation_succeeds_despite_unreachable_mirrors() {
     let mut w = World::new(5, REGION, 4).await;
     let away = MirrorId(2);
     w.store.silence(Some(away));
@@ -137,7 +137,7 @@ async fn space_is_found_beside_lost_mirrors() {
     let alloc = || tokio::time::timeout(Duration::from_secs(10), disk.alloc(Use::Data, Some(BlockNo::new(away, 0)), 1024));
     let mut got = 0;
     let error = loop {
-        match alloc().await.expect("nobody waits for the mirror") {
+        match alloc().await.expect("alloc does not wait for the mirror") {
             Ok(extent) => {
                 assert_ne!(extent.start.mirror, away);
                 got += extent.len;
@@ -146,13 +146,13 @@ async fn space_is_found_beside_lost_mirrors() {
         }
     };
     assert_eq!((error, got), (DiskError::OutOfReach, 4 * REGION));
-    let usage = tokio::time::timeout(Duration::from_secs(10), disk.usage()).await.expect("nor here").unwrap();
+    let usage = tokio::time::timeout(Duration::from_secs(10), disk.usage()).await.expect("usage does not wait").unwrap();
     assert_eq!((usage.blocks, usage.free, usage.is_partial), (u64::from(5 * REGION), 0, true));
     w.store.silence(None);
     w.up(2);
     w.up(3);
     w.recovered().await;
-    assert_eq!(alloc().await.expect("it is back").unwrap().start.mirror, away);
+    assert_eq!(alloc().await.expect("the mirror is back").unwrap().start.mirror, away);
     w.check();
 }
 

@@ -120,9 +120,9 @@ fn locks_end_with_their_node() {
             });
             tokio::time::sleep(Duration::from_millis(20)).await;
             group.down(NodeId(2));
-            assert_eq!(waiting.await.unwrap(), Ok(LockAnswer::Done), "a dead node's lock did not go");
+            assert_eq!(waiting.await.unwrap(), Ok(LockAnswer::Done), "a dead node's lock was not released");
             let answer = nodes[2].lock(FILE, 1, bytes(0, 9), LockKind::Read, 3, Wait::No, pending()).await.unwrap();
-            assert!(matches!(answer, LockAnswer::Conflict(_)), "a live node's lock went with the epoch");
+            assert!(matches!(answer, LockAnswer::Conflict(_)), "the epoch change dropped a live node's lock");
         });
     }
 }
@@ -144,10 +144,7 @@ fn flock_and_fcntl_locks_never_conflict() {
             let whole = tokio::spawn(take(1, WHOLE, 1, Wait::Forever));
             nodes[0].unlock(FILE, 1, LockRange::ALL).await.unwrap();
             assert_eq!(records.await.unwrap(), Ok(LockAnswer::Done));
-            assert!(
-                !whole.is_finished() && nodes[0].holds(WHOLE, 2).is_some(),
-                "to unlock in one space is to unlock in that only"
-            );
+            assert!(!whole.is_finished() && nodes[0].holds(WHOLE, 2).is_some(), "an unlock affects only its own lock space");
             // A new epoch begins, in which locks of both kinds are re-asserted.
             group.down(NodeId(3));
             assert_eq!(take(0, FILE, 3, Wait::No).await.map(|a| matches!(a, LockAnswer::Conflict(_))), Ok(true));
@@ -161,7 +158,7 @@ fn flock_and_fcntl_locks_never_conflict() {
     }
 }
 
-/// Two owners wait for each other in a circle. One is refused if the requests ask for that. Otherwise both keep waiting,
+/// Two owners wait for each other in a cycle. One is refused if the requests ask for that. Otherwise both keep waiting,
 /// as with `flock`.
 #[test]
 fn deadlocks_are_reported_on_request() {

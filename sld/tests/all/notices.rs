@@ -47,7 +47,7 @@ fn run<F: Future<Output = ()>>(seed: u64, test: impl FnOnce(FixedGroup, Vec<Arc<
 }
 
 #[test]
-fn a_notice_ends_when_all_have_acted() {
+fn notices_complete_once_all_nodes_acknowledge() {
     for seed in 0..20 {
         run(seed, |group, nodes, heeded| async move {
             let told = tokio::spawn({
@@ -55,7 +55,7 @@ fn a_notice_ends_when_all_have_acted() {
                 async move { first.tell(OBJECT).await }
             });
             tokio::time::sleep(Duration::from_secs(2)).await;
-            assert!(!told.is_finished(), "nobody has heeded it");
+            assert!(!told.is_finished(), "no node has acknowledged the notice");
             // A notice that is repeated takes effect once. It may take effect again if the acknowledgement or the
             // sender's session was lost.
             heeded.may.add_permits(1);
@@ -67,7 +67,7 @@ fn a_notice_ends_when_all_have_acted() {
             assert_eq!(counts.keys().copied().collect::<Vec<_>>(), [2, 3], "seed {seed}");
             assert!(
                 seed % 2 == 1 || counts.values().all(|count| *count <= 2),
-                "it was told some 20 times: seed {seed}: {counts:?}"
+                "the notice was sent about 20 times: seed {seed}: {counts:?}"
             );
         });
     }

@@ -1,5 +1,5 @@
 //! Random files on three nodes, each an inode with data blocks. Concurrent operations create, read, overwrite, extend,
-//! cut and remove them. Every read under a token must see what the last commit on any node wrote, even when nodes die.
+//! truncate and remove them. Every read under a token must see what the last commit on any node wrote, even when nodes die.
 
 use crate::world::{World, inode};
 use bytes::Bytes;
@@ -112,7 +112,7 @@ impl Worker {
                     }
                     Err(e) => return Err(e),
                 };
-                assert!(!self.model.lock().files.contains_key(&b), "{b} is given out, and a file");
+                assert!(!self.model.lock().files.contains_key(&b), "{b} was allocated but is still a file");
                 let tokens = disk.adopt(inode(b));
                 if self.rng.percent(10) {
                     disk.unalloc(Extent { start: b, len: 1 });
@@ -163,7 +163,7 @@ impl Worker {
                     if self.rng.percent(50) {
                         after.push(After::Block(b));
                     }
-                    // Cut off a block, and free it after the inode.
+                    // Truncate by one block, and free that block after the inode.
                     let cut = if self.rng.percent(30) { f.data.pop() } else { None };
                     let i = op.push(write(*x, *x, Kind::Inode, Content::Data(f.encode()), WriteClass::Metadata, after));
                     if let Some((at, _)) = cut {
@@ -298,7 +298,7 @@ async fn three_nearly_full_nodes_match_oracle() {
         assert!(done > 300, "{done}");
         full += f;
     }
-    assert!(full > 0, "it was to become full");
+    assert!(full > 0, "the disk never filled up");
 }
 
 /// This failed with seed 25. A node reads the free blocks from the disks again and again. The disks know that a block is free
@@ -310,10 +310,10 @@ async fn nearly_full_single_node_matches_oracle() {
     for seed in 24..29 {
         full += quiet(seed, 40, 1).await.1;
     }
-    assert!(full > 0, "it was to become full");
+    assert!(full > 0, "the disk never filled up");
 }
 
-/// Forgets the unwritten changes of a dead node. What is on the disks counts.
+/// Forgets the unwritten changes of a dead node. The disks are authoritative.
 fn forget(w: &World, model: &Shared, node: usize) {
     let mut m = model.lock();
     let written: Vec<BlockNo> = m.writer.iter().filter(|(_, n)| **n == node).map(|(b, _)| *b).collect();

@@ -104,9 +104,9 @@ async fn impossible_writes_fail_at_once() {
     change(&disk, a, 11).await;
     assert_eq!(soon(disk.flush(&[FlushTarget::Object(inode(a))])).await, Err(DiskError::Lost));
     assert_eq!((*told.resets.lock(), told.lost.lock().clone()), (0, vec![inode(a)]));
-    assert!(!disk.take_loss(inode(a)), "nothing is told twice");
+    assert!(!disk.take_loss(inode(a)), "a loss is reported only once");
     change(&disk, b, 12).await;
-    // The data is written behind, and no call waits for it. So the loss is for the program that closes the file.
+    // The data is written behind, and no call waits for it. So the loss is reported to the program that closes the file.
     while told.lost.lock().len() < 2 {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -149,7 +149,7 @@ async fn cut_off_nodes_drop_their_cache() {
     disk.flush(&[FlushTarget::All]).await.unwrap();
     change(&disk, a, 11).await;
     let old = disk.acquire(&[(inode(b), Mode::Exclusive)]).await.unwrap();
-    // The lease has run out. Nothing is served, although everything is still there.
+    // The lease has expired. Nothing is served, although everything is still there.
     *cluster.lease.lock() = false;
     assert!(disk.try_acquire(&[(inode(a), Mode::Shared)]).is_none());
     assert!(disk.try_read(inode(a), a).is_none());
@@ -181,8 +181,8 @@ async fn cut_off_nodes_drop_their_cache() {
     assert_eq!(soon(waiting).await.unwrap(), durable);
     assert_eq!(disk.flush(&[FlushTarget::Object(inode(a))]).await, Err(DiskError::Lost));
     assert_eq!(disk.flush(&[FlushTarget::Object(inode(a))]).await, Ok(()));
-    assert!(!disk.take_loss(inode(a)), "nothing is told twice");
-    assert_eq!(disk.flush(&[FlushTarget::Object(inode(b))]).await, Ok(()), "nothing of it was dirty");
+    assert!(!disk.take_loss(inode(a)), "a loss is reported only once");
+    assert_eq!(disk.flush(&[FlushTarget::Object(inode(b))]).await, Ok(()), "the object had no dirty blocks");
     assert_eq!(soon(read(&disk, b)).await, 2);
     soon(change(&disk, b, 23)).await;
     disk.flush(&[FlushTarget::Object(inode(b))]).await.unwrap();
@@ -257,11 +257,11 @@ async fn flushes_of_cut_off_nodes_report_loss() {
     assert!(!flush.is_finished());
     cluster.show(|c| c.nodes.get_mut(&NodeId(1)).unwrap().up = false, false);
     assert_eq!(soon(flush).await.unwrap(), Err(DiskError::Lost));
-    assert_eq!(disk.flush(&[FlushTarget::Object(inode(a))]).await, Ok(()), "told once");
+    assert_eq!(disk.flush(&[FlushTarget::Object(inode(a))]).await, Ok(()), "reported once");
 }
 
 #[tokio::test(start_paused = true)]
-async fn everything_ends_when_it_is_dropped() {
+async fn dropping_the_node_stops_everything() {
     let (_cluster, _store, _mirrors, sld, disk, _) = alone(Options::default());
     let a = create(&disk, 1).await;
     let held = disk.acquire(&[(inode(a), Mode::Exclusive)]).await.unwrap();
@@ -296,7 +296,7 @@ async fn dirty_blocks_are_bounded() {
         disk.commit(op).unwrap();
         assert!(disk.status().dirty_bytes as usize <= limit + 65 * 4096, "{:?}", disk.status());
     }
-    // No call asks for it, and yet everything is written.
+    // Write-behind writes everything, even without a flush.
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!(disk.status().dirty_bytes, 0);
     assert_eq!(number(&store.peek(a).unwrap().0), 139);
@@ -304,7 +304,7 @@ async fn dirty_blocks_are_bounded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_that_shuts_down_leaves_nothing_behind() {
+async fn a_shutdown_leaves_nothing_behind() {
     let w = World::new(2, REGION, 5).await;
     let a = create(&w.disk(1), 1).await;
     let region = w.disk(1).status().regions;

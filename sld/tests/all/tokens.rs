@@ -54,7 +54,7 @@ struct Node {
     ops: Vec<Op>,
     /// Contents that were written here and are not on the disks. `None` stands for a freed block.
     dirty: BTreeMap<BlockNo, Option<u64>>,
-    /// Revokes whose flush is going on: (object, generation).
+    /// Revokes whose flush is in progress: (object, generation).
     revokes: Vec<(ObjectId, u64)>,
     loads: Vec<(RegionId, u64, Option<Vec<u64>>)>,
     /// Whether the node was declared dead. Then nothing that it holds counts, and nothing that it writes becomes durable.
@@ -253,7 +253,7 @@ impl World {
         });
     }
 
-    /// Makes durable what a node wrote to a block.
+    /// Makes a node's write to a block durable.
     fn durable(&mut self, id: NodeId, b: BlockNo) {
         let mut o = Outcome::default();
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -265,7 +265,7 @@ impl World {
         }
     }
 
-    /// Frees a block durably, in the order of the shell: the token of a freed inode goes before its block can be given out again.
+    /// Frees a block durably, in the order of the shell: the token of a freed inode goes before its block can be allocated again.
     fn durable_free(&mut self, id: NodeId, b: BlockNo) {
         let now = self.now();
         let mut o = Outcome::default();
@@ -334,7 +334,7 @@ impl World {
         if let Some(e) = node.allocator.alloc(Use::Meta, None, 1) {
             let b = e.start;
             self.trace(|| format!("{id} allocates {b} {:?}", inode(b)));
-            assert!(!self.truth.contains_key(&b), "{b} is in use, and given out on {id}");
+            assert!(!self.truth.contains_key(&b), "{b} is in use, but was allocated on {id}");
             for _ in 0..self.rng.below(12) {
                 self.deliver();
             }
@@ -556,7 +556,7 @@ impl World {
             n.up = true;
             n.incarnation = Incarnation(n.incarnation.0 + 1);
             match self.nodes.get_mut(&id) {
-                Some(_) => {} // it was cut off, and will see that it has been let back in
+                Some(_) => {} // it was cut off, and will see that it has been readmitted
                 None => drop(self.nodes.insert(id, World::node(id))),
             }
         } else if up.len() > 1 {
@@ -607,7 +607,7 @@ impl World {
         }
         node.view = Some(view.clone());
         if node.fenced && member {
-            // The node may have skipped the epochs in which it was no member.
+            // The node may have skipped the epochs in which it was not a member.
             node.fenced = false;
             node.dirty.clear();
         }
@@ -633,7 +633,7 @@ impl World {
                 let told = || self.nodes[&holder].tokens.holder.open_elsewhere(object);
                 assert!(
                     !exclusive || holder == *opener || told() != Some(false),
-                    "{holder} is not told that {opener} has {object:?} open"
+                    "{holder} does not know that {opener} has {object:?} open"
                 );
             }
         }
@@ -711,7 +711,7 @@ fn seeds(first: u64, count: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn tokens_exclude_and_starve_no_node() {
+fn tokens_stay_exclusive_without_starvation() {
     let (mut served, mut created, mut freed) = (0, 0, 0);
     for seed in seeds(0, 45) {
         print!("seed {seed} ");
@@ -759,7 +759,7 @@ impl World {
                 return;
             }
         }
-        panic!("it does not become quiet");
+        panic!("the cluster never quiesces");
     }
 
     /// Takes a token for an operation.
@@ -786,7 +786,7 @@ impl World {
         told == Some(false)
     }
 
-    /// Declares a node dead, or lets it back in. No node learns of it from this call.
+    /// Declares a node dead, or readmits it. No node learns of it from this call.
     fn declare(&mut self, id: NodeId, up: bool) {
         let n = self.config.nodes.get_mut(&id).unwrap();
         n.up = up;
@@ -825,7 +825,7 @@ fn rejoined_nodes_report_their_open_files() {
             w.take(c, object, if case == 1 { Mode::Exclusive } else { Mode::Shared });
             w.give(c);
             if case != 1 {
-                assert!(w.may_free(b, object), "all that a dead node had is gone");
+                assert!(w.may_free(b, object), "a dead node has no open files");
             }
             if case == 3 {
                 // The file is closed while the node is away.
