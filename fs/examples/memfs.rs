@@ -1,4 +1,4 @@
-//! A file system in memory, mounted: `memfs MIB DIRECTORY…`. Ends when it is unmounted everywhere. Needs root and /dev/fuse.
+//! Mounts an in-memory file system: `memfs MIB DIRECTORY…`. Exits after the last unmount. Needs root and /dev/fuse.
 
 use fs::shell::{MountOptions, ServeOptions, Server, Unmount, mount};
 use fs::{FileSystem, FormatParams, Time};

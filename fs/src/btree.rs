@@ -4,8 +4,8 @@
 //! - A leaf's newest version is never durable before the path that leads to it. So a write that must come after an entry
 //!   only needs to come after the entry's leaf. To ensure this, each structural change writes the changed nodes once more,
 //!   after the pointers to them.
-//! - A split becomes durable in this order: the new right node, the parent's pointer, the trimmed left node. Readers ignore
-//!   what a node holds outside the range that its parent gives it.
+//! - A split becomes durable in this order: the new right node, the parent's pointer, the trimmed left node. Readers ignore a
+//!   node's keys outside the range that its parent gives it.
 //! - When entries move, their new node comes after the one that held them. So whatever had to be durable before an entry still is.
 //! - A node's block is freed after nothing durable points to it. The range of a removed node goes to its right sibling, or
 //!   to the left one if the node was its parent's last. Stale entries in the left sibling, and in the nodes at its right
@@ -103,7 +103,7 @@ async fn descend<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Res
             return Ok(path);
         }
         if path.len() > LEVELS_MAX || last.node.is_empty() {
-            return Err(FsError::corrupt(at, "the tree's inner nodes make no sense"));
+            return Err(FsError::corrupt(at, "the tree's inner nodes are inconsistent"));
         }
         let index = last.node.search(key).unwrap_or_else(|i| i.saturating_sub(1));
         let low = if index == 0 { last.low } else { last.node.key(index) };
@@ -401,8 +401,8 @@ async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, after: &[
     }
     let block = alloc_node(tx, inode).await?;
     let child = Step { block: Some(block), node: root.resized(NODE_LEN), index: 0, low: 0, high: None };
-    // The child needs no edges to what its entries came after. Readers find it only through the inode's next version, which
-    // comes after the present one.
+    // The child needs no edges to the dependencies of its entries. Readers find it only through the inode's next version, which
+    // comes after the current one.
     let first = write_node(tx, inode, &child, after);
     let mut node = Node::empty(root.level() + 1, BODY_LEN);
     node.set_aux(root.aux());
@@ -435,7 +435,7 @@ async fn split<D: Disk>(
     let block = alloc_node(tx, inode).await?;
     let right =
         Step { block: Some(block), node: node.part(middle, node.len(), NODE_LEN), index: 0, low: separator, high: path[at].high };
-    // The left node's present version already comes after everything that its entries had to come after.
+    // The left node's current version already comes after everything that its entries had to come after.
     let mut edges = after.to_vec();
     edges.push(tx.after_block(left_block));
     let first = write_node(tx, inode, &right, &edges);
@@ -563,8 +563,8 @@ async fn rewrite_edge<D: Disk>(
     }
 }
 
-/// Prepares the left sibling of `path[at]` to take over that node's range. Drops what the sibling, and the nodes at its
-/// right edge, hold beyond their present range. Without this, entries that an interrupted split left behind would come back.
+/// Prepares the left sibling of `path[at]` to take over that node's range. Drops the entries that the sibling and the nodes at
+/// its right edge hold beyond their current range. Without this, entries that an interrupted split left behind would come back.
 async fn trim_left<D: Disk>(
     tx: &mut Transaction<'_, D>,
     inode: &mut Inode,

@@ -79,16 +79,16 @@ pub enum Issue {
     },
     /// A block cannot be read.
     Unreadable {
-        /// The block.
+        /// The unreadable block.
         block: BlockNo,
         /// The inode that owns it.
         owner: Ino,
-        /// The error.
+        /// Text of the read error.
         what: String,
     },
     /// The structure in a block is damaged.
     Format {
-        /// The block.
+        /// The damaged block.
         block: BlockNo,
         /// The inode that owns it.
         owner: Ino,
@@ -97,37 +97,37 @@ pub enum Issue {
     },
     /// An unflagged entry leads to no inode with the matching parent record.
     EntryWithoutInode {
-        /// The directory.
+        /// The directory that contains the entry.
         dir: Ino,
-        /// The name.
+        /// Name of the affected entry.
         name: String,
         /// The inode that the entry names.
         ino: Ino,
     },
     /// The type in an entry differs from that of the inode.
     WrongEntryKind {
-        /// The directory.
+        /// The directory that contains the entry.
         dir: Ino,
-        /// The name.
+        /// Name of the affected entry.
         name: String,
-        /// The inode.
+        /// The inode that the entry points to.
         ino: Ino,
     },
     /// A name is not stored under its hash.
     WrongHash {
-        /// The directory.
+        /// The directory that contains the entry.
         dir: Ino,
-        /// The name.
+        /// Name of the affected entry.
         name: String,
     },
     /// A directory has more than one name.
     DirectoryTwice {
-        /// The directory.
+        /// The directory with several names.
         ino: Ino,
     },
     /// An inode's count of parent records is wrong.
     WrongRecordCount {
-        /// The inode.
+        /// The inode with the wrong count.
         ino: Ino,
         /// The stored count.
         stored: u32,
@@ -136,7 +136,7 @@ pub enum Issue {
     },
     /// A block is used twice.
     UsedTwice {
-        /// The block.
+        /// The block with two references.
         block: BlockNo,
         /// The inode that uses it the second time.
         owner: Ino,
@@ -150,7 +150,7 @@ pub enum Issue {
     },
     /// A block is used, but its tag says that it is free, or belongs to another owner or kind.
     WrongTag {
-        /// The block.
+        /// The block with the wrong tag.
         block: BlockNo,
         /// The owner according to the tag.
         owner: u64,
@@ -159,7 +159,7 @@ pub enum Issue {
     },
     /// Leftover: an inode's count of its blocks is wrong.
     WrongBlockCount {
-        /// The inode.
+        /// The inode with the wrong count.
         ino: Ino,
         /// The stored count.
         stored: u64,
@@ -168,7 +168,7 @@ pub enum Issue {
     },
     /// A directory's count of the directories in it is too low.
     SubdirsTooFew {
-        /// The directory.
+        /// The directory with the wrong count.
         ino: Ino,
         /// The stored count.
         stored: u32,
@@ -177,7 +177,7 @@ pub enum Issue {
     },
     /// Leftover: a directory's count of the directories in it is too high.
     SubdirsTooMany {
-        /// The directory.
+        /// The directory with the wrong count.
         ino: Ino,
         /// The stored count.
         stored: u32,
@@ -186,14 +186,14 @@ pub enum Issue {
     },
     /// Leftover: a name has a flagged entry or several candidates.
     Unsettled {
-        /// The directory.
+        /// The directory that contains the entry.
         dir: Ino,
-        /// The name.
+        /// Name of the affected entry.
         name: String,
     },
     /// Leftover: an inode has parent records without matching entries.
     RecordsWithoutEntry {
-        /// The inode.
+        /// The inode with the extra records.
         ino: Ino,
         /// Number of parent records.
         records: u32,
@@ -203,31 +203,31 @@ pub enum Issue {
     /// An inode has parent records, but no directory has an entry for it. A crash can leave this while a file is created or
     /// removed. So can a directory block that came back in an older version. The collector puts the inode into `lost+found`.
     Unnamed {
-        /// The inode.
+        /// The inode that has lost its names.
         ino: Ino,
         /// Number of its blocks, including its own.
         blocks: u64,
     },
     /// A directory contains names, but no path from the root leads to it.
     CutOff {
-        /// The directory.
+        /// The unreachable directory.
         ino: Ino,
     },
     /// A repair of a directory was interrupted, and names can be missing.
     Mended {
-        /// The directory.
+        /// The partly repaired directory.
         ino: Ino,
     },
     /// Leftover: a removed inode was not freed.
     Orphan {
-        /// The inode.
+        /// The orphaned inode.
         ino: Ino,
         /// Number of its blocks, including its own.
         blocks: u64,
     },
     /// Leftover: a block is allocated, but no inode uses it.
     Leaked {
-        /// The block.
+        /// The leaked block.
         block: BlockNo,
         /// The owner according to the tag.
         owner: u64,
@@ -251,7 +251,7 @@ impl Issue {
         )
     }
 
-    /// The inode whose path tells a person where the issue is.
+    /// The inode whose path locates the issue for the user.
     #[must_use]
     pub fn concerns(&self) -> Option<Ino> {
         match self {
@@ -343,7 +343,7 @@ pub struct Report {
     pub blocks_used: u64,
     /// Number of leaked blocks.
     pub blocks_leaked: u64,
-    /// Number of all blocks.
+    /// Total number of blocks.
     pub blocks: u64,
 }
 
@@ -360,8 +360,8 @@ impl Report {
         self.damage == 0 && self.leftovers == 0 && self.unnamed == 0
     }
 
-    /// Returns the `later` report with only those issues that this one has as well. If the file system is in use, the
-    /// others can be passing states. If either list is full, returns the `later` report unchanged.
+    /// Returns the `later` report with only those issues that this one has as well. If the file system is in use, the others may
+    /// be transient. If either list is full, returns the `later` report unchanged.
     #[must_use]
     pub fn confirmed_by(&self, later: &Report) -> Report {
         let full = self.issues.len() >= ISSUES_MAX || later.issues.len() >= ISSUES_MAX;
@@ -395,7 +395,7 @@ pub struct Progress {
     pub inodes: u64,
     /// Number of blocks whose tags were swept so far.
     pub swept: u64,
-    /// Number of all blocks.
+    /// Total number of blocks.
     pub blocks: u64,
 }
 
@@ -468,7 +468,7 @@ pub async fn check<S: BlockSource>(source: &S, progress: &mut (dyn FnMut(&Progre
     Ok(checker.report)
 }
 
-/// Separates errors that end the check from those of a single block, which become issues.
+/// Separates errors that abort the check from those of a single block, which become issues.
 fn fatal<T>(result: Result<T, DiskError>) -> Result<Result<T, DiskError>, DiskError> {
     match result {
         Err(error @ (DiskError::Lost | DiskError::Shutdown)) => Err(error),

@@ -14,11 +14,11 @@
 //!
 //! Invariants:
 //! - Sequence numbers come from the counter of the entry's leaf (`Node::aux`), which is written with the entry and never
-//!   goes back. So no parent record ever repeats (rule 1). Names with equal hashes share the counter.
+//!   decreases. So no parent record ever repeats (rule 1). Names with equal hashes share the counter.
 //! - The low 4 bits of a hash are 0. In a position they hold the *slot*, which distinguishes names with equal hashes. So a
 //!   name keeps its position in the listing while other names come and go.
 //!
-//! Excludes: judging candidates, which takes their inodes (`ops::work`).
+//! Excludes: validating candidates, which needs their inodes (`ops::work`).
 
 use crate::btree::{self, Leaf};
 use crate::error::{FsError, Result};
@@ -103,7 +103,7 @@ pub fn check_name(name: &[u8]) -> Result<()> {
         return Err(FsError::NameTooLong);
     }
     if name.is_empty() || name.contains(&b'/') || name.contains(&0) {
-        return Err(FsError::Invalid("not a possible name"));
+        return Err(FsError::Invalid("not a valid name"));
     }
     Ok(())
 }
@@ -111,7 +111,7 @@ pub fn check_name(name: &[u8]) -> Result<()> {
 /// A directory entry: a name that leads to an inode, if the inode has the matching parent record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The inode.
+    /// The inode that the entry points to.
     pub ino: Ino,
     /// Generation of the inode.
     pub generation: u64,
@@ -123,7 +123,7 @@ pub struct Entry {
     pub flagged: bool,
     /// Distinguishes names with equal hashes. All candidates of a name have the same slot.
     pub slot: u8,
-    /// The name.
+    /// The file name, as raw bytes.
     pub name: Bytes,
 }
 
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_names_are_refused() {
+    fn invalid_names_are_rejected() {
         assert_eq!(check_name(&[b'a'; 256]), Err(FsError::NameTooLong));
         assert!(check_name(&[b'a'; 255]).is_ok());
         for name in [&b""[..], b"a/b", b"a\0"] {

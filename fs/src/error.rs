@@ -17,34 +17,34 @@ pub enum FsError {
     /// EEXIST: the name is taken.
     #[error("the name already exists")]
     Exists,
-    /// ENOTDIR.
+    /// ENOTDIR: the operation needs a directory.
     #[error("not a directory")]
     NotDirectory,
-    /// EISDIR.
+    /// EISDIR: the operation does not apply to a directory.
     #[error("is a directory")]
     IsDirectory,
-    /// ENOTEMPTY.
+    /// ENOTEMPTY: the directory still has entries.
     #[error("the directory is not empty")]
     NotEmpty,
     /// EPERM: this caller may not do it, or no caller may.
     #[error("operation not permitted")]
     NotPermitted,
-    /// EACCES.
+    /// EACCES: the caller lacks permission.
     #[error("permission denied")]
     AccessDenied,
     /// EINVAL, with the reason.
     #[error("{0}")]
     Invalid(&'static str),
-    /// ENAMETOOLONG.
+    /// ENAMETOOLONG: a name or link target exceeds its limit.
     #[error("the name or target is too long")]
     NameTooLong,
-    /// ENOSPC.
+    /// ENOSPC: the operation found no space.
     #[error("no space left on the file system")]
     NoSpace,
-    /// EMLINK.
+    /// EMLINK: the inode has reached its link limit.
     #[error("too many links")]
     TooManyLinks,
-    /// EFBIG.
+    /// EFBIG: the file would exceed the maximum size.
     #[error("the file would be too large")]
     TooLarge,
     /// ENODATA: no such extended attribute.
@@ -56,10 +56,10 @@ pub enum FsError {
     /// E2BIG: an attribute is larger than the format holds.
     #[error("the attribute is too large")]
     TooBig,
-    /// EOPNOTSUPP.
+    /// EOPNOTSUPP: Pulsar does not support the request.
     #[error("not supported")]
     NotSupported,
-    /// EBUSY.
+    /// EBUSY: the object is in use.
     #[error("busy")]
     Busy,
     /// EAGAIN: the operation lost too many races with others. The caller can retry it.
@@ -68,7 +68,7 @@ pub enum FsError {
     /// ENXIO: `seek` found no data or hole at or after the offset.
     #[error("no such address")]
     NoAddress,
-    /// EINTR.
+    /// EINTR: the operation was interrupted.
     #[error("interrupted")]
     Interrupted,
     /// ESTALE: the inode is gone.

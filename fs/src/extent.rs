@@ -157,7 +157,7 @@ pub async fn before<D: Disk>(source: Source<'_, D>, inode: &Inode, at: u64) -> R
     }
 }
 
-/// Returns `old` with its part in `from..to` replaced by `new`. Neighbours that continue each other are merged.
+/// Returns `old` with its part in `from..to` replaced by `new`. Merges contiguous runs.
 fn splice(old: &[Run], from: u64, to: u64, new: &[Run]) -> Vec<Run> {
     let mut all: Vec<Run> = Vec::with_capacity(old.len() + new.len() + 1);
     let mut done = 0;

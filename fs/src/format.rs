@@ -224,7 +224,7 @@ pub fn check_header(bytes: &[u8], magic: u32, block: BlockNo) -> Result<()> {
         return Err(FsError::corrupt(block, "wrong magic number"));
     }
     if get_u64(bytes, 8) != block.pack() {
-        return Err(FsError::corrupt(block, "the block says that it is another one"));
+        return Err(FsError::corrupt(block, "the header has the wrong block number"));
     }
     let version = get_u16(bytes, 4);
     if version > *VERSIONS_READ.end() {
@@ -252,14 +252,14 @@ impl Time {
         u64::try_from(self.seconds).unwrap_or(0).saturating_mul(1_000_000_000).saturating_add(u64::from(self.nanos))
     }
 
-    /// The reverse of [`Time::as_nanos`].
+    /// The inverse of [`Time::as_nanos`].
     #[must_use]
     pub fn from_nanos(nanos: u64) -> Self {
         Time { seconds: (nanos / 1_000_000_000) as i64, nanos: (nanos % 1_000_000_000) as u32 }
     }
 }
 
-/// The superblock.
+/// The first block of a file system, with its identity, root and features.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Superblock {
     /// Identity of the file system.
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_features_and_versions_are_named() {
+    fn errors_name_unknown_features_and_versions() {
         let block = BlockNo::new(MirrorId(1), 0);
         let superblock = Superblock {
             uuid: [7; 16],
@@ -401,7 +401,7 @@ mod tests {
         let refused = Superblock::decode(&bytes, block).unwrap_err();
         assert!(refused.to_string().contains("feature 40, 63"), "{refused}");
         let mut bytes = Superblock { features: 0, ..superblock }.encode(block);
-        assert_eq!(get_u16(&bytes, 4), 1, "others read it as ever");
+        assert_eq!(get_u16(&bytes, 4), 1, "older versions can still read it");
         put_u16(&mut bytes, 4, 4);
         assert!(matches!(Superblock::decode(&bytes, block), Err(FsError::TooNew(what)) if what.contains("version 4")));
         put_u16(&mut bytes, 4, 0);

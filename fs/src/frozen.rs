@@ -1,5 +1,5 @@
-//! A disk that nobody changes, made from a [`BlockSource`]. With it, all reading operations of [`FileSystem`](crate::FileSystem)
-//! work on the disks of a stopped cluster.
+//! A read-only disk, backed by a [`BlockSource`]. With it, all read operations of [`FileSystem`](crate::FileSystem) work on the
+//! disks of a stopped cluster.
 //!
 //! Tokens are always granted, and every change is refused as if no space was left.
 
@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// Blocks kept in memory: 16 MiB. They are mostly inodes and directories.
 const CACHE_BLOCKS: NonZeroUsize = NonZeroUsize::new((16 << 20) / BLOCK_SIZE).unwrap();
 
-/// The disk. Clones are the same one.
+/// A read-only disk. Clones share their state.
 pub struct Frozen<S>(Arc<Shared<S>>);
 
 struct Shared<S> {
@@ -28,7 +28,7 @@ impl<S> Frozen<S> {
         Frozen(Arc::new(Shared { source, cache: Mutex::new(LruCache::new(CACHE_BLOCKS)) }))
     }
 
-    /// The source.
+    /// The source that backs this disk.
     #[must_use]
     pub fn source(&self) -> &S {
         &self.0.source

@@ -1,4 +1,4 @@
-//! The online collector: removes what crashes have left, while the file system is in use.
+//! The online collector: removes the leftovers of crashes, while the file system is in use.
 //!
 //! A sweep over the tags checks for each block whether its owner still points to it, under the owner's token:
 //! - A tree, data or attribute block that its owner does not point to is freed.
@@ -58,7 +58,7 @@ pub struct GcOptions {
 pub struct GcReport {
     /// Number of tags checked.
     pub swept: u64,
-    /// Number of all blocks.
+    /// Total number of blocks.
     pub blocks: u64,
     /// Number of leaked blocks that were freed, without those of orphans.
     pub leaked: u64,
@@ -290,7 +290,7 @@ impl<D: Disk> FileSystem<D> {
         let rescued = if dry_run { Ok(true) } else { self.rescue(ino, records).await };
         match rescued {
             Ok(true) => {
-                tracing::warn!(%ino, dry_run, "an inode has no name; it goes to lost+found");
+                tracing::warn!(%ino, dry_run, "an inode has no name; moving it to lost+found");
                 report.rescued += 1;
                 Ok(true)
             }

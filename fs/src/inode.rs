@@ -143,7 +143,7 @@ pub enum Body {
     Tree(Node),
 }
 
-/// An inode.
+/// The decoded contents of an inode block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inode {
     /// Inode number.
@@ -152,9 +152,9 @@ pub struct Inode {
     pub generation: u64,
     /// File type and permissions, as in `st_mode`.
     pub mode: u32,
-    /// Owner.
+    /// User id of the owner.
     pub uid: u32,
-    /// Group.
+    /// Id of the owning group.
     pub gid: u32,
     /// Device number, for devices.
     pub rdev: u32,
@@ -168,7 +168,7 @@ pub struct Inode {
     pub mtime: Time,
     /// Last change of the inode.
     pub ctime: Time,
-    /// Creation.
+    /// Creation time.
     pub btime: Time,
     /// Grows with every change of the data.
     pub data_version: u64,
@@ -176,7 +176,7 @@ pub struct Inode {
     pub flags: u32,
     /// Number of directories in this directory. After a crash it can be too high, but never too low.
     pub subdirs: u32,
-    /// Number of all parent records, including those in overflow blocks.
+    /// Total number of parent records, including those in overflow blocks.
     pub links: u32,
     /// Parent records in the inode's own block. The others are in the overflow blocks.
     pub parents: Vec<Parent>,
@@ -206,9 +206,9 @@ pub struct Attributes {
     pub mode: u32,
     /// Link count. A directory has 2 and one more for each directory in it, or 0 after its removal.
     pub nlink: u32,
-    /// Owner.
+    /// User id of the owner.
     pub uid: u32,
-    /// Group.
+    /// Id of the owning group.
     pub gid: u32,
     /// Device number.
     pub rdev: u32,
@@ -222,7 +222,7 @@ pub struct Attributes {
     pub mtime: Time,
     /// Last change of the inode.
     pub ctime: Time,
-    /// Creation.
+    /// Creation time.
     pub btime: Time,
     /// Grows with every change of the data.
     pub data_version: u64,
@@ -321,8 +321,8 @@ impl Inode {
     }
 
     /// Space for the contents, as `st_blocks` counts it. As on other file systems, the inode's own block is left out. Programs
-    /// take a file for sparse if its blocks hold fewer bytes than its size. Contents inside the inode count by their length,
-    /// since programs take a file without blocks for empty. For a directory, the block with the root of its tree counts.
+    /// treat a file as sparse if its blocks hold fewer bytes than its size. Contents inside the inode count by their length,
+    /// since programs treat a file without blocks as empty. For a directory, the block with the root of its tree counts.
     fn blocks512(&self) -> u64 {
         let inside = match &self.body {
             Body::Tree(_) if self.is_directory() => BLOCK_SIZE as u64,
@@ -414,7 +414,7 @@ impl Inode {
         let parents = usize::from(get_u16(bytes, 120));
         let overflow = usize::from(get_u16(bytes, 122));
         let attributes = usize::from(get_u16(bytes, 124));
-        // There is always room for the pointers to come.
+        // There is always room for future overflow pointers.
         if overflow > OVERFLOW_MAX || parents * PARENT_LEN + OVERFLOW_MAX * 8 + attributes > TAIL_LEN {
             return Err(bad("the inode's tail overflows"));
         }
@@ -430,7 +430,7 @@ impl Inode {
             (2, FileKind::File | FileKind::Symlink | FileKind::Directory) => {
                 Body::Tree(Node::decode(bytes.slice(BODY_AT..BODY_AT + BODY_LEN)).ok_or(bad("the tree's root is damaged"))?)
             }
-            _ => return Err(bad("the inode's body does not go with its type")),
+            _ => return Err(bad("the inode's body does not match its type")),
         };
         let time = |at: usize| Time { seconds: get_u64(bytes, at) as i64, nanos: get_u32(bytes, at + 8).min(999_999_999) };
         Ok(Inode {
@@ -558,7 +558,8 @@ impl Inode {
     }
 }
 
-/// Decodes the names that follow the attributes, one for each parent record: its length, then its bytes. Damage costs names only.
+/// Decodes the names that follow the attributes, one for each parent record: its length, then its bytes. Damage here loses only
+/// names.
 fn decode_names(bytes: Bytes, parents: &[Parent]) -> Vec<(u64, Bytes)> {
     let mut names = Vec::new();
     let mut at = 0;
@@ -616,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn no_damaged_inode_panics() {
+    fn decoding_damaged_inodes_never_panics() {
         let ino = Ino(BlockNo::new(MirrorId(3), 99).pack());
         let good = Inode::new(ino, 77, 0o040_755, 1, 2, Time::default()).encode();
         for at in 16..2300 {

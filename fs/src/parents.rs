@@ -16,7 +16,7 @@ use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::{After, Disk, Kind, Tag};
 
-/// Duties of the caller after a change of the records, besides writing the inode.
+/// Work that the caller must do after a change of the records, besides writing the inode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Change {
     /// The write of the inode must come after these.

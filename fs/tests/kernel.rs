@@ -66,7 +66,7 @@ fn is_mounted(path: &Path) -> bool {
 }
 
 #[test]
-fn programs_find_a_posix_file_system() {
+fn a_mount_follows_posix_semantics() {
     let Some(mounted) = Mounted::new(1) else { return };
     let root = mounted.path(0);
     assert_eq!(root.metadata().unwrap().ino(), 1);
@@ -112,7 +112,7 @@ fn programs_find_a_posix_file_system() {
 }
 
 #[test]
-fn two_mounts_show_the_same_at_once() {
+fn two_mounts_stay_coherent() {
     let Some(mounted) = Mounted::new(2) else { return };
     let paths = [mounted.path(0).join("file"), mounted.path(1).join("file")];
     std::fs::write(&paths[0], vec![0; 5000]).unwrap();
@@ -146,6 +146,6 @@ fn dropping_the_handle_removes_the_mount() {
     assert!(is_mounted(&path));
     mounted.handles.clear();
     assert!(!is_mounted(&path));
-    assert!(open.read_at(&mut [0; 1], 0).is_err(), "who still has a file open is cut off");
+    assert!(open.read_at(&mut [0; 1], 0).is_err(), "open files stop working");
     drop(mounted.runtime);
 }

@@ -88,7 +88,7 @@ impl Node {
         (at >= self.heap() && at + len <= self.bytes.len()).then(|| self.bytes.slice(at..at + len))
     }
 
-    /// Searches a key. Returns its position, or as an error the position where it would be inserted.
+    /// Searches for a key. Returns its position, or as an error the position where it would be inserted.
     pub fn search(&self, key: u64) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -102,7 +102,7 @@ impl Node {
         Err(low)
     }
 
-    /// Whether a value of `len` bytes fits for a key. It replaces the key's present value, if there is one.
+    /// Whether a value of `len` bytes fits for a key. It replaces the key's current value, if there is one.
     #[must_use]
     pub fn fits(&self, key: u64, len: usize) -> bool {
         let live = usize::from(get_u16(&self.bytes, 6));

@@ -30,7 +30,7 @@ async fn check(disk: &MemoryDisk, inode: &Inode, model: &BTreeMap<u64, Vec<u8>>)
     let nodes = blocks(source, inode, usize::MAX).await.unwrap();
     assert_eq!(inode.blocks, nodes.len() as u64);
     let owned = disk.image().values().filter(|(tag, _)| tag.owner == inode.ino.0 && tag.kind != Kind::Inode).count();
-    assert_eq!(owned, nodes.len(), "blocks that the tree has, and blocks that say they are its own");
+    assert_eq!(owned, nodes.len(), "the tree's blocks must match the blocks tagged as its own");
 }
 
 #[derive(Clone, Debug)]
@@ -237,12 +237,12 @@ fn a_crash_keeps_durable_keys() {
                 assert_eq!(contents(&crashed, &found).await, expected, "seed {seed}, state {durable:?}");
                 for (key, aux) in counters {
                     let leaf = leaf(Source::disk(&crashed), &found, key).await.unwrap();
-                    assert!(leaf.node.aux().max(found.root().unwrap().aux()) >= aux, "the counter for {key} went back");
+                    assert!(leaf.node.aux().max(found.root().unwrap().aux()) >= aux, "the counter for {key} decreased");
                 }
                 for number in 0..20 {
                     let removing = number < 14;
                     change(&crashed, &mut found, &mut rng, &mut expected, removing, 200).await;
-                    assert_eq!(contents(&crashed, &found).await, expected, "seed {seed}, going on");
+                    assert_eq!(contents(&crashed, &found).await, expected, "seed {seed}, after further changes");
                 }
             }
         }

@@ -1,7 +1,7 @@
-//! Damages random blocks of a small file system. Whatever the damage, nothing may panic or run forever, and checks and repairs
-//! may make nothing worse.
+//! Damages random blocks of a small file system. Whatever the damage, nothing may panic or run forever, and no check or repair
+//! may add damage.
 //!
-//! `FS_DAMAGE_SEEDS=100..2100 cargo test --release random_damage` runs other seeds than the usual ones.
+//! `FS_DAMAGE_SEEDS=100..2100 cargo test --release random_damage` runs a different range of seeds.
 
 use super::{DiskSource, check};
 use crate::gc::GcOptions;
@@ -139,7 +139,7 @@ async fn survive(seed: u64, image: &Image, older: &Image) -> bool {
 }
 
 #[tokio::test]
-async fn random_damage_is_survived() {
+async fn checks_and_repairs_survive_random_damage() {
     let seeds = std::env::var("FS_DAMAGE_SEEDS").unwrap_or_else(|_| "0..25".into());
     let (from, to) = seeds.split_once("..").expect("a range of seeds");
     let (image, older) = images().await;

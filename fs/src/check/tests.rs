@@ -64,7 +64,7 @@ impl Planted {
 }
 
 #[tokio::test]
-async fn damage_is_found() {
+async fn the_check_finds_planted_damage() {
     let p = planted().await;
     let first = BlockNo::new(MirrorId(1), 0);
     p.damage(first, |bytes| bytes[0] ^= 1);
@@ -236,7 +236,7 @@ async fn collector_saves_files_without_names() {
     assert_eq!((done.orphans, done.leaked, done.rescued), (0, 0, found.unnamed + 1), "{done:?}");
     for (file, bytes) in &files {
         let read = fs.read(*file, 0, 1 << 20).await.unwrap().contiguous().to_vec();
-        assert!(read == *bytes, "{file} is not as it was");
+        assert!(read == *bytes, "{file} has changed");
     }
     let home = fs.lookup(fs.root(), crate::ops::LOST_AND_FOUND).await.unwrap().ino;
     assert_eq!(fs.lookup(home, b"60").await.unwrap().ino, files[60].0);
@@ -245,7 +245,7 @@ async fn collector_saves_files_without_names() {
 }
 
 #[tokio::test]
-async fn collector_holds_no_large_directory_for_long() {
+async fn collector_scans_large_directories_in_batches() {
     let fs = fresh(&[40_000]).await;
     let dir = fs.make(&ROOT, fs.root(), b"dir", NewNode::Directory, 0o755).await.unwrap().ino;
     for number in 0..5000 {

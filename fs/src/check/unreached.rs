@@ -10,7 +10,7 @@ use crate::inode::{Ino, Inode, Parent};
 use cluster::BlockNo;
 use sld::DiskError;
 
-/// Maximum number of directories above one another. The check treats more as a cycle.
+/// Maximum directory depth. The check treats a deeper path as a cycle.
 const DEPTH_MAX: usize = 4096;
 
 impl<S: BlockSource> Checker<'_, S> {

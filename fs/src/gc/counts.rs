@@ -1,6 +1,6 @@
 //! Corrects counts that a crash can leave wrong: the blocks of an inode, and the directories in a directory.
 //!
-//! It counts in portions and releases the token in between, so that others wait for one portion at most. If the inode
+//! The collector counts in batches and releases the token in between, so that others wait for one batch at most. If the inode
 //! changes meanwhile, this run skips it, and a later one corrects it.
 
 use crate::btree;
@@ -93,7 +93,7 @@ async fn count_own<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Coun
     Ok(Counted { blocks, subdirs: 0, next: has_more.then_some(0) })
 }
 
-/// Counts the next portion of a file's data, or of a directory's names. The names must be settled already.
+/// Counts the next batch of a file's data, or of a directory's names. The names must be settled already.
 async fn count_more<D: Disk>(source: Source<'_, D>, inode: &Inode, mut counted: Counted) -> Result<Counted> {
     let mut at = counted.next.take().unwrap_or(0);
     if inode.is_directory() {

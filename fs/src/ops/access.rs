@@ -1,9 +1,9 @@
 //! Access times, kept as `relatime` does. No reader waits for other nodes because of them.
 //!
-//! A read makes a new access time due if the present one is not later than the last change, or is a day old. The read sets it at
-//! once if this node can get the exclusive token without asking other nodes. Otherwise the node remembers the read, and the
-//! shell has its time set a moment later (`set_access_times`). A reader on another node may set it first, which a look under the
-//! shared token shows. So readers share a token, and each change of a file costs each reading node at most one exclusive token.
+//! A read makes a new access time due if the current one is not later than the last change, or is a day old. The read sets it at
+//! once if this node can get the exclusive token without asking other nodes. Otherwise the node remembers the read, and the shell
+//! sets the time a moment later (`set_access_times`). A reader on another node may set it first, which this node detects under
+//! the shared token. So readers share a token, and each change of a file costs each reading node at most one exclusive token.
 //!
 //! Invariants:
 //! - The new access time is that of the read. It is set only if the inode is still as the read found it. Otherwise it could
@@ -50,13 +50,13 @@ pub enum AccessPolicy {
     /// If the access time is not later than the last change, or is a day old.
     #[default]
     Relative = 0,
-    /// Never.
+    /// Reads never change the access time.
     Never = 1,
     /// With every read, but at most once per second unless the inode has changed.
     Always = 2,
 }
 
-/// The policy of this node, and the reads that do not show in access times yet.
+/// The policy of this node, and the reads whose access time updates are pending.
 #[derive(Debug, Default)]
 pub(crate) struct Accesses {
     policy: AtomicU8,
@@ -84,7 +84,7 @@ impl Access {
     }
 }
 
-/// The access time that an inode must get after a read at `now`. Returns `None` if the present one is good enough.
+/// The access time that an inode must get after a read at `now`. Returns `None` if the current one is good enough.
 fn due(policy: AccessPolicy, inode: &Inode, now: Time) -> Option<Time> {
     let changed = inode.mtime.max(inode.ctime);
     let time = next_timestamp(now, changed.max(inode.atime));
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn access_times_are_due_as_with_relatime() {
+    fn access_times_follow_relatime_rules() {
         let mut inode = Inode::new(Ino(1), 1, 0o100_644, 0, 0, at(1000));
         let relative = |inode: &Inode, now| due(AccessPolicy::Relative, inode, at(now));
         assert_eq!(relative(&inode, 1000), Some(Time { seconds: 1000, nanos: 1 }), "as old as the last change");
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn later_set_times_outlast_a_read() {
+    async fn deferred_updates_preserve_an_explicit_atime() {
         let f = fixture(&[1000]).await;
         let file = f.file(b"f").await;
         read_shared(&f, file).await;
@@ -322,7 +322,7 @@ mod tests {
         f.fs.set_attributes(&Caller::default(), file, long_ago).await.unwrap();
         assert_eq!(f.fs.set_access_times().await, []);
         assert_eq!(f.fs.attributes(file).await.unwrap().atime, at(1));
-        // A read of the present state counts, even if a read of an earlier state is still remembered.
+        // A read of the current state counts, even if a read of an earlier state is still remembered.
         read_shared(&f, file).await;
         f.chmod(file, 0o600).await;
         read_shared(&f, file).await;
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_gets_no_later_time() {
+    async fn deferred_updates_use_the_read_time() {
         let f = fixture(&[1000]).await;
         let file = f.file(b"f").await;
         let before = f.fs.attributes(file).await.unwrap();

@@ -33,9 +33,9 @@ impl SetTime {
 pub struct SetAttributes {
     /// Permission bits.
     pub mode: Option<u32>,
-    /// Owner.
+    /// User id of the owner.
     pub uid: Option<u32>,
-    /// Group.
+    /// Id of the owning group.
     pub gid: Option<u32>,
     /// Size of a regular file.
     pub size: Option<u64>,
@@ -63,7 +63,7 @@ fn time_of_change(now: Time, set: &SetAttributes, inode: &Inode) -> Time {
     time
 }
 
-/// Decides which parts of a change are permitted. It gets the inode's present attributes while the token is held.
+/// Decides which parts of a change are permitted. It gets the inode's current attributes while the token is held.
 pub type Permit<'a> = &'a (dyn Fn(&Attributes, SetAttributes) -> Result<SetAttributes> + Sync);
 
 impl SetAttributes {
@@ -127,7 +127,7 @@ impl<D: Disk> FileSystem<D> {
         let set = permit(&inode.attributes(), set)?;
         let kind = inode.kind();
         let mut changed = Vec::new();
-        // An empty change counts as a change of the owner to the present one.
+        // An empty change counts as a `chown` to the current owner.
         if set.uid.is_some() || set.gid.is_some() || set.is_empty() && !truncated_program {
             if kind != FileKind::Directory {
                 // A change of owner removes the right to act as the owner.
@@ -177,7 +177,7 @@ mod tests {
         let file = f.file(b"f").await;
         let touch = SetAttributes { atime: Some(SetTime::Now), mtime: Some(SetTime::Now), ..SetAttributes::default() };
         let now = f.fs.now().seconds;
-        // The present times come from this clock, or from clocks that are ahead of it.
+        // The current times come from this clock, or from clocks that are ahead of it.
         for (atime, mtime, ctime) in [(1, 1, 1), (now, now, now + 20), (now, now + 30, now), (now + 40, now + 20, now)] {
             let before = SetAttributes {
                 atime: Some(SetTime::To(at(atime))),
@@ -202,7 +202,7 @@ mod tests {
         f.fs.set_attributes(&Caller::default(), file, ahead).await.unwrap();
         let after = f.fs.set_attributes(&Caller::default(), file, touch).await.unwrap();
         assert!(after.ctime > at(now + 50) && after.ctime < at(now + 60));
-        // A time far ahead was set by a program, so the change gets the present time.
+        // A time far ahead was set by a program, so the change gets the current time.
         let ahead =
             SetAttributes { mtime: Some(SetTime::To(at(now + 7200))), ctime: Some(at(now + 1)), ..SetAttributes::default() };
         f.fs.set_attributes(&Caller::default(), file, ahead).await.unwrap();

@@ -276,7 +276,7 @@ struct Checker {
     rng: Rng,
     /// Number of states after which no crashed state is used for further operations.
     limit: usize,
-    /// Number of incarnations of the node. Each one after the first starts from a crashed state.
+    /// Number of incarnations of the node. Each one after the first starts from a crash state.
     phases: usize,
 }
 
@@ -546,6 +546,6 @@ async fn crashes_never_split_an_exchange() {
                 );
             }
         }
-        assert_eq!(seen.len(), 2, "both outcomes were looked at");
+        assert_eq!(seen.len(), 2, "the test covers both outcomes");
     }
 }

@@ -268,7 +268,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Writes a payload part by part. If the node is cut off before anything is written, `again` decides whether the write
-    /// starts again.
+    /// restarts.
     async fn write_parts(&self, ino: Ino, at: At, payload: &Payload, terms: Terms<'_>, again: Allowed<'_>) -> Written {
         let appends = at == At::End;
         let (mut at, mut done, mut began, mut most) = (at, 0, None, CHUNK);
@@ -288,7 +288,7 @@ impl<D: Disk> FileSystem<D> {
             let offset = match result {
                 Ok(offset) => offset,
                 Err(FsError::NoSpace) if head + len > BS => {
-                    // Write as much as there is room for, down to a single block.
+                    // Write as much as fits, down to a single block.
                     most = blocks_of(head + len) / 2 * BS;
                     continue;
                 }
@@ -751,13 +751,13 @@ async fn put<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, from: u64,
                     Bytes::from(base)
                 }
             };
-            // Until the file's tree says that a reserved block is written, nothing shows its contents.
+            // Until the file's tree says that a reserved block is written, no read returns its contents.
             let class = if was_there { WriteClass::OverwrittenData } else { WriteClass::FreshData };
             write_data(tx, inode, at, block, Content::Data(data), class);
         }
     }
     if !is_changed && to <= size && all.iter().all(|place| place.run.start.mirror != inode.ino.block().mirror) {
-        // The inode shows these blocks already. An order between two mirrors would cost each fsync a second round trip.
+        // The inode already points to these blocks. Ordering writes across two mirrors would cost each fsync a second round trip.
         return Ok(Vec::new());
     }
     let mut after = vec![After::DataOf(object)];
@@ -853,7 +853,7 @@ async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, size: u64
     Ok(vec![After::DataOf(inode.object())])
 }
 
-/// Zeroes what follows the end `size` in its block. Does nothing if this is block `except` or a later one, which the caller
+/// Zeroes the bytes after the end `size` in its block. Does nothing if this is block `except` or a later one, which the caller
 /// writes anyway.
 async fn zero_tail<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, size: u64, except: u64) -> Result<()> {
     let at = size / BS;

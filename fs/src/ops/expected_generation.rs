@@ -4,8 +4,8 @@
 //! so even after another node has removed the inode. The number can then belong to another file. So a caller that names an
 //! inode also notes the generation that it knows (`note`). Whatever the operation then loads is compared with it (`check`).
 //!
-//! Invariant: an operation in a `scope` never reads or changes another generation of an inode than the one that its caller
-//! refers to. Inodes that the operation finds by name are not noted.
+//! Invariant: an operation in a `scope` never reads or changes any generation of an inode but the one that its caller refers to.
+//! Inodes that the operation finds by name are not noted.
 //!
 //! Excludes: what the kernel has cached (`shell::kernel`).
 
@@ -78,7 +78,7 @@ mod tests {
         assert!(matches!(on_behalf_of(old.generation).await, (Err(FsError::Stale), Err(FsError::Stale))));
         let now = on_behalf_of(new.generation).await;
         assert!(matches!(now, (Ok(_), Ok(1))), "{now:?}");
-        // An operation that finds the inode by name accepts its present generation.
+        // An operation that finds the inode by name accepts its current generation.
         let found = scope(async { f.fs.lookup(root, b"new-1").await.map(|a| a.nlink) }).await;
         assert!(found.is_ok(), "{found:?}");
     }

@@ -31,7 +31,7 @@ pub(crate) struct Opens {
 
 /// Maximum number of inodes whose entry blocks are remembered. Beyond it, the oldest ones are flushed and forgotten.
 const NAMES_MAX: usize = 1 << 18;
-/// Number of losses in a row, of the same entry blocks, after which an fsync reports one in any case.
+/// Number of consecutive losses of the same entry blocks after which fsync always reports an error.
 const LOSSES_MAX: usize = 4;
 /// Maximum number of entry blocks that are remembered for one inode.
 const NAME_BLOCKS_MAX: usize = 16;
@@ -173,7 +173,7 @@ impl<D: Disk> FileSystem<D> {
         self.opens.lock().nameless.contains(&ino.0)
     }
 
-    /// Notes that an inode has got its first name.
+    /// Notes that an inode has received its first name.
     pub(super) fn forget_nameless(&self, ino: Ino) {
         self.opens.lock().nameless.remove(&ino.0);
     }
@@ -225,7 +225,7 @@ impl<D: Disk> FileSystem<D> {
         own?;
         let mut entries = entries;
         for _ in 0..LOSSES_MAX {
-            // The loss may concern only names of other inodes. Their fsync reports it, and that of the directory.
+            // The loss may concern only names of other inodes. An fsync of those inodes or of the directory reports it.
             match entries {
                 Err(DiskError::Lost) if self.has_its_names(ino).await? => entries = self.disk.flush(&blocks).await,
                 _ => break,
@@ -304,7 +304,7 @@ mod tests {
             let name = format!("{number:0>100}");
             let file = fs.make(&Caller::default(), fs.root(), name.as_bytes(), NewNode::File, 0o644).await.unwrap().ino;
             made.push((file, fs.name_blocks(file), disk.flushed.lock().len()));
-            assert!(fs.names.lock().order.len() <= 13, "there is an end to what is remembered");
+            assert!(fs.names.lock().order.len() <= 13, "the list of entry blocks is bounded");
         }
         let flushed = disk.flushed.lock();
         for (file, blocks, before) in made {

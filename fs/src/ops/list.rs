@@ -19,7 +19,7 @@ const AGAIN_MAX: u32 = 8;
 pub struct DirEntry {
     /// Inode number.
     pub ino: Ino,
-    /// Name.
+    /// The file name, as raw bytes.
     pub name: Bytes,
     /// Generation of the inode, according to the entry; 0 for `.` and `..`.
     pub generation: u64,

@@ -17,7 +17,7 @@ use sld::{Disk, Mode};
 pub struct StatFs {
     /// Size of a block in bytes.
     pub block_size: u32,
-    /// Number of all blocks.
+    /// Total number of blocks.
     pub blocks: u64,
     /// Number of free blocks.
     pub free: u64,
@@ -135,8 +135,7 @@ impl<D: Disk> FileSystem<D> {
         Ok(Some(names.join(&b'/')))
     }
 
-    /// The path that an inode had last, as far as it is known. Directories on the way can be damaged. An unknown name shows as
-    /// `#` and the inode number.
+    /// The last known path of an inode. Directories along it may be damaged. An unknown name shows as `#` and the inode number.
     pub async fn likely_path_of(&self, ino: Ino) -> Option<Vec<u8>> {
         let mut names = Vec::new();
         let mut at = ino;
@@ -152,7 +151,7 @@ impl<D: Disk> FileSystem<D> {
         Some(names.join(&b'/'))
     }
 
-    /// The directories in which an inode has a name according to the inode itself, with those names that it has kept.
+    /// The directories that an inode's parent records point to, with the names that the inode has kept.
     ///
     /// # Errors
     /// `Stale` if it is gone; those of the disk.

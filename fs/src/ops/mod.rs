@@ -115,17 +115,17 @@ pub struct FileSystem<D: Disk> {
     superblock: Superblock,
     hash: NameHash,
     clock: Clock,
-    /// The last generation that this node gave out. Generations follow the clock.
+    /// The last generation that this node allocated. Generations follow the clock.
     generation: AtomicU64,
     opens: Mutex<Opens>,
     names: Mutex<Names>,
     /// Sequential readers, for read-ahead.
     streams: stream::Streams,
-    /// Programs that visit the entries of a directory, to look ahead for them.
+    /// Programs that visit the entries of a directory, for prefetching.
     walks: walk::Walks,
     /// Replaced files that stay open for a moment.
     lingering: linger::Lingering,
-    /// Reads that do not show in the inodes' access times yet.
+    /// Reads whose access time updates are pending.
     accesses: access::Accesses,
     /// Removed files whose blocks must still be freed.
     removed: reclaim::Removed,
@@ -192,8 +192,8 @@ impl<D: Disk> FileSystem<D> {
         Ok(fs)
     }
 
-    /// Opens a file system of which anything may be damaged, to read the rest. Without the superblock, names can be listed but
-    /// not looked up.
+    /// Opens a file system that may be damaged anywhere, to read the intact parts. Without the superblock, names can be listed
+    /// but not looked up.
     pub async fn open_damaged(disk: D, clock: Clock) -> FileSystem<D> {
         let block = first_block(&disk).unwrap_or(BlockNo::new(MirrorId(0), 0));
         let object = ObjectId::Inode(block.pack());
@@ -228,11 +228,11 @@ impl<D: Disk> FileSystem<D> {
     /// Sets the function to call when an inode has lost its last name. It can be set only once.
     pub fn on_removal(&self, tell: Box<OnRemoval>) {
         if self.on_removal.set(tell).is_err() {
-            tracing::warn!("the receiver of removals was set twice; the first one stays");
+            tracing::warn!("the removal callback was set twice; keeping the first one");
         }
     }
 
-    /// The root directory.
+    /// Inode number of the root directory.
     #[must_use]
     pub fn root(&self) -> Ino {
         Ino(self.superblock.root)
@@ -243,13 +243,13 @@ impl<D: Disk> FileSystem<D> {
         self.whole
     }
 
-    /// The superblock.
+    /// The superblock that this file system was opened with.
     #[must_use]
     pub fn superblock(&self) -> &Superblock {
         &self.superblock
     }
 
-    /// The disk.
+    /// The shared disk that stores this file system.
     #[must_use]
     pub fn disk(&self) -> &D {
         &self.disk

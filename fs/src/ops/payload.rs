@@ -1,4 +1,4 @@
-//! Data on its way: bytes to write, and bytes that were read. Whole blocks travel without being copied.
+//! Data in transit: bytes to write, and bytes that were read. Whole blocks travel without being copied.
 //!
 //! Programs can change pages through mappings. The kernel writes such a page back as a whole, even if a program has changed
 //! only one byte, and the other bytes are as old as the page. So these pages come with their *twins*: what the pages held
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cluster::BLOCK_SIZE;
 use sld::ZEROS;
 
-/// Bytes to write, split at the block boundaries of the file. The split does not fit if the bytes are written at another
+/// Bytes to write, split at the block boundaries of the file. The split does not fit if the bytes are written at a different
 /// offset than planned.
 #[derive(Clone, Debug, Default)]
 pub struct Payload {
@@ -39,7 +39,7 @@ impl Twin {
         Twin { bytes, cut: BLOCK_SIZE, lost: None }
     }
 
-    /// Applies the changes that programs have made in the page `new` to `old`, the present contents of the file.
+    /// Applies the changes that programs have made in the page `new` to `old`, the current contents of the file.
     fn merge(&self, new: &[u8], old: &[u8]) -> Bytes {
         let stored = new.iter().zip(&self.bytes).zip(old).map(|((new, twin), old)| if new == twin { *old } else { *new });
         let mut merged: Vec<u8> = stored.collect();
@@ -81,7 +81,7 @@ impl Payload {
         self.twins.iter().any(Option::is_some)
     }
 
-    /// Merges `len` bytes of this payload, from `at` on, with the present contents `old`. `at` must be a block boundary.
+    /// Merges `len` bytes of this payload, from `at` on, with the current contents `old`. `at` must be a block boundary.
     pub(super) fn merge(&self, at: u64, len: u64, old: &Payload) -> Payload {
         let mut merged = Payload::default();
         while merged.len < len {
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_of_a_payload_are_its_bytes() {
+    fn payload_slices_match_the_original_bytes() {
         let bytes: Vec<u8> = (0..20_000u32).map(|i| (i % 251) as u8).collect();
         for offset in [0, 1, 4095, 4096, 5000] {
             let payload = Payload::new(offset, &bytes);

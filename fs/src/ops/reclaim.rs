@@ -32,19 +32,19 @@ use tokio::time::{Instant, timeout};
 pub(crate) const FREE_MAX: usize = 512;
 /// Number of operations in one turn of a job.
 const TURN_OPERATIONS: usize = 8;
-/// While programs work, a pause of this many times its length follows each turn of a large file.
+/// While programs are active, freeing a large file pauses after each turn for this multiple of the turn's duration.
 const PAUSE_FACTOR: u32 = 3;
-/// Number of waiting jobs from which on a caller that adds one also runs one.
+/// Queue length at which a caller that adds a job must also run one.
 const JOBS_MAX: usize = 1024;
 /// Maximum time that a query of the free space waits for removed files to be freed.
 const MOMENT: Duration = Duration::from_secs(1);
-/// How long an operation that found no space lets removed files be freed before it tries again.
+/// How long an operation that found no space waits for removed files to be freed before it retries.
 const PORTION: Duration = Duration::from_millis(100);
-/// Number of times that an operation starts again after the node was cut off in the middle of it.
+/// Number of times that an operation restarts after the node was cut off in the middle of it.
 const LOST_MAX: u32 = 64;
-/// Interval for checking whether it is known again which inodes other nodes have open.
+/// Polling interval while this node does not know which inodes other nodes have open.
 const UNTIL_KNOWN: Duration = Duration::from_millis(50);
-/// Interval for retrying an operation that found no space while a part of the file system is out of reach.
+/// Interval for retrying an operation that found no space while a part of the file system is unreachable.
 const UNTIL_BACK: Duration = Duration::from_millis(250);
 
 /// Something to free.
@@ -151,7 +151,7 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
-    /// Like `free_removed`, but leaves most of the time to programs that work meanwhile.
+    /// Like `free_removed`, but leaves most of the time to active programs.
     pub async fn free_gently(&self) {
         loop {
             let (began, operations) = (Instant::now(), self.removed.operations.load(Ordering::Relaxed));
@@ -231,12 +231,12 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
-    /// Frees what a truncation has left beyond the end of a file, now or in the background.
+    /// Frees the blocks that a truncation has left beyond the end of a file, now or in the background.
     pub(crate) async fn free_tail(&self, ino: Ino) {
         self.do_later(Job::Tail(ino)).await;
     }
 
-    /// Continues a truncation that is unfinished, because a daemon ended meanwhile.
+    /// Resumes a truncation that a daemon left unfinished when it stopped.
     pub(crate) fn found_tail(&self, ino: Ino) {
         let mut jobs = self.removed.jobs.lock();
         if self.removed.wanted.load(Ordering::Relaxed) && !jobs.contains(&Job::Tail(ino)) {
@@ -246,8 +246,8 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Runs an operation, and runs it again if the node was cut off before the commit: nothing is lost then. If there is no
-    /// space, it frees removed files and retries, and then does the same with files that a rename has replaced. If only a
-    /// part of the file system that is out of reach can have space, it waits for that part.
+    /// space, it frees removed files and retries, and then does the same with files that a rename has replaced. If only an
+    /// unreachable part of the file system can have space, it waits for that part.
     pub(crate) async fn again<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -267,7 +267,7 @@ impl<D: Disk> FileSystem<D> {
                 Err(FsError::Disk(DiskError::Lost)) if lost < LOST_MAX && allowed() => lost += 1,
                 // The attempt has released its tokens, so others can remove something meanwhile.
                 Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,
-                // A large file is freed in portions, and the first one may be enough.
+                // A large file is freed in batches, and the first one may be enough.
                 Err(FsError::NoSpace) if timeout(PORTION, self.free_removed()).await.unwrap_or(true) => {}
                 Err(FsError::NoSpace) if replaced && self.lingers() => {
                     replaced = false;
@@ -287,7 +287,7 @@ impl<D: Disk> FileSystem<D> {
         Ok(self.patiently(|| self.try_reclaim(ino, usize::MAX)).await? == Some(true))
     }
 
-    /// Runs a job, and runs it again if the node was cut off, or a part of the file system is out of reach.
+    /// Runs a job, and runs it again if the node was cut off, or a part of the file system is unreachable.
     async fn patiently<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,

@@ -45,7 +45,7 @@ async fn damaged_files_can_be_replaced() {
     fill(&f, good, 2).await;
     assert_eq!(f.fs.lookup_damaged(root, b"good").await, Ok(None));
     let free = f.disk_free().await;
-    // A damaged file cannot be moved or exchanged, is not taken for a directory, and is not silently replaced by a new file.
+    // A damaged file cannot be moved or exchanged, is not mistaken for a directory, and is not silently replaced by a new file.
     assert!(rename(&f, b"a", b"x", RenameFlags::Replace).await.unwrap_err().is_damage());
     assert!(rename(&f, b"good", b"a", RenameFlags::Exchange).await.unwrap_err().is_damage());
     assert_eq!(rename(&f, b"good", b"a", RenameFlags::NoReplace).await, Err(FsError::Exists));
@@ -63,7 +63,7 @@ async fn damaged_files_can_be_replaced() {
     f.file(b"new").await;
     rename(&f, b"new", b"c", RenameFlags::Whiteout).await.unwrap();
     assert_eq!(f.fs.lookup(root, b"c").await.unwrap().size, 0);
-    assert_eq!(f.disk_free().await, free - 2, "nothing of what is damaged was freed; a file and a whiteout were made");
+    assert_eq!(f.disk_free().await, free - 2, "damaged inodes keep their blocks; a file and a whiteout are new");
     let data = f.fs.read(good, 0, 2 * BLOCK_SIZE as u32).await.unwrap().contiguous().to_vec();
     assert!(data.iter().all(|byte| *byte == 7));
 }
@@ -101,7 +101,7 @@ async fn damaged_files_can_be_removed() {
             f.unlink(b"f").await;
         }
         assert_eq!(f.fs.lookup(root, b"f").await, Err(FsError::NotFound));
-        assert_eq!(f.disk_free().await, free, "what it owns is not known");
+        assert_eq!(f.disk_free().await, free, "the file's blocks are unknown");
         assert_eq!(f.fs.attributes(ino).await.unwrap().nlink, 0);
     }
 }
@@ -134,7 +134,7 @@ async fn unlink_returns_before_large_files_are_freed() {
 }
 
 #[tokio::test]
-async fn writers_wait_for_removed_files_space() {
+async fn writers_wait_for_reclaimed_space() {
     let f = fixture(&[6000]).await;
     f.fs.free_in_background();
     let ino = f.file(b"f").await;
@@ -150,7 +150,7 @@ async fn writers_wait_for_removed_files_space() {
 }
 
 #[tokio::test]
-async fn reservations_beyond_free_space_take_nothing() {
+async fn oversized_reservations_allocate_nothing() {
     let f = fixture(&[40_000]).await;
     f.fs.free_in_background();
     let size = 30_000 * BLOCK_SIZE as u64;
@@ -186,7 +186,7 @@ async fn others_finish_a_killed_callers_removal() {
 }
 
 #[tokio::test]
-async fn cut_off_operations_without_commits_restart() {
+async fn uncommitted_operations_restart_after_disconnection() {
     let f = fixture(&[4000]).await;
     let (fs, root) = (&f.fs, f.fs.root());
     let times = 3;
@@ -272,7 +272,7 @@ async fn chown_to_the_same_owner_updates_ctime() {
 }
 
 #[tokio::test]
-async fn cut_off_reads_are_repeated() {
+async fn reads_retry_after_disconnection() {
     let f = fixture(&[4000]).await;
     let file = f.file(b"f").await;
     f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false).await.unwrap();

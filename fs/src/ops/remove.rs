@@ -61,7 +61,7 @@ impl<D: Disk> FileSystem<D> {
                     (is_directory, _) => is_directory,
                 },
                 (None, None) => return Err(FsError::NotFound),
-                // Damaged candidates are never directories. What they own is left to fsck.
+                // Damaged candidates are never directories. Their blocks are left to fsck.
                 (None, Some(_)) => false,
             };
             match (is_directory, directory) {

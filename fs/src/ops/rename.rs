@@ -45,7 +45,7 @@ impl RenameFlags {
     }
 }
 
-/// Maximum number of directories above another one. More mean a cycle.
+/// Maximum directory depth. A deeper path indicates a cycle.
 const DEPTH_MAX: usize = 1 << 16;
 
 /// The token for moving directories.

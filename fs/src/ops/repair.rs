@@ -1,4 +1,4 @@
-//! Repairs directories of which every copy of some block is damaged.
+//! Repairs directories that have a block with no intact copy.
 //!
 //! The names in such a block are lost, and programs can neither use nor replace them. But most inodes remember their names. So the
 //! repair first collects all missing names, then replaces the damaged blocks by empty ones, and then gives each inode its entry
@@ -31,13 +31,13 @@ const COUNTER_MARGIN: u64 = 1 << 32;
 pub struct LostNames(Vec<(Parent, Ino, Bytes)>);
 
 impl LostNames {
-    /// Their number.
+    /// Number of lost names.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Whether the list of lost names is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -124,7 +124,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Replaces the damaged blocks of a directory by empty ones. Their names are missing until `restore_names`. Returns the
-    /// number of blocks. `is_whole` says whether all copies have been there all the time; a missing one may be good.
+    /// number of blocks. `is_whole` says whether all copies have been available throughout; a missing one may be good.
     ///
     /// # Errors
     /// `Again` if a copy is missing; `NoSpace`; those of the disk; `Corrupt` if the inode itself is damaged.
@@ -166,8 +166,8 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
-    /// Gives inodes their entries in mended directories back. Returns the number of names. Names that were taken meanwhile stay
-    /// with their new inodes; the collector finds the others.
+    /// Restores the lost entries of mended directories. Returns the number of names. Names that were taken meanwhile stay with
+    /// their new inodes; the collector finds the others.
     ///
     /// # Errors
     /// Those of the disk if it stops working altogether. Then a second repair continues.
@@ -181,7 +181,7 @@ impl<D: Disk> FileSystem<D> {
                 Err(error) => tracing::warn!(%ino, %error, "cannot restore a name"),
             }
         }
-        // The flag may go only once the names are safe.
+        // Clear the flag only after the names are durable.
         self.disk().flush_quietly(&[FlushTarget::All]).await?;
         for dir in dirs {
             let mut work = self.begin(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;

@@ -68,7 +68,7 @@ impl Damaged {
 }
 
 #[tokio::test]
-async fn names_return_to_a_damaged_directory() {
+async fn repair_restores_names_in_damaged_directories() {
     for every in [1, 2, 7, 1000] {
         let d = prepare().await;
         // The last blocks are the highest nodes.
@@ -82,11 +82,11 @@ async fn names_return_to_a_damaged_directory() {
 }
 
 #[tokio::test]
-async fn interrupted_repairs_continue() {
+async fn interrupted_repairs_resume() {
     let d = prepare().await;
     d.blocks.iter().for_each(|block| d.fs.disk().damage(*block));
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();
-    // The collector must not take the inodes for lost ones.
+    // The collector must not treat the inodes as lost.
     d.fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
     assert_eq!(d.fs.lookup(d.fs.root(), crate::ops::LOST_AND_FOUND).await, Err(FsError::NotFound));
     let found = d.issues().await;
@@ -96,7 +96,7 @@ async fn interrupted_repairs_continue() {
 }
 
 #[tokio::test]
-async fn names_in_unreachable_leaves_return() {
+async fn repair_restores_names_from_unreachable_leaves() {
     let d = prepare().await;
     // Earlier versions of Pulsar wrote inodes without names.
     for ino in d.names.values() {
@@ -112,7 +112,7 @@ async fn names_in_unreachable_leaves_return() {
 }
 
 #[tokio::test]
-async fn repairs_replace_no_name_given_since() {
+async fn repair_preserves_newly_created_names() {
     let d = prepare().await;
     d.blocks.iter().for_each(|block| d.fs.disk().damage(*block));
     let dirs = BTreeSet::from([d.dir]);
@@ -124,7 +124,7 @@ async fn repairs_replace_no_name_given_since() {
     let found = d.fs.lookup(d.dir, &name(5)).await.unwrap();
     assert_eq!((found.ino, found.kind), (new.ino, FileKind::Directory));
     assert_eq!(d.fs.lookup(d.dir, &name(6)).await.unwrap().ino, d.names[&name(6)]);
-    // The collector brings the other file to `lost+found`.
+    // The collector moves the other file to `lost+found`.
     d.fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
     let home = d.fs.lookup(d.fs.root(), crate::ops::LOST_AND_FOUND).await.unwrap().ino;
     assert_eq!(d.fs.lookup(home, &name(5)).await.unwrap().ino, d.names[&name(5)]);

@@ -1,8 +1,8 @@
 //! `lost+found`: new names for inodes that have lost their own.
 //!
-//! An inode can have parent records without matching entries. A crash can cause this, but so can a directory block that
-//! came back in an older version. Later nothing distinguishes the two cases, and the second can concern years of work. So
-//! an inode with a record is never freed, but gets a new name.
+//! An inode can have parent records without matching entries. A crash can cause this, but so can a directory block that came back
+//! in an older version. Later nothing distinguishes the two cases, and the second can affect years of work. So an inode with a
+//! record is never freed, but gets a new name.
 //!
 //! Excludes: finding such inodes (`gc`, `check`).
 

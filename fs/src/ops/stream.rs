@@ -9,7 +9,7 @@ const FILES_MAX: usize = 1024;
 /// Initial and maximum distance of the read-ahead, in bytes.
 const AHEAD_MIN: u64 = 512 * 1024;
 const AHEAD_MAX: u64 = 8 * 1024 * 1024;
-/// Maximum disorder of the requests in one stream, in bytes. The kernel sends them out of order.
+/// Maximum reordering distance within one stream, in bytes. The kernel sends them out of order.
 const DISORDER: u64 = 2 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug)]

@@ -502,7 +502,7 @@ async fn new_files_inherit_the_default_acl() {
     assert_eq!(dir.mode & 0o777, 0o700, "without a default list the umask counts");
     let default = acl(7, 7, 5, 7, 4);
     fs.set_xattr(dir.ino, DEFAULT, &default, Any).await.unwrap();
-    assert_eq!(fs.attributes(dir.ino).await.unwrap().mode & 0o777, 0o700, "a default list is not about the directory");
+    assert_eq!(fs.attributes(dir.ino).await.unwrap().mode & 0o777, 0o700, "a default list does not affect its directory");
     let file = fs.make(&caller, dir.ino, b"file", NewNode::File, 0o666).await.unwrap();
     assert_eq!(file.mode & 0o777, 0o664);
     assert_eq!(fs.get_xattr(file.ino, ACCESS).await.unwrap(), acl(6, 7, 5, 6, 4));
@@ -546,7 +546,7 @@ async fn a_whiteout_inherits_the_default_acl() {
         fs.unlink(&ROOT, fs.root(), name).await.unwrap();
     }
     fs.rmdir(&ROOT, fs.root(), b"dir").await.unwrap();
-    assert_eq!(fs.stat_fs().await.unwrap().free, free, "what it had for its list is free again");
+    assert_eq!(fs.stat_fs().await.unwrap().free, free, "the blocks of its list are free again");
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
-//! Detects programs that visit or remove the entries of a directory one after the other. If other nodes have made the entries, each
-//! one costs a few messages. So this node then also asks for entries that the program will probably want.
+//! Detects programs that visit or remove the entries of a directory one after the other. If other nodes have created the entries,
+//! each one costs a few messages. So this node prefetches entries that the program will probably want.
 //!
-//! No operation waits for what is fetched ahead.
+//! No operation waits for a prefetch.
 //!
 //! Excludes: listing (`list`), the data of files (`stream`).
 
@@ -21,7 +21,7 @@ const STEPS: u64 = 4;
 const PART: u64 = 16;
 /// A pause after which a walk is over, in nanoseconds.
 const PAUSE: u64 = 1_000_000_000;
-/// Number of entries to ask for.
+/// Number of entries to prefetch.
 const AHEAD: usize = 64;
 /// Rough number of names in a block of a directory.
 const NAMES_PER_BLOCK: u64 = 32;
@@ -34,7 +34,7 @@ struct Walk {
     removals: u64,
     /// Hash of the name that was removed last.
     removed: u64,
-    /// Hash of the last name for which this node has asked ahead.
+    /// Hash of the last name that this node has prefetched.
     asked: u64,
 }
 
@@ -103,7 +103,7 @@ impl<D: Disk> Work<'_, D> {
     /// among them, so it leaves these out.
     async fn following(&self, dir: &Inode, hash: u64) -> Vec<(u64, Entry)> {
         let listing = directory::list(self.tx.source(), dir, hash | u64::from(SLOT_MAX), AHEAD);
-        // Blocks that are not in memory are on their way then, and serve a later call. Later operations report their errors.
+        // Blocks that are not in memory keep loading, and serve a later call. Later operations report their errors.
         let listed = tokio::select! {
             biased;
             listed = listing => listed.unwrap_or_default(),
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_walks_look_ahead() {
+    fn only_directory_walks_trigger_prefetch() {
         let walks = Walks::default();
         let visits = |dir, names| (0..8).map(|step| walks.visits(Ino(dir), names, PAUSE + step)).filter(|is| *is).count();
         assert_eq!((visits(1, 30), visits(2, 100), visits(3, 1_000_000)), (5, 3, 0));

@@ -1,4 +1,4 @@
-//! `Work`: what an operation holds and has read (tokens, inodes, its transaction), and how it judges names.
+//! `Work`: the state of an operation (tokens, inodes, its transaction), and how it judges names.
 
 use super::time::next_timestamp;
 use super::{FileSystem, load};
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// Number of attempts after which an operation lets others run before it tries again.
 const ATTEMPTS_BEFORE_YIELD: u32 = 4;
-/// Number of attempts after which an operation forgets the extra tokens, and starts again with those that it needs in any case.
+/// Number of attempts after which an operation forgets the extra tokens, and restarts with those that it needs in any case.
 const ATTEMPTS_BEFORE_RESET: u32 = 16;
 /// Number of attempts after which an operation gives up.
 const ATTEMPTS_MAX: u32 = 10_000;
@@ -335,8 +335,8 @@ impl<'a, D: Disk> Work<'a, D> {
         directory::put(&mut self.tx, inode, hash, bucket, counter, after).await
     }
 
-    /// Edges for a new entry in a directory: it comes after the entry blocks of the directory's own name. This extends rule
-    /// 9 to what is below a name. Otherwise a crash could keep the file but not the directory in which it was created.
+    /// Edges for a new entry in a directory: it comes after the entry blocks of the directory's own name. This extends rule 9 to
+    /// the subtree below a name. Otherwise a crash could keep the file but not the directory in which it was created.
     pub(crate) fn name_of_dir(&self, dir: Ino) -> impl Iterator<Item = After> + use<D> {
         self.fs.name_blocks(dir).into_iter().filter(move |block| *block != dir.block()).map(After::Block)
     }

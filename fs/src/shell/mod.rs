@@ -1,4 +1,4 @@
-//! The shell: everything that touches the operating system. It serves mounts; what their requests do is in `ops`.
+//! The shell: everything that touches the operating system. It serves mounts; `ops` implements their requests.
 
 mod caller;
 mod kernel;

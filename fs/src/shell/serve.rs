@@ -32,7 +32,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-/// The most threads that take requests from the kernel. Each has its own descriptor and buffer.
+/// Maximum number of threads that take requests from the kernel. Each has its own descriptor and buffer.
 const THREADS_MAX: usize = 8;
 /// How often `tend` does its work.
 const TEND: Duration = Duration::from_millis(500);
@@ -72,7 +72,7 @@ impl Default for ServeOptions {
     }
 }
 
-/// Called with the files whose written-behind data was lost. Must return at once.
+/// Called with the files whose write-behind data was lost. Must return at once.
 pub type OnLoss = dyn Fn(Vec<Ino>) + Send + Sync;
 
 /// All mounts of one file system on this node.
@@ -97,10 +97,10 @@ impl<D: Disk> Server<D> {
         Server { fs, mounts }
     }
 
-    /// Sets what is called when data was lost. The programs that wrote the data get `EIO` as well. Once per server.
+    /// Sets the callback for lost data. The programs that wrote the data get `EIO` as well. Call this once per server.
     pub fn on_loss(&self, report: Box<OnLoss>) {
         if self.mounts.losses.set(report).is_err() {
-            tracing::warn!("the receiver of loss reports was set twice; the first one stays");
+            tracing::warn!("the loss callback was set twice; keeping the first one");
         }
     }
 
@@ -188,7 +188,7 @@ impl<D: Disk> Server<D> {
                 state.send_replace(State::Ready);
                 if let Some(directory) = directory {
                     let device = device.clone();
-                    // In a thread beside the session, because it looks at the mount.
+                    // This runs in a separate thread, because it accesses the mount.
                     std::thread::Builder::new().name("pulsar-tune".to_owned()).spawn(move || {
                         let Some(found) = mount::device(&directory) else { return };
                         cx.invalidator.found(found);
@@ -228,7 +228,7 @@ async fn tend<D: Disk>(fs: Weak<FileSystem<D>>, mounts: Weak<Mounts>, mut stop: 
         let Some(fs) = fs.upgrade() else { return };
         fs.let_go(stopped).await;
         if stopped {
-            // The collector finds what is not freed before the disk stops.
+            // The collector finds any blocks that are still allocated when the disk stops.
             fs.free_removed().await;
             return;
         }
@@ -357,14 +357,14 @@ pub(super) trait Peer: Send + Sync {
     fn revoked(&self, ino: u64, keep: Option<Mode>) -> Duration;
     /// Attributes of an inode changed on this node, and no reply carries them.
     fn changed(&self, ino: u64);
-    /// Written-behind data of an inode is lost.
+    /// Write-behind data of an inode is lost.
     fn lost(&self, ino: u64);
     /// An inode has lost its last name.
     fn removed(&self, attributes: &Attributes);
     /// An inode has a new owner, group or special mode bits. Refreshes the kernel's attributes if it may check permissions
     /// against them.
     fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
-    /// All tokens are lost, and the node's lease has run out before.
+    /// All tokens are lost, and the node's lease has already expired.
     fn reset(&self);
     /// From now on other mounts may change things without moving a token. Returns how long the kernel may still use what it has
     /// cached.
@@ -536,7 +536,7 @@ impl Upcalls for Mounts {
     }
 
     fn reset(&self) {
-        // Locks go first, before an operation under way can get a token again.
+        // Locks go first, before an operation in flight can get a token again.
         let locks = self.locks.lock().upgrade();
         if let Some(locks) = locks {
             locks.lose();

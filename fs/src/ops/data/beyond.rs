@@ -2,8 +2,8 @@
 //! append wrote them, and a crash came before the new size was durable.
 //!
 //! Invariants:
-//! - When the file grows, their old contents do not show. Those that a truncation left are removed. The others are made to read
-//!   as zeros (`hide`).
+//! - When the file grows, their old contents stay invisible. Those that a truncation left are removed. The others are made to
+//!   read as zeros (`hide`).
 //! - A write removes only those that it grows over, if the inode itself has the whole tree (`make_way`). So a program that
 //!   overwrites a large file need not wait until the truncation is complete.
 //!
@@ -20,7 +20,7 @@ use sld::{After, Disk, Mode};
 /// Maximum number of runs that one operation makes read as zeros.
 const RUNS_MAX: usize = 256;
 
-/// Whether a file that must grow has data beyond its end that must not show. Only blocks before `to` count: the current
+/// Whether a file that must grow has data beyond its end that must stay invisible. Only blocks before `to` count: the current
 /// change writes later ones, or leaves them beyond the end.
 pub(super) async fn is_in_the_way<D: Disk>(source: Source<'_, D>, inode: &Inode, to: u64) -> Result<bool> {
     if inode.flags & RESIDUE != 0 {
@@ -48,7 +48,7 @@ fn can_stay(inode: &Inode) -> bool {
     inode.flags & RESIDUE != 0 && inode.root().is_ok_and(|root| root.level() == 0)
 }
 
-/// Up to which byte old data must make way for a write of `offset..end` beyond the end of the file; `None` if nothing is in the way.
+/// The offset up to which a write of `offset..end` beyond the end of the file must clear old data; `None` if there is none.
 pub(super) async fn in_the_way_of_write<D: Disk>(
     source: Source<'_, D>,
     inode: &Inode,
@@ -63,8 +63,9 @@ pub(super) async fn in_the_way_of_write<D: Disk>(
 }
 
 impl<D: Disk> FileSystem<D> {
-    /// Removes some blocks in `from..to` from a file, writes its inode and frees the blocks. The caller can have changed the inode
-    /// in memory. Returns whether no block is left in the range. If some are left beyond the end, the inode gets the flag `RESIDUE`.
+    /// Removes some blocks in `from..to` from a file, writes its inode and frees the blocks. The caller may have changed the
+    /// inode in memory. Returns whether no block is left in the range. If some are left beyond the end, the inode gets the flag
+    /// `RESIDUE`.
     pub(super) async fn cut(&self, tx: &mut Transaction<'_, D>, inode: &mut Inode, from: u64, to: u64) -> Result<bool> {
         let beyond = from >= blocks_of(inode.size);
         let mut after = Vec::new();
@@ -113,7 +114,7 @@ impl<D: Disk> FileSystem<D> {
         Ok(false)
     }
 
-    /// Prepares a file for a write up to the byte `end`, so that nothing beyond its present end will show.
+    /// Prepares a file for a write up to the byte `end`, so that nothing beyond its current end becomes visible.
     pub(super) async fn make_way(&self, ino: Ino, end: u64) -> Result<()> {
         loop {
             self.disk().admit().await?;
@@ -133,7 +134,7 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
-    /// Prepares a file to grow up to the byte `end`, so that nothing beyond its present end will show.
+    /// Prepares a file to grow up to the byte `end`, so that nothing beyond its current end becomes visible.
     pub(super) async fn hide(&self, ino: Ino, end: u64) -> Result<()> {
         self.trim(ino, usize::MAX).await?;
         let mut from = 0;

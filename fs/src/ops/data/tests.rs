@@ -59,7 +59,7 @@ impl Model {
             }
             5 => {
                 let bytes = random.bytes(len);
-                // Split the payload for another offset than the one it goes to, as the kernel does if its file size is stale.
+                // Split the payload for the wrong offset, as the kernel does if its file size is stale.
                 let place = fs.write(self.ino, At::End, Payload::new(at, &bytes), false).await.unwrap();
                 assert_eq!(place, size);
                 self.put(size as usize, &bytes);
@@ -265,7 +265,7 @@ fn a_full_disk_keeps_accepted_writes() {
         let free = f.disk_free().await;
         assert_eq!(free, 0, "all that fits is written");
         assert!(f.fs.write(ino, At::End, Payload::new(0, &[3; 65_536]), false).await.is_err());
-        assert_eq!(f.disk_free().await, free, "what was allocated in vain is given back");
+        assert_eq!(f.disk_free().await, free, "the write releases unused blocks");
         f.fs.truncate(ino, 0).await.unwrap();
         f.fs.write(ino, At::End, Payload::new(0, &[4; 65_536]), false).await.unwrap();
     });
@@ -305,7 +305,7 @@ fn truncation_frees_reserved_space() {
 }
 
 #[test]
-fn truncation_leaves_the_work_to_others() {
+fn truncation_frees_blocks_in_the_background() {
     run(async {
         let f = fixture(&[6000]).await;
         let free = f.disk_free().await;
@@ -323,7 +323,7 @@ fn truncation_leaves_the_work_to_others() {
             // The second write leaves a hole, and reaches into a part that was not freed either.
             write(0, 8, 100).await.unwrap();
             write(700, 9, 1).await.unwrap();
-            assert_eq!(residue().await, RESIDUE, "the writes have freed only what was in their way");
+            assert_eq!(residue().await, RESIDUE, "the writes freed only the blocks in their way");
             if round == 1 {
                 f.fs.truncate(ino, 2000 * BS).await.unwrap();
                 assert_eq!(residue().await, 0);
@@ -589,7 +589,7 @@ async fn opening_resumes_an_interrupted_truncation() {
     let ino = f.file(b"a").await;
     f.fs.write(ino, At::Offset(0), Payload::new(0, &vec![7; 2000 * BLOCK_SIZE]), false).await.unwrap();
     f.fs.truncate(ino, 0).await.unwrap();
-    // The daemon ends before it has freed the blocks.
+    // The daemon exits before it has freed the blocks.
     let f = f.reopen(&[6000], f.disk.image()).await;
     f.fs.free_in_background();
     assert!(!f.fs.free_removed().await && f.disk_free().await < free - 1000);

@@ -1,4 +1,4 @@
-//! Reports lost written-behind data to programs that call `syncfs`.
+//! Reports lost write-behind data to programs that call `syncfs`.
 //!
 //! Linux reports an error once to each descriptor that was open when it happened. A request does not name its descriptor, but its
 //! thread leads to the process. So each process that ran at the time of the loss gets one report. The first process that calls
@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - Only the newest loss is remembered: it concerns every process that an earlier one does.
-//! - The list of processes that got a report is hardly longer than that of running processes.
+//! - The list of processes that got a report is barely longer than that of running processes.
 //!
 //! Excludes: what `fsync` and `close` report (`handles`).
 
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// The unit of start times in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
-/// The list of processes may always grow to this length before ended ones are removed.
+/// The list of processes may always grow to this length before exited ones are removed.
 const FEW: usize = 64;
 
 /// A process. The default stands for all processes that cannot be seen from here (in another process namespace).
@@ -55,7 +55,7 @@ struct Loss {
     /// In ticks since the machine booted.
     at: u128,
     reported: BTreeSet<Process>,
-    /// Ended processes are removed from `sent` when it is longer than this.
+    /// Exited processes are removed from `sent` when it is longer than this.
     many: usize,
 }
 
@@ -81,7 +81,7 @@ impl Loss {
 pub(crate) struct Reports(Mutex<Option<Loss>>);
 
 impl Reports {
-    /// Written-behind data was lost just now.
+    /// Records a loss of write-behind data.
     pub(crate) fn lose(&self) {
         let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
         *self.0.lock() = Some(Loss::new(now.as_nanos() / TICK.as_nanos()));
@@ -108,14 +108,14 @@ mod tests {
         let mut loss = Loss::new(200);
         let mut owes = |process| loss.owes(process, |_| true);
         assert_eq!([early, early, late, other, other].map(&mut owes), [true, false, false, true, false]);
-        assert!(owes(Process::default()) && !owes(Process::default()), "who cannot be seen may have run");
+        assert!(owes(Process::default()) && !owes(Process::default()), "a hidden process may have been running");
         let mut loss = Loss::new(200);
         let mut owes = |process| loss.owes(process, |_| true);
         assert_eq!([late, late, early].map(&mut owes), [true, false, true], "the first to ask always gets a report");
     }
 
     #[test]
-    fn ended_processes_are_forgotten() {
+    fn exited_processes_are_forgotten() {
         let mut loss = Loss::new(0);
         let process = |id| Process { id, started: 0 };
         for id in 1..10_000 {
@@ -135,6 +135,6 @@ mod tests {
         assert!(me.is_there() && thread == Some(me) && !Process { started: me.started + 1, ..me }.is_there());
         let reports = Reports::default();
         reports.lose();
-        assert!(reports.0.lock().as_ref().is_some_and(|loss| loss.at >= me.started), "both count the same time");
+        assert!(reports.0.lock().as_ref().is_some_and(|loss| loss.at >= me.started), "both use the same clock");
     }
 }

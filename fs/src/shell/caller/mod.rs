@@ -1,4 +1,4 @@
-//! Finds out about the programs that make requests.
+//! Inspects the programs that make requests.
 //!
 //! The kernel says little about the purpose of a request, and the FUSE library passes on neither the kind of a lock nor
 //! INTERRUPT. [`Thread`] reads the missing facts from `/proc`.
@@ -10,6 +10,6 @@ mod syscall;
 
 pub(super) use syscall::LockCall;
 
-/// A thread that waits for a reply, by its number; 0 stands for none. Nothing is known of threads in other process namespaces.
+/// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads in other process namespaces.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Thread(pub(super) u32);

@@ -1,8 +1,8 @@
 //! Checks again, just before a change, whether the caller may make it.
 //!
 //! The kernel checks permissions before it sends a request, but against the owner and mode that it has cached. Another node may
-//! have changed the file's owner since, and the kernel does not ask again for a descriptor that is already open. So what only
-//! an owner may do is checked here once more, against the inode itself.
+//! have changed the file's owner since, and the kernel does not ask again for a descriptor that is already open. So this module
+//! checks owner-only operations again, against the inode itself.
 //!
 //! Excludes: reading, writing and looking up, for which a descriptor or a path is enough.
 
@@ -116,7 +116,7 @@ mod tests {
         for (who, right) in [(owner, true), (other, false), (root, true)] {
             assert_eq!(ask(who, mode(0o4755)).is_ok(), right);
             assert_eq!(change(&who, true, &file, SetAttributes::default()).is_ok(), right, "times");
-            assert!(ask(who, SetAttributes::default()).is_ok(), "the time of now is a matter of who may write");
+            assert!(ask(who, SetAttributes::default()).is_ok(), "any writer may set the current time");
             assert_eq!(change_list(&who, &file).is_ok(), right);
         }
         let owned = |uid, gid| SetAttributes { uid, gid, ..SetAttributes::default() };

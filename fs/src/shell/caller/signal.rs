@@ -1,7 +1,7 @@
 //! Reads from `/proc` the signals of threads that wait for a reply, and the groups and capabilities of callers.
 //!
-//! The kernel's own message about a signal (INTERRUPT) does not reach us, and a killed process cannot end before it gets a reply.
-//! So while a request waits, the thread that made it is polled.
+//! The kernel's own message about a signal (INTERRUPT) does not reach us, and a killed process cannot exit before it gets a
+//! reply. So while a request waits, the daemon polls the calling thread.
 //!
 //! Excludes: threads that cannot be seen from here (another process namespace). They wait for the reply.
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// How often a thread that waits for a lock is polled.
 const LOCK_POLL: Duration = Duration::from_millis(50);
-/// How often a thread that waits for anything else is polled, the first time after this delay: hardly any wait is that long.
+/// Polling interval, and initial delay, for a thread in any other wait. Few waits last that long.
 const POLL: Duration = Duration::from_millis(500);
 
 /// Signals of a thread, from `/proc/TID/status`.

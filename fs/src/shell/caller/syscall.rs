@@ -5,7 +5,7 @@
 //!   library does not pass that on.
 //! - A file's size is set by a program, or by the kernel after an asynchronous write has failed. The kernel then sets the size
 //!   that it has cached, which is wrong if other nodes have written.
-//! - Names are looked up, attributes are requested and everything is flushed by several calls.
+//! - Several different calls can cause a look-up, a request for attributes or a full flush.
 //!
 //! Once a request has been taken from the kernel, its thread stays in the system call until the reply, whatever signals it gets.
 //! `/proc/TID/syscall` shows which call that is. (If the request is asynchronous, its thread may look as if it ran forever. That
@@ -28,7 +28,7 @@ pub(crate) enum LockCall {
     OpenFile,
 }
 
-/// The place of a thread, from `/proc/TID/syscall`.
+/// Where a thread is executing, from `/proc/TID/syscall`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
     /// The thread is running: it has not gone to sleep in its call yet.
@@ -37,7 +37,7 @@ enum Place {
     Kernel,
     /// In the call with this number, with this second argument.
     Call(i64, u64),
-    /// In no call.
+    /// The thread is not in a system call.
     Nowhere,
 }
 
@@ -47,7 +47,7 @@ const FLOCK_32: i64 = 143;
 const FCNTL_32: [i64; 2] = [55, 221];
 /// `F_SETLK64` and `F_SETLKW64` of 32-bit processes.
 const SETLK_32: [u64; 2] = [13, 14];
-/// How often the daemon checks whether a thread sleeps, once a millisecond. `SURELY`: it can only be waiting for this reply.
+/// How many times the daemon checks whether a thread sleeps, once a millisecond. `SURELY`: it can only be waiting for this reply.
 /// `PERHAPS`: the request may be asynchronous, and the thread may continue without a reply. `SHORTLY`: the reply should not be
 /// delayed for long.
 const SURELY: u32 = 10_000;
@@ -59,7 +59,7 @@ const X32: i64 = 0x4000_0000;
 /// The numbers of `write`, `writev`, `pwrite64`, `sendfile`, `sendfile64`, `splice`, `pwritev`, `pwritev2` and `copy_file_range`
 /// for 32-bit processes.
 const WRITE_32: [i64; 13] = [4, 146, 181, 187, 239, 313, 334, 340, 362, 377, 379, 391, 393];
-/// Calls that only x86-64 has, and those that rename for its 32-bit processes.
+/// Calls that only x86-64 has, and the rename calls of its 32-bit processes.
 #[cfg(target_arch = "x86_64")]
 const RENAME: [i64; 4] = [libc::SYS_rename, 38, 302, 353];
 #[cfg(target_arch = "x86_64")]
@@ -88,7 +88,7 @@ impl Place {
         }
     }
 
-    /// Where a thread is that waits for a reply; `None` if the thread cannot be seen.
+    /// Finds where a thread waits for its reply; `None` if the thread cannot be seen.
     async fn of(thread: u32, looks: u32) -> Option<Place> {
         if thread == 0 {
             return None;
@@ -96,7 +96,7 @@ impl Place {
         let path = format!("/proc/{thread}/syscall");
         for _ in 0..looks {
             match Place::parse(&std::fs::read_to_string(&path).ok()?) {
-                // The thread only has to give up its processor.
+                // The thread is about to sleep.
                 Place::Running => tokio::time::sleep(Duration::from_millis(1)).await,
                 place => return Some(place),
             }
@@ -133,7 +133,7 @@ impl Place {
         }
     }
 
-    /// Whether a program writes here, and waits for the result.
+    /// Whether this call writes and waits for the result.
     fn writes(self) -> bool {
         let Place::Call(call, _) = self else { return false };
         let calls = [libc::SYS_write, libc::SYS_pwrite64, libc::SYS_writev, libc::SYS_pwritev, libc::SYS_pwritev2];
@@ -141,25 +141,24 @@ impl Place {
         calls.contains(&call) || copies.contains(&call) || WRITE_32.contains(&call)
     }
 
-    /// Whether a program renames something here.
+    /// Whether this call is a rename.
     fn renames(self) -> bool {
         let Place::Call(call, _) = self else { return false };
         [libc::SYS_renameat, libc::SYS_renameat2].contains(&call) || RENAME.contains(&call)
     }
 
-    /// Whether a program asks for attributes here in order to see them.
+    /// Whether this call returns attributes to the program.
     fn stats(self) -> bool {
         let Place::Call(call, _) = self else { return false };
         [libc::SYS_fstat, libc::SYS_newfstatat, libc::SYS_statx].contains(&call) || STAT.contains(&call)
     }
 
-    /// Whether a program flushes one file system here, and gets the errors of that. (`sync` flushes all of them, and returns no
-    /// error.)
+    /// Whether this call flushes one file system and reports errors. (`sync` flushes all of them, and returns no error.)
     fn syncs_one(self) -> bool {
         matches!(self, Place::Call(call, _) if call == libc::SYS_syncfs || SYNCFS_32.contains(&call))
     }
 
-    /// Whether a program sets a file's size here.
+    /// Whether this call sets a file's size.
     fn sets_size(self) -> bool {
         let Place::Call(call, _) = self else { return false };
         [libc::SYS_truncate, libc::SYS_ftruncate].contains(&call) || TRUNCATE_32.contains(&call)
@@ -172,22 +171,22 @@ impl Thread {
         Place::of(self.0, SURELY).await?.lock_call(request)
     }
 
-    /// Whether the thread is seen to rename something.
+    /// Whether `/proc` shows the thread in a rename.
     pub(crate) async fn renames(self) -> bool {
         Place::of(self.0, SHORTLY).await.is_some_and(Place::renames)
     }
 
-    /// Whether the thread is seen to ask for attributes that a program wants to see. It may also be opening a file, for example.
+    /// Whether `/proc` shows the thread in a call that returns attributes. Other calls, such as `open`, also request attributes.
     pub(crate) async fn stats(self) -> bool {
         Place::of(self.0, SHORTLY).await.is_some_and(Place::stats)
     }
 
-    /// Whether the thread is seen to write.
+    /// Whether `/proc` shows the thread in a write.
     pub(crate) async fn writes(self) -> bool {
         Place::of(self.0, PERHAPS).await.is_some_and(Place::writes)
     }
 
-    /// Whether the thread is seen to set a file's size.
+    /// Whether `/proc` shows the thread in a call that sets a file's size.
     pub(crate) async fn sets_size(self) -> bool {
         Place::of(self.0, PERHAPS).await.is_some_and(Place::sets_size)
     }
@@ -197,7 +196,7 @@ impl Thread {
         Place::of(self.0, SURELY).await.is_none_or(Place::syncs_one)
     }
 
-    /// Whether the thread is one of the kernel, as those of its file server are.
+    /// Whether this is a kernel thread, such as one of the kernel's file server.
     pub(crate) fn is_kernel(self) -> bool {
         std::fs::read(format!("/proc/{}/cmdline", self.0)).is_ok_and(|line| line.is_empty())
     }

@@ -5,14 +5,15 @@
 //! the kernel, and how old the kernel's pages may be.
 //!
 //! Invariants:
-//! - `attributes` and `Names::sent_at` are set before a reply leaves that the kernel may cache. Only code that then invalidates
-//!   (or waits) clears them. So a revocation never misses a reply.
+//! - `attributes` and `Names::sent_at` are set before the daemon sends a cacheable reply. Only code that then invalidates (or
+//!   waits) clears them. So a revocation never misses a reply.
 //! - An operation that began before an inode's last revocation replies with a lifetime of zero, because its token may be gone.
-//! - After a revocation the kernel may cache an inode again only when it has surely applied a later reply (`settled`).
+//! - After a revocation the kernel may cache an inode again only when it has definitely applied a later reply (`settled`).
 //! - The kernel may cache a file's attributes only while its pages are as new, and while no thread on this node changes the data.
-//! - A `read()` through the page cache continues only if the kernel surely has the current size, and no older pages. Otherwise
-//!   the read is *doubtful*, and waits until the kernel is up to date (`invalidate`). `open()` waits in the same way, because the
-//!   kernel checks the mode that it has cached. So does every other request for a file's attributes, since it looks the same.
+//! - A `read()` through the page cache continues only if the kernel definitely has the current size, and no older pages.
+//!   Otherwise the read is *doubtful*, and waits until the kernel is up to date (`invalidate`). `open()` waits in the same way,
+//!   because the kernel checks the mode that it has cached. So does every other request for a file's attributes, since it looks
+//!   the same.
 //!
 //! Why replies need no lock: the kernel notes its attribute version when it *sends* LOOKUP, GETATTR and READDIRPLUS. If an
 //! invalidation overtakes the reply, the kernel drops the attributes in it. It does not do so for SETATTR, CREATE, MKDIR and the
@@ -28,7 +29,8 @@
 //! then sees nothing new, and reads the old pages. Replies show neither of these. So a file is settled by asking the kernel what
 //! it has, and by purging its pages. If the kernel cannot be asked, we assume that one reply is enough (`assume`).
 //!
-//! Excludes: notifications (`invalidate`), the requests themselves (`fuse`), and which replies may still be on their way (`replies`).
+//! Excludes: notifications (`invalidate`), the requests themselves (`fuse`), and which replies may still be in flight
+//! (`replies`).
 
 use super::name_leases::{self, Found, Names};
 pub(crate) use super::replies::{Data, Reach};
@@ -47,7 +49,7 @@ const SHARDS: usize = 64;
 const ASKS_AGAIN: Duration = Duration::from_secs(2);
 /// The longest time for which the reply to a change is held back while one of our threads asks the kernel.
 const HELD_MAX: Duration = Duration::from_millis(10);
-/// How long to wait for the replies to requests that are under way.
+/// How long to wait for the replies to requests that are in flight.
 const BUSY: Duration = Duration::from_millis(3);
 
 /// The number of a revocation: noted when an operation begins, and compared when it replies.
@@ -64,17 +66,17 @@ pub(crate) struct Answer {
     pub(crate) version: Option<u64>,
     /// The request was a look-up, or counts as one for the kernel.
     pub(crate) looked_up: bool,
-    /// The name by which the inode was found or made.
+    /// The name by which the inode was found or created.
     pub(crate) found: Option<Found>,
     pub(crate) how: ReplyKind,
 }
 
-/// The next step after the kernel was seen to have the attributes that our thread got.
+/// The next step after a probe has confirmed that the kernel cached its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextStep {
     /// Nothing: the kernel has no pages, or only pages of this version.
     Done,
-    /// Purge the pages. The purge has begun for this table, until `purged`.
+    /// Purge the pages. This table counts the purge as running until `purged`.
     Purge,
     /// Ask again: the late reply to another thread may still undo this.
     Retry,
@@ -85,13 +87,13 @@ pub(crate) enum NextStep {
 pub(crate) enum ReplyKind {
     /// It drops the reply if something has overtaken it: LOOKUP, GETATTR, READDIRPLUS.
     Ordinary,
-    /// The same, but one of our own threads has asked.
+    /// It treats the reply the same way, but the request came from one of our probe threads.
     Probe,
-    /// It applies the reply in any case: SETATTR, CREATE, LINK and the like.
+    /// It always applies the reply: SETATTR, CREATE, LINK and the like.
     Forced,
 }
 
-/// When something happened, in units of 10 ms since the table was made; 0: never.
+/// A timestamp, in units of 10 ms since the table was created; 0: never.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Stamp(u32);
 
@@ -112,13 +114,13 @@ struct Inode {
     /// See `confirmed()`.
     confirmed: u64,
     rest: Option<Box<Rest>>,
-    /// The name by which the kernel got the inode last; the default if there is none, or it may no longer be valid.
+    /// The name under which the kernel last received the inode; the default if there is none, or it may no longer be valid.
     found: Found,
-    /// At its maximum this no longer counts, and the inode is never forgotten.
+    /// The count saturates at its maximum, and the table then keeps the inode forever.
     lookups: u32,
     revoked_at: Stamp,
     asked_at: Stamp,
-    /// When the kernel may last have got a name that leads to the inode.
+    /// When the kernel may last have received a name that leads to the inode.
     found_at: Stamp,
     /// The thread that got attributes to cache, and may not have processed them yet; 0: none; or `SEVERAL`.
     sent: u32,
@@ -126,9 +128,9 @@ struct Inode {
     has_pages: bool,
     attributes: bool,
     is_file: bool,
-    /// The kernel has surely applied a reply since the last revocation. (For a file: it was seen to have the attributes.)
+    /// The kernel has definitely applied a reply since the last revocation. (For a file: a probe confirmed the attributes.)
     settled: bool,
-    /// Purges under way.
+    /// Purges in flight.
     purging: u8,
 }
 
@@ -140,7 +142,7 @@ struct Rest {
     replies: RepliesInFlight,
     /// How many of our threads are asking the kernel about the inode.
     asked: u8,
-    /// Look-ups in this directory that are under way.
+    /// Look-ups in this directory that are in flight.
     looking: u16,
     /// Names that are being moved from this directory to others.
     moving: u16,
@@ -161,11 +163,11 @@ impl Rest {
 pub(crate) struct Append {
     /// Where the kernel expects the data to end.
     pub(crate) end: u64,
-    /// There is no other mount on this node that could have changed the file without this one's kernel noticing.
+    /// No other mount on this node could have changed the file behind this mount's cache.
     pub(crate) alone: bool,
 }
 
-/// A change of a file's data that is under way.
+/// A change of a file's data that is in flight.
 #[derive(Debug)]
 pub(crate) struct Changing<'a> {
     cache: &'a KernelCache,
@@ -175,7 +177,7 @@ pub(crate) struct Changing<'a> {
 }
 
 impl Changing<'_> {
-    /// The change was made. From now on its reply may undo what another node does.
+    /// Records that the change is applied. From now on its reply may undo what another node does.
     pub(crate) fn reach(&mut self, reach: Reach) {
         self.reach = reach;
         if let Some(rest) = self.cache.shard(self.ino).lock().get_mut(&self.ino).and_then(|inode| inode.rest.as_mut()) {
@@ -183,8 +185,8 @@ impl Changing<'_> {
         }
     }
 
-    /// The change is done, except for the reply. Waits for a moment while one of our threads asks the kernel about the file. Each
-    /// change that ends makes the kernel drop the reply to that thread. The thread needs no lock that a change holds in the
+    /// Completes the change, except for the reply. Waits for a moment while one of our threads asks the kernel about the file.
+    /// Each change that ends makes the kernel drop the reply to that thread. The thread needs no lock that a change holds in the
     /// kernel, and no token that this change still has. But it may itself wait for a token, or until a size is set, so this wait
     /// is short.
     pub(crate) async fn finish(self) {
@@ -200,7 +202,7 @@ impl Changing<'_> {
                 answered.await;
             }
         };
-        // A thread that is disturbed asks again.
+        // A probe that loses its reply retries.
         let _ = tokio::time::timeout(HELD_MAX, asked).await;
     }
 }
@@ -244,7 +246,7 @@ impl Inode {
         (self.has_pages, self.pages) = (pages.is_some(), pages.unwrap_or(0));
     }
 
-    /// The kernel was seen to have this version's attributes. Since then it can only get newer ones (but see
+    /// The version whose attributes a probe found in the kernel. After that the kernel can only get newer ones (but see
     /// `RepliesInFlight::may_undo`).
     fn confirmed(&self) -> Option<u64> {
         self.is_confirmed.then_some(self.confirmed)
@@ -254,7 +256,7 @@ impl Inode {
         (self.is_confirmed, self.confirmed) = (version.is_some(), version.unwrap_or(0));
     }
 
-    /// Whether the kernel may have pages of another version than this.
+    /// Whether the kernel may have pages of any other version.
     fn has_other_pages(&self, version: u64) -> bool {
         self.purging > 0 || self.pages().is_some_and(|pages| pages != version)
     }
@@ -265,7 +267,7 @@ impl Inode {
         !self.settled || self.confirmed() < Some(sent.version) || may_be_undone
     }
 
-    /// A thread makes another request, so it has processed its last reply.
+    /// Records that a thread has processed its last reply, as its new request proves.
     fn processed(&mut self, thread: u32) {
         if thread == 0 {
             return;
@@ -294,7 +296,7 @@ impl Inode {
         }
     }
 
-    /// A thread is about to get a reply.
+    /// Records a reply that a thread is about to receive.
     fn send(&mut self, answer: Answer, current: bool) {
         let kind = match (answer.version, answer.how) {
             (None, _) if self.settled => return,
@@ -308,7 +310,7 @@ impl Inode {
         }
     }
 
-    /// The kernel's attributes may no longer be valid.
+    /// Marks the kernel's attributes as possibly outdated.
     fn unsettle(&mut self, number: u64) {
         self.revoked = number;
         self.settled = false;
@@ -347,18 +349,18 @@ pub(crate) struct Forgotten {
     pub(crate) revocation: Revocation,
 }
 
-/// Whether to purge a revoked inode's pages for the sake of memory mappings.
+/// Whether to purge a revoked inode's pages for memory mappings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refresh {
     /// No: they are gone, or a reply will purge them.
     Needless,
-    /// Not yet: a purge could make the kernel drop replies that are on their way. Ask again after this time.
+    /// Not yet: a purge could make the kernel drop replies that are in flight. Ask again after this time.
     Later(Duration),
-    /// Yes. The purge has begun for this table, until `purged`.
+    /// Yes. This table counts the purge as running until `purged`.
     Now,
 }
 
-/// One of our threads is asking the kernel about an inode.
+/// Guard for a running probe of an inode.
 #[derive(Debug)]
 pub(crate) struct Held<'a>(&'a KernelCache, u64);
 
@@ -370,7 +372,7 @@ impl Drop for Held<'_> {
     }
 }
 
-/// A name is being looked up in a directory.
+/// Guard for a running look-up in a directory.
 #[derive(Debug)]
 pub(crate) struct Looking<'a>(&'a KernelCache, u64);
 
@@ -381,7 +383,7 @@ impl Drop for Looking<'_> {
     }
 }
 
-/// A name is being moved out of a directory.
+/// Guard for a running rename out of a directory.
 #[derive(Debug)]
 pub(crate) struct Moving<'a>(&'a KernelCache, u64);
 
@@ -392,7 +394,7 @@ impl Drop for Moving<'_> {
     }
 }
 
-/// A request is under way whose reply carries attributes.
+/// Guard for an in-flight request whose reply carries attributes.
 #[derive(Debug)]
 pub(crate) struct Asking<'a>(&'a AtomicUsize);
 
@@ -402,7 +404,7 @@ impl Drop for Asking<'_> {
     }
 }
 
-/// Assigns an inode to one of `count` parts. Inodes made one after the other differ in their low bits.
+/// Assigns an inode to one of `count` parts. Inodes created in sequence differ in their low bits.
 pub(crate) fn spread(ino: u64, count: usize) -> usize {
     (ino ^ (ino >> 32)) as usize % count
 }
@@ -416,7 +418,7 @@ pub(crate) struct KernelCache {
     since: Instant,
     moments: AtomicU64,
     asking: AtomicUsize,
-    /// One of our threads has finished asking the kernel.
+    /// Signals the end of a probe.
     answered: Notify,
 }
 
@@ -431,7 +433,7 @@ impl KernelCache {
         }
     }
 
-    /// To be held from the arrival of LOOKUP, GETATTR and READDIRPLUS until their replies.
+    /// Hold this guard from the arrival of LOOKUP, GETATTR and READDIRPLUS until their replies.
     pub(crate) fn ask(&self) -> Asking<'_> {
         self.asking.fetch_add(1, Ordering::SeqCst);
         Asking(&self.asking)
@@ -453,13 +455,13 @@ impl KernelCache {
         Stamp(u32::try_from(self.since.elapsed().as_millis() / STAMP_MS + 1).unwrap_or(u32::MAX))
     }
 
-    /// The time since then; `None` if it never happened.
+    /// The time since an event; `None` if it never happened.
     fn elapsed(&self, stamp: Stamp) -> Option<Duration> {
         let past = self.stamp().0.saturating_sub(stamp.0);
         (stamp != Stamp::default()).then(|| Duration::from_millis(u64::from(past) * STAMP_MS as u64))
     }
 
-    /// To be called before an operation asks for its tokens.
+    /// Call this before an operation asks for its tokens.
     pub(crate) fn begin(&self) -> Moment {
         Moment(self.moments.load(Ordering::SeqCst))
     }
@@ -473,18 +475,18 @@ impl KernelCache {
         if was_known { inode.revoked <= start.0 } else { self.begin() == start }
     }
 
-    /// To be called before attributes of an inode are sent. Returns how long the kernel may cache them, at most `ttl`.
+    /// Call this before attributes of an inode are sent. Returns how long the kernel may cache them, at most `ttl`.
     pub(crate) fn record(&self, start: Moment, ino: u64, answer: Answer, ttl: Duration) -> Duration {
         let mut shard = self.shard(ino).lock();
         let was_known = shard.contains_key(&ino);
-        // The kernel makes a new inode from the first reply, whatever was invalidated in the meantime.
+        // The kernel creates a new inode from the first reply, whatever was invalidated in the meantime.
         let inode = shard.entry(ino).or_insert_with(|| Box::new(Inode { settled: true, ..Inode::default() }));
         if !was_known || inode.generation != answer.generation {
             if was_known && !answer.looked_up {
                 // Only look-ups give the kernel a generation.
                 return Duration::ZERO;
             }
-            // The kernel makes a new inode, without pages. It still has to forget the look-ups of the old one.
+            // The kernel creates a new inode, without pages. It still has to forget the look-ups of the old one.
             inode.generation = answer.generation;
             if let Some(rest) = &mut inode.rest {
                 rest.remains = None;
@@ -513,7 +515,7 @@ impl KernelCache {
             inode.sent = if inode.sent == 0 && answer.thread != 0 { answer.thread } else { SEVERAL };
         }
         if inode.lookups == 0 && !was_known {
-            // This was no look-up, but concerns the root, or raced with FORGET. Keep the entry: the root's is never forgotten,
+            // This was not a look-up, but concerns the root, or raced with FORGET. Keep the entry: the root's is never forgotten,
             // and others go with the next FORGET. A stray entry costs some bytes.
             inode.lookups = 1;
         }
@@ -544,7 +546,7 @@ impl KernelCache {
         self.shard(ino).lock().get(&ino).is_some_and(|inode| is_old(inode))
     }
 
-    /// To be held while one of our threads asks the kernel about an inode. It delays replies to changes of the inode.
+    /// Hold this guard while one of our threads asks the kernel about an inode. It delays replies to changes of the inode.
     pub(crate) fn hold(&self, ino: u64) -> Held<'_> {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             let asked = &mut inode.rest().asked;
@@ -557,7 +559,7 @@ impl KernelCache {
         self.shard(ino).lock().get(&ino).and_then(|inode| inode.rest.as_ref()).is_some_and(|rest| rest.asked > 0)
     }
 
-    /// The kernel was seen to have the size that our thread got last and, if `whole`, all other attributes. `accept`: ignores late
+    /// Records that the kernel has the size from our last probe and, if `whole`, all other attributes. `accept`: ignores late
     /// replies that may still undo this.
     pub(crate) fn probed(&self, ino: u64, thread: u32, size: u64, whole: bool, accept: bool) -> NextStep {
         let mut shard = self.shard(ino).lock();
@@ -586,7 +588,7 @@ impl KernelCache {
         self.shard(ino).lock().get(&ino).and_then(|inode| inode.replies()).is_some_and(RepliesInFlight::may_be_forced)
     }
 
-    /// Threads that have ended have processed their replies.
+    /// Marks the replies to exited threads as processed.
     pub(crate) fn processed_by_ended(&self, ino: u64, is_gone: impl Fn(u32) -> bool) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             let spoiled = inode.replies_mut().is_some_and(|replies| replies.processed_by_ended(is_gone));
@@ -595,7 +597,7 @@ impl KernelCache {
         }
     }
 
-    /// The kernel cannot be asked. From now on we assume that it has this version, and no pages of others.
+    /// Assumes that the kernel has this version and no pages of others. This is the fallback when probes are impossible.
     pub(crate) fn assume(&self, ino: u64, version: u64) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             if let Some(replies) = inode.replies_mut() {
@@ -607,13 +609,13 @@ impl KernelCache {
         }
     }
 
-    /// The pages are about to be purged. Pages that the kernel gets from now on may remain.
+    /// Records the start of a purge. Pages that the kernel gets from now on may remain.
     fn begin_purge(inode: &mut Inode) {
         inode.set_pages(None);
         inode.purging = inode.purging.saturating_add(1);
     }
 
-    /// A purge has ended.
+    /// Records the end of a purge.
     pub(crate) fn purged(&self, ino: u64) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             inode.purging = inode.purging.saturating_sub(1);
@@ -625,9 +627,9 @@ impl KernelCache {
         self.shard(ino).lock().get(&ino).and_then(|inode| inode.replies()).is_some_and(RepliesInFlight::is_changing)
     }
 
-    /// A thread starts to change a file's data. Drop the returned guard just before the reply, or the thread's next request would
-    /// find it. `None`: the kernel does not know the file. True: the attributes that the kernel has cached must be invalidated
-    /// first, since others may see the change before the thread processes the reply.
+    /// Records that a thread starts to change a file's data. Drop the returned guard just before the reply, or the thread's next
+    /// request would find it. `None`: the kernel does not know the file. True: the attributes that the kernel has cached must be
+    /// invalidated first, since others may see the change before the thread processes the reply.
     pub(crate) fn change(&self, ino: u64, thread: u32, append: Option<Append>) -> (Option<Changing<'_>>, bool) {
         let mut shard = self.shard(ino).lock();
         let Some(inode) = shard.get_mut(&ino) else { return (None, false) };
@@ -642,8 +644,8 @@ impl KernelCache {
         (Some(Changing { cache: self, ino, thread, reach: Reach::default() }), cached)
     }
 
-    /// A thread of this node has changed attributes that its reply does not carry. Returns what the kernel must refresh at some
-    /// time.
+    /// Records that a local thread has changed attributes that its reply does not carry. Returns what the kernel must refresh
+    /// eventually.
     pub(crate) fn unsettle(&self, ino: u64) -> Forgotten {
         let number = self.next_moment();
         let mut shard = self.shard(ino).lock();
@@ -652,14 +654,14 @@ impl KernelCache {
         Forgotten { pages: inode.has_pages, revocation: Revocation(number), ..Forgotten::default() }
     }
 
-    /// A thread makes another request about an inode.
+    /// Records a thread's next request about an inode.
     pub(crate) fn processed(&self, ino: u64, thread: u32) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             inode.processed(thread);
         }
     }
 
-    /// To be called before a name in a directory is sent. Returns how long the kernel may cache it, at most `ttl`.
+    /// Call this before a name in a directory is sent. Returns how long the kernel may cache it, at most `ttl`.
     pub(crate) fn record_name(&self, start: Moment, directory: u64, ttl: Duration) -> Duration {
         let mut shard = self.shard(directory).lock();
         let Some(inode) = shard.get_mut(&directory) else { return Duration::ZERO };
@@ -672,7 +674,7 @@ impl KernelCache {
         ttl.min(name_leases::LIFETIME)
     }
 
-    /// To be held while a name is moved from one directory to another, until the reply. Until then no names in the first
+    /// Hold this guard while a name is moved from one directory to another, until the reply. Until then no names in the first
     /// directory may be cached, because a moved name keeps its lifetime in the second one.
     pub(crate) fn move_name(&self, from: u64, to: u64) -> Option<Moving<'_>> {
         if from == to {
@@ -716,13 +718,13 @@ impl KernelCache {
     /// kernel caches no names of this one either, and no node has to wait for them.
     pub(crate) fn inherit(&self, from: u64, to: u64) {
         let is_contended = self.shard(from).lock().get(&from).is_some_and(|inode| self.is_contended(inode));
-        // Not before, since both may be in the same shard.
+        // Lock only now, since both directories may be in the same shard.
         if is_contended && let Some(inode) = self.shard(to).lock().get_mut(&to).filter(|inode| !inode.is_file) {
             inode.revoked_at = self.stamp();
         }
     }
 
-    /// To be held while a name is looked up in a directory. `None`: the kernel does not know the directory yet.
+    /// Hold this guard while a name is looked up in a directory. `None`: the kernel does not know the directory yet.
     pub(crate) fn look_in(&self, directory: u64) -> Option<Looking<'_>> {
         let mut shard = self.shard(directory).lock();
         let looking = &mut shard.get_mut(&directory)?.rest().looking;
@@ -731,15 +733,15 @@ impl KernelCache {
     }
 
     /// Whether a name is being looked up in a directory. If so, a thread that processes a listing may have to wait for that
-    /// look-up halfway through. This may take longer than names live, and the lifetime of the remaining ones would begin only
-    /// then.
+    /// look-up halfway through. This may take longer than the lifetime of a name, and the lifetime of the remaining ones would
+    /// begin only then.
     pub(crate) fn is_looked_in(&self, directory: u64) -> bool {
         self.shard(directory).lock().get(&directory).and_then(|inode| inode.rest.as_ref()).is_some_and(|rest| rest.looking > 0)
     }
 
-    /// To be called before an access control list is sent, in reply to a request that began at `start`. The kernel caches the
-    /// list until the inode's attributes are invalidated, whatever their lifetime. False: the list may be outdated by now, and
-    /// must be read again.
+    /// Call this before an access control list is sent, in reply to a request that began at `start`. The kernel caches the list
+    /// until the inode's attributes are invalidated, whatever their lifetime. False: the list may be outdated by now, and must be
+    /// read again.
     pub(crate) fn record_list(&self, start: Moment, thread: u32, ino: u64) -> bool {
         let mut shard = self.shard(ino).lock();
         let Some(inode) = shard.get_mut(&ino) else { return self.begin() == start };
@@ -749,7 +751,7 @@ impl KernelCache {
         current
     }
 
-    /// To be called before data of this version is sent to a thread for the page cache.
+    /// Call this before data of this version is sent to a thread for the page cache.
     pub(crate) fn record_pages(&self, ino: u64, thread: u32, version: u64) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             inode.processed(thread);
@@ -773,7 +775,7 @@ impl KernelCache {
         !inode.has_other_pages(version)
     }
 
-    /// An inode has lost its last name.
+    /// Records that an inode has lost its last name.
     pub(crate) fn removed(&self, ino: u64, attributes: &Attributes) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino)
             && inode.generation == attributes.generation
@@ -787,17 +789,17 @@ impl KernelCache {
         self.shard(ino).lock().get(&ino)?.rest.as_ref()?.remains.as_deref().copied()
     }
 
-    /// The kernel forgets this many look-ups of an inode.
+    /// Subtracts the look-ups of an inode that the kernel has forgotten.
     pub(crate) fn forget(&self, ino: u64, lookups: u64) {
         self.take_back(ino, lookups);
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
-            // Replies on their way may look the inode up again, perhaps with older attributes than it had.
+            // Replies in flight may look the inode up again, perhaps with older attributes than it had.
             inode.set_confirmed(None);
             inode.settled = false;
         }
     }
 
-    /// Some look-ups do not count after all, because their reply was not sent.
+    /// Rolls back look-ups whose reply was never sent.
     pub(crate) fn take_back(&self, ino: u64, lookups: u64) {
         let mut shard = self.shard(ino).lock();
         if let Some(inode) = shard.get_mut(&ino) {
@@ -810,17 +812,17 @@ impl KernelCache {
         }
     }
 
-    /// The generation that the kernel has of an inode.
+    /// The generation that the kernel has cached for an inode.
     pub(crate) fn generation(&self, ino: u64) -> Option<u64> {
         self.shard(ino).lock().get(&ino).map(|inode| inode.generation)
     }
 
-    /// The name by which the kernel got an inode last.
+    /// The name under which the kernel last received an inode.
     pub(crate) fn name_of(&self, ino: u64) -> Option<Found> {
         self.shard(ino).lock().get(&ino).map(|inode| inode.found).filter(|found| *found != Found::default())
     }
 
-    /// All inodes that the kernel got last in one of these directories. Looks at every inode in the table.
+    /// All inodes that the kernel last found in one of these directories. Scans every inode in the table.
     pub(crate) fn found_in(&self, directories: &[u64]) -> Vec<u64> {
         let directories: HashSet<u32> = directories.iter().map(|node| Found::new(*node, b"").directory()).collect();
         let is_in = |inode: &Inode| inode.found != Found::default() && directories.contains(&inode.found.directory());
@@ -840,7 +842,7 @@ impl KernelCache {
         Some(inode.found).filter(|found| is_fresh && *found != Found::default())
     }
 
-    /// This node has moved an inode. The kernel moves its name when it gets the reply.
+    /// Records that this node has moved an inode. The kernel moves its name when it gets the reply.
     pub(crate) fn moved(&self, ino: u64, to: Found) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             inode.found = to;
@@ -848,7 +850,7 @@ impl KernelCache {
     }
 
     /// Whether the kernel may check permissions for an inode without asking us first, and so against the owner that it has
-    /// cached. This can happen if the inode is open, or if a name that leads to it is cached or may be on its way. It can also
+    /// cached. This can happen if the inode is open, or if a name that leads to it is cached or may be in flight. It can also
     /// happen with a directory, since a process may be in it.
     pub(crate) fn is_within_reach(&self, ino: u64, is_open: bool) -> bool {
         self.shard(ino).lock().get(&ino).is_some_and(|inode| {
@@ -863,7 +865,7 @@ impl KernelCache {
         self.shard(ino).lock().contains_key(&ino)
     }
 
-    /// The token of an inode is gone. Returns what to invalidate before this is acknowledged.
+    /// Records the revocation of an inode's token. Returns what to invalidate before this is acknowledged.
     pub(crate) fn revoke(&self, ino: u64) -> Forgotten {
         let number = self.next_moment();
         let mut shard = self.shard(ino).lock();
@@ -880,35 +882,34 @@ impl KernelCache {
         let number = self.next_moment();
         let mut shard = self.shard(ino).lock();
         let Some(inode) = shard.get_mut(&ino) else { return Forgotten::default() };
-        // Replies that are under way may be older.
+        // Replies that are in flight may be older.
         inode.revoked = number;
         let attributes = std::mem::take(&mut inode.attributes);
         inode.sent = 0;
         Forgotten {
             attributes,
-            // If an earlier revocation wants the pages purged, that goes under this number now.
+            // A purge that an earlier revocation requested now uses this number.
             pages: inode.has_pages && !inode.settled,
             revocation: Revocation(number),
             ..Forgotten::default()
         }
     }
 
-    /// To be called before a thread that has changed a directory gets its reply. The kernel then refreshes what it has cached,
-    /// but other threads may process older replies after that. Returns whether the attributes must be invalidated for this
-    /// reason.
+    /// Call this before a thread that has changed a directory gets its reply. The kernel then refreshes what it has cached, but
+    /// other threads may process older replies after that. Returns whether the attributes must be invalidated for this reason.
     pub(crate) fn overtake(&self, directory: u64, thread: u32) -> bool {
         let number = self.next_moment();
         let mut shard = self.shard(directory).lock();
         let Some(inode) = shard.get_mut(&directory) else { return false };
-        // Replies that are under way may be older.
+        // Replies that are in flight may be older.
         inode.revoked = number;
         let by_others = inode.sent != 0 && inode.sent != thread;
         inode.sent = 0;
         by_others && std::mem::take(&mut inode.attributes)
     }
 
-    /// Whether to purge an inode's pages now for the sake of mappings, if this was its last revocation. If programs keep asking
-    /// about the inode, it needs no purge, and a purge would disturb them.
+    /// Whether to purge an inode's pages now for mappings, if this was its last revocation. If programs keep asking about the
+    /// inode, it needs no purge, and a purge would disturb them.
     pub(crate) fn refresh(&self, ino: u64, revocation: Revocation, is_quiet: impl FnOnce() -> bool) -> Refresh {
         let mut shard = self.shard(ino).lock();
         let wanted = |i: &&mut Box<Inode>| i.revoked == revocation.0 && i.has_pages && !i.settled;
@@ -924,7 +925,7 @@ impl KernelCache {
         }
     }
 
-    /// All tokens are gone. Returns every inode for which the kernel may have something cached.
+    /// Records the loss of all tokens. Returns every inode for which the kernel may have something cached.
     pub(crate) fn revoke_all(&self) -> Vec<(u64, Forgotten)> {
         let number = self.next_moment();
         let mut all = Vec::new();

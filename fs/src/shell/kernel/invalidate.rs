@@ -5,9 +5,9 @@
 //! those during READ and WRITE requests, which may in turn wait for a token. So separate threads purge, and only requests that
 //! hold no page lock (GETATTR, for example) ever wait for them. Names are never invalidated; they expire (`name_leases`).
 //!
-//! A purge makes the kernel drop replies that are on their way to it, even that to the GETATTR for which it is done. So the
-//! kernel must first have the attributes that this GETATTR will return. One of our threads asks for them through the mount until
-//! the kernel is seen to have them (`probe`). After that, the kernel may drop the other replies.
+//! A purge makes the kernel drop replies in flight, even the reply to the GETATTR that triggered it. So the kernel must first
+//! have the attributes that this GETATTR will return. One of our threads asks for them through the mount until it finds them in
+//! the kernel's cache (`probe`). After that, the kernel may drop the other replies.
 //!
 //! Invariants:
 //! - No thread that serves requests or gives up tokens purges pages or asks the kernel. The threads that do so can be killed
@@ -33,13 +33,13 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot};
 
-/// The most jobs that may wait for one thread, and the most calls of `refresh` that may wait for their time.
+/// Maximum number of queued jobs per thread, and of delayed calls of `refresh`.
 const QUEUE_MAX: usize = 1024;
 /// Threads for purges that replies wait for. Each serves a part of the inodes, so that one can wait for a token without delaying
 /// the others.
 const LANES: usize = 16;
-/// How often in a row the kernel is asked, at most, until it has the current attributes. It drops all replies while a thread sets
-/// the file's size. If other nodes change the file as well, each attempt costs its token.
+/// Maximum number of consecutive probes for the current attributes. The kernel drops all replies while a thread sets the file's
+/// size. If other nodes change the file as well, each attempt costs its token.
 const ASKED_MAX: usize = 3;
 /// The pause between two such rounds, in which other inodes have their turn. Nothing signals that the kernel has set a size.
 const ASK_AGAIN: Duration = Duration::from_millis(1);
@@ -55,7 +55,7 @@ const SHOWN_AFTER: usize = 150;
 const ROWS_MAX: usize = 1000;
 
 /// The kernel may still be about to process a reply that was sent just before a revocation. So the invalidation is repeated after
-/// these delays, in milliseconds. They exceed any delay in scheduling a thread that is not itself a failure.
+/// these delays, in milliseconds. They exceed any scheduling delay on a healthy machine.
 const AGAIN_MS: [u64; 8] = [1, 2, 5, 10, 20, 50, 100, 300];
 /// How long a node should wait before it gives up a token: until the first few of these delays have passed.
 const AGAIN_SOON: Duration = Duration::from_millis(10);
@@ -65,7 +65,7 @@ const REFRESH_AFTER: Duration = Duration::from_millis(30);
 
 const FUSE_NOTIFY_INVAL_INODE: i32 = 2;
 const FUSE_NOTIFY_PRUNE: i32 = 9;
-/// The most inodes in one notification.
+/// Maximum number of inodes in one notification.
 const PRUNED_MAX: usize = 256;
 
 /// The mount's own descriptor of /dev/fuse, for notifications that `fuser` does not know or whose result it hides.
@@ -153,7 +153,7 @@ enum Job {
     Look(u64, bool, oneshot::Sender<Result<bool, ProbeError>>),
     /// Ask for the root.
     Greet(oneshot::Sender<Result<(), ProbeError>>),
-    /// Purge if this is the moment for it. Returns what was decided.
+    /// Purge if a purge is due. Returns the decision.
     Refresh(u64, Revocation, oneshot::Sender<Refresh>),
 }
 
@@ -165,13 +165,13 @@ pub(crate) struct Invalidator {
     urgent: Vec<mpsc::Sender<Job>>,
     /// The ids of the threads behind `urgent`.
     threads: Arc<[AtomicU32; LANES]>,
-    /// A request from one of them was recognised.
+    /// Whether the daemon has recognised a request from one of these threads.
     recognises: AtomicBool,
-    /// They have asked for the root, and that request was recognised.
+    /// These threads have probed the root, and the daemon recognised that request.
     greeted: OnceCell<()>,
-    /// For memory mappings, which are not promised to be coherent.
+    /// For memory mappings, which have no coherence guarantee.
     casual: mpsc::Sender<Job>,
-    /// Limits how many refreshes wait for their time.
+    /// Limits the number of delayed refreshes.
     refreshes: Arc<Semaphore>,
     probe: Arc<Probe>,
     cache: Arc<KernelCache>,
@@ -214,7 +214,7 @@ impl Invalidator {
         Ok(Invalidator { device, urgent, threads, recognises, greeted, casual, refreshes, probe, cache: cache.clone(), runtime })
     }
 
-    /// The mount is served now, and is this device.
+    /// Records the mount's device once the daemon serves the mount.
     pub(crate) fn found(&self, device: Number) {
         self.probe.found(device);
     }
@@ -228,7 +228,7 @@ impl Invalidator {
         is_ours
     }
 
-    /// Whether requests of our own threads are recognised. They are not if the kernel has other ids for threads than this process
+    /// Whether requests of our own threads are recognised. They are not if the kernel uses different thread ids than this process
     /// sees. Such a request could then wait for itself. So before anything waits for these threads, they ask for the root, which
     /// is never doubtful.
     async fn can_recognise(&self) -> Result<(), ProbeError> {
@@ -247,7 +247,7 @@ impl Invalidator {
     /// to wait before anything relies on this.
     pub(crate) fn forget_attributes(&self, ino: u64, looked_up: impl Fn() -> bool + Send + 'static) -> Duration {
         match self.device.forget_attributes(ino) {
-            // The kernel got the inode in a reply, but has not made it yet.
+            // The kernel got the inode in a reply, but has not instantiated it yet.
             Ok(false) if looked_up() => {
                 let device = self.device.clone();
                 self.runtime.spawn(async move {
@@ -345,11 +345,11 @@ impl Invalidator {
         Ok(())
     }
 
-    /// Purges the pages of revoked inodes soon, for the sake of memory mappings, unless there is too much to do.
+    /// Purges the pages of revoked inodes soon, for memory mappings, unless there is too much to do.
     ///
-    /// A purge also invalidates attributes, and so makes the kernel drop replies that are on their way to it (see `cached`). So it
-    /// is done only if no reply has purged the pages after a while. It also waits until no request is pending, here or in the
-    /// kernel's queue.
+    /// A purge also invalidates attributes, and so makes the kernel drop replies that are in flight (see `cached`). So it is done
+    /// only if no reply has purged the pages after a while. It also waits until no request is pending, here or in the kernel's
+    /// queue.
     pub(crate) fn refresh(&self, mut inodes: Vec<(u64, Revocation)>) {
         if inodes.is_empty() {
             return;
@@ -396,7 +396,7 @@ impl Lane {
                     let _ = done.send(looked);
                 }
                 Job::Greet(done) => {
-                    // The kernel makes the root by itself, with generation 0.
+                    // The kernel creates the root itself, with generation 0.
                     let _ = done.send(self.probe.ask(INodeNo::ROOT.0, 0).map(drop));
                 }
                 Job::Refresh(ino, revocation, answer) => {
@@ -417,7 +417,7 @@ impl Lane {
     }
 
     fn look(&self, ino: u64, patient: bool) -> Result<bool, ProbeError> {
-        // The kernel makes the root by itself, with generation 0.
+        // The kernel creates the root itself, with generation 0.
         let is_root = ino == INodeNo::ROOT.0;
         let Some(generation) = self.cache.generation(ino).map(|generation| if is_root { 0 } else { generation }) else {
             return Ok(true);
@@ -440,7 +440,7 @@ impl Lane {
         let Renewal { ino, sent, again, whole, patient, equal } = renewal;
         let held = self.cache.hold(ino);
         for _ in 0..ASKED_MAX {
-            // Another request may have had this done in the meantime.
+            // Another request may have triggered this in the meantime.
             let is_behind = self.cache.is_behind(ino, sent);
             let Some(generation) = self.cache.generation(ino).filter(|_| is_behind || again) else { return Ok(true) };
             let seen = self.probe.ask(ino, generation)?;

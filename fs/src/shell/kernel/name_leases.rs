@@ -1,8 +1,7 @@
 //! Names in one directory that the kernel may have cached.
 //!
-//! Names are never invalidated. They expire, and another node that changes the directory waits for that. The kernel can be made
-//! to forget all names, but then it also drops directories that are in use. `getcwd()` fails there until they are looked up
-//! again.
+//! Names are never invalidated. They expire, and another node that changes the directory waits for that. The kernel can drop all
+//! names, but then it also drops directories that are in use. `getcwd()` fails there until they are looked up again.
 //!
 //! Excludes: which token allows the kernel to cache names (`cached`).
 
@@ -12,13 +11,13 @@ use tokio::time::Instant;
 
 /// How long the kernel may cache a name.
 pub(crate) const LIFETIME: Duration = Duration::from_millis(60);
-/// How long after a reply its names have surely expired. The kernel counts in ticks of up to 10 ms, from the moment at which it
-/// processes the reply. On an overloaded machine that may be 230 ms later.
+/// How long after a reply its names have definitely expired. The kernel counts in ticks of up to 10 ms, from the moment at which
+/// it processes the reply. On an overloaded machine that may be 230 ms later.
 pub(crate) const RUN_OUT: Duration = Duration::from_millis(300);
-/// After another node has taken a directory's token, names in it are not cached for this long: both nodes probably write there.
-/// If that node had to wait for names to expire, the time is twice as long. It doubles again whenever that was too short.
+/// After another node has taken a directory's token, names in it are not cached for this long: both nodes probably modify it. If
+/// that node had to wait for names to expire, the time is twice as long. It doubles again whenever that was too short.
 pub(crate) const SHARED: Duration = Duration::from_secs(1);
-/// The longest such time.
+/// Upper limit for that backoff.
 pub(crate) const SHARED_MAX: Duration = Duration::from_secs(60);
 
 /// A name in a directory, as hashes: equal for the same name, and rarely for different ones.
@@ -59,7 +58,7 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// A name is about to be sent.
+    /// Records that the daemon is about to send a name.
     pub(crate) fn record_sent(&mut self) {
         self.sent_at = Some(Instant::now());
     }
@@ -74,7 +73,7 @@ impl Names {
         self.sent_at = self.sent_at.max(Some(sent_at));
     }
 
-    /// Whether another node had to wait for names not long ago.
+    /// Whether another node recently had to wait for names to expire.
     pub(crate) fn are_shared(&self) -> bool {
         self.shared.is_some_and(|(since, time)| since.elapsed() < time)
     }

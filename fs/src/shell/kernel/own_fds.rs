@@ -23,7 +23,7 @@ use std::os::unix::ffi::OsStrExt;
 const FUSE: &str = "/dev/fuse";
 
 mod ioctl {
-    // include/uapi/linux/fuse.h: `FUSE_DEV_IOC_CLONE`. Makes a descriptor another one of the same mount.
+    // include/uapi/linux/fuse.h: `FUSE_DEV_IOC_CLONE`. Attaches a descriptor to an existing mount.
     nix::ioctl_read!(clone, 229, 0, u32);
 }
 

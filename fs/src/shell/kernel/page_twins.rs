@@ -1,19 +1,19 @@
 //! Twins: copies of pages as the kernel got them, for files that programs may be changing through mappings.
 //!
 //! The kernel writes such a page back as a whole. The page's twin shows which bytes programs have changed, and only those are
-//! written (`ops::payload`). So what another node has written into the page in the meantime stays.
+//! written (`ops::payload`). So another node's concurrent writes to the page survive.
 //!
 //! If data that was written back is lost, programs get an error and may store the same data again. This does not change the page,
 //! so its twin would show nothing to write. So we also keep what a page held before any write-back that may not be durable yet.
 //!
-//! When the kernel learns that another node has cut a file, it fills the rest of the last page with zeros. If a program has
+//! When the kernel learns that another node has truncated a file, it fills the rest of the last page with zeros. If a program has
 //! stored into that page, the kernel writes it back later, when the file may have grown again. So zeros beyond a size that the
 //! kernel got are not always stores. They do not count if other nodes may have changed the file since the kernel got the page.
 //! (If a program itself stores zeros there, beside another node's change, they are lost.)
 //!
 //! Invariants:
 //! - When a program maps a file that is open for writing, the kernel drops all its pages of the file. So it has no page that is
-//!   older than the mapping, and all that it has got since are here, unless there were too many.
+//!   older than the mapping, and all that it has read since are here, unless there were too many.
 //! - At most `PAGES_MAX` pages are kept: those that were read or written back last. In any other page all bytes count as changed.
 //!
 //! Excludes: dropping outdated pages (`cached`, `invalidate`).
@@ -27,16 +27,16 @@ use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The most pages kept: 128 MiB (and as much again for those that were written back).
+/// Maximum number of pages kept: 128 MiB (and as much again for those that were written back).
 const PAGES_MAX: usize = 32_768;
 const PAGE: u64 = BLOCK_SIZE as u64;
 
 #[derive(Debug)]
 pub(crate) struct Twins {
     pages: Mutex<Pages>,
-    /// Numbers everything that happens to pages.
+    /// Sequence counter for page events.
     events: AtomicU64,
-    /// Whether any page was ever kept. This spares most replies the lock.
+    /// Whether any page was ever kept. This lets most replies skip the lock.
     used: AtomicBool,
 }
 
@@ -49,9 +49,9 @@ struct Page {
     twin: Twin,
     /// The page's contents before it was written back, if that write may not be durable yet.
     before: Option<Bytes>,
-    /// When the request began that read the page or wrote it back.
+    /// Start of the request that read the page or wrote it back.
     began: Began,
-    /// The last events that wrote the page back and that cut it.
+    /// The last events that wrote the page back and that truncated it.
     written_by: u64,
     cut_by: u64,
 }
@@ -85,7 +85,7 @@ impl Twins {
         Twins { pages: Mutex::new(pages), events: AtomicU64::new(0), used: AtomicBool::new(false) }
     }
 
-    /// To be called when a request for pages begins.
+    /// Call this when a request for pages begins.
     pub(crate) fn begin(&self) -> Began {
         Began(self.events.load(Ordering::SeqCst))
     }
@@ -94,13 +94,13 @@ impl Twins {
         self.events.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// The kernel gets `len` bytes of pages from `offset` on: `data`, and zeros beyond it.
+    /// Records that the kernel receives `len` bytes of pages from `offset` on: `data`, and zeros beyond it.
     pub(crate) fn got(&self, began: Began, ino: u64, offset: u64, len: u64, data: FileData) {
         let version = data.version();
         self.keep(began, ino, offset, len, &data.into_payload(), Some(version));
     }
 
-    /// The kernel has written pages back: the first `len` of these bytes.
+    /// Records that the kernel has written pages back: the first `len` of these bytes.
     pub(crate) fn written(&self, began: Began, ino: u64, offset: u64, len: u64, bytes: &Payload) {
         self.keep(began, ino, offset, len, bytes, None);
     }
@@ -129,7 +129,7 @@ impl Twins {
             // If data was lost after this request began, the request has written none of it again, or has read it before the
             // loss.
             let lost = before.clone().filter(|_| file.lost_by > began.0);
-            // If the kernel got a new size after this request began, it may still be about to cut the page.
+            // If the kernel got a new size after this request began, it may still be about to truncate the page.
             let cut = old.as_ref().filter(|old| old.cut_by > began.0);
             let (cut, cut_by) = cut.map_or((BLOCK_SIZE, 0), |old| (old.twin.cut, old.cut_by));
             pages.put((ino, page), Page { twin: Twin { bytes: now, cut, lost }, before, began, written_by, cut_by });
@@ -156,7 +156,7 @@ impl Twins {
         let shared_by = of.get(&ino).map_or(0, |file| file.shared_by);
         let twin = |page| {
             let page: &Page = pages.get(&(ino, page))?;
-            // When this node itself cuts the file, the kernel drops the pages.
+            // When this node itself truncates the file, the kernel drops the pages.
             let cut = if shared_by > page.began.0 { page.twin.cut } else { BLOCK_SIZE };
             Some(Twin { cut, ..page.twin.clone() })
         };
@@ -177,7 +177,7 @@ impl Twins {
         }
     }
 
-    /// The kernel is about to get a file's size.
+    /// Records a file size that the kernel is about to receive.
     pub(crate) fn cut(&self, ino: u64, sent: Data) {
         if !self.used.load(Ordering::SeqCst) {
             return;
@@ -200,11 +200,11 @@ impl Twins {
         }
     }
 
-    /// Data that was written to a file is lost.
+    /// Records the loss of data that was written to a file.
     pub(crate) fn lose(&self, ino: u64) {
         let Pages { pages, of, .. } = &mut *self.pages.lock();
         let Some(file) = of.get_mut(&ino) else { return };
-        // The file's versions start again from an older one.
+        // The file's version rolls back.
         file.version = 0;
         file.lost_by = self.next_event();
         for page in &file.unsure {
@@ -214,7 +214,7 @@ impl Twins {
         }
     }
 
-    /// Everything that was written back to a file before a request began is durable.
+    /// Marks as durable all write-backs to a file from before a request began.
     pub(crate) fn durable(&self, began: Began, ino: u64) {
         let Pages { pages, of, .. } = &mut *self.pages.lock();
         let Some(file) = of.get_mut(&ino) else { return };
@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn lost_write_backs_restore_the_twin() {
         let twins = Twins::new();
-        let lost = || twins.of(7, 0, PAGE).remove(0).expect("it is kept").lost.map(|lost| lost[0]);
+        let lost = || twins.of(7, 0, PAGE).remove(0).expect("the twin exists").lost.map(|lost| lost[0]);
         read(&twins, 7, 0, PAGE, 1, &page(1));
         twins.lose(7);
         assert_eq!(lost(), None, "nothing was written");
@@ -334,12 +334,12 @@ mod tests {
         };
         let read_all = |version| read(&twins, 7, 0, 2 * PAGE, version, &[1; 2 * BLOCK_SIZE]);
         read_all(5);
-        assert_eq!(cut(6, PAGE + 9), [WHOLE, WHOLE], "it was this node");
+        assert_eq!(cut(6, PAGE + 9), [WHOLE, WHOLE], "this node truncated the file");
         twins.share(Some(7));
         assert_eq!(cuts(), [WHOLE, 9]);
-        assert_eq!(cut(8, 2 * PAGE), [WHOLE, 9], "it has grown, but the page is as it was");
+        assert_eq!(cut(8, 2 * PAGE), [WHOLE, 9], "the file grew, but the page is unchanged");
         assert_eq!(cut(7, 3), [WHOLE, 9], "the kernel ignores an older size");
-        // Written back while the kernel gets the size: it may still make the rest zeros afterwards.
+        // The write-back races with the new size, so the kernel may still zero the rest afterwards.
         let began = twins.begin();
         assert_eq!(cut(9, 5), [5, 9]);
         twins.share(None);
@@ -347,6 +347,6 @@ mod tests {
         assert_eq!(cuts(), [5, 9]);
         read_all(10);
         twins.share(Some(7));
-        assert_eq!(cuts(), [WHOLE, WHOLE], "read when the kernel had done that");
+        assert_eq!(cuts(), [WHOLE, WHOLE], "the read followed the kernel's truncation");
     }
 }

@@ -12,7 +12,7 @@
 //! Invariants:
 //! - If the mount is no longer visible where it was mounted, the probe queries no other file system in its place.
 //!
-//! Excludes: when to ask, and what follows (`invalidate`).
+//! Excludes: when to probe, and how to act on the result (`invalidate`).
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
@@ -24,16 +24,16 @@ use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// Why the kernel cannot be asked.
+/// Why a probe failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeError {
     /// A temporary error: the attempt failed, or the mount is still starting.
     Now,
-    /// Never: the mount is not visible from here, or this process may not ask.
+    /// A permanent error: the mount is not visible from here, or this process may not ask.
     Ever,
 }
 
-/// Attributes that tell one state of an inode from another.
+/// Attributes that distinguish the states of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) size: u64,
@@ -66,7 +66,7 @@ impl Probe {
         Probe { directory, device: OnceLock::new() }
     }
 
-    /// Records which device the mount is. Until then nothing is asked.
+    /// Records the mount's device. No probe runs before this call.
     pub(crate) fn found(&self, device: Device) {
         let _ = self.device.set(device);
     }
@@ -98,7 +98,7 @@ impl Probe {
     }
 }
 
-/// Whether a thread has ended.
+/// Whether a thread has exited.
 pub(crate) fn is_gone(thread: u32) -> bool {
     Path::new("/proc").join(thread.to_string()).symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }

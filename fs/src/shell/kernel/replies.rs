@@ -13,21 +13,21 @@
 //! has kept the attributes, since only an invalidation or another reply can make it drop them. For a file only asking the kernel
 //! proves that (`probe`). Even then a thread that has not processed its reply may still *undo* it:
 //! - with a forced reply of another version;
-//! - with a change that ended beyond the point at which another node has cut the file since;
-//! - with a change that made zeros. When the kernel processes that reply, it makes the same zeros in its pages, over what another
-//!   node has written there since.
+//! - with a change that ended beyond the point at which another node has since truncated the file;
+//! - with a change that zeroed a range. When the kernel processes that reply, it zeroes the same range in its pages, overwriting
+//!   newer data from other nodes.
 //!
-//! The kernel computes the end of an append from the size that it has cached when the append begins. Another node may have cut
-//! the file already, or may cut it before the append has its turn. Then the computed end undoes the cut, whenever the append is
-//! done. So an append counts from its beginning.
+//! The kernel computes the end of an append from the size that it has cached when the append begins. Another node may have
+//! truncated the file already, or may do so before the append runs. Then the computed end undoes the truncation, whenever the
+//! append is done. So an append counts from its beginning.
 //!
 //! Invariants:
 //! - The list is bounded. When the list drops an entry that could still undo something, we assume that any thread outside the
 //!   list may do so.
 //!
-//! Excludes: what follows from this (`cached`).
+//! Excludes: the consequences for caching (`cached`).
 
-/// The most replies remembered per inode.
+/// Maximum number of replies remembered per inode.
 const REPLIES_MAX: usize = 8;
 
 /// A state of a file's data: its version, and the size that the kernel caches.
@@ -44,18 +44,18 @@ pub(crate) enum Kind {
     Directory,
     /// A file's attributes, for one of our own threads, which asks in order to see what the kernel does with them.
     Asked { version: u64 },
-    /// A file's attributes, which the kernel applies in any case.
+    /// A file's attributes, which the kernel always applies.
     Forced { version: u64 },
-    /// Only that the data was changed.
+    /// The acknowledgement of a data change, without attributes.
     Change(Reach),
 }
 
 /// The effects of a change that the kernel applies by itself when it processes the reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reach {
-    /// It raises the size that it has cached to this, if that is smaller.
+    /// The kernel raises its cached size to at least this value.
     pub(crate) end: u64,
-    /// It makes zeros in pages.
+    /// The kernel zeroes a range of its pages.
     pub(crate) zeros: bool,
 }
 
@@ -74,7 +74,7 @@ impl Reach {
 pub(crate) struct Processed {
     /// The reply was about a directory, and is still valid.
     pub(crate) settled: bool,
-    /// The kernel may have made zeros in pages that were newer.
+    /// The kernel may have zeroed newer data in its pages.
     pub(crate) spoiled: bool,
 }
 
@@ -82,7 +82,7 @@ pub(crate) struct Processed {
 struct Sent {
     thread: u32,
     kind: Kind,
-    /// The reply was valid when it was sent, and was not revoked since. For an append under way: the kernel expects the right
+    /// The reply was valid when it was sent, and was not revoked since. For an append in flight: the kernel expects the right
     /// end.
     holds: bool,
 }
@@ -97,7 +97,7 @@ impl Sent {
 #[derive(Debug, Default)]
 pub(crate) struct RepliesInFlight {
     sent: Vec<Sent>,
-    /// Changes under way.
+    /// Changes in flight.
     changing: u16,
     /// A forced reply fell off the list.
     overflowed: bool,
@@ -110,7 +110,7 @@ impl RepliesInFlight {
         self.sent.is_empty() && self.changing == 0 && !self.overflowed && self.lost == Reach::default()
     }
 
-    /// A thread is about to get this reply. `holds`: it is valid now.
+    /// Records a reply that a thread is about to receive. `holds`: it is valid now.
     pub(crate) fn send(&mut self, thread: u32, kind: Kind, holds: bool) {
         self.sent.retain(|s| s.thread != thread);
         if self.sent.len() == REPLIES_MAX {
@@ -124,14 +124,14 @@ impl RepliesInFlight {
         self.sent.push(Sent { thread, kind, holds });
     }
 
-    /// A thread makes another request, so it has processed its last reply.
+    /// Records that a thread has processed its last reply, as its new request proves.
     pub(crate) fn processed(&mut self, thread: u32) -> Processed {
         let Some(at) = self.sent.iter().position(|s| s.thread == thread) else { return Processed::default() };
         let was = self.sent.remove(at);
         Processed { settled: was.kind == Kind::Directory && was.holds, spoiled: was.spoils() }
     }
 
-    /// The replies so far may no longer be valid.
+    /// Marks all earlier replies as possibly outdated.
     pub(crate) fn revoke(&mut self) {
         for sent in &mut self.sent {
             sent.holds = false;
@@ -142,7 +142,7 @@ impl RepliesInFlight {
         self.changing = self.changing.saturating_add(1);
     }
 
-    /// A change that has begun is an append, and the kernel expects it to end here. `holds`: it computed that from the right
+    /// Marks a running change as an append that the kernel expects to end here. `holds`: the kernel computed that from the right
     /// size.
     pub(crate) fn append(&mut self, thread: u32, end: u64, holds: bool) {
         if thread != 0 {
@@ -150,30 +150,30 @@ impl RepliesInFlight {
         }
     }
 
-    /// A change was made, and its thread will get the reply.
+    /// Records the effects of an applied change, whose thread will get the reply.
     pub(crate) fn reach(&mut self, thread: u32, reach: Reach) {
         if thread != 0 {
             self.send(thread, Kind::Change(reach), false);
         }
     }
 
-    /// A change ends, and its thread is about to get the reply.
+    /// Records the end of a change, just before its thread gets the reply.
     pub(crate) fn end_change(&mut self, thread: u32, reach: Reach) {
         self.changing = self.changing.saturating_sub(1);
         self.reach(thread, reach);
     }
 
-    /// Whether a change is under way.
+    /// Whether a change is in flight.
     pub(crate) fn is_under_change(&self) -> bool {
         self.changing > 0
     }
 
-    /// Whether a change is under way, or a thread may not have processed the reply to one.
+    /// Whether a change is in flight, or a thread may not have processed the reply to one.
     pub(crate) fn is_changing(&self) -> bool {
         self.changing > 0 || self.sent.iter().any(|s| matches!(s.kind, Kind::Change(_)))
     }
 
-    /// The reply to one of our own threads that has asked: the version, and whether that is still valid.
+    /// The reply to one of our probe threads: the version, and whether that is still valid.
     pub(crate) fn asked(&self, thread: u32) -> Option<(u64, bool)> {
         self.sent.iter().find_map(|s| match s.kind {
             Kind::Asked { version } if s.thread == thread => Some((version, s.holds)),
@@ -181,7 +181,7 @@ impl RepliesInFlight {
         })
     }
 
-    /// Whether a late reply may still give the kernel another version or size than this.
+    /// Whether a late reply may still give the kernel a different version or size.
     pub(crate) fn may_undo(&self, sent: Data) -> bool {
         let undoes = |s: &Sent| match s.kind {
             Kind::Forced { version } => version != sent.version,
@@ -201,7 +201,7 @@ impl RepliesInFlight {
         self.overflowed || self.sent.iter().any(|s| matches!(s.kind, Kind::Forced { .. }))
     }
 
-    /// Threads that have ended have processed their replies. Returns whether pages may have been spoiled.
+    /// Marks the replies to exited threads as processed. Returns whether pages may have been spoiled.
     pub(crate) fn processed_by_ended(&mut self, is_gone: impl Fn(u32) -> bool) -> bool {
         let spoiled = self.sent.iter().any(|s| s.spoils() && is_gone(s.thread));
         self.sent.retain(|s| !is_gone(s.thread));
@@ -233,7 +233,7 @@ mod tests {
         u.revoke();
         assert!(!u.processed(1).settled);
         u.send(1, Kind::Asked { version: 1 }, true);
-        assert!(!u.processed(1).settled, "of a file it proves nothing");
+        assert!(!u.processed(1).settled, "a new request does not settle a file");
     }
 
     #[test]
@@ -245,7 +245,7 @@ mod tests {
         assert!(u.may_undo(of(8)) && !u.may_undo(of(7)) && !u.may_unsettle());
         assert_eq!((u.asked(2), u.asked(1)), (Some((8, true)), None));
         u.revoke();
-        assert!(u.may_unsettle(), "the mode may be another by now");
+        assert!(u.may_unsettle(), "the mode may have changed since");
         u.processed(1);
         assert!(!u.may_undo(of(8)) && !u.may_unsettle());
         u.send(1, Kind::Forced { version: 7 }, true);
@@ -276,7 +276,7 @@ mod tests {
         let mut u = RepliesInFlight::default();
         u.begin_change();
         u.append(1, 12, true);
-        assert!(!u.may_undo(of(10)), "that is its right end");
+        assert!(!u.may_undo(of(10)), "the kernel expects the correct end");
         u.revoke();
         assert!(u.may_undo(of(10)) && !u.may_undo(of(12)));
         // The data went to where the file ended at that time.
@@ -287,7 +287,7 @@ mod tests {
         assert!(!u.may_undo(of(7)));
         u.begin_change();
         u.append(1, 12, false);
-        assert!(u.may_undo(of(10)), "the kernel had another size from the beginning");
+        assert!(u.may_undo(of(10)), "the kernel had the wrong size from the start");
         u.end_change(1, Reach::default());
         assert!(!u.may_undo(of(10)), "it failed");
     }

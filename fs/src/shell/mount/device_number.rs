@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - A bound device belongs to one mount. If two mounts want the same number, the second gets the next one.
-//! - A device ends with its mount, even if the daemon no longer runs: the kernel unbinds it after its last user.
+//! - A device disappears with its mount, even if the daemon no longer runs: the kernel unbinds it after its last user.
 //!
 //! Excludes: what to do if there are no loop devices, or they must not be used (`mount`).
 
@@ -32,7 +32,7 @@ const FIRST: u64 = 1 << 10;
 /// How many numbers there are. The kernel has 2^20, divided by the partitions that each device may have (`loop.max_part`, up to
 /// 15).
 const COUNT: u64 = (1 << 16) - FIRST;
-/// The most mounts of one file system that can have such a number on one machine.
+/// Maximum number of mounts of one file system that can have such a number on one machine.
 const MOUNTS_MAX: u64 = 32;
 /// On older kernels a mount of a block device could make threads of the server wait for their own reply. That happened when a
 /// file was closed during an asynchronous write. They also did not pass on `sync(2)`.
@@ -41,8 +41,7 @@ const KERNEL_MIN: (u32, u32) = (6, 18);
 /// their last process. If that is the killed daemon, the kernel still sends it a request for a mount that has a device, and waits
 /// forever.
 const FIRST_NAMESPACE: u64 = 0xefff_fff8;
-/// How often in all, at most, a device that is being removed is tried again, and after what pause. Nothing signals that it is
-/// gone.
+/// Maximum total number of retries for a device that is being removed, and the pause between them. Nothing signals its removal.
 const TRIES_MAX: u32 = 100;
 const GOING: Duration = Duration::from_millis(5);
 /// `LOOP_MAJOR`.
@@ -141,7 +140,7 @@ fn kernel() -> (u32, u32) {
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
-/// Makes a device, if it does not exist, and binds a backing file to it.
+/// Creates a device, if it does not exist, and binds a backing file to it.
 fn bind(control: &File, number: libc::c_int, path: &Path, configuration: &Configuration) -> nix::Result<File> {
     // SAFETY: the descriptor is open, and the argument is a number.
     match unsafe { ioctl::add(control.as_raw_fd(), number) } {
@@ -155,7 +154,7 @@ fn bind(control: &File, number: libc::c_int, path: &Path, configuration: &Config
     Ok(File::from(open(path, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?))
 }
 
-/// Whether something is mounted from a device, or another program has it exclusively.
+/// Whether something is mounted from a device, or another program has opened it exclusively.
 fn is_mounted(path: &Path) -> bool {
     open(path, OFlag::O_RDONLY | OFlag::O_EXCL | OFlag::O_CLOEXEC, Mode::empty()).is_err_and(|error| error == Errno::EBUSY)
 }

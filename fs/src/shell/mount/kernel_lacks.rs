@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_kernels_lack_more() {
+    fn older_kernels_lack_more_features() {
         assert_eq!(kernel_lacks("6.18.44-x").len(), 0);
         assert_eq!(kernel_lacks("6.6.0").len(), 1);
         assert_eq!(kernel_lacks("6.1.0-47-cloud-amd64").len(), 2);

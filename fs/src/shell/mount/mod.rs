@@ -1,4 +1,4 @@
-//! Makes and removes mounts, for the mount helper, and passes /dev/fuse to the daemon.
+//! Creates and removes mounts, for the mount helper, and passes /dev/fuse to the daemon.
 //!
 //! The helper opens /dev/fuse and mounts in its caller's namespace. Then it passes the descriptor to `pulsard` over a Unix
 //! socket. Requests to the mount wait until the daemon serves it.
@@ -32,7 +32,7 @@ pub use replace::replace;
 
 /// The types that the kernel lists for mounts: with a device number of the file system's own, and with one that the kernel chose.
 pub const MOUNT_TYPES: [&str; 2] = ["fuseblk.pulsarfs", "fuse.pulsarfs"];
-/// The most bytes in one READ or WRITE.
+/// Maximum number of bytes in one READ or WRITE.
 pub const TRANSFER_MAX: u32 = 1024 * 1024;
 
 /// Exists if SELinux runs. Without SELinux the kernel refuses labels.
@@ -46,7 +46,7 @@ fn open_fuse() -> io::Result<OwnedFd> {
     Ok(fuse.into())
 }
 
-/// The options of a mount in the kernel's form, beside its flags.
+/// The options of a mount in the kernel's form, besides its flags.
 fn data(fuse: &OwnedFd, options: &MountOptions) -> String {
     let fuse = fuse.as_raw_fd();
     let mut data =
@@ -151,14 +151,14 @@ pub(crate) fn device(directory: &Path) -> Option<Device> {
     };
     let mounts = std::fs::read("/proc/thread-self/mountinfo").ok()?;
     let entries = entries(&mounts, &directory);
-    // If there are several, the visible one is that on which none of the others is mounted.
+    // If there are several, the visible one is the topmost.
     entries.iter().find(|entry| entries.iter().all(|other| other.parent != entry.id)).map(|entry| entry.device)
 }
 
-/// Lets the kernel read ahead by whole transfers; its default for FUSE is an eighth of that. To be called when the mount is
-/// served. Ignores errors, because the mount works without this.
+/// Lets the kernel read ahead by whole transfers; its default for FUSE is an eighth of that. Call this when the mount is served.
+/// Ignores errors, because the mount works without this.
 pub(crate) fn raise_read_ahead((major, minor): Device) {
-    // A mount of a block device has settings of its own, beside those of the device.
+    // A mount of a block device has settings of its own, besides those of the device.
     let settings = ["-fuseblk", ""].map(|kind| format!("/sys/class/bdi/{major}:{minor}{kind}/read_ahead_kb"));
     if let Some(setting) = settings.iter().find(|setting| Path::new(setting).exists()) {
         let _ = std::fs::write(setting, (TRANSFER_MAX / 1024).to_string());
@@ -181,9 +181,9 @@ pub enum Unmount {
     Idle,
     /// Removes the mount from the tree at once. Programs that still use it can continue.
     Lazy,
-    /// Removes the mount at once. Requests under way fail, and so do all later ones.
+    /// Removes the mount at once. Requests in flight fail, and so do all later ones.
     Abort,
-    /// Leaves the mount in place, but unserved: all requests fail (`ENOTCONN`), and the directory below stays out of reach.
+    /// Leaves the mount in place, but unserved: all requests fail (`ENOTCONN`), and the directory below stays unreachable.
     Keep,
 }
 
@@ -204,10 +204,10 @@ pub fn unmount(directory: &Path, how: Unmount) -> io::Result<()> {
     Ok(())
 }
 
-/// Ends a mount's requests, and leaves the mount in place.
+/// Aborts a mount's requests, and leaves the mount in place.
 fn cut_off(directory: &Path) -> io::Result<()> {
-    // A forced unmount ends the requests even if the mount is busy, and this descriptor makes it busy. Opening it this way sends
-    // no request.
+    // A forced unmount aborts the requests even if the mount is busy, and this descriptor makes it busy. Opening it this way
+    // sends no request.
     let _used = open(directory, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
     match nix::mount::umount2(directory, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW) {
         Ok(()) | Err(Errno::EBUSY) => Ok(()),
@@ -231,7 +231,7 @@ pub fn send_descriptor(socket: &UnixStream, bytes: &[u8], descriptor: impl AsFd)
     if sent == bytes.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
 }
 
-/// Receives bytes into `buffer`, and a descriptor if one came with them. Returns how many bytes came.
+/// Receives bytes into `buffer`, and a descriptor if one came with them. Returns the number of bytes received.
 ///
 /// # Errors
 /// Those of `recvmsg(2)`.

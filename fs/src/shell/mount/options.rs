@@ -12,7 +12,7 @@ pub struct MountOptions {
     pub(super) labels: Vec<String>,
 }
 
-/// An option that is not understood.
+/// An unknown mount option.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("pulsarfs does not know the mount option \"{option}\"; remove it from -o or from /etc/fstab")]
 pub struct UnknownOption {
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_mount_options_are_named() {
+    fn errors_name_unknown_mount_options() {
         let options = MountOptions::parse("_netdev,x-systemd.automount,nofail,noauto,ro,noexec,defaults").unwrap();
         assert!(options.is_read_only());
         assert_eq!(options.flags, MsFlags::MS_RDONLY | MsFlags::MS_NOEXEC);

@@ -1,4 +1,4 @@
-//! Mounts in the place of a mount that no daemon serves any more.
+//! Replaces a mount that no daemon serves any more.
 //!
 //! Programs that write during a restart must get errors, and must never reach the directory below the mount. So the new mount
 //! goes on top of the dead one, is moved beneath it, and then the dead one is unmounted (`MOVE_MOUNT_BENEATH`, Linux 6.5). The

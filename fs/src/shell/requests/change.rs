@@ -19,7 +19,7 @@ pub(crate) struct Change<'a> {
     pub(crate) kill: bool,
     /// For an append: where the kernel expects the data to end.
     pub(crate) append: Option<u64>,
-    /// With `Some`, the change is durable before the reply: with `true` only what reads of the data need.
+    /// With `Some`, the change is durable before the reply. `true` limits this to the data and the metadata needed to read it.
     pub(crate) sync: Option<bool>,
 }
 

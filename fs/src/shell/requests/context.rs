@@ -1,7 +1,8 @@
 //! The state that the requests of one mount share, and the common parts of their replies.
 //!
 //! Invariants:
-//! - Before a reply leaves, `KernelCache` records everything that it lets the kernel cache, so that this can be invalidated.
+//! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this can be
+//!   invalidated.
 //!
 //! Excludes: the requests (`fuse`), what the kernel has cached (`cached`), notifications (`invalidate`).
 
@@ -67,7 +68,7 @@ impl<D: Disk> Context<D> {
         if self.siblings.has_others() { Duration::ZERO } else { (self.lifetime)() }
     }
 
-    /// The same for one inode.
+    /// How long the kernel may cache the attributes of this inode.
     pub(crate) fn lifetime_of(&self, ino: u64) -> Duration {
         // A reader whose handle has lost its locks must get an error, so the kernel must ask each time.
         if self.handles.have_lost_locks(ino) { Duration::ZERO } else { self.lifetime() }
@@ -83,7 +84,7 @@ impl<D: Disk> Context<D> {
         Answer { thread, generation: attributes.generation, version, looked_up, found: None, how }
     }
 
-    /// Replies to a thread with an inode that was looked up or made. `place`: its directory and name, if it was found by name.
+    /// Replies to a thread with an inode that was looked up or created. `place`: its directory and name, if it was found by name.
     pub(crate) fn entry(
         &self,
         start: Moment,
@@ -99,7 +100,7 @@ impl<D: Disk> Context<D> {
                 let names = place.map_or(Duration::ZERO, |(parent, _)| self.cache.record_name(start, parent.0, self.lifetime()));
                 let found = place.map(|(parent, name)| Found::new(parent.0, name));
                 let ttl = if how == ReplyKind::Forced { Duration::ZERO } else { self.lifetime_of(node) };
-                // The kernel makes the root by itself, with generation 0, and does not count look-ups of it.
+                // The kernel creates the root itself, with generation 0, and does not count look-ups of it.
                 let is_root = node == INodeNo::ROOT.0;
                 let answer = Answer { found, ..self.answer(thread, &attributes, !is_root, how) };
                 let ttl = self.cache.record(start, node, answer, ttl);
@@ -131,7 +132,7 @@ impl<D: Disk> Context<D> {
         }
     }
 
-    /// Answers a request that has made a file in a directory and opened it, with a name or without one.
+    /// Answers a request that has created a file in a directory and opened it, with a name or without one.
     pub(crate) fn created(
         &self,
         start: Moment,
@@ -177,7 +178,7 @@ impl<D: Disk> Context<D> {
         }
     }
 
-    /// Waits for the work of closing a file, but not for long if the cluster is stuck. Until the reply the process cannot end,
+    /// Waits for the work of closing a file, but not for long if the cluster is stuck. Until the reply the process cannot exit,
     /// and the mount stays busy. Unfinished work continues in the background.
     pub(crate) async fn close_with<T>(&self, closing: impl Future<Output = T> + Send + 'static) -> Option<T> {
         let mut closing = Box::pin(closing);
@@ -216,7 +217,7 @@ impl<D: Disk> Context<D> {
         }
     }
 
-    /// To be called before a thread that has changed a directory gets its reply.
+    /// Call this before a thread that has changed a directory gets its reply.
     pub(crate) fn overtake(&self, directory: INodeNo, thread: u32) {
         if self.cache.overtake(directory.0, thread) {
             self.forget_attributes(directory.0);
@@ -229,7 +230,7 @@ impl<D: Disk> Context<D> {
     pub(crate) async fn announce(&self, ino: INodeNo) {
         let Some(notices) = self.notices.clone() else { return };
         let (object, has_others) = (self.identity.ino(ino).object(), self.siblings.has_others());
-        // In a task of its own: the change is made, even if the caller is killed.
+        // A separate task does this, because the change stands even if the caller is killed.
         let sent = self.runtime.spawn(async move {
             if has_others {
                 notices.heed(object).await;
@@ -245,7 +246,7 @@ impl<D: Disk> Context<D> {
         self.invalidator.forget_attributes(ino, move || cache.contains(ino))
     }
 
-    /// To be held while a thread changes a file's data, until just before the reply. `append`: where the kernel expects the
+    /// Hold this guard while a thread changes a file's data, until just before the reply. `append`: where the kernel expects the
     /// appended data to end.
     pub(crate) fn change(&self, ino: u64, thread: u32, append: Option<u64>) -> Option<Changing<'_>> {
         let append = append.map(|end| Append { end, alone: !self.siblings.has_others() });
@@ -256,8 +257,8 @@ impl<D: Disk> Context<D> {
         changing
     }
 
-    /// Makes the kernel write back what programs have stored through mappings of a file. Written back later, it would look like a
-    /// newer change.
+    /// Makes the kernel write back the data that programs have stored through mappings of a file. Written back later, it would
+    /// look like a newer change.
     pub(crate) async fn write_back(&self, ino: INodeNo, thread: u32) {
         if !self.twins.has(ino.0) {
             return;
@@ -269,8 +270,8 @@ impl<D: Disk> Context<D> {
         }
     }
 
-    /// To be held while a thread changes an extended attribute. An access control list also changes the mode, which the reply
-    /// does not carry: call `listed` after the change.
+    /// Hold this guard while a thread changes an extended attribute. An access control list also changes the mode, which the
+    /// reply does not carry: call `listed` after the change.
     pub(crate) fn change_list(&self, name: &[u8], ino: INodeNo, thread: u32) -> Option<Changing<'_>> {
         is_list(name).then(|| self.change(ino.0, thread, None)).flatten()
     }
@@ -312,7 +313,7 @@ impl<D: Disk> Context<D> {
         flags
     }
 
-    /// Fails with EIO, once per handle, if written-behind data of the file was lost.
+    /// Fails with EIO, once per handle, if write-behind data of the file was lost.
     pub(crate) fn report_loss(&self, ino: Ino, handle: FileHandle) -> Result<(), FsError> {
         // The disk remembers a loss only if no program had the file open for writing.
         let is_lost = handles::is_direct(handle) && (self.handles.report_loss(handle) | self.fs.disk().take_loss(ino.object()));

@@ -1,16 +1,17 @@
 //! The FUSE interface of a file system: takes requests and sends replies. Thin: `ops` decides what an operation does.
 //!
 //! Each request becomes a future, which is polled once on the FUSE thread. If the operation has its tokens and blocks at hand, it
-//! ends there without a hop. Otherwise it moves to the runtime and replies from there. The kernel bounds the number of requests:
-//! one per waiting thread, and `BACKGROUND_MAX` of its own.
+//! completes there without a thread switch. Otherwise it moves to the runtime and replies from there. The kernel bounds the
+//! number of requests: one per waiting thread, and `BACKGROUND_MAX` of its own.
 //!
 //! Invariants:
 //! - A FUSE thread never waits.
 //! - Handles opened for writing bypass the page cache, except for some on older kernels (`Context::writes_pages`). The kernel never
 //!   owns a size, a time or unwritten data, except for pages written through a shared mapping.
-//! - Before a reply leaves, `KernelCache` records everything that it lets the kernel cache, so that this can be invalidated.
+//! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this can be
+//!   invalidated.
 //!
-//! Excludes: the number of an error (`translate`), what the kernel has cached (`cached`), notifications (`invalidate`).
+//! Excludes: error numbers (`translate`), what the kernel has cached (`cached`), notifications (`invalidate`).
 
 use super::change::Change;
 use super::context::{Context, is_list};
@@ -43,10 +44,10 @@ use std::task::{Poll, Waker};
 use std::time::SystemTime;
 use tokio::time::Instant;
 
-/// The most requests that the kernel may have under way on its own account (read-ahead, write-back of mappings, asynchronous
-/// I/O).
+/// Maximum number of requests that the kernel may have in flight in the background (read-ahead, write-back of mappings,
+/// asynchronous I/O).
 const BACKGROUND_MAX: u16 = 128;
-/// The most bytes that one `copy_file_range` copies before it replies.
+/// Maximum number of bytes that one `copy_file_range` copies before it replies.
 const COPY_MAX: u64 = 16 * 1024 * 1024;
 
 /// The handle of directories that the file system does not know to be open: `probe` has opened them, or they had been removed
@@ -59,8 +60,8 @@ const UNNOTICED: FileHandle = FileHandle(2);
 pub(crate) struct Fuse<D: Disk>(pub(crate) Arc<Context<D>>);
 
 impl<D: Disk> Fuse<D> {
-    /// Runs an operation: here if it can end at once, otherwise on the runtime. If its caller (`thread`) is killed while it
-    /// waits, the operation stops between two steps: what it has committed stays, and the rest never happens.
+    /// Runs an operation: here if it can complete at once, otherwise on the runtime. If its caller (`thread`) is killed while it
+    /// waits, the operation stops between two steps: committed steps stay, and the rest never runs.
     fn drive<F>(&self, thread: u32, operation: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -127,7 +128,7 @@ macro_rules! operation {
     ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $caller:ident| $body:block) => {
         operation!($self, $request, $meter, $request.pid(), |$cx, $start, $caller| $body)
     };
-    // Closing runs to the end whatever happens to the caller, which may be dying.
+    // Closing runs to completion whatever happens to the caller, which may be dying.
     ($self:ident, $request:ident, $meter:ident, to_the_end, |$cx:ident, $start:ident, $caller:ident| $body:block) => {
         operation!($self, $request, $meter, 0, |$cx, $start, $caller| $body)
     };
@@ -272,8 +273,8 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         _kill: bool,
         reply: ReplyAttr,
     ) {
-        // When a program is given away or truncated, the kernel also sends a mode without its set-id bits. The mode may have
-        // changed since, so only those bits are cleared.
+        // When an executable changes owner or is truncated, the kernel also sends a mode without its set-id bits. The mode may
+        // have changed since, so only those bits are cleared.
         let along = mode.is_some() && (size.is_some() || uid.is_some() || gid.is_some());
         let exact = |time: Option<TimeOrNow>| matches!(time, Some(TimeOrNow::SpecificTime(_)));
         let exact_times = exact(atime) || exact(mtime);
@@ -292,7 +293,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 && handle.is_some_and(|handle| cx.handles.has_failed(handle))
                 && !Thread(caller.pid).sets_size().await
             {
-                // After a failed asynchronous write the kernel truncates the file, and would cut off what other nodes have
+                // After a failed asynchronous write the kernel truncates the file, and would discard data that other nodes have
                 // written.
                 return reply.error(Errno::EIO);
             }
@@ -537,7 +538,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     ) {
         let stored = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let at = if stored {
-            // Pages of a shared mapping. They never extend a file, so what another node has cut off stays cut off.
+            // Pages of a shared mapping. They never extend a file, so they cannot undo another node's truncation.
             At::Within(offset)
         } else if flags.0 & nix::libc::O_APPEND != 0 {
             // The kernel's idea of the end is outdated if another node has appended.
@@ -585,7 +586,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 Ok(written) if written < length && (stored || !Thread(caller.pid).writes().await) => Err(FsError::NoSpace),
                 result => result,
             };
-            // Before the reply, because the kernel acts on it.
+            // Record this before the reply, because the kernel acts on the reply.
             match result {
                 Ok(_) => writing.done(),
                 Err(_) => drop(writing),
@@ -671,8 +672,8 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             return reply.error(Errno::EIO);
         }
         let (first, last) = (start, end);
-        // Runs to the end even if the caller is being killed. Only the master knows then which locks are held, and an open file's
-        // locks may belong to other processes as well. Any signal ends the wait itself.
+        // Runs to completion even if the caller is being killed. Only the master knows then which locks are held, and an open
+        // file's locks may belong to other processes as well. Any signal ends the wait itself.
         operation!(self, request, LOCK, to_the_end, |cx, start, caller| {
             cx.set_lock(caller.pid, ino, handle, owner, first, last, typ, pid, sleep, reply).await;
         });
@@ -787,7 +788,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             let mut began = start;
             let value = loop {
                 let value = cx.fs.get_xattr(cx.identity.ino(ino), &name).await;
-                // The kernel caches access lists, and also that there is none, until it gets an invalidation.
+                // The kernel caches access lists, and their absence, until it gets an invalidation.
                 if !is_list || cx.cache.record_list(began, caller.pid, ino.0) {
                     break value;
                 }
@@ -796,7 +797,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             sized(value.map_err(|error| cx.vanished.note(caller.pid, error)), size, reply);
             if is_list && cx.siblings.has_others() {
                 // Another mount may change the list without moving a token. An invalidation makes the kernel drop the list even
-                // if the reply is still on its way.
+                // if the reply is still in flight.
                 cx.forget_attributes(ino.0);
             }
         });

@@ -8,8 +8,8 @@
 //! flock. A FLUSH always reports that a process closes a file, which ends the record locks of that process. So releasing a handle
 //! ends the locks of all owners that locked through it and that no FLUSH has named.
 //!
-//! **Lost data.** Lost written-behind data was acknowledged to the programs that have the file open for writing. Each of them
-//! must get the error exactly once, from its own `fsync` or `close`. A program that opens the file later sees what is left of it.
+//! **Lost data.** Lost write-behind data was acknowledged to the programs that have the file open for writing. Each of them must
+//! get the error exactly once, from its own `fsync` or `close`. A program that opens the file later sees what is left of it.
 //! Handles that only read get no report. (If no program has the file open for writing, the disk remembers the loss for the next
 //! program that asks.)
 //!
@@ -100,7 +100,7 @@ struct Writers {
 }
 
 impl Handles {
-    /// Makes a handle for a file that is opened now, with these flags. `direct`: for writing.
+    /// Creates a handle for a file that is opened now, with these flags. `direct`: for writing.
     pub(crate) fn open(&self, ino: u64, direct: bool, flags: i32) -> FileHandle {
         let number = self.opened.fetch_add(1, Ordering::SeqCst) + 1;
         let synchronous = if flags & nix::libc::O_DSYNC != 0 { SYNCHRONOUS } else { 0 };
@@ -118,7 +118,7 @@ impl Handles {
         self.writers.lock().open.get(&ino).is_some_and(|open| open.iter().any(|handle| handle & MAPPABLE != 0))
     }
 
-    /// Written-behind data of an inode is lost. Returns whether a program has the inode open for writing, and so will get the
+    /// Write-behind data of an inode is lost. Returns whether a program has the inode open for writing, and so will get the
     /// error.
     pub(crate) fn lose_data(&self, ino: u64) -> bool {
         let writers = &mut *self.writers.lock();
@@ -132,7 +132,7 @@ impl Handles {
         is_direct(handle) && self.writers.lock().owed.remove(&handle.0)
     }
 
-    /// To be held while something is written through a handle.
+    /// Hold this guard while something is written through a handle.
     pub(crate) fn write(&self, handle: FileHandle) -> Writing<'_> {
         Writing { handles: self, handle, done: false }
     }
@@ -157,7 +157,7 @@ impl Handles {
         number <= self.newest.load(Ordering::SeqCst) && self.losses.lock().get(&ino).is_some_and(|last| number <= *last)
     }
 
-    /// Whether an inode may have such handles.
+    /// Whether an inode may have handles that have lost their locks.
     pub(crate) fn have_lost_locks(&self, ino: u64) -> bool {
         self.newest.load(Ordering::SeqCst) > 0 && self.losses.lock().contains_key(&ino)
     }
@@ -169,12 +169,12 @@ impl Handles {
         }
     }
 
-    /// A lock was taken through a handle.
+    /// Records that an owner took a lock through a handle.
     pub(crate) fn locked(&self, handle: FileHandle, owner: LockOwner) {
         self.owners.lock().entry(handle.0).or_default().insert(owner.0);
     }
 
-    /// A process closed a descriptor of the handle, which ends its locks on the file.
+    /// A process closed a descriptor of the handle, which releases its locks on the file.
     pub(crate) fn flushed(&self, handle: FileHandle, owner: LockOwner) {
         if let Some(owners) = self.owners.lock().get_mut(&handle.0) {
             owners.remove(&owner.0);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn releasing_a_handle_ends_its_owners() {
+    fn releasing_a_handle_returns_its_lock_owners() {
         let handles = Handles::default();
         let (one, two) = (handles.open(7, true, 0), handles.open(7, true, 0));
         for (handle, owner) in [(one, 10), (one, 20), (two, 10), (two, 30)] {

@@ -101,7 +101,7 @@ impl<D: Disk> Context<D> {
             return reply.ok();
         };
         if spaces.len() > 1 {
-            // If the process is killed between the two, it may hold one of them, which ends when the handle is released.
+            // If the process is killed between the two, it may hold one of them, until the handle is released.
             self.handles.locked(handle, owner);
         }
         for space in spaces {
@@ -109,7 +109,7 @@ impl<D: Disk> Context<D> {
             let wait = match (wait, space, call) {
                 (false, ..) => Wait::No,
                 // No deadlock check, as on other file systems: any process can release such a lock, so a cycle of waits may still
-                // end.
+                // resolve.
                 (true, LockSpace::Flock, _) | (true, _, Some(LockCall::OpenFile)) => Wait::Forever,
                 (true, LockSpace::Record, _) => Wait::UnlessDeadlock,
             };
@@ -137,8 +137,8 @@ impl<D: Disk> Context<D> {
         reply.ok();
     }
 
-    /// Drops outdated pages after a thread has got a lock, because it will look at what the last holder has written. A mapping
-    /// shows its pages without asking anybody, so pages that another node has changed must go now.
+    /// Drops outdated pages after a thread acquires a lock, because it will read the previous holder's writes. Loads from a
+    /// mapping send no request, so pages that another node has changed must go now.
     async fn refresh_mappings(&self, thread: u32, node: INodeNo) {
         if !self.cache.may_have_old_pages(node.0, self.siblings.has_others()) {
             return;

@@ -16,7 +16,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-/// The most entries in one reply, which waits for the attributes of all of them before it is built.
+/// Maximum number of entries in one reply, which waits for the attributes of all of them before it is built.
 const LISTED: usize = 64;
 
 impl<D: Disk> Context<D> {

@@ -5,12 +5,12 @@
 //! cached. Then `a` is gone, and success is wrong. (If both exchange the names, only one exchange has happened.)
 //!
 //! So look-ups by threads in such a call get special care. If a look-up finds an inode that the kernel has just got under another
-//! name, the reply is `ESTALE`. The kernel then starts the call again, and looks up every name without its cache.
+//! name, the reply is `ESTALE`. The kernel then restarts the call, and looks up every name without its cache.
 //!
-//! In this retry the kernel looks up the first name before the second. If neither that nor any other look-up found the
-//! inode, the second name gets a normal reply. If one of them did, other nodes are moving the inode back and forth. Then the
-//! second name is looked up again until that is over, for a while. (On the first try the kernel may look up the second name
-//! twice in a row, if it had something else cached under that name.)
+//! In this retry the kernel looks up the first name before the second. If neither that nor any other look-up found the inode, the
+//! second name gets a normal reply. If one of them did, other nodes are moving the inode back and forth. Then the second name is
+//! looked up again until the moves stop, for a limited time. (On the first try the kernel may look up the second name twice in a
+//! row, if it had something else cached under that name.)
 //!
 //! Invariants:
 //! - When this node renames an inode, the new name is recorded here as in the kernel. So renaming a file again and again causes
@@ -19,7 +19,7 @@
 //!
 //! Excludes:
 //! - Inodes with several names: `a` and `b` may be two of them.
-//! - Directories that have moved to another parent. The kernel does not take those for two names of one inode, and a path may
+//! - Directories that have moved to another parent. The kernel does not mistake those for two names of one inode, and a path may
 //!   lead through several.
 //! - Threads that cannot be seen from here (`syscall`). They get normal replies.
 //! - The names in the call itself. They are in the process's memory, and a process could make the reader wait.
@@ -36,18 +36,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The most threads that are remembered because they must start their rename again, and for how long.
+/// Limits on how many threads with a restarted rename the daemon tracks, and for how long.
 const MARKS_MAX: usize = 64;
 const MARK_LASTS: Duration = Duration::from_secs(5);
-/// How often in a row the kernel looks up a name in one attempt, at most.
+/// Maximum number of consecutive look-ups of a name by the kernel in one attempt.
 const IN_A_ROW_MAX: u32 = 2;
-/// The most levels of a moved directory's tree that the kernel is made to forget.
+/// Maximum depth to which the daemon evicts a moved directory's tree from the kernel.
 const LEVELS_MAX: usize = 16;
-/// How often, at most, a second name that still leads to the same inode is looked up again, and after what pause.
+/// Maximum number of retries while a second name still leads to the same inode, and the pause between them.
 const AGAIN_MAX: u32 = 50;
 const AGAIN: Duration = Duration::from_millis(1);
 
-/// A thread that must start its rename again.
+/// A thread that must restart its rename.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     thread: u32,
@@ -55,7 +55,7 @@ struct Mark {
     /// The inode, and the name by which it was found.
     node: u64,
     found: Found,
-    /// How often in a row the thread got this reply.
+    /// How many times in a row the thread got this reply.
     retries: u32,
     /// Another name was looked up since, and (`still`) one of those led to the same inode.
     second_turn: bool,
@@ -65,15 +65,15 @@ struct Mark {
 /// How to answer a look-up that finds an inode under a second name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SecondReply {
-    /// With `ESTALE`, so that the kernel starts the call again.
+    /// With `ESTALE`, so that the kernel restarts the call.
     Retry,
     /// With the inode.
     Inode,
-    /// With what the name leads to, once that is something else.
+    /// With the name's new target, once the name leads elsewhere.
     Other,
 }
 
-/// Threads that must start their renames again.
+/// Threads that must restart their renames.
 #[derive(Debug, Default)]
 pub(crate) struct Renames {
     marks: Mutex<VecDeque<Mark>>,
@@ -154,9 +154,9 @@ impl<D: Disk> Context<D> {
         }
     }
 
-    /// To be called before the kernel gets an inode at this place. The kernel can have a directory in one place only. If another
+    /// Call this before the kernel gets an inode at this place. The kernel can have a directory in one place only. If another
     /// node has moved the directory, the kernel moves its own entry, and needs the lock of the old parent for that. It does not
-    /// wait for this lock. So while anybody makes or removes something in the old parent, the look-up would fail with `ESTALE`.
+    /// wait for this lock. So while any thread creates or removes a name in the old parent, the look-up would fail with `ESTALE`.
     /// If no program uses the directory, this makes the kernel forget it first.
     pub(crate) async fn make_way(&self, found: &Attributes, directory: INodeNo, name: &[u8]) {
         let node = self.identity.node(found.ino);
@@ -182,7 +182,7 @@ impl<D: Disk> Context<D> {
         let _ = forgotten.await;
     }
 
-    /// To be called before the reply to a rename, upon which the kernel moves its names as well.
+    /// Call this before the reply to a rename, upon which the kernel moves its names as well.
     pub(crate) fn renamed(
         &self,
         result: &Result<Option<(Ino, Option<Ino>)>, FsError>,

@@ -23,8 +23,8 @@ impl Identity {
         Identity { root, cache }
     }
 
-    /// The file system's number for one of the kernel's. The running operation then accepts only the generation that the kernel
-    /// has.
+    /// Converts the kernel's inode number to the file system's. The running operation then accepts only the generation that the
+    /// kernel has.
     pub(crate) fn ino(&self, node: INodeNo) -> Ino {
         if node == INodeNo::ROOT {
             return self.root;
@@ -35,7 +35,7 @@ impl Identity {
         Ino(node.0)
     }
 
-    /// The kernel's number for one of the file system's. It is also `st_ino`.
+    /// Converts the file system's inode number to the kernel's, which is also `st_ino`.
     pub(crate) fn node(&self, ino: Ino) -> u64 {
         if ino == self.root { INodeNo::ROOT.0 } else { ino.0 }
     }
@@ -175,8 +175,8 @@ pub(crate) fn is_file(attributes: &Attributes) -> bool {
     attributes.kind == FileKind::File
 }
 
-/// How much of a copy is made here if programs may be storing into the target's pages. After the reply the kernel drops the pages
-/// that it takes for copied, and with them what programs have stored beside the copied bytes. So only whole blocks are copied.
+/// How many bytes the daemon copies if programs may be storing into the target's pages. After the reply the kernel drops the
+/// pages that it considers copied, including any stores next to the copied bytes. So only whole blocks are copied.
 pub(crate) fn whole_blocks(offset: u64, length: u64) -> u64 {
     let block = BLOCK_SIZE as u64;
     if offset.is_multiple_of(block) { length / block * block } else { 0 }

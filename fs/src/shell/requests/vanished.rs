@@ -1,6 +1,6 @@
-//! Replies to calls by name that come too late: another node has removed what they refer to.
+//! Answers path-based calls that lose a race: another node has removed their target.
 //!
-//! The first reply is `ESTALE`. The kernel then starts the call again, and looks up every name without its cache. It does so only
+//! The first reply is `ESTALE`. The kernel then restarts the call, and looks up every name without its cache. It does so only
 //! once. If the call is too late again, it gets `ENOENT`, as on a local file system. No program expects `ESTALE`.
 //!
 //! A thread's next call can be mistaken for the retry. `ENOENT` is still correct: the name was missing at some moment
@@ -17,29 +17,29 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The most threads that are remembered because they must start their call again, and for how long.
+/// Limits on how many threads with a restarted call the daemon tracks, and for how long.
 const THREADS_MAX: usize = 256;
 const TURN_LASTS: Duration = Duration::from_secs(5);
-/// How often, at most, the second turn of a call tries to make a file that other nodes make and remove, and after what pause.
+/// Maximum attempts of a restarted call to create a file that other nodes keep creating and removing, and the pause between them.
 const TRIES_MAX: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Threads that must start their calls again.
+/// Threads that must restart their calls.
 #[derive(Debug, Default)]
 pub(crate) struct Vanished {
     threads: Mutex<VecDeque<(u32, Instant)>>,
 }
 
 impl Vanished {
-    /// The error that a thread gets, whose operation on a name has failed with this one.
+    /// Maps the error of an operation on a name to the error that its thread gets.
     pub(crate) fn error(&self, thread: u32, error: FsError) -> FsError {
         // NFS clients of the kernel's file server rely on ESTALE.
         let is_over = error == FsError::Stale && self.is_second(thread) && !Thread(thread).is_kernel();
         if is_over { FsError::NotFound } else { error }
     }
 
-    /// Notes the error of a request about one inode. The kernel sends these for each part of a path, and starts the call again
-    /// after `ESTALE`. In that turn the inodes stay (`Context::find`).
+    /// Notes the error of a request about one inode. The kernel sends these for each path component, and restarts the call after
+    /// `ESTALE`. During that retry the daemon keeps the inodes alive (`Context::find`).
     pub(crate) fn note(&self, thread: u32, error: FsError) -> FsError {
         if error == FsError::Stale {
             self.forget(thread);
@@ -48,12 +48,12 @@ impl Vanished {
         error
     }
 
-    /// The thread's call has succeeded.
+    /// Forgets a thread whose call has succeeded.
     fn forget(&self, thread: u32) {
         self.threads.lock().retain(|(other, _)| *other != thread);
     }
 
-    /// Whether the thread must have started its call again.
+    /// Whether the thread must have restarted its call.
     fn is_restarted(&self, thread: u32) -> bool {
         self.threads.lock().iter().any(|(other, at)| *other == thread && at.elapsed() < TURN_LASTS)
     }
@@ -61,12 +61,13 @@ impl Vanished {
     /// The thread is about to get `ESTALE`. Returns whether it had one before in this call.
     fn is_second(&self, thread: u32) -> bool {
         if thread == 0 {
-            // The thread cannot be seen from here, and has this number in common with others.
+            // The thread cannot be seen from here, and shares this id with others.
             return false;
         }
         let mut threads = self.threads.lock();
         threads.retain(|(_, at)| at.elapsed() < TURN_LASTS);
-        // The kernel does not start the call again for each error: it may look up a name twice in one turn. So the thread stays.
+        // The kernel does not restart the call for each error: it may look up a name twice in one attempt. So the thread stays in
+        // the list.
         if threads.iter().any(|(other, _)| *other == thread) {
             return true;
         }
@@ -92,7 +93,7 @@ impl<D: Disk> Context<D> {
         result
     }
 
-    /// Looks up a name. In the second turn of a call, the inode that is found exists until the call has used it.
+    /// Looks up a name. In a restarted call, the inode that is found exists until the call has used it.
     pub(crate) async fn find(&self, thread: u32, dir: Ino, name: &[u8]) -> Result<Attributes, FsError> {
         loop {
             let found = self.fs.lookup(dir, name).await.map_err(|error| self.vanished.error(thread, error))?;
@@ -114,8 +115,8 @@ impl<D: Disk> Context<D> {
         Ok(opened)
     }
 
-    /// Makes a file for a call that found none. Another node may have made it since. Unless the call is exclusive, the kernel must
-    /// then start it again, check the permissions of that file and open it.
+    /// Creates a file for a call that found none. Another node may have made it since. Unless the call is exclusive, the kernel
+    /// must then restart it, check the permissions of that file and open it.
     pub(crate) async fn make_file(
         &self,
         caller: &Caller,

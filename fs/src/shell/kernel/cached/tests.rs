@@ -33,8 +33,8 @@ fn overtaken_replies_are_not_cached() {
     assert_eq!(ask(21), Duration::ZERO);
     assert_eq!(ask(22), Duration::ZERO, "21 may still be asleep");
     assert!(!cache.revoke(7).attributes);
-    assert_eq!(ask(21), Duration::ZERO, "an answer before a revocation");
-    assert_eq!(ask(21), TTL, "it has taken that one in");
+    assert_eq!(ask(21), Duration::ZERO, "the last reply preceded a revocation");
+    assert_eq!(ask(21), TTL, "the thread has processed that reply");
     assert_eq!(ask(22), TTL);
     assert!(cache.revoke(7).attributes);
 }
@@ -44,7 +44,7 @@ fn data(version: u64) -> Data {
     Data { version, size: 10 }
 }
 
-/// One of our threads (9) asks the kernel, which is seen to have what the thread got.
+/// Simulates a probe by thread 9 that finds its reply in the kernel's cache.
 fn ask(cache: &KernelCache, version: u64, whole: bool) -> NextStep {
     cache.record(cache.begin(), 7, Answer { how: ReplyKind::Probe, ..answer(9, version) }, Duration::ZERO);
     cache.probed(7, 9, 10, whole, false)
@@ -58,8 +58,8 @@ fn only_a_probe_settles_a_revoked_file() {
     assert_eq!(cache.record(cache.begin(), 7, look_up(1, 1), TTL), TTL);
     cache.revoke(7);
     assert_eq!((doubt(), sent(), sent()), (true, Duration::ZERO, Duration::ZERO));
-    assert_eq!(ask(&cache, 1, false), NextStep::Done, "it had that version all the time");
-    assert_eq!((doubt(), sent()), (true, Duration::ZERO), "the mode may be another");
+    assert_eq!(ask(&cache, 1, false), NextStep::Done, "the kernel always had that version");
+    assert_eq!((doubt(), sent()), (true, Duration::ZERO), "the mode may have changed");
     // The file is revoked while the thread asks.
     cache.record(cache.begin(), 7, Answer { how: ReplyKind::Probe, ..answer(9, 1) }, Duration::ZERO);
     cache.revoke(7);
@@ -72,8 +72,8 @@ fn a_forced_reply_keeps_newer_attributes_doubtful() {
     let cache = KernelCache::new();
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record(cache.begin(), 7, Answer { how: ReplyKind::Forced, ..answer(3, 2) }, Duration::ZERO);
-    assert!(cache.is_behind(7, data(2)), "that it will take this in is not relied on");
-    assert_eq!(ask(&cache, 2, true), NextStep::Done, "it is the same");
+    assert!(cache.is_behind(7, data(2)), "the kernel may not have applied the reply");
+    assert_eq!(ask(&cache, 2, true), NextStep::Done, "the version is unchanged");
     assert!(!cache.doubt(7, 1, data(2)));
     // Another node writes.
     assert_eq!(ask(&cache, 3, true), NextStep::Retry);
@@ -94,7 +94,7 @@ fn a_forced_reply_keeps_newer_attributes_doubtful() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pages_are_purged_when_replies_do_not() {
+async fn revoked_pages_are_purged_when_idle() {
     let cache = KernelCache::new();
     let now = |forgotten: Forgotten| cache.refresh(7, forgotten.revocation, || true);
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
@@ -107,14 +107,14 @@ async fn pages_are_purged_when_replies_do_not() {
     assert_eq!(cache.refresh(7, first.revocation, || false), Refresh::Later(BUSY));
     cache.record(cache.begin(), 7, answer(1, 2), TTL);
     let second = cache.revoke(7);
-    assert_eq!(now(first), Refresh::Needless, "that is left to the newer one");
-    assert_eq!(now(second), Refresh::Later(ASKS_AGAIN), "somebody asked a moment ago, and will again");
+    assert_eq!(now(first), Refresh::Needless, "the newer revocation handles the purge");
+    assert_eq!(now(second), Refresh::Later(ASKS_AGAIN), "a program just asked, and will ask again");
     tokio::time::advance(ASKS_AGAIN).await;
     // An access time that is set in between does not make the pages newer.
     let changed = cache.changed(7);
     assert!(changed.pages);
     assert_eq!((now(second), now(changed)), (Refresh::Needless, Refresh::Now));
-    assert!(!cache.revoke(7).pages, "they are being purged");
+    assert!(!cache.revoke(7).pages, "a purge is running");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn cached_access_lists_are_always_invalidated() {
     let start = cache.begin();
     assert!(cache.record_list(start, 1, 7));
     assert!(cache.revoke(7).attributes);
-    assert!(!cache.record_list(start, 1, 7), "it may be an older one");
+    assert!(!cache.record_list(start, 1, 7), "the list may be outdated");
     assert!(!cache.revoke(7).attributes, "nothing was sent since");
 }
 
@@ -135,7 +135,7 @@ fn a_read_waits_for_the_current_pages() {
     let doubtful = |thread, version| cache.doubt(7, thread, data(version));
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record_pages(7, 1, 1);
-    assert!(!doubtful(2, 1), "it was made with that");
+    assert!(!doubtful(2, 1), "the kernel created the inode with that version");
     assert!(doubtful(2, 2) && cache.is_behind(7, data(2)));
     // A thread got this version, and makes another request. The kernel may have dropped the reply.
     cache.record(cache.begin(), 7, answer(3, 2), TTL);
@@ -155,7 +155,7 @@ fn only_a_probe_ends_doubt() {
     let cache = KernelCache::new();
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     assert!(cache.changed(7).attributes);
-    assert!(!cache.doubt(7, 1, data(1)), "a time is in the answer that is asked for");
+    assert!(!cache.doubt(7, 1, data(1)), "the requested reply carries the new time");
     cache.record_pages(7, 1, 1);
     assert!(cache.unsettle(7).pages);
     let sent = || cache.record(cache.begin(), 7, answer(1, 1), TTL);
@@ -167,9 +167,9 @@ async fn changes_wait_for_a_running_probe() {
     let cache = KernelCache::new();
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     let mut changing = cache.change(7, 2, None).0.expect("it is known");
-    assert!(!cache.doubt(7, 1, data(1)), "it may be later than this reply");
+    assert!(!cache.doubt(7, 1, data(1)), "the change may follow this reply");
     changing.reach(Reach { end: 20, zeros: false });
-    assert!(cache.doubt(7, 1, data(1)), "it ended beyond the new size: another node has cut the file since");
+    assert!(cache.doubt(7, 1, data(1)), "the change ended beyond the size that another node truncated to");
     let held = cache.hold(7);
     let mut finish = Box::pin(changing.finish());
     assert!(poll(&mut finish).is_pending());
@@ -179,7 +179,7 @@ async fn changes_wait_for_a_running_probe() {
     assert!(cache.doubt(7, 1, data(1)), "it may not have processed the end of the change");
     cache.processed(7, 2);
     assert!(!cache.doubt(7, 1, data(1)));
-    // The same is true if the thread has ended.
+    // The same is true if the thread has exited.
     cache.change(7, 2, None).0.expect("it is known").reach(Reach { end: 20, zeros: false });
     assert!(cache.doubt(7, 1, data(1)));
     cache.processed_by_ended(7, |thread| thread == 2);
@@ -193,7 +193,7 @@ fn a_read_waits_after_a_remote_truncation() {
     let doubtful = || cache.doubt(7, 1, data(1));
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     let first = append(true);
-    assert!(!doubtful(), "it ends where the kernel takes it to end");
+    assert!(!doubtful(), "the append ends where the kernel expects");
     cache.revoke(7);
     assert_eq!(ask(&cache, 1, true), NextStep::Retry);
     drop(first);
@@ -201,11 +201,11 @@ fn a_read_waits_after_a_remote_truncation() {
     assert_eq!(ask(&cache, 1, true), NextStep::Done, "it has failed");
     assert!(!doubtful());
     let _second = append(false);
-    assert!(doubtful(), "another mount can have cut it");
+    assert!(doubtful(), "another mount may have truncated the file");
 }
 
 #[test]
-fn kernel_zeros_can_cover_remote_writes() {
+fn kernel_zeroing_can_hide_remote_writes() {
     let cache = KernelCache::new();
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     let mut changing = cache.change(7, 2, None).0.expect("it is known");
@@ -232,21 +232,21 @@ fn forgotten_inodes_are_doubtful_again() {
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record(cache.begin(), 7, look_up(2, 1), TTL);
     cache.take_back(7, 1);
-    assert!(!cache.doubt(7, 1, data(1)), "that answer was not sent");
+    assert!(!cache.doubt(7, 1, data(1)), "that reply was not sent");
     cache.record(cache.begin(), 7, look_up(2, 1), TTL);
     cache.forget(7, 1);
-    assert!(cache.doubt(7, 1, data(1)), "it may be made anew of an older answer");
+    assert!(cache.doubt(7, 1, data(1)), "the kernel may rebuild the inode from an older reply");
 }
 
 #[test]
-fn attributes_are_not_cached_beside_old_pages() {
+fn old_pages_prevent_attribute_caching() {
     let cache = KernelCache::new();
     let sent = |version| cache.record(cache.begin(), 7, answer(1, version), TTL);
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record_pages(7, 1, 1);
     assert_eq!((sent(1), sent(2)), (TTL, Duration::ZERO));
     assert_eq!(ask(&cache, 2, true), NextStep::Purge);
-    assert_eq!(sent(2), Duration::ZERO, "they are being purged");
+    assert_eq!(sent(2), Duration::ZERO, "a purge is running");
     cache.purged(7);
     assert_eq!(sent(2), TTL);
 }
@@ -274,17 +274,17 @@ fn lost_tokens_invalidate_all_versions() {
 }
 
 #[test]
-fn returned_threads_leave_no_doubt() {
+fn processed_replies_clear_pending_changes() {
     let cache = KernelCache::new();
     cache.record(cache.begin(), 7, look_up(2, 1), TTL);
     let ask = |version| cache.record(cache.begin(), 7, answer(1, version), TTL);
     let (changing, cached) = cache.change(7, 2, None);
-    assert!(cached, "what would be older than what others can read soon");
+    assert!(cached, "the cached attributes are about to become outdated");
     assert_eq!(ask(1), Duration::ZERO);
     assert!(!cache.change(7, 3, None).1);
     cache.processed(7, 3);
     drop(changing);
-    assert!(cache.is_changing(7), "it may not have taken that in");
+    assert!(cache.is_changing(7), "the thread may not have processed the reply");
     assert_eq!(ask(1), TTL);
     cache.processed(7, 2);
     assert!(!cache.is_changing(7));
@@ -362,7 +362,7 @@ async fn names_expire_in_shared_directories() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shared_directories_lend_no_names() {
+async fn shared_directories_disable_name_caching() {
     let cache = KernelCache::new();
     for directory in [1, 2, 3] {
         cache.record(cache.begin(), directory, Answer { version: None, ..look_up(0, 0) }, TTL);
@@ -375,7 +375,7 @@ async fn shared_directories_lend_no_names() {
     assert_eq!((send(3), cache.revoke(3).names), (Duration::ZERO, Duration::ZERO), "nobody has to wait");
     tokio::time::advance(name_leases::SHARED * 2).await;
     cache.inherit(1, 3);
-    assert_eq!(send(3), name_leases::LIFETIME, "they have stopped");
+    assert_eq!(send(3), name_leases::LIFETIME, "other nodes have stopped changing the parent");
 }
 
 #[tokio::test(start_paused = true)]
@@ -425,11 +425,11 @@ fn directory_changes_overtake_other_replies() {
     assert_eq!(cache.record(slow, 7, answer(3), TTL), Duration::ZERO, "it may be from before the change");
     assert_eq!(send(2), TTL);
     cache.processed(7, 2);
-    assert!(!cache.overtake(7, 1), "it has come again");
+    assert!(!cache.overtake(7, 1), "the thread has sent another request");
     assert_eq!(send(2), TTL);
     assert!(cache.overtake(7, 1) && !cache.overtake(7, 1));
     assert_eq!((send(2), send(1)), (TTL, TTL));
     assert!(cache.overtake(7, 1), "one of two");
     assert_eq!(send(2), TTL);
-    assert!(cache.revoke(7).attributes && !cache.overtake(7, 1), "it was taken back");
+    assert!(cache.revoke(7).attributes && !cache.overtake(7, 1), "the attributes were invalidated");
 }
