@@ -1,7 +1,7 @@
 #!/bin/bash
-# Stores two small clusters as a version of Pulsar writes them: `make.sh PULSAR NAME`, run once for each format by its first
-# release. Makes NAME-stopped and NAME-killed here: the cluster's directory (.tar.gz), and all that its mounts show (.manifest.gz).
-# Needs root. The clusters have keys of their own, which protect nothing.
+# Stores two small clusters in the format of a Pulsar version: `make.sh PULSAR NAME`. Run it once per format, with that format's
+# first release. It creates NAME-stopped and NAME-killed here: the cluster's directory (.tar.gz), and a listing of its mounts
+# (.manifest.gz). It needs root. The clusters have their own keys, which protect nothing.
 set -euo pipefail
 pulsar=$(realpath "$1") name=$2
 here=$(dirname "$(realpath "$0")")
@@ -13,7 +13,7 @@ fill() { # DIR1 DIR2 DIR3: the same new directory on three nodes
     echo small >"$1/small"
     # Large, but small when compressed.
     for i in $(seq 90); do seq 3000; done >"$1/large"
-    # Many extents: two files that grow by turns, on two nodes.
+    # Many extents: two nodes extend two files alternately.
     for i in $(seq 120); do
         printf '%4096d' "$i" >>"$1/grows"
         printf '%5000d' "$i" >>"$2/grows-too"
@@ -23,7 +23,7 @@ fill() { # DIR1 DIR2 DIR3: the same new directory on three nodes
     for i in $(seq 35); do seq 3000; done >"$3/punched"
     fallocate -p -o 50000 -l 300000 "$3/punched"
     fallocate -l 100000 "$3/reserved"
-    # A directory of several levels, with files of many names.
+    # A directory of several levels, with files that have many hard links.
     mkdir "$1/directory" "$2/directory/below" "$3/directory/below/deep"
     for i in $(seq 12); do
         echo "$i" >"$1/directory/$i-0"
@@ -47,14 +47,14 @@ fill() { # DIR1 DIR2 DIR3: the same new directory on three nodes
 }
 
 pack() { # KIND
-    # Whoever unpacks it puts in where it is.
+    # The test that unpacks the cluster fills in its path.
     sed -i "s|$dir|@DIR@|g" "$dir"/state/n?/pulsar.toml "$dir"/state/n?/data/mounts.json
     (cd "$dir" && tar -cS --owner=0 --group=0 --numeric-owner --exclude='*.log' --exclude='*.pid' --exclude='*.sock' \
         dev.json state) | gzip -9n >"$here/$name-$1.tar.gz"
     sed -i "s|@DIR@|$dir|g" "$dir"/state/n?/pulsar.toml "$dir"/state/n?/data/mounts.json
 }
 
-# With a network of its own its addresses are free wherever it is unpacked.
+# The cluster has its own network, so its addresses are free on any machine.
 "$pulsar" dev up --dir "$dir" --netns --disk-size 256M
 mkdir "$dir/n1/first"
 fill "$dir"/n{1,2,3}/first
@@ -67,7 +67,7 @@ mkdir "$dir/n2/second"
 fill "$dir"/n{2,3,1}/second
 rm -r "$dir/n3/first/directory/below"
 "$here/manifest.sh" "$dir/n1" | gzip -9n >"$here/$name-killed.manifest.gz"
-# All of it is durable now, but not yet in its place: the logs hold it.
+# All data is durable now, but only in the logs.
 sync -f "$dir/n1"
 "$pulsar" dev kill 1 2 3 --dir "$dir"
 pack killed

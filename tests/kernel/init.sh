@@ -1,5 +1,5 @@
 #!/bin/busybox sh
-# What runs in the virtual machine of run.sh, as its first process.
+# The init process of the virtual machine that run.sh starts.
 /bin/busybox --install -s /bin
 export PATH=/bin HOME=/tmp
 mount -t devtmpfs none /dev
@@ -19,7 +19,7 @@ check() {
     dd if=/dev/urandom of=$dir/n1/large bs=1M count=20 2>/dev/null
     cmp $dir/n1/large $dir/n3/large || return 1
     echo "files: good"
-    # Its index is a shared mapping of a file that is open for writing.
+    # SQLite's WAL index is a shared mapping of a file that is open for writing.
     for i in 1 2 3; do
         sqlite3 $dir/n1/base 'pragma journal_mode=wal; create table if not exists t(n); insert into t values(1);' >/tmp/wal || return 1
     done

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Runs a small cluster under another Linux kernel, in a virtual machine: `run.sh KERNEL.deb PULSAR`. The package is Debian's
-# (`apt-get download linux-image-6.1.0-47-cloud-amd64-unsigned`), PULSAR the program. Says what works there; 0 is good.
+# (`apt-get download linux-image-6.1.0-47-cloud-amd64-unsigned`). PULSAR is the binary. The script reports which features work,
+# and exits with 0 on success.
 # Needs qemu-system-x86, busybox-static, sqlite3 and cpio; it is slow where /dev/kvm is missing.
 set -euo pipefail
 [ $# = 2 ] || { echo "usage: $0 KERNEL.deb PULSAR" >&2; exit 2; }

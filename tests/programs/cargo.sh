@@ -1,7 +1,7 @@
 #!/bin/bash
-# cargo from several nodes into one target directory: `cargo.sh DIR…`, directories in which the same tree is to be seen.
-# All build the same crate (with dependencies, those of this workspace) at once; cargo keeps them apart by file locks. Each
-# builds again after a change made on another.
+# Runs cargo on several nodes with one target directory: `cargo.sh DIR…`. The directories must show the same tree. All nodes
+# build the same crate at once, with dependencies from this workspace. Cargo serializes the builds with file locks. Each node
+# rebuilds after a change on another node.
 # needs: cargo cc
 set -euo pipefail
 lock=$(cd "$(dirname "$0")/../.." && pwd)/Cargo.lock

@@ -1,5 +1,5 @@
 #!/bin/bash
-# The benchmark runs, and fio finds no error: `fio.sh DIR…`. (Figures: tests/fio/run.sh by hand.)
+# Checks that the fio benchmark runs without errors: `fio.sh DIR…`. For figures, run tests/fio/run.sh.
 # needs: fio python3
 set -euo pipefail
 report=$(mktemp -d)

@@ -1,8 +1,8 @@
 #!/bin/bash
-# fsx with all its kinds of operations: `fsx.sh DIR…`, in the first directory. OPS operations (1,000,000 is what
-# docs/semantics.md speaks of, with 0.3.2: `cargo install --locked fsx`), 10,000 in each run, the first begun with SEED.
-# Not more in one run: fsx never unmaps what it read through a mapping, so each run gets slower, and ends at the kernel's limit
-# of mappings (65,530). Sizes are those of the original fsx.
+# Runs fsx with all operation types in the first directory: `fsx.sh DIR…`. OPS sets the number of operations, and SEED the first
+# seed. docs/semantics.md refers to 1,000,000 operations with fsx 0.3.2 (`cargo install --locked fsx`). Each run has only 10,000
+# operations, because fsx never unmaps after a mapped read. A longer run slows down, and fails at the kernel's limit of 65,530
+# mappings. The sizes match the original fsx.
 # needs: fsx
 set -euo pipefail
 dir=$1 config=$(mktemp -d) ops=${OPS:-20000} seed=${SEED:-1}
@@ -31,7 +31,7 @@ END
 for ((done = 0; done < ops; done += 10000, seed++)); do
     count=$((ops - done < 10000 ? ops - done : 10000))
     if ! fsx -f "$config/fsx.toml" -N $count -S "$seed" -P "$config" "$dir/fsx-$$" >"$config/log" 2>&1; then
-        echo "seed $seed, after $done operations of seeds before:"
+        echo "seed $seed, after $done operations with earlier seeds:"
         tail -60 "$config/log"
         exit 1
     fi

@@ -1,7 +1,7 @@
 #!/bin/bash
-# git from several nodes on one repository: `git.sh DIR…`, directories in which the same tree is to be seen.
-# All commit and push at once, through clones of their own, while the repository is packed again and again.
-# Then no commit is missing, and fsck finds nothing.
+# Runs git on several nodes with one repository: `git.sh DIR…`. The directories must show the same tree. All nodes commit and
+# push at once from their own clones, while git repeatedly repacks the repository. Afterwards no commit may be missing, and fsck
+# must pass.
 # needs: git
 set -euo pipefail
 rounds=${ROUNDS:-8}
@@ -24,7 +24,7 @@ worker() { # NODE NUMBER
         echo "$2 $i" >"d$((i % 9))/of$2-$i"
         git add -A
         git commit -q -m "n$2 round $i"
-        # Another one was faster: take in what it pushed, and try again.
+        # Another node pushed first. Pull its commits, and retry.
         until git push -q origin HEAD:main 2>"../push$2.err"; do
             git pull -q --rebase origin main 2>"../pull$2.err" || { cat "../pull$2.err" "../push$2.err" >&2; return 1; }
         done

@@ -1,6 +1,6 @@
 #!/bin/bash
-# tar, cp -a, mv, find and du: `listing.sh DIR…`, directories in which the same tree is to be seen. A tree goes there by each
-# of them, and what find, du, ls and tar then say on every node is what they say of the original.
+# Tests tar, cp -a, mv, find and du: `listing.sh DIR…`. The directories must show the same tree. The script transfers a tree
+# with tar, cp and mv. On every node, find, du, ls and tar must then give the same output as for the original.
 # needs: tar find du
 set -euo pipefail
 name=listing-$$
@@ -17,7 +17,7 @@ touch -d '2001-02-03 04:05:06.789' soft hard deep
 truncate -s 5M sparse
 echo end >>sparse
 mkfifo fifo
-# The sizes and link counts of directories are each file system's own business; all else is to be equal.
+# The sizes and link counts of directories depend on the file system. Everything else must match.
 list() {
     (cd "$1" && find . ! -type d -printf '%P %y %m %U %G %s %n %l %T@\n' | sort)
     (cd "$1" && find . -type d ! -path . -printf '%P %y %m %U %G %T@\n' | sort)
@@ -38,14 +38,15 @@ mv "$1/$name/tree" "$1/$name/extracted"
 for dir in "$@"; do
     compare "cp -a" "$dir/$name/copied"
     compare "tar -x" "$dir/$name/extracted"
-    # Archives made there are as those made here.
+    # An archive of the copy must match an archive of the original.
     tar -C "$dir/$name/copied" --sort=name --numeric-owner -cf - . | tar -tvf - --numeric-owner | sed 's/^d[^ ]* */d /' >"$from/there"
     tar -C "$from/tree" --sort=name --numeric-owner -cf - . | tar -tvf - --numeric-owner | sed 's/^d[^ ]* */d /' >"$from/here"
-    diff "$from/here" "$from/there" >&2 || { echo "tar -c in $dir makes another archive" >&2; exit 1; }
-    # A sparse file takes no room there, either; all others do.
+    diff "$from/here" "$from/there" >&2 || { echo "tar -c in $dir creates a different archive" >&2; exit 1; }
+    # A sparse file must stay sparse. All other files must use space.
     [ "$(du -k "$dir/$name/copied/sparse" | cut -f1)" -lt 100 ] || { echo "$dir: a sparse file is not sparse" >&2; exit 1; }
     here=$(du -sk --exclude=sparse "$from/tree" | cut -f1) there=$(du -sk --exclude=sparse "$dir/$name/copied" | cut -f1)
-    [ "$there" -gt $((here / 2)) ] && [ "$there" -lt $((here * 2)) ] || { echo "$dir: du says $there KiB, of $here here" >&2; exit 1; }
+    [ "$there" -gt $((here / 2)) ] && [ "$there" -lt $((here * 2)) ] ||
+        { echo "$dir: du reports $there KiB, but $here for the original" >&2; exit 1; }
     next=$dir
 done
 # cp -a and mv from node to node, within the file system and out of it.

@@ -1,7 +1,7 @@
 #!/bin/bash
-# One Maildir, used from several nodes: `maildir.sh DIR…`, directories in which the same tree is to be seen. All deliver into
-# it, all take new messages for themselves, all expunge what they took. Every message is taken and expunged exactly once,
-# by whoever won; what was delivered is whole.
+# Uses one Maildir from several nodes: `maildir.sh DIR…`. The directories must show the same tree. Every node delivers messages,
+# claims new ones, and expunges those that it claimed. Exactly one node must claim and expunge each message, and every message
+# must be intact.
 # needs: cksum
 set -euo pipefail
 messages=${MESSAGES:-120}
@@ -24,13 +24,13 @@ take() { # NODE NUMBER
     cd "$1/$name"
     local file rest sum got last
     while :; do
-        # Looked at before the directory is: whatever was delivered until then is found in it.
+        # Check this before listing the directory, so that the listing includes all earlier deliveries.
         last=$(find "$log" -name 'delivered*' | wc -l)
         got=0
         for file in new/*; do
             [ "$file" != 'new/*' ] || break
             file=${file#new/}
-            # Who moves it has it; for the others it is gone. (Not mv -n, which succeeds if it does nothing.)
+            # The node that moves a message owns it, and the others find it gone. (mv -n would succeed without moving anything.)
             mv -f "new/$file" "cur/$file:2,S" 2>/dev/null || continue
             got=1
             rest=${file#*.}

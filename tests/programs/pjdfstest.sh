@@ -1,9 +1,9 @@
 #!/bin/bash
-# pjdfstest, all of it that applies to a file system on Linux: `pjdfstest.sh DIR…`, in the first directory, and beside it on an
-# ext4 in a file. All must pass, and each have the same result on both, but for what docs/semantics.md names; the exit code does
-# not say so, which is 0 for any number of tests skipped. The tests that mount the file system read-only for a while have a run
-# of their own. 0.2.2 is what docs/semantics.md speaks of (`cargo install --locked pjdfstest`). Where the machine lets nobody
-# mount an image, NO_EXT4=1 leaves the comparison out.
+# Runs all pjdfstest cases that apply to Linux: `pjdfstest.sh DIR…`. They run in the first directory, and on an ext4 image. All
+# must pass, with the same results on both, apart from the exceptions in docs/semantics.md. pjdfstest's exit code does not show
+# that, because it is 0 however many tests are skipped. Tests that remount the file system read-only run separately.
+# docs/semantics.md refers to version 0.2.2 (`cargo install --locked pjdfstest`). If the machine cannot mount images, NO_EXT4=1
+# skips the comparison.
 # needs: pjdfstest mkfs.ext4
 set -euo pipefail
 dir=$1/pjdfstest-$$ work=$(mktemp -d)
@@ -33,7 +33,7 @@ END
 }
 settings all false
 settings remount true
-# Waits until a mount can be made read-only: just after many files were removed it was busy once.
+# Waits until a read-only remount succeeds. A mount can be busy just after the removal of many files.
 rest() {
     local mount tries
     mount=$(stat -c %m "$1")
@@ -42,20 +42,20 @@ rest() {
         sleep 0.05
     done
 }
-# All tests in a directory; writes RUN, TEST and RESULT of each into a file.
+# Runs all tests in a directory, and writes RUN, TEST and RESULT of each to a file.
 results() {
     local run only path summary count
-    # A socket's path has at most 107 bytes: by a short way.
+    # Use a short path, because a socket's path has at most 107 bytes.
     ln -sfn "$1" "$work/d"
     for run in all remount; do
         only=() path=$work/d
-        # What is mounted anew is found by the path.
+        # The tests find the file system to remount by its path.
         if [ $run = remount ]; then only=(erofs) path=$1 && rest "$1"; fi
         pjdfstest -c "$work/$run.toml" -p "$path" -s "$other" "${only[@]}" >"$work/log" 2>&1 || cat "$work/log"
         summary=$(grep ^Summary: "$work/log")
         echo "$1, $run: $summary"
         sed -nE "s/^([a-z0-9_]+(::[a-z0-9_]+)+) +([A-Za-z].*)\$/$run \\1 \\3/p" "$work/log" | sort >"$work/lines"
-        # Every test must have been understood.
+        # Check that the script has parsed every test's result.
         count=$(wc -l <"$work/lines")
         [[ $summary == *" $count total" ]] || { echo "$1, $run: $count results were found" >&2; return 1; }
         cat "$work/lines" >>"$2"
@@ -69,7 +69,7 @@ echo "not passed: $skipped"
 if [ -n "${NO_EXT4:-}" ]; then exit 0; fi
 truncate -s 512M "$work/image"
 mkfs.ext4 -q -F "$work/image"
-mount -o loop "$work/image" "$ext4" || { echo "an ext4 image cannot be mounted; NO_EXT4=1 leaves the comparison out" >&2; exit 1; }
+mount -o loop "$work/image" "$ext4" || { echo "an ext4 image cannot be mounted; NO_EXT4=1 skips the comparison" >&2; exit 1; }
 chmod 755 "$ext4"
 mkdir -m 755 "$ext4/pjdfstest"
 results "$ext4/pjdfstest" "$work/there"

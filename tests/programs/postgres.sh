@@ -1,6 +1,6 @@
 #!/bin/bash
-# PostgreSQL on a mount: `postgres.sh DIR…`, directories in which the same tree is to be seen. A database is made and loaded
-# through the first, killed under load, recovered and checked through the next, and so on.
+# Runs PostgreSQL on a mount: `postgres.sh DIR…`. The directories must show the same tree. The script creates and fills a
+# database in the first one, and kills the server under load. It recovers and checks the database in the next one, and so on.
 # needs: initdb pgbench pg_ctl psql
 set -euo pipefail
 seconds=${SECONDS_OF_LOAD:-4}
@@ -33,12 +33,12 @@ for dir in "$@"; do
     run pgbench -h "$sockets" -c $clients -j 2 -T 600 -n postgres >"$sockets/bench" 2>&1 &
     bench=$!
     sleep "$seconds"
-    # As a power loss of the server, amid the load: pgbench ends because its connections do.
+    # Simulate a power loss of the server under load. pgbench exits when its connections break.
     run pg_ctl -D "$data" -m immediate -w stop >/dev/null
     if wait $bench; then echo "the load had ended before the server" >&2; exit 1; fi
     told=$(sed -n 's/^number of transactions actually processed: \([0-9]*\).*/\1/p' "$sockets/bench")
     [ "${told:-0}" -gt 0 ] || { cat "$sockets/bench" >&2; exit 1; }
-    # What was committed is there, seen through the next node; of each client there may be one more, which was not told any more.
+    # The next node must see every committed transaction. Each client may have one more, whose acknowledgement was lost.
     start "$dir"
     found=$(ask 'select count(*) from pgbench_history')
     echo "$dir: $total transactions before, $told were committed in $seconds s, $found are found"

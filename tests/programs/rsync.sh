@@ -1,6 +1,6 @@
 #!/bin/bash
-# rsync -aHAX of a tree, twice: `rsync.sh DIR…`, directories in which the same tree is to be seen. The first time through the
-# first, then through all others: nothing may be left to transfer, contents compared included.
+# Copies a tree twice with rsync -aHAX: `rsync.sh DIR…`. The directories must show the same tree. The first pass uses the first
+# directory. The second pass uses all others, and must find nothing to transfer, even when it compares contents.
 # needs: rsync setfattr
 set -euo pipefail
 name=rsync-$$
@@ -39,13 +39,13 @@ for dir in "$@"; do
         left=$(rsync $flags $how --dry-run --delete --itemize-changes "$from/tree/" "$dir/$name/")
         [ -z "$left" ] || { echo "in $dir, rsync $how would still transfer:" >&2; echo "$left" | head -20 >&2; exit 1; }
     done
-    # Back to a local directory, too.
+    # Also copy the tree back to a local directory.
     rsync $flags "$dir/$name/" "$from/back/"
     left=$(rsync $flags --checksum --dry-run --delete --itemize-changes "$from/tree/" "$from/back/")
-    [ -z "$left" ] || { echo "from $dir back, this differs:" >&2; echo "$left" | head -20 >&2; exit 1; }
+    [ -z "$left" ] || { echo "the copy back from $dir differs:" >&2; echo "$left" | head -20 >&2; exit 1; }
     rm -rf "$from/back"
 done
-# A change is found, and only that.
+# rsync must transfer the changed file, and no other.
 last=${!#}
 echo more >>"$from/tree/fs.h"
 sent=$(rsync $flags --itemize-changes "$from/tree/" "$last/$name/" | grep -c '^>f' || true)

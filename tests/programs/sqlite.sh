@@ -1,6 +1,6 @@
 #!/bin/bash
-# SQLite with a rollback journal from several nodes at once: `sqlite.sh DIR…`, directories in which the same tree is to be
-# seen. All write transactions that read what is there; none may be lost, doubled or torn.
+# Runs SQLite with a rollback journal on several nodes at once: `sqlite.sh DIR…`. The directories must show the same tree. All
+# nodes run read-modify-write transactions. None may be lost, duplicated or torn.
 # needs: sqlite3
 set -euo pipefail
 rounds=${ROUNDS:-40}

@@ -1,6 +1,6 @@
 #!/bin/bash
-# The file system stressors of stress-ng, each verifying what it does: `stress.sh DIR…`, one after the other, on the
-# directories in turn. STRESSORS names others; SECONDS_EACH is how long each runs.
+# Runs the file system stressors of stress-ng with verification: `stress.sh DIR…`. They run one at a time, and rotate through
+# the directories. STRESSORS overrides the list, and SECONDS_EACH sets the duration of each.
 # needs: stress-ng
 set -euo pipefail
 stressors=${STRESSORS:-access chmod chown copy-file dentry dir dirdeep dirmany fallocate fcntl filename flock fpunch fsize
@@ -11,7 +11,7 @@ known=" $(stress-ng --stressors) "
 dirs=("$@")
 bad=() at=0
 for stressor in $stressors; do
-    # Older versions know fewer.
+    # Older versions lack some stressors.
     case $known in *" $stressor "*) ;; *) echo "this stress-ng has no $stressor"; continue ;; esac
     dir=${dirs[at % ${#dirs[@]}]}/stress-$$-$stressor
     at=$((at + 1))

@@ -59,19 +59,19 @@ impl BadDisk {
         self.dir.join("disk.img")
     }
 
-    /// Sends an order to the program.
+    /// Sends a command to `baddisk`.
     ///
     /// # Panics
     /// If the program does not understand the order.
     #[track_caller]
     pub fn order(&self, order: &str) {
-        fs::write(self.dir.join("control"), order).expect("the order is understood");
+        fs::write(self.dir.join("control"), order).expect("baddisk accepts the command");
     }
 }
 
 impl Drop for BadDisk {
     fn drop(&mut self) {
-        // A process that has the disk open could not end while calls hang.
+        // A process that has the disk open cannot exit while calls hang.
         let _ = fs::write(self.dir.join("control"), "go");
         if umount2(&self.dir, MntFlags::empty()).is_err() {
             let _ = umount2(&self.dir, MntFlags::MNT_FORCE | MntFlags::MNT_DETACH);

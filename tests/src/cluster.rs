@@ -125,7 +125,7 @@ pub struct Options {
     pub copies: usize,
     /// Whether each node has its own network namespace.
     pub netns: bool,
-    /// How soon the cluster declares a silent node dead, in the words of `dev up`.
+    /// How soon the cluster declares a silent node dead, in the format of `dev up`.
     pub timings: &'static str,
 }
 
@@ -177,7 +177,7 @@ impl RealCluster {
     /// Creates the directory for a cluster.
     #[track_caller]
     fn none(nodes: usize) -> RealCluster {
-        assert!(nix::unistd::Uid::effective().is_root(), "tests of real clusters need root's rights: run them with sudo");
+        assert!(nix::unistd::Uid::effective().is_root(), "tests of real clusters need root privileges: run them with sudo");
         assert!(Path::new("/dev/fuse").exists(), "tests of real clusters need /dev/fuse: modprobe fuse");
         let pulsar = pulsar();
         let base = std::env::var_os("PULSAR_TEST_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
@@ -266,7 +266,7 @@ impl RealCluster {
             }
             if clock() > end {
                 let shown = status.map(|s| format!("{s:#}")).unwrap_or_else(|| "no answer".into());
-                panic!("n{node} does not say '{what}' within {time:?}; its status:\n{shown}\n{}", self.logs());
+                panic!("n{node} does not report '{what}' within {time:?}; its status:\n{shown}\n{}", self.logs());
             }
             std::thread::sleep(Duration::from_millis(100));
         }

@@ -9,7 +9,7 @@ use std::future::Future;
 pub mod mount;
 pub mod node;
 
-/// Runs a future to its end on this thread.
+/// Runs a future to completion on this thread.
 ///
 /// # Panics
 /// If no runtime can be created.

@@ -23,7 +23,7 @@ pub struct Profile {
     pub exotic: bool,
     /// Whether to use `O_DIRECT`, with any offset and length.
     pub direct: bool,
-    /// Whether other users than root also act. Only possible on mounts.
+    /// Whether non-root users also run operations. Only mounts support this.
     pub users: bool,
 }
 
@@ -166,8 +166,7 @@ impl Generator {
         }
     }
 
-    /// Returns an operation that is mostly run by another user than root. Operations on permissions are more frequent than
-    /// otherwise.
+    /// Returns an operation, usually for a non-root user. Favours operations on permissions.
     fn op_of_somebody(&mut self) -> Op {
         let op = if self.rng.percent(12) { self.rights_op() } else { self.op() };
         match self.rng.below(10) {

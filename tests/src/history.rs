@@ -19,7 +19,7 @@
 //!   truncates the file meanwhile, the read can stop later by the length of the append.
 //! - With FUSE, such a read can also find zeros where a `fallocate` on the same node creates them. The kernel then also
 //!   zeroes its own pages, perhaps over newer data from another node.
-//! - A call may or may not have taken effect if it ended with an error that a fault excuses, or if its client died.
+//! - A call may or may not have taken effect if it failed with an error that a fault excuses, or if its client died.
 //!
 //! A crash can undo the last changes of the node that used the object last. It undoes none that were durable: fsync'd, or
 //! followed by a use on another node ([`History::loss`]).
@@ -112,10 +112,10 @@ pub struct Decided {
 /// The reason why they prove nothing.
 pub fn enough(objects: u64, undecided: u64, overlapping: u64) -> Result<(), String> {
     if undecided * 4 > objects {
-        return Err(format!("{undecided} of {objects} histories were too much to decide"));
+        return Err(format!("{undecided} of {objects} histories were too complex to decide"));
     }
     if overlapping == 0 {
-        return Err("no call was beside another".into());
+        return Err("no calls overlapped".into());
     }
     Ok(())
 }
@@ -358,7 +358,7 @@ impl History {
             if let (Op::Readdir { .. }, Some(Ok(Reply::Names(names)))) = (&record.op, &record.outcome) {
                 let known: BTreeSet<&str> = names.iter().map(|(n, _)| n.as_str()).filter(|n| NAMES.contains(n)).collect();
                 if known.len() != names.len() {
-                    return Err(format!("names twice, or that nobody made: {}", line(record)));
+                    return Err(format!("duplicate names, or names that no client created: {}", line(record)));
                 }
             }
         }

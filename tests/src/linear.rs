@@ -1,7 +1,7 @@
 //! Linearizability: whether one order of calls explains the results of several concurrent clients. In this order, each call
 //! takes effect at some moment between its beginning and its end.
 //!
-//! The search is Wing and Gong's, with Lowe's memory. A configuration consists of the calls that have happened and the
+//! The search is Wing and Gong's, with Lowe's memoization. A configuration consists of the calls that have happened and the
 //! resulting state, and is visited only once. The search differs from the textbook in three ways, which file systems need:
 //! - A call may have had *no* effect, or any possible one, if its client died or got an error.
 //! - A call may consist of *several* acts at different moments, if the kernel works that way. For example, `link` looks up
@@ -270,7 +270,7 @@ mod tests {
         assert!(!linear(&[call(1, 2, &[Set(1)]), crash(3), call(5, 6, &[Get(1)]), call(7, 8, &[Get(0)])]));
     }
 
-    /// Runs eight clients at once, 20 times. Without a memory of configurations, the search would not end.
+    /// Runs eight clients at once, 20 times. Without memoization, the search would not finish.
     #[test]
     fn many_calls_at_once_are_decided() {
         let mut calls = Vec::new();

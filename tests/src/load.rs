@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The number of places for files of each node. A later file replaces an earlier one in the same place.
+/// Number of file slots per node. A later file replaces an earlier one in the same slot.
 const SLOTS: u64 = 2000;
 const THREADS: usize = 3;
 /// The pause between the steps of a thread. The machine must have enough idle time to show which calls are held up.
@@ -60,7 +60,7 @@ struct Node {
     mount: PathBuf,
     /// Errors of calls that began before this time are excused. In nanoseconds of the clock.
     excused: AtomicU64,
-    /// Numbers of the acknowledged files, by place.
+    /// Numbers of the acknowledged files, by slot.
     files: Mutex<BTreeMap<u64, u64>>,
     /// The number of the newest acknowledged file.
     newest: AtomicU64,
@@ -190,7 +190,7 @@ impl Load {
             for (thread, alive) in node.alive.iter().enumerate() {
                 while alive.load(Ordering::SeqCst) < nanos(begun) {
                     if clock() > begun + time {
-                        return Err(format!("thread {thread} of the load on n{} does nothing for {time:?}", at + 1));
+                        return Err(format!("thread {thread} of the load on n{} makes no progress for {time:?}", at + 1));
                     }
                     std::thread::sleep(Duration::from_millis(5));
                 }
@@ -361,7 +361,7 @@ impl Shared {
             let length = bytes.len();
             self.complain(
                 &self.losses,
-                &format!("n{node}: file {number} of n{writer} has {length} other bytes, as if of file {found}"),
+                &format!("n{node}: file {number} of n{writer} has {length} wrong bytes, apparently from file {found}"),
             );
         }
         Ok(())

@@ -83,7 +83,7 @@ impl Worker {
     #[track_caller]
     pub fn tell(&mut self, line: &str) {
         let pipe = self.child.stdin.as_mut().expect("its input is a pipe");
-        pipe.write_all(format!("{line}\n").as_bytes()).expect("the worker lives");
+        pipe.write_all(format!("{line}\n").as_bytes()).expect("the worker is running");
     }
 
     /// Returns the next reply. `None` if there is none in time, or if the worker has ended.

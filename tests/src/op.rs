@@ -103,7 +103,7 @@ impl User {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Op {
-    /// Another operation, run by another user than root. Only on mounts, because the kernel checks permissions.
+    /// Runs another operation as a non-root user. Only mounts support this, because the kernel checks permissions.
     As {
         user: User,
         op: Box<Op>,
@@ -355,7 +355,7 @@ pub enum XattrHow {
 pub struct Step {
     /// The index of the node, starting at 0.
     pub node: usize,
-    /// The operation.
+    /// The operation that the node runs.
     pub op: Op,
 }
 
@@ -384,9 +384,9 @@ pub struct Stat {
     pub mode: u32,
     /// Number of links. Not compared for directories.
     pub nlink: u32,
-    /// Owner.
+    /// The owner's user id.
     pub uid: u32,
-    /// Group.
+    /// The id of the owning group.
     pub gid: u32,
     /// Size. Only compared for regular files and symbolic links.
     pub size: u64,
@@ -411,7 +411,7 @@ pub enum Reply {
     Bytes(Vec<u8>),
     /// Number of bytes that were written.
     Written(u64),
-    /// Attributes.
+    /// The attributes that `stat` returned.
     Stat(Stat),
     /// The entries of a directory, sorted, without `.` and `..`.
     Names(Vec<(String, FileKind)>),

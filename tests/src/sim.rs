@@ -116,7 +116,7 @@ impl fmt::Display for Planted {
 /// The settings of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Decides everything.
+    /// The seed for all random choices.
     pub seed: u64,
     /// Number of nodes.
     pub nodes: usize,
@@ -124,7 +124,7 @@ pub struct Plan {
     pub steps: usize,
     /// The faults to simulate.
     pub faults: Faults,
-    /// The workload.
+    /// The workload that the nodes run.
     pub mode: Mode,
     /// The bug to plant.
     pub planted: Option<Planted>,

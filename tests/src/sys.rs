@@ -576,9 +576,9 @@ pub enum LockKind {
 /// The mode of a lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockMode {
-    /// Shared.
+    /// Takes a shared (read) lock.
     Read,
-    /// Exclusive.
+    /// Takes an exclusive (write) lock.
     Write,
     /// Releases the lock.
     Unlock,

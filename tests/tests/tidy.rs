@@ -137,7 +137,7 @@ fn select_is_biased_so_that_seeds_replay() {
 
 /// tokio's `watch` wakes waiters in a random order, but `cluster::watch` does not.
 #[test]
-fn simulated_code_avoids_the_watch_of_tokio() {
+fn simulated_code_avoids_tokio_watch() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
         // The simulator runs neither the daemon nor the file system's interface to the kernel.
@@ -179,14 +179,14 @@ fn cores_are_pure() {
 }
 
 #[test]
-fn documents_link_to_what_is_there() {
+fn links_in_documents_resolve() {
     let mut problems = Vec::new();
     for (name, text) in files().into_iter().filter(|(name, _)| name.ends_with(".md")) {
         let dir = root().join(&name).parent().expect("a file is in a directory").to_owned();
         for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             let path = target.split('#').next().unwrap_or_default();
             if !path.is_empty() && !path.contains("://") && !dir.join(path).exists() {
-                problems.push(format!("{name}: link to {target}, which is not there"));
+                problems.push(format!("{name}: link to {target}, which does not exist"));
             }
         }
     }
@@ -207,14 +207,14 @@ fn functions_that_documents_name_exist() {
         for word in text.split('`').skip(1).step_by(2) {
             let is_name = word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
             if is_name && word.matches('_').count() >= 3 && !functions.contains(word) {
-                problems.push(format!("{name}: {word} is not there"));
+                problems.push(format!("{name}: {word} does not exist"));
             }
         }
     }
     check(problems);
 }
 
-/// A test that holds a promise quotes it in its doc comment, as `semantics.md: "The sentence."`
+/// A test that checks a promise quotes it in its doc comment, as `semantics.md: "The sentence."`
 #[test]
 fn quoted_promises_appear_in_the_manual() {
     let fold = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");

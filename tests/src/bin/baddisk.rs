@@ -1,18 +1,18 @@
-//! A disk that fails on demand. `baddisk IMAGE DIR` serves the file IMAGE as `DIR/disk.img`, and takes orders through
+//! A disk that fails on demand. `baddisk IMAGE DIR` serves the file IMAGE as `DIR/disk.img`, and takes commands through
 //! `DIR/control`.
 //!
-//! An order is one line (`echo hang > DIR/control`). Reading the file shows the orders in force:
+//! A command is one line (`echo hang > DIR/control`). Reading the file shows the active commands:
 //!
-//! | order | effect |
+//! | command | effect |
 //! |---|---|
 //! | `read ERROR BLOCK…` | reads of these 4 KiB blocks (`7`, `100-200`) fail; without a block, all reads fail |
 //! | `write ERROR BLOCK…` | the same for writes |
 //! | `flush ERROR` | `fsync` fails, and the data that it should have made durable is lost |
 //! | `slow MS` | each call takes this many milliseconds, one after the other |
-//! | `hang` | no call returns until the order `go` |
+//! | `hang` | no call returns until the command `go` |
 //! | `forget` | when the program ends, it loses all data that was not flushed, as in a power failure |
 //! | `lose SEED` | loses some of the blocks that were not flushed, as in a power failure now; SEED decides which ones |
-//! | `well` | cancels all orders |
+//! | `well` | cancels all commands |
 //!
 //! ERROR is EIO, ENOSPC or EDQUOT. One thread serves all calls on the disk in their order, like a disk with one head. The
 //! program ends when DIR is unmounted. It needs root and /dev/fuse.
@@ -52,7 +52,7 @@ struct Args {
 /// The blocks whose calls fail, and the error.
 type Failing = Option<(Errno, Vec<RangeInclusive<u64>>)>;
 
-/// The orders in force.
+/// The active commands.
 #[derive(Default)]
 struct Orders {
     text: Vec<String>,
@@ -235,7 +235,7 @@ impl Filesystem for Server {
         }
     }
 
-    /// A shell truncates the control file before it writes an order. That changes nothing.
+    /// A shell truncates the control file before it writes a command. That changes nothing.
     fn setattr(
         &self,
         request: &Request,

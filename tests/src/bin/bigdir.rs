@@ -96,7 +96,7 @@ fn list(dir: &Path, count: u64, others: bool) -> Result<u64, String> {
                 }
                 found += 1;
             }
-            _ if !others => return Err(format!("{name} is listed, though it is not there")),
+            _ if !others => return Err(format!("{name} is listed, but does not exist")),
             _ if strangers.contains(&name) => return Err(format!("{name} is listed twice")),
             _ => {
                 strangers.insert(name);
@@ -115,7 +115,7 @@ fn look_up(dir: &Path, count: u64, times: u64) -> Result<(), String> {
         let i = k.wrapping_mul(7_919_317) % count;
         fs::symlink_metadata(dir.join(name(i))).map_err(|e| format!("{}: {e}", name(i)))?;
         if fs::symlink_metadata(dir.join(name(count + i))).is_ok() {
-            return Err(format!("{} was found, though it is not there", name(count + i)));
+            return Err(format!("{} was found, but does not exist", name(count + i)));
         }
     }
     Ok(())
@@ -152,13 +152,13 @@ fn whole(run: &mut Run) -> Result<(), String> {
     run.step("listing on the other node", count, |r| list(&r.there, count, false))?;
     run.step("listing", count, |r| list(&r.here, count, false))?;
     let times = count.min(20_000);
-    run.step("looking up, and what is not there, on the other node", 2 * times, |r| look_up(&r.there, count, times))?;
-    run.step("looking up, and what is not there", 2 * times, |r| look_up(&r.here, count, times))?;
+    run.step("looking up present and absent names on the other node", 2 * times, |r| look_up(&r.there, count, times))?;
+    run.step("looking up present and absent names", 2 * times, |r| look_up(&r.here, count, times))?;
     let listed = count * u64::from(run.args.listings);
-    let changes = run.step("listing beside changes", listed, list_beside_changes)?;
+    let changes = run.step("listing during changes", listed, list_beside_changes)?;
     println!("   ({changes} names came and went meanwhile)");
     run.step("removing on the other node", count, |r| (0..count).try_for_each(|i| remove(&r.there, &name(i))))?;
-    run.step("listing what is left", 1, |r| list(&r.here, 0, false))?;
+    run.step("listing the remaining entries", 1, |r| list(&r.here, 0, false))?;
     Ok(())
 }
 

@@ -157,7 +157,7 @@ fn simulate(context: &Context) -> Tally {
                     if *decides {
                         tally += Tally::one(good);
                     } else if !good {
-                        println!("   (a new finding: keep the seed; it does not decide)");
+                        println!("   (a new finding: keep the seed; it does not fail the run)");
                     }
                 }
                 tally
@@ -188,7 +188,7 @@ fn mounted(context: &Context, which: &[&str]) -> Tally {
 fn missing() -> Vec<String> {
     let mut missing = Vec::new();
     if !nix::unistd::Uid::effective().is_root() {
-        missing.push("root's rights (the tests mount file systems)".to_owned());
+        missing.push("root privileges (the tests mount file systems)".to_owned());
     }
     if !Path::new("/dev/fuse").exists() {
         missing.push("/dev/fuse (modprobe fuse)".to_owned());
@@ -217,7 +217,7 @@ fn left_out(root: &Path) -> Vec<String> {
         (!lacking.is_empty()).then(|| format!("{name} ({} is not installed)", lacking.join(", ")))
     };
     let protections = tests::sys::protections();
-    let users = format!("the oracle as other users than root ({} is not 0)", protections.join(", "));
+    let users = format!("the oracle as non-root users ({} is not 0)", protections.join(", "));
     scripts.iter().filter_map(lacks).chain((!protections.is_empty()).then_some(users)).collect()
 }
 

@@ -50,7 +50,7 @@ impl Chance {
     }
 }
 
-/// The reason for an early end.
+/// The reason why a run stopped early.
 enum Wrong {
     /// The file differs from the model.
     Difference(String),
@@ -163,7 +163,7 @@ fn choose(chance: &mut Chance, model: &[u8], max: usize) -> Op {
 
 fn expect(what: &str, got: &[u8], right: &[u8]) -> Result<(), Wrong> {
     if got.len() != right.len() {
-        return Err(Wrong::Difference(format!("{what} returned {} bytes; right are {}", got.len(), right.len())));
+        return Err(Wrong::Difference(format!("{what} returned {} bytes; expected {}", got.len(), right.len())));
     }
     match got.iter().zip(right).position(|(a, b)| a != b) {
         None => Ok(()),
@@ -286,7 +286,7 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
             if size == model.len() as u64 {
                 return Ok(());
             }
-            Err(Wrong::Difference(format!("the size is {size}; right is {}", model.len())))
+            Err(Wrong::Difference(format!("the size is {size}; expected {}", model.len())))
         }
         Op::Sync => Ok(node.plain.sync_all()?),
         Op::Reopen => {
@@ -323,7 +323,7 @@ fn whole(args: &Args, chance: &mut Chance) -> Result<(), Wrong> {
     }
     for node in &nodes {
         let bytes = std::fs::read(&node.path)?;
-        expect("reading all of it at the end", &bytes, &model)?;
+        expect("reading the whole file at the end", &bytes, &model)?;
     }
     let _ = std::fs::remove_file(args.dirs[0].join(&name));
     Ok(())

@@ -5,7 +5,7 @@
 //! - Ranges that are split, joined, upgraded and downgraded.
 //! - Waiting, and waiters that are killed. Some of them wait to upgrade a lock that they share with a parent.
 //! - A counter in a file that all processes increment under the lock. This also shows the rate.
-//! - Circles of waiters, which must be broken for `fcntl`, and left alone for the others.
+//! - Cycles of waiters, which must be broken for `fcntl`, and left alone for the others.
 //!
 //! With directories of one local file system, the program shows the correct behaviour there.
 //!
@@ -67,7 +67,7 @@ struct Bench {
 type Checked = Result<(), String>;
 
 fn same<T: PartialEq + std::fmt::Debug>(what: &str, got: T, right: T) -> Checked {
-    if got == right { Ok(()) } else { Err(format!("{what}: {got:?}; right is {right:?}")) }
+    if got == right { Ok(()) } else { Err(format!("{what}: {got:?}; expected {right:?}")) }
 }
 
 impl Bench {
@@ -102,7 +102,7 @@ impl Bench {
                         let what = format!("{kind} {held} on node {near}, then {wished} on node {far}");
                         same(&what, b.ask(&format!("{kind} 0 {wished}")), right)?;
                         same("unlocking", a.ask(&format!("{kind} 0 un")), ok())?;
-                        same("unlocking what is not locked", b.ask(&format!("{kind} 0 un")), ok())?;
+                        same("unlocking without a lock", b.ask(&format!("{kind} 0 un")), ok())?;
                         same(&format!("{what}, once it is free"), b.ask(&format!("{kind} 0 {wished}")), ok())?;
                         same("unlocking", b.ask(&format!("{kind} 0 un")), ok())?;
                     }
@@ -132,9 +132,9 @@ impl Bench {
                     if !meet {
                         // Releasing or taking one kind of lock must not affect the other kind.
                         for _ in 0..2 {
-                            same("giving up the second", a.ask(&format!("{wished} 0 un")), ok())?;
-                            same(&what("after that, another"), b.ask(&format!("{held} 0 sh")), Err(libc::EAGAIN))?;
-                            same(&what("after that, another"), b.ask(&format!("{wished} 0 ex")), ok())?;
+                            same("releasing the second", a.ask(&format!("{wished} 0 un")), ok())?;
+                            same(&what("after that, another process"), b.ask(&format!("{held} 0 sh")), Err(libc::EAGAIN))?;
+                            same(&what("after that, another process"), b.ask(&format!("{wished} 0 ex")), ok())?;
                             same("giving up", b.ask(&format!("{wished} 0 un")), ok())?;
                             same("again", a.ask(&format!("{wished} 0 sh")), ok())?;
                         }
@@ -147,13 +147,13 @@ impl Bench {
                     // A query ignores `flock` locks.
                     let queried = b.ask("query 0 ex 0 0");
                     let free = held == "flock" && wished == "flock";
-                    same(&what("a query of another, free"), queried == Ok("free".into()), free)?;
-                    // Closing the last descriptor releases both. Locks of an open file go a moment after close() has
-                    // returned.
+                    same(&what("another process's query finds no lock"), queried == Ok("free".into()), free)?;
+                    // Closing the last descriptor releases both. The kernel releases open-file locks shortly after close()
+                    // returns.
                     same("closing", a.ask("reopen 0"), ok())?;
                     for kind in KINDS {
                         b.tell(&format!("{kind} 0 ex 0 0 wait"));
-                        same(&what("after closing, another"), b.answer(SOON), Some(ok()))?;
+                        same(&what("after closing, another process"), b.answer(SOON), Some(ok()))?;
                         same("giving up", b.ask(&format!("{kind} 0 un")), ok())?;
                     }
                 }
@@ -173,11 +173,11 @@ impl Bench {
                 same("locking", c.ask(&format!("{other} 0 ex")), ok())?;
                 b.tell(&format!("{waited} 0 ex 0 0 wait"));
                 same("waiting", b.answer(NEVER), None)?;
-                same("giving up the other kind", c.ask(&format!("{other} 0 un")), ok())?;
+                same("releasing the other kind", c.ask(&format!("{other} 0 un")), ok())?;
                 same("waiting", b.answer(NEVER), None)?;
                 same("locking", c.ask(&format!("{other} 0 ex")), ok())?;
                 a.kill().map_err(|e| format!("the holder: {e}"))?;
-                same(&format!("{waited}: after the end of its holder"), b.answer(SOON), Some(ok()))?;
+                same(&format!("{waited}: after its holder died"), b.answer(SOON), Some(ok()))?;
                 let mut d = self.worker(&[&file[far]]);
                 same(&format!("{waited}, which was waited for"), d.ask(&format!("{waited} 0 sh")), Err(libc::EAGAIN))?;
                 same(&format!("{other}, held by another"), d.ask(&format!("{other} 0 sh")), Err(libc::EAGAIN))?;
@@ -197,7 +197,7 @@ impl Bench {
                 same("sharing", worker.ask("flock 0 sh"), ok())?;
             }
             same("a conversion that is refused", a.ask("flock 0 ex"), Err(libc::EAGAIN))?;
-            same("has cost the lock", b.ask("flock 0 ex"), ok())?;
+            same("the refused conversion released the lock", b.ask("flock 0 ex"), ok())?;
             same("converting back", b.ask("flock 0 sh"), ok())?;
             same("sharing", a.ask("flock 0 sh"), ok())?;
             // Two simultaneous upgrades must not block each other: one gets the lock, and then the other.
@@ -208,9 +208,9 @@ impl Bench {
             let (mut holder, waiter) = match first {
                 [Some(_), None] => (a, b),
                 [None, Some(_)] => (b, a),
-                other => return Err(format!("nodes {near} and {far}: two that convert at a time: {other:?}; right is one")),
+                other => return Err(format!("nodes {near} and {far}: two concurrent conversions: {other:?}; expected one")),
             };
-            same("two that convert at a time", first.into_iter().flatten().next(), Some(ok()))?;
+            same("two concurrent conversions", first.into_iter().flatten().next(), Some(ok()))?;
             same("unlocking", holder.ask("flock 0 un"), ok())?;
             same("the other", waiter.answer(SOON), Some(ok()))?;
         }
@@ -251,7 +251,7 @@ impl Bench {
                 let pid = if near == far { a.pid().to_string() } else { "0".to_owned() };
                 if kind == "fcntl" {
                     same("a query", b.ask("query 0 ex 0 15"), Ok(format!("ex 10 5 {pid}")))?;
-                    same("a query beside", b.ask("query 0 ex 0 10"), Ok("free".into()))?;
+                    same("a query outside the range", b.ask("query 0 ex 0 10"), Ok("free".into()))?;
                 }
                 // This range extends to the end of the file, however far away that is.
                 same("giving up", b.ask(&format!("{kind} 0 un 0 0")), ok())?;
@@ -350,7 +350,7 @@ impl Bench {
                 b.tell(&format!("{kind} 0 ex 0 0 wait"));
                 same(&format!("{kind}: waiting"), b.answer(NEVER), None)?;
                 a.kill().map_err(|e| format!("{kind}: the holder: {e}"))?;
-                same(&format!("{kind}: after the end of its holder"), b.answer(SOON), Some(ok()))?;
+                same(&format!("{kind}: after its holder died"), b.answer(SOON), Some(ok()))?;
             }
         }
         Ok(())
@@ -391,8 +391,8 @@ impl Bench {
                 same("locking", b.ask(&format!("{kind} 1 ex")), ok())?;
                 a.tell(&format!("{kind} 1 ex 0 0 wait"));
                 b.tell(&format!("{kind} 0 ex 0 0 wait"));
-                same(&format!("{kind}: in a circle"), (b.answer(NEVER), a.answer(NEVER)), (None, None))?;
-                b.kill().map_err(|e| format!("{kind}: in a circle: {e}"))?;
+                same(&format!("{kind}: in a cycle"), (b.answer(NEVER), a.answer(NEVER)), (None, None))?;
+                b.kill().map_err(|e| format!("{kind}: in a cycle: {e}"))?;
                 same(&format!("{kind}: when the other is gone"), a.answer(SOON), Some(ok()))?;
                 if kind == "ofd" {
                     // Two processes hold ranges of one file, and each waits for the other's range.
@@ -402,8 +402,8 @@ impl Bench {
                     same("locking", b.ask("ofd 0 ex 101 1"), ok())?;
                     a.tell("ofd 0 ex 101 1 wait");
                     b.tell("ofd 0 ex 100 1 wait");
-                    same("ofd: in a circle in one file", (b.answer(NEVER), a.answer(NEVER)), (None, None))?;
-                    b.kill().map_err(|e| format!("ofd: in a circle: {e}"))?;
+                    same("ofd: in a cycle in one file", (b.answer(NEVER), a.answer(NEVER)), (None, None))?;
+                    b.kill().map_err(|e| format!("ofd: in a cycle: {e}"))?;
                     same("ofd: when the other is gone", a.answer(SOON), Some(ok()))?;
                 }
             }
@@ -430,13 +430,13 @@ impl Bench {
                 match (first, second) {
                     (Some(Err(libc::EDEADLK)), None) => {
                         drop(b);
-                        same("when the other gives way", a.answer(SOON), Some(ok()))?;
+                        same("when the other process unlocks", a.answer(SOON), Some(ok()))?;
                     }
                     (None, Some(Err(libc::EDEADLK))) => {
                         drop(a);
-                        same("when the other gives way", b.answer(SOON), Some(ok()))?;
+                        same("when the other process unlocks", b.answer(SOON), Some(ok()))?;
                     }
-                    other => return Err(format!("nodes {near} and {far}, {files}: {other:?}; right is EDEADLK for one of them")),
+                    other => return Err(format!("nodes {near} and {far}, {files}: {other:?}; expected EDEADLK for one of them")),
                 }
             }
         }

@@ -31,7 +31,7 @@ struct Args {
     /// Do not use `O_DIRECT`, which needs aligned requests on some file systems.
     #[arg(long)]
     indirect: bool,
-    /// Let other users than root act as well.
+    /// Also run operations as non-root users.
     #[arg(long)]
     users: bool,
     /// Maximum number of runs that shorten a failing sequence.

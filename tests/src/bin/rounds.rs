@@ -26,7 +26,7 @@ use tests::load::{Call, Load, standstill};
 
 /// How long the load may take to continue after the cluster is healthy again.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
-/// By then the epoch has reached all nodes, so a later standstill has another cause.
+/// The epoch reaches all nodes within this time, so a later stall has another cause.
 const EPOCH_TIME: Duration = Duration::from_millis(100);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -104,7 +104,9 @@ impl Rounds {
             Fault::Kill => {
                 cluster.kill(&[victim]);
                 if let Some(other) = self.nodes.iter().find(|node| **node != victim && turn % 2 == 1) {
-                    cluster.wait_status(*other, "it is down", SETTLE_TIME, |status| status["nodes"][victim - 1]["up"] == false);
+                    cluster.wait_status(*other, "the node is down", SETTLE_TIME, |status| {
+                        status["nodes"][victim - 1]["up"] == false
+                    });
                 }
                 cluster.start(&[victim]);
             }
@@ -137,7 +139,7 @@ impl Rounds {
         calls.retain(|call| !victims.contains(&call.node));
         let whom = if fault == Fault::Power { "all".into() } else { format!("n{victim}") };
         let led = if leader == Some(true) { " (led)" } else { "" };
-        println!("{fault:?} {whom}{led}: whole again after {:.1?}", clock() - begun);
+        println!("{fault:?} {whom}{led}: healthy again after {:.1?}", clock() - begun);
         if fault != Fault::Power {
             let longest = calls.iter().max_by_key(|call| call.ended - call.begun);
             if let Some(Call { node, what, begun: from, ended }) = longest {
@@ -256,7 +258,7 @@ fn main() -> ExitCode {
     match run(&args) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(losses) => {
-            println!("{losses} times something acknowledged was lost or wrong");
+            println!("{losses} cases of lost or wrong acknowledged data");
             ExitCode::from(FOUND)
         }
         Err(why) => {

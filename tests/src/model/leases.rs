@@ -17,17 +17,17 @@ const NODES: u32 = 3;
 /// The time between two ticks.
 const STEP: Duration = Duration::from_millis(100);
 
-/// The time at which the model starts. The cores take zero for "never".
+/// The time at which the model starts. The cores treat zero as "never".
 const BEGIN: Instant = Instant(1_000_000_000_000);
 
 /// The bounds of a check.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseModel {
-    /// Steps of time.
+    /// Number of time steps.
     pub steps: u32,
-    /// Elections.
+    /// Number of elections.
     pub elections: u8,
-    /// Messages that are lost.
+    /// Number of lost messages.
     pub losses: u8,
     /// Steps of silence after which a node is declared dead. A lease lasts two.
     pub dead: u32,
@@ -38,7 +38,7 @@ pub struct LeaseModel {
 struct Node {
     core: Membership,
     status: RaftStatus,
-    /// How many of the committed configurations it has.
+    /// Number of committed configurations that the node has applied.
     adopted: usize,
 }
 
@@ -49,12 +49,12 @@ struct Committed {
     config: Arc<Config>,
 }
 
-/// The state of all nodes and of the messages on their way.
+/// The state of all nodes and of the messages in flight.
 #[derive(Clone, Debug)]
 pub struct State {
     step: u32,
     nodes: BTreeMap<NodeId, Node>,
-    /// Messages under way. They arrive within a step, in the order of their nodes.
+    /// Messages in flight. They arrive within a step, in the order of their nodes.
     wires: BTreeMap<(NodeId, NodeId), Wire>,
     committed: Vec<Committed>,
     /// Declarations that are not committed, with the terms of the leaders that make them.
@@ -65,7 +65,7 @@ pub struct State {
 
 compare_by_text!(State);
 
-/// One thing that happens.
+/// An event that the checker can choose.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[allow(missing_docs)]
 pub enum Action {
@@ -97,7 +97,7 @@ impl State {
         let term = node.status.term;
         for output in out {
             match output {
-                // How far an epoch has recovered has no part in leases.
+                // Leases do not depend on the progress of recovery.
                 Output::Send(_, Wire::Barrier { .. }) => {}
                 Output::Send(to, wire) => drop(self.wires.insert((id, to), wire)),
                 Output::Propose(command @ Command::NodesDown { .. }) if !self.declared.contains(&(term, command.clone())) => {
@@ -118,7 +118,7 @@ impl State {
         self.input(id, Input::Raft(status));
     }
 
-    /// A node takes over the next configuration, if its term lets it have that one.
+    /// A node applies the next configuration, if its term allows that.
     fn adopt(&mut self, id: NodeId) -> bool {
         let Some(node) = self.nodes.get_mut(&id) else { return false };
         let Some(next) = self.committed.get(node.adopted).filter(|next| next.term <= node.status.term) else { return false };
@@ -187,7 +187,7 @@ impl Model for LeaseModel {
             actions.push(Action::Commit);
         }
         if state.elections > 0 {
-            // The followers are alike, so it is enough that one of them is elected.
+            // The followers are symmetric, so the model elects only one of them.
             for voter in [NodeId(1), NodeId(2)] {
                 actions.push(Action::Elect(NodeId(3), voter, false));
                 if !state.declared.is_empty() {
@@ -229,7 +229,7 @@ impl Model for LeaseModel {
                     state.declared.clear();
                 }
                 state.set_status(id, term, id, false);
-                // A leader has all that was committed.
+                // A leader has every committed entry.
                 while state.adopt(id) {}
                 state.set_status(voter, term, id, false);
             }
@@ -261,7 +261,7 @@ impl Model for LeaseModel {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("who was declared dead holds no lease", |_, state: &State| {
+            Property::always("a node declared dead holds no lease", |_, state: &State| {
                 let Some(newest) = state.committed.last() else { return false };
                 state.nodes.iter().all(|(id, node)| {
                     let known = newest.config.nodes.get(id);
@@ -294,13 +294,13 @@ mod tests {
 
     #[test]
     #[ignore = "takes a while: run by ci"]
-    fn leases_end_before_their_nodes_are_dead() {
+    fn leases_expire_before_nodes_are_declared_dead() {
         check(MODEL);
     }
 
     #[test]
-    fn hasty_declarations_are_found() {
+    fn the_checker_finds_premature_death_declarations() {
         let checker = LeaseModel { dead: 1, steps: 4, ..MODEL }.checker().threads(2).spawn_bfs().join();
-        assert!(checker.discovery("who was declared dead holds no lease").is_some());
+        assert!(checker.discovery("a node declared dead holds no lease").is_some());
     }
 }

@@ -31,7 +31,7 @@ pub struct MirrorModel {
 /// The writer's session with a copy.
 #[derive(Clone, Debug, Default)]
 struct Session {
-    /// Messages on their way.
+    /// Messages in flight.
     wire: VecDeque<Message>,
     /// Messages without a reply, in the order of sending.
     asked: Vec<Message>,
@@ -46,7 +46,7 @@ pub struct State {
     sessions: [Session; COPIES],
     copies: [Copy; COPIES],
     epoch: Epoch,
-    /// The writer waits before it repeats what was lost.
+    /// The writer waits before it resends lost groups.
     waits: bool,
     breaks: u8,
     crashes: u8,
@@ -54,7 +54,7 @@ pub struct State {
 
 compare_by_text!(State);
 
-/// One thing that happens. The number is that of the copy.
+/// An event that the checker can choose. The number identifies the copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(missing_docs)]
 pub enum Action {
@@ -182,7 +182,7 @@ impl Model for MirrorModel {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("all copies have what is acknowledged", |_, state: &State| {
+            Property::always("all copies have every acknowledged group", |_, state: &State| {
                 state.copies.iter().all(|copy| copy.groups().len() >= state.writer.acknowledged as usize)
             }),
             Property::always("each copy has a prefix", |_, state: &State| {

@@ -51,7 +51,7 @@ struct Node {
     seen: (Epoch, Layer),
 }
 
-/// The state of all nodes and of the messages on their way.
+/// The state of all nodes and of the messages in flight.
 #[derive(Clone, Debug)]
 pub struct State {
     nodes: BTreeMap<NodeId, Node>,
@@ -81,7 +81,7 @@ impl PartialEq for State {
     }
 }
 
-/// An event.
+/// An event that the checker can choose.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[allow(missing_docs)]
 pub enum Action {
@@ -298,7 +298,7 @@ impl Model for TokenModel {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("who has it alone is alone", |_, state: &State| {
+            Property::always("an exclusive operation runs alone", |_, state: &State| {
                 let alone = state.nodes.values().filter(|n| n.using == Some(Mode::Exclusive)).count();
                 let all = state.nodes.values().filter(|n| n.using.is_some()).count();
                 alone == 0 || all == 1
@@ -311,7 +311,7 @@ impl Model for TokenModel {
                 state.nodes.values().for_each(|n| n.tokens.check_invariants());
                 true
             }),
-            Property::always("nobody waits for ever", |model, state: &State| {
+            Property::always("no node waits forever", |model, state: &State| {
                 let mut actions = Vec::new();
                 model.actions(state, &mut actions);
                 let quiet = !actions.iter().any(|a| !matches!(a, Action::Want(..) | Action::Die(_) | Action::Break(..)));
@@ -363,6 +363,6 @@ mod tests {
     #[test]
     fn the_checker_finds_tokens_given_up_early() {
         let checker = TokenModel { early_release: true, ..MODEL }.checker().threads(2).spawn_bfs().join();
-        assert!(checker.discovery("who has it alone is alone").is_some());
+        assert!(checker.discovery("an exclusive operation runs alone").is_some());
     }
 }

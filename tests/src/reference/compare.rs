@@ -47,7 +47,7 @@ impl Comparer {
         same(right.kind == FileKind::Dir || right.nlink == got.nlink, "nlink")?;
         let sized = matches!(right.kind, FileKind::File | FileKind::Symlink);
         same(!sized || right.size == got.size, "size")?;
-        same(*self.real_of.entry(right.ino).or_insert(got.ino) == got.ino, "identity: another inode number than before")?;
+        same(*self.real_of.entry(right.ino).or_insert(got.ino) == got.ino, "identity: the inode number changed")?;
         if let Some(seconds) = right.mtime_set {
             same(got.mtime == (seconds, 0), "mtime is not what was set")?;
         }
@@ -67,7 +67,7 @@ impl Comparer {
             } else {
                 same(later(old_got.ctime, got.ctime), "ctime is not later though the inode was changed")?;
             }
-            // Reads tell little about the access time: the kernel answers some, and sets the time of others later. But once
+            // Reads reveal little about the access time: the kernel answers some, and sets the time of others later. But once
             // the time is later than the last change, it stays the same for a day, whatever is read.
             let unchanged = (old_right.mtime, old_right.ctime) == (right.mtime, right.ctime);
             if unchanged && old_got.atime > old_got.mtime.max(old_got.ctime) {

@@ -71,7 +71,7 @@ impl Oracle {
         if foreign && dir.mode & STICKY != 0 && dir.mode & 0o002 != 0 { Err(EACCES) } else { Ok(()) }
     }
 
-    /// With `protected_hardlinks`, other users than the owner can only link ordinary files that they can read and write.
+    /// With `protected_hardlinks`, users other than the owner can only link ordinary files that they can read and write.
     pub(super) fn check_link_source(&self, ino: u64) -> Result<(), i32> {
         let node = self.node(ino);
         let set_id = node.mode & SET_UID != 0 || node.mode & (SET_GID | 0o010) == SET_GID | 0o010;
@@ -102,7 +102,7 @@ impl Oracle {
         self.check(ino, if write { WRITE } else { READ })
     }
 
-    /// Only root and members of the group can set the set-group-id bit, so removes it for all others.
+    /// Clears the set-group-id bit unless the user is root or a member of the group.
     pub(super) fn grantable(&self, mode: u32, gid: u32) -> u32 {
         if self.actor.is_root() || self.actor.gid == gid { mode } else { mode & !SET_GID }
     }

@@ -16,7 +16,7 @@ struct Shown {
     /// The value when the clock got its current speed.
     then: u64,
     since: tokio::time::Instant,
-    /// How much too fast the clock is, in millionths.
+    /// The clock's drift in ppm. A positive value means that the clock runs fast.
     off_ppm: i64,
 }
 
@@ -25,7 +25,7 @@ impl LeaseClock {
         LeaseClock(Arc::new(Mutex::new(Shown { then: shows, since: tokio::time::Instant::now(), off_ppm })))
     }
 
-    /// Changes the speed. From now on, the clock is too fast by `off_ppm` millionths.
+    /// Sets the clock's drift to `off_ppm` parts per million.
     pub(super) fn set_speed(&self, off_ppm: i64) {
         let mut shown = self.0.lock();
         *shown = Shown { then: shown.now(), since: tokio::time::Instant::now(), off_ppm };

@@ -335,7 +335,7 @@ impl Programs {
             }
         };
         let read = tokio::time::timeout(PATIENCE, all).await;
-        read.map_err(|_| format!("no progress: the last reads on n{} do not end", node + 1))
+        read.map_err(|_| format!("no progress: the last reads on n{} do not finish", node + 1))
     }
 
     fn start(&mut self, world: &mut World, node: usize) -> Result<(), String> {
@@ -391,7 +391,7 @@ pub async fn run(world: &mut World, steps: usize, faults: bool, no_fsync: bool) 
     tokio::time::sleep(Duration::from_secs(1)).await;
     let written = || shared.counts.lock().get("write").copied().unwrap_or(0);
     let before = written();
-    world.until("something is written once all is well again", |_| written() > before).await?;
+    world.until("writes resume after recovery", |_| written() > before).await?;
     // Each program first finishes its current operation, so that nothing is incomplete.
     for node in 0..nodes {
         programs.stop(node);

@@ -72,8 +72,8 @@ impl Disks {
         let Some(Device { uuid, .. }) = world.disk(node) else { return Ok(()) };
         for image in self.images.iter().filter(|image| image.uuid == uuid) {
             if read_label(&image.disk).await.map_err(|e| format!("an image: {e}"))?.epoch < before {
-                world.cover("disk set back");
-                tracing::info!("fault: the disk of n{} is set back", node + 1);
+                world.cover("disk rolled back");
+                tracing::info!("fault: the disk of n{} is rolled back", node + 1);
                 world.bay(node).take(|device| device.uuid == uuid);
                 world.bay(node).put(Device { uuid, disk: image.disk.fork() });
                 return Ok(());
@@ -87,7 +87,7 @@ impl Disks {
 pub(super) async fn spoil(world: &mut World, node: usize, disks: &Disks) -> Result<(), String> {
     match world.rng.below(6) {
         0..=2 => {
-            // Until the cluster misses the node, it cannot detect an image of the same epoch (docs/testing.md).
+            // The cluster cannot detect an image of the same epoch until it notices that the node is down (docs/testing.md).
             let id = world.id(node);
             let is_missed = world.config().is_some_and(|config| config.nodes.get(&id).is_none_or(|n| !n.up));
             let Some(Device { disk, .. }) = world.disk(node) else { return Ok(()) };
@@ -142,7 +142,7 @@ pub(super) async fn mend(world: &mut World, node: usize) -> Result<(), String> {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, scrubbed).await.map_err(|_| format!("the scrub of n{} does not end", node + 1))?;
+    tokio::time::timeout(PATIENCE, scrubbed).await.map_err(|_| format!("the scrub of n{} does not finish", node + 1))?;
     let report = mirror.status().scrub;
     if report.unrepaired > 0 {
         return Err(format!("n{}: {} damaged blocks could not be repaired", node + 1, report.unrepaired));

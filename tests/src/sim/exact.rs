@@ -56,20 +56,20 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Re
     let Run { mut driver, mut oracle, .. } = run;
     for node in 0..nodes {
         let compared = compare_trees(&mut driver, node, &mut oracle, &mut comparer);
-        let compared = tokio::time::timeout(PATIENCE, compared).await.map_err(|_| "comparing the trees does not end")?;
+        let compared = tokio::time::timeout(PATIENCE, compared).await.map_err(|_| "comparing the trees does not finish")?;
         compared.map_err(|e| format!("at the end, on n{}: {e}", node + 1))?;
     }
     comparer.check_identities(|ino| oracle.is_live(ino))
 }
 
 async fn timed(driver: &mut NodeDriver<StackDisk>, node: usize, op: &Op) -> Result<Outcome, String> {
-    tokio::time::timeout(PATIENCE, driver.run(node, op)).await.map_err(|_| format!("{op:?} on n{} does not end", node + 1))
+    tokio::time::timeout(PATIENCE, driver.run(node, op)).await.map_err(|_| format!("{op:?} on n{} does not finish", node + 1))
 }
 
 /// Makes all changes of a node durable.
 async fn sync(driver: &NodeDriver<StackDisk>, node: usize) -> Result<(), String> {
     let Some(fs) = driver.fs(node) else { return Ok(()) };
-    let synced = tokio::time::timeout(PATIENCE, fs.sync()).await.map_err(|_| format!("sync on n{} does not end", node + 1))?;
+    let synced = tokio::time::timeout(PATIENCE, fs.sync()).await.map_err(|_| format!("sync on n{} does not finish", node + 1))?;
     synced.map_err(|e| format!("sync on n{}: {e}", node + 1))
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 /// The id of the simulated cluster.
 pub(super) const CLUSTER: [u8; 16] = [7; 16];
-/// The pause before a refused request is repeated.
+/// The delay before the keeper retries a refused request.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// A disk with its identity.
@@ -26,7 +26,7 @@ const RETRY: Duration = Duration::from_millis(100);
 pub struct Device {
     /// The identity from the disk's label.
     pub uuid: [u8; 16],
-    /// The disk.
+    /// The simulated device that holds the blocks.
     pub disk: SimDisk,
 }
 

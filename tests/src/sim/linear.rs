@@ -103,7 +103,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
         for task in clients.tasks[node].drain(..) {
             let ended = tokio::time::timeout(PATIENCE, task)
                 .await
-                .map_err(|_| format!("no progress: a client on n{} does not end", node + 1))?;
+                .map_err(|_| format!("no progress: a client on n{} does not finish", node + 1))?;
             match ended {
                 Ok(Ok(())) => {}
                 // The client's node was cut off while the client opened its file.
@@ -123,7 +123,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
             driver.close_all(0).await;
             Ok::<(), String>(())
         };
-        tokio::time::timeout(PATIENCE, all).await.map_err(|_| "no progress: the last look does not end")??;
+        tokio::time::timeout(PATIENCE, all).await.map_err(|_| "no progress: the last look does not finish")??;
     }
     if object == Object::Small {
         // A loss is reported only once. Collect the report here, because the next object may not tolerate it.
@@ -134,7 +134,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
     let decided = history.decide()?;
     world.cover("object");
     *world.coverage.entry("call").or_default() += decided.calls as u64;
-    *world.coverage.entry("call beside another").or_default() += decided.overlapping as u64;
+    *world.coverage.entry("overlapping call").or_default() += decided.overlapping as u64;
     *world.coverage.entry("configuration").or_default() += decided.configurations as u64;
     *world.coverage.entry("stale").or_default() += decided.stale as u64;
     *world.coverage.entry("undecided").or_default() += u64::from(decided.undecided);
@@ -144,7 +144,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
 /// Makes all changes of a node durable.
 async fn sync(world: &World, node: usize) -> Result<(), String> {
     let Some(fs) = world.fs(node) else { return Ok(()) };
-    let synced = tokio::time::timeout(PATIENCE, fs.sync()).await.map_err(|_| format!("sync on n{} does not end", node + 1))?;
+    let synced = tokio::time::timeout(PATIENCE, fs.sync()).await.map_err(|_| format!("sync on n{} does not finish", node + 1))?;
     synced.map_err(|e| format!("sync on n{}: {e}", node + 1))
 }
 

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum error of a lease clock's speed, in millionths. Leases tolerate a larger difference between two nodes.
+/// The maximum drift of a lease clock, in ppm. Leases tolerate a larger difference between two nodes.
 const SPEED_MAX: u64 = 80_000;
 /// The maximum error of a wall clock. So two nodes differ by less than a minute.
 const WALL_MAX: Duration = Duration::from_secs(29);
@@ -89,7 +89,7 @@ impl World {
         let id = self.id(node);
         // The others can remove it once they know that it is dead, and only with a majority.
         let is_dead = |w: &World| w.config().is_some_and(|c| c.nodes.get(&id).is_none_or(|n| !n.up)) && w.has_majority();
-        let dead = tokio::time::timeout(DEAD_MAX, self.until("a lost node is taken for dead", is_dead)).await;
+        let dead = tokio::time::timeout(DEAD_MAX, self.until("a lost node is declared dead", is_dead)).await;
         if dead.is_err() || !self.is_removed(id) && !self.order(Command::NodeRemove { node: id, accept_loss: false }).await? {
             self.cover("lost node has to come back");
             return Ok(false);
@@ -134,7 +134,7 @@ impl World {
 
     /// Waits until all designated voters vote. Until then, the cluster may depend on any one of them.
     async fn all_vote(&self) -> Result<(), String> {
-        self.until("all vote that are to", |w| w.config().is_some_and(|config| w.is_voting(&config))).await
+        self.until("all designated voters vote", |w| w.config().is_some_and(|config| w.is_voting(&config))).await
     }
 
     /// Tells a disk of a node to leave.
@@ -150,7 +150,7 @@ impl World {
         Ok(())
     }
 
-    /// A leaving node that holds nothing any more that others need.
+    /// A leaving node that the other nodes no longer depend on.
     #[must_use]
     pub fn left(&self) -> Option<usize> {
         let config = self.config()?;
@@ -173,7 +173,7 @@ impl World {
             // The first sync reports changes that the node lost when it was cut off.
             let synced = async { if fs.sync().await.is_err() { fs.sync().await } else { Ok(()) } };
             let synced =
-                tokio::time::timeout(PATIENCE, synced).await.map_err(|_| format!("the sync of n{} does not end", node + 1))?;
+                tokio::time::timeout(PATIENCE, synced).await.map_err(|_| format!("the sync of n{} does not finish", node + 1))?;
             synced.map_err(|e| format!("sync on n{}, which leaves: {e}", node + 1))?;
         }
         self.stop(node).await?;
@@ -200,7 +200,7 @@ impl World {
             }
             for device in left {
                 self.cover("disk left");
-                // A user makes room on a full host before he formats a disk there.
+                // An administrator frees space on a full host before formatting a disk there.
                 device.disk.clear_faults();
                 let old = device.disk.fork();
                 let device = Device::format(device.disk, self.new_uuid()).await?;
@@ -220,7 +220,7 @@ impl World {
     pub async fn end_leaving(&mut self) -> Result<(), String> {
         let is_leaving =
             |w: &World| w.config().is_some_and(|c| c.nodes.values().any(|n| n.leaving) || c.disks.values().any(|d| d.leaving));
-        let ended = self.until("nobody leaves any more", |w| !is_leaving(w) || w.left().is_some());
+        let ended = self.until("no node or disk is still leaving", |w| !is_leaving(w) || w.left().is_some());
         if tokio::time::timeout(LEAVE_MAX, ended).await.is_err()
             && let Some(config) = self.config()
         {
@@ -241,7 +241,7 @@ impl World {
     /// # Errors
     /// If the new disk cannot be formatted.
     pub async fn hand_over(&mut self, from: usize, to: usize) -> Result<(), String> {
-        assert!(!self.is_up(from), "its process has them");
+        assert!(!self.is_up(from), "the node's process still uses the disks");
         self.cover("disk handed over");
         tracing::info!("fault: n{} gets the disks of n{}", to + 1, from + 1);
         let new = self.new_device().await?;
@@ -253,7 +253,7 @@ impl World {
 
     /// Exchanges the disks of two machines that are down.
     pub fn swap_disks(&mut self, a: usize, b: usize) {
-        assert!(!self.is_up(a) && !self.is_up(b), "their processes have them");
+        assert!(!self.is_up(a) && !self.is_up(b), "the nodes' processes still use the disks");
         self.cover("disks swapped");
         tracing::info!("fault: n{} and n{} have each other's disks", a + 1, b + 1);
         let [of_a, of_b] = [a, b].map(|node| self.bay(node).take(|_| true));
@@ -267,7 +267,7 @@ impl World {
         if self.rng.percent(50) {
             self.cover("clock speed");
             let speed = self.rng.below(2 * SPEED_MAX) as i64 - SPEED_MAX as i64;
-            tracing::info!("fault: the clock of n{} is off by {speed} millionths", node + 1);
+            tracing::info!("fault: the clock of n{} is off by {speed} ppm", node + 1);
             self.clock(node).set_speed(speed);
         } else {
             self.cover("wall clock set");

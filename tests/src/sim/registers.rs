@@ -95,7 +95,7 @@ impl Register {
         // If the node may have lost something during the read, only durable versions count.
         let floor = if before.losses == self.losses { before.floor } else { before.floor.min(self.durable()) };
         let version = self.version_of(bytes).ok_or_else(|| {
-            format!("register {}: {} bytes that are no version of it: {}", self.number, bytes.len(), self.describe(bytes))
+            format!("register {}: {} bytes that match no version: {}", self.number, bytes.len(), self.describe(bytes))
         })?;
         if version > self.begun {
             return Err(format!("register {}: read version {version}, but only {} was begun", self.number, self.begun));

@@ -110,7 +110,7 @@ impl Stack {
             now: Time { seconds: 1_000_000, nanos: 0 },
         };
         let made = tokio::time::timeout(PATIENCE, FileSystem::format(&parts.sld.disk(fs), &params)).await;
-        made.map_err(|_| "making the file system does not end")?.map_err(|e| format!("making the file system: {e}"))
+        made.map_err(|_| "making the file system does not finish")?.map_err(|e| format!("making the file system: {e}"))
     }
 
     /// Mounts the file system, unless it is mounted already.
@@ -121,7 +121,7 @@ impl Stack {
         let Some(parts) = &mut self.parts else { return Err("the layers do not run".into()) };
         if parts.fs.is_none() {
             let mounting = FileSystem::mount(parts.sld.disk(fs), parts.wall.reader());
-            let mounted = tokio::time::timeout(PATIENCE, mounting).await.map_err(|_| "mounting does not end")?;
+            let mounted = tokio::time::timeout(PATIENCE, mounting).await.map_err(|_| "mounting does not finish")?;
             parts.fs = Some(Arc::new(mounted.map_err(|e| format!("mounting: {e}"))?));
         }
         Ok(())

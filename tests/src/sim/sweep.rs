@@ -116,13 +116,13 @@ fn begin(world: &mut World, programs: &mut Programs, after: Option<u64>) {
     }
 }
 
-/// Runs the whole work once.
+/// Runs the whole workload once.
 async fn work(world: &mut World, programs: &mut Programs) -> Result<(), String> {
     begin(world, programs, None);
     ended(world, programs).await;
     match programs.have_ended() {
         true => Ok(()),
-        false => Err(format!("no progress: the first work does not end\n{}", world.dump())),
+        false => Err(format!("no progress: the first workload does not finish\n{}", world.dump())),
     }
 }
 

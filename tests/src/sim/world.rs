@@ -30,7 +30,7 @@ use std::time::Duration;
 /// The settings of a cluster.
 #[derive(Clone, Debug)]
 pub struct WorldOptions {
-    /// Decides everything.
+    /// The seed for all random choices.
     pub seed: u64,
     /// Number of nodes. Each has one disk.
     pub nodes: usize,
@@ -86,7 +86,7 @@ pub(super) struct Node {
 
 /// A simulated cluster. See the module.
 pub struct World {
-    /// The network.
+    /// The simulated network between the nodes.
     pub net: SimNet,
     /// Random numbers for the workload and its faults.
     pub rng: Rng,
@@ -168,7 +168,7 @@ impl World {
             Applied::Fs(fs) => self.fs = fs,
             other => return Err(format!("no file system was made: {other:?}")),
         }
-        self.until("everybody knows of the file system", |w| {
+        self.until("all nodes know the file system", |w| {
             (0..count).all(|n| w.view(n).is_some_and(|v| !v.config.filesystems.is_empty()))
         })
         .await?;
@@ -345,7 +345,7 @@ impl World {
         let start = tokio::time::Instant::now();
         while !done(self) {
             if start.elapsed() > PATIENCE {
-                return Err(format!("no progress: '{what}' has not come about after {PATIENCE:?}\n{}", self.dump()));
+                return Err(format!("no progress: '{what}' is still false after {PATIENCE:?}\n{}", self.dump()));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -505,7 +505,7 @@ impl World {
         n.store = Arc::new(MemoryStore::with(if keeps_backup { n.backup.clone() } else { empty }));
         n.roll = Roll::from(&*config);
         tracing::info!("fault: the store of n{} is {}", node + 1, if is_old { "set back" } else { "lost" });
-        self.cover(if is_old { "store set back" } else { "store lost" });
+        self.cover(if is_old { "store rolled back" } else { "store lost" });
     }
 
     /// Stops a node cleanly. Its changes are durable, and its disk needs no replay.
@@ -556,7 +556,7 @@ impl World {
             // If the node lost changes when it was cut off, the first sync may report that.
             let synced = async { if fs.sync().await.is_err() { fs.sync().await } else { Ok(()) } };
             let synced = tokio::time::timeout(PATIENCE, synced).await;
-            let synced = synced.map_err(|_| format!("the last sync on n{} does not end", node + 1))?;
+            let synced = synced.map_err(|_| format!("the last sync on n{} does not finish", node + 1))?;
             synced.map_err(|e| format!("the last sync on n{}: {e}", node + 1))?;
             if let Some(stack) = self.stack(node) {
                 stack.check_invariants();
@@ -575,7 +575,7 @@ impl World {
             return Ok(());
         }
         let is_clear = |w: &World| w.config().is_some_and(|c| c.disks.values().all(|d| d.waste.is_empty() || d.is_out()));
-        self.until("what copies have left is cleared", is_clear).await?;
+        self.until("vacated areas are cleared", is_clear).await?;
         let Some(config) = self.config() else { return Ok(()) };
         for node in self.up() {
             let Some(mirror) = self.stack(node).and_then(Stack::mirror) else { continue };
@@ -603,13 +603,13 @@ impl World {
         Ok(())
     }
 
-    /// Runs the check of the file system, which must find no damage. Leftovers of a crash are no damage.
+    /// Runs the check of the file system, which must find no damage. Leftovers of a crash are not damage.
     async fn check_files(&mut self) -> Result<(), String> {
         let Some(fs) = self.fs(0) else { return Ok(()) };
         let source = fs::check::DiskSource(fs.disk().clone());
         let mut progress = |_: &fs::check::Progress| {};
         let checked = tokio::time::timeout(PATIENCE, fs::check::check(&source, &mut progress)).await;
-        let report = checked.map_err(|_| "fsck does not end")?.map_err(|e| format!("fsck: {e}"))?;
+        let report = checked.map_err(|_| "fsck does not finish")?.map_err(|e| format!("fsck: {e}"))?;
         if !report.is_sound() {
             let damage: Vec<String> = report.issues.iter().filter(|i| i.is_damage()).take(5).map(|i| format!("{i:?}")).collect();
             return Err(format!("fsck finds damage: {}", damage.join("; ")));
@@ -687,7 +687,7 @@ impl World {
 impl Node {
     /// Creates a machine in which no node has run yet.
     pub(super) fn new(id: NodeId, bay: Arc<Bay>, rng: &mut Rng) -> Node {
-        // Clocks start at any value, and their speeds differ by some hundred millionths.
+        // Clocks start at any value, and their speeds differ by a few hundred ppm.
         let clock = LeaseClock::new(rng.below(1_000_000) * 1_000_000_000, rng.below(400) as i64 - 200);
         let wall = WallClock::default();
         wall.set(rng.below(20) as i64);

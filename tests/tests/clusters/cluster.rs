@@ -1,5 +1,5 @@
 //! The promises of Pulsar, tested with real daemons, real mounts and real programs. The tests need root, /dev/fuse, git and
-//! sqlite3. `ci` runs them, and so does `cargo test --release -p pulsar-tests --test cluster -- --ignored --test-threads 1`.
+//! sqlite3. `ci` runs them, and so does `cargo test --release -p pulsar-tests --test clusters -- --ignored --test-threads 1`.
 
 use nix::libc;
 use std::collections::BTreeMap;
@@ -42,7 +42,7 @@ fn together(what: Vec<(PathBuf, String)>) {
 }
 
 fn write_synced(path: &Path, bytes: &[u8]) {
-    let mut file = File::create(path).expect("the file can be made");
+    let mut file = File::create(path).expect("the file can be created");
     file.write_all(bytes).expect("the file can be written");
     file.sync_all().expect("the file can be synced");
 }
@@ -101,7 +101,7 @@ fn one_node_builds_while_another_searches() {
     });
     sh(&cluster.mount(2), "cd app; cargo build --offline --quiet");
     let (searches, _) = searcher.finish("searching");
-    assert!(searches > 1, "the search was not beside the build");
+    assert!(searches > 1, "the search did not overlap the build");
     assert_eq!(sh(&cluster.mount(1), "app/target/debug/app").trim(), "2");
     sh(&cluster.mount(3), "cd app; test -z \"$(cargo build --offline 2>&1 | grep Compiling)\"");
     cluster.fsck(1);
@@ -127,7 +127,7 @@ fn sqlite_works_on_each_node_in_turn() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn synced_data_survives_all_daemons() {
+fn synced_data_survives_killing_all_daemons() {
     let cluster = RealCluster::up(&Options::default());
     let bytes = pattern(42, 0, 100 << 20);
     write_synced(&cluster.mount(1).join("big"), &bytes);
@@ -135,7 +135,7 @@ fn synced_data_survives_all_daemons() {
     // `syncfs` on one node makes the changes of all nodes durable.
     let tells_of_syncfs = sys::has_own_number(&cluster.mount(1)).expect("the root");
     sh(&cluster.mount(3), "seq 100000 >dir/numbers");
-    File::open(cluster.mount(1)).and_then(|root| sys::sync_all(&root)).expect("it can be synced");
+    File::open(cluster.mount(1)).and_then(|root| sys::sync_all(&root)).expect("the sync succeeds");
     sh(&cluster.mount(2), "seq 200000 >dir/more");
     sh(&cluster.mount(1), "sync");
     // `pulsar sync` only covers its own node.
@@ -150,19 +150,19 @@ fn synced_data_survives_all_daemons() {
     sys::set_mtime(&marked, 1_000_000_000_123_456_789).expect("a time");
     let marks = |node: usize| {
         let path = cluster.mount(node).join("marked");
-        let (m, big) = (fs::metadata(&path).expect("it is there"), sys::get_xattr(&path, "user.big").expect("an attribute"));
+        let (m, big) = (fs::metadata(&path).expect("the file exists"), sys::get_xattr(&path, "user.big").expect("an attribute"));
         let list = sys::get_xattr(&path, "system.posix_acl_access").expect("an access list");
         (m.mode(), m.uid(), m.gid(), m.len(), (m.mtime(), m.mtime_nsec(), m.ctime(), m.ctime_nsec()), hash(&big), list)
     };
     let before = marks(2);
-    File::open(&marked).and_then(|file| file.sync_all()).expect("it can be synced");
+    File::open(&marked).and_then(|file| file.sync_all()).expect("the sync succeeds");
     cluster.kill(&[1, 2, 3]);
     cluster.start(&[1, 2, 3]);
     cluster.wait_healthy();
     for node in 1..=3 {
         let path = cluster.mount(node).join("big");
         let read = within(LONG, "reading after the crash", move || fs::read(path).expect("the file is there"));
-        assert_eq!(hash(&read), hash(&bytes), "n{node} reads other bytes");
+        assert_eq!(hash(&read), hash(&bytes), "n{node} reads wrong bytes");
         assert_eq!(sh(&cluster.mount(node), "cat dir/small").trim(), "small");
         let last = |name: &str| sh(&cluster.mount(node), &format!("tail -n 1 dir/{name}")).trim().to_owned();
         assert!(!tells_of_syncfs || [last("numbers"), last("more")] == ["100000", "200000"]);
@@ -299,7 +299,7 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
     cluster.start(&[victim]);
     cluster.wait_healthy();
     let told = watched.finish_counting("status");
-    assert!(told > 0, "no status told of the resync");
+    assert!(told > 0, "no status reported the resync");
     let (copied, resyncs) = resynced(cluster, victim);
     let (away, all) = ((writes - before) * NEW as u64, (OLD * (4 << 20)) as f64 + (writes * NEW as u64) as f64);
     eprintln!("{resyncs} resyncs copied {copied} bytes, of {all}; {away} were written while n{victim} was away");
@@ -408,7 +408,7 @@ fn a_lost_disk_is_replaced_without_delay() {
     cluster.start(&[2]);
     let one = cluster.mount(1);
     within(LONG, "writing while a node has lost its disk", move || sh(&one, "seq 200000 >numbers; sync numbers"));
-    cluster.wait_status(2, "the disk is given up", LONG, |s| {
+    cluster.wait_status(2, "the cluster drops the disk", LONG, |s| {
         s["disks"].as_array().is_some_and(|d| d.iter().any(|d| d["node"] == "n2" && d["state"] == "missing"))
     });
     let new = cluster.dir().join("new-disk");
@@ -470,7 +470,7 @@ fn damaged_copies_are_read_around_and_repaired() {
     }
     let end = clock() + LONG;
     while events_with(&cluster, "scrub of this node's disks").len() < 3 {
-        assert!(clock() < end, "scrubbing does not end\n{}", cluster.logs());
+        assert!(clock() < end, "scrubbing does not finish\n{}", cluster.logs());
         std::thread::sleep(Duration::from_millis(100));
     }
     cluster.stop(&[1, 2, 3]);
@@ -529,24 +529,24 @@ fn damaged_copies_are_read_around_and_repaired() {
         let error = fs::symlink_metadata(mount.join("doomed")).expect_err("it is damaged");
         assert_eq!(error.raw_os_error(), Some(errno::EIO), "{}", mount.display());
     }
-    fs::remove_file(cluster.mount(3).join("doomed")).expect("it can be removed");
+    fs::remove_file(cluster.mount(3).join("doomed")).expect("the removal succeeds");
     assert_eq!(sh(&cluster.mount(2), "ls").trim(), "precious");
     // Writing the whole block repairs it.
     let path = cluster.mount(2).join("precious");
     within(LONG, "writing a lost block", move || {
         let file = OpenOptions::new().write(true).open(path).expect("the file can be opened");
-        file.write_all_at(&pattern(7, 40 * 4096, 4096), 40 * 4096).expect("it can be written");
-        file.sync_all().expect("it can be synced");
+        file.write_all_at(&pattern(7, 40 * 4096, 4096), 40 * 4096).expect("the write succeeds");
+        file.sync_all().expect("the sync succeeds");
     });
-    assert_eq!(hash(&fs::read(cluster.mount(3).join("precious")).expect("it can be read")), hash(&bytes));
+    assert_eq!(hash(&fs::read(cluster.mount(3).join("precious")).expect("the read succeeds")), hash(&bytes));
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn appends_of_two_nodes_are_complete() {
+fn appends_from_two_nodes_all_arrive() {
     const SECONDS: u64 = 10;
     let cluster = RealCluster::up(&Options::default());
-    File::create(cluster.mount(1).join("log")).expect("the file can be made");
+    File::create(cluster.mount(1).join("log")).expect("the file can be created");
     let writers: Vec<_> = [1, 3]
         .into_iter()
         .map(|node| {
@@ -563,7 +563,7 @@ fn appends_of_two_nodes_are_complete() {
             })
         })
         .collect();
-    let counts: Vec<u64> = writers.into_iter().map(|w| w.join().expect("appending goes on")).collect();
+    let counts: Vec<u64> = writers.into_iter().map(|w| w.join().expect("the appending thread succeeds")).collect();
     let text = sh(&cluster.mount(2), "cat log");
     let mut next = BTreeMap::from([(1u64, 0u64), (3, 0)]);
     for line in text.lines() {
@@ -572,7 +572,7 @@ fn appends_of_two_nodes_are_complete() {
         let (node, n): (u64, u64) = (fields[0].parse().expect("a number"), fields[1].parse().expect("a number"));
         assert_eq!(fields[2].len() as u64, n % 300, "torn: {line}");
         let expected = next.get_mut(&node).expect("a writer");
-        assert_eq!(n, *expected, "record lost, doubled or out of order");
+        assert_eq!(n, *expected, "record lost, duplicated or out of order");
         *expected += 1;
     }
     assert_eq!(next.into_values().collect::<Vec<_>>(), counts);
@@ -614,11 +614,11 @@ fn a_full_file_system_recovers() {
     let path = cluster.mount(2).join("keep/old");
     let overwritten = new.clone();
     within(LONG, "overwriting while full", move || {
-        let mut file = OpenOptions::new().write(true).open(path).expect("it can be opened");
-        file.write_all(&overwritten).expect("there is room for what is there already");
-        file.sync_all().expect("it can be synced");
+        let mut file = OpenOptions::new().write(true).open(path).expect("open succeeds");
+        file.write_all(&overwritten).expect("an overwrite needs no new space");
+        file.sync_all().expect("the sync succeeds");
     });
-    assert_eq!(hash(&fs::read(cluster.mount(3).join("keep/old")).expect("it can be read")), hash(&new));
+    assert_eq!(hash(&fs::read(cluster.mount(3).join("keep/old")).expect("the read succeeds")), hash(&new));
     // Removing files needs no space.
     sh(&cluster.mount(3), "rm keep/file; test ! -e keep/file; mv keep/old keep/moved");
     sh(&cluster.mount(2), "test ! -e keep/file; rm fill*");
@@ -639,7 +639,7 @@ fn a_full_file_system_recovers() {
         }
         assert_eq!(hash(&fs::read(dir.join("again")).expect("the file is there")), hash(&chunk));
     });
-    assert_eq!(hash(&fs::read(cluster.mount(1).join("keep/moved")).expect("it can be read")), hash(&new));
+    assert_eq!(hash(&fs::read(cluster.mount(1).join("keep/moved")).expect("the read succeeds")), hash(&new));
     cluster.fsck(1);
 }
 
@@ -651,8 +651,8 @@ fn synced_mappings_are_coherent() {
     let cluster = RealCluster::up(&Options::default());
     write_synced(&cluster.mount(1).join("shared"), &vec![0; PAGES * PAGE]);
     let files: Vec<File> =
-        cluster.mounts().iter().map(|m| tests::sys::open(&m.join("shared"), true, 0).expect("it can be opened")).collect();
-    let mut maps: Vec<Mapping> = files.iter().map(|f| Mapping::new(f, PAGES * PAGE, true).expect("it can be mapped")).collect();
+        cluster.mounts().iter().map(|m| tests::sys::open(&m.join("shared"), true, 0).expect("open succeeds")).collect();
+    let mut maps: Vec<Mapping> = files.iter().map(|f| Mapping::new(f, PAGES * PAGE, true).expect("mmap succeeds")).collect();
     // Each node in turn stores into its own pages. After `msync`, the other nodes must see the data in a read, in a new
     // mapping, and in their old mapping after they have queried the file's attributes.
     for round in 0..40u32 {
@@ -664,7 +664,13 @@ fn synced_mappings_are_coherent() {
         for (node, file) in files.iter().enumerate() {
             let mut read = vec![0; 300];
             file.read_exact_at(&mut read, (page * PAGE + 50) as u64).expect("a read");
-            assert_eq!(hash(&read), hash(&bytes), "round {round}: n{} reads other bytes than n{} synced", node + 1, writer + 1);
+            assert_eq!(
+                hash(&read),
+                hash(&bytes),
+                "round {round}: n{} does not read the bytes that n{} synced",
+                node + 1,
+                writer + 1
+            );
             let new = Mapping::new(file, PAGES * PAGE, false).and_then(|m| m.load(page * PAGE + 50, 300)).expect("a load");
             assert_eq!(hash(&new), hash(&bytes), "round {round}: a new mapping on n{} shows old bytes", node + 1);
             file.metadata().expect("attributes");
@@ -695,11 +701,11 @@ fn synced_mappings_are_coherent() {
         })
         .collect();
     for writer in writers {
-        within(LONG, "storing into mappings", move || writer.join()).expect("storing goes on");
+        within(LONG, "storing into mappings", move || writer.join()).expect("the storing thread succeeds");
     }
     let right: Vec<u8> = (0..PAGES).flat_map(|page| pattern(1000 + 192 + (page / 3) as u32, 0, PAGE)).collect();
     for (node, mount) in cluster.mounts().iter().enumerate() {
-        let read = fs::read(mount.join("shared")).expect("it can be read");
+        let read = fs::read(mount.join("shared")).expect("the read succeeds");
         for page in 0..PAGES {
             let range = page * PAGE..(page + 1) * PAGE;
             assert_eq!(hash(&read[range.clone()]), hash(&right[range]), "page {page} as n{} reads it", node + 1);
@@ -777,7 +783,7 @@ fn a_frozen_node_serves_nothing_stale() {
     let begun = clock();
     within(Duration::from_secs(20), "writing while another node is frozen", move || write_synced(&path, b"new contents"));
     let took = clock().saturating_sub(begun);
-    eprintln!("the write went on after {took:?}");
+    eprintln!("the write resumed after {took:?}");
     assert!(took < Duration::from_secs(8), "{took:?}");
     cluster.verb("resume", &[2]);
     let path = cluster.mount(2).join("file");
@@ -787,8 +793,8 @@ fn a_frozen_node_serves_nothing_stale() {
     // `O_SYNC` writes on the resumed node work again.
     let path = cluster.mount(2).join("file");
     within(LONG, "writing on the node that thawed", move || {
-        let file = OpenOptions::new().write(true).custom_flags(libc::O_SYNC).open(path).expect("it can be opened");
-        file.write_all_at(b"back", 0).expect("it can be written");
+        let file = OpenOptions::new().write(true).custom_flags(libc::O_SYNC).open(path).expect("open succeeds");
+        file.write_all_at(b"back", 0).expect("the write succeeds");
     });
     assert_eq!(sh(&cluster.mount(3), "cat file"), "backcontents");
 }
@@ -806,10 +812,10 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
     // The kernel must not cache any data of these files, so nothing reads them before they are removed.
     let held = files.map(|(name, len)| {
         write_synced(&near.join(name), &pattern(7, 0, len));
-        File::open(far.join(name)).expect("it can be opened")
+        File::open(far.join(name)).expect("open succeeds")
     });
     cluster.verb("cut", &[2]);
-    cluster.wait_status(2, "it is cut off", Duration::from_secs(15), |s| s["current"] == false);
+    cluster.wait_status(2, "the node is cut off", Duration::from_secs(15), |s| s["current"] == false);
     // The node that will remove the files has their tokens exclusively. The other node can no longer tell it that they are
     // open.
     let paths = files.map(|(name, _)| near.join(name));
@@ -820,10 +826,10 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
     });
     cluster.verb("heal", &[2]);
     let path = far.join("other");
-    within(LONG, "reading once the node is back", move || fs::read(path)).expect("it can be read");
-    let again = files.map(|(name, _)| name.contains("twice").then(|| File::open(far.join(name)).expect("it can be opened")));
+    within(LONG, "reading once the node is back", move || fs::read(path)).expect("the read succeeds");
+    let again = files.map(|(name, _)| name.contains("twice").then(|| File::open(far.join(name)).expect("open succeeds")));
     for (name, _) in files {
-        fs::remove_file(near.join(name)).expect("it can be removed");
+        fs::remove_file(near.join(name)).expect("the removal succeeds");
     }
     sh(&near, "sync; echo new >new; sync");
     for (((name, len), held), again) in files.iter().zip(held).zip(again) {
@@ -831,7 +837,7 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
             let mut read = Vec::new();
             let result = file.read_to_end(&mut read);
             assert!(result.is_ok() && read == pattern(7, 0, *len), "{name}: {result:?}\n{}", cluster.logs());
-            assert_eq!(file.metadata().expect("it is there").len(), *len as u64, "{name}");
+            assert_eq!(file.metadata().expect("the file exists").len(), *len as u64, "{name}");
         }
     }
     cluster.wait_healthy();
@@ -846,7 +852,7 @@ fn a_cut_off_node_suspends_and_rejoins() {
     write_synced(&cluster.mount(1).join("file"), b"old");
     assert_eq!(sh(&cluster.mount(2), "cat file"), "old");
     // Data from the node that will be cut off. It is not on the disks yet.
-    let mut lossy = File::create(cluster.mount(2).join("lossy")).expect("the file can be made");
+    let mut lossy = File::create(cluster.mount(2).join("lossy")).expect("the file can be created");
     lossy.sync_all().expect("the file can be synced");
     lossy.write_all(b"perhaps").expect("the file can be written");
     cluster.verb("cut", &[2]);
@@ -854,9 +860,9 @@ fn a_cut_off_node_suspends_and_rejoins() {
     let begun = clock();
     within(Duration::from_secs(20), "writing while a node is cut off", move || write_synced(&path, b"new contents"));
     let took = clock().saturating_sub(begun);
-    eprintln!("the write went on after {took:?}");
+    eprintln!("the write resumed after {took:?}");
     assert!(took < Duration::from_secs(8), "{took:?}");
-    cluster.wait_status(2, "it is cut off", Duration::from_secs(15), |s| s["current"] == false);
+    cluster.wait_status(2, "the node is cut off", Duration::from_secs(15), |s| s["current"] == false);
     // The node must wait, because its data may be outdated.
     let path = cluster.mount(2).join("file");
     let reader = std::thread::spawn(move || fs::read(path));
@@ -864,7 +870,7 @@ fn a_cut_off_node_suspends_and_rejoins() {
     assert!(!reader.is_finished(), "a node that is cut off answered a read: {:?}", reader.join());
     cluster.verb("heal", &[2]);
     let read = within(LONG, "reading once the node is back", move || reader.join().expect("no panic"));
-    assert_eq!(read.expect("the read goes on without an error"), b"new contents");
+    assert_eq!(read.expect("the read resumes without an error"), b"new contents");
     // The node must report lost data. If it reports nothing, the data must be there.
     let synced = within(LONG, "syncing once the node is back", move || lossy.sync_all());
     match synced {
@@ -907,7 +913,7 @@ fn syncfs_reports_a_loss_to_each_process() {
     let [mut closing, mut syncing] = [(); 2].map(|()| Worker::start(Path::new(env!("CARGO_BIN_EXE_locks")), &[&held]));
     assert_eq!(closing.ask("write 0 perhaps"), ok());
     // These files are written and closed, but not on the disks when the others continue without this node.
-    (0..8).for_each(|i| fs::write(mount.join(format!("lossy-{i}")), "perhaps").expect("it can be written"));
+    (0..8).for_each(|i| fs::write(mount.join(format!("lossy-{i}")), "perhaps").expect("the write succeeds"));
     cluster.verb("pause", &[3]);
     cluster.wait_status(1, "a node is gone", Duration::from_secs(20), |s| s["can_lose_node"]["level"] != "ok");
     cluster.verb("resume", &[3]);
@@ -922,11 +928,11 @@ fn syncfs_reports_a_loss_to_each_process() {
     sh(&mount, "sync -f .");
     let mut input = other.stdin.take().expect("it has one");
     input.write_all(b"\n").expect("it reads");
-    assert_eq!(other.wait().expect("it ends").code(), Some(1), "the second process was not told");
+    assert_eq!(other.wait().expect("it ends").code(), Some(1), "the second process got no error");
     let told = || cluster.pulsar(3, &["sync"]).expect("pulsar sync runs").code != 0;
     assert_eq!([told(), told()], [true, false]);
     // A process that has the file open for writing gets the error from its next `fsync` or `close`, but only once.
     assert_eq!([syncing.ask("sync 0"), syncing.ask("sync 0")], [Err(errno::EIO), ok()]);
     assert_eq!([closing.ask("close 0"), closing.ask("close 0")], [Err(errno::EIO), ok()]);
-    assert_eq!(fs::read(cluster.mount(1).join("held")).expect("it can be read"), b"durable");
+    assert_eq!(fs::read(cluster.mount(1).join("held")).expect("the read succeeds"), b"durable");
 }

@@ -21,7 +21,7 @@ struct Machines {
 
 impl Machines {
     fn new() -> Machines {
-        assert!(nix::unistd::Uid::effective().is_root(), "these tests need root's rights: run them with sudo");
+        assert!(nix::unistd::Uid::effective().is_root(), "these tests need root privileges: run them with sudo");
         let base = std::env::var_os("PULSAR_TEST_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         let dir = tempfile::Builder::new().prefix("pulsar-devices.").tempdir_in(base).expect("a directory for the test");
         Machines { dir: dir.keep(), loops: Vec::new() }
@@ -48,7 +48,7 @@ impl Machines {
         self.loops.retain(|other| other != device);
     }
 
-    /// Attaches the image of a device to another device, as it can happen when a machine restarts.
+    /// Attaches the image of a device to another device, as can happen when a machine restarts.
     fn rename(&mut self, device: &str, image: &Path) -> String {
         self.detach(device);
         loop {
@@ -131,7 +131,7 @@ impl Machines {
 fn wait(what: &str, is_so: impl Fn() -> bool) {
     let end = clock() + COMMAND_TIME;
     while !is_so() {
-        assert!(clock() < end, "it took too long until {what}");
+        assert!(clock() < end, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(200));
     }
 }
@@ -184,7 +184,7 @@ fn disks_are_found_under_new_names() {
     let mut file = fs::File::create(machines.mounted(1).join("file")).expect("a file");
     file.write_all(&contents).and_then(|()| file.sync_all()).expect("it is written");
     drop(file);
-    assert!(fs::read(machines.mounted(2).join("file")).expect("it is there") == contents);
+    assert!(fs::read(machines.mounted(2).join("file")).expect("the file exists") == contents);
     machines.wait_well(1);
 
     // Restart with the same device names.
@@ -205,7 +205,7 @@ fn disks_are_found_under_new_names() {
     machines.wait_well(2);
     assert!(machines.pulsar(1, &["events"]).contains("its label was found there"));
     for node in 1..=2 {
-        assert!(fs::read(machines.mount(node).join("file")).expect("it is there") == contents, "n{node} reads other bytes");
+        assert!(fs::read(machines.mount(node).join("file")).expect("the file exists") == contents, "n{node} reads wrong bytes");
     }
 }
 

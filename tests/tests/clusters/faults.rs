@@ -35,13 +35,13 @@ fn baddisk_injects_the_requested_faults() {
     std::thread::sleep(Duration::from_millis(200));
     assert!(!hanging.is_finished());
     disk.order("well\nflush EIO\nforget");
-    // The call that hung continues under the new orders.
+    // The hung call resumes under the new commands.
     assert!(within(Duration::from_secs(10), "the flush", || hanging.join()).expect("no panic").is_err());
     file.write_all_at(&[4; 4096], 4096).expect("a write");
     drop(file);
     drop(disk);
     let left = fs::read(&image).expect("the image");
-    assert_eq!((left[0], left[4096], left[11 * 4096]), (1, 1, 2), "only what was flushed stays");
+    assert_eq!((left[0], left[4096], left[11 * 4096]), (1, 1, 2), "only flushed data survives");
 }
 
 /// Creates three nodes. The test can make the second one's disk fail. The cluster drops the disk after 3 s
@@ -70,7 +70,7 @@ fn write_all(mount: PathBuf, name: &'static str) -> std::thread::JoinHandle<()> 
 fn check_all(cluster: &RealCluster, name: &str) {
     for mount in cluster.mounts() {
         for i in 0..20 {
-            assert!(fs::read(mount.join(format!("{name}{i}"))).expect("it is there") == vec![i; 300_000], "{name}{i}");
+            assert!(fs::read(mount.join(format!("{name}{i}"))).expect("the file exists") == vec![i; 300_000], "{name}{i}");
         }
     }
 }
@@ -89,8 +89,8 @@ fn a_full_disk_waits_for_space() {
     std::thread::sleep(Duration::from_secs(2));
     assert!(!writing.is_finished(), "what was written is not on all disks");
     disk.order("well");
-    within(Duration::from_secs(30), "writing", || writing.join()).expect("all is written");
-    cluster.wait_status(1, "all has room", Duration::from_secs(10), |s| {
+    within(Duration::from_secs(30), "writing", || writing.join()).expect("all writes succeed");
+    cluster.wait_status(1, "all disks have space", Duration::from_secs(10), |s| {
         !has_problem(s, "no_room") && s["disks"][1]["state"] == "ok"
     });
     check_all(&cluster, "a");
@@ -98,12 +98,12 @@ fn a_full_disk_waits_for_space() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn hanging_disks_are_left_out() {
+fn the_cluster_drops_hung_disks() {
     let (disk, cluster) = cluster_with_bad_disk();
     disk.order("hang");
     let writing = cluster.mounts().into_iter().zip(["a", "b", "c"]).map(|(mount, name)| write_all(mount, name));
     for writing in writing.collect::<Vec<_>>() {
-        within(Duration::from_secs(40), "writing", || writing.join()).expect("all is written");
+        within(Duration::from_secs(40), "writing", || writing.join()).expect("all writes succeed");
     }
     assert!(cluster.status(3).is_some_and(|s| has_problem(&s, "disk_silent")));
     disk.order("go");
@@ -111,7 +111,7 @@ fn hanging_disks_are_left_out() {
     // The disk has caught up with the writes that it missed.
     cluster.kill(&[1]);
     for name in ["a", "b", "c"] {
-        let read = fs::read(cluster.mount(3).join(format!("{name}7"))).expect("it is there");
+        let read = fs::read(cluster.mount(3).join(format!("{name}7"))).expect("the file exists");
         assert!(read == vec![7; 300_000]);
     }
 }
@@ -125,14 +125,14 @@ fn repaired_disks_are_used_again() {
         let mount = cluster.mount(1);
         || write_all(mount, "a").join()
     })
-    .expect("all is written");
+    .expect("all writes succeed");
     cluster.wait_status(1, "the disk failed", Duration::from_secs(10), |s| has_problem(s, "disk_faulted"));
     disk.order("well");
     cluster.stop(&[2]);
     cluster.start(&[2]);
     cluster.wait_healthy();
     cluster.kill(&[1]);
-    assert!(fs::read(cluster.mount(3).join("a7")).expect("it is there") == vec![7; 300_000]);
+    assert!(fs::read(cluster.mount(3).join("a7")).expect("the file exists") == vec![7; 300_000]);
 }
 
 #[test]

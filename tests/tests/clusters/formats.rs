@@ -34,7 +34,7 @@ fn opens(name: &str) {
     for (node, mount) in (1..).zip(cluster.mounts()) {
         let new = mount.join(format!("new-{node}"));
         fs::write(&new, vec![7; 3_000_000]).expect("a file");
-        assert_eq!(fs::read(&new).expect("it is there").len(), 3_000_000);
+        assert_eq!(fs::read(&new).expect("the file exists").len(), 3_000_000);
         fs::remove_file(new).expect("removed");
     }
     cluster.dev(&["down", "--keep"]);

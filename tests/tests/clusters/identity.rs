@@ -20,7 +20,7 @@ fn identities(root: &Path) -> BTreeMap<PathBuf, (u64, u32, u64, u64, u32)> {
         for entry in fs::read_dir(root.join(&dir)).expect("a directory") {
             let entry = entry.expect("an entry");
             let (path, name) = (entry.path(), dir.join(entry.file_name()));
-            let m = fs::symlink_metadata(&path).expect("it is there");
+            let m = fs::symlink_metadata(&path).expect("the file exists");
             assert_eq!(std::os::unix::fs::DirEntryExt::ino(&entry), m.ino(), "{name:?}: d_ino and st_ino");
             let generation = match m.is_file() || m.is_dir() {
                 true => sys::generation(&File::open(&path).expect("it opens")).expect("its generation"),
@@ -63,7 +63,7 @@ fn inode_numbers_are_the_same_everywhere() {
             assert_eq!(root, 1, "the root on n{node} {what}");
             let now = identities(&cluster.mount(node));
             let differing = before.iter().find(|(name, id)| now.get(*name) != Some(id));
-            assert!(differing.is_none() && now.len() == before.len(), "n{node} {what}: {differing:?} is another");
+            assert!(differing.is_none() && now.len() == before.len(), "n{node} {what}: {differing:?} differs");
         }
     };
     same("now");
@@ -79,7 +79,7 @@ fn round(mount: &Path, other: &Path, seen: &mut BTreeMap<u64, BTreeSet<u32>>) ->
     for file in 0..40 {
         let name = format!("file-{file}");
         let made = File::create(mount.join(&name)).expect("a file");
-        let (ino, generation) = (made.metadata().expect("it is there").ino(), sys::generation(&made).expect("a generation"));
+        let (ino, generation) = (made.metadata().expect("the file exists").ino(), sys::generation(&made).expect("a generation"));
         let there = File::open(other.join(&name)).expect("it is there, too");
         assert_eq!(sys::generation(&there).expect("a generation"), generation, "on another node");
         let before = seen.entry(ino).or_default();
@@ -87,22 +87,22 @@ fn round(mount: &Path, other: &Path, seen: &mut BTreeMap<u64, BTreeSet<u32>>) ->
         assert!(before.insert(generation), "inode {ino} was used before with generation {generation}");
     }
     for file in 0..40 {
-        fs::remove_file(mount.join(format!("file-{file}"))).expect("it can be removed");
+        fs::remove_file(mount.join(format!("file-{file}"))).expect("the removal succeeds");
     }
-    File::open(mount).and_then(|dir| dir.sync_all()).expect("it can be synced");
+    File::open(mount).and_then(|dir| dir.sync_all()).expect("the sync succeeds");
     again
 }
 
 /// semantics.md: "An inode number that Pulsar uses again has another generation (`FS_IOC_GETVERSION`)."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn reused_inode_numbers_get_another_generation() {
+fn reused_inode_numbers_get_new_generations() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (mut seen, mut again) = (BTreeMap::new(), 0);
     let end = clock() + Duration::from_secs(60);
     while again < 100 {
         again += round(&cluster.mount(1), &cluster.mount(2), &mut seen);
-        assert!(clock() < end, "hardly any number is used again: {again} of {}", seen.len());
+        assert!(clock() < end, "too few inode numbers were reused: {again} of {}", seen.len());
     }
 }
 
@@ -116,31 +116,31 @@ fn stale_handles_never_open_reused_inodes() {
     // Hold the directory like a working directory: the kernel knows it, but no node has it open.
     let held = File::options().read(true).custom_flags(libc::O_PATH).open(there.join("old")).expect("it can be held");
     let within = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
-    let ino = held.metadata().expect("it is there").ino();
-    fs::remove_dir(here.join("old")).expect("it can be removed");
+    let ino = held.metadata().expect("the file exists").ino();
+    fs::remove_dir(here.join("old")).expect("the removal succeeds");
     let end = clock() + Duration::from_secs(60);
     let new: PathBuf = 'again: loop {
-        assert!(clock() < end, "the number is not used again");
-        File::open(&here).and_then(|dir| dir.sync_all()).expect("it can be synced");
+        assert!(clock() < end, "the inode number was not reused");
+        File::open(&here).and_then(|dir| dir.sync_all()).expect("the sync succeeds");
         let dirs: Vec<PathBuf> = (0..40).map(|n| here.join(format!("new-{n}"))).collect();
         for dir in &dirs {
             fs::create_dir(dir).expect("a directory");
-            if fs::metadata(dir).expect("it is there").ino() == ino {
+            if fs::metadata(dir).expect("the file exists").ino() == ino {
                 break 'again dir.clone();
             }
         }
-        dirs.iter().for_each(|dir| fs::remove_dir(dir).expect("it can be removed"));
+        dirs.iter().for_each(|dir| fs::remove_dir(dir).expect("the removal succeeds"));
     };
     let stale = |what: io::Result<()>| assert_eq!(what.expect_err("it is gone").raw_os_error(), Some(libc::ESTALE));
     stale(held.metadata().map(drop));
     stale(fs::create_dir(within.join("strange")));
     stale(fs::set_permissions(&within, fs::Permissions::from_mode(0o700)));
     assert_eq!(fs::read_dir(&new).expect("it can be listed").count(), 0);
-    assert_eq!(fs::metadata(&new).expect("it is there").permissions().mode() & 0o777, 0o755);
+    assert_eq!(fs::metadata(&new).expect("the file exists").permissions().mode() & 0o777, 0o755);
     // A new lookup of the name finds the new directory.
     let named = there.join(new.file_name().expect("a name"));
     fs::write(named.join("file"), "1").expect("a file");
-    assert_eq!(fs::read(new.join("file")).expect("it is there"), b"1");
+    assert_eq!(fs::read(new.join("file")).expect("the file exists"), b"1");
 }
 
 /// semantics.md: "File handles work on every node and after every restart, and return `ESTALE` once the file is removed."
@@ -157,13 +157,13 @@ fn file_handles_work_on_every_node() {
     let mut restarted = false;
     // The other node's kernel does not know the files yet. After the restart, neither kernel does.
     for mount in [&there, &here, &there, &here] {
-        let open = |handle| sys::open_handle(&root(mount), handle).expect("it leads somewhere");
-        assert_eq!(io::read_to_string(open(&file)).expect("it can be read"), "found");
+        let open = |handle| sys::open_handle(&root(mount), handle).expect("the handle resolves");
+        assert_eq!(io::read_to_string(open(&file)).expect("the read succeeds"), "found");
         let dir = open(&dir);
         let path = fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd())).expect("its path");
         assert_eq!(path, mount.join("a/b"), "the directories above it are found");
         let up = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join("../../a/b/f");
-        assert_eq!(fs::read_to_string(up).expect("it can be read"), "found");
+        assert_eq!(fs::read_to_string(up).expect("the read succeeds"), "found");
         assert_eq!(open(&top).metadata().expect("the root").ino(), fs::metadata(mount).expect("the root").ino());
         if mount == &here && !std::mem::replace(&mut restarted, true) {
             cluster.stop(&[1, 2]);
@@ -171,8 +171,8 @@ fn file_handles_work_on_every_node() {
             cluster.wait_healthy();
         }
     }
-    fs::write(there.join("new"), "1").expect("the root is as good as before");
-    fs::remove_file(here.join("a/b/f")).expect("it can be removed");
+    fs::write(there.join("new"), "1").expect("the root still works");
+    fs::remove_file(here.join("a/b/f")).expect("the removal succeeds");
     for mount in [&there, &here] {
         let gone = sys::open_handle(&root(mount), &file).expect_err("it is gone");
         assert_eq!(gone.raw_os_error(), Some(libc::ESTALE));
@@ -222,7 +222,7 @@ fn device_numbers_are_the_same_everywhere() {
 /// then.
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn killed_daemons_end_in_their_own_namespace() {
+fn killed_daemons_exit_in_their_own_namespace() {
     let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
     cluster.stop(&[1]);
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -245,7 +245,7 @@ fn birth_times_never_change() {
     symlink("file", &link).expect("a link");
     let times = [&file, &dir, &link].map(|path| born(path));
     assert!(times[0] < times[1] && times[1] < times[2], "{times:?}");
-    fs::write(there.join("file"), "22").expect("it can be written");
+    fs::write(there.join("file"), "22").expect("the write succeeds");
     fs::write(there.join("dir/x"), "").expect("a file");
     fs::rename(there.join("file"), there.join("moved")).expect("it can be moved");
     sys::set_mtime(&there.join("moved"), 0).expect("a time");

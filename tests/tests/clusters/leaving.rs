@@ -133,7 +133,7 @@ impl Load {
     /// Stops the load. Returns the number of files that it wrote.
     fn stop(self) -> u32 {
         self.end.store(true, Ordering::Relaxed);
-        within(SOON, "the load's last file", move || self.thread.join().expect("the load went well"))
+        within(SOON, "the load's last file", move || self.thread.join().expect("the load succeeds"))
     }
 }
 
@@ -198,7 +198,7 @@ fn replace(choose: impl FnOnce(&RealCluster) -> usize) {
     let listen = address(&cluster, stays, &name);
     refused(&cluster, stays, &["node", "remove", &name], "has file systems mounted");
     destroy(&cluster, lost);
-    cluster.wait_status(stays, "it is down", SOON, |s| s["nodes"][lost - 1]["up"] == false);
+    cluster.wait_status(stays, "the node is down", SOON, |s| s["nodes"][lost - 1]["up"] == false);
     let told = pulsar(&cluster, stays, &["node", "remove", &name, "--dry-run"]);
     assert!(told.contains("nothing was changed") && told.contains("only current copy"), "{told}");
     pulsar(&cluster, stays, &["node", "remove", &name]);
@@ -222,7 +222,7 @@ fn lost_leader_is_replaced_under_load() {
     replace(|cluster| {
         // The first node has a test of its own, so another one must lead.
         cluster.kill(&[1]);
-        cluster.wait_status(2, "it is down", SOON, |s| s["nodes"][0]["up"] == false);
+        cluster.wait_status(2, "the node is down", SOON, |s| s["nodes"][0]["up"] == false);
         cluster.start(&[1]);
         wait_whole(cluster, 2, 3);
         let status = cluster.status(2).expect("a status");
@@ -236,19 +236,19 @@ fn lost_first_node_is_replaced() {
     replace(|_| 1);
 }
 
-/// With patient timings the votes come last, long after the disks and the mounts.
+/// With patient timings, nodes become voters last, long after their disks and mounts are ready.
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn new_clusters_survive_their_first_node() {
     let cluster = RealCluster::up(&Options { timings: "patient", ..Options::default() });
     cluster.kill(&[1]);
-    cluster.wait_status(2, "it is down", SOON, |s| s["nodes"][0]["up"] == false);
+    cluster.wait_status(2, "the node is down", SOON, |s| s["nodes"][0]["up"] == false);
     sh(&cluster.mount(2), "echo still here >a; sync a");
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn two_of_five_are_replaced() {
+fn two_of_five_nodes_are_replaced() {
     let cluster = RealCluster::up(&Options { nodes: 5, copies: 3, ..Options::default() });
     let load = Load::start(cluster.mount(2).join("load"));
     let lost = ["n1", "n4"].map(|name| (name, address(&cluster, 2, name)));
@@ -289,7 +289,7 @@ fn disks_of_lost_nodes_are_adopted() {
     let disk = cluster.disk(3).display().to_string();
     refused(&cluster, 1, &["disk", "adopt", &disk], "in use on n3");
     cluster.kill(&[3]);
-    cluster.wait_status(1, "it is down", SOON, |s| s["nodes"][2]["up"] == false);
+    cluster.wait_status(1, "the node is down", SOON, |s| s["nodes"][2]["up"] == false);
     pulsar(&cluster, 1, &["disk", "adopt", &disk]);
     pulsar(&cluster, 1, &["node", "remove", "n3"]);
     cluster.wait_status(1, "copies have no place", SOON, |s| {
@@ -348,7 +348,7 @@ fn a_witness_keeps_two_nodes_going() {
         let dir = cluster.mount(stays).join(format!("load-{lost}"));
         let load = Load::start(dir.clone());
         cluster.kill(&[lost]);
-        cluster.wait_status(stays, "it is down", SOON, |s| s["nodes"][lost - 1]["up"] == false);
+        cluster.wait_status(stays, "the node is down", SOON, |s| s["nodes"][lost - 1]["up"] == false);
         check(dir, load.stop());
         cluster.start(&[lost]);
     }
@@ -372,7 +372,7 @@ fn wait_whole_on_two(cluster: &RealCluster) {
 fn removed_nodes_and_tokens_are_refused() {
     let cluster = RealCluster::up(&Options::default());
     cluster.kill(&[3]);
-    cluster.wait_status(1, "it is down", SOON, |s| s["nodes"][2]["up"] == false);
+    cluster.wait_status(1, "the node is down", SOON, |s| s["nodes"][2]["up"] == false);
     pulsar(&cluster, 1, &["node", "remove", "n3"]);
     // The node was only switched off. When its daemon learns of the removal, it ends.
     let started = cluster.pulsar(3, &["start"]).expect("pulsar start runs");
@@ -459,20 +459,20 @@ fn voters_without_raft_state_rejoin() {
     cluster.wait_healthy();
 
     cluster.kill(&[3]);
-    fs::remove_file(state(3)).expect("its memory is lost");
+    fs::remove_file(state(3)).expect("the Raft state can be removed");
     cluster.start(&[3]);
     cluster.wait_healthy();
     let files = load.stop();
     votes_again(&cluster, 3, files);
 
     cluster.stop(&[3]);
-    fs::rename(&old, state(3)).expect("an old memory");
+    fs::rename(&old, state(3)).expect("an old Raft state");
     votes_again(&cluster, 3, files);
     assert!(state(3).with_extension("redb.old").exists());
 
     // The first node did not join any other node, so only its disks know the other nodes.
     cluster.kill(&[1]);
-    fs::remove_file(state(1)).expect("its memory is lost");
+    fs::remove_file(state(1)).expect("the Raft state can be removed");
     votes_again(&cluster, 1, files);
 }
 
@@ -482,7 +482,7 @@ fn a_sole_voter_recovers_from_its_disks() {
     let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
     fs::write(cluster.mount(1).join("file"), "data").expect("a file");
     cluster.stop(&[1]);
-    fs::remove_file(cluster.dir().join("state/n1/data/raft.redb")).expect("its memory is lost");
+    fs::remove_file(cluster.dir().join("state/n1/data/raft.redb")).expect("the Raft state can be removed");
     refused(&cluster, 1, &["start"], "pulsar recover");
     pulsar(&cluster, 1, &["recover", "--accept-loss"]);
     cluster.start(&[1]);
@@ -496,7 +496,7 @@ fn a_sole_voter_recovers_from_its_disks() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn full_file_systems_grow_in_use() {
+fn full_file_systems_grow_online() {
     let cluster = RealCluster::up(&Options { disk_size: "256M", ..Options::default() });
     let total = |node: usize| nix::sys::statvfs::statvfs(&cluster.mount(node)).expect("its size").blocks();
     let before = total(3);

@@ -35,17 +35,17 @@ impl Shared {
 /// node. Without one it takes about 30 ms, or 2 s if a program asked about the file shortly before."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn mappings_show_new_data_after_a_look() {
+fn file_accesses_refresh_mappings() {
     let s = Shared::new(1);
     let read_only = File::open(&s.paths[0]).expect("it opens");
     let looks: [(&str, &dyn Fn()); 4] = [
-        ("read", &|| assert_eq!(fs::read(&s.paths[0]).expect("it can be read").len(), PAGE)),
-        ("stat", &|| assert!(fs::metadata(&s.paths[0]).expect("it is there").is_file())),
-        ("fstat", &|| assert!(s.files[0].metadata().expect("it is there").is_file())),
+        ("read", &|| assert_eq!(fs::read(&s.paths[0]).expect("the read succeeds").len(), PAGE)),
+        ("stat", &|| assert!(fs::metadata(&s.paths[0]).expect("the file exists").is_file())),
+        ("fstat", &|| assert!(s.files[0].metadata().expect("the file exists").is_file())),
         ("open", &|| drop(File::open(&s.paths[0]).expect("it opens"))),
     ];
     for file in [&read_only, &s.files[0]] {
-        let map = Mapping::new(file, PAGE, false).expect("it can be mapped");
+        let map = Mapping::new(file, PAGE, false).expect("mmap succeeds");
         for round in 0..30u8 {
             let (what, look) = looks[usize::from(round) % looks.len()];
             assert_eq!(map.load(0, 1).expect("a load").len(), 1);
@@ -58,7 +58,7 @@ fn mappings_show_new_data_after_a_look() {
             s.files[1].write_all_at(&[b'0' + round; 50], 0).expect("a write");
             let begun = clock();
             while map.load(0, 50).expect("a load") != [b'0' + round; 50] {
-                assert!(clock() - begun < Duration::from_secs(4), "round {round}: a mapping stays old for seconds");
+                assert!(clock() - begun < Duration::from_secs(4), "round {round}: a mapping stays stale for seconds");
             }
             eprintln!("without a look: {:?}", clock() - begun);
         }
@@ -79,7 +79,7 @@ fn a_lock_refreshes_a_files_mappings() {
             for at in [0, 1] {
                 let file = &s.files[at];
                 scope.spawn(move || {
-                    let map = Mapping::new(file, 3 * PAGE, false).expect("it can be mapped");
+                    let map = Mapping::new(file, 3 * PAGE, false).expect("mmap succeeds");
                     for _ in 0..200 {
                         sys::lock(file, kind, LockMode::Write, 0, 0, true).expect("a lock");
                         for place in [0, 2 * PAGE + 8] {
@@ -93,7 +93,7 @@ fn a_lock_refreshes_a_files_mappings() {
                 });
             }
         });
-        let bytes = fs::read(&s.paths[0]).expect("it can be read");
+        let bytes = fs::read(&s.paths[0]).expect("the read succeeds");
         assert_eq!([bytes[0], bytes[2 * PAGE + 8]], [144; 2], "{kind:?}: 400 counts, as a byte");
     }
     drop(s.cluster);
@@ -110,7 +110,7 @@ fn other_nodes_see_synced_stores() {
         bytes
     };
     for round in 0..12u8 {
-        let mut map = Mapping::new(&s.files[0], 2 * PAGE, true).expect("it can be mapped");
+        let mut map = Mapping::new(&s.files[0], 2 * PAGE, true).expect("mmap succeeds");
         let mut store = |byte: u8| map.store(5000, &[byte; 10]).expect("a store");
         store(round);
         map.sync().expect("msync");
@@ -132,7 +132,7 @@ fn other_nodes_see_synced_stores() {
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn one_page_keeps_stores_of_two_nodes() {
     let s = Shared::new(3);
-    let mut maps = [0, 1].map(|at| Mapping::new(&s.files[at], 3 * PAGE, true).expect("it can be mapped"));
+    let mut maps = [0, 1].map(|at| Mapping::new(&s.files[at], 3 * PAGE, true).expect("mmap succeeds"));
     for round in 0..20u8 {
         let bytes = [b'A' + round, b'a' + round];
         s.files[0].write_all_at(&[b'-'; PAGE], PAGE as u64).expect("a write");
@@ -150,7 +150,7 @@ fn one_page_keeps_stores_of_two_nodes() {
         }
         let right = [vec![b'.'; PAGE], vec![b'-'; 700], bytes.repeat(100), vec![b'-'; PAGE - 900], vec![b'.'; PAGE]].concat();
         for path in &s.paths {
-            assert!(fs::read(path).expect("it can be read") == right, "round {round}");
+            assert!(fs::read(path).expect("the read succeeds") == right, "round {round}");
         }
         for (at, map) in maps.iter().enumerate() {
             assert!(map.load(0, 3 * PAGE).expect("a load") == right, "round {round}: the mapping of n{}", at + 1);
@@ -166,7 +166,7 @@ type Look = fn(&File);
 /// semantics.md: "When two nodes change one page, Pulsar keeps the changed bytes of both."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn stores_keep_what_others_wrote_beside_them() {
+fn stores_preserve_adjacent_remote_writes() {
     let s = Shared::new(1);
     let text = || vec![b'.'; 1000];
     let changes: [Change; 4] = [
@@ -178,20 +178,20 @@ fn stores_keep_what_others_wrote_beside_them() {
         ("appended", |f| f.write_all_at(b"precious", 1000).expect("a write"), || [&[b'.'; 1000][..], b"precious"].concat()),
         ("written anew", |f| f.set_len(0).and_then(|()| f.write_all_at(b"all new", 0)).expect("a write"), || b"all new".to_vec()),
         (
-            "cut and made longer",
-            |f| f.set_len(10).and_then(|()| f.set_len(1000)).expect("it can be cut"),
+            "truncated and extended",
+            |f| f.set_len(10).and_then(|()| f.set_len(1000)).expect("truncate succeeds"),
             || [&[b'.'; 10][..], &[0; 990]].concat(),
         ),
     ];
     let looks: [(&str, Look); 3] = [
         ("nothing", |_| {}),
-        ("a look", |f| assert!(f.metadata().expect("it is there").is_file())),
-        ("a read", |f| assert_eq!(f.read_at(&mut [0; 7], 0).expect("it can be read"), 7)),
+        ("a look", |f| assert!(f.metadata().expect("the file exists").is_file())),
+        ("a read", |f| assert_eq!(f.read_at(&mut [0; 7], 0).expect("the read succeeds"), 7)),
     ];
     for (round, (what, change, right)) in (0..24).flat_map(|round| changes.map(|change| (round, change))) {
         let (between, look) = looks[round % looks.len()];
         s.files[0].set_len(0).and_then(|()| s.files[0].write_all_at(&text(), 0)).expect("a write");
-        let mut map = Mapping::new(&s.files[0], PAGE, true).expect("it can be mapped");
+        let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
         assert!(map.load(0, 1000).expect("a load") == text(), "round {round}");
         // Store before or after the other node's change, in a page that this node has already cached.
         let mut store = || map.store(3, b"S").expect("a store");
@@ -209,19 +209,19 @@ fn stores_keep_what_others_wrote_beside_them() {
         let mut right = right();
         right[3] = b'S';
         for path in &s.paths {
-            let bytes = fs::read(path).expect("it can be read");
+            let bytes = fs::read(path).expect("the read succeeds");
             assert!(bytes == right, "round {round}: {what}, then {between}: {:?}", String::from_utf8_lossy(&bytes));
         }
     }
     // The kernel also zeroes the hole in its cached page. That must not count as a store.
     s.files[0].set_len(0).and_then(|()| s.files[0].write_all_at(&text(), 0)).expect("a write");
-    let mut map = Mapping::new(&s.files[0], PAGE, true).expect("it can be mapped");
+    let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
     assert!(map.load(0, 1000).expect("a load") == text());
     sys::fallocate(&s.files[0], libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, 400, 300).expect("a hole");
     map.store(3, b"S").expect("a store");
     s.files[1].write_all_at(b"precious", 500).expect("a write");
     map.sync().expect("msync");
-    assert_eq!(fs::read(&s.paths[1]).expect("it can be read")[500..508], *b"precious");
+    assert_eq!(fs::read(&s.paths[1]).expect("the read succeeds")[500..508], *b"precious");
     s.cluster.fsck(1);
 }
 
@@ -231,14 +231,14 @@ fn stores_keep_what_others_wrote_beside_them() {
 fn stores_count_up_to_the_known_size() {
     let s = Shared::new(1);
     for round in 0..10u8 {
-        s.files[0].set_len(100).expect("it can be cut");
-        let mut map = Mapping::new(&s.files[0], PAGE, true).expect("it can be mapped");
+        s.files[0].set_len(100).expect("truncate succeeds");
+        let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
         s.files[1].write_all_at(&[b'b'; 200], 100).expect("it can grow");
         assert_eq!(s.files[0].metadata().expect("a look").len(), 300);
         map.store(200, &[round]).expect("a store");
         map.sync().expect("msync");
         let right = [vec![b'b'; 100], vec![round], vec![b'b'; 99]].concat();
-        assert!(fs::read(&s.paths[1]).expect("it can be read")[100..] == right, "round {round}");
+        assert!(fs::read(&s.paths[1]).expect("the read succeeds")[100..] == right, "round {round}");
     }
     drop(s.cluster);
 }
@@ -248,7 +248,7 @@ fn stores_count_up_to_the_known_size() {
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn synced_stores_never_replace_later_writes() {
     let s = Shared::new(1);
-    let mut map = Mapping::new(&s.files[0], PAGE, true).expect("it can be mapped");
+    let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
     for round in 0..10u8 {
         map.store(3, &[b'A' + round]).expect("a store");
         map.sync().expect("msync");
@@ -257,7 +257,7 @@ fn synced_stores_never_replace_later_writes() {
         map.store(100, &[round]).expect("a store");
         map.sync().expect("msync");
         for path in &s.paths {
-            let bytes = fs::read(path).expect("it can be read");
+            let bytes = fs::read(path).expect("the read succeeds");
             assert_eq!([bytes[3], bytes[100]], [b'a' + round, round]);
         }
     }
@@ -275,17 +275,17 @@ fn lost_stores_can_be_repeated() {
     // Keep no descriptor open. When this process starts others, they close its descriptors, and that would wait for the
     // stopped daemon.
     let open = || sys::open(&far, true, 0).expect("it opens");
-    let mut map = Mapping::new(&open(), PAGE, true).expect("it can be mapped");
+    let mut map = Mapping::new(&open(), PAGE, true).expect("mmap succeeds");
     map.store(3, b"lost").expect("a store");
     map.store(100, b"lost").expect("a store");
-    File::open(&near).and_then(|file| file.sync_all()).expect("it can be synced");
+    File::open(&near).and_then(|file| file.sync_all()).expect("the sync succeeds");
     // The close writes the page back, but the data is not on the disks when the others continue without this node.
     drop(open());
     cluster.verb("pause", &[3]);
     cluster.wait_status(1, "a node is gone", Duration::from_secs(20), |s| s["can_lose_node"]["level"] != "ok");
     let file = sys::open(&near, true, 0).expect("it opens");
-    assert_eq!(fs::read(&near).expect("it can be read")[3..7], *b"....", "nothing was lost");
-    file.write_all_at(b"precious", 100).and_then(|()| file.sync_all()).expect("it can be written");
+    assert_eq!(fs::read(&near).expect("the read succeeds")[3..7], *b"....", "nothing was lost");
+    file.write_all_at(b"precious", 100).and_then(|()| file.sync_all()).expect("the write succeeds");
     cluster.verb("resume", &[3]);
     cluster.wait_healthy();
     assert_eq!(map.sync().expect_err("it was lost").raw_os_error(), Some(libc::EIO));
@@ -294,7 +294,7 @@ fn lost_stores_can_be_repeated() {
     map.sync().expect("msync");
     let right = [&b"...lost"[..], &[b'.'; 43], b"new", &[b'.'; 47], b"precious", &[b'.'; PAGE - 108]].concat();
     for path in [&near, &far] {
-        let bytes = fs::read(path).expect("it can be read");
+        let bytes = fs::read(path).expect("the read succeeds");
         assert!(bytes == right, "{}", String::from_utf8_lossy(&bytes[..120]));
     }
 }
@@ -302,13 +302,13 @@ fn lost_stores_can_be_repeated() {
 /// semantics.md: "When two nodes change one page, Pulsar keeps the changed bytes of both."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn stores_beside_a_cut_keep_later_writes() {
+fn stores_during_truncation_preserve_later_writes() {
     let s = Shared::new(1);
     let is_over = AtomicBool::new(false);
     let goes_on = || !is_over.load(Ordering::SeqCst);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let mut map = Mapping::new(&s.files[0], 1, true).expect("it can be mapped");
+            let mut map = Mapping::new(&s.files[0], 1, true).expect("mmap succeeds");
             for round in (0..u32::MAX).take_while(|_| goes_on()) {
                 map.store(0, &[round as u8]).expect("a store");
             }
@@ -318,7 +318,7 @@ fn stores_beside_a_cut_keep_later_writes() {
             scope.spawn(|| while goes_on() && s.files[0].metadata().is_ok() {});
         }
         for round in 0..4000 {
-            s.files[1].set_len(5).expect("it can be cut");
+            s.files[1].set_len(5).expect("truncate succeeds");
             std::thread::sleep(Duration::from_micros(200 * (round % 7)));
             s.files[1].write_all_at(&[b'b'; PAGE - 5], 5).expect("a write");
             for _ in 0..8 {
@@ -326,7 +326,7 @@ fn stores_beside_a_cut_keep_later_writes() {
                 s.files[1].read_exact_at(&mut bytes, 0).expect("a read");
                 if bytes[5..] != [b'b'; PAGE - 5] {
                     is_over.store(true, Ordering::SeqCst);
-                    panic!("round {round}: what was written after the cut is lost");
+                    panic!("round {round}: a write after the truncation is lost");
                 }
             }
         }
@@ -346,7 +346,7 @@ fn copies_into_a_page_keep_its_stores() {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let stores = scope.spawn(|| {
-            let mut map = Mapping::new(&s.files[0], 3 * PAGE, true).expect("it can be mapped");
+            let mut map = Mapping::new(&s.files[0], 3 * PAGE, true).expect("mmap succeeds");
             let mut last = [b'.'; 2];
             for round in (0..u32::MAX).take_while(|_| !is_over.load(Ordering::SeqCst)) {
                 let found = [0, 3 * PAGE - 1].map(|at| map.load(at, 1).expect("a load")[0]);
@@ -366,7 +366,7 @@ fn copies_into_a_page_keep_its_stores() {
         is_over.store(true, Ordering::SeqCst);
         stores.join().expect("nothing is lost");
     });
-    let bytes = fs::read(&s.paths[1]).expect("it can be read");
+    let bytes = fs::read(&s.paths[1]).expect("the read succeeds");
     assert!(bytes[1000..][..2 * PAGE] == [b'c'; 2 * PAGE] && bytes[1..1000] == [b'.'; 999]);
 }
 
@@ -377,7 +377,7 @@ fn write_back_keeps_later_times_and_capabilities() {
     let s = Shared::new(1);
     let past = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
     for round in 0..5 {
-        let mut map = Mapping::new(&s.files[0], PAGE, true).expect("it can be mapped");
+        let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
         map.store(0, &[round; 10]).expect("a store");
         sys::set_xattr(&s.paths[0], "security.capability", CAPABILITY).expect("a capability");
         map.sync().expect("msync");
@@ -387,13 +387,13 @@ fn write_back_keeps_later_times_and_capabilities() {
         drop(map);
         for path in &s.paths {
             assert_eq!(fs::metadata(path).and_then(|m| m.modified()).expect("a time"), past, "round {round}");
-            assert_eq!(fs::read(path).expect("it can be read")[..10], [round + 10; 10]);
+            assert_eq!(fs::read(path).expect("the read succeeds")[..10], [round + 10; 10]);
         }
         // The size can also be set while a store is not written back yet.
-        let mut map = Mapping::new(&s.files[0], PAGE, true).expect("it can be mapped");
+        let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
         map.store(0, &[round + 100; 10]).expect("a store");
-        s.files[0].set_len(5).and_then(|()| s.files[0].set_len(PAGE as u64)).expect("it can be cut");
-        assert_eq!(fs::read(&s.paths[1]).expect("it can be read")[..10], [[round + 100; 5], [0; 5]].concat());
+        s.files[0].set_len(5).and_then(|()| s.files[0].set_len(PAGE as u64)).expect("truncate succeeds");
+        assert_eq!(fs::read(&s.paths[1]).expect("the read succeeds")[..10], [[round + 100; 5], [0; 5]].concat());
     }
     drop(s.cluster);
 }
@@ -407,16 +407,16 @@ fn stores_into_a_private_mapping_stay_there() {
         let read_only = File::open(&s.paths[0]).expect("it opens");
         let file = if how == "read-only" { &read_only } else { &s.files[0] };
         s.files[1].write_all_at(&[round; 3 * PAGE], 0).expect("a write");
-        let mut map = Mapping::private(file, 3 * PAGE).expect("it can be mapped");
+        let mut map = Mapping::private(file, 3 * PAGE).expect("mmap succeeds");
         file.metadata().expect("a look");
         assert!(map.load(0, 3 * PAGE).expect("a load") == [round; 3 * PAGE], "{how}: what another node wrote");
         map.store(100, &[b'x'; PAGE]).expect("a store");
         map.sync().expect("msync");
         // Neither a shared mapping of the file nor a read on any node may show the store.
-        let other = Mapping::new(&s.files[0], 3 * PAGE, false).expect("it can be mapped");
+        let other = Mapping::new(&s.files[0], 3 * PAGE, false).expect("mmap succeeds");
         let unchanged = |what: &str, byte: u8| {
             for path in &s.paths {
-                assert!(fs::read(path).expect("it can be read") == [byte; 3 * PAGE], "{how}: the file, {what}");
+                assert!(fs::read(path).expect("the read succeeds") == [byte; 3 * PAGE], "{how}: the file, {what}");
             }
             assert!(other.load(0, 3 * PAGE).expect("a load") == [byte; 3 * PAGE], "{how}: a shared mapping, {what}");
         };
@@ -439,20 +439,23 @@ fn stores_never_undo_a_truncation() {
     let s = Shared::new(2);
     for round in 0..10 {
         s.files[0].write_all_at(&[b'.'; 2 * PAGE], 0).expect("a write");
-        let mut map = Mapping::new(&s.files[0], 2 * PAGE, true).expect("it can be mapped");
+        let mut map = Mapping::new(&s.files[0], 2 * PAGE, true).expect("mmap succeeds");
         map.store(100, b"stays").expect("a store");
         map.store(PAGE + 100, b"goes").expect("a store");
-        s.files[1].set_len(PAGE as u64).expect("it can be cut");
+        s.files[1].set_len(PAGE as u64).expect("truncate succeeds");
         map.sync().expect("msync");
         drop(map);
         for path in &s.paths {
-            let bytes = fs::read(path).expect("it can be read");
+            let bytes = fs::read(path).expect("the read succeeds");
             assert_eq!((bytes.len(), &bytes[100..105]), (PAGE, &b"stays"[..]), "round {round}");
         }
         s.files[1].set_len(2 * PAGE as u64).expect("it can grow");
         for path in &s.paths {
-            let bytes = fs::read(path).expect("it can be read");
-            assert!(bytes.len() == 2 * PAGE && bytes[PAGE..].iter().all(|b| *b == 0), "round {round}: what was cut is back");
+            let bytes = fs::read(path).expect("the read succeeds");
+            assert!(
+                bytes.len() == 2 * PAGE && bytes[PAGE..].iter().all(|b| *b == 0),
+                "round {round}: truncated data has reappeared"
+            );
         }
     }
     drop(s.cluster);

@@ -18,7 +18,7 @@ const SOON: Duration = Duration::from_secs(15);
 /// How long to wait for a reply that must not come.
 const NEVER: Duration = Duration::from_millis(500);
 
-/// Runs one of the programs, which must end with this exit code.
+/// Runs one of the programs, which must exit with this code.
 #[track_caller]
 fn program(cluster: &RealCluster, path: &str, dirs: &[PathBuf], args: &[&str], end: u8) {
     let mut command = Command::new(path);
@@ -71,7 +71,7 @@ fn three_mounts_change_one_file_coherently() {
 /// semantics.md: "Pulsar behaves as one local POSIX file system that all nodes share."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn mounts_behave_as_the_oracle_says() {
+fn mounts_match_the_oracle() {
     let cluster = RealCluster::up(&Options { nodes: 4, ..Options::default() });
     let oracle = env!("CARGO_BIN_EXE_oracle");
     for nodes in 1..=4 {
@@ -117,13 +117,13 @@ fn renames_fail_for_moved_directories_in_use() {
             File::create(one.join(&name).join("A/f")).expect("a file");
             let (here, there) = (two.join(&name), one.join(&name));
             // Node 2 knows the moved objects, and in some cases keeps them open.
-            let known = ["A/x", "A/f"].map(|path| File::open(here.join(path)).expect("it is there"));
+            let known = ["A/x", "A/f"].map(|path| File::open(here.join(path)).expect("the file exists"));
             let _used = in_use.then_some(known);
             elsewhere(&there).expect("what node 1 does");
             let got = act(&here).err().and_then(|e| e.raw_os_error());
             assert_eq!(got, (in_use && *fails).then_some(libc::ESTALE), "{what}, in use: {in_use}");
             if got.is_some() {
-                std::fs::metadata(here.join("B/x")).expect("it is there");
+                std::fs::metadata(here.join("B/x")).expect("the file exists");
                 act(&here).unwrap_or_else(|e| panic!("{what}, looked at: {e}"));
             }
         }
@@ -187,7 +187,7 @@ fn locks_hold_between_nodes() {
 
 /// Creates a file, and returns its path on each node.
 fn file(cluster: &RealCluster, name: &str) -> Vec<PathBuf> {
-    File::create(cluster.mount(1).join(name)).expect("the file can be made");
+    File::create(cluster.mount(1).join(name)).expect("the file can be created");
     cluster.mounts().iter().map(|m| m.join(name)).collect()
 }
 
@@ -258,7 +258,7 @@ fn a_cut_off_node_loses_its_locks() {
     // This process only reads, and the kernel may answer it from its cache.
     let shared = cluster.mount(2).join("shared");
     std::fs::write(&shared, "bytes").expect("a file");
-    File::open(&shared).and_then(|file| file.sync_all()).expect("it can be synced");
+    File::open(&shared).and_then(|file| file.sync_all()).expect("the sync succeeds");
     let mut reader = locker(&shared);
     assert_eq!([reader.ask("reopen 0 reading"), reader.ask("flock 0 sh")], [ok(), ok()]);
     // Other processes on that node also have one of the files open.
@@ -288,11 +288,11 @@ fn a_cut_off_node_loses_its_locks() {
         assert_eq!(holder.ask("stat 0"), ok(), "{kind}");
     }
     for _ in 0..3 {
-        assert_eq!(std::fs::read(&shared).expect("who opens it anew may read"), b"bytes");
+        assert_eq!(std::fs::read(&shared).expect("a new descriptor can read"), b"bytes");
         assert_eq!(reader.ask("read 0"), Err(libc::EIO), "through a descriptor that had a shared lock");
     }
     for (what, mut other) in others {
-        assert_eq!(other.answer(LATE), Some(Err(libc::EIO)), "{what}, under way when the lock was lost");
+        assert_eq!(other.answer(LATE), Some(Err(libc::EIO)), "{what}, in flight when the lock was lost");
         assert_eq!(other.ask(what), Err(libc::EIO), "{what}, later");
     }
     for (kind, files, mut holder, mut waiter) in all {
@@ -306,7 +306,7 @@ fn a_cut_off_node_loses_its_locks() {
         assert_eq!(holder.answer(SOON), Some(ok()), "{kind}");
         assert_eq!(holder.ask("write 0 mine-at-last"), ok());
         let path = files[2].clone();
-        let text = within(LONG, "reading", move || std::fs::read_to_string(path).expect("it can be read"));
+        let text = within(LONG, "reading", move || std::fs::read_to_string(path).expect("the read succeeds"));
         assert!(text.starts_with("mine-at-last"), "{kind}: {text}");
     }
 }
@@ -326,12 +326,12 @@ fn a_working_directory_survives_changes_by_others() {
         scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
                 File::create(there.join("guest")).expect("a file");
-                std::fs::remove_file(there.join("guest")).expect("it can be removed");
+                std::fs::remove_file(there.join("guest")).expect("the removal succeeds");
             }
         });
         scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
-                std::fs::metadata(here.join("file")).expect("it is there");
+                std::fs::metadata(here.join("file")).expect("the file exists");
             }
         });
         let end = clock() + Duration::from_secs(8);
@@ -356,7 +356,7 @@ fn count_beside(cluster: &RealCluster, name: &str, change: impl Fn(&File, u64) +
     let (written, done) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let file = File::options().write(true).open(&there).expect("it is there");
+            let file = File::options().write(true).open(&there).expect("the file exists");
             for count in 1.. {
                 file.write_all_at(&u64::to_le_bytes(count), 0).expect("the counter is written");
                 written.store(count, Ordering::SeqCst);
@@ -366,15 +366,15 @@ fn count_beside(cluster: &RealCluster, name: &str, change: impl Fn(&File, u64) +
             }
         });
         scope.spawn(|| {
-            let file = File::options().read(true).append(true).open(&here).expect("it is there");
+            let file = File::options().read(true).append(true).open(&here).expect("the file exists");
             (0..).take_while(|_| !done.load(Ordering::SeqCst)).for_each(|n| change(&file, n));
         });
-        let file = File::open(&here).expect("it is there");
+        let file = File::open(&here).expect("the file exists");
         let mut bytes = [0; 8];
         let mut old = 0;
         for _ in 0..1000 {
             let before = written.load(Ordering::SeqCst);
-            file.read_exact_at(&mut bytes, 0).expect("it can be read");
+            file.read_exact_at(&mut bytes, 0).expect("the read succeeds");
             old += u32::from(u64::from_le_bytes(bytes) < before);
         }
         done.store(true, Ordering::SeqCst);
@@ -385,9 +385,9 @@ fn count_beside(cluster: &RealCluster, name: &str, change: impl Fn(&File, u64) +
 /// semantics.md: "A read that begins later finds it, on any node and whatever the clocks say."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn reads_beside_other_processes_are_current() {
+fn reads_stay_current_during_local_changes() {
     let cluster = RealCluster::up(&Options::default());
-    count_beside(&cluster, "truncated", |file, n| file.set_len(8192 + n % 5000).expect("it can be cut"));
+    count_beside(&cluster, "truncated", |file, n| file.set_len(8192 + n % 5000).expect("truncate succeeds"));
     count_beside(&cluster, "appended", |mut file, _| std::io::Write::write_all(&mut file, b"more").expect("it can grow"));
 }
 
@@ -421,7 +421,7 @@ fn querying_threads_share_no_kernel_descriptor() {
 /// semantics.md: "The same holds for names and attributes."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn open_checks_the_current_mode_beside_writers() {
+fn open_checks_the_current_mode_during_writes() {
     use std::os::unix::fs::{FileExt, PermissionsExt};
     use std::os::unix::process::CommandExt;
     const NOBODY: u32 = 65_534;
@@ -431,7 +431,7 @@ fn open_checks_the_current_mode_beside_writers() {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let file = File::options().write(true).open(&here).expect("it is there");
+            let file = File::options().write(true).open(&here).expect("the file exists");
             while !done.load(Ordering::SeqCst) {
                 file.write_all_at(&[8; 100], 50).expect("it is written");
             }
@@ -445,7 +445,7 @@ fn open_checks_the_current_mode_beside_writers() {
         });
         let wrong = wrong.count();
         done.store(true, Ordering::SeqCst);
-        assert_eq!(wrong, 0, "opened, or not, by an older mode");
+        assert_eq!(wrong, 0, "open used a stale mode");
     });
 }
 
@@ -457,7 +457,7 @@ fn open_checks_the_current_mode_beside_writers() {
 fn every_node_applies_a_new_owner() {
     const USER: u32 = 4711;
     let cluster = RealCluster::up(&Options::default());
-    let give = |path: &Path, uid| std::os::unix::fs::chown(path, Some(uid), Some(uid)).expect("it can be given away");
+    let give = |path: &Path, uid| std::os::unix::fs::chown(path, Some(uid), Some(uid)).expect("chown succeeds");
     let set_mode = |path: &Path, mode| {
         std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode)).expect("its mode can be set")
     };
@@ -475,15 +475,15 @@ fn every_node_applies_a_new_owner() {
         let mut user = Worker::start_as(Some(USER), Path::new(env!("CARGO_BIN_EXE_locks")), &[&mine, &removed, &lost]);
         assert_eq!(user.ask("chmod 0 600"), Err(libc::EPERM));
         give(&dir.join("mine"), USER);
-        assert_eq!(user.ask("chmod 0 600"), ok(), "round {round}: it is theirs\n{}", cluster.logs());
+        assert_eq!(user.ask("chmod 0 600"), ok(), "round {round}: the user owns the file\n{}", cluster.logs());
         assert_eq!(user.ask("times 0 5"), ok());
         assert_eq!(user.ask("reopen 1"), ok());
         give(&dir.join("removed"), USER);
-        assert_eq!(user.ask("remove 1"), ok(), "round {round}: it is theirs\n{}", cluster.logs());
+        assert_eq!(user.ask("remove 1"), ok(), "round {round}: the user owns the file\n{}", cluster.logs());
         give(&dir.join("lost"), USER);
         assert_eq!(user.ask("reopen 2"), ok());
         give(&dir.join("lost"), 0);
-        assert_eq!(user.ask("remove 2"), Err(libc::EPERM), "round {round}: it is not theirs any more\n{}", cluster.logs());
+        assert_eq!(user.ask("remove 2"), Err(libc::EPERM), "round {round}: the user no longer owns the file\n{}", cluster.logs());
     }
 }
 
@@ -498,14 +498,14 @@ fn every_node_applies_a_sticky_bit() {
     std::fs::create_dir(&dir).expect("a directory");
     let set_mode = |mode| std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(mode)).expect("it is root's");
     set_mode(0o777);
-    let held = File::open(cluster.mount(2).join("dir")).expect("it is there");
+    let held = File::open(cluster.mount(2).join("dir")).expect("the file exists");
     let set_attribute = || tests::sys::as_user(1000, || tests::sys::set_xattr_of(&held, "user.a", b"1"));
     for round in 0..20 {
         set_mode(0o1777);
-        let refused = set_attribute().expect_err("only its owner may");
+        let refused = set_attribute().expect_err("only the owner has permission");
         assert_eq!(refused.raw_os_error(), Some(libc::EPERM), "round {round}");
         set_mode(0o777);
-        set_attribute().unwrap_or_else(|e| panic!("round {round}: everybody may: {e}"));
+        set_attribute().unwrap_or_else(|e| panic!("round {round}: every user has permission: {e}"));
     }
 }
 
@@ -534,7 +534,7 @@ fn busy_nodes_find_moved_directories() {
             .filter_map(|round| {
                 let (from, to) = (format!("tmp/{round}"), format!("done/{round}"));
                 std::fs::create_dir_all(one.join(&from).join("a/b")).expect("directories");
-                std::fs::metadata(two.join(&from).join("a/b")).expect("it is there");
+                std::fs::metadata(two.join(&from).join("a/b")).expect("the file exists");
                 std::fs::rename(one.join(&from), one.join(&to)).expect("it is moved");
                 std::fs::read_dir(two.join(&to)).err()
             })
@@ -544,7 +544,7 @@ fn busy_nodes_find_moved_directories() {
     });
 }
 
-/// The kernel repeats a rename only once. So a path through several moved directories must not need one repetition for each.
+/// The kernel retries a rename only once. So a path through several moved directories must not need one retry for each.
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn renames_pass_through_moved_directories() {
@@ -557,7 +557,7 @@ fn renames_pass_through_moved_directories() {
         }
         File::create(at(&one, "p/c/f")).expect("a file");
         for known in ["p/a", "p/b", "p/c/f", "q", "r"] {
-            std::fs::metadata(at(&two, known)).expect("it is there");
+            std::fs::metadata(at(&two, known)).expect("the file exists");
         }
         for (from, to) in [("p/a", "q/a"), ("p/b", "q/a/b"), ("p/c", "q/a/b/c")] {
             std::fs::rename(at(&one, from), at(&one, to)).expect("it is moved");
@@ -579,11 +579,11 @@ fn at_once(rounds: usize, act: impl Fn(usize, usize) -> std::io::Result<()> + Sy
     std::thread::scope(|scope| {
         let second = scope.spawn(|| errors(2));
         let first = errors(1);
-        first.into_iter().zip(second.join().expect("it goes on")).map(|(a, b)| [a, b]).collect()
+        first.into_iter().zip(second.join().expect("the thread succeeds")).map(|(a, b)| [a, b]).collect()
     })
 }
 
-/// If two nodes move the same file to the same place, one succeeds, and the other finds no file. Programs share out work in
+/// If two nodes move the same file to the same place, one succeeds, and the other finds no file. Programs distribute work in
 /// this way. (The kernel skips a rename if it finds the same inode under both names.)
 /// semantics.md: "When several nodes `rename` a file to claim it, one succeeds."
 #[test]
@@ -629,7 +629,7 @@ fn one_of_two_concurrent_renames_succeeds() {
         assert!(outcome.iter().all(|o| [done, Some(libc::ESTALE)].contains(o)), "{outcome:?}");
         exchanged ^= outcome.iter().filter(|o| **o == done).count() == 1;
         both += usize::from(outcome == [done, done]);
-        let x = std::fs::read_to_string(dir(1 + round % 2).join("x")).expect("it is there");
+        let x = std::fs::read_to_string(dir(1 + round % 2).join("x")).expect("the file exists");
         assert_eq!(x == "y", exchanged, "round {round}: {outcome:?}\n{}", cluster.logs());
     }
     assert!(both > ROUNDS / 2, "{both} of {ROUNDS}");

@@ -27,13 +27,13 @@ fn removed_files_keep_their_attributes_while_held() {
     }
     fs::write(here.join("file"), "some").expect("a file");
     let (dir, replaced, file) = (hold("dir"), hold("replaced"), hold("file"));
-    fs::remove_dir(here.join("dir")).expect("it can be removed");
+    fs::remove_dir(here.join("dir")).expect("the removal succeeds");
     fs::rename(here.join("new"), here.join("replaced")).expect("it can be replaced");
-    fs::remove_file(here.join("file")).expect("it can be removed");
+    fs::remove_file(here.join("file")).expect("the removal succeeds");
     for held in [&dir, &replaced] {
         assert_eq!(held.metadata().expect("it is held").nlink(), 0);
         let listed = fs::read_dir(within(held)).map(|entries| entries.filter_map(Result::ok).count());
-        assert_eq!(listed.expect("it can be opened"), 0);
+        assert_eq!(listed.expect("open succeeds"), 0);
         let made = File::create(within(held).join("x")).expect_err("it is removed");
         assert_eq!(made.raw_os_error(), Some(libc::ENOENT));
     }
@@ -58,7 +58,7 @@ fn o_noatime_reads_keep_the_access_time() {
         let open = |name| sys::open(&here.join(name), false, flags).expect("it opens");
         let (dir, mut file) = (open("dir"), open(file));
         let within = sys::Directory::of(dir).and_then(|mut dir| dir.names()).expect("it can be listed").len();
-        assert_eq!((within, io::read_to_string(&mut file).expect("it can be read").len()), (2, 4));
+        assert_eq!((within, io::read_to_string(&mut file).expect("the read succeeds").len()), (2, 4));
     };
     let before = times();
     read("dir/quiet", libc::O_NOATIME);
@@ -78,7 +78,7 @@ fn remounts_change_options_and_survive_restarts() {
         fs::write(here.join("file"), "some").expect("a file");
         let accessed = || fs::metadata(here.join("file")).and_then(|m| m.accessed()).expect("a time");
         let before = accessed();
-        assert_eq!(fs::read(here.join("file")).expect("it can be read"), b"some");
+        assert_eq!(fs::read(here.join("file")).expect("the read succeeds"), b"some");
         accessed() > before
     };
     assert!(is_timed());
@@ -92,10 +92,10 @@ fn remounts_change_options_and_survive_restarts() {
     cluster.start(&[1]);
     assert!(!is_timed(), "after a restart");
     change("remount,ro");
-    assert_eq!(File::create(here.join("new")).expect_err("it only reads").raw_os_error(), Some(libc::EROFS));
+    assert_eq!(File::create(here.join("new")).expect_err("the mount is read-only").raw_os_error(), Some(libc::EROFS));
     cluster.kill(&[1]);
     cluster.start(&[1]);
-    assert_eq!(File::create(here.join("new")).expect_err("it only reads").raw_os_error(), Some(libc::EROFS));
+    assert_eq!(File::create(here.join("new")).expect_err("the mount is read-only").raw_os_error(), Some(libc::EROFS));
 }
 
 #[test]
@@ -136,27 +136,27 @@ fn failed_asynchronous_writes_keep_other_nodes_data() {
         assert_eq!(end.raw_os_error(), Some(libc::ENOSPC));
     }
     // A store into a hole needs new space, and fails. The part beside the hole has its space already.
-    let mut map = Mapping::new(&hole, 1 << 20, true).expect("it can be mapped");
+    let mut map = Mapping::new(&hole, 1 << 20, true).expect("mmap succeeds");
     map.store(4000, &[4; 8192]).expect("a store");
     assert_eq!(map.sync().expect_err("there is no space").raw_os_error(), Some(libc::ENOSPC));
     drop((map, hole));
-    assert_eq!(fs::read(there.join("small")).expect("it can be read")[3999..8193], [&[3], &[4; 4192][..], &[0]].concat());
+    assert_eq!(fs::read(there.join("small")).expect("the read succeeds")[3999..8193], [&[3], &[4; 4192][..], &[0]].concat());
     for some_fits in [false, true] {
         if some_fits {
-            fs::remove_file(here.join("small")).expect("it can be removed");
-            File::open(&here).and_then(|dir| dir.sync_all()).expect("it can be synced");
+            fs::remove_file(here.join("small")).expect("the removal succeeds");
+            File::open(&here).and_then(|dir| dir.sync_all()).expect("the sync succeeds");
         }
         let failed = sys::write_async(&file, &vec![9; 1 << 16], 2 << 20).expect_err("there is no space");
         assert_eq!(failed.raw_os_error(), Some(libc::ENOSPC));
-        assert!(fs::metadata(here.join("f")).expect("it is there").len() >= 1 << 20);
+        assert!(fs::metadata(here.join("f")).expect("the file exists").len() >= 1 << 20);
     }
     for mount in [&there, &here] {
-        let found = fs::read(mount.join("f")).expect("it can be read");
+        let found = fs::read(mount.join("f")).expect("the read succeeds");
         assert!(found.get(..1 << 20) == Some(&vec![7; 1 << 20]), "{}: {} bytes", mount.display(), found.len());
     }
     // An explicit truncation still works.
-    file.set_len(4096).expect("it can be cut");
-    assert_eq!(fs::metadata(there.join("f")).expect("it is there").len(), 4096);
+    file.set_len(4096).expect("truncate succeeds");
+    assert_eq!(fs::metadata(there.join("f")).expect("the file exists").len(), 4096);
 }
 
 /// semantics.md: "A name has up to 255 bytes, any but `/` and NUL. A file has up to 5,468 names (`EMLINK`); ext4 allows
@@ -175,21 +175,21 @@ fn a_file_has_5468_names_at_most() {
     for mount in [&there, &here] {
         let refused = fs::hard_link(mount.join(name(1)), mount.join("one-more")).expect_err("one more name");
         assert_eq!(refused.raw_os_error(), Some(libc::EMLINK));
-        let m = fs::metadata(mount.join(name(NAMES))).expect("it is there");
-        assert_eq!((m.nlink(), m.ino()), (NAMES, fs::metadata(mount.join(name(7))).expect("it is there").ino()));
+        let m = fs::metadata(mount.join(name(NAMES))).expect("the file exists");
+        assert_eq!((m.nlink(), m.ino()), (NAMES, fs::metadata(mount.join(name(7))).expect("the file exists").ino()));
         let x = sys::statx(&mount.join(name(9))).expect("statx");
         assert_eq!((u64::from(x.stx_nlink), x.stx_ino), (NAMES, m.ino()));
-        assert_eq!(x.stx_mask & libc::STATX_BASIC_STATS, libc::STATX_BASIC_STATS, "what stat() says, statx() does");
+        assert_eq!(x.stx_mask & libc::STATX_BASIC_STATS, libc::STATX_BASIC_STATS, "stat() and statx() agree");
         // The C library has its own limits for unknown file systems. These must not exceed the real ones.
         assert!(sys::path_limit(mount, libc::_PC_LINK_MAX).expect("pathconf") <= NAMES as i64);
         assert_eq!(sys::path_limit(mount, libc::_PC_NAME_MAX).expect("pathconf"), 255);
     }
     // At the limit, names can still be changed, and removing one makes room for another.
     fs::rename(there.join(name(2)), there.join("other")).expect("a rename");
-    fs::remove_file(there.join(name(3))).expect("it can be removed");
-    assert_eq!(fs::metadata(here.join("other")).expect("it is there").nlink(), NAMES - 1);
+    fs::remove_file(there.join(name(3))).expect("the removal succeeds");
+    assert_eq!(fs::metadata(here.join("other")).expect("the file exists").nlink(), NAMES - 1);
     fs::hard_link(here.join("other"), here.join(name(3))).expect("room for one name");
-    assert_eq!(fs::read(there.join(name(3))).expect("it can be read"), b"one file");
+    assert_eq!(fs::read(there.join(name(3))).expect("the read succeeds"), b"one file");
     // A name can have 255 bytes with any values except two.
     let long: Vec<u8> = (1..=255u8).map(|b| if b == b'/' { b'.' } else { b }).collect();
     let path = |name: &[u8]| here.join(<std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(name));
@@ -208,7 +208,7 @@ fn directory_positions_survive_changes_by_other_nodes() {
     fs::create_dir(&dirs[0]).expect("a directory");
     let make = |dir: &Path, name: &str| drop(File::create(dir.join(name)).expect("a file"));
     (0..NAMES).for_each(|n| make(&dirs[0], &format!("name-{n}")));
-    // List on another node than the changing one, and then on the same.
+    // List first on a node that makes no changes, and then on the node that makes them.
     for (at, changing) in [(1, 0), (0, 0)] {
         let mut listing = sys::Directory::open(&dirs[at]).expect("it opens");
         let mut rest = |from: Option<i64>| -> Vec<(i64, String)> {
@@ -231,7 +231,7 @@ fn directory_positions_survive_changes_by_other_nodes() {
             for n in 0..NAMES / 3 {
                 let name = format!("name-{}", n * 3);
                 if round % 2 == 0 {
-                    fs::remove_file(dirs[changing].join(name)).expect("it can be removed");
+                    fs::remove_file(dirs[changing].join(name)).expect("the removal succeeds");
                 } else {
                     make(&dirs[changing], &name);
                 }
@@ -248,15 +248,15 @@ fn directory_positions_survive_changes_by_other_nodes() {
                 let found = rest(Some(before[k].0));
                 let (stayed, right) = (staying(&found), staying(&before[k..]));
                 let lost: Vec<_> = stayed.symmetric_difference(&right).collect();
-                assert!(lost.is_empty(), "round {round}, from place {k}: missing, or from before that: {lost:?}");
+                assert!(lost.is_empty(), "round {round}, from position {k}: missing, or from before that: {lost:?}");
                 let different: BTreeSet<&str> = found.iter().map(|(_, name)| &name[..]).collect();
-                assert_eq!(different.len(), found.len(), "round {round}, from place {k}: something is listed twice");
+                assert_eq!(different.len(), found.len(), "round {round}, from position {k}: something is listed twice");
             }
         }
         assert_eq!(fs::read_dir(&dirs[0]).expect("it can be listed").count(), NAMES + 4 * NAMES.div_ceil(12));
         for round in 0..4 {
             for n in (0..NAMES / 3).step_by(4) {
-                fs::remove_file(dirs[0].join(format!("new-{at}-{round}-{n}"))).expect("it can be removed");
+                fs::remove_file(dirs[0].join(format!("new-{at}-{round}-{n}"))).expect("the removal succeeds");
             }
         }
     }
@@ -270,7 +270,7 @@ fn user(files: &[&Path]) -> Worker {
 }
 
 fn give(path: &Path, uid: u32) {
-    std::os::unix::fs::chown(path, Some(uid), Some(uid)).expect("it can be given away");
+    std::os::unix::fs::chown(path, Some(uid), Some(uid)).expect("chown succeeds");
 }
 
 fn set_mode(path: &Path, mode: u32) {
@@ -278,7 +278,7 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 fn mode(path: &Path) -> u32 {
-    fs::metadata(path).expect("it is there").mode() & 0o7777
+    fs::metadata(path).expect("the file exists").mode() & 0o7777
 }
 
 /// An access list for `setxattr` that gives the owner and one user all rights, and others none.
@@ -310,7 +310,7 @@ fn access_lists_are_never_outdated() {
             assert_eq!(sys::get_xattr(&there, LIST).expect("the list"), list, "round {round}");
         }
         if round % 5 == 0 {
-            sys::remove_xattr(&here, LIST).expect("it can be removed");
+            sys::remove_xattr(&here, LIST).expect("the removal succeeds");
             let none = sys::get_xattr_of(&held, LIST).expect_err("no list");
             assert_eq!(none.raw_os_error(), Some(libc::ENODATA), "round {round}");
         }
@@ -336,9 +336,9 @@ fn appended_records_of_two_nodes_stay_whole() {
             }
         })
     });
-    writers.into_iter().for_each(|writer| writer.join().expect("appending goes on"));
+    writers.into_iter().for_each(|writer| writer.join().expect("the appending thread succeeds"));
     for node in [1, 2] {
-        let log = fs::read(path(node)).expect("it can be read");
+        let log = fs::read(path(node)).expect("the read succeeds");
         assert_eq!(log.len(), 2 * RECORDS * RECORD);
         let mut records: Vec<u8> = log
             .chunks(RECORD)
@@ -372,7 +372,7 @@ fn appended_records_of_two_nodes_stay_whole() {
                 scope.spawn(move || (0..50).for_each(|n| append(&log, &vec![(node * 100 + n) as u8; len])));
             }
         });
-        let log = fs::read(path(2)).expect("it can be read");
+        let log = fs::read(path(2)).expect("the read succeeds");
         assert!(log.len() == 100 * len && log.chunks(len).all(|record| record.iter().all(|b| *b == record[0])), "{name}");
     }
 }
@@ -381,7 +381,7 @@ fn appended_records_of_two_nodes_stay_whole() {
 /// durable."
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn synchronous_writes_survive_all_daemons() {
+fn synchronous_writes_survive_killing_all_daemons() {
     let cluster = RealCluster::up(&Options::default());
     let dir = cluster.mount(1);
     fs::write(dir.join("source"), vec![b's'; 300_000]).expect("a file");
@@ -392,7 +392,7 @@ fn synchronous_writes_survive_all_daemons() {
     };
     for how in [libc::O_SYNC, libc::O_DSYNC] {
         let [written, copied, reserved] = ["written", "copied", "reserved"].map(|name| open(&format!("{name}-{how}"), how));
-        written.write_all_at(&[b'w'; 300_000], 0).expect("it can be written");
+        written.write_all_at(&[b'w'; 300_000], 0).expect("the write succeeds");
         let mut done = 0;
         while done < 300_000 {
             done += sys::copy_range(&source, done as u64, &copied, done as u64, 300_000 - done).expect("it can be copied");
@@ -404,7 +404,7 @@ fn synchronous_writes_survive_all_daemons() {
     cluster.wait_healthy();
     for how in [libc::O_SYNC, libc::O_DSYNC] {
         for (name, byte) in [("written", b'w'), ("copied", b's'), ("reserved", 0)] {
-            let bytes = fs::read(cluster.mount(2).join(format!("{name}-{how}"))).expect("it is there");
+            let bytes = fs::read(cluster.mount(2).join(format!("{name}-{how}"))).expect("the file exists");
             assert!(bytes.len() == 300_000 && bytes.iter().all(|b| *b == byte), "{name}: {} bytes", bytes.len());
         }
     }
@@ -434,9 +434,9 @@ fn previous_owners_cannot_change_attributes() {
         assert_eq!(owner.ask(change), ok(), "{change}");
         assert_eq!(owner.ask("chmod 0 666"), ok());
         give(&path, 0);
-        let (mode, m) = (mode(&path), fs::metadata(&path).expect("it is there"));
+        let (mode, m) = (mode(&path), fs::metadata(&path).expect("the file exists"));
         assert_eq!(owner.ask(change), Err(libc::EPERM), "{change}, when the file belongs to another\n{}", cluster.logs());
-        let now = fs::metadata(&path).expect("it is there");
+        let now = fs::metadata(&path).expect("the file exists");
         assert_eq!((now.mode() & 0o7777, now.uid(), now.gid(), now.mtime()), (mode, 0, 0, m.mtime()), "{change}");
         // The open file stays open. A user who can write can also set its times to the current time.
         assert_eq!((owner.ask("write 0 more"), owner.ask("now 0")), (ok(), ok()));
@@ -491,15 +491,15 @@ fn xattr_calls(dir: &Path) -> Vec<(String, Said)> {
     let longer = [&long[..], b"n"].concat();
     {
         let mut note = |what: &str, said: Said| out.push((what.to_owned(), said));
-        note("a list of none", list(&file, 100));
+        note("an empty list", list(&file, 100));
         note("get none", get(&file, b"user.a", 100));
         note("get none, asking for its size", get(&file, b"user.a", 0));
         note("replace none", set(&file, b"user.a", 1, replace));
         note("create", set(&file, b"user.a", 100, create));
         note("create again", set(&file, b"user.a", 100, create));
         note("replace", set(&file, b"user.a", 101, replace));
-        note("both flags on one that is", set(&file, b"user.a", 101, create | replace));
-        note("both flags on none", set(&file, b"user.none", 101, create | replace));
+        note("both flags on an existing attribute", set(&file, b"user.a", 101, create | replace));
+        note("both flags on a missing attribute", set(&file, b"user.none", 101, create | replace));
         note("unknown flag", set(&file, b"user.a", 1, 4));
         note("its size", get(&file, b"user.a", 0));
         note("a buffer that is too small", get(&file, b"user.a", 100));
@@ -551,7 +551,7 @@ fn large_xattrs(dir: &Path) {
         assert_eq!(said(sys::get_xattr_into(&file, name.as_bytes(), 0), |n| n), Ok(65_536));
     }
     for name in names {
-        sys::remove_xattr(&file, name).expect("it can be removed");
+        sys::remove_xattr(&file, name).expect("the removal succeeds");
     }
     // 256 names of 255 bytes, each with a zero at its end, make a list of 64 KiB. That is the longest possible one.
     for n in 0..256 {
@@ -564,10 +564,10 @@ fn large_xattrs(dir: &Path) {
     sys::set_xattr(&file, "user.one-more", b"x").expect("one more");
     assert_eq!(said(sys::list_xattr_into(&file, 65_535), |n| n), Err(libc::ERANGE));
     for size in [65_536, 200_000] {
-        assert_eq!(said(sys::list_xattr_into(&file, size), |n| n), Err(libc::E2BIG), "a list longer than Linux can tell");
+        assert_eq!(said(sys::list_xattr_into(&file, size), |n| n), Err(libc::E2BIG), "a list longer than Linux can return");
     }
     assert_eq!(sys::get_xattr(&file, &format!("user.{:0>250}", 255)).expect("its value"), [255; 3]);
-    sys::remove_xattr(&file, "user.one-more").expect("it can be removed");
+    sys::remove_xattr(&file, "user.one-more").expect("the removal succeeds");
     assert_eq!(sys::list_xattr(&file).expect("the list").len(), 256);
 }
 
@@ -616,11 +616,11 @@ fn contradictory_renames_are_refused() {
     fs::write(&b, "b").expect("a file");
     let (exchange, others) = (libc::RENAME_EXCHANGE, [libc::RENAME_NOREPLACE, libc::RENAME_WHITEOUT]);
     for flags in others.map(|other| exchange | other).into_iter().chain([1 << 10]) {
-        let error = sys::rename(&a, &b, flags).expect_err("it contradicts itself");
+        let error = sys::rename(&a, &b, flags).expect_err("the flags conflict");
         assert_eq!(error.raw_os_error(), Some(libc::EINVAL), "{flags:x}");
     }
     assert_eq!((fs::read(&a).expect("a"), fs::read(&b).expect("b")), (b"a".to_vec(), b"b".to_vec()));
-    sys::rename(&a, &b, exchange).expect("they change places");
+    sys::rename(&a, &b, exchange).expect("the exchange succeeds");
     assert_eq!((fs::read(&a).expect("a"), fs::read(&b).expect("b")), (b"b".to_vec(), b"a".to_vec()));
 }
 
@@ -636,15 +636,15 @@ fn space_is_counted_as_documented() {
     fs::write(&path, "").expect("a file");
     let file = sys::open(&path, true, 0).expect("it opens");
     const K: u64 = 1024;
-    let blocks = || fs::metadata(&path).expect("it is there").blocks();
+    let blocks = || fs::metadata(&path).expect("the file exists").blocks();
     // Small data is in the inode, but counts as well.
     for (len, count) in [(1, 1), (600, 2), (0, 0)] {
-        file.set_len(0).and_then(|()| file.write_all_at(&vec![1; len], 0)).expect("it can be written");
+        file.set_len(0).and_then(|()| file.write_all_at(&vec![1; len], 0)).expect("the write succeeds");
         assert_eq!(blocks(), count, "{len} bytes");
     }
     sys::set_xattr(&path, "user.big", &[1; 5000]).expect("an attribute");
     assert!((16..=32).contains(&blocks()), "{} blocks for an attribute", blocks());
-    sys::remove_xattr(&path, "user.big").expect("it can be removed");
+    sys::remove_xattr(&path, "user.big").expect("the removal succeeds");
     file.set_len(1024 * K).expect("a hole");
     assert_eq!(blocks(), 0);
     assert_eq!(sys::seek(&file, 0, libc::SEEK_DATA).expect_err("a hole").raw_os_error(), Some(libc::ENXIO));
@@ -653,12 +653,12 @@ fn space_is_counted_as_documented() {
     let reserved = blocks();
     assert!((128..160).contains(&reserved), "{reserved}");
     assert_eq!(sys::seek(&file, 0, libc::SEEK_DATA).expect_err("a hole").raw_os_error(), Some(libc::ENXIO));
-    file.write_all_at(&[1; 4096], 260 * K).expect("it can be written");
+    file.write_all_at(&[1; 4096], 260 * K).expect("the write succeeds");
     assert_eq!(sys::seek(&file, 0, libc::SEEK_DATA).expect("data"), 260 * K);
     assert_eq!(sys::seek(&file, 260 * K as i64, libc::SEEK_HOLE).expect("a hole"), 264 * K);
     assert_eq!(blocks(), reserved, "the write needed no space");
     sys::fallocate(&file, libc::FALLOC_FL_KEEP_SIZE, 2048 * K, 64 * K).expect("reserved beyond the end");
-    assert_eq!(file.metadata().expect("it is there").len(), 1024 * K);
+    assert_eq!(file.metadata().expect("the file exists").len(), 1024 * K);
     assert!(blocks() >= reserved + 128);
     sys::fallocate(&file, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, 256 * K, 64 * K).expect("a hole");
     assert!(blocks() <= reserved + 32, "{}", blocks());

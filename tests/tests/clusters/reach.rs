@@ -34,7 +34,7 @@ fn nodes_of_last_mirror(cluster: &RealCluster) -> Vec<usize> {
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn files_are_made_beside_a_lost_mirror() {
+fn creates_succeed_despite_a_lost_mirror() {
     const FILES: u8 = 20;
     let cluster = RealCluster::up(&FIVE);
     let lost = nodes_of_last_mirror(&cluster);
@@ -63,7 +63,7 @@ fn files_are_made_beside_a_lost_mirror() {
     cluster.wait_healthy();
     for node in left {
         let dir = cluster.mount(lost[0]).join(format!("of-{node}"));
-        (0..FILES).for_each(|i| assert!(fs::read(dir.join(i.to_string())).expect("it is there") == contents(i)));
+        (0..FILES).for_each(|i| assert!(fs::read(dir.join(i.to_string())).expect("the file exists") == contents(i)));
     }
     cluster.fsck(1);
 }
@@ -81,7 +81,7 @@ fn closing_and_unmounting_need_no_majority() {
     fs::write(cluster.mount(5).join("unsafe"), "x").expect("a file");
     fs::write(cluster.mount(4).join("unsafe-4"), "x").expect("a file");
     cluster.kill(&[1, 2, 3]);
-    cluster.wait_status(5, "it is cut off", Duration::from_secs(30), |status| status["writes_accepted"]["level"] != "ok");
+    cluster.wait_status(5, "the node is cut off", Duration::from_secs(30), |status| status["writes_accepted"]["level"] != "ok");
     let limit = Duration::from_secs(20);
     took("a killed program", || {
         program.kill().expect("it can be killed");
@@ -96,5 +96,5 @@ fn closing_and_unmounting_need_no_majority() {
     let log = fs::read_to_string(cluster.dir().join("state/n4/data/pulsard.log")).expect("a log");
     assert!(log.contains("data of /unsafe-4 "), "{log}");
     cluster.start(&[]);
-    assert_eq!(fs::read(cluster.mount(1).join("safe")).expect("it is there"), b"safe");
+    assert_eq!(fs::read(cluster.mount(1).join("safe")).expect("the file exists"), b"safe");
 }

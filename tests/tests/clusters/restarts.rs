@@ -32,7 +32,11 @@ fn below_the_mounts(cluster: &RealCluster) -> Vec<String> {
     nix::mount::mount(Some(cluster.dir()), view.path(), None::<&str>, MsFlags::MS_BIND, None::<&str>).expect("a bind mount");
     let names = |mount: PathBuf| {
         let dir = view.path().join(mount.file_name().expect("a mount has a name"));
-        fs::read_dir(dir).expect("it can be read").flatten().map(|entry| entry.path().display().to_string()).collect::<Vec<_>>()
+        fs::read_dir(dir)
+            .expect("the read succeeds")
+            .flatten()
+            .map(|entry| entry.path().display().to_string())
+            .collect::<Vec<_>>()
     };
     let found = cluster.mounts().into_iter().flat_map(names).collect();
     umount2(view.path(), MntFlags::MNT_DETACH).expect("it can be unmounted");
@@ -80,13 +84,13 @@ fn synced_records_survive_restarts() {
     });
     assert_eq!(below_the_mounts(&cluster), [""; 0], "these were written below the mounts");
     for (writer, acknowledged) in cluster.mounts().iter().zip(written) {
-        let text = fs::read_to_string(log_of(writer, &cluster.mount(1))).expect("it is there");
+        let text = fs::read_to_string(log_of(writer, &cluster.mount(1))).expect("the file exists");
         let mut times = std::collections::BTreeMap::<u32, u32>::new();
         text.lines().for_each(|line| *times.entry(line.parse().expect("a whole record")).or_default() += 1);
         let wrong: Vec<_> = acknowledged.iter().filter(|record| times.get(record) != Some(&1)).collect();
         assert!(
             wrong.is_empty(),
-            "of {} records of {} these are not there once: {wrong:?}",
+            "among {} records of {}, these are missing or duplicated: {wrong:?}",
             acknowledged.len(),
             writer.display()
         );
@@ -116,10 +120,10 @@ fn recent_data_survives_a_clean_stop() {
             cluster.dev(&["up"]);
         }
         let mount = cluster.mount(1);
-        assert_eq!(fs::read_to_string(mount.join("last")).expect("it is there"), format!("round {round}"));
+        assert_eq!(fs::read_to_string(mount.join("last")).expect("the file exists"), format!("round {round}"));
         for node in 1..=3 {
-            let found = fs::read(mount.join(format!("last-{node}"))).expect("it is there");
-            assert!(found == vec![round; 300_000], "round {round}: what n{node} wrote last has {} bytes", found.len());
+            let found = fs::read(mount.join(format!("last-{node}"))).expect("the file exists");
+            assert!(found == vec![round; 300_000], "round {round}: the last file of n{node} has {} bytes", found.len());
         }
     }
     cluster.wait_healthy();
@@ -161,7 +165,7 @@ fn restarts_never_uncover_the_mount_point() {
     cluster.wait_status(1, "its mount is served", Duration::from_secs(60), |s| {
         s["mounts"].as_array().is_some_and(|mounts| !mounts.is_empty())
     });
-    assert_eq!(fs::read_to_string(mount.join("file")).expect("it is there"), "here");
+    assert_eq!(fs::read_to_string(mount.join("file")).expect("the file exists"), "here");
     assert!(!mount.join("astray").exists());
 }
 
@@ -196,7 +200,7 @@ fn a_late_disk_returns_with_its_data() {
     // The second disk must have caught up with the writes that it missed.
     cluster.kill(&[1]);
     cluster.start(&[1]);
-    assert!(fs::read(cluster.mount(2).join("file")).expect("it is there") == vec![7; 1_000_000]);
+    assert!(fs::read(cluster.mount(2).join("file")).expect("the file exists") == vec![7; 1_000_000]);
     cluster.fsck(1);
 }
 
@@ -224,7 +228,7 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
             assert_eq!(looking.join().expect("it ends"), 0, "the directory below was seen");
             replaced.expect("it can be replaced");
         });
-        let mounts = || fs::read_to_string("/proc/self/mountinfo").expect("it can be read");
+        let mounts = || fs::read_to_string("/proc/self/mountinfo").expect("the read succeeds");
         let left = mounts().lines().filter(|line| line.contains(&*path.to_string_lossy())).count();
         assert_eq!(left, if beneath { 1 } else { 2 });
         (0..left).for_each(|_| unmount(&path, Unmount::Abort).expect("it can be unmounted"));
@@ -237,7 +241,7 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
 fn mounts_stay_unmounted() {
     let cluster = RealCluster::up(&Options::default());
     let mounted = |node: usize| {
-        let mounts = fs::read_to_string("/proc/self/mounts").expect("it can be read");
+        let mounts = fs::read_to_string("/proc/self/mounts").expect("the read succeeds");
         mounts.lines().any(|line| line.contains(&format!(" {} ", cluster.mount(node).display())))
     };
     let start = |node: usize| {
@@ -246,7 +250,7 @@ fn mounts_stay_unmounted() {
     };
     // Unmount while the daemon is down.
     cluster.stop(&[1]);
-    assert!(mounted(1), "a stop leaves it");
+    assert!(mounted(1), "a stop leaves the mount in place");
     sh(cluster.dir(), "umount n1");
     assert!(!mounted(1));
     start(1);
@@ -279,7 +283,7 @@ fn stop_and_unmount_need_no_majority() {
     assert!(unmount < Duration::from_secs(12), "an unmount took {unmount:?}");
     cluster.start(&[]);
     // Data that could not be made durable then is durable now.
-    assert_eq!(fs::read_to_string(cluster.mount(1).join("other")).expect("it is there"), "x");
+    assert_eq!(fs::read_to_string(cluster.mount(1).join("other")).expect("the file exists"), "x");
 }
 
 #[test]
@@ -301,7 +305,7 @@ fn commands_find_daemons_without_usual_paths() {
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn a_daemon_waits_for_its_address() {
     let cluster = RealCluster::up(&Options { netns: true, ..Options::default() });
-    let settings = fs::read_to_string(cluster.config(2)).expect("it can be read");
+    let settings = fs::read_to_string(cluster.config(2)).expect("the read succeeds");
     let address = settings.split("listen = \"").nth(1).and_then(|rest| rest.split(':').next()).expect("it has an address");
     let names = sh(cluster.dir(), "ip netns list");
     let daemon = cluster.status(2).expect("it answers");

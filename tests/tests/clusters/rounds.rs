@@ -7,7 +7,7 @@ use tests::cluster::run;
 
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
-fn faults_lose_nothing_acknowledged() {
+fn acknowledged_data_survives_all_faults() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_rounds"));
     command.args(["--faults", "kill,freeze,cut,power", "--rounds", "4", "--silence", "5"]);
     let output = run(command, Duration::from_secs(300)).expect("it ends");

@@ -41,7 +41,7 @@ pub(crate) const SUITES: &[Suite] = &[
 const BLOCK: usize = 4096;
 const PIECE: usize = 1 << 20;
 
-/// A work directory, which is removed in the end.
+/// A work directory, which the job removes afterwards.
 pub(crate) struct Work<'a> {
     pub(crate) dir: PathBuf,
     /// The same directory on another node.
@@ -58,7 +58,7 @@ impl<'a> Work<'a> {
         Ok(Work { dir, other: place.other.as_ref().map(|other| other.join(name)), effort, tree })
     }
 
-    /// Repeats a step until the time is over. Returns how often it ran per second.
+    /// Repeats a step until the time is up. Returns the steps per second.
     fn rate(&self, most: u64, mut step: impl FnMut(u64) -> io::Result<()>) -> io::Result<f64> {
         let begun = clock();
         let mut done = 0;
@@ -75,7 +75,7 @@ impl Drop for Work<'_> {
         if let Err(e) = fs::remove_dir_all(&self.dir) {
             eprintln!("cannot remove {}: {e}", self.dir.display());
         }
-        // What this job has left to write must not slow the next one.
+        // This job's dirty data must not slow the next job.
         nix::unistd::sync();
     }
 }
@@ -84,7 +84,7 @@ pub(crate) fn seconds_since(begun: Duration) -> f64 {
     clock().saturating_sub(begun).as_secs_f64().max(1e-6)
 }
 
-/// Empties the kernel's caches, which needs root.
+/// Drops the kernel's caches, which needs root.
 pub(crate) fn drop_caches() -> io::Result<()> {
     nix::unistd::sync();
     fs::write("/proc/sys/vm/drop_caches", "3")
@@ -175,7 +175,7 @@ fn blocks(work: &Work) -> io::Result<Vec<Figure>> {
     ])
 }
 
-/// The most files of one job.
+/// Maximum number of files per job.
 const FILES_MAX: u64 = 5000;
 
 fn names(work: &Work) -> io::Result<Vec<Figure>> {
@@ -231,7 +231,7 @@ fn small_files(work: &Work) -> io::Result<Vec<Figure>> {
     ])
 }
 
-/// Works on what another node has just made.
+/// Works on files that another node has just created.
 fn other_node(work: &Work) -> io::Result<Vec<Figure>> {
     const DIRS: u64 = 20;
     const FILES: u64 = 50;

@@ -42,7 +42,7 @@ struct Args {
     plot: Option<PathBuf>,
 }
 
-/// A file system to be measured.
+/// A file system under test.
 #[derive(Clone, Debug)]
 struct Place {
     label: String,

@@ -15,7 +15,7 @@ const FILES: u64 = 2000;
 const FILES_PER_DIR: u64 = 12;
 const COMMITS: u64 = 500;
 
-/// An archive of a made-up source tree, the same on each run.
+/// An archive of a synthetic source tree, the same on each run.
 pub(crate) struct SourceTree {
     dir: tempfile::TempDir,
 }

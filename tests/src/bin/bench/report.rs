@@ -29,7 +29,7 @@ impl Job {
         values.get(values.len() / 2).copied()
     }
 
-    /// How many times as fast as the base a file system is.
+    /// A file system's speed relative to the baseline.
     fn ratio(&self, label: &str, base: &str) -> Option<f64> {
         let (value, base) = (self.median(label)?, self.median(base)?);
         Some(if self.unit == Unit::Seconds { base / value } else { value / base })

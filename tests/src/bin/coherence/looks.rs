@@ -143,7 +143,7 @@ fn read_mapped(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
 fn stat(m: fs::Metadata) -> Found {
     let (mtime, ctime) = ((m.mtime(), m.mtime_nsec()), (m.ctime(), m.ctime_nsec()));
     let (mode, nlink, size) = (m.mode(), m.nlink(), m.size());
-    // The number of links of a directory is not reliable.
+    // A directory's link count is not reliable.
     let nlink = if m.is_dir() { 0 } else { nlink };
     format!("ino {} mode {mode:o} nlink {nlink} {}:{} size {size} mtime {mtime:?} ctime {ctime:?}", m.ino(), m.uid(), m.gid())
 }

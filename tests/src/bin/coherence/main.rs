@@ -12,12 +12,12 @@
 //! the change, and every cell must then be stale. Only then does the program end as if it had found a difference. The number
 //! of cells is known, so none can get lost unnoticed.
 //!
-//! Many cells are played at the same time, each by a thread with its own directory. So waiting costs no time, although a
+//! Many cells run at the same time, each on a thread with its own directory. So waiting costs no time, although a
 //! changed directory waits until no kernel caches its names. The thread that makes a change also does the first look, with
 //! nothing in between. The looks of other nodes have their own threads, which wait for the change.
 //!
 //! No promise covers the results that the kernel returns without asking (`looks::truth`, docs/semantics.md). Such looks are
-//! played in only a few rounds, and counted separately.
+//! run in only a few rounds, and counted separately.
 
 mod changes;
 mod ground;
@@ -52,13 +52,13 @@ struct Args {
     /// Only cells whose name (CHANGE:LOOK) contains this.
     #[arg(long, default_value = "")]
     only: String,
-    /// Cells that are played at the same time.
+    /// Number of cells that run concurrently.
     #[arg(long, default_value_t = 4)]
     jobs: usize,
     /// The same for changes to directories, which mostly wait.
     #[arg(long, default_value_t = 24)]
     waiting_jobs: usize,
-    /// Return results from before the change. Every cell must then be stale, otherwise the program ends with 1.
+    /// Return results from before the change. Every cell must then be stale, otherwise the program exits with 1.
     #[arg(long)]
     deaf: bool,
 }
@@ -94,7 +94,7 @@ struct Cell {
     changing: Duration,
 }
 
-/// The number of a change, and its looks that are played at the same time, each from another node.
+/// The index of a change, and its looks that run concurrently, each on a different node.
 type Group = (usize, Vec<&'static str>);
 
 impl Cell {
@@ -110,7 +110,7 @@ impl Cell {
         if found != right {
             self.stale += 1;
             let old = if found == before { " (as before the change)" } else { "" };
-            self.example = format!("found {found}{old}; right is {right}");
+            self.example = format!("found {found}{old}; expected {right}");
         }
     }
 
@@ -129,7 +129,7 @@ struct Row {
 struct Matrix<'a> {
     args: &'a Args,
     grounds: Grounds,
-    /// Cells that remain to be played: ordinary ones, and those whose directories must rest.
+    /// Cells that have not run yet: ordinary ones, and those whose directories must rest.
     queues: [Mutex<VecDeque<Group>>; 2],
     rows: Vec<Mutex<Row>>,
     failed: AtomicBool,
@@ -189,7 +189,7 @@ impl Matrix<'_> {
         }
     }
 
-    /// Plays one round of some cells. `roles` names the changing node first, and then the looking ones.
+    /// Runs one round of some cells. `roles` names the changing node first, and then the looking ones.
     fn play(&self, cells: &mut [Cell], ground: &mut Ground, roles: &[usize], thorough: bool) -> io::Result<()> {
         ground.turn += 1;
         let (what, turn) = (cells[0].what, ground.turn);
@@ -244,7 +244,7 @@ impl Matrix<'_> {
         changes::undo(what, &other, turn)
     }
 
-    /// Plays all rounds of some cells.
+    /// Runs all rounds of some cells.
     fn play_all(&self, what: &'static str, hows: &[&'static str]) -> io::Result<Vec<Cell>> {
         let mut cells: Vec<Cell> = hows.iter().map(|how| Cell { what, how, ..Cell::default() }).collect();
         let promised = hows.iter().all(|how| looks::is_promised(how));
@@ -280,7 +280,7 @@ impl Matrix<'_> {
         Ok(cells)
     }
 
-    /// Plays cells until there are no more.
+    /// Runs cells until there are no more.
     fn work(&self, queue: &Mutex<VecDeque<Group>>) -> io::Result<()> {
         loop {
             let next = lock(queue).pop_front();
@@ -295,7 +295,7 @@ impl Matrix<'_> {
         }
     }
 
-    /// Finds the cells, and plays them all.
+    /// Finds the cells, and runs them all.
     fn run(&mut self) -> io::Result<()> {
         for (number, what) in CHANGES.into_iter().enumerate() {
             if !LOOKS.iter().any(|how| format!("{what}:{how}").contains(&self.args.only)) {
@@ -305,7 +305,7 @@ impl Matrix<'_> {
             hows.retain(|how| format!("{what}:{how}").contains(&self.args.only));
             self.rows[number].get_mut().unwrap_or_else(PoisonError::into_inner).left = hows.len();
             let queue = &self.queues[usize::from(changes::is_of_directory(what))];
-            // A look that affects others is played alone.
+            // A look that affects others runs alone.
             let (quiet, loud): (Vec<_>, Vec<_>) = hows.into_iter().partition(|how| looks::is_quiet(how));
             let (promised, loose): (Vec<_>, Vec<_>) = quiet.into_iter().partition(|how| looks::is_promised(how));
             let lookers = self.args.dirs.len() - 1;
@@ -333,10 +333,7 @@ impl Matrix<'_> {
             let cells = || loose.iter().filter(|cell| cell.how == how);
             let (stale, rounds) = cells().fold((0, 0), |sum, cell| (sum.0 + cell.stale, sum.1 + cell.rounds));
             if rounds > 0 {
-                println!(
-                    "{how}, of which nothing is promised: {stale} of {rounds} rounds stale, for {} changes",
-                    cells().count()
-                );
+                println!("{how}, which has no guarantee: {stale} of {rounds} rounds stale, for {} changes", cells().count());
             }
         }
         let stale = promised.iter().filter(|cell| cell.stale > 0).count();
@@ -351,19 +348,19 @@ impl Matrix<'_> {
         println!("{stale} stale of {cells} cells, at least {least} rounds for each, {rounds} in all, in {made} directories");
         let disagreements = self.disagreements.load(Ordering::SeqCst);
         if disagreements > 0 {
-            println!("{disagreements} looks found something else on another node before a change");
+            println!("{disagreements} looks differed between nodes before a change");
         }
         let mut lacking = Vec::new();
         if least < self.args.rounds {
-            lacking.push("not all rounds could be played".to_owned());
+            lacking.push("not all rounds could run".to_owned());
         }
         if self.args.only.is_empty() && cells != PROMISED {
             lacking.push(format!(
-                "there are {cells} cells, not {PROMISED}: has a change lost its effect, or a number to be set anew?"
+                "there are {cells} cells, not {PROMISED}: has a change lost its effect, or is the constant outdated?"
             ));
         }
         if u64::from(held_up) * HELD_UP_SHARE > rounds + u64::from(held_up) {
-            lacking.push(format!("{held_up} rounds were held up, beside {rounds} that count: the machine is too busy"));
+            lacking.push(format!("{held_up} rounds were delayed, and {rounds} count: the machine is too busy"));
         }
         if self.args.deaf && stale < cells {
             lacking.push(format!("{} cells cannot fail", cells - stale));
@@ -414,7 +411,7 @@ fn main() -> ExitCode {
     }
     let end = matrix.sum_up();
     if let Err(error) = matrix.grounds.remove() {
-        eprintln!("coherence: cannot remove what was made: {error}");
+        eprintln!("coherence: cannot remove the test files: {error}");
     }
     if result.is_ok() { ExitCode::from(end) } else { ExitCode::FAILURE }
 }
