@@ -78,18 +78,22 @@ fn consequences(before: &Config, after: &Config) -> Vec<String> {
         }
     }
     let each = |sizes: &BTreeMap<NodeId, u64>| {
-        sizes.iter().map(|(node, size)| format!("{} ({})", node_name(after, *node), human(*size))).collect::<Vec<_>>().join(", ")
+        sizes
+            .iter()
+            .map(|(node, size)| format!("{} ({} of space)", node_name(after, *node), human(*size)))
+            .collect::<Vec<_>>()
+            .join(", ")
     };
     let gone = before.filesystems.iter().filter(|(id, _)| !after.filesystems.contains_key(id));
     lines.extend(gone.map(|(_, fs)| format!("all data in file system {} is lost", fs.name)));
     lines.extend(older.iter().map(|(fs, size)| {
-        format!("file system {fs}: up to {} of data reverts to an older state; check it with 'pulsar fsck {fs}'", human(*size))
+        format!("file system {fs}: {} of its space reverts to an older state; check it with 'pulsar fsck {fs}'", human(*size))
     }));
     if !made.is_empty() {
         lines.push(format!("the cluster makes new copies on {}", each(&made)));
     }
     lines.extend(lacking.iter().map(|(fs, size)| {
-        format!("file system {fs}: {} of data lacks a copy until there is space for it; add a node or a disk", human(*size))
+        format!("file system {fs}: {} of its space lacks a copy until the cluster has room; add a node or a disk", human(*size))
     }));
     if !single.is_empty() {
         lines.push(format!(
