@@ -5,7 +5,7 @@ use super::service::Service;
 use crate::control::TokenStatus;
 use crate::failure::{Failure, Outcome};
 use crate::status::hex;
-use cluster::config::{Command, Config};
+use cluster::config::{Command, Config, TokenInfo};
 use cluster::shell::clock::unix_seconds;
 use cluster::shell::identity::Token;
 use std::time::Duration;
@@ -29,6 +29,22 @@ fn meant(config: &Config, token: Option<&str>) -> Outcome<Vec<[u8; 32]>> {
     Ok(found)
 }
 
+/// Whether a token can still admit a machine. The configuration also keeps expired and used-up tokens.
+fn is_valid(token: &TokenInfo, now: u64) -> bool {
+    token.expires_unix > now && token.uses != Some(0)
+}
+
+/// Describes the revocation of `hashes`. Counts only the tokens that were still valid in `before`.
+fn revoked_text(before: &Config, hashes: &[[u8; 32]], now: u64) -> String {
+    let was_valid = |hash: &[u8; 32]| before.tokens.get(hash).is_some_and(|token| is_valid(token, now));
+    let valid: Vec<[u8; 32]> = hashes.iter().copied().filter(was_valid).collect();
+    match &valid[..] {
+        [] => "there was no valid token to revoke".into(),
+        [only] => format!("token {} is revoked", id(only)),
+        all => format!("{} tokens are revoked", all.len()),
+    }
+}
+
 impl Service {
     pub(super) async fn token_make(&self, valid: Duration, uses: Option<u32>) -> Outcome<String> {
         if uses == Some(0) || valid.is_zero() {
@@ -41,19 +57,21 @@ impl Service {
         self.node.until_member().await?;
         let (config, now) = (self.node.config(), unix_seconds());
         let status = |hash, valid_s, uses| TokenStatus { id: id(hash), valid_s, uses };
-        let usable = config.tokens.iter().filter(|(_, token)| token.expires_unix > now && token.uses != Some(0));
+        let usable = config.tokens.iter().filter(|(_, token)| is_valid(token, now));
         Ok(usable.map(|(hash, token)| status(hash, token.expires_unix - now, token.uses)).collect())
     }
 
     pub(super) async fn token_revoke(&self, token: Option<&str>) -> Outcome<String> {
         self.node.until_member().await?;
-        let hashes = meant(&self.node.config(), token)?;
+        let (config, now) = (self.node.config(), unix_seconds());
+        // This removes invalid tokens as well, because a node with a slower clock may still accept an expired one.
+        let hashes = meant(&config, token)?;
         for hash in &hashes {
             propose(&**self.node.cluster(), Command::TokenRemove { hash: *hash }).await?;
         }
-        Ok(match &hashes[..] {
-            [only] => format!("token {} is revoked", id(only)),
-            all => format!("{} tokens are revoked", all.len()),
+        Ok(match (token, &hashes[..]) {
+            (Some(_), [named]) => format!("token {} is revoked", id(named)),
+            _ => revoked_text(&config, &hashes, now),
         })
     }
 }
@@ -61,6 +79,18 @@ impl Service {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn revocation_counts_only_valid_tokens() {
+        let mut config = Config::default();
+        for (byte, expires_unix, uses) in [(1, 10, None), (2, 20, Some(1)), (3, 30, Some(0))] {
+            config.tokens.insert([byte; 32], TokenInfo { expires_unix, uses });
+        }
+        let all = meant(&config, None).unwrap();
+        assert_eq!(revoked_text(&config, &all, 9), "2 tokens are revoked");
+        assert_eq!(revoked_text(&config, &all, 10), "token 02020202 is revoked");
+        assert_eq!(revoked_text(&config, &all, 20), "there was no valid token to revoke");
+    }
 
     #[test]
     fn tokens_are_named_as_printed() {
