@@ -442,7 +442,7 @@ fn can_lose_node(
         return answer(Level::Ok, "yes, any one");
     }
     let reasons: BTreeSet<&str> = must_stay.values().flatten().copied().collect();
-    let why = list(reasons);
+    let why = reasons.into_iter().collect::<Vec<_>>().join(" and ");
     if must_stay.len() == up.len() {
         return answer(Level::Warning, format!("no: the cluster would lose {why}"));
     }
@@ -785,6 +785,7 @@ pub(crate) mod tests {
         assert_eq!(s.data_safe.level, Level::Warning);
         assert_eq!(s.can_lose_node.level, Level::Warning);
         assert!(s.can_lose_node.text.starts_with("no"), "{}", s.can_lose_node.text);
+        assert!(s.can_lose_node.text.contains("voters and the only current copy"), "{}", s.can_lose_node.text);
         assert_eq!(s.writes_accepted.level, Level::Ok);
         assert!(s.problems[0].what.contains("n2"));
     }
