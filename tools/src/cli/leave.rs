@@ -56,9 +56,9 @@ pub(super) fn disk(place: &Place, disk: u32, how: How) -> Outcome<u8> {
     watch(place, Request::DiskRemove { disk, dry_run, cancel })
 }
 
-pub(super) fn adopt(place: &Place, path: &Path) -> Outcome<u8> {
+pub(super) fn adopt(place: &Place, path: &Path, dry_run: bool) -> Outcome<u8> {
     let path = std::path::absolute(path).context(|| format!("cannot resolve the path {}", path.display()))?;
-    watch(place, Request::DiskAdopt { path })
+    watch(place, Request::DiskAdopt { path, dry_run })
 }
 
 pub(super) fn filesystem(place: &Place, name: String, yes: bool, dry_run: bool) -> Outcome<u8> {

@@ -196,6 +196,9 @@ enum DiskCommand {
     Adopt {
         /// The device or file
         path: PathBuf,
+        /// Only show what would move, and what would be at risk
+        #[arg(long)]
+        dry_run: bool,
     },
     /// List the disks
     List {
@@ -340,7 +343,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Node(NodeCommand::List { json }) => status::nodes(place, json),
         Command::Node(NodeCommand::Remove { name, accept_loss, how }) => leave::node(place, name, accept_loss, how),
         Command::Disk(DiskCommand::Remove { disk, how }) => leave::disk(place, disk, how),
-        Command::Disk(DiskCommand::Adopt { path }) => leave::adopt(place, &path),
+        Command::Disk(DiskCommand::Adopt { path, dry_run }) => leave::adopt(place, &path, dry_run),
         Command::Disk(DiskCommand::Add { path, size, options }) => cluster::disk_add(place, &path, size, options),
         Command::Disk(DiskCommand::Replace { old, path, size, options }) => {
             cluster::disk_replace(place, old, &path, size, options)

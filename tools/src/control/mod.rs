@@ -112,6 +112,9 @@ pub enum Request {
     DiskAdopt {
         /// The device or file.
         path: PathBuf,
+        /// Only report the consequences.
+        #[serde(default)]
+        dry_run: bool,
     },
     /// Delete a file system.
     FsDelete {

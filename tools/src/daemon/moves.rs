@@ -196,7 +196,7 @@ impl Service {
     }
 
     /// Takes over a disk that another node had.
-    pub(super) async fn disk_adopt(&self, path: &Path, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
+    pub(super) async fn disk_adopt(&self, path: &Path, dry_run: bool, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
         let what = || format!("disk {}", path.display());
         self.node.until_member().await?;
         let (config, me) = (self.node.config(), self.node.cluster().local());
@@ -213,6 +213,11 @@ impl Service {
             return Err(Failure::new(format!("{} is already disk {id} of this node", path.display())));
         }
         let command = Command::DiskAdopt { disk: *id, node: me };
+        if dry_run {
+            // A dry run must not open the disk for writing, because that replays its log.
+            self.change(command, How { dry_run, ..How::default() }, answers).await?;
+            return Ok(format!("{id} would become a disk of this node; nothing was changed"));
+        }
         if let Applied::Refused(why) = Config::clone(&config).apply(&command) {
             return Err(Failure::new(why));
         }
