@@ -34,7 +34,7 @@ pub enum Kind {
     DiskRemoved,
     /// A disk failed.
     DiskFault,
-    /// The file system that holds a disk or a node's state has no room, or has room again.
+    /// The file system that holds a disk or a node's state is full, or has space again.
     Room,
     /// A copy is no longer current.
     CopyStale,
@@ -42,7 +42,7 @@ pub enum Kind {
     CopySyncing,
     /// A copy is current.
     CopyInSync,
-    /// A file system was made.
+    /// A file system was created.
     FsMade,
     /// A file system was mounted or unmounted here.
     Mount,
@@ -52,7 +52,7 @@ pub enum Kind {
     Lost,
     /// The collector or the scrubber began, ended or found something.
     Task,
-    /// The daemon started or is ending.
+    /// The daemon started or is stopping.
     Daemon,
 }
 
@@ -67,16 +67,16 @@ pub struct Event {
     pub epoch: u64,
     /// The kind of event.
     pub kind: Kind,
-    /// Whether it is bad news.
+    /// Whether the event reports a problem.
     pub bad: bool,
-    /// The event in words.
+    /// A human-readable description.
     pub text: String,
 }
 
-/// An event without its time: its kind, whether it is bad news, and its text.
+/// An event without its time: its kind, whether it reports a problem, and its text.
 pub type News = (Kind, bool, String);
 
-/// What changed from one view to the next.
+/// Computes the events between two successive views.
 #[must_use]
 pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
     let mut out = Vec::new();
@@ -225,7 +225,7 @@ impl EventLog {
         self.newest.send_replace(seq);
     }
 
-    /// Adds what changed from one view to the next.
+    /// Adds the events between two successive views.
     pub fn view_changed(&self, old: Option<&View>, new: &View) {
         self.state.lock().epoch = new.config.epoch.0;
         for (kind, bad, text) in changes(old, new) {

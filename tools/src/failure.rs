@@ -5,7 +5,7 @@ use std::fmt;
 /// The result of a command or a part of one.
 pub type Outcome<T> = Result<T, Failure>;
 
-/// Exit code of a command that was used wrongly, as mount(8) defines it.
+/// Exit code of a usage error, as mount(8) defines it.
 pub const EXIT_USAGE: u8 = 1;
 /// Exit code of a mount that failed, as mount(8) defines it.
 pub const EXIT_MOUNT: u8 = 32;
@@ -41,12 +41,12 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Adds to an error what was being done.
+/// Adds context to an error.
 pub trait Context<T> {
     /// Turns an error into a failure: `what: error`.
     ///
     /// # Errors
-    /// If `self` is one.
+    /// If `self` is an error.
     fn context(self, what: impl FnOnce() -> String) -> Outcome<T>;
 }
 

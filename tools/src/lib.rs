@@ -4,12 +4,12 @@
 //!   same composition without sockets, disks or FUSE.
 //! - `control`: how commands talk to the daemon of their machine (a unix socket, lines of JSON, passed descriptors).
 //! - `status`, `events`: the daemon's reports on the cluster, which are pure functions of the view.
-//! - `offline`: what works on the disks of a stopped or lost cluster, without a daemon.
+//! - `offline`: commands that work on the disks of a stopped or lost cluster, without a daemon.
 //! - `cli`: the commands. `dev`: a whole cluster on one machine.
 //!
 //! This crate contains no logic of the layers.
 
-/// Prints a line. It is no error if the program that reads the output has gone.
+/// Prints a line, and ignores a closed pipe.
 macro_rules! say {
     () => {
         say!("")
@@ -32,6 +32,6 @@ pub mod size;
 pub mod status;
 
 pub use failure::{Failure, Outcome};
-/// The allocator of the daemon. One thread allocates blocks and another frees them, among millions of small objects that stay.
-/// That leaves the C library's allocator with more holes than contents: with a million files it takes twice the memory.
+/// The daemon's allocator. One thread allocates blocks and another frees them, among millions of small, long-lived objects. That
+/// fragments the C library's heap badly: with a million files it takes twice the memory.
 pub use mimalloc::MiMalloc as Allocator;

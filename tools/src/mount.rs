@@ -134,7 +134,7 @@ pub struct Mounted {
     pub device: String,
     /// The directory on which it is mounted.
     pub dir: PathBuf,
-    /// Its type.
+    /// The file system type, such as `fuse.pulsarfs`.
     pub fs_type: String,
     /// Its source, which is the name of our file system.
     pub source: String,
@@ -176,7 +176,7 @@ fn parse_mountinfo(line: &[u8]) -> Option<Mounted> {
     Some(Mounted { ids, device, dir, fs_type, source })
 }
 
-/// Decodes `\040` and the like, with which the kernel writes blanks.
+/// Decodes octal escapes such as `\040`, which the kernel uses for whitespace.
 fn unescape(word: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(word.len());
     let mut rest = word;

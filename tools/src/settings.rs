@@ -30,7 +30,7 @@ pub enum Timings {
     Patient,
 }
 
-/// A disk (or a file used as one) that this node gives to the cluster.
+/// A disk (or a file used as one) that this node contributes to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskSetting {
@@ -62,7 +62,7 @@ pub struct Settings {
     #[serde(default = "default_scrub_days", skip_serializing_if = "is_default_scrub_days")]
     pub scrub_days: u32,
     /// Accepted from files of older versions, without effect. The timing belongs to the cluster, and is fixed when the cluster
-    /// is made.
+    /// is created.
     #[serde(default, skip_serializing)]
     pub timings: Option<Timings>,
     /// Disks of this node.
@@ -117,7 +117,7 @@ impl Settings {
     /// Reads a configuration file.
     ///
     /// # Errors
-    /// If it cannot be read or is not understood. The error names the line.
+    /// If it cannot be read or parsed. The error names the line.
     pub fn load(path: &Path) -> Outcome<Settings> {
         let text = std::fs::read_to_string(path).map_err(|e| {
             let hint = if e.kind() == std::io::ErrorKind::NotFound {

@@ -1,4 +1,4 @@
-//! Sizes as people write and read them: `8G`, `512M`, `1.5T` (powers of 1024).
+//! Human-readable sizes: `8G`, `512M`, `1.5T` (powers of 1024).
 
 use std::str::FromStr;
 

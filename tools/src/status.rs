@@ -21,7 +21,7 @@ pub struct Facts {
     pub lease_valid: bool,
     /// The node that leads the configuration, if this node knows.
     pub leader: Option<NodeId>,
-    /// The sets of voters of which majorities decide now. They follow the configuration a moment later. Empty while they change.
+    /// The voter sets that currently need a majority. They lag the configuration slightly. Empty while they change.
     pub quorums: Vec<Quorum>,
     /// Copies being brought up to date.
     pub resync: Vec<Resync>,
@@ -37,7 +37,7 @@ pub struct Facts {
     pub disk_errors: Vec<(NodeId, String, String)>,
     /// Disks that do not answer.
     pub silent: BTreeSet<u32>,
-    /// What waits for room: node, what, error.
+    /// The locations that are out of space: node, location, error.
     pub no_room: Vec<(NodeId, String, String)>,
     /// Seconds since the daemon started.
     pub uptime_s: u64,
@@ -46,7 +46,7 @@ pub struct Facts {
 /// Space of a file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpaceUse {
-    /// Usable bytes in all (each counted once, whatever the number of copies).
+    /// Total usable bytes (each counted once, whatever the number of copies).
     pub size_bytes: u64,
     /// Bytes in use.
     pub used_bytes: u64,
@@ -57,14 +57,14 @@ pub struct SpaceUse {
 pub struct MountInfo {
     /// Name of the file system.
     pub fs: String,
-    /// Where it is mounted.
+    /// The mount point.
     pub dir: String,
 }
 
 /// Progress of bringing one copy up to date.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resync {
-    /// The mirror.
+    /// Id of the mirror that the copy belongs to.
     pub mirror: u32,
     /// The disk that is brought up to date.
     pub disk: u32,
@@ -75,21 +75,21 @@ pub struct Resync {
     /// Bytes of the copy that have been compared; those that differed are copied.
     #[serde(default)]
     pub scanned_bytes: u64,
-    /// Bytes per second lately; 0 if not yet known.
+    /// The recent rate in bytes per second; 0 if not yet known.
     pub rate_bytes_s: u64,
-    /// A low and a high estimate of the seconds for the rest; `None` if not yet known.
+    /// A low and a high estimate of the remaining seconds; `None` if not yet known.
     pub eta_s: Option<(u64, u64)>,
 }
 
-/// How good or bad an answer is.
+/// The severity of an answer or a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
     /// All is well.
     Ok,
-    /// It works, but with less safety than requested.
+    /// The cluster works, but with less safety than requested.
     Warning,
-    /// It does not work.
+    /// Data cannot be reached or written.
     Bad,
     /// This node cannot know.
     Unknown,
@@ -98,9 +98,9 @@ pub enum Level {
 /// An answer to one of the three questions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// How good or bad it is.
+    /// The severity of the answer.
     pub level: Level,
-    /// The answer in words.
+    /// The human-readable answer.
     pub text: String,
 }
 
@@ -109,20 +109,20 @@ pub struct Answer {
 pub struct Problem {
     /// Stable name of this kind of problem, for scripts.
     pub code: String,
-    /// How bad it is.
+    /// The severity of the problem.
     pub level: Level,
     /// The problem, with the name of the node or disk that has it.
     pub what: String,
-    /// What to do.
+    /// The suggested remedy.
     pub action: String,
 }
 
-/// A node.
+/// The state of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its number.
+    /// The node's id in the configuration.
     pub id: u32,
-    /// Its name.
+    /// The node's name, unique in the cluster.
     pub name: String,
     /// `address:port`.
     pub addr: String,
@@ -130,7 +130,7 @@ pub struct NodeStatus {
     pub up: bool,
     /// Whether it votes on the configuration.
     pub voter: bool,
-    /// Whether it leads the configuration.
+    /// Whether it is the Raft leader.
     pub leader: bool,
     /// The number of its current incarnation.
     pub incarnation: u64,
@@ -139,18 +139,18 @@ pub struct NodeStatus {
     pub leaving: bool,
 }
 
-/// A disk.
+/// The state of one disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskStatus {
-    /// Its number.
+    /// The disk's id: 2 for `d2`.
     pub id: u32,
-    /// Name of the node that it is in.
+    /// Name of the node that holds the disk.
     pub node: String,
     /// Identity in its label.
     pub uuid: String,
     /// Size of its data area.
     pub size_bytes: u64,
-    /// Bytes that are given to mirrors.
+    /// Bytes allocated to mirrors.
     pub used_bytes: u64,
     /// `ok`, `offline` (its node is down), `faulted`, `missing` (its node's daemon runs without it).
     pub state: String,
@@ -162,7 +162,7 @@ pub struct DiskStatus {
 /// A copy of a mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyStatus {
-    /// The disk.
+    /// Id of the disk that holds the copy.
     pub disk: u32,
     /// Name of its node.
     pub node: String,
@@ -172,23 +172,23 @@ pub struct CopyStatus {
     pub reachable: bool,
 }
 
-/// A mirror.
+/// The state of one mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorStatus {
-    /// Its number.
+    /// The mirror's id: 2 for `m2`.
     pub id: u32,
     /// Name of its file system.
     pub fs: String,
-    /// Size.
+    /// Size of each copy.
     pub size_bytes: u64,
-    /// Its copies.
+    /// The state of each copy.
     pub copies: Vec<CopyStatus>,
 }
 
-/// A file system.
+/// The state of one file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FsStatus {
-    /// Its name.
+    /// The name given to mkfs.
     pub name: String,
     /// Copies of every block.
     pub copies: u8,
@@ -200,7 +200,7 @@ pub struct FsStatus {
     pub used_bytes: Option<u64>,
 }
 
-/// The report.
+/// The full report of `pulsar status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// See [`SCHEMA_VERSION`].
@@ -219,25 +219,25 @@ pub struct Status {
     pub writes_accepted: Answer,
     /// The problems, worst first.
     pub problems: Vec<Problem>,
-    /// The epoch.
+    /// The newest epoch that this node knows.
     pub epoch: u64,
-    /// How far its recovery has come: `none`, `cluster`, `mirror`, `sld`, `fs` (all done).
+    /// The epoch's last recovered layer: `none`, `cluster`, `mirror`, `sld`, `fs` (all done).
     pub recovered: String,
     /// Name of the node that leads the configuration, if known.
     pub leader: Option<String>,
-    /// The members.
+    /// The state of each node.
     pub nodes: Vec<NodeStatus>,
-    /// The disks.
+    /// The state of each disk.
     pub disks: Vec<DiskStatus>,
-    /// The mirrors.
+    /// The state of each mirror.
     pub mirrors: Vec<MirrorStatus>,
-    /// The file systems.
+    /// The state of each file system.
     pub filesystems: Vec<FsStatus>,
     /// Copies being brought up to date.
     pub resync: Vec<Resync>,
     /// Bytes of all disks together.
     pub raw_bytes: u64,
-    /// Bytes of the disks not given to any file system.
+    /// Bytes of the disks not allocated to any file system.
     pub raw_free_bytes: u64,
     /// Bytes that programs on this node have written and that are not yet on the disks.
     pub dirty_bytes: u64,
@@ -304,7 +304,7 @@ fn list<T: std::fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|i| i.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// Makes the report.
+/// Builds the report from the view and the daemon's facts.
 #[must_use]
 pub fn assess(view: &View, facts: &Facts) -> Status {
     let config = &*view.config;
@@ -578,7 +578,7 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
             ),
         );
     }
-    // A disk that was replaced has no copies, so it is no problem.
+    // A disk that was replaced has no copies, so it is not a problem.
     let missed = |id: &cluster::DiskId| config.mirrors.values().any(|m| m.members.iter().any(|c| c.disk == *id));
     for (id, disk) in config.disks.iter().filter(|(id, d)| d.is_out() && missed(id)) {
         let (place, replace) =
@@ -769,7 +769,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn voters_without_memory_cannot_help() {
+    fn voters_with_lost_state_do_not_count() {
         let rest = Quorum { nodes: [2, 3].map(NodeId).into(), lost: 1 };
         let s = assess(&view(three()), &Facts { quorums: vec![rest], ..facts() });
         assert_eq!(s.can_lose_node.text, "not n2, n3: the cluster would lose its majority of voters");
@@ -808,7 +808,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_failed_last_copy_has_advice() {
+    fn status_advises_on_a_failed_last_copy() {
         let mut config = three();
         config.disks.get_mut(&DiskId(1)).unwrap().health = DiskHealth::Failed;
         for copy in config.mirrors.values_mut().flat_map(|m| &mut m.members).filter(|copy| copy.disk != DiskId(1)) {
@@ -824,7 +824,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn copies_without_a_place_are_a_problem() {
+    fn status_reports_copies_that_lack_space() {
         let mut config = three();
         for mirror in config.mirrors.values_mut() {
             mirror.members.retain(|copy| copy.disk != DiskId(3));

@@ -1,5 +1,5 @@
-//! `pulsar`: every command of Pulsar in one program. The name that it is called by selects the command (`pulsard`,
-//! `mkfs.pulsarfs`, `mount.pulsarfs`, `fsck.pulsarfs`, usually links to it). Otherwise its first argument does.
+//! `pulsar`: every Pulsar command in one multi-call binary. The program name selects the command (`pulsard`, `mkfs.pulsarfs`,
+//! `mount.pulsarfs`, `fsck.pulsarfs`, usually links to it). Otherwise the first argument does.
 
 /// See `tools::Allocator`.
 #[global_allocator]

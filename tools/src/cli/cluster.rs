@@ -1,4 +1,4 @@
-//! `init`, `join`, `token`, `start`, `stop`, `disk add`: making and growing a cluster.
+//! `init`, `join`, `token`, `start`, `stop`, `disk add`: creating and growing a cluster.
 
 use super::Place;
 use super::progress::Bar;
@@ -22,10 +22,10 @@ use std::time::Duration;
 pub(super) const CHANGE: Duration = Duration::from_secs(40);
 /// How long the cluster may take to accept a new node's disks.
 const DISKS_TIME_MAX: Duration = Duration::from_secs(10);
-/// The pause between checks for them.
+/// How often the command polls for the new disks.
 const DISKS_POLL: Duration = Duration::from_millis(50);
 
-/// A disk on the command line: `PATH`, or `PATH:SIZE` for a file to be made.
+/// A disk on the command line: `PATH`, or `PATH:SIZE` for a file to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DiskArg {
     /// The device or file.
@@ -49,10 +49,10 @@ impl FromStr for DiskArg {
     }
 }
 
-/// Options for taking a disk.
+/// Options for adding a disk.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(super) struct DiskOptions {
-    /// Take the disk even if it holds data, and erase that data
+    /// Use the disk even if it holds data, and erase that data
     #[arg(long)]
     pub overwrite: bool,
     /// Do not reserve space for a new file. Writes then wait if its file system fills up
@@ -67,7 +67,7 @@ impl DiskOptions {
     }
 }
 
-/// Options for making a node.
+/// Options for creating a node.
 #[derive(Clone, Debug, Args)]
 pub(super) struct NodeArgs {
     /// Name of this node [default: the hostname]
@@ -155,7 +155,7 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
     })
 }
 
-/// Makes a node. Checks its disks first. Then `found` founds its cluster or joins one.
+/// Creates a node. Checks its disks first, then calls `found` to create or join a cluster.
 fn make<T>(
     place: &Place,
     args: &NodeArgs,
@@ -252,7 +252,7 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
     Ok(0)
 }
 
-/// Asks the daemon to take a disk, and shows the progress.
+/// Asks the daemon to add a disk, and shows the progress.
 fn take(
     place: &Place,
     disk: &DiskArg,
@@ -307,7 +307,7 @@ pub(super) fn disk_number(text: &str) -> Result<u32, String> {
         .map_err(|_| format!("{text} is not a disk number such as d2; see 'pulsar disk list'"))
 }
 
-/// The error for an answer that does not fit the request. The daemon probably has another version.
+/// The error for an answer that does not match the request. The daemon probably has another version.
 pub(super) fn unexpected(answer: &Answer) -> Failure {
     Failure::new(format!("pulsard sent an unexpected reply ({answer:?}); check that it has the same version as this command"))
 }

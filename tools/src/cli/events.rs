@@ -27,7 +27,7 @@ pub(super) fn run(place: &Place, args: &EventsArgs) -> Outcome<u8> {
         if let Answer::Event(event) = answer
             && show(&event, args.json).is_err()
         {
-            // The program that read the output has gone, so no more events are needed.
+            // The reader has closed the pipe, so stop printing events.
             std::process::exit(0);
         }
     })?;

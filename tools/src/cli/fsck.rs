@@ -16,13 +16,13 @@ use std::path::PathBuf;
 pub mod exit {
     /// Nothing is damaged.
     pub const CLEAN: u8 = 0;
-    /// Damage was left as it is.
+    /// The check found damage and left it uncorrected.
     pub const UNCORRECTED: u8 = 4;
-    /// The check could not be done.
+    /// An operational error prevented the check.
     pub const OPERATIONAL: u8 = 8;
-    /// The program was used wrongly.
+    /// The command line is invalid.
     pub const USAGE: u8 = 16;
-    /// A signal ended it.
+    /// A signal cancelled the check.
     pub const CANCELLED: u8 = 32;
 }
 
@@ -37,10 +37,10 @@ pub struct FsckArgs {
     /// Change nothing
     #[arg(short = 'n')]
     pub no: bool,
-    /// Same as -n, for scripts. If there is damage, tells how to repair it on the running cluster
+    /// Same as -n, for scripts. If there is damage, shows how to repair it on the running cluster
     #[arg(short = 'y', conflicts_with = "no")]
     pub yes: bool,
-    /// Same as -n, for boot scripts. What a crash leaves behind is harmless, and does not count as an error
+    /// Same as -n, for boot scripts. Leftovers of a crash are harmless, and do not count as errors
     #[arg(short = 'p', short_alias = 'a', conflicts_with_all = ["no", "yes"])]
     pub preen: bool,
     /// Check even if the file system looks clean (always on)

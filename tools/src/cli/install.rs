@@ -1,4 +1,4 @@
-//! `pulsar install`: puts the program in place under all its names, with a systemd unit.
+//! `pulsar install`: installs the program under all its names, with a systemd unit.
 
 use crate::failure::{Context, Outcome};
 use clap::Args;

@@ -1,5 +1,5 @@
-//! The commands: their arguments, and the function that runs each. All programs are one, which selects the command by the name
-//! that it is called by. So an installation only needs links to `pulsar`, named `mount.pulsarfs` and so on.
+//! The commands: their arguments, and the function that runs each. A single binary dispatches on its program name. So an
+//! installation only needs links to `pulsar`, named `mount.pulsarfs` and so on.
 
 mod cluster;
 mod events;
@@ -99,9 +99,9 @@ enum Command {
     },
     /// Show the state of the cluster: is the data safe, can a node be lost now, are writes accepted
     Status(status::StatusArgs),
-    /// Show what this node does, layer by layer, how long it takes, and which nodes wait for each other
+    /// Show this node's activity and latency by layer, and which nodes wait for each other
     Top(top::TopArgs),
-    /// Show what happens in the cluster: members, recovery, repairs, lost data
+    /// Show cluster events: membership, recovery, repairs, lost data
     Events(events::EventsArgs),
     /// List or remove nodes
     #[command(subcommand)]
@@ -216,7 +216,7 @@ enum FsCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Give free space to a file system, while it is in use
+    /// Grow a file system into free space, while it is in use
     Grow {
         /// Name of the file system
         name: String,
@@ -243,7 +243,7 @@ enum FsCommand {
 /// The daemon of a Pulsar node.
 #[derive(Debug, Args)]
 pub struct DaemonArgs {
-    /// Started in the background: leave the terminal's session
+    /// Detach from the terminal's session, to run in the background
     #[arg(long, hide = true)]
     detached: bool,
 }
@@ -284,7 +284,7 @@ struct FsckCli {
     args: FsckArgs,
 }
 
-/// Runs the program by the name that it was called by.
+/// Runs the command that the program name selects.
 #[must_use]
 pub fn main_by_name() -> ExitCode {
     let name = std::env::args_os().next().unwrap_or_default();
@@ -292,7 +292,7 @@ pub fn main_by_name() -> ExitCode {
     main_as(&name)
 }
 
-/// Runs the program as if it was called by a name.
+/// Runs the program as if it were invoked under the given name.
 #[must_use]
 pub fn main_as(name: &str) -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();

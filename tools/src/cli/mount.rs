@@ -36,12 +36,12 @@ pub struct MountArgs {
     /// Print each step
     #[arg(short = 'v')]
     pub verbose: bool,
-    /// Type of the file system, as mount(8) gives it
+    /// Type of the file system, as mount(8) passes it
     #[arg(short = 't', hide = true)]
     pub fs_type: Option<String>,
 }
 
-/// How long it may take until the root is served, because the cluster may be in the middle of a change.
+/// How long to wait for the daemon to serve the root. The cluster may be in the middle of a change.
 const SERVED: Duration = Duration::from_secs(60);
 
 pub(super) fn run(place: &Place, args: &MountArgs) -> Outcome<u8> {

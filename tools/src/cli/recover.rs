@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// How long a connection to another node's daemon may take.
+/// The timeout for connecting to another node's daemon.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]

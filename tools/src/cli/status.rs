@@ -25,7 +25,7 @@ pub(super) struct StatusArgs {
     problems_only: bool,
 }
 
-/// The report if the daemon gives no answer.
+/// The report if the daemon does not reply.
 #[derive(Serialize)]
 struct NoStatus {
     schema_version: u32,
@@ -191,7 +191,7 @@ pub(super) fn render(status: &Status, problems_only: bool) -> String {
             mirrors.len(),
             if good == mirrors.len() { "" } else { "; the others:" }
         ));
-        // Most mirrors are healthy, and listing them would tell nothing. `--json` has them.
+        // Most mirrors are healthy, and listing them would only add noise. `--json` has them.
         for m in mirrors.iter().filter(|m| !well(m)) {
             let copies: Vec<String> = m
                 .copies

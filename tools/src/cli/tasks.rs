@@ -8,7 +8,7 @@ use crate::failure::{Failure, Outcome};
 use clap::Args;
 use std::time::Duration;
 
-/// The longest silence during a long task.
+/// The idle timeout during a long task.
 const SILENCE: Duration = Duration::from_secs(120);
 
 /// `pulsar gc`.

@@ -1,4 +1,4 @@
-//! `pulsar token`: makes, lists and revokes join tokens.
+//! `pulsar token`: creates, lists and revokes join tokens.
 
 use super::cluster::{CHANGE, unexpected};
 use super::{Place, json, table};
@@ -33,7 +33,7 @@ enum TokenCommand {
     },
     /// Revoke a token, so that no more machines can join with it
     Revoke {
-        /// The token, or its number from 'pulsar token list'
+        /// The token, or its ID from 'pulsar token list'
         #[arg(required_unless_present = "all")]
         token: Option<String>,
         /// Revoke all tokens
@@ -42,7 +42,7 @@ enum TokenCommand {
     },
 }
 
-/// Parses a time as people write it.
+/// Parses a human-readable duration.
 fn time(text: &str) -> Result<Duration, String> {
     let why = |e| format!("{e}; write 30m, 1h or 2d");
     // A capital M would mean months.

@@ -32,7 +32,7 @@ fn delay(text: &str) -> Result<Duration, String> {
     seconds.map(Duration::from_secs_f64).ok_or_else(|| "expected a number of seconds from 0.1 to 3600".into())
 }
 
-/// What happened between two readings.
+/// The activity between two readings.
 #[derive(Debug, Serialize)]
 struct Report {
     schema_version: u32,
@@ -51,7 +51,7 @@ struct Row {
     bytes_per_s: f64,
     median_ms: f64,
     p99_ms: f64,
-    /// How many were under way at the same time, on average.
+    /// The average number of calls in flight.
     at_once: f64,
 }
 
@@ -64,7 +64,7 @@ struct Waited {
 
 impl Report {
     fn new(earlier: &Work, now: &Work) -> Report {
-        // After a restart of the daemon, all counts begin at 0 again.
+        // A daemon restart resets all counters to 0.
         let restarted = now.uptime_ms < earlier.uptime_ms;
         let none = Work::default();
         let earlier = if restarted { &none } else { earlier };
@@ -150,7 +150,7 @@ pub(super) fn run(place: &Place, args: &TopArgs) -> Outcome<u8> {
         if args.json {
             say!("{}", serde_json::to_string(&report).context(|| "cannot encode the output as JSON".into())?);
         } else {
-            // Clears the screen and begins at its top.
+            // Clears the screen and moves the cursor to the top.
             say!("{}{}", if redraws { "\x1b[H\x1b[2J" } else { "" }, report.render());
         }
         earlier = now;
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_begin_anew_after_a_restart() {
+    fn counters_reset_after_a_restart() {
         let report = Report::new(&work(60_000, 5_000), &work(1_000, 100));
         assert_eq!(report.work[0].per_s, 100.0);
         assert_eq!(Report::new(&work(1_000, 7), &work(2_000, 7)).render(), "n1, during the last 1.0 s\nno work");

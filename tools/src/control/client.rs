@@ -17,7 +17,7 @@ pub const QUICK: Duration = Duration::from_secs(2);
 /// Why there was no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoAnswer {
-    /// The daemon does not run.
+    /// The daemon is not running.
     #[error(
         "pulsard is not running on this machine (nothing listens on {0}: {1}); start it with 'systemctl start pulsard' or 'pulsar start'"
     )]
@@ -30,7 +30,7 @@ pub enum NoAnswer {
     /// Only root may use the socket.
     #[error("only root may use {0}; try with sudo")]
     NotAllowed(String),
-    /// No answer came in time.
+    /// The request timed out.
     #[error("pulsard did not answer within {0} s: it is frozen or the machine is overloaded; see its log")]
     TimedOut(u64),
     /// The connection broke.
@@ -48,7 +48,7 @@ impl From<NoAnswer> for Failure {
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
-    /// Files that may name the daemon's process, if they are known.
+    /// The daemon's PID files, if known.
     pid_files: Vec<PathBuf>,
 }
 

@@ -3,7 +3,7 @@
 //! descriptor of /dev/fuse (SCM_RIGHTS).
 //!
 //! Invariants: a request has at most [`REQUEST_BYTES_MAX`]. Only root and the daemon's own user get an answer. A client never
-//! waits longer than it said, whatever the daemon does.
+//! waits longer than its timeout, whatever the daemon does.
 
 pub mod client;
 pub mod server;
@@ -44,11 +44,11 @@ pub enum Request {
         /// Whether to wait for more.
         follow: bool,
     },
-    /// Make a join token that is valid for a day.
+    /// Create a join token that is valid for a day.
     Token,
-    /// Make a join token that is limited in time, and perhaps in its number of machines.
+    /// Create a join token with an expiry and an optional limit on its uses.
     TokenMake {
-        /// Seconds for which it can be used.
+        /// The token's lifetime in seconds.
         valid_s: u64,
         /// How many machines can join with it; `None` for any number.
         uses: Option<u32>,
@@ -60,16 +60,16 @@ pub enum Request {
         /// The token, or its id as in `TokenList`; `None` for all.
         token: Option<String>,
     },
-    /// Prepare a disk or file and give it to the cluster.
+    /// Prepare a disk or file and add it to the cluster.
     DiskAdd {
         /// The device or file.
         path: PathBuf,
-        /// Size of a file to be made; `None` for a device or an existing file.
+        /// Size of a file to create; `None` for a device or an existing file.
         size_bytes: Option<u64>,
-        /// Whether existing data on it may be lost.
+        /// Whether the daemon may erase existing data on the disk.
         #[serde(default)]
         overwrite: bool,
-        /// Whether a file gets its space only when it is written to.
+        /// Whether to create a sparse file instead of reserving its space.
         #[serde(default)]
         sparse: bool,
     },
@@ -79,18 +79,18 @@ pub enum Request {
         old: u32,
         /// The device or file.
         path: PathBuf,
-        /// Size of a file to be made; `None` for a device or an existing file.
+        /// Size of a file to create; `None` for a device or an existing file.
         size_bytes: Option<u64>,
-        /// Whether existing data on it may be lost.
+        /// Whether the daemon may erase existing data on the disk.
         #[serde(default)]
         overwrite: bool,
-        /// Whether a file gets its space only when it is written to.
+        /// Whether to create a sparse file instead of reserving its space.
         #[serde(default)]
         sparse: bool,
     },
-    /// Take a node out of the cluster.
+    /// Remove a node from the cluster.
     NodeRemove {
-        /// Its name.
+        /// Name or id of the node to remove.
         node: String,
         /// Whether older copies may replace current ones that only this node has.
         accept_loss: bool,
@@ -99,9 +99,9 @@ pub enum Request {
         /// Cancel an earlier request: the node stays.
         cancel: bool,
     },
-    /// Take a disk out of the cluster.
+    /// Remove a disk from the cluster.
     DiskRemove {
-        /// The disk.
+        /// Id of the disk to remove.
         disk: u32,
         /// Only report the consequences.
         dry_run: bool,
@@ -118,14 +118,14 @@ pub enum Request {
     },
     /// Delete a file system.
     FsDelete {
-        /// Its name.
+        /// Name of the file system to delete.
         fs: String,
         /// Only report the consequences.
         dry_run: bool,
     },
-    /// Give free space to a file system.
+    /// Grow a file system into free space.
     FsGrow {
-        /// Its name.
+        /// Name of the file system to grow.
         fs: String,
         /// Usable size to add; `None` for all free space.
         size_bytes: Option<u64>,
@@ -134,7 +134,7 @@ pub enum Request {
     },
     /// Create a file system.
     Mkfs {
-        /// Its name.
+        /// Name of the new file system.
         name: String,
         /// Copies of every block.
         copies: u8,
@@ -148,14 +148,14 @@ pub enum Request {
     Mount {
         /// Name of the file system.
         fs: String,
-        /// Where it is mounted.
+        /// The mount point.
         dir: PathBuf,
         /// Its mount options. The next daemon mounts it again with these.
         options: Vec<String>,
     },
     /// Report that the options of a mount have changed.
     Remount {
-        /// Where it is mounted.
+        /// The mount point.
         dir: PathBuf,
         /// All its current options.
         options: Vec<String>,
@@ -164,21 +164,21 @@ pub enum Request {
     Gc {
         /// Name of the file system.
         fs: String,
-        /// What to do.
+        /// Whether to start, stop or query the collector.
         action: TaskAction,
         /// Only report what would be freed.
         dry_run: bool,
     },
     /// Control the scrub, which reads all copies and repairs damaged ones.
     Scrub {
-        /// What to do.
+        /// Whether to start or query the scrub.
         action: TaskAction,
     },
     /// Check a file system in use.
     Fsck {
         /// Name of the file system.
         fs: String,
-        /// Whether to repair what can be repaired. Otherwise nothing changes.
+        /// Whether to repair damage where possible. Otherwise nothing changes.
         #[serde(default)]
         repair: bool,
         /// Only report the repairs.
@@ -187,9 +187,9 @@ pub enum Request {
     },
     /// Report what this node has done since its daemon started.
     Work,
-    /// Make everything durable that programs on this node have written.
+    /// Flush all data that programs on this node have written.
     Sync,
-    /// End the daemon cleanly: it flushes its data, and releases its tokens. Its mounts stay.
+    /// Stop the daemon cleanly: it flushes its data, and releases its tokens. Its mounts stay.
     Stop,
 }
 
@@ -197,9 +197,9 @@ pub enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TaskAction {
-    /// Begin or continue.
+    /// Start or resume the task.
     Start,
-    /// Report how far it is.
+    /// Report the task's progress.
     Status,
     /// Stop after the current step.
     Stop,
@@ -209,9 +209,9 @@ pub enum TaskAction {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Answer {
-    /// The request was carried out.
+    /// The request succeeded.
     Done {
-        /// What was done, in words; may be empty.
+        /// A summary for the user; may be empty.
         text: String,
     },
     /// The status report.
@@ -222,31 +222,31 @@ pub enum Answer {
     EndOfEvents,
     /// A join token.
     Token {
-        /// The token.
+        /// The token in the form that `pulsar join` accepts.
         token: String,
     },
     /// Tokens that can still be used.
     Tokens {
-        /// The tokens.
+        /// One entry per valid token.
         tokens: Vec<TokenStatus>,
     },
     /// The progress of a long task. More answers follow.
     Progress {
-        /// The current work, in words.
+        /// A description of the current step.
         text: String,
         /// Steps done.
         done: u64,
-        /// Steps in all; 0 if not known.
+        /// Total steps; 0 if unknown.
         total: u64,
     },
-    /// Something that the user should know before the end. More answers follow.
+    /// An interim message for the user. More answers follow.
     Note {
         /// The text for the user.
         text: String,
     },
     /// State or result of a long task.
     Task(TaskReport),
-    /// The counts of the node's work.
+    /// The node's activity counters.
     Work(Work),
     /// The request failed.
     Error {
@@ -256,12 +256,12 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// Done, with a text.
+    /// Builds a success answer with a summary.
     pub fn done(text: impl Into<String>) -> Answer {
         Answer::Done { text: text.into() }
     }
 
-    /// An error.
+    /// Builds an error answer with a message.
     pub fn error(message: impl Into<String>) -> Answer {
         Answer::Error { message: message.into() }
     }
@@ -273,7 +273,7 @@ impl Answer {
     }
 }
 
-/// The counts of a node's work since its daemon started.
+/// A node's activity counters since its daemon started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Work {
     /// See [`SCHEMA_VERSION`].
@@ -282,7 +282,7 @@ pub struct Work {
     pub node: String,
     /// Time since the daemon started.
     pub uptime_ms: u64,
-    /// The counts of each layer.
+    /// The counters of each layer.
     pub meters: Vec<Reading>,
     /// Waits for tokens of the nodes in `asked`.
     pub waits: Vec<Waits>,
@@ -297,7 +297,7 @@ pub struct Waits {
     pub node: String,
     /// The node that had the token.
     pub held_by: String,
-    /// How often.
+    /// The number of waits.
     pub times: u64,
 }
 
@@ -312,22 +312,22 @@ pub struct TaskReport {
     pub state: String,
     /// Steps done.
     pub done: u64,
-    /// Steps in all; 0 if not known.
+    /// Total steps; 0 if unknown.
     pub total: u64,
     /// Damage or garbage found.
     pub found: u64,
     /// Repaired or freed.
     pub repaired: u64,
-    /// Lines for a person: what was found, each with its place.
+    /// Human-readable findings, each with its location.
     pub lines: Vec<String>,
 }
 
-/// A request as it goes over the socket.
+/// The wire format of a request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RequestLine {
     /// See [`SCHEMA_VERSION`].
     pub schema_version: u32,
-    /// The request.
+    /// The request that this line carries.
     pub request: Request,
 }
 
@@ -339,11 +339,11 @@ impl RequestLine {
     }
 }
 
-/// An answer as it goes over the socket.
+/// The wire format of an answer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AnswerLine {
     /// See [`SCHEMA_VERSION`].
     pub schema_version: u32,
-    /// The answer.
+    /// The answer that this line carries.
     pub answer: Answer,
 }

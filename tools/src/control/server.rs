@@ -13,14 +13,14 @@ use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
 
-/// The most connections that are served at a time. Others wait.
+/// The maximum number of concurrent connections. Further clients wait.
 const CONNECTIONS_MAX: usize = 64;
 /// How long a client may take to send its request.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
-/// The most answers that wait for a slow client.
+/// The maximum number of answers queued for a slow client.
 const ANSWERS_QUEUED_MAX: usize = 64;
 
-/// Carries out requests.
+/// Handles control requests.
 pub trait Handler: Send + Sync + 'static {
     /// Answers a request. [`Answer::is_last`] must hold for the last answer that it sends. The future is dropped when the
     /// client disconnects, so work that must not stop halfway needs a task of its own.
@@ -44,7 +44,7 @@ impl Server {
     /// that no other daemon can be listening there.
     ///
     /// # Errors
-    /// If the socket cannot be made.
+    /// If the socket cannot be created.
     pub fn bind(path: &Path) -> Outcome<Server> {
         let what = || format!("cannot listen on the control socket {}", path.display());
         if let Some(dir) = path.parent() {
@@ -123,7 +123,7 @@ async fn gone(stream: &UnixStream) {
         match stream.ready(Interest::READABLE).await {
             Ok(ready) if ready.is_read_closed() => return,
             Ok(_) => {
-                // Bytes after the request have no meaning. They are read so that this loop does not spin.
+                // Discard any bytes after the request, so that this loop does not spin.
                 let mut waste = [0; 512];
                 match stream.try_read(&mut waste) {
                     Ok(0) => return,

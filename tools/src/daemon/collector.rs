@@ -3,7 +3,7 @@
 //! Invariants: a file system has at most one run in the whole cluster, which holds a token for it. A run continues when the
 //! client that started it disconnects.
 //!
-//! Excludes: the decision what is garbage (`fs::gc`).
+//! Excludes: deciding what counts as garbage (`fs::gc`).
 
 use super::node::Node;
 use super::peers::Question;
@@ -122,7 +122,7 @@ impl Collector {
         report(&self.state.borrow())
     }
 
-    /// Carries out a command. After a start it reports the progress until the run ends. If the client disconnects, the run
+    /// Handles a command. After a start it reports the progress until the run ends. If the client disconnects, the run
     /// continues.
     ///
     /// # Errors
@@ -161,7 +161,7 @@ impl Collector {
     /// Takes the token of the file system's only collector.
     ///
     /// # Errors
-    /// If a collector runs.
+    /// If a collector is already running.
     pub(super) async fn turn<D: Disk>(fs: &FileSystem<D>, id: FsId, name: &str) -> Outcome<D::Tokens> {
         let turn = [(ObjectId::Task(id.0, TASK), Mode::Exclusive)];
         match tokio::time::timeout(TURN_TIME_MAX, fs.disk().acquire(&turn)).await {

@@ -1,4 +1,4 @@
-//! Finds out what is on a disk before Pulsar takes it, and what uses the disk. `blkid` of util-linux knows the formats.
+//! Identifies a disk's contents and users before Pulsar formats it. `blkid` of util-linux knows the formats.
 //! Pulsar's own label is read here.
 //!
 //! Excludes: the decision whether to take the disk (`prepare`).
@@ -18,18 +18,18 @@ const ENDS: u64 = 1 << 20;
 /// Where `blkid` may be, because root's search path is not always set.
 const BLKID: [&str; 3] = ["blkid", "/usr/sbin/blkid", "/sbin/blkid"];
 
-/// What is on a disk.
+/// The contents of a disk.
 #[derive(Debug)]
 pub(super) enum Contents {
-    /// Nothing that is known.
+    /// No recognized data.
     Free,
     /// A disk of a Pulsar cluster.
     Pulsar(Box<Label>, String),
-    /// Something else, described in words.
+    /// Other data, with a description.
     Other(String),
 }
 
-/// Finds out what is on a disk.
+/// Identifies the contents of a disk.
 ///
 /// # Errors
 /// If it cannot be read.
@@ -48,7 +48,7 @@ pub(super) async fn look(path: &Path, device: &FileDevice) -> Outcome<Contents> 
     }
     Ok(match ask_blkid(path).await {
         Some(Some(known)) => Contents::Other(known),
-        // A file with any data in it is worth a question. A device may still have remains of earlier use, which do not count.
+        // Any data in a file needs confirmation. A device may hold remnants of earlier use, which do not count.
         Some(None) if !path.is_file() || is_blank(device).await.context(what)? => Contents::Free,
         Some(None) => Contents::Other("data of an unknown kind".into()),
         None if is_blank(device).await.context(what)? => Contents::Free,
@@ -56,7 +56,7 @@ pub(super) async fn look(path: &Path, device: &FileDevice) -> Outcome<Contents> 
     })
 }
 
-/// Describes what `blkid` finds. Returns `None` if there is no `blkid` that can tell.
+/// Describes what `blkid` finds. Returns `None` if there is no usable `blkid`.
 async fn ask_blkid(path: &Path) -> Option<Option<String>> {
     for program in BLKID {
         let mut command = tokio::process::Command::new(program);
@@ -116,7 +116,7 @@ pub(super) fn clear_end(path: &Path) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// Describes what uses a file, or a device or a partition on it, if that can be found out.
+/// Describes what uses a file, or a device or a partition on it, if that can be determined.
 pub(super) fn used_for(path: &Path) -> Option<String> {
     let path = path.canonicalize().ok()?;
     if path.is_file() { user_of_file(&path) } else { user_of_device(&path) }
@@ -187,7 +187,7 @@ mod tests {
     use std::fs::File;
 
     #[test]
-    fn formats_are_named_in_words() {
+    fn formats_get_readable_descriptions() {
         let words = |text| in_words(text);
         let ext4 = "DEVNAME=/dev/sdb\nLABEL=backup\nTYPE=ext4\nUSAGE=filesystem\n";
         assert_eq!(words(ext4).as_deref(), Some("a file system (ext4, named backup)"));

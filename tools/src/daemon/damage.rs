@@ -16,12 +16,12 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 /// How long reports of damage are collected.
 const BURST: Duration = Duration::from_secs(1);
-/// The most files that one burst names; the others are counted.
+/// The maximum number of files that one burst lists. It only counts the rest.
 const NAMED_MAX: usize = 100;
-/// How long finding the path of a file may take. A directory may be damaged or out of reach.
+/// The timeout for resolving a file's path. A directory may be damaged or unreachable.
 const PATHS_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Reports of damage that came together.
+/// One burst of damage reports.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Burst {
     /// For each disk: how many blocks were repaired there, and the first of them.
@@ -128,7 +128,7 @@ async fn tell_lost(node: Weak<Node>, lost: BTreeMap<Ino, Vec<BlockNo>>) {
         };
         let path = if ino == Ino(0) { Ok(None) } else { tokio::time::timeout(patience, path).await };
         if path.is_err() {
-            // The next file would wait for the same thing.
+            // The next lookup would block for the same reason.
             patience = Duration::ZERO;
         }
         say_lost(node.events(), &fs, ino, &blocks, path.ok().flatten().as_deref());
@@ -159,7 +159,7 @@ fn say_lost(events: &EventLog, fs: &str, ino: Ino, blocks: &[BlockNo], path: Opt
     events.add(Kind::Lost, true, text);
 }
 
-/// The text for an event: something waits for room, or no longer does.
+/// The event text for running out of space, or for having space again.
 pub(super) fn room_text(what: &str, lacks: Option<&str>) -> String {
     match lacks {
         Some(why) => {

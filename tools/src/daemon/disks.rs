@@ -1,4 +1,4 @@
-//! Opens this node's disks when the daemon starts. A disk that is not where the settings say is searched by its label.
+//! Opens this node's disks when the daemon starts. If a disk is not at its configured path, the daemon searches for its label.
 
 use super::hint;
 use super::labels::{self, Labels};
@@ -14,11 +14,11 @@ use std::time::Duration;
 
 /// How long devices may take to appear if systemd starts the daemon, because then no user waits for it.
 const AT_BOOT: Duration = Duration::from_secs(90);
-/// The same if a command starts the daemon, because its user waits and sees what is missing.
+/// The same timeout if a command starts the daemon. The user is waiting, and sees which disk is missing.
 const FOR_COMMANDS: Duration = Duration::from_secs(5);
-/// The pause between checks for devices.
+/// How often the daemon polls for devices.
 const POLL: Duration = Duration::from_millis(250);
-/// All devices are searched only once in this many checks, because links to a device appear a moment after it.
+/// The daemon scans all devices only once in this many polls, because links appear shortly after their device.
 const SEARCH_EACH: u32 = 4;
 
 /// A disk with its label read.

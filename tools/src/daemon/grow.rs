@@ -1,4 +1,4 @@
-//! The daemon's part of `disk add` and `disk replace`. Everything that can be refused is checked before anything is changed.
+//! The daemon's part of `disk add` and `disk replace`. The daemon runs all checks before it changes anything.
 
 use super::labels::{self, Labels};
 use super::node::Device;
@@ -33,7 +33,7 @@ fn judge(config: &Config, label: &Label, old: Option<DiskId>) -> Verdict {
     Verdict::Ask
 }
 
-/// Checks whether the cluster would take a disk, and would let it replace another one.
+/// Checks whether the cluster would accept a disk, and would let it replace another one.
 fn ask(config: &Config, add: &Command, old: Option<DiskId>) -> Outcome<()> {
     let mut config = config.clone();
     let mut answer = config.apply(add);
@@ -76,7 +76,7 @@ impl Service {
         Ok(format!("{path} replaces {old} and receives all its copies; 'pulsar status' shows the progress"))
     }
 
-    /// Gives a disk to the cluster. Returns its identity and its size in words.
+    /// Adds a disk to the cluster. Returns its identity and its formatted size.
     async fn take(&self, wanted: &Wanted, old: Option<DiskId>, tell: &Tell) -> Outcome<([u8; 16], String)> {
         let what = || format!("disk {}", wanted.path.display());
         let (cluster, node) = (self.node.cluster(), self.node.cluster().local());

@@ -2,7 +2,7 @@
 //! recover its data.
 //!
 //! ```text
-//! blocks 2..5, 5..8 of the disk, written in turn; the valid one with the higher number counts
+//! blocks 2..5, 5..8 of the disk, written in turn; the valid one with the higher number wins
 //!   magic "PULSARCF" | format u32 | length u32 | number u64 | blake3 of the rest (32) | configuration (postcard)
 //! ```
 //!
@@ -25,7 +25,7 @@ const HEADER_BYTES: usize = 56;
 const BLOCKS: usize = 3;
 /// First blocks of the copies.
 const PLACES: [u64; 2] = [2, 5];
-const _: () = assert!(PLACES[1] + BLOCKS as u64 <= mirror::format::LOG_START, "the log begins behind the copies");
+const _: () = assert!(PLACES[1] + BLOCKS as u64 <= mirror::format::LOG_START, "the log starts after the copies");
 
 fn encode(config: &Config, number: u64) -> Option<Bytes> {
     let body = postcard::to_allocvec(config).ok()?;
@@ -82,7 +82,7 @@ pub fn has_room(config: &Config) -> bool {
     encode(config, 0).is_some()
 }
 
-/// Writes a configuration, or leaves it out if it is too large.
+/// Writes a configuration, or skips it if it is too large.
 ///
 /// # Errors
 /// If the disk cannot be read or written.
@@ -105,7 +105,7 @@ mod tests {
     use mirror::FileDevice;
 
     #[tokio::test]
-    async fn the_newest_whole_copy_counts() {
+    async fn the_newest_intact_copy_wins() {
         let dir = tempfile::tempdir().unwrap();
         let device = FileDevice::create(dir.path().join("d"), 1 << 20).unwrap();
         assert!(read(&device).await.unwrap().is_none());

@@ -1,4 +1,4 @@
-//! Runs programs at events: those in `hooks.d` beside the settings, in the order of their names.
+//! Runs event hooks: the programs in `hooks.d` beside the settings, in the order of their names.
 //!
 //! Invariants:
 //! - Programs run one after the other, for each event in turn. A program that hangs is killed after a while.
@@ -22,7 +22,7 @@ pub(super) fn directory(settings: &Path) -> PathBuf {
     settings.with_file_name(DIRECTORY)
 }
 
-/// Runs the programs for each event, for as long as the daemon lives.
+/// Runs the programs for each event, until the daemon exits.
 pub(super) async fn follow(log: &EventLog, directory: &Path, cluster: &str, node: &str) {
     let mut newest = log.newest();
     let mut seen = 0;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const FILE: &str = "disks.json";
-/// How long reading one label may take, so that a device of others does not hold up the search.
+/// The timeout for reading one label, so that an unrelated device cannot stall the search.
 const READ_TIME_MAX: Duration = Duration::from_secs(2);
 /// How long opening a device may take.
 const OPEN_TIME_MAX: Duration = Duration::from_secs(10);
@@ -24,7 +24,7 @@ const OPEN_TIME_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Labels(BTreeMap<PathBuf, [u8; 16]>);
 
 impl Labels {
-    /// Loads the record. If the file is missing or damaged, disks are only found where the settings say. So this is no error.
+    /// Loads the record. A missing or damaged file is not an error: the daemon then finds disks only at their configured paths.
     pub(super) fn load(state_dir: &Path) -> Labels {
         let text = std::fs::read(state_dir.join(FILE)).unwrap_or_default();
         let found: BTreeMap<PathBuf, String> = serde_json::from_slice(&text).unwrap_or_default();

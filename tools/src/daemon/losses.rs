@@ -1,4 +1,4 @@
-//! Reports files that lost written-behind data, with their paths if they have any, so that administrators can check them.
+//! Reports files that lost write-behind data, with their paths if they have any, so that administrators can check them.
 //!
 //! Programs get `EIO`, which `sld` keeps track of. These reports are for administrators. They are bounded: only some of many
 //! files are named, but all are counted.
@@ -12,18 +12,18 @@ use std::fmt::Write;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The most files that are named for one loss.
+/// The maximum number of files listed for one loss.
 const NAMED_MAX: usize = 100;
-/// How long finding a path may take. The cluster must readmit the node first.
+/// The timeout for resolving a path. The cluster must readmit the node first.
 const PATH_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The same while the daemon ends. Then only what is in memory can be read.
+/// The same timeout during shutdown, when the daemon can read only cached data.
 const LAST_WORDS: Duration = Duration::from_millis(200);
-/// If nothing could be made durable for this long, the daemon ends without waiting for it.
+/// If the daemon has been unable to flush for this long, it exits without flushing.
 const STUCK: Duration = Duration::from_secs(2);
-/// The same if changes would be lost. A short network failure must not cost them.
+/// The same timeout if exiting would lose changes. They must survive a short network failure.
 const STUCK_WITH_CHANGES: Duration = Duration::from_secs(5);
-/// The pause between checks whether anything can be made durable.
+/// How often the daemon checks whether it can flush.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Reports a loss and returns at once. The names of the files follow as they are found.
@@ -50,7 +50,7 @@ impl Written {
         Written { cluster, filesystems }
     }
 
-    /// Returns when nothing could be made durable for so long that the daemon should not wait for it.
+    /// Returns once the daemon has been unable to flush for so long that it should give up.
     pub(super) async fn is_stuck(&self) {
         let is_stuck = || {
             let disks = self.filesystems.iter().map(|(_, fs)| fs.disk());
@@ -91,7 +91,7 @@ async fn tell_names(events: &EventLog, fs: &Arc<PulsarFs>, name: &str, files: &[
             Ok(Ok(path)) => path,
             Ok(Err(_)) => None,
             Err(_) => {
-                // The next file would wait for the same thing.
+                // The next lookup would block for the same reason.
                 patience = Duration::ZERO;
                 None
             }

@@ -44,23 +44,23 @@ use tracing_subscriber::EnvFilter;
 
 /// How long this machine's address may be missing if a command starts the daemon. Its user then sees the error.
 const FOR_COMMANDS: Duration = Duration::from_secs(5);
-/// The pause between checks of a condition.
+/// The polling interval.
 const POLL: Duration = Duration::from_millis(250);
 /// The same score as in the systemd unit.
 const OOM_SCORE: &str = "-900";
-/// How long a clean end may take before it is given up. Acknowledged data is safe in any case.
+/// The timeout for a clean shutdown. Acknowledged data is safe in any case.
 const END_TIME_MAX: Duration = Duration::from_secs(16);
 /// How long closing the connections may take.
 const FAREWELL_MAX: Duration = Duration::from_secs(3);
 
-/// Runs the daemon until a signal or a command ends it.
+/// Runs the daemon until a signal or a command stops it.
 ///
 /// # Errors
 /// If it cannot start, or the cluster's state on this machine can no longer be written.
 pub fn run(config: &Path, netns: Option<&Path>, detached: bool) -> Outcome<()> {
     prepare_for_pressure();
     if detached {
-        // This fails only if the process leads a group already. Then it is separate anyway.
+        // This fails only if the process leads a group already. Then it is detached anyway.
         let _ = nix::unistd::setsid();
     }
     if let Some(netns) = netns {
@@ -68,7 +68,7 @@ pub fn run(config: &Path, netns: Option<&Path>, detached: bool) -> Outcome<()> {
         crate::dev::netns::enter(netns)?;
     }
     // After a broken invariant, the daemon must not continue with half-changed state. It aborts, and the other nodes continue.
-    // When it restarts, it has what is on its disks.
+    // When it restarts, it recovers from its disks.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
@@ -76,7 +76,7 @@ pub fn run(config: &Path, netns: Option<&Path>, detached: bool) -> Outcome<()> {
     }));
     let settings = Settings::load(config)?;
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    // A line that finds no room in the log file is lost. Reporting that to the same file would panic.
+    // The logger drops a line if its file system is full. Reporting that to the same file would panic.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false);
     log.log_internal_errors(false).init();
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -104,7 +104,7 @@ fn prepare_for_pressure() {
     }
 }
 
-/// Nanoseconds since 1970. The clock may jump, so only events and the times of files use it.
+/// Nanoseconds since 1970. The clock may jump, so only events and file timestamps use it.
 #[allow(clippy::disallowed_methods, reason = "the daemon's wall clock")]
 fn wall_ns() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
@@ -151,7 +151,7 @@ fn is_started_by_systemd() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// Reports when the state directory has no room, and when it has room again.
+/// Reports when the state directory runs out of space, and when it has space again.
 async fn follow_room(node: Weak<Node>, mut lacks_room: cluster::watch::Receiver<Option<String>>) {
     while lacks_room.changed().await.is_ok() {
         let Some(node) = node.upgrade() else { return };
@@ -162,7 +162,7 @@ async fn follow_room(node: Weak<Node>, mut lacks_room: cluster::watch::Receiver<
 async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     let mut terminate = signal(SignalKind::terminate()).context(|| "cannot set up signal handling".into())?;
     let mut interrupt = signal(SignalKind::interrupt()).context(|| "cannot set up signal handling".into())?;
-    // A terminal that closes must not end the daemon.
+    // Closing the terminal must not stop the daemon.
     let mut hangup = signal(SignalKind::hangup()).context(|| "cannot set up signal handling".into())?;
 
     // The lock of the state directory keeps a second daemon out.
@@ -303,7 +303,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     }
     written.tell_lost(node.events()).await;
     if left {
-        // The connections end after this, and only then does the cluster consider this node gone.
+        // The connections close after this, and only then does the cluster consider this node gone.
         put_aside(config, &settings)?;
     }
     if tokio::time::timeout(FAREWELL_MAX, running.shutdown()).await.is_err() {

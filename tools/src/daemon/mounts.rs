@@ -1,13 +1,13 @@
 //! The mounts that this daemon serves. When it starts, it replaces those that the last daemon left.
 //!
 //! Invariants:
-//! - The daemon never unmounts. However it ends, its mounts stay and return errors (`ENOTCONN`) until the next daemon replaces
+//! - The daemon never unmounts. However it exits, its mounts stay and return errors (`ENOTCONN`) until the next daemon replaces
 //!   them. Otherwise programs would write into the directories below. Users unmount, with `umount` or [`take_away`].
 //! - The record names every mount that is served or must be served again, so that the next daemon finds the dead mounts.
 //! - A dead mount stays until its file system can be reached. If a user unmounts it or mounts something there, the daemon
 //!   leaves that place alone. It recognizes a dead mount by its device number. A newer mount of the same file system may have
 //!   the same number, so a mount request removes the old entry.
-//! - A record from before the last boot is void, because fstab mounts again at boot.
+//! - A record from before the last boot is stale, because fstab mounts again at boot.
 
 use super::losses;
 use super::node::Node;
@@ -34,11 +34,11 @@ use tokio::runtime::Handle;
 
 /// How long the kernel may take to start the session of a mount.
 const GREETING: Duration = Duration::from_secs(10);
-/// How long each step may take when the service of a mount ends.
+/// The timeout for each step when the daemon stops serving a mount.
 const ENDING: Duration = Duration::from_secs(3);
 /// Stands for the device number of a mount in another namespace. The next daemon does not restore it there.
 const ELSEWHERE: &str = "elsewhere";
-/// The pause before a mount whose session failed is served again.
+/// The delay before the daemon restores a mount whose session failed.
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// A mount in the record.
@@ -71,13 +71,13 @@ impl Remembered {
 struct Record {
     boot: String,
     mounts: Vec<Remembered>,
-    /// Whether the daemon leaves its mounts when it ends. Older daemons did not, so their mounts are made again.
+    /// Whether the daemon leaves its mounts in place on exit. Older daemons did not, so the next daemon recreates their mounts.
     #[serde(default)]
     stay: bool,
 }
 
 impl Record {
-    /// Reads the record. `None` if there is none, or if it is void.
+    /// Reads the record. `None` if there is none, or if it is stale.
     fn read(file: &Path) -> Option<Record> {
         let text = std::fs::read(file).ok()?;
         match serde_json::from_slice::<Record>(&text) {
@@ -100,13 +100,13 @@ fn file(state_dir: &Path) -> PathBuf {
     state_dir.join("mounts.json")
 }
 
-/// Whether a daemon that has ended left any mounts.
+/// Whether a stopped daemon left any mounts.
 #[must_use]
 pub fn are_left(state_dir: &Path) -> bool {
     Record::read(&file(state_dir)).is_some_and(|record| !record.mounts.is_empty())
 }
 
-/// Unmounts everything that an ended daemon left mounted, so that the next one does not mount it again. Returns the
+/// Unmounts everything that a stopped daemon left mounted, so that the next one does not mount it again. Returns the
 /// directories.
 ///
 /// # Errors
@@ -135,7 +135,7 @@ pub struct Mounts {
 struct State {
     next: u64,
     live: BTreeMap<u64, (Remembered, Arc<Served>)>,
-    /// Mounts that must be served again, and are not yet.
+    /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
     stopping: bool,
 }
@@ -148,13 +148,13 @@ impl Deref for Served {
 
     fn deref(&self) -> &MountHandle {
         // Only `drop` takes the handle out.
-        self.0.as_ref().unwrap_or_else(|| unreachable!("it is there until it is dropped"))
+        self.0.as_ref().unwrap_or_else(|| unreachable!("only drop takes the handle"))
     }
 }
 
 impl Drop for Served {
     fn drop(&mut self) {
-        // The handle of a mount that has not ended is leaked. Its resources end with the process.
+        // Leak the handle of a live mount. Process exit frees its resources.
         if let Some(handle) = self.0.take_if(|handle| !handle.is_ended()) {
             std::mem::forget(handle);
         }
@@ -336,11 +336,11 @@ impl Mounts {
         }
     }
 
-    /// Serves again what the last daemon served.
+    /// Restores the previous daemon's mounts.
     pub async fn restore(self: &Arc<Self>) {
         let Some(record) = Record::read(&self.file) else { return };
         self.state.lock().missing.clone_from(&record.mounts);
-        // All of them at the same time, so that a file system that cannot be reached does not delay the others.
+        // Restore them concurrently, so that an unreachable file system does not delay the others.
         let mut restoring = tokio::task::JoinSet::new();
         for mounted in record.mounts {
             let this = self.clone();
@@ -372,7 +372,7 @@ impl Mounts {
 
     async fn restore_one(self: &Arc<Self>, mounted: Remembered, stays: bool) -> Outcome<()> {
         // The file system is opened first, and the dead mount stays until then. Otherwise every program that touches the new
-        // mount would wait without end.
+        // mount would block indefinitely.
         let there = || mount::mounted_at(&mounted.dir);
         let before = there()?;
         match &before {
@@ -403,7 +403,7 @@ impl Mounts {
         self.serve(&mounted.fs, &mounted.dir, mounted.options, fuse).await
     }
 
-    /// Ends the service of all mounts, and leaves the mounts where they are.
+    /// Stops serving all mounts, and leaves them in place.
     pub async fn stop(&self) {
         let live: Vec<_> = {
             let mut state = self.state.lock();
@@ -420,7 +420,7 @@ impl Mounts {
     }
 }
 
-/// Ends a mount's service, and leaves the mount where it is.
+/// Stops serving a mount, and leaves it in place.
 async fn end(dir: &Path, device: Option<&String>, write_back: bool, handle: Arc<Served>) {
     let is_seen =
         mount::mounted_at(dir).is_ok_and(|there| there.is_some_and(|there| device.is_none_or(|device| there.device == *device)));
@@ -428,8 +428,8 @@ async fn end(dir: &Path, device: Option<&String>, write_back: bool, handle: Arc<
         return tracing::warn!("cannot find the mount on {}: pulsard serves it until it exits", dir.display());
     }
     if write_back {
-        // Only the kernel has what programs have stored into mappings, so `sync` makes it write that back. It is a separate
-        // process, because this one could not end while one of its threads waits for it.
+        // Only the kernel has the dirty pages of mappings, so `sync` makes it write them back. `sync` runs as a separate process,
+        // because the daemon could not exit while one of its threads is blocked in that call.
         let sync = tokio::process::Command::new("sync").arg("-f").arg(dir).stdin(Stdio::null()).kill_on_drop(true).status();
         match tokio::time::timeout(ENDING, sync).await {
             Ok(Ok(status)) if status.success() => {}

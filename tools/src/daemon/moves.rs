@@ -21,10 +21,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The pause between two reports on the progress of copies.
+/// The interval between progress reports.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// How to carry out a command.
+/// The options of a command.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct How {
     /// Only report what it would do.
@@ -177,7 +177,7 @@ impl Service {
             return Ok("nothing was changed".into());
         };
         let is_me = id == self.node.cluster().local();
-        // If this node itself leaves, its daemon ends when its disks are empty.
+        // If this node itself leaves, its daemon exits when its disks are empty.
         let has_left = |config: &Config| !config.nodes.contains_key(&id) || is_me && !config.has_copies(id);
         self.follow(&made, answers, has_left).await;
         Ok(format!("{name} is empty and no longer a node of this cluster; its daemon has stopped"))
@@ -265,7 +265,7 @@ impl Service {
         Ok(format!("file system {name} is deleted; its space becomes free soon"))
     }
 
-    /// Gives free space to a file system in use.
+    /// Grows a file system while it is in use.
     pub(super) async fn fs_grow(&self, name: &str, size: Option<u64>, dry_run: bool) -> Outcome<String> {
         self.node.until_member().await?;
         let before = self.node.config();

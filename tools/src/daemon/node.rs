@@ -2,7 +2,7 @@
 //! clock. So the simulator can start the very same composition. This module uses no socket, file, thread or FUSE.
 //!
 //! Invariants:
-//! - Every disk that was passed in and is not yet in the configuration is proposed until it is.
+//! - The node keeps proposing each of its disks until the configuration contains it.
 //! - Everything started here ends when the node is dropped or shut down.
 
 use super::collector::Collector;
@@ -31,20 +31,20 @@ use tokio::task::JoinSet;
 
 /// Nanoseconds since 1970.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
-/// Returns the node that leads the configuration, and the sets of voters of which majorities decide now.
+/// Returns the Raft leader and the voter sets that currently need a majority.
 pub type Deciders = Arc<dyn Fn() -> (Option<NodeId>, Vec<Quorum>) + Send + Sync>;
 /// Returns 16 random bytes, for identities and the key of the name hash.
 pub type Random = Arc<dyn Fn() -> [u8; 16] + Send + Sync>;
 
 /// A disk with the identity from its label.
 pub struct Device {
-    /// Its path, for messages.
+    /// The disk's path, for messages.
     pub name: String,
-    /// Identity.
+    /// The identity from the disk's label.
     pub uuid: [u8; 16],
     /// Blocks of its data area.
     pub blocks: u32,
-    /// The disk.
+    /// The open disk, ready to serve.
     pub disk: OpenDisk,
 }
 
@@ -52,17 +52,17 @@ pub struct Device {
 pub struct Parts {
     /// Membership and messaging, already started.
     pub cluster: Arc<dyn Cluster>,
-    /// Who decides on the configuration.
+    /// Reports the current leader and voters.
     pub deciders: Deciders,
-    /// Its disks.
+    /// The disks that this node serves.
     pub devices: Vec<Device>,
     /// How long a disk may take for a call before the cluster continues without it.
     pub silence_max: Duration,
     /// Memory for the block cache.
     pub cache_bytes: usize,
-    /// The wall clock (virtual in the simulator). Only events and the times of files use it.
+    /// The wall clock (virtual in the simulator). Only events and file timestamps use it.
     pub wall_ns: WallClock,
-    /// Random bytes.
+    /// The source of random bytes.
     pub random: Random,
 }
 
@@ -85,9 +85,9 @@ pub struct Node {
     disk_errors: Mutex<Vec<(String, String)>>,
     /// Why this node's own state cannot be written at the moment.
     state_lacks_room: Mutex<Option<String>>,
-    /// Whether this node is about to end while programs may still write to its mounts.
+    /// Whether this node is shutting down while programs may still write to its mounts.
     ending: watch::Sender<bool>,
-    /// File systems that are open or being opened. Opening one lasts until all blocks that it needs can be reached.
+    /// File systems that are open or being opened. Opening one waits until all blocks that it needs can be reached.
     open: Mutex<BTreeMap<FsId, Arc<OnceCell<Arc<PulsarFs>>>>>,
     collector: Arc<Collector>,
     /// The disks that this node has, by their identities. `None` for a disk that is about to be opened.
@@ -99,26 +99,25 @@ pub struct Node {
     tasks: Mutex<JoinSet<()>>,
 }
 
-/// How often the check of a file system in use is repeated if it finds something.
+/// How many times an online check repeats if it finds a problem.
 const FSCK_AGAIN: usize = 2;
-/// The pause between attempts to change the configuration while there is no majority.
+/// The delay between attempts to change the configuration while there is no majority.
 const RETRY: Duration = Duration::from_secs(1);
 /// How long a report waits for facts from other nodes.
 const PEERS_TIME_MAX: Duration = Duration::from_millis(600);
-/// How long it may take until this node knows of something that was just made on another one.
+/// How long this node waits to learn of something that another node has just created.
 const NEWS_TIME_MAX: Duration = Duration::from_secs(3);
 /// How long a command waits until this node is a member.
 const MEMBER_TIME_MAX: Duration = Duration::from_secs(20);
-/// The pause between two copies of the configuration to the disks.
+/// The delay between two writes of the configuration to the disks.
 const HINT_PAUSE: Duration = Duration::from_millis(250);
 /// How long one disk may take for its copy. The next disk waits for that.
 const HINT_TIME_MAX: Duration = Duration::from_secs(5);
-/// The notice that a node sends when it is about to end. The others then make their writes durable, while its disks are still
-/// there.
+/// The notice that a node sends before it shuts down. The other nodes then flush while its disks are still available.
 const LEAVING: ObjectId = ObjectId::Task(u32::MAX, 1);
-/// A node that has had no lease for this many checks, 100 ms apart, counts as alone.
+/// A node that has had no lease for this many checks, 100 ms apart, counts as cut off.
 const LONELY_POLLS: u32 = 10;
-/// How long a node that is about to end waits until all nodes have made their writes durable.
+/// How long a stopping node waits for all nodes to flush.
 const LEAVING_MAX: Duration = Duration::from_secs(8);
 /// The longest time that the kernel may cache a reply.
 const LIFETIME_MAX: Duration = Duration::from_secs(1);
@@ -176,8 +175,8 @@ impl Node {
             let node = weak.upgrade()?;
             Some(Box::pin(async move {
                 if object == LEAVING {
-                    // If this node is about to end as well, it could make nothing durable after this. So it first waits until
-                    // programs have stopped writing here.
+                    // If this node is also stopping, it cannot flush later. So it first waits until local programs have stopped
+                    // writing.
                     let _ = node.ending.subscribe().wait_for(|ending| !ending).await;
                     node.write_back().await;
                 }
@@ -231,8 +230,7 @@ impl Node {
         }
     }
 
-    /// Asks the cluster to use disks again that work, but that it continues without. With `failed`, also asks for disks that
-    /// have failed.
+    /// Asks the cluster to readmit working disks that it has excluded. With `failed`, also includes failed disks.
     async fn take_back(&self, failed: bool) {
         let config = self.config();
         let is_out = |disk: &DiskId| config.disks.get(disk).is_some_and(|d| d.is_out());
@@ -254,12 +252,12 @@ impl Node {
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock();
-        // This removes tasks that have ended, so that the set stays small.
+        // Reap finished tasks, so that the set stays small.
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
     }
 
-    /// The cluster.
+    /// This node's handle for membership and messaging.
     #[must_use]
     pub fn cluster(&self) -> &Arc<dyn Cluster> {
         &self.cluster
@@ -287,19 +285,19 @@ impl Node {
         self.cluster.view().borrow().config.clone()
     }
 
-    /// Notes that a disk named in the settings cannot be used.
+    /// Records that a disk named in the settings cannot be used.
     pub fn disk_failed(&self, name: String, why: String) {
         self.events.add(Kind::DiskFault, true, format!("cannot use disk {name}: {why}"));
         self.disk_errors.lock().push((name, why));
     }
 
-    /// Notes that this node's own state waits for room, or has room again.
+    /// Records that the state directory has run out of space, or has space again.
     pub fn state_lacks_room(&self, why: Option<String>) {
         self.events.add(Kind::Room, why.is_some(), damage::room_text("the state directory", why.as_deref()));
         *self.state_lacks_room.lock() = why;
     }
 
-    /// Gives a disk to the cluster and serves it.
+    /// Adds a disk to the cluster and serves it.
     ///
     /// # Errors
     /// If the cluster refuses it, or it cannot be used.
@@ -388,7 +386,7 @@ impl Node {
     /// The identity of a disk that can be replaced on this node.
     ///
     /// # Errors
-    /// If it belongs to another node, or works.
+    /// If it belongs to another node, or has not failed.
     pub(super) fn replaceable(&self, old: DiskId) -> Outcome<[u8; 16]> {
         let config = self.config();
         let disk =
@@ -474,7 +472,7 @@ impl Node {
         let mut views = self.cluster.view();
         // Before this node is a member, it does not know which file systems there are.
         views.wait_for(|v| v.member || known(v).is_some()).await.context(|| format!("cannot open {name}"))?;
-        // The file system may have been made a moment ago on another node.
+        // Another node may have just created the file system.
         let found = tokio::time::timeout(NEWS_TIME_MAX, views.wait_for(|v| known(v).is_some())).await;
         let Some(id) = found.ok().and_then(Result::ok).and_then(|()| known(&views.borrow())) else {
             let config = self.config();
@@ -504,8 +502,7 @@ impl Node {
         self.open.lock().retain(|fs, _| config.filesystems.contains_key(fs));
     }
 
-    /// Makes everything durable that was written on this node. Losses are reported to the programs that wrote the data, not
-    /// here.
+    /// Flushes all data written on this node. The programs that wrote the data get any loss reports, not the caller.
     async fn write_back(&self) {
         for fs in self.opened() {
             if let Err(error) = fs.sync().await {
@@ -523,13 +520,13 @@ impl Node {
         Written::to(names.collect(), self.cluster.clone())
     }
 
-    /// Must be called when the daemon begins to end, before the mounts go.
+    /// Call this at the start of shutdown, before the daemon stops serving its mounts.
     pub fn begin_end(&self) {
         self.ending.send_replace(true);
     }
 
-    /// Must be called when nothing is written here any more. Makes everything durable that any node has written. If all nodes
-    /// end together, the last ones have no majority left to do that.
+    /// Flushes the writes of all nodes. Call this once local writes have stopped. If all nodes stop together, the last ones have
+    /// no majority left to flush to.
     pub async fn take_leave(&self) {
         self.ending.send_replace(false);
         let alone = async {
@@ -570,7 +567,7 @@ impl Node {
         Arc::new(move || cluster.lease_until().since(cluster.now()).min(LIFETIME_MAX))
     }
 
-    /// Makes everything durable that was written on this node.
+    /// Flushes all data written on this node.
     ///
     /// # Errors
     /// If some of the data was lost. That is reported once, because no other caller flushes the disks in this way.
@@ -637,7 +634,7 @@ impl Node {
         asking.join_all().await.into_iter().filter_map(known).collect()
     }
 
-    /// Answers a question of another node with facts that only this node knows.
+    /// Answers a query from another node with facts that only this node knows.
     fn answer(&self, question: &Question) -> NodeFacts {
         let mut gc = None;
         match question {
@@ -703,7 +700,7 @@ impl Node {
         }
     }
 
-    /// Scrubs the disks of all nodes that are up, or reports how far that is.
+    /// Scrubs the disks of all nodes that are up, or reports the progress.
     ///
     /// # Errors
     /// If the action is to stop, because a scrub cannot be stopped.
@@ -786,7 +783,7 @@ impl Node {
         }
     }
 
-    /// Closes this node's disks, with every block in its place and the newest configuration on each. It needs no other node.
+    /// Closes this node's disks, with every block at its home and the newest configuration on each. It needs no other node.
     pub async fn close_disks(&self) {
         let (devices, config) = (self.served.lock().clone(), self.config());
         if config.epoch.0 > 0 {
@@ -842,8 +839,8 @@ fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> Ta
     report
 }
 
-/// The disks that the configuration has for this node, but that are no longer here. Writes go to all current copies, so a disk
-/// that nobody serves would block them forever.
+/// This node's disks that are in the configuration but no longer present. Writes go to all current copies, so an unserved disk
+/// would block them forever.
 fn missing(config: &Config, node: NodeId, own: &BTreeMap<[u8; 16], Option<DiskId>>) -> Vec<DiskId> {
     let here = config.disks.iter().filter(|(_, d)| d.node == node && !d.is_out() && !own.contains_key(&d.uuid));
     here.map(|(id, _)| *id).collect()
@@ -938,7 +935,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_waits_for_a_lost_disk() {
+    fn absent_disks_are_reported_missing() {
         let mut config = crate::status::tests::three();
         assert_eq!(missing(&config, NodeId(2), &BTreeMap::new()), [DiskId(2)]);
         let own = BTreeMap::from([(config.disks[&DiskId(2)].uuid, None)]);

@@ -16,18 +16,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The most questions that wait for an answer.
+/// The maximum number of questions in flight.
 const WAITING_MAX: usize = 256;
 
 /// A question to a daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Question {
-    /// Return what only this node knows.
+    /// Return the node's local facts.
     Facts,
     /// Scrub this node's disks.
     Scrub(TaskAction),
-    /// Stop this node's collector, or report how far it is.
+    /// Stop this node's collector, or report its progress.
     Gc(TaskAction),
 }
 
@@ -41,15 +41,15 @@ pub struct NodeFacts {
     /// Its disks that do not answer.
     #[serde(default)]
     pub silent: Vec<u32>,
-    /// What waits for room on this node, with the error.
+    /// The locations on this node that are out of space, each with its error.
     #[serde(default)]
     pub no_room: Vec<(String, String)>,
-    /// Its scrub.
+    /// The progress of the node's scrub.
     pub scrub: ScrubFacts,
-    /// Its collector, if the question was about that.
+    /// The state of the node's collector, if the question asked for it.
     #[serde(default)]
     pub gc: Option<TaskReport>,
-    /// Its mounts.
+    /// The mounts that the node serves.
     #[serde(default)]
     pub mounts: Vec<MountInfo>,
     /// How often a node (the first) had to wait until another one gave up a token that this node manages.
@@ -60,15 +60,15 @@ pub struct NodeFacts {
 /// A scrub on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubFacts {
-    /// Whether it runs.
+    /// Whether the scrub is running.
     pub running: bool,
     /// Whether a scrub has finished since the daemon started.
     #[serde(default)]
     pub finished: bool,
-    /// Blocks of the node's copies that were looked through.
+    /// Blocks of the node's copies that the scrub has scanned.
     #[serde(default)]
     pub looked: u64,
-    /// The number of blocks to look through.
+    /// The number of blocks to scan.
     #[serde(default)]
     pub blocks: u64,
     /// Those of the `looked` blocks that are in use. All their copies were read.
@@ -115,7 +115,7 @@ impl Peers {
         peers
     }
 
-    /// Asks several nodes at the same time. Nodes that do not answer in time are left out.
+    /// Queries several nodes concurrently. Omits nodes that time out.
     pub async fn ask(&self, nodes: &[NodeId], question: &Question, limit: Duration) -> BTreeMap<NodeId, NodeFacts> {
         let mut asked = Vec::new();
         for node in nodes {

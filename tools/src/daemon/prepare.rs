@@ -20,10 +20,10 @@ use std::time::Duration;
 
 /// How long a device may be in use before it is refused. udev and others open each new device for a moment.
 const BUSY_TIME_MAX: Duration = Duration::from_secs(3);
-/// The pause between attempts to open it.
+/// The delay between attempts to open a busy device.
 const BUSY_POLL: Duration = Duration::from_millis(100);
 
-/// Is called with the progress of long work: the current work, the steps done, and all steps.
+/// A progress callback. Receives a description, the completed steps and the total steps.
 pub type Tell = Arc<dyn Fn(&str, u64, u64) + Send + Sync>;
 
 /// A disk as given in a command.
@@ -31,11 +31,11 @@ pub type Tell = Arc<dyn Fn(&str, u64, u64) + Send + Sync>;
 pub struct Wanted {
     /// The device or file, absolute.
     pub path: PathBuf,
-    /// Size of a file to be made.
+    /// Size of a file to create.
     pub size: Option<u64>,
-    /// Whether existing data on it may be lost.
+    /// Whether the command may erase existing data on the disk.
     pub overwrite: bool,
-    /// Whether a file gets its space only when it is written to.
+    /// Whether to create a sparse file instead of reserving its space.
     pub sparse: bool,
 }
 
@@ -43,15 +43,15 @@ pub struct Wanted {
 pub(super) enum Verdict {
     /// An interrupted command left the label, so the disk counts as empty.
     Unfinished,
-    /// The disk may be taken if the user accepts the loss of its contents.
+    /// Pulsar may use the disk if the user accepts the loss of its contents.
     Ask,
-    /// The disk is never taken, for the reason given.
+    /// Pulsar always refuses the disk, for the given reason.
     Never(String),
 }
 
-/// A disk that can be taken. Nothing on it has changed. A file that was made for it is removed again, unless the disk is kept.
+/// A disk that passed the checks and is still unchanged. Dropping it removes a newly created file, unless the caller keeps it.
 pub struct Candidate {
-    /// The path at which it is found even after a restart.
+    /// A path that is stable across reboots.
     pub path: PathBuf,
     device: Arc<FileDevice>,
     geometry: Geometry,
@@ -72,10 +72,10 @@ impl Drop for Made {
     }
 }
 
-/// Checks that a disk can be taken, and reserves the space of a file.
+/// Checks that a disk is usable, and reserves the space of a file.
 ///
 /// # Errors
-/// If it is not there, in use, too small, or holds something that must not be lost.
+/// If it is missing, in use, too small, or holds something that must not be lost.
 pub(super) async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -> Verdict) -> Outcome<Candidate> {
     let path = &wanted.path;
     let what = || format!("disk {}", path.display());
@@ -144,7 +144,7 @@ fn whole(bytes: u64) -> u64 {
     bytes / BLOCK_SIZE as u64 * BLOCK_SIZE as u64
 }
 
-/// Suggests what to type instead of a path where there is nothing.
+/// Suggests what to type instead of a path that does not exist.
 fn not_there(path: &Path) -> String {
     let text = path.display().to_string();
     if let Some((file, size)) = text.rsplit_once(':')
@@ -179,7 +179,7 @@ async fn open(path: &Path) -> Outcome<FileDevice> {
     }
 }
 
-/// Makes a file of a given size. If that fails, the caller must remove the file.
+/// Creates a file of a given size. If that fails, the caller must remove the file.
 fn make_file(path: &Path, size: u64, sparse: bool, tell: &Tell) -> Result<(), String> {
     let parent = path.parent().unwrap_or(Path::new("/"));
     if !parent.is_dir() {
@@ -211,12 +211,12 @@ fn make_file(path: &Path, size: u64, sparse: bool, tell: &Tell) -> Result<(), St
 
 /// Why the space of a file was not reserved.
 enum NotReserved {
-    /// The file system cannot do it.
+    /// The file system does not support preallocation.
     Impossible,
     Failed(String),
 }
 
-/// Reserves the space of a file, so that no write to it can fail for lack of room.
+/// Reserves the space of a file, so that no write to it can fail for lack of space.
 fn reserve(file: &File, path: &Path, size: u64) -> Result<(), NotReserved> {
     let failed = |e: io::Error| NotReserved::Failed(e.to_string());
     let has = file.metadata().map_err(failed)?.blocks() * 512;
@@ -229,7 +229,7 @@ fn reserve(file: &File, path: &Path, size: u64) -> Result<(), NotReserved> {
             "its file system has {free} free, but the file needs {need}; choose a smaller size, or add --sparse"
         ))
     };
-    // The check comes first, so that other programs on that file system do not run out of room meanwhile.
+    // The check comes first, so that other programs on that file system do not run out of space meanwhile.
     if free < size.saturating_sub(has) {
         return Err(no_room());
     }
@@ -258,16 +258,16 @@ fn fill(file: &File, size: u64, done: &dyn Fn(u64)) -> io::Result<()> {
     file.sync_all()
 }
 
-/// The name under which a device is found even after a restart. The kernel numbers devices in the order in which it finds them.
+/// A device name that is stable across reboots. The kernel numbers devices in discovery order.
 fn stable_name(path: &Path) -> PathBuf {
     stable_name_in(Path::new("/dev/disk/by-id"), path)
 }
 
 fn stable_name_in(names: &Path, path: &Path) -> PathBuf {
-    // If the user names a link, that is a choice.
+    // Keep a link that the user chose.
     let Some(device) = path.canonicalize().ok().filter(|device| device == path && !path.is_file()) else { return path.into() };
     let links = std::fs::read_dir(names).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    // Some links name what is on the disk, which is about to change.
+    // Some links are named after the disk's contents, which are about to change.
     let lasting =
         links.filter(|name| !name.starts_with("lvm-pv-uuid-") && names.join(name).canonicalize().is_ok_and(|d| d == device));
     // People recognize a model and serial number more easily than a plain number.
@@ -312,7 +312,7 @@ impl Candidate {
         Ok(())
     }
 
-    /// The disk's size in words, and what to do if Pulsar cannot use all of it.
+    /// The disk's formatted size, and what to do if Pulsar cannot use all of it.
     #[must_use]
     pub fn size(&self) -> String {
         size_of(&self.geometry)
@@ -326,7 +326,7 @@ impl Candidate {
     }
 }
 
-/// A disk that reports how far its formatting is, because the tables of a large disk take minutes.
+/// A disk that reports formatting progress, because the tables of a large disk take minutes.
 struct Measured {
     device: Arc<FileDevice>,
     geometry: Geometry,
@@ -352,7 +352,7 @@ impl BlockDevice for Measured {
     }
 
     fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
-        // Blocks behind the log are read before they are written, and were counted then.
+        // Blocks after the log are read before they are written, and were counted then.
         if at < self.geometry.bitmap_start {
             self.add((parts.iter().map(Bytes::len).sum::<usize>() / BLOCK_SIZE) as u64);
         }
@@ -385,13 +385,13 @@ mod tests {
         }
         std::os::unix::fs::symlink("/dev/zero", dir.path().join("ata-1")).unwrap();
         assert_eq!(stable_name_in(dir.path(), device), dir.path().join("ata-Disk_7"));
-        // If the user names a link, that is a choice.
+        // Keep a link that the user chose.
         let chosen = dir.path().join("wwn-0x5");
         assert_eq!(stable_name_in(dir.path(), &chosen), chosen);
     }
 
     #[tokio::test]
-    async fn a_refused_file_is_not_left() {
+    async fn a_refused_file_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let tell: Tell = Arc::new(|_, _, _| {});
         let check = async |name: &str, size| {
@@ -406,7 +406,7 @@ mod tests {
         let kept = check("kept", Some(least())).await.unwrap();
         assert_eq!(std::fs::metadata(&kept.path).unwrap().blocks() * 512, least(), "its space is reserved");
         drop(kept.keep());
-        // A repeated command finds the file that it has made.
+        // A repeated command finds the file that it has created.
         drop(check("kept", Some(least())).await.unwrap());
         let file = OpenOptions::new().write(true).open(dir.path().join("kept")).unwrap();
         file.write_all_at(b"letters", 0).unwrap();

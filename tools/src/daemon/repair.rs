@@ -1,7 +1,7 @@
 //! `pulsar fsck --repair`: repairs damage that no copy can repair.
 //!
-//! It gives damaged directories their names back (`fs::ops::repair`), and then runs the collector. Files with lost contents stay as
-//! they are, because only their owner can decide what to do.
+//! It restores the entries of damaged directories (`fs::ops::repair`), and then runs the collector. It leaves files with lost
+//! contents unchanged, because only their owner can decide what to do.
 //!
 //! Invariant: it replaces nothing while a copy is missing, since that copy may still be good.
 
@@ -41,7 +41,7 @@ impl Node {
         }
         let mut repaired = 0;
         if !damaged.is_empty() && !dry_run {
-            // The collector would take inodes without an entry for lost ones.
+            // The collector would mistake inodes without an entry for lost ones.
             let turn = Collector::turn(&fs, id, name).await?;
             let mut tell = |done, total| {
                 // A slow client may miss steps, but not the end.

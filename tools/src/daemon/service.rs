@@ -1,4 +1,4 @@
-//! Carries out the requests of commands.
+//! Handles the requests that commands send.
 
 use super::collector::Collector;
 use super::mounts::Mounts;
@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// How often a client that waits for a mount gets a sign that the daemon is still working on it.
+/// How often the daemon sends a keepalive to a client that waits for a mount.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Makes a join token that is valid for a time and for a number of machines (`None`: any number).
+/// Creates a join token that is valid for a time and for a number of machines (`None`: any number).
 pub(super) type Tokens = Arc<dyn Fn(Duration, Option<u32>) -> BoxFuture<'static, Outcome<String>> + Send + Sync>;
 
 /// The daemon, as commands see it.
@@ -28,7 +28,7 @@ pub struct Service {
     pub(super) mounts: Arc<Mounts>,
     /// The path of the settings, to which disks are added.
     pub(super) config: PathBuf,
-    /// Set when a command asks the daemon to end.
+    /// Set when a command asks the daemon to stop.
     pub(super) stop: watch::Sender<bool>,
     pub(super) tokens: Tokens,
 }
@@ -111,7 +111,7 @@ impl Service {
                     tokio::select! {
                         biased;
                         served = &mut served => return served.map(|()| Answer::done("")),
-                        // The cluster may have no majority yet. That can last if machines start one after the other.
+                        // The cluster may have no majority yet. That can take a while if machines start one after the other.
                         () = tokio::time::sleep(PATIENCE) => {
                             let text = "waiting for the cluster".into();
                             if answers.send(Answer::Progress { text, done: 0, total: 0 }).await.is_err() {

@@ -1,7 +1,6 @@
-//! Makes a node: its keys, the first configuration, its disks and its settings.
+//! Creates a node: its keys, the first configuration, its disks and its settings.
 //!
-//! Invariant: the node exists from the last step on, and not before. If an earlier step fails, the same command can be
-//! repeated.
+//! Invariant: the node exists only after the last step. If an earlier step fails, the user can rerun the same command.
 
 use super::contents::is_same;
 use super::labels::Labels;
@@ -18,7 +17,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-/// The directory below the state directory in which a node is made.
+/// The staging directory for a new node, inside the state directory.
 const MAKING: &str = "making";
 
 /// The cluster's timing, by its name.
@@ -39,7 +38,7 @@ pub fn small_runtime() -> Outcome<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context(|| "cannot start".into())
 }
 
-/// A node that is being made.
+/// A node under construction.
 pub struct Making<'a> {
     /// The path where its settings will be.
     file: &'a Path,
@@ -98,7 +97,7 @@ impl<'a> Making<'a> {
     /// Checks a disk, and reserves its space if it is a file.
     ///
     /// # Errors
-    /// If it cannot be taken.
+    /// If the disk is not usable.
     pub async fn check_disk(&mut self, wanted: &Wanted, tell: &Tell) -> Outcome<()> {
         if self.disks.iter().any(|disk| is_same(&disk.path, &wanted.path)) {
             return Err(Failure::new(format!("disk {} is named twice", wanted.path.display())).code(EXIT_USAGE));
@@ -120,7 +119,7 @@ impl<'a> Making<'a> {
         Ok(token.context(|| "cannot create the cluster".into())?.print())
     }
 
-    /// Makes this a node of the cluster that the token is for.
+    /// Joins the cluster that issued the token.
     ///
     /// # Errors
     /// If the cluster cannot be reached, or refuses.
@@ -129,7 +128,7 @@ impl<'a> Making<'a> {
         joined.map(drop).context(|| "cannot join".into())
     }
 
-    /// Formats the disks and moves everything to its place. After that, the node exists.
+    /// Formats the disks and moves everything into place. After that, the node exists.
     ///
     /// # Errors
     /// If something cannot be written.
@@ -152,7 +151,7 @@ impl<'a> Making<'a> {
         for name in ["raft.redb", "identity"] {
             let place = self.settings.state_dir.join(name);
             let moved = std::fs::rename(self.dir.join(name), &place);
-            // Each step is synced, so that a power failure keeps their order. The identity comes last, because it makes the
+            // Sync each step, so that their order survives a power failure. The identity comes last, because it completes the
             // node.
             let synced = moved.and_then(|()| File::open(&self.settings.state_dir)?.sync_all());
             synced.context(|| format!("cannot write {}", place.display()))?;

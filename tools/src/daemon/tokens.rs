@@ -1,4 +1,4 @@
-//! Join tokens: making, listing and revoking them.
+//! Join tokens: creating, listing and revoking them.
 
 use super::node::propose;
 use super::service::Service;
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_named_as_printed() {
+    fn ids_and_whole_tokens_select_tokens() {
         let token = Token::create([1; 16], Vec::new()).unwrap();
         let known = token.hash().unwrap();
         let mut config = Config::default();

@@ -1,4 +1,4 @@
-//! Lets systemd start the daemon, on machines that systemd runs.
+//! Lets systemd start the daemon, on machines that run systemd.
 //!
 //! If systemd did not start the daemon, it does not restart it after a crash, or start it at the next boot. The unit could not
 //! start beside it either. So commands leave the start to systemd if it runs and has the unit.
@@ -13,7 +13,7 @@ use std::process::{Command, Output};
 const UNIT: &str = "pulsard.service";
 
 struct Systemd {
-    /// This path exists if systemd runs the machine (sd_booted(3)).
+    /// This path exists if the machine booted with systemd (sd_booted(3)).
     runs: PathBuf,
     /// The search path for `systemctl`. `None` for the usual one.
     path: Option<OsString>,

@@ -1,4 +1,4 @@
-//! Scrubs this node's disks at regular intervals of days.
+//! Scrubs this node's disks periodically.
 //!
 //! The state directory keeps the time of the last finished scrub. A scrub that was started by hand counts as well.
 
@@ -8,7 +8,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 const FILE: &str = "last-scrub";
-/// The pause between checks whether a scrub is due or has ended.
+/// How often the daemon checks whether a scrub is due or has finished.
 const LOOK: Duration = Duration::from_secs(60);
 const DAY_S: u64 = 24 * 3600;
 
@@ -36,7 +36,7 @@ fn save(file: &Path, seconds: u64) {
     }
 }
 
-/// Scrubs for as long as the node lives. `now` returns the seconds since 1970.
+/// Scrubs periodically until the node stops. `now` returns the seconds since 1970.
 pub(super) async fn scrub_regularly(node: Weak<Node>, state_dir: PathBuf, days: u32, now: impl Fn() -> u64 + Send) {
     let file = state_dir.join(FILE);
     let last = load(&file).unwrap_or_else(|| {
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scrubs_are_due_after_their_time() {
+    fn scrubs_are_due_after_the_interval() {
         let mut schedule = Schedule { every_s: 100, last: 1000 };
         assert!(!schedule.is_due(1099));
         assert!(schedule.is_due(1100));

@@ -1,8 +1,8 @@
 //! `pulsar dev`: a whole cluster on this machine, to try and to test. It runs the commands that a person would run on several
-//! machines (`init`, `join`, `mkfs`, `mount`). It runs them with its own program file, so nothing else has to be built or
+//! machines (`init`, `join`, `mkfs`, `mount`). It runs them with its own executable, so nothing else has to be built or
 //! installed.
 //!
-//! Everything is under one directory: mounts at `n1`, `n2` …, and settings, disks, sockets, logs and process numbers under
+//! Everything is under one directory: mounts at `n1`, `n2` …, and settings, disks, sockets, logs and PID files under
 //! `state`. `down` removes only what `up` made, in whatever state it is.
 
 pub mod netns;
@@ -41,7 +41,7 @@ pub struct DevArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 enum DevVerb {
-    /// Make a cluster, start and mount it; or start what is down in an existing one
+    /// Create, start and mount a cluster; or start the stopped nodes of an existing one
     Up(UpArgs),
     /// Stop the cluster and remove all of it, data included
     Down {
@@ -51,13 +51,13 @@ enum DevVerb {
     },
     /// Show the state of each node, and the cluster's own status
     Status {
-        /// The cluster's status as JSON
+        /// Print the cluster's status as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Kill daemons (SIGKILL), all those named at the same time
+    /// Kill the named daemons simultaneously (SIGKILL)
     Kill(Nodes),
-    /// Stop daemons cleanly; their mounts give errors until they are started again
+    /// Stop daemons cleanly; their mounts return errors until they are started again
     Stop(Nodes),
     /// Start daemons, and mount again [default: all that are down]
     Start {
@@ -70,7 +70,7 @@ enum DevVerb {
     Resume(Nodes),
     /// Cut nodes off the network (needs 'up --netns')
     Cut(Nodes),
-    /// Connect nodes to the network again
+    /// Reconnect nodes to the network
     Heal(Nodes),
 }
 
@@ -84,7 +84,7 @@ struct Nodes {
 /// `pulsar dev up`.
 #[derive(Clone, Debug, Args)]
 pub struct UpArgs {
-    /// Nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,
     /// Copies of every block [default: 2, or 1 on a single node]
@@ -126,7 +126,7 @@ struct Dev {
     record: Record,
 }
 
-/// Runs a verb of `pulsar dev`.
+/// Runs a subcommand of `pulsar dev`.
 ///
 /// # Errors
 /// What went wrong and what to do.
@@ -140,7 +140,7 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
     Ok(0)
 }
 
-/// Reports what is missing on this machine, before anything is made.
+/// Reports missing prerequisites before the command creates anything.
 fn preflight(netns: bool) -> Outcome<()> {
     mount::check_possible()?;
     if netns {
@@ -334,7 +334,7 @@ impl Dev {
         if let Some(network) = self.network() {
             return Ok(self.all().map(|n| format!("{}:{}", network.address(n), crate::settings::PORT)).collect());
         }
-        // All ports are held at the same time, so that they differ.
+        // Hold all ports at once, so that they are distinct.
         let ports: Vec<FreePort> = self.all().map(|_| FreePort::find()).collect::<Outcome<_>>()?;
         Ok(ports.iter().map(|p| p.addr.to_string()).collect())
     }
@@ -511,7 +511,7 @@ impl Dev {
                 std::thread::sleep(step);
                 waited += step;
                 if mount::mounted_at(&dir)?.is_none() {
-                    // The file system was not mounted when the daemon ended, or has been unmounted since.
+                    // The file system was not mounted when the daemon stopped, or has been unmounted since.
                     match self.mount(*node) {
                         Err(e) if mount::mounted_at(&dir)?.is_none() => return Err(e),
                         Ok(()) | Err(_) => {}

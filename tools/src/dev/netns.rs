@@ -51,7 +51,7 @@ impl Network {
         Path::new("/run/netns").join(self.switch()).exists()
     }
 
-    /// Makes every part that does not exist yet.
+    /// Creates every part that does not exist yet.
     ///
     /// # Errors
     /// If `ip` is missing or fails.
@@ -112,10 +112,10 @@ impl Network {
     }
 }
 
-/// Checks that namespaces can be made.
+/// Checks that this process can create namespaces.
 ///
 /// # Errors
-/// If they cannot.
+/// If it cannot.
 pub fn check_possible() -> Outcome<()> {
     if !nix::unistd::geteuid().is_root() {
         return Err(Failure::new("--netns needs root; try with sudo, or without --netns"));
@@ -152,7 +152,7 @@ mod tests {
 
     /// Needs root and `ip`; without them there is nothing to test.
     #[test]
-    fn cables_can_be_cut_and_nothing_stays() {
+    fn network_cuts_links_and_cleans_up() {
         if check_possible().is_err() {
             return;
         }

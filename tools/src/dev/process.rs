@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// A process, identified for certain.
+/// A process, identified by its PID and start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Process {
-    /// Its number.
+    /// The process ID, which the kernel may reuse.
     pub pid: i32,
     /// When it started, in clock ticks since boot.
     pub started: u64,
@@ -32,7 +32,7 @@ fn parse(stat: &str) -> Option<(char, u64)> {
     let fields: Vec<&str> = rest.split_whitespace().collect();
     let state = fields.first()?.chars().next()?;
     let threads: u32 = fields.get(17)?.parse().ok()?;
-    // This is the state of the first thread. While other threads are still ending, the process keeps its files and its locks on
+    // This is the state of the first thread. While other threads are still exiting, the process keeps its files and its locks on
     // them.
     let state = if state == 'Z' && threads > 1 { 'R' } else { state };
     Some((state, fields.get(19)?.parse().ok()?))
@@ -54,7 +54,7 @@ impl Process {
         Some(Process { pid: pid.parse().ok()?, started: started.parse().ok()? })
     }
 
-    /// The first process named by one of the files that is alive.
+    /// The first live process that one of the files names.
     #[must_use]
     pub fn named_by(files: &[PathBuf]) -> Option<Process> {
         files.iter().filter_map(|file| Process::read(file)).find(|process| process.alive())
@@ -95,7 +95,7 @@ impl Process {
         }
     }
 
-    /// Waits until the process has ended. Returns false if that takes too long.
+    /// Waits until the process has exited. Returns false if that takes too long.
     #[must_use]
     pub fn wait_gone(self, limit: Duration) -> bool {
         let mut waited = Duration::ZERO;
@@ -111,7 +111,7 @@ impl Process {
     }
 }
 
-/// The files for a daemon's process number. The daemon uses the second one if the state directory has no room.
+/// A daemon's PID files. The daemon uses the second one if the state directory is full.
 #[must_use]
 pub fn pid_files(settings: &Settings) -> [PathBuf; 2] {
     [settings.state_dir.join("pulsard.pid"), settings.control.with_extension("pid")]
@@ -130,10 +130,10 @@ pub fn daemon_of(settings: &Settings) -> Option<Process> {
 }
 
 /// How long a daemon may take until it answers. Replaying the logs of hard disks can take minutes. A daemon that cannot start
-/// ends by itself.
+/// exits by itself.
 const START_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// The pause between two requests to a daemon that is starting.
+/// How often the command polls a starting daemon.
 const STEP: Duration = Duration::from_millis(30);
 
 /// The result of starting a daemon.
@@ -143,7 +143,7 @@ enum Start {
     Late,
 }
 
-/// Waits until a daemon answers, has ended, or has used up its time.
+/// Waits until a daemon answers, exits or times out.
 fn follow_start(client: &Client, mut ended: impl FnMut() -> bool) -> Start {
     let mut waited = Duration::ZERO;
     while waited < START_TIME_MAX {
@@ -161,7 +161,7 @@ fn follow_start(client: &Client, mut ended: impl FnMut() -> bool) -> Start {
     Start::Late
 }
 
-/// Whether a daemon runs. Waits if one is starting or ending.
+/// Whether a daemon is running. Waits if one is starting or stopping.
 ///
 /// # Errors
 /// If it runs and does not answer.
@@ -190,7 +190,7 @@ pub fn runs(settings: &Settings) -> Outcome<bool> {
 /// Starts a daemon detached from the terminal, and waits until it answers. No daemon may be running (see [`runs`]).
 ///
 /// # Errors
-/// If the daemon ends, or does not answer in time. The error contains the end of its log.
+/// If the daemon exits, or does not answer in time. The error contains the end of its log.
 pub fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> Outcome<()> {
     let settings = Settings::load(config)?;
     // The path must be absolute, because the daemon starts in the root directory.
@@ -238,10 +238,10 @@ pub fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> Outcome<
     }
 }
 
-/// Ends a daemon cleanly, or kills it if that takes too long. Returns false if none ran.
+/// Stops a daemon cleanly, or kills it after a timeout. Returns false if none was running.
 ///
 /// # Errors
-/// If it cannot be ended at all.
+/// If the daemon cannot be killed.
 pub fn stop_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
     let Some(process) = daemon_of(settings) else { return Ok(false) };
     process.signal(Signal::SIGTERM)?;

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The most issues that are printed one by one.
+/// The maximum number of issues that the report lists.
 const LINES_MAX: usize = 200;
 
 /// Paths of damaged files, as far as they are known.

@@ -1,8 +1,8 @@
 //! Reads the disks of a stopped or lost cluster, without its daemons. Each disk carries the configuration (see
-//! [`hint`]). If there are several copies of a block, the newest one counts, as it will when the cluster
+//! [`hint`]). If there are several copies of a block, the newest one wins, as it will when the cluster
 //! starts again.
 //!
-//! This module only reads. It has the disks as a source of blocks; `check` and `salvage` use it.
+//! This module only reads. It exposes the disks as a source of blocks; `check` and `salvage` use it.
 
 pub mod check;
 pub mod salvage;
@@ -109,7 +109,7 @@ impl Disks {
         members.iter().any(|m| m.state == MemberState::InSync && self.readers.contains_key(&m.disk))
     }
 
-    /// The nodes whose disks are missing for a current copy of everything.
+    /// The nodes whose disks would complete a current copy of every mirror.
     fn missing(&self, info: &FsInfo) -> BTreeSet<String> {
         let lost = info.mirrors.iter().filter(|m| !self.has_current(**m));
         let members = lost.filter_map(|m| self.config.mirrors.get(m)).flat_map(|m| &m.members);
@@ -124,7 +124,7 @@ impl Source {
     }
 }
 
-/// Refuses a block that is free, or belongs to another object than the pointer to it says.
+/// Rejects a block that is free, or whose owner does not match the pointer.
 fn owned(owner: u64, block: BlockNo, tag: &Tag, data: Bytes) -> Result<Bytes, DiskError> {
     match tag.kind {
         Kind::Super => Ok(data),

@@ -1,10 +1,10 @@
 //! `pulsar salvage`: copies the files out of the disks of a stopped or lost cluster. It needs no daemon, no keys and no majority,
 //! and it continues past damage.
 //!
-//! First it copies what can be reached from the root. Then it looks for inodes that no directory leads to any more, because
-//! a directory is damaged. These still know their directories, and mostly their names.
+//! First it copies everything reachable from the root. Then it looks for inodes that a damaged directory has made unreachable.
+//! These inodes still record their parent directories, and usually their names.
 //!
-//! Invariant: it writes only below a directory that it has made, and never to the disks.
+//! Invariant: it writes only below a directory that it has created, and never to the disks.
 
 use super::{Disks, Source, failed, open, run};
 use crate::daemon::losses::show_path;
@@ -32,7 +32,7 @@ use std::sync::Arc;
 /// What to salvage.
 #[derive(Clone, Debug)]
 pub struct What {
-    /// The disks.
+    /// The devices or files to read.
     pub disks: Vec<PathBuf>,
     /// The directory for the copies. Each file system gets a directory in it.
     pub to: PathBuf,
@@ -40,7 +40,7 @@ pub struct What {
     pub fs: Option<String>,
 }
 
-/// Called with the number of blocks done, and of all blocks.
+/// A progress callback. Receives the completed and the total number of blocks.
 pub type Tell = dyn Fn(u64, u64) + Send + Sync;
 
 /// Bytes that are copied at a time.
@@ -138,12 +138,12 @@ struct Salvage<'a> {
     is_root: bool,
     /// Where each directory was copied to.
     places: BTreeMap<Ino, PathBuf>,
-    /// The copied directories, whose owners and times are set in the end.
+    /// The copied directories, whose owners and times are set last.
     directories: Vec<(PathBuf, Option<Attributes>)>,
     /// The first copy of each file with several names.
     linked: BTreeMap<Ino, PathBuf>,
     copied: BTreeSet<Ino>,
-    /// Directories of which not all names could be read.
+    /// Directories with unreadable entries.
     damaged: BTreeSet<Ino>,
     lost: Option<PathBuf>,
     files: u64,
@@ -154,7 +154,7 @@ struct Salvage<'a> {
     tell: &'a Tell,
 }
 
-/// Whether an error of the target ends the work. All others concern one file only.
+/// Whether an error on the target is fatal. All other errors affect only one file.
 fn is_fatal(error: &io::Error) -> bool {
     use nix::libc::{EDQUOT, EIO, ENOSPC, EROFS};
     matches!(error.raw_os_error(), Some(EDQUOT | EIO | ENOSPC | EROFS))
@@ -254,7 +254,7 @@ impl Salvage<'_> {
         Ok(())
     }
 
-    /// Copies inodes that no directory leads to, into the directories that they remember.
+    /// Copies unreachable inodes into their recorded parent directories.
     async fn copy_unreached(&mut self, inodes: BTreeSet<Ino>) -> Outcome<()> {
         let mut waiting = Vec::new();
         for ino in inodes {
@@ -269,7 +269,7 @@ impl Salvage<'_> {
                 None => waiting.push((ino, names)),
             }
         }
-        // A directory that is found brings back those in it.
+        // Recovering a directory also recovers the directories inside it.
         let mut last_round = false;
         while !waiting.is_empty() {
             let before = waiting.len();
@@ -297,7 +297,7 @@ impl Salvage<'_> {
         Ok(())
     }
 
-    /// Gives a copied file the further names that damaged directories have lost.
+    /// Restores the hard links of a copied file that damaged directories have lost.
     fn link_again(&mut self, first: &Path, names: &[(Ino, Option<Bytes>)]) -> Outcome<()> {
         for (dir, name) in names {
             let (Some(place), Some(name)) = (self.places.get(dir).filter(|_| self.damaged.contains(dir)), name) else { continue };
@@ -419,7 +419,7 @@ impl Salvage<'_> {
         let (mut lost, mut unknown) = (0, 0);
         let mut offset = 0;
         while offset < attributes.size && unknown < UNKNOWN_MAX {
-            // If it is unknown where the data is, single blocks cannot be read either.
+            // Without the location of the data, reading single blocks would fail as well.
             let is_known = match self.fs.seek(attributes.ino, offset, Seek::Data).await {
                 Ok(data) => {
                     offset = data;
@@ -477,7 +477,7 @@ impl Salvage<'_> {
             }
             Err(error) => self.problem(to, &format!("its extended attributes are lost: {error}")),
         }
-        // Without root's rights, all copies belong to the caller. The rights that others had to them must not become the caller's.
+        // Without root, all copies belong to the caller. The rights that others had to them must not become the caller's.
         let mask = if self.is_root { 0o7777 } else { 0o700 };
         if attributes.kind != FileKind::Symlink
             && let Err(e) = std::fs::set_permissions(to, Permissions::from_mode(attributes.mode & mask))
