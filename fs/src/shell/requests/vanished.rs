@@ -96,7 +96,11 @@ impl<D: Disk> Context<D> {
     /// Looks up a name. In a restarted call, the inode that is found exists until the call has used it.
     pub(crate) async fn find(&self, thread: u32, dir: Ino, name: &[u8]) -> Result<Attributes, FsError> {
         loop {
-            let found = self.fs.lookup(dir, name).await.map_err(|error| self.vanished.error(thread, error))?;
+            let found = match self.fs.lookup(dir, name).await {
+                // A removed directory is empty. The kernel would not restart `mkdir` or `link` after `ESTALE` for the new name.
+                Err(FsError::Stale) if !Thread(thread).is_kernel() => return Err(FsError::NotFound),
+                found => found?,
+            };
             if !self.vanished.is_restarted(thread) {
                 return Ok(found);
             }
