@@ -6,12 +6,13 @@
 //! - An area is reported as cleared only after that is durable.
 //! - The work can be interrupted at any time: blocks that are already cleared have no tag, and are skipped.
 
-use crate::api::{Version, WriteGroup};
+use crate::api::{REGION_BLOCKS, Version, WriteGroup};
+use crate::bitmap::Bitmap;
 use crate::message::TAGS_MAX;
 use crate::shell::client::Client;
 use crate::shell::disk::{Disk, Outcome};
-use cluster::config::Waste;
-use cluster::{Command, DiskId, View};
+use cluster::config::{Config, Waste};
+use cluster::{Command, DiskId, ProposeError, View};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -71,4 +72,28 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
     }
     // Once the cluster records the area as clear, a damaged record in the log must not bring back the old contents.
     disk.checkpoint_once().await.ok()
+}
+
+/// Has the free space of a newly opened disk cleared, if a restored image has brought former copies back there.
+pub(crate) async fn check_free_space(client: Arc<Client>, id: DiskId, disk: Arc<Disk>) {
+    let Ok(view) = client.ready().await else { return };
+    if disk.with(|core| has_stray_blocks(&view.config, id, &core.bitmap)) {
+        distrust_free_space(&client, id).await;
+    }
+}
+
+/// Whether a disk has blocks in regions that the configuration considers clear.
+fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
+    let Some(info) = config.disks.get(&disk) else { return false };
+    let copies = config.mirrors.values().flat_map(|m| m.members.iter().filter(|c| c.disk == disk).map(|c| (c.base, m.blocks)));
+    let known = copies.chain(info.waste.iter().map(|area| (area.base, area.blocks)));
+    let used = |(base, blocks): (u32, u32)| bitmap.count(base / REGION_BLOCKS..(base + blocks) / REGION_BLOCKS);
+    used((0, info.blocks)) > known.map(used).sum()
+}
+
+/// Asks the cluster to list all free space of a disk for clearing.
+pub(crate) async fn distrust_free_space(client: &Client, disk: DiskId) {
+    while client.cluster.propose(Command::ClearFreeSpace { disk }).await == Err(ProposeError::Unavailable) {
+        tokio::time::sleep(RETRY).await;
+    }
 }

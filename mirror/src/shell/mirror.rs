@@ -277,6 +277,7 @@ impl Mirror {
                         disk.note_epoch(view.epoch(), copies).await;
                     });
                 }
+                tasks.spawn(clear::check_free_space(Arc::clone(&self.client), id, Arc::clone(&disk)));
                 let server = Arc::clone(&self.server);
                 tasks.spawn(async move { server.follow_condition(id, disk).await });
                 self.disk_tasks.lock().insert(id, tasks);

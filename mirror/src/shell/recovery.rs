@@ -21,13 +21,13 @@
 //!
 //! Excludes: replies to the writer. A live writer sends its groups again, and finds them there.
 
-use crate::api::{REGION_BLOCKS, Version};
-use crate::bitmap::Bitmap;
+use crate::api::Version;
 use crate::events::MirrorEvent;
 use crate::format::{block_checksum, digest, seal};
 use crate::log::RecordKind;
 use crate::message::{Reply, Request, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
 use crate::replica::{DiskCore, Incoming, counter};
+use crate::shell::clear::distrust_free_space;
 use crate::shell::client::{Client, sources};
 use crate::shell::disk::Outcome;
 use crate::shell::server::Copy;
@@ -47,16 +47,10 @@ type Groups = BTreeMap<(Writer, u64), Vec<(WriteHead, Vec<Option<Bytes>>)>>;
 /// Recovers this node's disks for an epoch. The caller drops this future when a newer epoch begins.
 pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
     client.server.all_open().await;
-    let behind = behind(client, view);
-    for (id, disk) in client.server.disks() {
-        let is_behind = behind.iter().any(|(other, ..)| *other == id);
-        if view.config.serves(id) && (is_behind || disk.with(|core| has_stray_blocks(&view.config, id, &core.bitmap))) {
-            while client.cluster.propose(Command::ClearFreeSpace { disk: id }).await == Err(ProposeError::Unavailable) {
-                tokio::time::sleep(RETRY).await;
-            }
+    for (disk, epoch, since) in behind(client, view) {
+        if view.config.serves(disk) {
+            distrust_free_space(client, disk).await;
         }
-    }
-    for (disk, epoch, since) in behind {
         report_behind(client, disk, epoch, since).await;
     }
     exchange_clocks(client, view).await;
@@ -103,15 +97,6 @@ pub(crate) fn places(config: &Config, disk: DiskId, count: impl Fn(&MemberState)
     }
     let [a, b, c, d, e, f, g, h, ..] = *hash.finalize().as_bytes();
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
-}
-
-/// Whether a disk has blocks in regions that the configuration considers clear.
-fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
-    let Some(info) = config.disks.get(&disk) else { return false };
-    let copies = config.mirrors.values().flat_map(|m| m.members.iter().filter(|c| c.disk == disk).map(|c| (c.base, m.blocks)));
-    let known = copies.chain(info.waste.iter().map(|area| (area.base, area.blocks)));
-    let used = |(base, blocks): (u32, u32)| bitmap.count(base / REGION_BLOCKS..(base + blocks) / REGION_BLOCKS);
-    used((0, info.blocks)) > known.map(used).sum()
 }
 
 /// Finds disks here that lack something that the configuration expects of them. Returns for each disk the last epoch in
