@@ -519,7 +519,10 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
 /// If no node is cut off, waits until the running nodes are members again, starts their programs, and trusts them.
 async fn settle(world: &mut World, programs: &mut Programs, cut: &[usize]) -> Result<(), String> {
     if cut.is_empty() {
+        let ids: Vec<_> = (0..world.len()).map(|node| world.id(node)).collect();
         world.settled().await?;
+        // A node that was removed meanwhile has joined as a new machine.
+        (0..world.len()).filter(|node| world.id(*node) != ids[*node]).for_each(|node| programs.stop(node));
         // By then, operations that began earlier have ended.
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
