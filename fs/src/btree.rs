@@ -25,7 +25,7 @@ use crate::inode::{Body, Inode};
 use crate::transaction::{Source, Transaction};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{After, Disk, Kind, Tag, WriteId};
+use sld::{After, Disk, Kind, WriteId};
 
 /// Maximum number of levels to follow. More levels mean a cycle of damaged pointers: 4 already hold 10⁸ extents.
 const LEVELS_MAX: usize = 12;
@@ -341,7 +341,7 @@ fn write_node<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, step: &St
             inode.write(tx, after)
         }
         Some(block) => {
-            let tag = Tag { kind: kind_of(inode), owner: inode.ino.0, offset: step.low, birth: tx.disk().cycle() };
+            let tag = inode.tag(kind_of(inode), step.low);
             tx.write(inode.object(), block, encode_block(&step.node, block, inode, step.low), tag, after)
         }
     }
@@ -554,7 +554,7 @@ async fn rewrite_edge<D: Disk>(
     loop {
         let bytes = tx.source().read(inode.object(), block).await?;
         let node = decode_block(&bytes, block, inode)?;
-        let tag = Tag { kind: kind_of(inode), owner: inode.ino.0, offset: get_u64(&bytes, 32), birth: tx.disk().cycle() };
+        let tag = inode.tag(kind_of(inode), get_u64(&bytes, 32));
         tx.write(inode.object(), block, bytes, tag, &[After::Write(after)]);
         if node.level() == 0 || node.is_empty() {
             return Ok(());

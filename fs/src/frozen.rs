@@ -142,9 +142,5 @@ impl<S: BlockSource + 'static> Disk for Frozen<S> {
         self.source().mirrors()
     }
 
-    fn cycle(&self) -> u32 {
-        0
-    }
-
     fn set_upcalls(&self, _upcalls: Arc<dyn Upcalls>) {}
 }

@@ -520,10 +520,10 @@ impl Inode {
         Bytes::from(bytes)
     }
 
-    /// The tag of an inode's block.
+    /// The tag of a block that this inode owns.
     #[must_use]
-    pub fn tag(&self, cycle: u32) -> Tag {
-        Tag { kind: Kind::Inode, owner: self.ino.0, offset: 0, birth: cycle }
+    pub fn tag(&self, kind: Kind, offset: u64) -> Tag {
+        Tag { kind, owner: self.ino.0, offset, birth: self.generation as u32 }
     }
 
     /// Writes the inode in its current state. The write comes after `after`.
@@ -537,7 +537,7 @@ impl Inode {
 
     /// Like `write`, but the inode comes after a file's data only if `after` says so.
     pub(crate) fn write_only_after<D: Disk>(&self, tx: &mut Transaction<'_, D>, after: &[After]) -> WriteId {
-        let tag = self.tag(tx.disk().cycle());
+        let tag = self.tag(Kind::Inode, 0);
         tx.write(self.object(), self.ino.block(), self.encode(), tag, after)
     }
 

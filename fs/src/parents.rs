@@ -14,7 +14,7 @@ use crate::inode::{Inode, Parent};
 use crate::transaction::{Source, Transaction};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{After, Disk, Kind, Tag};
+use sld::{After, Disk, Kind};
 
 /// Work that the caller must do after a change of the records, besides writing the inode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,7 +77,7 @@ async fn write_overflow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, rec
     for (index, record) in records.iter().enumerate() {
         record.put(&mut bytes, OVERFLOW_AT + index * PARENT_LEN);
     }
-    let tag = Tag { kind: Kind::Attribute, owner: inode.ino.0, offset: 0, birth: tx.disk().cycle() };
+    let tag = inode.tag(Kind::Attribute, 0);
     let write = tx.write(inode.object(), block, Bytes::from(bytes), tag, &[]);
     Ok((block.pack(), After::Write(write)))
 }

@@ -62,7 +62,7 @@ pub struct Tag {
     pub owner: u64,
     /// The block's position in its owner: a file's block index, or a tree node's key.
     pub offset: u64,
-    /// The collector's cycle in which the block was allocated.
+    /// The low 32 bits of the owner's generation. Older programs write 1.
     pub birth: u32,
 }
 

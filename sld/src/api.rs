@@ -305,9 +305,6 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// The file system's mirrors, with their sizes in blocks. Block 0 of the first one is the superblock.
     fn mirrors(&self) -> Vec<(cluster::MirrorId, u32)>;
 
-    /// The collector's cycle. Blocks that are allocated from now on belong to it.
-    fn cycle(&self) -> u32;
-
     /// Sets the receiver of the upcalls. Call this once per disk.
     fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>);
 }

@@ -55,7 +55,6 @@ struct State {
     lost: Vec<FlushTarget>,
     refused: u32,
     damaged: BTreeSet<BlockNo>,
-    cycle: u32,
     recorded: Option<Vec<Operation>>,
     upcalls: Option<Arc<dyn Upcalls>>,
 }
@@ -160,7 +159,7 @@ impl MemoryDisk {
     /// Creates a disk with the given contents. Blocks outside the mirrors are dropped.
     #[must_use]
     pub fn from_image(mirrors: &[u32], image: Image) -> Self {
-        let mut state = State { cycle: 1, ..State::default() };
+        let mut state = State::default();
         for (number, blocks) in (1..).zip(mirrors) {
             state.mirrors.insert(MirrorId(number), Space::new(*blocks));
         }
@@ -218,11 +217,6 @@ impl MemoryDisk {
     /// Makes the next `count` commits fail, as if the node had been cut off after their operations began.
     pub fn refuse_commits(&self, count: u32) {
         self.shared.state.lock().refused = count;
-    }
-
-    /// Begins a new cycle of the collector.
-    pub fn set_cycle(&self, cycle: u32) {
-        self.shared.state.lock().cycle = cycle;
     }
 
     /// Damages a block on all copies, until it is written again.
@@ -462,10 +456,6 @@ impl Disk for MemoryDisk {
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
         self.shared.state.lock().mirrors.iter().map(|(id, space)| (*id, space.blocks)).collect()
-    }
-
-    fn cycle(&self) -> u32 {
-        self.shared.state.lock().cycle
     }
 
     fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {

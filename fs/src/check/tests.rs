@@ -153,7 +153,7 @@ async fn leftovers_are_found_and_collected() {
     if let Body::Tree(root) = &mut inode.body {
         root.insert(0, &ExtentRecord { start: block(2004), len: 1, flags: 0 }.encode());
     }
-    p.fs.disk().overwrite(block(2003), inode.tag(1), inode.encode());
+    p.fs.disk().overwrite(block(2003), inode.tag(Kind::Inode, 0), inode.encode());
     p.fs.disk().overwrite(block(2004), Tag { offset: 0, ..tag(Kind::Data, orphan.0) }, zeros);
     p.rewrite(p.file, |inode| {
         inode.parents.push(Parent { dir: p.dir.0, hash: 64, seq: 10 });
@@ -293,7 +293,7 @@ async fn collector_adds_missing_names_to_inodes() {
         // Earlier versions of Pulsar wrote inodes without names.
         let mut inode = fs.inode(ino).await.unwrap();
         inode.names.clear();
-        fs.disk().overwrite(ino.block(), inode.tag(1), inode.encode());
+        fs.disk().overwrite(ino.block(), inode.tag(Kind::Inode, 0), inode.encode());
     }
     fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
     fs.disk().damage(dir.block());

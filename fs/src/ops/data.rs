@@ -29,7 +29,7 @@ use crate::{Attributes, FileSystem, FsError, Ino, Result};
 use beyond::{in_the_way_of_write, is_in_the_way};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{After, Content, Disk, Kind, Mode, Tag, Write, WriteClass, ZEROS};
+use sld::{After, Content, Disk, Kind, Mode, Write, WriteClass, ZEROS};
 
 /// Size of a block, as a file offset.
 const BS: u64 = BLOCK_SIZE as u64;
@@ -656,12 +656,8 @@ impl<D: Disk> FileSystem<D> {
     }
 }
 
-fn data_tag<D: Disk>(tx: &Transaction<'_, D>, inode: &Inode, at: u64) -> Tag {
-    Tag { kind: Kind::Data, owner: inode.ino.0, offset: at, birth: tx.disk().cycle() }
-}
-
 fn write_data<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, at: u64, block: BlockNo, content: Content, class: WriteClass) {
-    let tag = data_tag(tx, inode, at);
+    let tag = inode.tag(Kind::Data, at);
     tx.push(Write { block, object: inode.object(), content, tag, class, after: Vec::new() });
 }
 

@@ -168,7 +168,7 @@ impl<D: Disk> FileSystem<D> {
         inode.links = 1;
         let mut tx = Transaction::new(disk);
         let write = inode.write(&mut tx, &[]);
-        let tag = Tag { kind: Kind::Super, owner: 0, offset: 0, birth: disk.cycle() };
+        let tag = Tag { kind: Kind::Super, owner: 0, offset: 0, birth: 0 };
         tx.write(object, block, Bytes::from(superblock.encode(block)), tag, &[sld::After::Write(write)]);
         tx.commit()?;
         disk.flush(&[FlushTarget::All]).await?;

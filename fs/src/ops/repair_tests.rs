@@ -102,7 +102,7 @@ async fn repair_restores_names_from_unreachable_leaves() {
     for ino in d.names.values() {
         let mut inode = d.fs.inode(*ino).await.unwrap();
         inode.names.clear();
-        d.fs.disk().overwrite(ino.block(), inode.tag(1), inode.encode());
+        d.fs.disk().overwrite(ino.block(), inode.tag(sld::Kind::Inode, 0), inode.encode());
     }
     let inner = d.blocks.last().unwrap();
     d.fs.disk().damage(*inner);

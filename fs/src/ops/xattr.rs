@@ -21,7 +21,7 @@ use crate::{FileSystem, FsError, Ino, Result};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
 use nix::libc;
-use sld::{After, Disk, Kind, Mode, Tag};
+use sld::{After, Disk, Kind, Mode};
 use std::collections::BTreeMap;
 
 /// Maximum length of a value.
@@ -156,7 +156,7 @@ async fn write_chain<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, st
         put_u64(&mut bytes, ATTRIBUTES_NEXT_AT, next);
         put_u32(&mut bytes, ATTRIBUTES_AT, part.len() as u32);
         bytes[STREAM_AT..STREAM_AT + part.len()].copy_from_slice(part);
-        let tag = Tag { kind: Kind::Attribute, owner: inode.ino.0, offset: 0, birth: tx.disk().cycle() };
+        let tag = inode.tag(Kind::Attribute, 0);
         after.push(After::Write(tx.write(inode.object(), block, Bytes::from(bytes), tag, &[])));
         next = block.pack();
     }

@@ -200,10 +200,6 @@ impl Disk for CutOff {
         self.disk.mirrors()
     }
 
-    fn cycle(&self) -> u32 {
-        self.disk.cycle()
-    }
-
     fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
         self.disk.set_upcalls(upcalls);
     }

@@ -18,7 +18,6 @@ use mirror::{MirrorError, Tag, Version};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -71,7 +70,6 @@ pub(super) struct DiskShared {
     room: Notify,
     /// Held by the caller that asks for regions, so that only one does so at a time.
     pub(super) leasing: tokio::sync::Mutex<()>,
-    cycle: AtomicU32,
 }
 
 impl DiskShared {
@@ -100,7 +98,6 @@ impl DiskShared {
             kick: Notify::new(),
             room: Notify::new(),
             leasing: tokio::sync::Mutex::new(()),
-            cycle: AtomicU32::new(1),
         });
         disk.look_around(&node.cluster.view().borrow().config);
         node.spawn(disk.clone().drive());
@@ -545,11 +542,6 @@ impl PulsarDisk {
         self.shared.state.lock().wb.dirty_objects()
     }
 
-    /// Sets the collector's cycle. Blocks that are allocated from now on belong to it.
-    pub fn set_cycle(&self, cycle: u32) {
-        self.shared.cycle.store(cycle, Ordering::Relaxed);
-    }
-
     /// Panics if an invariant of the disk's cores is broken.
     pub fn check_invariants(&self) {
         let state = self.shared.state.lock();
@@ -775,10 +767,6 @@ impl Disk for PulsarDisk {
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
         self.shared.mirrors()
-    }
-
-    fn cycle(&self) -> u32 {
-        self.shared.cycle.load(Ordering::Relaxed)
     }
 
     fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
