@@ -49,6 +49,7 @@
 //! 128  u16  body_len       bytes used, for inline bytes
 //! 132  u32  links          all parent records, inline and overflow
 //! 136  u64  attributes     first block of further extended attributes, or 0
+//! 168  [24] spare          in the root: the superblock's hash_key and features. Otherwise, and from older programs, zeros
 //! 192  [2048] body
 //! 2240 [1856] tail: parents × (u64 dir, u64 hash, u64 seq), overflow × u64 block, attribute_len bytes,
 //!             parents × (u8 len, name), as far as they fit
@@ -259,6 +260,11 @@ impl Time {
     }
 }
 
+/// Offset of the superblock's spare in the root inode.
+pub const SPARE_AT: usize = 168;
+/// Length of the superblock's spare.
+pub const SPARE_LEN: usize = 24;
+
 /// The first block of a file system, with its identity, root and features.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Superblock {
@@ -277,6 +283,23 @@ pub struct Superblock {
 }
 
 impl Superblock {
+    /// The fields that a mount needs. The root inode keeps them as well.
+    #[must_use]
+    pub fn spare(&self) -> [u8; SPARE_LEN] {
+        let mut spare = [0; SPARE_LEN];
+        spare[..16].copy_from_slice(&self.hash_key);
+        put_u64(&mut spare, 16, self.features);
+        spare
+    }
+
+    /// Builds a stand-in from the root inode's spare. Returns `None` if the spare is empty, or has unknown features.
+    #[must_use]
+    pub fn from_spare(root: u64, spare: &[u8; SPARE_LEN]) -> Option<Superblock> {
+        let (hash_key, features) = (*spare.first_chunk()?, get_u64(spare, 16));
+        let is_usable = *spare != [0; SPARE_LEN] && features & !FEATURES_KNOWN == 0;
+        is_usable.then(|| Superblock { hash_key, root, features, ..Superblock::default() })
+    }
+
     /// Encodes the superblock as the contents of `block`.
     #[must_use]
     pub fn encode(&self, block: BlockNo) -> Vec<u8> {

@@ -13,8 +13,8 @@ use crate::btree::Node;
 use crate::directory::check_name;
 use crate::error::{FsError, Result};
 use crate::format::{
-    ATTRIBUTES_ALWAYS, BODY_AT, BODY_LEN, FEATURE_LONG_ATTRIBUTES, HEADER_LEN, NAME_MAX, OVERFLOW_MAX, PARENT_LEN, TAIL_AT,
-    TAIL_LEN, Time, check_header, get_u16, get_u32, get_u64, magic, put_header, put_u16, put_u32, put_u64,
+    ATTRIBUTES_ALWAYS, BODY_AT, BODY_LEN, FEATURE_LONG_ATTRIBUTES, HEADER_LEN, NAME_MAX, OVERFLOW_MAX, PARENT_LEN, SPARE_AT,
+    SPARE_LEN, TAIL_AT, TAIL_LEN, Time, check_header, get_u16, get_u32, get_u64, magic, put_header, put_u16, put_u32, put_u64,
 };
 use crate::transaction::Transaction;
 use bytes::Bytes;
@@ -187,6 +187,8 @@ pub struct Inode {
     pub overflow: Vec<u64>,
     /// First block of further extended attributes, or 0.
     pub attribute_block: u64,
+    /// In the root: [`crate::format::Superblock::spare`].
+    pub spare: [u8; SPARE_LEN],
     /// Inline extended attributes, at most `attributes_room` bytes when they were set.
     pub attributes_inline: Bytes,
     /// Contents of the body.
@@ -263,6 +265,7 @@ impl Inode {
             names: Vec::new(),
             overflow: Vec::new(),
             attribute_block: 0,
+            spare: [0; SPARE_LEN],
             attributes_inline: Bytes::new(),
             body,
         }
@@ -454,6 +457,7 @@ impl Inode {
             parents,
             overflow: (0..overflow).map(|i| get_u64(bytes, overflow_at + i * 8)).collect(),
             attribute_block: get_u64(bytes, 136),
+            spare: bytes[SPARE_AT..].first_chunk().copied().unwrap_or_default(),
             attributes_inline: bytes.slice(attributes_at..attributes_at + attributes),
             body,
         })
@@ -483,6 +487,7 @@ impl Inode {
         put_u32(&mut bytes, 116, self.subdirs);
         put_u32(&mut bytes, 132, self.links);
         put_u64(&mut bytes, 136, self.attribute_block);
+        bytes[SPARE_AT..][..SPARE_LEN].copy_from_slice(&self.spare);
         match &self.body {
             Body::None => {}
             Body::Inline(data) => {

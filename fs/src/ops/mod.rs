@@ -142,6 +142,15 @@ fn first_block(disk: &impl Disk) -> Result<BlockNo> {
     Ok(BlockNo::new(first, 0))
 }
 
+fn root_after(superblock: BlockNo) -> Ino {
+    Ino(BlockNo::new(superblock.mirror, superblock.index + 1).pack())
+}
+
+async fn spare_superblock(disk: &impl Disk, root: Ino) -> Option<Superblock> {
+    let _tokens = disk.acquire(&[(root.object(), Mode::Shared)]).await.ok()?;
+    Superblock::from_spare(root.0, &load(Source::disk(disk), root).await.ok()?.spare)
+}
+
 impl<D: Disk> FileSystem<D> {
     /// Creates an empty file system: the superblock and the root directory. Both are durable on return.
     ///
@@ -149,7 +158,7 @@ impl<D: Disk> FileSystem<D> {
     /// Those of the disk.
     pub async fn format(disk: &D, params: &FormatParams) -> Result<()> {
         let block = first_block(disk)?;
-        let root = Ino(BlockNo::new(block.mirror, block.index + 1).pack());
+        let root = root_after(block);
         let object = ObjectId::Inode(block.pack());
         disk.admit().await?;
         let _tokens = disk.acquire(&[(object, Mode::Exclusive), (root.object(), Mode::Exclusive)]).await?;
@@ -166,6 +175,7 @@ impl<D: Disk> FileSystem<D> {
         // The root's only parent record names the root itself. No entry leads to it.
         inode.parents.push(Parent { dir: root.0, hash: 0, seq: 0 });
         inode.links = 1;
+        inode.spare = superblock.spare();
         let mut tx = Transaction::new(disk);
         let write = inode.write(&mut tx, &[]);
         let tag = Tag { kind: Kind::Super, owner: 0, offset: 0, birth: 0 };
@@ -183,8 +193,15 @@ impl<D: Disk> FileSystem<D> {
         let block = first_block(&disk)?;
         let object = ObjectId::Inode(block.pack());
         let tokens = disk.acquire(&[(object, Mode::Shared)]).await?;
-        let superblock = Superblock::decode(&disk.read(object, block).await?, block)?;
+        let read = async { Superblock::decode(&disk.read(object, block).await?, block) }.await;
         drop(tokens);
+        let superblock = match read {
+            Err(error) if error.is_damage() => {
+                tracing::error!(%error, "the superblock is damaged; trying its spare in the root directory");
+                spare_superblock(&disk, root_after(block)).await.ok_or(error)?
+            }
+            read => read?,
+        };
         let fs = FileSystem::new(disk, object, superblock, clock);
         if !fs.inode(fs.root()).await?.is_directory() {
             return Err(FsError::corrupt(fs.root().block(), "the root is not a directory"));
@@ -201,7 +218,7 @@ impl<D: Disk> FileSystem<D> {
             Ok(bytes) => Superblock::decode(&bytes, block).ok(),
             Err(_) => None,
         };
-        let root = BlockNo::new(block.mirror, block.index + 1).pack();
+        let root = root_after(block).0;
         let superblock = superblock.unwrap_or_else(|| Superblock { root, ..Superblock::default() });
         FileSystem::new(disk, object, superblock, clock)
     }

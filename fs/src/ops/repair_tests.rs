@@ -129,3 +129,12 @@ async fn repair_preserves_newly_created_names() {
     let home = d.fs.lookup(d.fs.root(), crate::ops::LOST_AND_FOUND).await.unwrap().ino;
     assert_eq!(d.fs.lookup(home, &name(5)).await.unwrap().ino, d.names[&name(5)]);
 }
+
+#[tokio::test]
+async fn names_survive_a_lost_superblock() {
+    let fs = fresh(&[4096]).await;
+    let file = fs.make(&ROOT, fs.root(), b"file", NewNode::File, 0o644).await.unwrap().ino;
+    fs.disk().damage(BlockNo::new(fs.root().block().mirror, 0));
+    let again = FileSystem::mount(fs.disk().clone(), super::tests::clock()).await.unwrap();
+    assert_eq!(again.lookup(again.root(), b"file").await.unwrap().ino, file);
+}
