@@ -52,6 +52,12 @@ pub struct SpaceUse {
     pub used_bytes: u64,
 }
 
+impl SpaceUse {
+    fn is_full(&self) -> bool {
+        self.size_bytes.saturating_sub(self.used_bytes) < self.size_bytes / 100
+    }
+}
+
 /// A mount served by this daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountInfo {
@@ -681,6 +687,14 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
             format!("run 'pulsar mkfs {}' again", fs.name),
         );
     }
+    for (name, _) in facts.space.iter().filter(|(_, space)| space.is_full()) {
+        add(
+            "fs_full",
+            Level::Warning,
+            format!("file system {name} has less than 1 % of its space left"),
+            format!("remove files, or add disks ('pulsar disk add') and run 'pulsar fs grow {name}'"),
+        );
+    }
     let voters = config.nodes.values().filter(|n| n.voter).count();
     if config.nodes.len() == 2 {
         add(
@@ -766,6 +780,15 @@ pub(crate) mod tests {
         assert_eq!(s.can_lose_node.text, "yes, any one");
         assert_eq!(s.leader.as_deref(), Some("n2"));
         assert_eq!(s.raw_bytes, 3 << 32);
+    }
+
+    #[test]
+    fn status_warns_of_full_file_systems() {
+        for (used_bytes, codes) in [(990, &[][..]), (991, &["fs_full"])] {
+            let space = [("data".into(), SpaceUse { size_bytes: 1000, used_bytes })].into();
+            let s = assess(&view(three()), &Facts { space, ..facts() });
+            assert_eq!(s.problems.iter().map(|problem| &problem.code).collect::<Vec<_>>(), codes);
+        }
     }
 
     #[test]
