@@ -36,6 +36,7 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite { name: "names", run: names },
     Suite { name: "small files", run: small_files },
     Suite { name: "other node", run: other_node },
+    Suite { name: "two nodes", run: two_nodes },
 ];
 
 const BLOCK: usize = 4096;
@@ -279,4 +280,28 @@ fn list(dir: &Path) -> io::Result<u64> {
         }
     }
     Ok(count)
+}
+
+/// Works on two nodes at once. Each figure is the sum of their rates.
+fn two_nodes(work: &Work) -> io::Result<Vec<Figure>> {
+    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    let dirs = [&work.dir, other];
+    let both = |job, step: &(dyn Fn(usize, u64) -> io::Result<()> + Sync)| {
+        let rates = std::thread::scope(|scope| {
+            let threads = [0, 1].map(|node| scope.spawn(move || work.rate(u64::MAX, |i| step(node, i))));
+            threads.map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked"))))
+        });
+        rates.into_iter().sum::<io::Result<f64>>().map(|value| Figure { job, value, unit: Unit::PerSecond })
+    };
+    let mut logs = Vec::new();
+    for (node, dir) in dirs.iter().enumerate() {
+        fs::create_dir(dir.join(node.to_string()))?;
+        logs.push(File::options().create(true).append(true).open(dir.join("log"))?);
+    }
+    let create = |node: usize, name: String| File::create_new(dirs[node].join(name)).map(drop);
+    Ok(vec![
+        both("two nodes: create in a directory each", &|node, i| create(node, format!("{node}/{i}")))?,
+        both("two nodes: create in one directory", &|node, i| create(node, format!("{node}-{i}")))?,
+        both("two nodes: append to one file", &|node, _| (&logs[node]).write_all(&[b'x'; 100]))?,
+    ])
 }
