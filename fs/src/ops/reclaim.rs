@@ -137,7 +137,7 @@ impl<D: Disk> FileSystem<D> {
     /// Frees all removed files in the queue. Returns whether there were any.
     pub async fn free_removed(&self) -> bool {
         let mut any = false;
-        while self.free_next().await != Turn::Idle {
+        while self.free_next(TURN_OPERATIONS).await != Turn::Idle {
             any = true;
         }
         any
@@ -155,7 +155,7 @@ impl<D: Disk> FileSystem<D> {
     pub async fn free_gently(&self) {
         loop {
             let (began, operations) = (Instant::now(), self.removed.operations.load(Ordering::Relaxed));
-            match self.free_next().await {
+            match self.free_next(TURN_OPERATIONS).await {
                 Turn::Idle => return,
                 Turn::Finished => {}
                 Turn::Unfinished(ino) => {
@@ -170,7 +170,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Gives the first job a turn. If the job needs more, it goes to the end of the queue.
-    async fn free_next(&self) -> Turn {
+    async fn free_next(&self, operations: usize) -> Turn {
         if self.removed.jobs.lock().is_empty() {
             return Turn::Idle;
         }
@@ -178,7 +178,7 @@ impl<D: Disk> FileSystem<D> {
         let first = self.removed.jobs.lock().front().copied();
         // Another task may have finished the job meanwhile.
         let Some(job @ (Job::Inode(ino) | Job::Tail(ino))) = first else { return Turn::Finished };
-        let is_finished = self.free(job, TURN_OPERATIONS).await;
+        let is_finished = self.free(job, operations).await;
         let mut jobs = self.removed.jobs.lock();
         jobs.pop_front();
         if is_finished {
@@ -220,7 +220,7 @@ impl<D: Disk> FileSystem<D> {
         };
         self.removed.added.notify_one();
         if many {
-            while let Turn::Unfinished(_) = self.free_next().await {}
+            self.free_next(usize::MAX).await;
         }
     }
 
