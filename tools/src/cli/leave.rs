@@ -58,7 +58,7 @@ pub(super) fn disk(place: &Place, disk: u32, how: How) -> Outcome<u8> {
 
 pub(super) fn adopt(place: &Place, path: &Path, dry_run: bool) -> Outcome<u8> {
     let path = std::path::absolute(path).context(|| format!("cannot resolve the path {}", path.display()))?;
-    watch(place, Request::DiskAdopt { path, dry_run })
+    watch(place, if dry_run { Request::DiskAdoptDryRun { path } } else { Request::DiskAdopt { path } })
 }
 
 pub(super) fn filesystem(place: &Place, name: String, yes: bool, dry_run: bool) -> Outcome<u8> {

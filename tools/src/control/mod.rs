@@ -112,9 +112,11 @@ pub enum Request {
     DiskAdopt {
         /// The device or file.
         path: PathBuf,
-        /// Only report the consequences.
-        #[serde(default)]
-        dry_run: bool,
+    },
+    /// Report the consequences of `DiskAdopt`. An older daemon would ignore a flag there, and adopt the disk.
+    DiskAdoptDryRun {
+        /// The device or file.
+        path: PathBuf,
     },
     /// Delete a file system.
     FsDelete {

@@ -90,9 +90,10 @@ impl Service {
                 let how = How { dry_run, cancel, ..How::default() };
                 self.disk_remove(DiskId(disk), how, answers).await.map(Answer::done)
             }
-            Request::DiskAdopt { path, dry_run } => {
+            Request::DiskAdoptDryRun { path } => self.disk_adopt(&path, true, answers).await.map(Answer::done),
+            Request::DiskAdopt { path } => {
                 let (this, answers) = (self.clone(), answers.clone());
-                in_full(async move { this.disk_adopt(&path, dry_run, &answers).await }).await.map(Answer::done)
+                in_full(async move { this.disk_adopt(&path, false, &answers).await }).await.map(Answer::done)
             }
             Request::FsDelete { fs, dry_run } => {
                 self.fs_delete(&fs, How { dry_run, ..How::default() }, answers).await.map(Answer::done)
