@@ -56,6 +56,8 @@ struct Node {
     dirty: BTreeMap<BlockNo, Option<u64>>,
     /// Revokes whose flush is in progress: (object, generation).
     revokes: Vec<(ObjectId, u64)>,
+    /// Turns whose timers have not fired yet.
+    turns: Vec<ObjectId>,
     loads: Vec<(RegionId, u64, Option<Vec<u64>>)>,
     /// Whether the node was declared dead. Then nothing that it holds counts, and nothing that it writes becomes durable.
     fenced: bool,
@@ -119,8 +121,11 @@ impl World {
     }
 
     fn node(id: NodeId) -> Node {
+        let mut tokens = Tokens::new(id, 3);
+        tokens.holder.take_turns();
         Node {
-            tokens: Tokens::new(id, 3),
+            tokens,
+            turns: Vec::new(),
             allocator: Allocator::default(),
             ops: Vec::new(),
             dirty: BTreeMap::new(),
@@ -186,7 +191,7 @@ impl World {
                             node.allocator.forgotten(BlockNo::unpack(p));
                         }
                     }
-                    Event::Turn { .. } => unreachable!("these nodes take no turns"),
+                    Event::Turn { object } => node.turns.push(object),
                     Event::Asking { object } => {
                         let ObjectId::Inode(p) = object else { unreachable!() };
                         if node.allocator.asked(BlockNo::unpack(p), Question::Local) {
@@ -458,6 +463,9 @@ impl World {
         let ids = self.up();
         let id = *self.rng.pick(&ids).unwrap();
         let node = self.nodes.get_mut(&id).unwrap();
+        if let Some(object) = node.turns.pop() {
+            return self.step(id, |t, now, step| t.with(now, step, |h, out| h.end_turn(object, out)));
+        }
         if node.fenced || node.revokes.is_empty() {
             return;
         }
@@ -754,7 +762,7 @@ impl World {
             }
             self.finish_revoke();
             self.check();
-            let quiet = self.nodes.values().all(|n| n.revokes.is_empty()) && self.recovered == Layer::Fs;
+            let quiet = self.nodes.values().all(|n| n.revokes.is_empty() && n.turns.is_empty()) && self.recovered == Layer::Fs;
             if quiet && self.wires.values().all(VecDeque::is_empty) {
                 return;
             }
