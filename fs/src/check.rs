@@ -18,6 +18,7 @@ use crate::format::{
     get_u16, get_u64, magic,
 };
 use crate::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
+use crate::ops::root_after;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, MirrorId};
 use serde::{Deserialize, Serialize};
@@ -454,7 +455,12 @@ pub async fn check<S: BlockSource>(source: &S, progress: &mut (dyn FnMut(&Progre
         Ok(superblock) => superblock,
         Err(what) => {
             checker.report.add(Issue::Superblock { what });
-            return Ok(checker.report);
+            let root = root_after(block);
+            let inode = fatal(source.read(root.0, root.block()).await)?.ok().and_then(|bytes| Inode::decode(&bytes, root).ok());
+            let Some(spare) = inode.and_then(|inode| Superblock::from_spare(root.0, &inode.spare)) else {
+                return Ok(checker.report);
+            };
+            spare
         }
     };
     checker.hash = NameHash::new(&superblock.hash_key);

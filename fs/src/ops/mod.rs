@@ -142,7 +142,7 @@ fn first_block(disk: &impl Disk) -> Result<BlockNo> {
     Ok(BlockNo::new(first, 0))
 }
 
-fn root_after(superblock: BlockNo) -> Ino {
+pub(crate) fn root_after(superblock: BlockNo) -> Ino {
     Ino(BlockNo::new(superblock.mirror, superblock.index + 1).pack())
 }
 

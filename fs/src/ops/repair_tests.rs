@@ -137,4 +137,6 @@ async fn names_survive_a_lost_superblock() {
     fs.disk().damage(BlockNo::new(fs.root().block().mirror, 0));
     let again = FileSystem::mount(fs.disk().clone(), super::tests::clock()).await.unwrap();
     assert_eq!(again.lookup(again.root(), b"file").await.unwrap().ino, file);
+    let report = check(&DiskSource(again.disk().clone()), &mut |_| {}).await.unwrap();
+    assert!(!report.is_sound() && report.files == 1, "{report:?}");
 }
