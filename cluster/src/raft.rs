@@ -8,7 +8,7 @@
 //! Invariants:
 //! - A message that promises something is sent only after the promised state is durable.
 //! - A change of the voters is applied only when its commit is durable. Otherwise a lone old voter could restart with the old
-//!   set and elect itself beside the new majority.
+//!   set and elect itself as a second leader.
 //! - The seed alone decides when elections start, so that runs replay. The random timeouts of the `raft` crate are switched
 //!   off.
 //!
@@ -548,7 +548,7 @@ pub fn bootstrap(config: Config, first: NodeId) -> Batch {
     Batch { snapshot: Some(snapshot), reset_log: true, compact_to: Some(1), hard: Some(hard), ..Batch::default() }
 }
 
-/// The version, which is the first byte of an encoded machine. Version 1 has no feature bits. Version 2 does not support leaving
+/// Format version: the first byte of an encoded state machine. Version 1 has no feature bits. Version 2 does not support leaving
 /// disks and nodes.
 const MACHINE_VERSION: u8 = 3;
 

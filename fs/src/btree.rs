@@ -210,7 +210,7 @@ pub async fn blocks<D: Disk>(source: Source<'_, D>, inode: &Inode, max: usize) -
             continue;
         }
         if found.len() > BLOCKS_MAX {
-            return Err(FsError::corrupt(at, "the tree has more nodes than a tree can have"));
+            return Err(FsError::corrupt(at, "the tree exceeds the maximum number of nodes"));
         }
         for index in 0..node.len() {
             let block = child_of(&node, index, at)?;

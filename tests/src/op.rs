@@ -321,7 +321,7 @@ impl Acl {
         self.encode_for(1000)
     }
 
-    /// The same with another named user.
+    /// Returns a copy with a different named user.
     #[must_use]
     pub fn encode_for(&self, named: u32) -> Vec<u8> {
         let mut entries = vec![(1, self.owner, u32::MAX)];

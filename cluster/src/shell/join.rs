@@ -174,7 +174,7 @@ impl JoinHandler for Handler {
             match tokio::time::timeout(JOIN_TIME, server.talk(&connection)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(why)) => tracing::debug!("a join ended: {why}"),
-                Err(_) => tracing::debug!("a join took too long"),
+                Err(_) => tracing::debug!("a join request timed out"),
             }
             connection.close(0u32.into(), b"");
         })

@@ -143,7 +143,7 @@ async fn an_open_file_survives_its_unlink() {
 }
 
 #[tokio::test]
-async fn an_inode_may_have_thousands_of_names() {
+async fn an_inode_supports_thousands_of_links() {
     let fs = fresh(&[16384]).await;
     let root = fs.root();
     let free = fs.stat_fs().await.unwrap().free;

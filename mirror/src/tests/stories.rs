@@ -212,7 +212,7 @@ async fn dead_nodes_cannot_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_lease_stops() {
+async fn a_node_without_a_lease_stops() {
     let world = World::new(15, 3, 2).await;
     let (cluster, _) = &world.nodes[&1];
     let a = world.at(1);

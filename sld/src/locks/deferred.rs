@@ -71,8 +71,8 @@ impl Deferred {
         dropped
     }
 
-    /// Returns whether a message is accepted. A sender resends its re-assertion before everything else. So nothing is
-    /// missing from then on.
+    /// Returns whether a message is accepted. A sender resends its re-assertion before everything else. So the
+    /// messages after it have no gaps.
     fn listens(&mut self, from: NodeId, message: &LockMessage) -> bool {
         match (self.dropped.get(&from), message) {
             (Some((last, _)), LockMessage::Reassert { epoch, .. }) if epoch >= last => {

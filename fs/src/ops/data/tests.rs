@@ -574,7 +574,7 @@ fn extended_attributes_match_a_map() {
     });
 }
 
-/// Number of pieces in which a file's blocks lie on the disk.
+/// Number of contiguous extents that a file occupies on the disk.
 async fn pieces(f: &Fixture, ino: Ino) -> usize {
     let inode = f.fs.inode(ino).await.unwrap();
     let runs = extent::map(Source::disk(&f.disk), &inode, 0, u64::MAX).await.unwrap();

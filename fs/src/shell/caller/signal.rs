@@ -41,7 +41,7 @@ impl Signals {
     }
 }
 
-/// Whether a thread has a capability (by its number), as far as can be seen from here. Capabilities in another user namespace
+/// Whether a thread has a capability (by its number), as far as the daemon can tell. Capabilities in another user namespace
 /// give no right to files.
 pub(crate) fn has_capability(caller: &crate::Caller, capability: u32) -> bool {
     let found = || {
@@ -54,7 +54,7 @@ pub(crate) fn has_capability(caller: &crate::Caller, capability: u32) -> bool {
     caller.pid != 0 && is_here() && found().is_some_and(|mask| mask & (1 << capability) != 0)
 }
 
-/// Whether a process is in a group, as far as can be seen from here.
+/// Whether a process is in a group, as far as the daemon can tell.
 pub(crate) fn is_in_group(caller: &crate::Caller, group: u32) -> bool {
     let groups = || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", caller.pid)).ok()?;

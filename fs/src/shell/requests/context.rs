@@ -198,7 +198,7 @@ impl<D: Disk> Context<D> {
         None
     }
 
-    /// Lists a directory. `unnoticed`: does not count as an access.
+    /// Lists a directory. If `unnoticed` is set, leaves the access time unchanged.
     pub(crate) async fn list(
         &self,
         ino: INodeNo,

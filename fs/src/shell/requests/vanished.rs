@@ -2,6 +2,7 @@
 //!
 //! The first reply is `ESTALE`. The kernel then restarts the call, and looks up every name without its cache. It does so only
 //! once. If the call is too late again, it gets `ENOENT`, as on a local file system. No program expects `ESTALE`.
+//! A lookup in a removed directory gets `ENOENT` at once.
 //!
 //! A thread's next call can be mistaken for the retry. `ENOENT` is still correct: the name was missing at some moment
 //! during that call.

@@ -1,7 +1,7 @@
 //! The changes of the matrix, and how to undo them.
 //!
 //! Invariants: after `undo` everything is as `set_up` made it, except for contents, times and values. These differ in every
-//! turn, so that old results can be recognized. The inodes stay the same, so that caches can become stale.
+//! turn, so that stale results are detectable. The inodes stay the same, so that caches can become stale.
 
 use nix::libc;
 use std::fs::{self, File, OpenOptions};
