@@ -71,7 +71,7 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
         return None;
     }
     // Once the cluster records the area as clear, a damaged record in the log must not bring back the old contents.
-    disk.checkpoint_once().await.ok()
+    disk.checkpoint_detached().await.then_some(())
 }
 
 /// Has the free space of a newly opened disk cleared, if a restored image has brought former copies back there.

@@ -469,7 +469,16 @@ impl Disk {
 
     // --- checkpoint ---
 
+    /// Runs a checkpoint to its end, even if the caller stops waiting. Returns false if the disk has failed.
+    pub(crate) async fn checkpoint_detached(self: &Arc<Self>) -> bool {
+        let disk = Arc::clone(self);
+        let ended = tokio::spawn(async move { disk.checkpoint_once().await.unwrap_or_else(|e| disk.fault(&e)) });
+        ended.await.is_ok() && !self.is_faulted()
+    }
+
     /// Writes everything home that is not there yet, and frees the log as far as possible.
+    ///
+    /// The caller must not drop this future while the disk stays in use: only this checkpoint knows the dirty bitmap blocks.
     pub(crate) async fn checkpoint_once(&self) -> io::Result<()> {
         let _one_at_a_time = self.checkpointing.lock().await;
         let (checkpoint, g) = {

@@ -266,6 +266,21 @@ async fn old_contents_never_overwrite_new_ones() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_abandoned_checkpoint_keeps_the_bitmap() {
+    let device = new_disk(9).await;
+    let (disk, tasks) = open(&device).await;
+    assert_eq!(disk.write_wait(incoming(1, 0, false, &[(1, 5)])).await, Outcome::Written);
+    assert_eq!(disk.write_wait(incoming(2, 1, false, &[(1, 6)])).await, Outcome::Written);
+    assert_eq!(disk.write_wait(incoming(3, 2, false, &[(2, 0)])).await, Outcome::Written);
+    assert!(tokio::time::timeout(Duration::ZERO, disk.checkpoint_detached()).await.is_err());
+    assert!(disk.checkpoint_detached().await);
+    drop(tasks);
+    device.process_died();
+    let (disk, _tasks) = open(&device).await;
+    assert!(disk.with(|core| core.bitmap.get(101)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_label_never_runs_ahead() {
     // The power fails at every moment of a checkpoint, and only one area keeps its unflushed writes.
     for (area, keep) in [("labels", 0..8), ("the log", 8..8 + 4096), ("the rest", 8 + 4096..DISK)] {

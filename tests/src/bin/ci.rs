@@ -124,7 +124,7 @@ fn simulate(context: &Context) -> Tally {
     let (three, five) = (fresh(0, 30), fresh(1000, 15));
     // The first field says whether a failure fails the check. A new seed that fails is a finding (docs/testing.md): the cause
     // is probably older than the tested commit.
-    let runs: [(bool, &[&str]); 21] = [
+    let runs: [(bool, &[&str]); 22] = [
         (true, &["--seeds", "1..61"]),
         (true, &["--seeds", "1..31", "--nodes", "5"]),
         (false, &["--seeds", &three, "--steps", "150"]),
@@ -142,6 +142,7 @@ fn simulate(context: &Context) -> Tally {
         (true, &["--seed", "162"]),
         (true, &["--seed", "199401378", "--steps", "150"]),
         (true, &["--seed", "5012"]),
+        (true, &["--seed", "301301", "--mode", "concurrent", "--steps", "40"]),
         (true, &["--seed", "201674", "--mode", "exact"]),
         (true, &["--seed", "840233", "--mode", "exact"]),
         (true, &["--seed", "147047744", "--steps", "150"]),
