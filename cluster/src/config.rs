@@ -7,6 +7,7 @@
 //! - On one disk, the areas of copies and the areas still to be cleared do not overlap, and lie within the data area.
 //! - A copy is `Syncing` only while its node is up and its disk works. It is `Stale` only while one of these is not true.
 //! - Identifiers are never reused.
+//! - The effect of a command never changes, because a newer program replays the log of an older one.
 //!
 //! An `InSync` copy on a node that is down blocks writes to its mirror, because nothing may be acknowledged without it. Writes
 //! continue when the node is back. They also continue when the node is declared down again: `NodesDown` drops the copies of a
@@ -357,7 +358,7 @@ pub enum Command {
         /// True starts the move, and false cancels it.
         leave: bool,
     },
-    /// Creates missing copies wherever there is space.
+    /// Creates missing copies wherever there is space, in the order of the mirrors.
     Heal,
     /// The area of a former copy has been cleared and can be reused.
     AreaCleared {
@@ -428,6 +429,8 @@ pub enum Command {
         /// The disk that was rolled back.
         disk: DiskId,
     },
+    /// Like [`Command::Heal`], but begins with the mirrors that lack the most copies. They need a place on every new node.
+    HealNeediestFirst,
 }
 
 /// The result of applying a command.
@@ -522,7 +525,8 @@ impl Config {
             Command::NodeRemove { node, accept_loss } => self.node_remove(*node, *accept_loss),
             Command::NodeLeave { node, leave } => self.node_leave(*node, *leave),
             Command::DiskLeave { disk, leave } => self.disk_leave(*disk, *leave),
-            Command::Heal => Ok(self.heal_all()),
+            Command::Heal => Ok(self.heal_all(self.lacking().collect())),
+            Command::HealNeediestFirst => Ok(self.heal_all(self.neediest_first())),
             Command::AreaCleared { disk, area } => self.area_cleared(*disk, area),
             Command::ClearFreeSpace { disk } => Ok(self.clear_free_space(*disk)),
             Command::FsDelete { fs } => self.fs_delete(*fs),

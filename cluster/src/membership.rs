@@ -825,7 +825,7 @@ impl Membership {
         }
         out.extend(voters_wanted(&self.config, self.me).into_iter().map(Output::Propose));
         if self.config.can_heal() {
-            out.push(Output::Propose(Command::Heal));
+            out.push(Output::Propose(Command::HealNeediestFirst));
         }
         let left = |id: &NodeId, n: &NodeInfo| n.leaving && !n.up && !n.voter && !self.config.has_copies(*id);
         if let Some((node, _)) = self.config.nodes.iter().find(|(id, n)| left(id, n)) {

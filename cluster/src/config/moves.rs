@@ -70,10 +70,20 @@ impl Config {
 
     /// Creates missing copies, as space permits. Returns whether it created any. If so, the caller must start `epoch`.
     fn heal(&mut self, epoch: Epoch) -> bool {
-        let lacking: Vec<(MirrorId, usize)> = self.mirrors.iter().map(|(id, m)| (*id, self.lacks(m))).collect();
+        self.heal_in_order(self.lacking().collect(), epoch)
+    }
+
+    /// The mirrors that lack copies, those that lack the most first.
+    pub(super) fn neediest_first(&self) -> Vec<MirrorId> {
+        let mut order: Vec<MirrorId> = self.lacking().collect();
+        order.sort_by_key(|id| Reverse(self.mirrors.get(id).map(|mirror| (self.lacks(mirror), mirror.blocks))));
+        order
+    }
+
+    fn heal_in_order(&mut self, order: Vec<MirrorId>, epoch: Epoch) -> bool {
         let mut made = false;
-        for (id, lacks) in lacking {
-            for _ in 0..lacks {
+        for id in order {
+            for _ in 0..self.mirrors.get(&id).map_or(0, |mirror| self.lacks(mirror)) {
                 let Some(Wanted { mirror, disk, base }) = self.place(id) else { break };
                 let state = MemberState::Syncing { since: Epoch(0) };
                 if let Some(mirror) = self.mirrors.get_mut(&mirror) {
@@ -90,9 +100,9 @@ impl Config {
         made
     }
 
-    pub(super) fn heal_all(&mut self) -> Applied {
+    pub(super) fn heal_all(&mut self, order: Vec<MirrorId>) -> Applied {
         let next = self.epoch.next();
-        if self.heal(next) {
+        if self.heal_in_order(order, next) {
             self.epoch = next;
         }
         Applied::Ok

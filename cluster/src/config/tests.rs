@@ -444,7 +444,7 @@ fn random(rng: &mut Prng, config: &Config) -> Command {
         14 if rng.one_in(3) => Command::NodeLeave { node, leave: rng.one_in(2) },
         14 => Command::DiskLeave { disk, leave: rng.one_in(2) },
         15 if rng.one_in(3) => Command::DiskAdopt { disk, node },
-        15 => Command::Heal,
+        15 => Command::HealNeediestFirst,
         16 if rng.one_in(10) => Command::FsDelete { fs: FsId(rng.below(6) as u32) },
         16 => {
             let areas: Vec<(DiskId, Waste)> =

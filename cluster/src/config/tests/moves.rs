@@ -67,6 +67,25 @@ fn a_new_node_replaces_a_lost_one() {
 }
 
 #[test]
+fn two_new_nodes_replace_two_lost_ones() {
+    for regions in [14, 15, 30, 31, 62] {
+        let mut config = cluster(5, regions);
+        create(&mut config, "fs", 3, None);
+        down(&mut config, &[(1, 1), (4, 1)]);
+        for node in [1, 4] {
+            ok(&mut config, Command::NodeRemove { node: NodeId(node), accept_loss: false });
+        }
+        for node in [6, 7] {
+            config.apply(&Command::NodeJoin { name: format!("n{node}"), addr: format!("10.0.0.{node}:7000") });
+            up(&mut config, node, 1);
+            disk(&mut config, node, node as u8, regions);
+            ok(&mut config, Command::HealNeediestFirst);
+        }
+        assert_eq!(config.lacking().count(), 0, "disks of {regions} regions");
+    }
+}
+
+#[test]
 fn removing_only_copies_needs_consent() {
     let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, None);
