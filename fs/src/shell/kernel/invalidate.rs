@@ -20,7 +20,7 @@ use super::cached::{Data, KernelCache, NextStep, Refresh, Revocation, spread};
 use super::own_fds::use_own_fds;
 use super::probe::{self, Device as Number, Probe, ProbeError};
 use crate::shell::caller::Thread;
-use fuser::INodeNo;
+use fuser::{FileAttr, INodeNo};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::gettid;
 use std::fs::File;
@@ -226,6 +226,11 @@ impl Invalidator {
             self.recognises.store(true, Ordering::SeqCst);
         }
         is_ours
+    }
+
+    /// Records the reply that one of our own threads is about to get.
+    pub(crate) fn note_reply(&self, thread: u32, reply: FileAttr) {
+        self.probe.note_reply(thread, reply);
     }
 
     /// Whether requests of our own threads are recognised. They are not if the kernel uses different thread ids than this process

@@ -2,8 +2,8 @@
 //!
 //! The kernel does not report what it did with a reply. But one of our threads can ask for an inode's attributes through the
 //! mount, as any program can. The first call forces the kernel to ask us (`AT_STATX_FORCE_SYNC`), and processes the reply on that
-//! thread. The second call makes the kernel use its cache (`AT_STATX_DONT_SYNC`). If both return the same, the kernel has kept
-//! the reply.
+//! thread. The second call makes the kernel use its cache (`AT_STATX_DONT_SYNC`). If that returns what the daemon sent, the
+//! kernel has kept the reply. The result of the first call is not enough: Linux 7.3 can return its cache if it drops the reply.
 //!
 //! The inode is opened by its number (`open_by_handle_at`), since it may have no name. This needs a directory of the mount, which
 //! is opened each time: if it stayed open, the mount could not be unmounted. (A thread that waits for the result has a file of
@@ -14,15 +14,20 @@
 //!
 //! Excludes: when to probe, and how to act on the result (`invalidate`).
 
+use fuser::FileAttr;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::libc;
 use nix::sys::stat::Mode;
+use nix::unistd::gettid;
+use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::time::UNIX_EPOCH;
 
 /// Why a probe failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,17 +63,31 @@ pub(crate) struct Probe {
     directory: Option<PathBuf>,
     /// The mount's device, once it is served.
     device: OnceLock<Device>,
+    /// The last reply to each probing thread.
+    replies: Mutex<HashMap<u32, FileAttr>>,
 }
 
 impl Probe {
     /// `directory`: where the mount is, if that is known.
     pub(crate) fn new(directory: Option<PathBuf>) -> Self {
-        Probe { directory, device: OnceLock::new() }
+        Probe { directory, device: OnceLock::new(), replies: Mutex::default() }
     }
 
     /// Records the mount's device. No probe runs before this call.
     pub(crate) fn found(&self, device: Device) {
         let _ = self.device.set(device);
+    }
+
+    /// Records the reply that a probing thread is about to get.
+    pub(crate) fn note_reply(&self, thread: u32, reply: FileAttr) {
+        self.replies.lock().insert(thread, reply);
+    }
+
+    /// Corrects the result of this thread's last call with the reply that the daemon sent for it.
+    fn as_sent(&self, shown: State) -> State {
+        let Some(reply) = self.replies.lock().remove(&(gettid().as_raw() as u32)) else { return shown };
+        let ctime = reply.ctime.duration_since(UNIX_EPOCH).map_or(shown.ctime, |t| (t.as_secs() as i64, t.subsec_nanos()));
+        State { size: reply.size, ctime, ..shown }
     }
 
     /// Makes the kernel ask us for an inode's attributes, on this thread. Returns them, and what the kernel has cached then.
@@ -84,7 +103,7 @@ impl Probe {
                 return Err(Errno::EXDEV);
             }
             let inode = open_inode(&root, ino, generation)?;
-            let sent = statx(&inode, libc::AT_STATX_FORCE_SYNC)?.1;
+            let sent = self.as_sent(statx(&inode, libc::AT_STATX_FORCE_SYNC)?.1);
             let has = statx(&inode, libc::AT_STATX_DONT_SYNC)?.1;
             Ok(Comparison { sent, has })
         };

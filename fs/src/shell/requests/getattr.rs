@@ -52,6 +52,9 @@ impl<D: Disk> Context<D> {
             return Err(Errno::EIO);
         }
         let is_ours = self.invalidator.recognise(thread);
+        if is_ours {
+            self.invalidator.note_reply(thread, self.identity.attributes(&attributes));
+        }
         let mut ttl = self.lifetime_of(ino.0);
         if let Some(sent) = Self::data(&attributes) {
             // Another mount on this node may have changed the mode, which moves no token.
