@@ -484,6 +484,22 @@ impl Client {
         }
     }
 
+    /// Returns the blocks of a region that are free on all copies in sync. Another node's free may have reached only some.
+    async fn free_everywhere(&self, view: &View, mirror: MirrorId, region: u32) -> Option<RegionFree> {
+        let ask = |source: Source| -> BoxFuture<'_, _> {
+            Box::pin(self.ask(view.epoch(), source.node, source.disk, Request::RegionFree { mirror, region }))
+        };
+        let asked: Vec<_> = self.sources(view, mirror, 0).into_iter().map(ask).collect();
+        let mut maps = Vec::new();
+        for reply in parallel(asked.len(), asked).await {
+            let (Reply::Free { words, clock }, _) = reply? else { return None };
+            self.server.clock.fetch_max(clock, Ordering::AcqRel);
+            maps.push(words);
+        }
+        let words = maps.into_iter().reduce(|all, one| all.iter().zip(one).map(|(all, one)| all & one).collect())?;
+        self.cluster.lease_valid().then_some(RegionFree { words })
+    }
+
     async fn tags_of(&self, first: BlockNo, count: u32) -> Result<Vec<(Tag, Version)>, MirrorError> {
         let (mirror, count) = (first.mirror, count.min(TAGS_MAX));
         let view = self.ready().await?;
@@ -670,19 +686,18 @@ impl Mirrors for Client {
     fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
         let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
         Box::pin(async move {
-            let view = client.ready().await?;
-            let blocks = view.config.mirrors.get(&mirror).map_or(0, |m| m.blocks);
-            if region >= blocks.div_ceil(crate::api::REGION_BLOCKS) {
-                let block = BlockNo::new(mirror, region.saturating_mul(crate::api::REGION_BLOCKS));
-                return Err(MirrorError::NoSuchBlock { block });
+            loop {
+                let view = client.ready().await?;
+                let blocks = view.config.mirrors.get(&mirror).map_or(0, |m| m.blocks);
+                if region >= blocks.div_ceil(crate::api::REGION_BLOCKS) {
+                    let block = BlockNo::new(mirror, region.saturating_mul(crate::api::REGION_BLOCKS));
+                    return Err(MirrorError::NoSuchBlock { block });
+                }
+                if let Some(free) = client.free_everywhere(&view, mirror, region).await {
+                    return Ok(free);
+                }
+                client.pause(view.epoch()).await;
             }
-            let accept = |reply| match reply {
-                Reply::Free { words, clock } => Some((RegionFree { words }, clock)),
-                _ => None,
-            };
-            let (free, clock) = client.ask_any(mirror, || Request::RegionFree { mirror, region }, accept).await?;
-            client.server.clock.fetch_max(clock, Ordering::AcqRel);
-            Ok(free)
         })
     }
 

@@ -253,6 +253,20 @@ async fn unreadable_sectors_do_not_prevent_startup() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn half_freed_blocks_are_not_offered() {
+    let world = World::new(1, 3, 2).await;
+    let is_offered = async || world.at(1).region_free(M, 0).await.unwrap().words[0] & 1 != 0;
+    world.at(3).submit(M, group(vec![write(0, 1)])).await.unwrap();
+    world.disks[&2].freeze();
+    let freed = tokio::spawn(world.at(3).submit(M, group(vec![free(0)])));
+    until(|| world.nodes[&1].1.disk(DiskId(1)).with(|core| !core.bitmap.get(0))).await;
+    assert!(!is_offered().await);
+    world.disks[&2].thaw();
+    freed.await.unwrap().unwrap();
+    assert!(is_offered().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn resync_verifies_contents_of_restored_disks() {
     let mut world = World::new(6, 3, 2).await;
     let a = world.at(1);
