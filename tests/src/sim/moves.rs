@@ -290,10 +290,10 @@ impl World {
     }
 }
 
-/// A planted bug: a formatted disk keeps its old tags and contents.
+/// A planted bug: a formatted disk keeps its old tags and contents. An old bitmap would make the node clear them.
 fn keep_contents(old: &SimDisk, new: &SimDisk) {
     let Some(geometry) = Geometry::for_disk(mirror::BlockDevice::blocks(new)) else { return };
-    for block in old.written().into_iter().filter(|block| *block >= geometry.bitmap_start) {
+    for block in old.written().into_iter().filter(|block| *block >= geometry.tags_start) {
         new.poke(block, old.peek_durable(block));
     }
 }
