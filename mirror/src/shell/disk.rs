@@ -830,7 +830,7 @@ impl Disk {
     }
 
     /// Stops accepting work, and writes everything home. If the disk is stalled, the rest stays in the log.
-    pub(crate) async fn close(&self) {
+    pub(crate) async fn close(self: &Arc<Self>) {
         let mut condition = self.condition();
         tokio::select! {
             biased;
@@ -839,7 +839,7 @@ impl Disk {
         }
     }
 
-    async fn write_all_home(&self) {
+    async fn write_all_home(self: &Arc<Self>) {
         let (tx, rx) = oneshot::channel();
         {
             // Both happen under one lock, so that everything accepted is answered before this returns.
@@ -854,9 +854,7 @@ impl Disk {
         if rx.await.is_err() || self.is_faulted() {
             return;
         }
-        if let Err(e) = self.checkpoint_once().await {
-            self.fault(&e);
-        }
+        self.checkpoint_detached().await;
     }
 
     /// Counts for status: (log used, log blocks, not home, conflicts).
