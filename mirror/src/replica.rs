@@ -9,7 +9,7 @@
 //! - For each block and writer, a write of an earlier group never replaces one of a later group. The counter of a version
 //!   is fixed when its group is first sent. The epoch of a version is the one in which the write was last confirmed.
 //! - The counters of successive writers of a block grow (Lamport), so the higher counter wins.
-//!   Of equal counters, the later epoch wins.
+//!   If the counters are equal, the copy keeps the write of the later epoch.
 //! - While a copy is being synced, writes replace whatever it has of older epochs. Only writes of recovery do not.
 //! - A record stays in the log until its blocks are home and its group is certain or carried forward.
 //!

@@ -2,9 +2,9 @@
 //!
 //! A copy moves in two steps. First the mirror gets an additional copy elsewhere. When that is in sync, the mirror drops the
 //! copy on the leaving disk. A mirror can have fewer copies than its file system asks for while there is no room for them.
-//! [`Command::Heal`] creates them when there is.
+//! [`Command::HealNeediestFirst`] creates them when there is.
 //!
-//! [`Command::Heal`]: super::Command::Heal
+//! [`Command::HealNeediestFirst`]: super::Command::HealNeediestFirst
 
 use super::{Applied, Config, DiskHealth, Member, MemberState, MirrorInfo, Waste, refuse};
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
@@ -32,7 +32,7 @@ impl Config {
         self.mirrors.values().flat_map(|mirror| &mirror.members).any(|copy| self.node_of(copy.disk) == Some(node))
     }
 
-    /// Whether [`super::Command::Heal`] would create a copy.
+    /// Whether [`super::Command::HealNeediestFirst`] would create a copy.
     #[must_use]
     pub fn can_heal(&self) -> bool {
         self.lacking().any(|mirror| self.place(mirror).is_some())

@@ -41,6 +41,7 @@ impl Config {
                 mirror.members.retain(|copy| !disks.contains(&copy.disk));
             }
             config.disks.retain(|id, _| !disks.contains(id));
+            // The removal of a node places copies in this order.
             config.apply(&Command::Heal);
             config.lacking().all(|mirror| config.mirrors.get(&mirror).is_none_or(|mirror| mirror.fs != fs))
         })

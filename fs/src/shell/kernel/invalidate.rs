@@ -50,6 +50,7 @@ const PATIENT_MAX: usize = 3;
 const EQUAL_MAX: usize = 100;
 /// After this many rounds `stat` gets its reply in any case. While a call allocates or truncates a large file, the kernel drops
 /// all replies, but `stat` shows the reply itself. (`open` keeps waiting, because the kernel checks the mode that it has cached.)
+/// On Linux 7.3, `stat` may show the cached size instead (see `probe`).
 const SHOWN_AFTER: usize = 150;
 /// After this many rounds we give up, unless the file's data is being changed, which can take as long as getting a token.
 const ROWS_MAX: usize = 1000;
