@@ -7,26 +7,23 @@ use std::io;
 
 pub use cluster::ids::REGION_BLOCKS;
 
-/// The version of a block. Versions of one block grow. The high 24 bits are the epoch of the write. The low bits are a
+/// The version of a block. Versions of one block grow. The high half is the epoch of the write. The low half is a
 /// counter that orders the writes of successive holders of the block's token. It is Lamport's logical clock, and every
 /// token message carries it. 0: never written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Version(pub u64);
+pub struct Version(pub u128);
 
 impl Version {
-    /// Bits of the counter.
-    pub const COUNTER_BITS: u32 = 40;
-
-    /// The lowest version of an epoch.
+    /// Builds a version from its parts.
     #[must_use]
-    pub const fn first_of(epoch: cluster::Epoch) -> Version {
-        Version(epoch.0 << Self::COUNTER_BITS)
+    pub const fn new(epoch: cluster::Epoch, counter: u64) -> Version {
+        Version((epoch.0 as u128) << 64 | counter as u128)
     }
 
     /// The epoch of the write.
     #[must_use]
     pub const fn epoch(self) -> cluster::Epoch {
-        cluster::Epoch(self.0 >> Self::COUNTER_BITS)
+        cluster::Epoch((self.0 >> 64) as u64)
     }
 }
 

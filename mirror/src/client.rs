@@ -74,7 +74,7 @@ impl Group {
     }
 
     fn head(&self, mirror: MirrorId, writer: Writer, epoch: Epoch, completed_upto: u64, clock: u64) -> WriteHead {
-        let version = Version(Version::first_of(epoch).0 | self.counter);
+        let version = Version::new(epoch, self.counter);
         let slots = self.writes.writes.iter().zip(&self.digests);
         WriteHead {
             mirror,
@@ -188,7 +188,7 @@ impl ClientCore {
             queue.sent -= 1;
             queue.in_flight -= group.bytes();
             queue.completed = group.wseq;
-            out.push(Output::Done(group.ticket, Ok(Version(Version::first_of(epoch).0 | group.counter))));
+            out.push(Output::Done(group.ticket, Ok(Version::new(epoch, group.counter))));
         }
     }
 

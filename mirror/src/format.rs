@@ -26,8 +26,8 @@ use std::io;
 /// First bytes of a label.
 pub const LABEL_MAGIC: [u8; 8] = *b"PULSARDK";
 /// Version of the disk format that this program writes.
-pub const FORMAT_VERSION: u32 = 2;
-/// Format versions that this program reads. Version 1 has no features, no epoch, and no mark for blocks with lost contents.
+pub const FORMAT_VERSION: u32 = 3;
+/// Format versions that this program reads. docs/format.md describes their differences.
 pub const FORMATS_READ: std::ops::RangeInclusive<u32> = 1..=FORMAT_VERSION;
 /// Known feature bits. Each stands for something on the disk that an older program of the same format version would not
 /// understand. A program refuses a disk with an unknown bit.
@@ -228,6 +228,19 @@ pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes[at..at + value.len()].copy_from_slice(value);
 }
 
+/// Stores a version in two words. The first has the low 24 bits of the epoch and the low 40 bits of the counter, as in
+/// formats 1 and 2. The second has the remaining bits of both.
+pub(crate) fn put_version(bytes: &mut [u8], at: [usize; 2], version: Version) {
+    let (epoch, counter) = (version.epoch().0, version.0 as u64);
+    put(bytes, at[0], &(epoch << 40 | counter << 24 >> 24).to_le_bytes());
+    put(bytes, at[1], &(epoch >> 24 << 24 | counter >> 40).to_le_bytes());
+}
+
+pub(crate) fn get_version(bytes: &[u8], at: [usize; 2]) -> Version {
+    let [low, high] = at.map(|at| get_u64(bytes, at));
+    Version::new(Epoch(high >> 24 << 24 | low >> 40), high << 40 | low << 24 >> 24)
+}
+
 const LABEL_ZONES_AT: usize = 1024;
 const LABEL_SUM_AT: usize = BLOCK_SIZE - 32;
 
@@ -351,7 +364,7 @@ pub async fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8;
         copies: 0,
         zones: Zones::empty(&geometry),
     };
-    device.write(label.generation % 2, vec![label.encode()]).await?;
+    device.write(0, vec![label.encode(); 2]).await?;
     device.flush().await?;
     Ok(label)
 }
@@ -393,17 +406,29 @@ pub async fn read_label(device: &dyn BlockDevice) -> Result<Label, OpenError> {
                 b
             }
         }
-        (Ok(a), Err(_)) => a,
-        (Err(_), Ok(b)) => b,
-        // Report the most specific error: first an unknown version, then damage, then a missing label.
+        // If a newer program has written one copy, the other one may describe an outdated log.
         (Err(e @ (OpenError::Version { .. } | OpenError::Features { .. })), _)
         | (_, Err(e @ (OpenError::Version { .. } | OpenError::Features { .. }))) => return Err(e),
+        (Ok(label), Err(_)) | (Err(_), Ok(label)) => label,
         (Err(OpenError::NotPulsar), Err(e)) | (Err(e), _) => return Err(e),
     };
     if label.geometry.blocks > device.blocks() {
         return Err(OpenError::Shrunk { found: device.blocks(), expected: label.geometry.blocks });
     }
     Ok(label)
+}
+
+/// Rewrites labels of older formats, so that older programs refuse the disk before it gets anything that they would misread.
+/// After an interruption, the next call finishes the work.
+pub(crate) async fn upgrade_labels(device: &dyn BlockDevice, label: &Label) -> io::Result<()> {
+    // The older copy goes first, so that a torn write never destroys the only current label.
+    for at in [(label.generation + 1) % 2, label.generation % 2] {
+        let is_current = device.read(at, 1).await.map(|block| get_u32(&block, 8) == FORMAT_VERSION);
+        if matches!(is_current, Ok(false)) {
+            device.write_and_flush(at, vec![label.encode()]).await?;
+        }
+    }
+    Ok(())
 }
 
 impl Kind {
@@ -454,7 +479,7 @@ impl TagEntry {
             return b;
         }
         put(&mut b, 0, &self.checksum);
-        put(&mut b, 16, &self.version.0.to_le_bytes());
+        put_version(&mut b, [16, 48], self.version);
         put(&mut b, 24, &self.tag.owner.to_le_bytes());
         put(&mut b, 32, &self.tag.offset.to_le_bytes());
         put(&mut b, 40, &self.tag.birth.to_le_bytes());
@@ -485,7 +510,7 @@ impl TagEntry {
             return None;
         }
         Some(TagEntry {
-            version: Version(get_u64(b, 16)),
+            version: get_version(b, [16, 48]),
             tag: Tag { kind: Kind::from_u8(b[44])?, owner: get_u64(b, 24), offset: get_u64(b, 32), birth: get_u32(b, 40) },
             has_data: b[45] & 1 != 0,
             lost: b[45] & 2 != 0,
@@ -506,17 +531,19 @@ pub fn digest(data: &[u8]) -> Digest {
 /// Computes a block's checksum from the digest of its contents. `digest` is `None` if the block has no contents.
 #[must_use]
 pub fn seal(mirror: MirrorId, index: u32, version: Version, tag: &Tag, digest: Option<&Digest>) -> Checksum {
-    let mut b = [0; 72];
+    let mut b = [0; 80];
     put(&mut b, 0, &mirror.0.to_le_bytes());
     put(&mut b, 4, &index.to_le_bytes());
-    put(&mut b, 8, &version.0.to_le_bytes());
+    put_version(&mut b, [8, 72], version);
     put(&mut b, 16, &tag.owner.to_le_bytes());
     put(&mut b, 24, &tag.offset.to_le_bytes());
     put(&mut b, 32, &tag.birth.to_le_bytes());
     b[36] = tag.kind as u8;
     b[37] = u8::from(digest.is_some());
     put(&mut b, 40, digest.unwrap_or(&[0; 32]));
-    get(blake3::hash(&b).as_bytes(), 0)
+    // Formats 1 and 2 have no second word of the version, and their checksums must stay valid.
+    let len = if get_u64(&b, 72) == 0 { 72 } else { 80 };
+    get(blake3::hash(&b[..len]).as_bytes(), 0)
 }
 
 /// Computes a block's checksum. `data` is `None` if the block has no contents.
@@ -582,14 +609,14 @@ mod tests {
             Label::decode(&block)
         };
         assert_eq!(with(8, &1u32.to_le_bytes()).unwrap(), label(), "version 1 is read");
-        assert!(matches!(with(8, &3u32.to_le_bytes()), Err(OpenError::Version { found: 3 })));
+        assert!(matches!(with(8, &4u32.to_le_bytes()), Err(OpenError::Version { found: 4 })));
         assert!(matches!(with(176, &(1u64 << 63).to_le_bytes()), Err(OpenError::Features { unknown }) if unknown == 1 << 63));
     }
 
     #[test]
     fn entries_detect_damage_and_misplacement() {
         let e = TagEntry {
-            version: Version(77 << 40 | 5),
+            version: Version::new(Epoch(u64::MAX / 7), u64::MAX / 11),
             tag: Tag { kind: Kind::Data, owner: 1, offset: 2, birth: 3 },
             has_data: true,
             lost: true,
@@ -604,5 +631,25 @@ mod tests {
             assert_eq!(TagEntry::decode(&bad, 12), None);
         }
         assert_eq!(TagEntry::decode(&[0; TAG_BYTES], 5), Some(TagEntry::default()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn interrupted_upgrades_end_with_new_labels() {
+        let in_format = |version: u32| {
+            let mut block = label().encode().to_vec();
+            put(&mut block, 8, &version.to_le_bytes());
+            let sum = *blake3::hash(&block[..LABEL_SUM_AT]).as_bytes();
+            put(&mut block, LABEL_SUM_AT, &sum);
+            Bytes::from(block)
+        };
+        let disk = crate::testing::SimDisk::new(100_000, 1);
+        for first in 1..=FORMAT_VERSION {
+            disk.poke(0, in_format(first));
+            disk.poke(1, in_format(2));
+            upgrade_labels(&disk, &read_label(&disk).await.unwrap()).await.unwrap();
+            assert!([0, 1].iter().all(|at| disk.peek_durable(*at) == label().encode()));
+        }
+        disk.poke(0, in_format(FORMAT_VERSION + 1));
+        assert!(matches!(read_label(&disk).await, Err(OpenError::Version { .. })));
     }
 }

@@ -16,8 +16,8 @@
 //!
 //! Excludes: I/O (`shell::disk`), the meaning of records for other nodes (`replica`).
 
-use crate::api::{Kind, Tag, Version, WriteGroup};
-use crate::format::{Checksum, block_checksum, get_16, get_u32, get_u64, put};
+use crate::api::{Kind, Tag, WriteGroup};
+use crate::format::{Checksum, block_checksum, get_16, get_u32, get_u64, get_version, put, put_version};
 use crate::message::{Slot, Writer};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, Epoch, Incarnation, MirrorId, NodeId};
@@ -123,7 +123,7 @@ impl Record {
             put(&mut b, at + 8, &s.slot.tag.birth.to_le_bytes());
             put(&mut b, at + 16, &s.slot.tag.owner.to_le_bytes());
             put(&mut b, at + 24, &s.slot.tag.offset.to_le_bytes());
-            put(&mut b, at + 32, &s.slot.version.0.to_le_bytes());
+            put_version(&mut b, [at + 32, at + 56], s.slot.version);
             put(&mut b, at + 40, &s.slot.checksum);
         }
         let sum = checksum(&b, uuid);
@@ -174,7 +174,7 @@ impl Record {
                         owner: get_u64(b, at + 16),
                         offset: get_u64(b, at + 24),
                     },
-                    version: Version(get_u64(b, at + 32)),
+                    version: get_version(b, [at + 32, at + 56]),
                     has_data: flags & 1 != 0,
                     lost: flags & 8 != 0,
                     checksum: get_16(b, at + 40),
@@ -306,7 +306,7 @@ mod tests {
         let mut payload = Vec::new();
         for i in 0..n {
             let tag = Tag { kind: Kind::Data, owner: 5, offset: u64::from(i), birth: 1 };
-            let (index, version) = (i * 3, Version(7 << 40 | sequence));
+            let (index, version) = (i * 3, crate::Version::new(Epoch(7), sequence << 39));
             let data = (i % 4 != 3).then(|| vec![i as u8 + 1; BLOCK_SIZE]);
             let checksum = block_checksum(MirrorId(2), index, version, &tag, data.as_deref());
             let slot = Slot { index, tag, version, has_data: data.is_some(), lost: i % 5 == 3 && data.is_none(), checksum };

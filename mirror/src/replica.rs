@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Counter part of a version.
 pub(crate) fn counter(version: Version) -> u64 {
-    version.0 & ((1 << Version::COUNTER_BITS) - 1)
+    version.0 as u64
 }
 
 /// A group or a note for the log.

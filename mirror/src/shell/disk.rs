@@ -11,7 +11,7 @@
 //!   are written only under `labelling`.
 
 use crate::api::BlockDevice;
-use crate::format::{Digest, Label, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, digest};
+use crate::format::{Digest, Label, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, digest, upgrade_labels};
 use crate::log::{BATCH_BLOCKS_MAX, RecordKind};
 use crate::message::{Damage, WriteHead, WriteMode, Writer};
 use crate::replica::{Checkpoint, DiskCore, Incoming, Lookup, has_lost};
@@ -132,6 +132,7 @@ impl Disk {
     pub(crate) async fn replay(device: &Arc<PatientDevice>, expected: Expected, tags_max: usize) -> Result<DiskCore, OpenError> {
         let replay = async {
             let mut core = open_core(&**device, expected, tags_max).await?;
+            upgrade_labels(&**device, core.label()).await?;
             if core.is_doubtful {
                 doubt(&**device, &mut core).await?;
             }

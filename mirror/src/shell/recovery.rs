@@ -248,7 +248,7 @@ pub(crate) fn renew(epoch: Epoch, mut head: WriteHead, data: Vec<Option<Bytes>>,
             && slot.index < blocks
             && block_checksum(mirror, slot.index, slot.version, &slot.tag, data.as_deref()) == slot.checksum;
         if right {
-            slot.version = Version(Version::first_of(epoch).0 | counter(slot.version));
+            slot.version = Version::new(epoch, counter(slot.version));
             slot.checksum = seal(mirror, slot.index, slot.version, &slot.tag, data.as_deref().map(digest).as_ref());
             kept.push(slot);
             contents.push(data);

@@ -280,7 +280,7 @@ async fn fetch(client: &Client, view: &View, mirror: MirrorId, copy: &Copy, bloc
     // No source has the contents. From now on the copy must say so, because its own contents are older.
     let lost = |(index, damage): (&u32, &Damage)| {
         let known = damage.version != Version(0);
-        let version = if known { damage.version } else { Version::first_of(view.epoch()) };
+        let version = if known { damage.version } else { Version::new(view.epoch(), 0) };
         Slot { index: *index, tag: damage.tag.unwrap_or_default(), version, has_data: false, lost: true, checksum: [0; 16] }
     };
     let slots: Vec<Slot> = damaged.iter().map(lost).collect();

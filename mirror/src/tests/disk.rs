@@ -36,7 +36,8 @@ async fn new_disk(seed: u64) -> SimDisk {
 }
 
 fn incoming(wseq: u64, completed_upto: u64, fresh: bool, writes: &[(u32, u64)]) -> Incoming {
-    let version = Version(1 << 40 | wseq);
+    // The counter soon outgrows the 40 bits of the older formats.
+    let version = Version::new(Epoch(1), (1 << 40) - 20 + wseq);
     let mut slots = Vec::new();
     let mut data = Vec::new();
     for (index, v) in writes {
@@ -46,7 +47,7 @@ fn incoming(wseq: u64, completed_upto: u64, fresh: bool, writes: &[(u32, u64)]) 
         data.push(w.data);
     }
     let writer = Writer { node: NodeId(1), incarnation: Incarnation(1) };
-    let (mode, clock) = (WriteMode::Normal, wseq);
+    let (mode, clock) = (WriteMode::Normal, crate::replica::counter(version));
     let head = WriteHead { mirror: M, mode, writer, wseq, completed_upto, clock, fresh_data: fresh, slots };
     Incoming { kind: RecordKind::Write, head, data, base: 100, epoch: Epoch(1), is_syncing: false }
 }

@@ -253,7 +253,7 @@ impl Mirrors for EarlyAck {
             tokio::time::sleep(Duration::from_millis(100)).await;
             let _ = inner.await;
         });
-        Box::pin(async move { Ok(Version(clock)) })
+        Box::pin(async move { Ok(Version(clock.into())) })
     }
     fn read(&self, blocks: Vec<BlockNo>) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
         self.0.read(blocks)

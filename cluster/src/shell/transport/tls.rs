@@ -20,7 +20,7 @@ use std::time::Duration;
 /// The number grows whenever a message changes. 2: recovery reports open objects, and locks have spaces. 3: notices. 4:
 /// nodes, disks and file systems can leave. 5: heartbeats report the support of earlier leaders. 6: nodes sign their own
 /// certificates.
-pub const ALPN_MEMBER: &[u8] = b"pulsar/6";
+pub const ALPN_MEMBER: &[u8] = b"pulsar/7";
 /// The ALPN name of the join protocol.
 pub const ALPN_JOIN: &[u8] = b"pulsar-join/2";
 

@@ -217,7 +217,7 @@ impl Mirrors for FakeMirrors {
                 while s.queues.get(&key).and_then(VecDeque::front).is_some_and(|(n, _)| *n <= number) {
                     s.apply_first(key);
                 }
-                Version(s.clocks.get(&node).copied().unwrap_or(0))
+                Version(s.clocks.get(&node).copied().unwrap_or(0).into())
             };
             tokio::time::sleep(back).await;
             Ok(version)
@@ -241,7 +241,7 @@ impl Mirrors for FakeMirrors {
                     return Err(MirrorError::NoSuchBlock { block });
                 }
                 let b = s.blocks.get(&block).unwrap_or(&none).clone();
-                out.push(BlockRead { data: b.data, tag: b.tag, version: Version(b.version) });
+                out.push(BlockRead { data: b.data, tag: b.tag, version: Version(b.version.into()) });
             }
             Ok(out)
         })
@@ -253,7 +253,7 @@ impl Mirrors for FakeMirrors {
             let s = store.0.lock();
             let block = |i| BlockNo::new(first.mirror, first.index + i);
             Ok((0..count)
-                .map(|i| s.blocks.get(&block(i)).map_or((Tag::default(), Version(0)), |b| (b.tag, Version(b.version))))
+                .map(|i| s.blocks.get(&block(i)).map_or((Tag::default(), Version(0)), |b| (b.tag, Version(b.version.into()))))
                 .collect())
         })
     }
