@@ -108,7 +108,7 @@ pub struct DiskInfo {
     /// Random identity, which is also in the disk's superblock.
     pub uuid: [u8; 16],
     /// The size of its data area in blocks, as recorded in its label. Mirrors use this space.
-    pub blocks: u32,
+    pub blocks: u64,
     /// Whether the disk is good, failed or missing.
     pub health: DiskHealth,
     /// Whether the disk is leaving: its copies move to other disks, and then the cluster removes it.
@@ -123,7 +123,7 @@ pub struct Waste {
     /// The mirror whose copy was there; 0 if that is unknown.
     pub mirror: MirrorId,
     /// First block within the disk's data area.
-    pub base: u32,
+    pub base: u64,
     /// The size of the area in blocks.
     pub blocks: u32,
 }
@@ -166,7 +166,7 @@ pub struct Member {
     /// The disk that holds the copy.
     pub disk: DiskId,
     /// First block of the copy within the disk's data area.
-    pub base: u32,
+    pub base: u64,
     /// Whether the copy is in sync, stale or syncing.
     pub state: MemberState,
 }
@@ -271,7 +271,7 @@ pub enum Command {
         /// Identity in its superblock.
         uuid: [u8; 16],
         /// The size of the disk's data area in blocks.
-        blocks: u32,
+        blocks: u64,
     },
     /// A disk failed. Begins a new epoch, in which its copies become `Stale`. A copy that is the last one in sync stays in
     /// sync.
@@ -741,7 +741,7 @@ impl Config {
         Ok(Applied::Ok)
     }
 
-    fn disk_add(&mut self, node: NodeId, uuid: [u8; 16], blocks: u32) -> Result<Applied, Applied> {
+    fn disk_add(&mut self, node: NodeId, uuid: [u8; 16], blocks: u64) -> Result<Applied, Applied> {
         if !self.nodes.contains_key(&node) {
             return Err(refuse(format!("there is no node {node}")));
         }
@@ -757,8 +757,8 @@ impl Config {
         if self.retired.contains(&uuid) {
             return Err(refuse("this disk was removed from the cluster; erase it to use it as a new one"));
         }
-        if blocks < REGION_BLOCKS {
-            let (mib, least) = (u64::from(blocks) / 256, REGION_BLOCKS / 256);
+        if blocks < u64::from(REGION_BLOCKS) {
+            let (mib, least) = (blocks / 256, REGION_BLOCKS / 256);
             return Err(refuse(format!(
                 "the disk is too small: it has room for {mib} MiB of data, but needs at least {least} MiB"
             )));
@@ -793,8 +793,8 @@ impl Config {
         if !to.waste.is_empty() {
             return Err(refuse(format!("{new} is still being cleared of old data; try again in a minute")));
         }
-        let need = on(old).map(|(_, info, copy)| u64::from(copy.base) + u64::from(info.blocks)).max().unwrap_or(0);
-        if need > u64::from(to.blocks) {
+        let need = on(old).map(|(_, info, copy)| copy.base + u64::from(info.blocks)).max().unwrap_or(0);
+        if need > to.blocks {
             return Err(refuse(format!(
                 "{new} is too small: it has room for {} MiB of data, but needs {} MiB",
                 to.blocks / 256,
@@ -885,13 +885,13 @@ impl Config {
             let mut areas: Vec<(u64, u64)> = Vec::new();
             for mirror in self.mirrors.values() {
                 let on_it = mirror.members.iter().filter(|m| m.disk == *id);
-                areas.extend(on_it.map(|m| (u64::from(m.base), u64::from(m.base) + u64::from(mirror.blocks))));
+                areas.extend(on_it.map(|m| (m.base, m.base + u64::from(mirror.blocks))));
             }
-            areas.extend(disk.waste.iter().map(|w| (u64::from(w.base), u64::from(w.base) + u64::from(w.blocks))));
+            areas.extend(disk.waste.iter().map(|w| (w.base, w.base + u64::from(w.blocks))));
             assert!(!self.retired.contains(&disk.uuid), "{id}: retired but still listed");
             areas.sort_unstable();
             assert!(areas.windows(2).all(|w| w[0].1 <= w[1].0), "{id}: areas overlap");
-            assert!(areas.last().is_none_or(|a| a.1 <= u64::from(disk.blocks)), "{id}: area beyond its end");
+            assert!(areas.last().is_none_or(|a| a.1 <= disk.blocks), "{id}: area beyond its end");
         }
         for (id, node) in &self.nodes {
             assert!(id.0 > 0 && id.0 < self.next.node, "{id}");

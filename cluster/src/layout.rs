@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 const SLOTS_PER_DISK: u64 = 8;
 /// The limit for disks that are much larger than the smallest one.
 const SLOTS_PER_DISK_MAX: u64 = 64;
+/// The size of an area in blocks must fit into a `u32`.
+pub(crate) const AREA_REGIONS_MAX: u64 = (u32::MAX / REGION_BLOCKS) as u64;
 
 /// A planned mirror.
 #[derive(Debug, PartialEq, Eq)]
@@ -22,7 +24,7 @@ pub(crate) struct Planned {
     /// Blocks of each copy.
     pub(crate) blocks: u32,
     /// Disk and first block of each copy.
-    pub(crate) areas: Vec<(DiskId, u32)>,
+    pub(crate) areas: Vec<(DiskId, u64)>,
 }
 
 /// A contiguous extent of free space on a disk.
@@ -30,7 +32,7 @@ pub(crate) struct Planned {
 pub(crate) struct Free {
     pub(crate) disk: DiskId,
     pub(crate) node: NodeId,
-    pub(crate) base: u32,
+    pub(crate) base: u64,
     pub(crate) regions: u64,
 }
 
@@ -75,10 +77,10 @@ pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<V
         ));
     }
     let slot_blocks = slot as u32 * REGION_BLOCKS;
-    let mut base: Vec<u32> = free.iter().map(|f| f.base).collect();
+    let mut base: Vec<u64> = free.iter().map(|f| f.base).collect();
     let mut place = |at: usize| {
         let area = (free[at].disk, base[at]);
-        base[at] += slot_blocks;
+        base[at] += u64::from(slot_blocks);
         area
     };
     Ok(mirrors.into_iter().map(|on| Planned { blocks: slot_blocks, areas: on.into_iter().map(&mut place).collect() }).collect())
@@ -100,21 +102,21 @@ pub(crate) fn free_space(config: &Config) -> Vec<Free> {
 
 /// Like `free_space`, for the selected disks.
 pub(crate) fn free_space_on(config: &Config, on: impl Fn(DiskId) -> bool) -> Vec<Free> {
-    let mut taken: BTreeMap<DiskId, Vec<(u32, u32)>> = BTreeMap::new();
+    let mut taken: BTreeMap<DiskId, Vec<(u64, u64)>> = BTreeMap::new();
     for mirror in config.mirrors.values() {
         for member in &mirror.members {
-            taken.entry(member.disk).or_default().push((member.base, member.base.saturating_add(mirror.blocks)));
+            taken.entry(member.disk).or_default().push((member.base, member.base + u64::from(mirror.blocks)));
         }
     }
     let mut free = Vec::new();
     for (id, disk) in config.disks.iter().filter(|(id, _)| on(**id)) {
         let mut areas = taken.remove(id).unwrap_or_default();
-        areas.extend(disk.waste.iter().map(|w| (w.base, w.base.saturating_add(w.blocks))));
+        areas.extend(disk.waste.iter().map(|w| (w.base, w.base + u64::from(w.blocks))));
         areas.sort_unstable();
         areas.push((disk.blocks, disk.blocks));
         let (mut base, last) = (0, areas.len() - 1);
         for (at, (start, end)) in areas.into_iter().enumerate() {
-            let regions = u64::from(start.saturating_sub(base) / REGION_BLOCKS);
+            let regions = start.saturating_sub(base) / u64::from(REGION_BLOCKS);
             if regions > 0 || at == last {
                 free.push(Free { disk: *id, node: disk.node, base, regions });
             }
@@ -133,10 +135,8 @@ fn candidates(free: &[Free], copies: usize, wanted: Option<u64>) -> Vec<u64> {
     let mut sizes = Vec::new();
     for reference in [largest.min(share), smallest.min(share)] {
         for slots in (1..=SLOTS_PER_DISK).rev() {
-            let slot = (reference / slots).max(1);
-            // The size of a slot in blocks must fit into a `u32`.
-            let fits = slot <= u64::from(u32::MAX / REGION_BLOCKS);
-            if fits && largest.min(share) / slot <= SLOTS_PER_DISK_MAX && !sizes.contains(&slot) {
+            let slot = (reference / slots).clamp(1, AREA_REGIONS_MAX);
+            if largest.min(share) / slot <= SLOTS_PER_DISK_MAX && !sizes.contains(&slot) {
                 sizes.push(slot);
             }
         }

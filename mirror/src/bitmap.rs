@@ -3,7 +3,7 @@
 //! Invariant: the counts match the bits. So a query of the free space need not read the bits, which take 32 MiB for each TiB.
 
 use crate::api::REGION_BLOCKS;
-use crate::format::BITS_PER_BLOCK;
+use crate::format::{Addr, BITS_PER_BLOCK};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -24,6 +24,10 @@ fn count_ones(words: &[u64]) -> u32 {
     words.iter().map(|word| word.count_ones()).sum()
 }
 
+fn region_of(addr: Addr) -> usize {
+    (addr / u64::from(REGION_BLOCKS)) as usize
+}
+
 impl Bitmap {
     /// Decodes a bitmap of `blocks` blocks. Missing bytes count as zeros.
     pub(crate) fn new(blocks: u64, bytes: &[u8]) -> Bitmap {
@@ -32,22 +36,22 @@ impl Bitmap {
         Bitmap { counts: words.chunks(WORDS_PER_REGION).map(count_ones).collect(), words, dirty: BTreeSet::new() }
     }
 
-    pub(crate) fn get(&self, addr: u32) -> bool {
+    pub(crate) fn get(&self, addr: Addr) -> bool {
         self.words.get(addr as usize / 64).is_some_and(|word| word >> (addr % 64) & 1 != 0)
     }
 
-    pub(crate) fn set(&mut self, addr: u32, is_allocated: bool) {
+    pub(crate) fn set(&mut self, addr: Addr, is_allocated: bool) {
         if self.get(addr) != is_allocated {
             self.words[addr as usize / 64] ^= 1 << (addr % 64);
-            let count = &mut self.counts[(addr / REGION_BLOCKS) as usize];
+            let count = &mut self.counts[region_of(addr)];
             *count = if is_allocated { *count + 1 } else { *count - 1 };
-            self.dirty.insert(addr / BITS_PER_BLOCK);
+            self.dirty.insert((addr / u64::from(BITS_PER_BLOCK)) as u32);
         }
     }
 
-    /// Number of allocated blocks in these regions of the disk.
-    pub(crate) fn count(&self, regions: Range<u32>) -> u32 {
-        self.counts.iter().skip(regions.start as usize).take(regions.len()).sum()
+    /// Number of allocated blocks in the whole regions of an area.
+    pub(crate) fn count(&self, area: Range<Addr>) -> u64 {
+        self.counts.iter().take(region_of(area.end)).skip(region_of(area.start)).map(|count| u64::from(*count)).sum()
     }
 
     /// Marks blocks of the bitmap that were rebuilt from the tags.
@@ -65,29 +69,29 @@ impl Bitmap {
     }
 
     /// Free blocks of a region of a copy; a set bit means free. `blocks` is the size of the copy.
-    pub(crate) fn region_free(&self, base: u32, region: u32, blocks: u32) -> Vec<u64> {
+    pub(crate) fn region_free(&self, base: Addr, region: u32, blocks: u32) -> Vec<u64> {
         let first = region * REGION_BLOCKS;
         (0..REGION_BLOCKS / 64)
             .map(|word| first + word * 64)
             .map(|index| match blocks.saturating_sub(index) {
                 0 => 0,
-                left @ 1..64 => !self.allocated(base + index) & ((1 << left) - 1),
-                _ => !self.allocated(base + index),
+                left @ 1..64 => !self.allocated(base + u64::from(index)) & ((1 << left) - 1),
+                _ => !self.allocated(base + u64::from(index)),
             })
             .collect()
     }
 
     /// Returns which of the 64 blocks from `start` on are allocated, one bit each.
-    fn allocated(&self, start: u32) -> u64 {
+    fn allocated(&self, start: Addr) -> u64 {
         let word = |at: usize| self.words.get(at).copied().unwrap_or(0);
         let (at, shift) = (start as usize / 64, start % 64);
         if shift == 0 { word(at) } else { word(at) >> shift | word(at + 1) << (64 - shift) }
     }
 
     /// Number of free blocks in each region of a copy.
-    pub(crate) fn free_counts(&self, base: u32, blocks: u32) -> Vec<u32> {
-        let free = |region: u32| match base.is_multiple_of(REGION_BLOCKS) && region < blocks / REGION_BLOCKS {
-            true => REGION_BLOCKS - self.counts[(base / REGION_BLOCKS + region) as usize],
+    pub(crate) fn free_counts(&self, base: Addr, blocks: u32) -> Vec<u32> {
+        let free = |region: u32| match base.is_multiple_of(REGION_BLOCKS.into()) && region < blocks / REGION_BLOCKS {
+            true => REGION_BLOCKS - self.counts[region_of(base) + region as usize],
             false => count_ones(&self.region_free(base, region, blocks)),
         };
         (0..blocks.div_ceil(REGION_BLOCKS)).map(free).collect()
@@ -103,15 +107,15 @@ mod tests {
     fn counts_match_the_bits() {
         let (mut bitmap, mut rng) = (Bitmap::new(2, &[]), Rng::new(1));
         for _ in 0..100_000 {
-            bitmap.set(rng.below(4 * u64::from(REGION_BLOCKS)) as u32, rng.percent(60));
+            bitmap.set(u64::from(rng.below(4 * u64::from(REGION_BLOCKS)) as u32), rng.percent(60));
         }
         let stored: Vec<u8> = bitmap.take_dirty().into_iter().flat_map(|(_, bytes)| bytes).collect();
         for base in [0, 100, REGION_BLOCKS] {
             let blocks: Vec<u32> = (base..base + 40_000).collect();
-            let count = |region: &[u32]| region.iter().filter(|addr| !bitmap.get(**addr)).count() as u32;
+            let count = |region: &[u32]| region.iter().filter(|addr| !bitmap.get(u64::from(**addr))).count() as u32;
             let free: Vec<u32> = blocks.chunks(REGION_BLOCKS as usize).map(count).collect();
-            assert_eq!(bitmap.free_counts(base, 40_000), free);
-            assert_eq!(Bitmap::new(2, &stored).free_counts(base, 40_000), free);
+            assert_eq!(bitmap.free_counts(u64::from(base), 40_000), free);
+            assert_eq!(Bitmap::new(2, &stored).free_counts(u64::from(base), 40_000), free);
         }
     }
 }

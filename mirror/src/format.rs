@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! block 0, 1   label (two copies, written alternately; the valid one with the higher generation counts)
-//! block 2 .. 7 reserved for the daemon: a copy of the cluster's configuration, for checks of a stopped cluster
-//! block 8 ..   log        circular, 1/16 of the disk, 16 MiB to 256 MiB
+//! block 2 ..   reserved for the daemon: a copy of the cluster's configuration, for checks of a stopped cluster
+//!              log        circular, 1/16 of the disk, 16 MiB to 256 MiB
 //!              bitmap     1 bit per data block, set: allocated
 //!              tags       64 bytes per data block
 //!              data       the blocks of the mirrors' copies
@@ -22,6 +22,7 @@ pub use crate::zones::Zones;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, Epoch, MirrorId};
 use std::io;
+use std::ops::Range;
 
 /// First bytes of a label.
 pub const LABEL_MAGIC: [u8; 8] = *b"PULSARDK";
@@ -32,7 +33,7 @@ pub const FORMATS_READ: std::ops::RangeInclusive<u32> = 1..=FORMAT_VERSION;
 /// Known feature bits. Each stands for something on the disk that an older program of the same format version would not
 /// understand. A program refuses a disk with an unknown bit.
 pub const FEATURES_KNOWN: u64 = 0;
-/// First block of the log.
+/// The lowest first block of the log.
 pub const LOG_START: u64 = 8;
 /// Minimum size of the log: 16 MiB, so that a few of the largest records fit.
 pub const LOG_BLOCKS_MIN: u64 = 4096;
@@ -46,6 +47,30 @@ pub const TAGS_PER_BLOCK: u32 = (BLOCK_SIZE / TAG_BYTES) as u32;
 pub const BITS_PER_BLOCK: u32 = (BLOCK_SIZE * 8) as u32;
 /// Minimum size of a disk: the smallest log and 4 MiB more.
 pub const DISK_BLOCKS_MIN: u64 = LOG_START + LOG_BLOCKS_MIN + 1024;
+
+/// Maximum number of data blocks: 512 TiB.
+const DATA_BLOCKS_MAX: u64 = 1 << 37;
+/// The same limit on disks that were made in formats 1 and 2: 16 TiB.
+const DATA_BLOCKS_MAX_2: u64 = u32::MAX as u64 - 1;
+
+/// The number of a block in the data area of a disk.
+pub type Addr = u64;
+
+/// The block of the tag table that has the entry of a data block.
+pub(crate) fn tag_block_of(addr: Addr) -> u32 {
+    (addr / u64::from(TAGS_PER_BLOCK)) as u32
+}
+
+/// The first data block whose entry is in a block of the tag table.
+pub(crate) fn first_in_tag_block(block: u32) -> Addr {
+    u64::from(block) * u64::from(TAGS_PER_BLOCK)
+}
+
+/// The bytes of a data block's entry within its tag block.
+pub(crate) fn tag_bytes_of(addr: Addr) -> Range<usize> {
+    let at = (addr % u64::from(TAGS_PER_BLOCK)) as usize * TAG_BYTES;
+    at..at + TAG_BYTES
+}
 
 /// A block's checksum.
 pub type Checksum = [u8; 16];
@@ -132,48 +157,51 @@ pub struct Geometry {
     /// First data block.
     pub data_start: u64,
     /// Number of data blocks.
-    pub data_blocks: u32,
+    pub data_blocks: u64,
 }
 
 impl Geometry {
     /// Returns the areas of a disk of this size, with a log of the default size.
     #[must_use]
     pub fn for_disk(blocks: u64) -> Option<Geometry> {
-        Self::with_log(blocks, (blocks / 16).clamp(LOG_BLOCKS_MIN, LOG_BLOCKS_MAX))
+        let log_blocks = (blocks / 16).clamp(LOG_BLOCKS_MIN, LOG_BLOCKS_MAX);
+        // The configuration takes its room from the log. So a new disk can replace an older one of the same size.
+        let room = (log_blocks - LOG_BLOCKS_MIN) / 32;
+        Self::with_log(blocks, LOG_START + room, log_blocks - room, DATA_BLOCKS_MAX)
     }
 
     /// Returns the areas of a disk with a log of the given size; `None` if they do not fit.
-    #[must_use]
-    pub fn with_log(blocks: u64, log_blocks: u64) -> Option<Geometry> {
-        if blocks < DISK_BLOCKS_MIN || !(LOG_BLOCKS_MIN..=LOG_BLOCKS_MAX).contains(&log_blocks) {
+    fn with_log(blocks: u64, log_start: u64, log_blocks: u64, data_max: u64) -> Option<Geometry> {
+        let is_log = (LOG_START..LOG_BLOCKS_MAX).contains(&log_start) && (LOG_BLOCKS_MIN..=LOG_BLOCKS_MAX).contains(&log_blocks);
+        if blocks < DISK_BLOCKS_MIN || !is_log {
             return None;
         }
-        let rest = blocks.checked_sub(LOG_START)?.checked_sub(log_blocks)?;
+        let rest = blocks.checked_sub(log_start)?.checked_sub(log_blocks)?;
         // 1 data block costs 1 + 1/64 + 1/32768 blocks; the quotient is at most a few blocks too high.
         let mut data = (rest / 33_281).saturating_mul(32_768).saturating_add((rest % 33_281) * 32_768 / 33_281);
         let cost = |data: u64| data + data.div_ceil(u64::from(TAGS_PER_BLOCK)) + data.div_ceil(u64::from(BITS_PER_BLOCK));
         while data > 0 && cost(data) > rest {
             data -= 1;
         }
-        let data = data.min(u64::from(u32::MAX) - 1);
+        let data = data.min(data_max);
         if data == 0 {
             return None;
         }
-        let bitmap_start = LOG_START + log_blocks;
+        let bitmap_start = log_start + log_blocks;
         let bitmap_blocks = data.div_ceil(u64::from(BITS_PER_BLOCK));
         let tags_start = bitmap_start + bitmap_blocks;
         let tags_blocks = data.div_ceil(u64::from(TAGS_PER_BLOCK));
         let data_start = tags_start + tags_blocks;
         Some(Geometry {
             blocks,
-            log_start: LOG_START,
+            log_start,
             log_blocks,
             bitmap_start,
             bitmap_blocks,
             tags_start,
             tags_blocks,
             data_start,
-            data_blocks: u32::try_from(data).ok()?,
+            data_blocks: data,
         })
     }
 }
@@ -264,7 +292,7 @@ impl Label {
             g.tags_start,
             g.tags_blocks,
             g.data_start,
-            u64::from(g.data_blocks),
+            g.data_blocks,
             self.tail_pos,
             self.tail_sequence,
             self.clock,
@@ -303,11 +331,11 @@ impl Label {
             return Err(OpenError::Features { unknown });
         }
         let word = |i: usize| get_u64(b, 48 + 8 * i);
-        let geometry = Geometry::with_log(word(1), word(3)).ok_or(OpenError::LabelDamaged)?;
+        let data_max = if word(9) == DATA_BLOCKS_MAX_2 { DATA_BLOCKS_MAX_2 } else { DATA_BLOCKS_MAX };
+        let geometry = Geometry::with_log(word(1), word(2), word(3), data_max).ok_or(OpenError::LabelDamaged)?;
         let stored = (word(2), word(4), word(5), word(6), word(7), word(8), word(9));
         let g = &geometry;
-        let made =
-            (g.log_start, g.bitmap_start, g.bitmap_blocks, g.tags_start, g.tags_blocks, g.data_start, u64::from(g.data_blocks));
+        let made = (g.log_start, g.bitmap_start, g.bitmap_blocks, g.tags_start, g.tags_blocks, g.data_start, g.data_blocks);
         let label = Label {
             cluster: get(b, 16),
             uuid: get(b, 32),
@@ -344,7 +372,7 @@ pub async fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8;
     clear(device, geometry.bitmap_start, geometry.data_start, &zero).await?;
     // The chain and the disk's identity already exclude records of an old log. Zeros are written to allocate the log's
     // space in a sparse file. Then a flush after an append need not wait for the file system's own journal.
-    let mut at = geometry.log_start;
+    let mut at = LOG_START;
     while at < geometry.bitmap_start {
         let count = (geometry.bitmap_start - at).min(256);
         device.write(at, vec![zero.slice(..count as usize * BLOCK_SIZE)]).await?;
@@ -473,7 +501,7 @@ impl TagEntry {
 
     /// Encodes the entry for data block `addr` of a disk.
     #[must_use]
-    pub fn encode(&self, addr: u32) -> [u8; TAG_BYTES] {
+    pub fn encode(&self, addr: Addr) -> [u8; TAG_BYTES] {
         let mut b = [0; TAG_BYTES];
         if self.version == Version(0) {
             return b;
@@ -490,16 +518,18 @@ impl TagEntry {
         b
     }
 
-    fn check(b: &[u8], addr: u32) -> [u8; 8] {
-        let mut input = [0; 60];
+    fn check(b: &[u8], addr: Addr) -> [u8; 8] {
+        let mut input = [0; 64];
         input[..56].copy_from_slice(&b[..56]);
         input[56..].copy_from_slice(&addr.to_le_bytes());
-        get(blake3::hash(&input).as_bytes(), 0)
+        // Formats 1 and 2 have addresses of 32 bits, and their checks must stay valid.
+        let len = if addr >> 32 == 0 { 60 } else { 64 };
+        get(blake3::hash(&input[..len]).as_bytes(), 0)
     }
 
     /// Decodes an entry; `None` if it is damaged.
     #[must_use]
-    pub fn decode(b: &[u8], addr: u32) -> Option<TagEntry> {
+    pub fn decode(b: &[u8], addr: Addr) -> Option<TagEntry> {
         if b.len() != TAG_BYTES {
             return None;
         }
@@ -578,11 +608,11 @@ mod tests {
         for blocks in (DISK_BLOCKS_MIN..40_000).step_by(7).chain((1 << 20..1 << 33).step_by(123_456_789)) {
             let g = Geometry::for_disk(blocks).unwrap();
             assert_eq!(g.bitmap_start, g.log_start + g.log_blocks);
-            assert!(u64::from(g.data_blocks) <= g.bitmap_blocks * u64::from(BITS_PER_BLOCK));
-            assert!(u64::from(g.data_blocks) <= g.tags_blocks * u64::from(TAGS_PER_BLOCK));
-            let end = g.data_start + u64::from(g.data_blocks);
+            assert!(g.data_blocks <= g.bitmap_blocks * u64::from(BITS_PER_BLOCK));
+            assert!(g.data_blocks <= g.tags_blocks * u64::from(TAGS_PER_BLOCK));
+            let end = g.data_start + g.data_blocks;
             assert!(end <= blocks, "{g:?}");
-            assert!(blocks - end < 4 || g.data_blocks == u32::MAX - 1, "wasted {} of {blocks}", blocks - end);
+            assert!(blocks - end < 4, "wasted {} of {blocks}", blocks - end);
         }
         assert_eq!(Geometry::for_disk(DISK_BLOCKS_MIN - 1), None);
         assert!(Geometry::for_disk(u64::MAX).is_some());
@@ -625,6 +655,7 @@ mod tests {
         let b = e.encode(12);
         assert_eq!(TagEntry::decode(&b, 12), Some(e));
         assert_eq!(TagEntry::decode(&b, 13), None);
+        assert_eq!(TagEntry::decode(&b, 1 << 32 | 12), None);
         for bit in 0..TAG_BYTES * 8 {
             let mut bad = b;
             bad[bit / 8] ^= 1 << (bit % 8);
@@ -651,5 +682,12 @@ mod tests {
         }
         disk.poke(0, in_format(FORMAT_VERSION + 1));
         assert!(matches!(read_label(&disk).await, Err(OpenError::Version { .. })));
+    }
+
+    #[test]
+    fn old_large_disks_keep_their_areas() {
+        let geometry = Geometry::with_log(5 << 30, LOG_START, LOG_BLOCKS_MAX, DATA_BLOCKS_MAX_2).unwrap();
+        let old = Label { geometry, zones: Zones::empty(&geometry), ..label() };
+        assert_eq!(Label::decode(&old.encode()).unwrap(), old);
     }
 }

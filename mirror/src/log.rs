@@ -17,7 +17,7 @@
 //! Excludes: I/O (`shell::disk`), the meaning of records for other nodes (`replica`).
 
 use crate::api::{Kind, Tag, WriteGroup};
-use crate::format::{Checksum, block_checksum, get_16, get_u32, get_u64, get_version, put, put_version};
+use crate::format::{Addr, Checksum, block_checksum, get_16, get_u32, get_u64, get_version, put, put_version};
 use crate::message::{Slot, Writer};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, Epoch, Incarnation, MirrorId, NodeId};
@@ -65,7 +65,7 @@ pub(crate) struct Record {
     pub durable: u64,
     pub mirror: MirrorId,
     /// First block of the mirror's copy in the disk's data area.
-    pub base: u32,
+    pub base: Addr,
     /// The epoch in which the server accepted the record.
     pub epoch: Epoch,
     pub writer: Writer,
@@ -107,7 +107,8 @@ impl Record {
         put(&mut b, 32, &(self.blocks() as u32).to_le_bytes());
         put(&mut b, 36, &(self.slots.len() as u32).to_le_bytes());
         put(&mut b, 40, &self.mirror.0.to_le_bytes());
-        put(&mut b, 44, &self.base.to_le_bytes());
+        put(&mut b, 44, &self.base.to_le_bytes()[..4]);
+        put(&mut b, 60, &self.base.to_le_bytes()[4..]);
         put(&mut b, 48, &self.epoch.0.to_le_bytes());
         put(&mut b, 56, &self.writer.node.0.to_le_bytes());
         put(&mut b, 64, &self.writer.incarnation.0.to_le_bytes());
@@ -188,7 +189,7 @@ impl Record {
             sequence: get_u64(b, 8),
             durable: get_u64(b, 88),
             mirror: MirrorId(get_u32(b, 40)),
-            base: get_u32(b, 44),
+            base: u64::from(get_u32(b, 60)) << 32 | u64::from(get_u32(b, 44)),
             epoch: Epoch(get_u64(b, 48)),
             writer: Writer { node: NodeId(get_u32(b, 56)), incarnation: Incarnation(get_u64(b, 64)) },
             wseq: get_u64(b, 72),
@@ -319,7 +320,7 @@ mod tests {
             sequence,
             durable: sequence - 1,
             mirror: MirrorId(2),
-            base: 100,
+            base: 5 << 32 | 100,
             epoch: Epoch(7),
             writer,
             wseq: 9,

@@ -4,7 +4,7 @@
 //! Invariant: the receiver checks counts against limits, and parts against slots, before it uses either.
 
 use crate::api::{Kind, Space, Tag, Version, WriteGroup};
-use crate::format::{Checksum, Digest, TagEntry};
+use crate::format::{Addr, Checksum, Digest, TagEntry};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, DiskId, Epoch, Incarnation, Message, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,11 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
+    /// The block's place on a disk where the copy begins at `base`.
+    pub(crate) fn addr(&self, base: Addr) -> Addr {
+        base + u64::from(self.index)
+    }
+
     /// The block's entry in the tag table.
     #[must_use]
     pub(crate) fn entry(&self) -> TagEntry {

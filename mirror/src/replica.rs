@@ -17,7 +17,7 @@
 
 use crate::api::{Kind, Version};
 use crate::bitmap::Bitmap;
-use crate::format::{Checksum, Geometry, Label, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, Zones};
+use crate::format::{Addr, Checksum, Geometry, Label, TAG_BYTES, TagEntry, Zones, tag_block_of, tag_bytes_of};
 use crate::log::{LogSlot, LogState, Mark, Record, RecordKind};
 use crate::message::{Damage, Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
@@ -38,7 +38,7 @@ pub(crate) struct Incoming {
     /// Contents of each slot.
     pub data: Vec<Option<Bytes>>,
     /// First block of the mirror's copy.
-    pub base: u32,
+    pub base: Addr,
     /// The epoch in which the server accepted it.
     pub epoch: Epoch,
     /// Whether the copy is being synced.
@@ -74,7 +74,7 @@ pub(crate) struct Uncertain {
     /// Contents of each slot. After a restart, those that are not in the log are `None`. Until then all stay in memory. The block
     /// may have later contents by now, and a recovery that is interrupted must not leave these on another copy.
     pub data: Vec<Option<Bytes>>,
-    pub base: u32,
+    pub base: Addr,
     pub epoch: Epoch,
     /// Sequence number of the group's record.
     pub sequence: u64,
@@ -83,7 +83,7 @@ pub(crate) struct Uncertain {
 /// The writes for a batch of incoming groups.
 pub(crate) struct Plan {
     /// Blocks that go directly to their place, before the log: (data block, contents).
-    pub home: Vec<(u32, Bytes)>,
+    pub home: Vec<(Addr, Bytes)>,
     /// Position of the records in the log.
     pub pos: u64,
     /// The records with their payload.
@@ -95,7 +95,7 @@ pub(crate) struct Plan {
 pub(crate) struct Checkpoint {
     upto: Mark,
     /// Contents: (data block, contents, sequence number of their record).
-    pub home: Vec<(u32, Bytes, u64)>,
+    pub home: Vec<(Addr, Bytes, u64)>,
     /// Tag blocks: (number in the tag table, contents).
     pub tags: Vec<(u32, Bytes)>,
     tag_marks: Vec<u64>,
@@ -153,8 +153,8 @@ pub(crate) struct DiskCore {
     changes: u64,
     /// Grows with every checkpoint. It lets the loader of a tag block detect that its read may be outdated.
     generation: u64,
-    overlay: BTreeMap<u32, Pending>,
-    writing_home: BTreeSet<u32>,
+    overlay: BTreeMap<Addr, Pending>,
+    writing_home: BTreeSet<Addr>,
     /// Tag blocks that the planned batch will change.
     pinned: BTreeSet<u32>,
     uncertain: BTreeMap<MirrorId, BTreeMap<(Writer, u64), Uncertain>>,
@@ -289,10 +289,9 @@ impl DiskCore {
     }
 
     /// The block's tag entry. The outer `None` means that its tag block is not in memory, the inner one that the tag is damaged.
-    fn entry(&mut self, addr: u32) -> Option<Option<TagEntry>> {
-        let tags = self.tags.get(&(addr / TAGS_PER_BLOCK))?;
-        let at = (addr % TAGS_PER_BLOCK) as usize * TAG_BYTES;
-        let entry = tags.bytes.get(at..at + TAG_BYTES).and_then(|b| TagEntry::decode(b, addr));
+    fn entry(&mut self, addr: Addr) -> Option<Option<TagEntry>> {
+        let tags = self.tags.get(&tag_block_of(addr))?;
+        let entry = tags.bytes.get(tag_bytes_of(addr)).and_then(|b| TagEntry::decode(b, addr));
         // If an allocated block counts as "never written", its tag was lost.
         Some(entry.filter(|e| e.version != Version(0) || !self.is_allocated(addr)))
     }
@@ -303,17 +302,16 @@ impl DiskCore {
     }
 
     /// Decodes an entry that was read around the cache. `None` if the tag is damaged, or if this copy never got an intact one.
-    pub(crate) fn entry_from(&self, bytes: &[u8], addr: u32) -> Option<TagEntry> {
+    pub(crate) fn entry_from(&self, bytes: &[u8], addr: Addr) -> Option<TagEntry> {
         let entry = TagEntry::decode(bytes, addr).filter(|e| e.version != Version(0) || !self.is_allocated(addr))?;
         (!entry.lost || entry.tag.kind != Kind::Free).then_some(entry)
     }
 
-    fn set_entry(&mut self, addr: u32, entry: TagEntry) {
+    fn set_entry(&mut self, addr: Addr, entry: TagEntry) {
         self.changes += 1;
-        let at = (addr % TAGS_PER_BLOCK) as usize * TAG_BYTES;
         // The caller has loaded the tag block.
-        if let Some(tags) = self.tags.get_mut(&(addr / TAGS_PER_BLOCK)) {
-            tags.bytes[at..at + TAG_BYTES].copy_from_slice(&entry.encode(addr));
+        if let Some(tags) = self.tags.get_mut(&tag_block_of(addr)) {
+            tags.bytes[tag_bytes_of(addr)].copy_from_slice(&entry.encode(addr));
             if tags.dirty == 0 {
                 self.tags_dirty += 1;
             }
@@ -325,13 +323,13 @@ impl DiskCore {
         self.zones.note(addr, entry.version.epoch());
     }
 
-    pub(crate) fn is_allocated(&self, addr: u32) -> bool {
+    pub(crate) fn is_allocated(&self, addr: Addr) -> bool {
         self.bitmap.get(addr)
     }
 
-    pub(crate) fn lookup(&mut self, addr: u32) -> Lookup {
+    pub(crate) fn lookup(&mut self, addr: Addr) -> Lookup {
         match self.entry(addr) {
-            None => Lookup::NeedTags(addr / TAGS_PER_BLOCK),
+            None => Lookup::NeedTags(tag_block_of(addr)),
             Some(None) => Lookup::Damaged(Damage::default()),
             Some(Some(entry)) if entry.lost => Lookup::Damaged(Damage::of(&entry)),
             Some(Some(entry)) => Lookup::Entry(entry, self.overlay.get(&addr).map(|p| p.data.clone())),
@@ -361,7 +359,7 @@ impl DiskCore {
         let mut missing = BTreeSet::new();
         for write in writes {
             for slot in &write.head.slots {
-                let block = (write.base + slot.index) / TAGS_PER_BLOCK;
+                let block = tag_block_of(slot.addr(write.base));
                 if !self.tags.contains(&block) {
                     missing.insert(block);
                 }
@@ -402,17 +400,17 @@ impl DiskCore {
     /// Decides what each incoming group changes, and lays out the writes.
     /// The log must have room, and `missing` must return nothing.
     pub(crate) fn plan(&mut self, writes: Vec<Incoming>) -> Plan {
-        self.pinned = writes.iter().flat_map(|w| w.head.slots.iter().map(|s| (w.base + s.index) / TAGS_PER_BLOCK)).collect();
+        self.pinned = writes.iter().flat_map(|w| w.head.slots.iter().map(|s| tag_block_of(s.addr(w.base)))).collect();
         let start = self.log.head();
         let (mut sequence, mut chain) = (start.sequence, start.chain);
-        let mut batch: BTreeMap<u32, TagEntry> = BTreeMap::new();
+        let mut batch: BTreeMap<Addr, TagEntry> = BTreeMap::new();
         let mut plan = Plan { home: Vec::new(), pos: start.pos, parts: Vec::new(), records: Vec::new() };
         for write in writes {
             let mut slots = Vec::with_capacity(write.head.slots.len());
             let mut payload = Vec::new();
             for i in 0..write.head.slots.len() {
                 let slot = write.head.slots[i];
-                let addr = write.base + slot.index;
+                let addr = slot.addr(write.base);
                 let now = match batch.get(&addr) {
                     Some(entry) => Some(*entry),
                     None => self.entry(addr).flatten(),
@@ -500,7 +498,7 @@ impl DiskCore {
             if !s.applied {
                 continue;
             }
-            let addr = record.base + s.slot.index;
+            let addr = s.slot.addr(record.base);
             self.set_entry(addr, s.slot.entry());
             match data.get(i).cloned().flatten() {
                 Some(data) if s.in_log => {
@@ -735,7 +733,7 @@ impl DiskCore {
 
     /// Whether all block addresses in a record are on this disk.
     pub(crate) fn fits(&self, record: &Record) -> bool {
-        record.slots.iter().all(|s| record.base.checked_add(s.slot.index).is_some_and(|a| a < self.geometry.data_blocks))
+        record.slots.iter().all(|s| record.base.checked_add(s.slot.index.into()).is_some_and(|a| a < self.geometry.data_blocks))
     }
 
     /// Asserts what must hold between steps.

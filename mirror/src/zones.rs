@@ -4,7 +4,7 @@
 //! everything before the log's tail, and a replay adds the rest.
 
 use crate::api::REGION_BLOCKS;
-use crate::format::{Geometry, get_u32};
+use crate::format::{Addr, Geometry, get_u32};
 use cluster::Epoch;
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ const UNKNOWN: u32 = 0;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Zones {
     /// Number of blocks in each zone.
-    size: u32,
+    size: u64,
     bounds: Vec<u32>,
 }
 
@@ -27,7 +27,7 @@ fn bound_of(epoch: Epoch) -> u32 {
 impl Zones {
     /// The zones of a disk without any block.
     pub(crate) fn empty(geometry: &Geometry) -> Zones {
-        let size = geometry.data_blocks.div_ceil(ZONES).next_multiple_of(REGION_BLOCKS);
+        let size = geometry.data_blocks.div_ceil(ZONES.into()).next_multiple_of(REGION_BLOCKS.into());
         Zones { size, bounds: vec![bound_of(Epoch(0)); ZONES as usize] }
     }
 
@@ -40,7 +40,7 @@ impl Zones {
     }
 
     /// Records that a block gets a version of this epoch.
-    pub(crate) fn note(&mut self, addr: u32, epoch: Epoch) {
+    pub(crate) fn note(&mut self, addr: Addr, epoch: Epoch) {
         if let Some(bound) = self.bounds.get_mut((addr / self.size) as usize).filter(|bound| **bound != UNKNOWN) {
             *bound = bound_of(epoch).max(*bound);
         }
@@ -57,7 +57,7 @@ impl Zones {
     }
 
     /// Whether all versions of these blocks are certainly of epochs before `since`.
-    pub(crate) fn are_older(&self, blocks: Range<u32>, since: Epoch) -> bool {
+    pub(crate) fn are_older(&self, blocks: Range<Addr>, since: Epoch) -> bool {
         let zones = self.bounds.get((blocks.start / self.size) as usize..blocks.end.div_ceil(self.size) as usize);
         zones.is_some_and(|zones| zones.iter().all(|bound| *bound != UNKNOWN && u64::from(*bound) <= since.0))
     }
@@ -67,16 +67,18 @@ impl Zones {
 mod tests {
     use super::*;
 
+    const ZONE: u64 = REGION_BLOCKS as u64;
+
     #[test]
     fn only_known_old_zones_are_skipped() {
         let geometry = Geometry::for_disk(1 << 20).unwrap();
-        let (first, both) = (0..REGION_BLOCKS, 0..REGION_BLOCKS + 1);
+        let (first, both) = (0..ZONE, 0..ZONE + 1);
         let mut zones = Zones::decode(&geometry, &[0; 2048]);
         zones.note(0, Epoch(2));
         assert!(!zones.are_older(first.clone(), Epoch(9)), "an older program has written the label");
         zones.limit(Epoch(4));
-        zones.note(REGION_BLOCKS, Epoch(7));
-        zones.note(REGION_BLOCKS, Epoch(3));
+        zones.note(ZONE, Epoch(7));
+        zones.note(ZONE, Epoch(3));
         let zones = Zones::decode(&geometry, &zones.encode());
         assert!(zones.are_older(first.clone(), Epoch(5)) && !zones.are_older(first.clone(), Epoch(4)));
         assert!(zones.are_older(both.clone(), Epoch(8)) && !zones.are_older(both, Epoch(7)));

@@ -117,7 +117,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             None => say(
                 Kind::DiskAdded,
                 false,
-                format!("{place} was added, {}", crate::size::human(u64::from(disk.blocks) * cluster::BLOCK_SIZE as u64)),
+                format!("{place} was added, {}", crate::size::human(disk.blocks * cluster::BLOCK_SIZE as u64)),
             ),
             Some(old) if old.health == disk.health => {}
             Some(_) => match disk.health {

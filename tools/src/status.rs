@@ -510,7 +510,7 @@ fn disks(config: &Config) -> Vec<DiskStatus> {
         id: id.0,
         node: node_name(config, d.node),
         uuid: hex(&d.uuid),
-        size_bytes: u64::from(d.blocks) * BLOCK,
+        size_bytes: d.blocks * BLOCK,
         used_bytes: used.get(id).copied().unwrap_or(0),
         state: match d.health {
             DiskHealth::Failed => "faulted",

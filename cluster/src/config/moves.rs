@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Wanted {
     mirror: MirrorId,
     disk: DiskId,
-    base: u32,
+    base: u64,
 }
 
 impl Config {
@@ -362,9 +362,13 @@ impl Config {
 
     pub(super) fn clear_free_space(&mut self, disk: DiskId) -> Applied {
         let free = layout::free_space_on(self, |other| other == disk).into_iter().filter(|piece| piece.regions > 0);
-        let area =
-            |piece: layout::Free| Waste { mirror: MirrorId(0), base: piece.base, blocks: piece.regions as u32 * REGION_BLOCKS };
-        let areas: Vec<_> = free.map(|piece| (disk, area(piece))).collect();
+        let mut areas = Vec::new();
+        for piece in free {
+            for first in (0..piece.regions).step_by(layout::AREA_REGIONS_MAX as usize) {
+                let blocks = (piece.regions - first).min(layout::AREA_REGIONS_MAX) as u32 * REGION_BLOCKS;
+                areas.push((disk, Waste { mirror: MirrorId(0), base: piece.base + first * u64::from(REGION_BLOCKS), blocks }));
+            }
+        }
         if !areas.is_empty() {
             self.note_waste(areas);
             self.epoch = self.epoch.next();

@@ -35,7 +35,7 @@ struct Node2 {
 struct Disk2 {
     node: NodeId,
     uuid: [u8; 16],
-    blocks: u32,
+    blocks: u64,
     health: DiskHealth,
 }
 

@@ -13,7 +13,11 @@ fn cluster(nodes: u32, regions: u32) -> Config {
         assert_eq!(joined, Applied::Node(NodeId(n)));
         up(&mut config, n, 1);
         if regions > 0 {
-            let added = config.apply(&Command::DiskAdd { node: NodeId(n), uuid: [n as u8; 16], blocks: regions * REGION + 17 });
+            let added = config.apply(&Command::DiskAdd {
+                node: NodeId(n),
+                uuid: [n as u8; 16],
+                blocks: u64::from(regions * REGION + 17),
+            });
             assert_eq!(added, Applied::Disk(DiskId(n)));
         }
     }
@@ -138,7 +142,7 @@ fn mirrors_fit_small_and_uneven_disks() {
     assert!(why.contains("too little"), "{why}");
 
     let mut config = cluster(2, 10);
-    let big = Command::DiskAdd { node: NodeId(1), uuid: [77; 16], blocks: 300 * REGION };
+    let big = Command::DiskAdd { node: NodeId(1), uuid: [77; 16], blocks: u64::from(300 * REGION) };
     config.apply(&big);
     create(&mut config, "two", 2, None);
     let space: u32 = config.mirrors.values().map(|m| m.blocks / REGION).sum();
@@ -176,7 +180,7 @@ fn file_systems_grow_into_free_space() {
     let size = |config: &Config| config.mirrors.values().map(|m| u64::from(m.blocks / REGION)).sum::<u64>();
     let before = (size(&config), config.filesystems[&fs].mirrors.clone());
     for n in [1, 2] {
-        config.apply(&Command::DiskAdd { node: NodeId(n), uuid: [n as u8 + 10; 16], blocks: 16 * REGION });
+        config.apply(&Command::DiskAdd { node: NodeId(n), uuid: [n as u8 + 10; 16], blocks: u64::from(16 * REGION) });
         if n == 1 {
             assert!(refused(&mut config, grow(None)).contains("too little free space"), "both copies would be on one node");
         }
@@ -321,7 +325,8 @@ fn a_failed_disk_is_restored_in_full() {
     ok(&mut config, Command::DiskRestored { disk: second });
     assert_eq!(states(&config, 1), [(1, InSync), (2, Syncing { since: Epoch(0) })]);
     // The disk was replaced, so its old contents must not come back as those of a new mirror.
-    let Applied::Disk(new) = config.apply(&Command::DiskAdd { node: NodeId(2), uuid: [9; 16], blocks: 9 * REGION }) else {
+    let Applied::Disk(new) = config.apply(&Command::DiskAdd { node: NodeId(2), uuid: [9; 16], blocks: u64::from(9 * REGION) })
+    else {
         panic!()
     };
     ok(&mut config, Command::DiskFault { disk: second });
@@ -334,12 +339,12 @@ fn a_new_disk_replaces_a_failed_one() {
     let mut config = cluster(3, 8);
     create(&mut config, "fs", 2, None);
     let add = |config: &mut Config, node: u32, uuid: u8, regions: u32| {
-        let command = Command::DiskAdd { node: NodeId(node), uuid: [uuid; 16], blocks: regions * REGION + 17 };
+        let command = Command::DiskAdd { node: NodeId(node), uuid: [uuid; 16], blocks: u64::from(regions * REGION + 17) };
         let Applied::Disk(id) = config.apply(&command) else { panic!("{command:?}") };
         id
     };
     let old = DiskId(3);
-    let copies = |config: &Config, disk| -> Vec<(MirrorId, u32, MemberState)> {
+    let copies = |config: &Config, disk| -> Vec<(MirrorId, u64, MemberState)> {
         let all = config.mirrors.iter().flat_map(|(id, m)| m.members.iter().map(|m| (*id, m)));
         all.filter(|(_, m)| m.disk == disk).map(|(id, m)| (id, m.base, m.state)).collect()
     };
@@ -378,7 +383,7 @@ fn empty_disks_never_replace_current_copies() {
     down(&mut config, &[(2, 1)]);
     ok(&mut config, Command::DiskFault { disk: DiskId(1) });
     assert_eq!(states(&config, 1)[0], (1, InSync));
-    let added = config.apply(&Command::DiskAdd { node: NodeId(1), uuid: [9; 16], blocks: 9 * REGION });
+    let added = config.apply(&Command::DiskAdd { node: NodeId(1), uuid: [9; 16], blocks: u64::from(9 * REGION) });
     assert_eq!(added, Applied::Disk(DiskId(3)));
     let why = refused(&mut config, Command::DiskReplace { old: DiskId(1), new: DiskId(3) });
     assert!(why.contains("only current copy"), "{why}");
@@ -422,7 +427,7 @@ fn random(rng: &mut Prng, config: &Config) -> Command {
             nodes: config.nodes.iter().filter(|_| rng.one_in(2)).map(|(n, i)| (*n, i.incarnation)).collect(),
         },
         8 if rng.one_in(3) => Command::SetVoter { node, voter: rng.one_in(2) },
-        9 => Command::DiskAdd { node, uuid: [rng.below(9) as u8; 16], blocks: rng.below(40) as u32 * REGION },
+        9 => Command::DiskAdd { node, uuid: [rng.below(9) as u8; 16], blocks: u64::from(rng.below(40) as u32 * REGION) },
         10 if rng.one_in(30) => Command::DiskFault { disk },
         10 if rng.one_in(5) => Command::DiskMissing { disk },
         10 if rng.one_in(4) => Command::DiskRestored { disk },
@@ -544,4 +549,20 @@ fn newly_started_nodes_supersede_no_copies() {
     settle(&mut config);
     down(&mut config, &[(2, 1)]);
     assert!(config.mirrors.values().flat_map(|m| &m.members).all(|m| m.disk != DiskId(2) || m.state != InSync));
+}
+
+#[test]
+fn disks_above_16_tib_are_filled() {
+    for tib in [20, 500] {
+        let (mut config, blocks) = (cluster(2, 0), tib << 28);
+        for n in 1..=2 {
+            config.apply(&Command::DiskAdd { node: NodeId(n), uuid: [n as u8; 16], blocks });
+        }
+        let mut cleared = config.clone();
+        ok(&mut cleared, Command::ClearFreeSpace { disk: DiskId(1) });
+        assert_eq!(cleared.disks[&DiskId(1)].waste.iter().map(|area| u64::from(area.blocks)).sum::<u64>(), blocks);
+        config.apply(&Command::FsCreate { name: "large".into(), uuid: [1; 16], copies: 2, blocks: None });
+        config.check_invariants();
+        assert!(config.mirrors.values().map(|mirror| u64::from(mirror.blocks)).sum::<u64>() > blocks / 100 * 99);
+    }
 }

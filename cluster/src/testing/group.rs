@@ -30,12 +30,17 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
             ..NodeInfo::default()
         };
         config.nodes.insert(NodeId(n), info);
-        let disk = DiskInfo { node: NodeId(n), uuid: [n as u8; 16], blocks: mirror_blocks * copies, ..DiskInfo::default() };
+        let disk =
+            DiskInfo { node: NodeId(n), uuid: [n as u8; 16], blocks: u64::from(mirror_blocks * copies), ..DiskInfo::default() };
         config.disks.insert(DiskId(n), disk);
     }
     for m in 1..=nodes {
         let members = (0..copies)
-            .map(|c| Member { disk: DiskId((m - 1 + c) % nodes + 1), base: c * mirror_blocks, state: MemberState::InSync })
+            .map(|c| Member {
+                disk: DiskId((m - 1 + c) % nodes + 1),
+                base: u64::from(c * mirror_blocks),
+                state: MemberState::InSync,
+            })
             .collect();
         config.mirrors.insert(MirrorId(m), MirrorInfo { fs: FsId(1), blocks: mirror_blocks, members });
     }

@@ -6,7 +6,7 @@
 //! - An area is reported as cleared only after that is durable.
 //! - The work can be interrupted at any time: blocks that are already cleared have no tag, and are skipped.
 
-use crate::api::{REGION_BLOCKS, Version, WriteGroup};
+use crate::api::{Version, WriteGroup};
 use crate::bitmap::Bitmap;
 use crate::message::TAGS_MAX;
 use crate::shell::client::Client;
@@ -51,7 +51,7 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
     let mut first = 0;
     while first < area.blocks {
         let count = TAGS_MAX.min(area.blocks - first);
-        let tags = disk.tags(area.base + first, count).await.ok()?;
+        let tags = disk.tags(area.base + u64::from(first), count).await.ok()?;
         let is_used = |tag: &Option<_>| tag.is_none_or(|t: crate::format::TagEntry| t.version != Version(0));
         let used: Vec<u32> = (first..).zip(&tags).filter(|(_, tag)| is_used(tag)).map(|(index, _)| index).collect();
         for piece in used.chunks(WriteGroup::BLOCKS_MAX) {
@@ -87,8 +87,8 @@ fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
     let Some(info) = config.disks.get(&disk) else { return false };
     let copies = config.mirrors.values().flat_map(|m| m.members.iter().filter(|c| c.disk == disk).map(|c| (c.base, m.blocks)));
     let known = copies.chain(info.waste.iter().map(|area| (area.base, area.blocks)));
-    let used = |(base, blocks): (u32, u32)| bitmap.count(base / REGION_BLOCKS..(base + blocks) / REGION_BLOCKS);
-    used((0, info.blocks)) > known.map(used).sum()
+    let used = |(base, blocks): (u64, u32)| bitmap.count(base..base + u64::from(blocks));
+    bitmap.count(0..info.blocks) > known.map(used).sum()
 }
 
 /// Asks the cluster to list all free space of a disk for clearing.

@@ -11,7 +11,9 @@
 //!   are written only under `labelling`.
 
 use crate::api::BlockDevice;
-use crate::format::{Digest, Label, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, digest, upgrade_labels};
+use crate::format::{
+    Addr, Digest, Label, OpenError, TAG_BYTES, TagEntry, digest, first_in_tag_block, tag_block_of, upgrade_labels,
+};
 use crate::log::{BATCH_BLOCKS_MAX, RecordKind};
 use crate::message::{Damage, WriteHead, WriteMode, Writer};
 use crate::replica::{Checkpoint, DiskCore, Incoming, Lookup, has_lost};
@@ -90,7 +92,7 @@ pub(crate) enum News {
     /// The disk has failed.
     Faulted { why: String },
     /// The tags of these blocks of the data area cannot be read, so the blocks are damaged.
-    TagsLost { blocks: Range<u32>, why: String },
+    TagsLost { blocks: Range<Addr>, why: String },
 }
 
 pub(crate) type OnNews = Box<dyn Fn(News) + Send + Sync>;
@@ -237,8 +239,8 @@ impl Disk {
     fn tell_tags_lost(&self, lost: Vec<(u32, String)>) {
         for (block, why) in lost {
             tracing::error!("tag block {block} cannot be read: {why}");
-            let first = block * TAGS_PER_BLOCK;
-            let end = self.with(|c| c.geometry.data_blocks).min(first + TAGS_PER_BLOCK);
+            let first = first_in_tag_block(block);
+            let end = self.with(|c| c.geometry.data_blocks).min(first_in_tag_block(block + 1));
             (self.on_news)(News::TagsLost { blocks: first..end, why });
         }
     }
@@ -463,7 +465,7 @@ impl Disk {
 
     /// Performs writes of a checkpoint, with neighbouring blocks coalesced.
     /// `blocks` is sorted: (block from `start` on, contents).
-    async fn write_runs(&self, start: u64, blocks: Vec<(u32, Bytes)>) -> io::Result<()> {
+    async fn write_runs(&self, start: u64, blocks: Vec<(impl Into<u64>, Bytes)>) -> io::Result<()> {
         let writes = runs(start, blocks).map(|(at, run)| self.device.write(at, run));
         parallel(CHECKPOINT_PARALLEL, writes.collect()).await.into_iter().collect()
     }
@@ -618,14 +620,14 @@ impl Disk {
     }
 
     /// Reads data blocks, in order.
-    pub(crate) async fn read(&self, addrs: &[u32]) -> Result<Vec<Got>, Faulted> {
+    pub(crate) async fn read(&self, addrs: &[Addr]) -> Result<Vec<Got>, Faulted> {
         let mut got: Vec<Option<Got>> = vec![None; addrs.len()];
         loop {
             if self.is_faulted() {
                 return Err(Faulted);
             }
             let mut missing = BTreeSet::new();
-            let mut home: Vec<(usize, u32, TagEntry)> = Vec::new();
+            let mut home: Vec<(usize, Addr, TagEntry)> = Vec::new();
             let start = {
                 let mut core = self.core.lock();
                 for (i, addr) in addrs.iter().enumerate() {
@@ -672,21 +674,21 @@ impl Disk {
 
     /// Returns a digest of the data at a block's home, whatever its tag says. The outer `None` means that the
     /// home cannot be read, the inner one that the block is free.
-    pub(crate) async fn contents(&self, addr: u32) -> Result<Option<Option<Digest>>, Faulted> {
+    pub(crate) async fn contents(&self, addr: Addr) -> Result<Option<Option<Digest>>, Faulted> {
         let (start, allocated) = self.with(|c| (c.geometry.data_start, c.is_allocated(addr)));
         if !allocated {
             return Ok(Some(None));
         }
-        let data = self.read_one(start + u64::from(addr)).await;
+        let data = self.read_one(start + addr).await;
         if self.is_faulted() { Err(Faulted) } else { Ok(data.ok().map(|data| Some(digest(&data)))) }
     }
 
     /// Reads contents from their homes. `None` stands for blocks that the device cannot read.
-    async fn read_home(&self, start: u64, blocks: &[(usize, u32, TagEntry)]) -> Vec<Option<Bytes>> {
-        let mut runs: Vec<(u32, usize)> = Vec::new();
+    async fn read_home(&self, start: u64, blocks: &[(usize, Addr, TagEntry)]) -> Vec<Option<Bytes>> {
+        let mut runs: Vec<(Addr, usize)> = Vec::new();
         for (_, addr, _) in blocks {
             match runs.last_mut() {
-                Some((first, len)) if u64::from(*first) + *len as u64 == u64::from(*addr) && *len < RUN_BLOCKS_MAX => *len += 1,
+                Some((first, len)) if *first + *len as u64 == *addr && *len < RUN_BLOCKS_MAX => *len += 1,
                 _ => runs.push((*addr, 1)),
             }
         }
@@ -694,7 +696,7 @@ impl Disk {
             .into_iter()
             .map(|(first, len)| -> BoxFuture<'_, Vec<Option<Bytes>>> {
                 Box::pin(async move {
-                    let at = start + u64::from(first);
+                    let at = start + first;
                     match self.device.read(at, len).await {
                         Ok(all) if all.len() == len * BLOCK_SIZE => {
                             (0..len).map(|i| Some(all.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE))).collect()
@@ -716,17 +718,17 @@ impl Disk {
     }
 
     /// Returns the tag entries of consecutive data blocks; `None` for damaged ones. Bypasses the cache.
-    pub(crate) async fn tags(&self, first: u32, count: u32) -> Result<Vec<Option<TagEntry>>, Faulted> {
+    pub(crate) async fn tags(&self, first: Addr, count: u32) -> Result<Vec<Option<TagEntry>>, Faulted> {
         let mut out = Vec::with_capacity(count as usize);
         let mut at = first;
-        let end = first.saturating_add(count);
+        let end = first.saturating_add(count.into());
         while at < end {
-            let block = at / TAGS_PER_BLOCK;
-            let blocks = ((end - 1) / TAGS_PER_BLOCK - block + 1).min(RUN_BLOCKS_MAX as u32);
+            let block = tag_block_of(at);
+            let blocks = (tag_block_of(end - 1) - block + 1).min(RUN_BLOCKS_MAX as u32);
             let bytes = self.tag_run(block, blocks).await?;
             let core = self.core.lock();
-            while at < end && at / TAGS_PER_BLOCK < block + blocks {
-                let offset = (at - block * TAGS_PER_BLOCK) as usize * TAG_BYTES;
+            while at < end && tag_block_of(at) < block + blocks {
+                let offset = (at - first_in_tag_block(block)) as usize * TAG_BYTES;
                 out.push(bytes.get(offset..offset + TAG_BYTES).and_then(|b| core.entry_from(b, at)));
                 at += 1;
             }
@@ -794,7 +796,7 @@ impl Disk {
             // Contents that are not in the log are read from their home. If a later write has replaced them, its
             // contents and version stand in for them: that version is newer on every copy.
             let lack: Vec<usize> = (0..head.slots.len()).filter(|i| head.slots[*i].has_data && data[*i].is_none()).collect();
-            let addrs: Vec<u32> = lack.iter().map(|i| base + head.slots[*i].index).collect();
+            let addrs: Vec<Addr> = lack.iter().map(|i| head.slots[*i].addr(base)).collect();
             let got = if addrs.is_empty() { Vec::new() } else { self.read(&addrs).await? };
             let mut unreadable = BTreeSet::new();
             for (i, got) in lack.iter().zip(got) {
@@ -876,16 +878,16 @@ async fn doubt(device: &dyn BlockDevice, core: &mut DiskCore) -> io::Result<()> 
 }
 
 /// Coalesces neighbouring blocks into writes: (place, contents). `blocks` is sorted: (block from `start` on, contents).
-fn runs(start: u64, blocks: Vec<(u32, Bytes)>) -> impl Iterator<Item = (u64, Vec<Bytes>)> {
-    let mut blocks = blocks.into_iter().peekable();
+fn runs(start: u64, blocks: Vec<(impl Into<u64>, Bytes)>) -> impl Iterator<Item = (u64, Vec<Bytes>)> {
+    let mut blocks = blocks.into_iter().map(|(at, data)| (at.into(), data)).peekable();
     std::iter::from_fn(move || {
         let (first, data) = blocks.next()?;
         let mut run = vec![data];
         while run.len() < RUN_BLOCKS_MAX
-            && let Some((_, data)) = blocks.next_if(|(at, _)| u64::from(*at) == u64::from(first) + run.len() as u64)
+            && let Some((_, data)) = blocks.next_if(|(at, _)| *at == first + run.len() as u64)
         {
             run.push(data);
         }
-        Some((start + u64::from(first), run))
+        Some((start + first, run))
     })
 }

@@ -253,7 +253,7 @@ impl Mirror {
                     tasks.spawn(async move { server.report_fault(id).await });
                 }
                 News::TagsLost { blocks, why } => {
-                    let _ = server.events.send(MirrorEvent::TagsLost { disk: id, blocks: blocks.len() as u64, why });
+                    let _ = server.events.send(MirrorEvent::TagsLost { disk: id, blocks: blocks.end - blocks.start, why });
                     let client = client.clone();
                     tasks.spawn(async move {
                         let Some(client) = client.upgrade() else { return };
@@ -322,13 +322,13 @@ impl Mirror {
 
     /// Describes blocks of the data area of one of this node's disks, for tests that compare copies. Returns the version,
     /// the tag and a checksum of the contents, as stored. `None` stands for a damaged block.
-    pub async fn copy_of(&self, disk: DiskId, blocks: std::ops::Range<u32>) -> Vec<Option<(Version, Tag, u64)>> {
+    pub async fn copy_of(&self, disk: DiskId, blocks: std::ops::Range<u64>) -> Vec<Option<(Version, Tag, u64)>> {
         let found = self.server.disks().into_iter().find(|(id, _)| *id == disk);
         let Some((_, disk)) = found else { return Vec::new() };
-        let tags = disk.tags(blocks.start, blocks.len() as u32).await.unwrap_or_default();
+        let tags = disk.tags(blocks.start, (blocks.end - blocks.start) as u32).await.unwrap_or_default();
         // Most blocks of a disk were never written. Their contents need not be read.
         let is_new = |tag: &Option<TagEntry>| tag.is_some_and(|tag| tag.version == Version(0));
-        let written: Vec<u32> = blocks.zip(&tags).filter(|(_, tag)| !is_new(tag)).map(|(block, _)| block).collect();
+        let written: Vec<u64> = blocks.zip(&tags).filter(|(_, tag)| !is_new(tag)).map(|(block, _)| block).collect();
         let mut got = disk.read(&written).await.unwrap_or_default().into_iter();
         tags.iter()
             .filter_map(|tag| if is_new(tag) { Some(Got::Block(TagEntry::default(), None)) } else { got.next() })

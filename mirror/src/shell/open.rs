@@ -204,14 +204,14 @@ fn without_damaged(mut record: Record, payload: &Bytes) -> (Record, Bytes) {
 async fn bitmap_from_tags(device: &dyn BlockDevice, g: &Geometry, block: u32) -> Vec<u8> {
     let mut bits = vec![0; BLOCK_SIZE];
     let first = u64::from(block) * u64::from(BITS_PER_BLOCK);
-    let end = (first + u64::from(BITS_PER_BLOCK)).min(u64::from(g.data_blocks));
+    let end = (first + u64::from(BITS_PER_BLOCK)).min(g.data_blocks);
     let mut tags = Bytes::new();
     for addr in first..end {
         let within = (addr % u64::from(TAGS_PER_BLOCK)) as usize;
         if within == 0 {
             tags = device.read(g.tags_start + addr / u64::from(TAGS_PER_BLOCK), 1).await.unwrap_or_default();
         }
-        let entry = tags.get(within * TAG_BYTES..(within + 1) * TAG_BYTES).and_then(|b| TagEntry::decode(b, addr as u32));
+        let entry = tags.get(within * TAG_BYTES..(within + 1) * TAG_BYTES).and_then(|b| TagEntry::decode(b, addr));
         let bit = (addr - first) as usize;
         bits[bit / 8] |= u8::from(entry.is_none_or(|e| e.is_allocated())) << (bit % 8);
     }
@@ -219,7 +219,7 @@ async fn bitmap_from_tags(device: &dyn BlockDevice, g: &Geometry, block: u32) ->
 }
 
 fn tag_blocks(record: &Record) -> BTreeSet<u32> {
-    record.slots.iter().filter(|s| s.applied).map(|s| (record.base + s.slot.index) / crate::format::TAGS_PER_BLOCK).collect()
+    record.slots.iter().filter(|s| s.applied).map(|s| crate::format::tag_block_of(s.slot.addr(record.base))).collect()
 }
 
 /// Loads tag blocks into a core that nobody else uses. If a tag block cannot be read, all its tags count as damaged.

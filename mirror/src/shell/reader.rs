@@ -4,12 +4,15 @@
 //! opened the disk. Groups that were in flight may be on one copy and not on another.
 
 use crate::api::{BlockDevice, Kind, Tag, Version};
-use crate::format::{Checksum, Label, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, block_checksum};
+use crate::format::{
+    Addr, Checksum, Label, OpenError, TAG_BYTES, TagEntry, block_checksum, first_in_tag_block, tag_block_of, tag_bytes_of,
+};
 use crate::replica::{DiskCore, Lookup};
 use crate::shell::open::{Expected, load_tags, open_core};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, MirrorId};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Maximum number of tag blocks in memory.
@@ -61,28 +64,28 @@ impl DiskReader {
     ///
     /// # Errors
     /// If the disk cannot be read, or the place is not on it.
-    pub async fn tags(&mut self, base: u32, first: u32, count: u32) -> io::Result<Vec<Option<(Tag, Version)>>> {
-        let start = self.place(base, first, count)?;
+    pub async fn tags(&mut self, base: Addr, first: u32, count: u32) -> io::Result<Vec<Option<(Tag, Version)>>> {
+        let Range { start, end } = self.place(base, first, count)?;
         let mut out = Vec::with_capacity(count as usize);
         let mut at = start;
-        while at < start + count {
-            let block = at / TAGS_PER_BLOCK;
-            let blocks = ((start + count - 1) / TAGS_PER_BLOCK - block + 1).min(256);
+        while at < end {
+            let block = tag_block_of(at);
+            let blocks = (tag_block_of(end - 1) - block + 1).min(256);
             let read = self.device.read(self.core.geometry.tags_start + u64::from(block), blocks as usize).await?;
-            for addr in at..(start + count).min((block + blocks) * TAGS_PER_BLOCK) {
+            for addr in at..end.min(first_in_tag_block(block + blocks)) {
                 let entry = self.entry(&read, block, addr);
                 out.push(entry.map(|e| (e.tag, e.version)));
             }
-            at = (block + blocks) * TAGS_PER_BLOCK;
+            at = first_in_tag_block(block + blocks);
         }
         Ok(out)
     }
 
     /// Returns a tag entry. If the replay has loaded its tag block, it comes from there, otherwise from `read`, which
     /// begins with tag block `first`.
-    fn entry(&self, read: &[u8], first: u32, addr: u32) -> Option<TagEntry> {
-        let block = addr / TAGS_PER_BLOCK;
-        let within = (addr % TAGS_PER_BLOCK) as usize * TAG_BYTES;
+    fn entry(&self, read: &[u8], first: u32, addr: Addr) -> Option<TagEntry> {
+        let block = tag_block_of(addr);
+        let within = tag_bytes_of(addr).start;
         let bytes = match self.core.tag_block(block) {
             Some(bytes) => bytes.get(within..within + TAG_BYTES),
             None => {
@@ -97,15 +100,15 @@ impl DiskReader {
     ///
     /// # Errors
     /// If the place is not on the disk.
-    pub async fn read_run(&mut self, mirror: MirrorId, base: u32, first: u32, count: u32) -> io::Result<Vec<OfflineBlock>> {
-        let start = self.place(base, first, count)?;
+    pub async fn read_run(&mut self, mirror: MirrorId, base: Addr, first: u32, count: u32) -> io::Result<Vec<OfflineBlock>> {
+        let Range { start, end } = self.place(base, first, count)?;
         let mut found = Vec::with_capacity(count as usize);
-        for addr in start..start + count {
+        for addr in start..end {
             found.push(self.find(addr).await);
             self.core.evict_tags();
         }
         let is_home = |found: &Lookup| matches!(found, Lookup::Entry(entry, None) if entry.has_data);
-        let home = self.core.geometry.data_start + u64::from(start);
+        let home = self.core.geometry.data_start + start;
         let run = match found.iter().filter(|found| is_home(found)).count() {
             0 | 1 => None,
             // If one sector is bad, the others are read one by one.
@@ -138,7 +141,7 @@ impl DiskReader {
         Ok(blocks)
     }
 
-    async fn find(&mut self, addr: u32) -> Lookup {
+    async fn find(&mut self, addr: Addr) -> Lookup {
         loop {
             match self.core.lookup(addr) {
                 Lookup::NeedTags(block) => load_tags(&*self.device, &mut self.core, [block].into()).await,
@@ -147,9 +150,10 @@ impl DiskReader {
         }
     }
 
-    fn place(&self, base: u32, first: u32, count: u32) -> io::Result<u32> {
-        base.checked_add(first)
-            .filter(|start| start.checked_add(count).is_some_and(|end| end <= self.core.geometry.data_blocks))
+    fn place(&self, base: Addr, first: u32, count: u32) -> io::Result<Range<Addr>> {
+        base.checked_add(first.into())
+            .and_then(|start| Some(start..start.checked_add(count.into())?))
+            .filter(|place| place.end <= self.core.geometry.data_blocks)
             .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the place is not on this disk"))
     }
 }

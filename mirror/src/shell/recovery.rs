@@ -92,7 +92,9 @@ pub(crate) fn places(config: &Config, disk: DiskId, count: impl Fn(&MemberState)
     let mut hash = blake3::Hasher::new();
     for (id, mirror) in &config.mirrors {
         for copy in mirror.members.iter().filter(|copy| copy.disk == disk && count(&copy.state)) {
-            hash.update(&id.0.to_le_bytes()).update(&copy.base.to_le_bytes());
+            // Labels of format 2 have digests of 32-bit places.
+            let len = if copy.base >> 32 == 0 { 4 } else { 8 };
+            hash.update(&id.0.to_le_bytes()).update(&copy.base.to_le_bytes()[..len]);
         }
     }
     let [a, b, c, d, e, f, g, h, ..] = *hash.finalize().as_bytes();

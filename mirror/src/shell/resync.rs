@@ -188,7 +188,7 @@ async fn compare(
     if theirs.is_empty() && copy.is_unchanged(first, count, since) {
         return Some(Vec::new());
     }
-    let ours = copy.disk.tags(copy.base + first, count).await.ok()?;
+    let ours = copy.disk.tags(copy.addr(first), count).await.ok()?;
     let (mut differ, mut equal) = (Vec::new(), Vec::new());
     for (ours, index) in ours.into_iter().zip(first..) {
         let theirs = theirs.remove(&index);
@@ -212,7 +212,7 @@ async fn compare(
 
 /// Finds the blocks of the copy whose contents do not match their tags.
 async fn damaged(mirror: MirrorId, copy: &Copy, blocks: &[u32]) -> Option<Vec<u32>> {
-    let places: Vec<u32> = blocks.iter().map(|index| copy.base + index).collect();
+    let places: Vec<_> = blocks.iter().map(|index| copy.addr(*index)).collect();
     let read = copy.disk.read(&places).await.ok()?;
     let is_whole = |index: u32, got: &Got| match got {
         Got::Block(e, data) => block_checksum(mirror, index, e.version, &e.tag, data.as_deref()) == e.checksum,
@@ -298,7 +298,7 @@ async fn arrival(copy: &Copy, mut versions: Vec<(u32, Version)>) -> Option<()> {
     for _ in 0..ARRIVAL_TRIES {
         let mut missing = Vec::new();
         for (index, version) in versions {
-            let ours = copy.disk.tags(copy.base + index, 1).await.ok()?;
+            let ours = copy.disk.tags(copy.addr(index), 1).await.ok()?;
             if ours.into_iter().flatten().all(|ours| ours.version < version) {
                 missing.push((index, version));
             }
@@ -325,7 +325,7 @@ async fn keep_equal(
     if suspects.is_empty() {
         return Some(());
     }
-    let places: Vec<u32> = suspects.iter().map(|index| copy.base + index).collect();
+    let places: Vec<_> = suspects.iter().map(|index| copy.addr(*index)).collect();
     let mut ours = Vec::new();
     for (index, got) in suspects.into_iter().zip(copy.disk.read(&places).await.ok()?) {
         if let Got::Block(entry, data) = got

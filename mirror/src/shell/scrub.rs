@@ -32,7 +32,7 @@ pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
         while first < copy.blocks {
             let count = (READ_BLOCKS_MAX as u32).min(copy.blocks - first);
             // A block with a damaged tag counts as allocated, so it is checked.
-            let Ok(tags) = copy.disk.tags(copy.base + first, count).await else { break };
+            let Ok(tags) = copy.disk.tags(copy.addr(first), count).await else { break };
             let used = tags.into_iter().zip(first..).filter(|(t, _)| t.is_none_or(|t| t.tag.kind != Kind::Free));
             let blocks: Vec<u32> = used.map(|(_, i)| i).collect();
             if !blocks.is_empty() {
@@ -48,16 +48,16 @@ pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
 
 /// Checks all copies of the blocks in an area of one of this node's disks, and repairs damaged ones. Leaves copies that
 /// are being synced to resync.
-pub(crate) async fn repair_area(client: &Client, disk: DiskId, area: Range<u32>) {
+pub(crate) async fn repair_area(client: &Client, disk: DiskId, area: Range<u64>) {
     if client.ready().await.is_err() {
         return;
     }
     let report = Mutex::new(ScrubReport::default());
     let copies = client.server.copies().into_iter().filter(|(_, d, c)| *d == disk && c.state == MemberState::InSync);
     for (mirror, _, copy) in copies {
-        let (first, end) = (area.start.max(copy.base), area.end.min(copy.base.saturating_add(copy.blocks)));
+        let (first, end) = (area.start.max(copy.base), area.end.min(copy.addr(copy.blocks)));
         if first < end {
-            stretch(client, mirror, (first - copy.base..end - copy.base).collect(), &report).await;
+            stretch(client, mirror, (first..end).map(|addr| (addr - copy.base) as u32).collect(), &report).await;
         }
     }
     let left = report.lock().unrepaired;

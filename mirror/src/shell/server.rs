@@ -8,6 +8,7 @@
 
 use crate::api::{Space, Version, WriteGroup};
 use crate::events::MirrorEvent;
+use crate::format::Addr;
 use crate::log::RecordKind;
 use crate::message::{
     Change, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer,
@@ -55,20 +56,25 @@ pub(crate) struct Server {
 #[derive(Clone)]
 pub(crate) struct Copy {
     pub disk: Arc<Disk>,
-    pub base: u32,
+    pub base: Addr,
     pub blocks: u32,
     pub state: MemberState,
 }
 
 impl Copy {
+    /// The place of one of the mirror's blocks on the disk.
+    pub(crate) fn addr(&self, index: u32) -> Addr {
+        self.base + u64::from(index)
+    }
+
     pub(crate) fn is_syncing(&self) -> bool {
         matches!(self.state, MemberState::Syncing { .. })
     }
 
     /// Whether no block of a range can have a version from epoch `since` on. This reads nothing from the disk.
     pub(crate) fn is_unchanged(&self, first: u32, count: u32, since: Epoch) -> bool {
-        let start = self.base.saturating_add(first);
-        self.disk.with(|c| c.zones.are_older(start..start.saturating_add(count), since))
+        let start = self.addr(first);
+        self.disk.with(|c| c.zones.are_older(start..start + u64::from(count), since))
     }
 }
 
@@ -82,7 +88,7 @@ impl State {
         let info = self.view.config.mirrors.get(&mirror)?;
         let member = info.members.iter().find(|m| m.disk == disk)?;
         let disk = self.disks.get(&disk)?;
-        let end = member.base.checked_add(info.blocks)?;
+        let end = member.base.checked_add(info.blocks.into())?;
         if end > disk.with(|c| c.geometry.data_blocks) {
             return None;
         }
@@ -360,7 +366,7 @@ impl Server {
                 if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|b| *b >= copy.blocks) {
                     return Err(Reply::Refused);
                 }
-                let addrs: Vec<u32> = blocks.iter().map(|b| copy.base + b).collect();
+                let addrs: Vec<Addr> = blocks.iter().map(|b| copy.addr(*b)).collect();
                 let got = copy.disk.read(&addrs).await.map_err(fault)?;
                 let mut parts = Vec::new();
                 let mut found = Vec::with_capacity(got.len());
@@ -435,7 +441,7 @@ impl Server {
                 }
                 let mut same = Vec::with_capacity(blocks.len());
                 for (index, theirs) in blocks {
-                    same.push(copy.disk.contents(copy.base + index).await.map_err(fault)? == Some(theirs));
+                    same.push(copy.disk.contents(copy.addr(index)).await.map_err(fault)? == Some(theirs));
                 }
                 Reply::Same(same)
             }
@@ -499,7 +505,7 @@ async fn tags(copy: &Copy, first: u32, count: u32) -> Result<Vec<Option<crate::f
     if count > TAGS_MAX || first.checked_add(count).is_none_or(|end| end > copy.blocks) {
         return Err(Reply::Refused);
     }
-    copy.disk.tags(copy.base + first, count).await.map_err(|Faulted| Reply::Faulted)
+    copy.disk.tags(copy.addr(first), count).await.map_err(|Faulted| Reply::Faulted)
 }
 
 type Notes = Vec<(Arc<Disk>, Incoming)>;

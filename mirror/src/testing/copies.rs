@@ -3,7 +3,7 @@
 
 use crate::api::{BlockWrite, Tag, Version, WriteGroup};
 use crate::client::{ClientCore, Facts, Output, Target};
-use crate::format::{Checksum, DISK_BLOCKS_MIN, Geometry, LOG_BLOCKS_MIN, Label, TAG_BYTES};
+use crate::format::{Checksum, DISK_BLOCKS_MIN, Geometry, Label, TAG_BYTES};
 use crate::log::{Record, RecordKind};
 use crate::message::{WriteHead, Writer as Origin};
 use crate::replica::{DiskCore, Incoming};
@@ -153,10 +153,10 @@ impl Copy {
     /// The groups that are durable here.
     #[must_use]
     pub fn groups(&self) -> Vec<u32> {
-        self.versions().into_iter().map(|(index, _)| index).collect()
+        self.versions().into_iter().map(|(index, _)| index as u32).collect()
     }
 
-    fn versions(&self) -> Vec<(u32, Version)> {
+    fn versions(&self) -> Vec<(u64, Version)> {
         let tags = self.core.tag_block(0).unwrap_or_default().chunks_exact(TAG_BYTES);
         let entries = (0..).zip(tags).filter_map(|(index, tag)| Some((index, self.core.entry_from(tag, index)?.version)));
         entries.filter(|(_, version)| *version != Version(0)).collect()
@@ -184,7 +184,7 @@ pub fn recover(copies: &mut [Copy], epoch: Epoch) {
 }
 
 fn empty() -> DiskCore {
-    let geometry = Geometry::with_log(DISK_BLOCKS_MIN, LOG_BLOCKS_MIN).expect("it has the smallest size");
+    let geometry = Geometry::for_disk(DISK_BLOCKS_MIN).expect("it has the smallest size");
     let label = Label {
         cluster: [1; 16],
         uuid: [2; 16],

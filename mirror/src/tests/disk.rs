@@ -53,7 +53,7 @@ fn incoming(wseq: u64, completed_upto: u64, fresh: bool, writes: &[(u32, u64)]) 
 }
 
 async fn contents(disk: &Disk, blocks: u32) -> BTreeMap<u32, u64> {
-    let addrs: Vec<u32> = (0..blocks).map(|i| 100 + i).collect();
+    let addrs: Vec<u64> = (0..blocks).map(|i| 100 + u64::from(i)).collect();
     let mut out = BTreeMap::new();
     for (i, got) in disk.read(&addrs).await.unwrap().into_iter().enumerate() {
         let Got::Block(entry, data) = got else { panic!("block {i} is damaged") };
@@ -200,7 +200,7 @@ async fn a_damaged_log_loses_only_damaged_records() {
             let (disk, _tasks) = open(&copy).await;
             assert_eq!(disk.with(|c| c.label().epoch), Epoch(1), "the label forces a comparison with other copies");
             for block in 1..=6u32 {
-                let got = disk.read(&[100 + block]).await.unwrap().remove(0);
+                let got = disk.read(&[u64::from(100 + block)]).await.unwrap().remove(0);
                 let expected = if u64::from(block) == bad / 2 + 1 { (bad % 2 == 0).then_some(0) } else { Some(u64::from(block)) };
                 let value = match got {
                     Got::Block(_, data) => Some(data.map_or(0, |d| value(&d))),
@@ -435,4 +435,28 @@ async fn repeated_groups_keep_their_own_contents() {
     let values: Vec<u64> = groups.iter().flat_map(|(_, data)| data.iter().flatten().map(value)).collect();
     assert_eq!(values, [10, 20]);
     assert_eq!(contents(&disk, 1).await[&0], 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocks_beyond_16_tib_survive_a_crash() {
+    use crate::format::{Geometry, Label, Zones, read_label};
+    let device = SimDisk::new(17 << 28, 1);
+    // Formatting would read 272 GiB of empty tags.
+    let geometry = Geometry::for_disk(device.blocks()).unwrap();
+    let small = read_label(&new_disk(1).await).await.unwrap();
+    device.poke(1, Label { geometry, zones: Zones::empty(&geometry), ..small }.encode());
+    let (disk, tasks) = open(&device).await;
+    let base = 1 << 32 | 100;
+    disk.write_wait(Incoming { base, ..incoming(1, 0, false, &[(0, 7)]) }).await;
+    disk.checkpoint_once().await.unwrap();
+    disk.write_wait(Incoming { base, ..incoming(2, 1, false, &[(1, 8)]) }).await;
+    drop((disk, tasks));
+    device.crash(1);
+    let (disk, _tasks) = open(&device).await;
+    let found = disk.read(&[base, base + 1, 100, 101]).await.unwrap().into_iter().map(|got| match got {
+        Got::Block(_, data) => data.as_ref().map(value),
+        Got::Damaged(damage) => panic!("{damage:?}"),
+    });
+    assert_eq!(found.collect::<Vec<_>>(), [Some(7), Some(8), None, None]);
+    assert_eq!(value(&device.peek(geometry.data_start + base)), 7);
 }

@@ -191,7 +191,8 @@ async fn old_image(is_new: bool) {
     let new = SimDisk::new(DISK, 97);
     format_disk(&new, [7; 16], [4; 16]).await.unwrap();
     world.group.change(|config| {
-        let disk = cluster::config::DiskInfo { node: NodeId(1), uuid: [4; 16], blocks: 3 * BLOCKS, ..Default::default() };
+        let disk =
+            cluster::config::DiskInfo { node: NodeId(1), uuid: [4; 16], blocks: u64::from(3 * BLOCKS), ..Default::default() };
         config.disks.insert(DiskId(4), disk);
     });
     world.nodes[&1].1.add_disk(DiskId(4), Arc::new(new.clone())).await.unwrap();

@@ -112,7 +112,7 @@ impl World {
                 let disk = &self.nodes[&member.disk.0].1.disk(member.disk);
                 disk.with(|c| c.check_invariants());
                 for index in 0..mirror.blocks {
-                    let got = disk.read(&[member.base + index]).await.unwrap().remove(0);
+                    let got = disk.read(&[member.base + u64::from(index)]).await.unwrap().remove(0);
                     let crate::shell::disk::Got::Block(entry, data) = got else { panic!("{id}:{index} is damaged") };
                     if entry.version != Version(0) {
                         let sum = crate::format::block_checksum(*id, index, entry.version, &entry.tag, data.as_deref());

@@ -102,7 +102,7 @@ async fn resync_copies_nothing_uncertain() {
     }
 }
 
-async fn copy(disk: &crate::shell::disk::Disk, addr: u32) -> Bytes {
+async fn copy(disk: &crate::shell::disk::Disk, addr: u64) -> Bytes {
     match disk.read(&[addr]).await.unwrap().remove(0) {
         crate::shell::disk::Got::Block(_, data) => data.unwrap_or_else(|| block(0)),
         crate::shell::disk::Got::Damaged(damage) => panic!("{damage:?}"),

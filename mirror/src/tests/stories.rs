@@ -484,10 +484,11 @@ async fn mirrors_and_disks_added_later_work() {
     let (_, mirror) = &world.nodes[&3];
     mirror.add_disk(DiskId(4), Arc::new(spare.clone())).await.unwrap();
     world.group.change(|config| {
-        let disk = cluster::config::DiskInfo { node: NodeId(3), uuid: [4; 16], blocks: BLOCKS, ..Default::default() };
+        let disk = cluster::config::DiskInfo { node: NodeId(3), uuid: [4; 16], blocks: u64::from(BLOCKS), ..Default::default() };
         config.disks.insert(DiskId(4), disk);
-        let members =
-            [(1, 2 * BLOCKS), (4, 0)].map(|(d, base)| Member { disk: DiskId(d), base, state: MemberState::InSync }).to_vec();
+        let members = [(1, 2 * BLOCKS), (4, 0)]
+            .map(|(d, base)| Member { disk: DiskId(d), base: u64::from(base), state: MemberState::InSync })
+            .to_vec();
         config.mirrors.insert(MirrorId(9), MirrorInfo { fs: cluster::FsId(1), blocks: BLOCKS, members });
     });
     let b = world.at(2);
@@ -536,7 +537,8 @@ async fn a_replacement_disk_gets_all_data() {
     let spare = SimDisk::new(DISK, 97);
     format_disk(&spare, [7; 16], [4; 16]).await.unwrap();
     world.group.change(|config| {
-        let disk = cluster::config::DiskInfo { node: NodeId(1), uuid: [4; 16], blocks: 3 * BLOCKS, ..Default::default() };
+        let disk =
+            cluster::config::DiskInfo { node: NodeId(1), uuid: [4; 16], blocks: u64::from(3 * BLOCKS), ..Default::default() };
         config.disks.insert(DiskId(4), disk);
     });
     world.nodes[&1].1.add_disk(DiskId(4), Arc::new(spare.clone())).await.unwrap();
@@ -544,7 +546,7 @@ async fn a_replacement_disk_gets_all_data() {
     // Programs keep running in the meantime.
     within(60, a.submit(M, group(vec![write(14, 6)]))).await.unwrap();
     world.in_sync().await;
-    let copy = world.nodes[&1].1.copy_of(DiskId(4), 0..2 * BLOCKS).await;
+    let copy = world.nodes[&1].1.copy_of(DiskId(4), 0..u64::from(2 * BLOCKS)).await;
     assert!(copy.iter().all(Option::is_some));
     // The other copy goes away, so reads now use the new disk.
     world.crash(2, 1);
@@ -589,7 +591,7 @@ async fn deleted_file_systems_leave_no_contents() {
     let no_waste = || world.group.config().disks.values().all(|d| d.waste.is_empty());
     until(no_waste).await;
     for n in 1..=3 {
-        let copy = world.nodes[&n].1.copy_of(DiskId(n), 0..2 * BLOCKS).await;
+        let copy = world.nodes[&n].1.copy_of(DiskId(n), 0..u64::from(2 * BLOCKS)).await;
         assert!(copy.iter().all(|block| block.is_some_and(|(version, ..)| version == Version(0))), "disk {n}");
     }
     // The areas stay clear after a power failure, and nothing of the old copies comes back.
@@ -615,7 +617,8 @@ async fn copies_move_before_their_disk_leaves() {
     let spare = SimDisk::new(DISK, 97);
     format_disk(&spare, [7; 16], [4; 16]).await.unwrap();
     world.group.change(|config| {
-        let disk = cluster::config::DiskInfo { node: NodeId(1), uuid: [4; 16], blocks: 3 * BLOCKS, ..Default::default() };
+        let disk =
+            cluster::config::DiskInfo { node: NodeId(1), uuid: [4; 16], blocks: u64::from(3 * BLOCKS), ..Default::default() };
         config.disks.insert(DiskId(4), disk);
         config.next.disk = 5;
     });
@@ -626,14 +629,18 @@ async fn copies_move_before_their_disk_leaves() {
         for (mirror, base) in
             config.mirrors.values_mut().filter(|m| m.members.iter().any(|m| m.disk == DiskId(1))).zip([0, BLOCKS])
         {
-            mirror.members.push(Member { disk: DiskId(4), base, state: MemberState::Syncing { since: cluster::Epoch(0) } });
+            mirror.members.push(Member {
+                disk: DiskId(4),
+                base: u64::from(base),
+                state: MemberState::Syncing { since: cluster::Epoch(0) },
+            });
         }
     });
     // Programs keep running in the meantime.
     within(60, a.submit(M, group(vec![write(14, 6)]))).await.unwrap();
     until(|| !world.group.config().disks.contains_key(&DiskId(1))).await;
     within(60, a.submit(M, group(vec![write(15, 8)]))).await.unwrap();
-    let copy = world.nodes[&1].1.copy_of(DiskId(4), 0..2 * BLOCKS).await;
+    let copy = world.nodes[&1].1.copy_of(DiskId(4), 0..u64::from(2 * BLOCKS)).await;
     assert!(copy.iter().all(Option::is_some));
     assert_eq!((read(&a, 0).await, read(&a, 7).await, read(&a, 14).await, read(&a, 15).await), (100, 101, 6, 8));
 }

@@ -38,7 +38,7 @@ impl Device {
     }
 
     /// Number of blocks that the disk can give to mirrors.
-    pub(super) fn blocks(&self) -> u32 {
+    pub(super) fn blocks(&self) -> u64 {
         Geometry::for_disk(self.disk.blocks()).map_or(0, |g| g.data_blocks)
     }
 

@@ -581,14 +581,14 @@ impl World {
             let Some(mirror) = self.stack(node).and_then(Stack::mirror) else { continue };
             for (device, id) in self.bay(node).all().iter().filter_map(|d| Some((d, d.id(&config)?))) {
                 let copies = config.mirrors.values().flat_map(|m| m.members.iter().map(move |c| (c.disk, c.base, m.blocks)));
-                let mut taken: Vec<(u32, u32)> =
-                    copies.filter(|c| c.0 == id).map(|(_, base, blocks)| (base, base + blocks)).collect();
+                let mut taken: Vec<(u64, u64)> =
+                    copies.filter(|c| c.0 == id).map(|(_, base, blocks)| (base, base + u64::from(blocks))).collect();
                 taken.push((device.blocks(), device.blocks()));
                 taken.sort_unstable();
                 let mut free = 0;
                 for (start, end) in taken {
                     for from in (free..start).step_by(RUN as usize) {
-                        let blocks = mirror.copy_of(id, from..(from + RUN).min(start)).await;
+                        let blocks = mirror.copy_of(id, from..(from + u64::from(RUN)).min(start)).await;
                         let is_new =
                             |block: &Option<(Version, Tag, u64)>| block.is_some_and(|b| b == (Version(0), Tag::default(), 0));
                         if let Some(at) = blocks.iter().position(|block| !is_new(block)) {
@@ -630,7 +630,7 @@ impl World {
                     let owner = view.config.node_of(member.disk);
                     let Some(node) = self.nodes.iter().position(|n| Some(n.id) == owner) else { continue };
                     let Some(mirror) = self.stack(node).and_then(Stack::mirror) else { continue };
-                    let copy = mirror.copy_of(member.disk, member.base + from..member.base + to).await;
+                    let copy = mirror.copy_of(member.disk, member.base + u64::from(from)..member.base + u64::from(to)).await;
                     let Some((other, known)) = first.replace((member.disk, copy.clone())) else { continue };
                     if let Some(at) = (0..copy.len()).find(|i| copy[*i] != known[*i] || copy[*i].is_none()) {
                         let (block, a, b) = (from as usize + at, &known[at], &copy[at]);

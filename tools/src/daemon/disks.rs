@@ -25,7 +25,7 @@ const SEARCH_EACH: u32 = 4;
 struct Found {
     name: String,
     uuid: [u8; 16],
-    blocks: u32,
+    blocks: u64,
     device: FileDevice,
 }
 

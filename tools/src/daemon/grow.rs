@@ -84,7 +84,7 @@ impl Service {
         let config = cluster.view().borrow().config.clone();
         let disk = prepare::check(wanted, tell, |label| judge(&config, label, old)).await?;
         let uuid = identity::random().context(what)?;
-        ask(&config, &Command::DiskAdd { node, uuid, blocks: disk.blocks() }, old)?;
+        ask(&config, &Command::DiskAdd { node, uuid, blocks: disk.data_blocks() }, old)?;
         disk.label(config.cluster, uuid, tell).await?;
 
         let mut settings = Settings::load(&self.config)?;
@@ -96,7 +96,7 @@ impl Service {
             settings.disks.push(DiskSetting { path: disk.path.clone() });
             settings.save(&self.config)?;
         }
-        let (path, blocks, size) = (disk.path.clone(), disk.blocks(), disk.size());
+        let (path, blocks, size) = (disk.path.clone(), disk.data_blocks(), disk.size());
         let name = path.display().to_string();
         self.node.disk_forgotten(&name);
         let options = MirrorOptions { silence_max: settings.disk_timeout(), ..MirrorOptions::default() };

@@ -2,7 +2,7 @@
 //! recover its data.
 //!
 //! ```text
-//! blocks 2..5, 5..8 of the disk, written in turn; the valid one with the higher number wins
+//! the two halves of the blocks between the labels and the log, written in turn; the valid one with the higher number wins
 //!   magic "PULSARCF" | format u32 | length u32 | number u64 | blake3 of the rest (32) | configuration (postcard)
 //! ```
 //!
@@ -13,33 +13,44 @@
 //! Excludes: everything else on the disk (`mirror::format`).
 
 use bytes::Bytes;
-use cluster::BLOCK_SIZE;
 use cluster::config::Config;
 use cluster::config::stored::Config2;
+use cluster::{BLOCK_SIZE, Cluster};
 use mirror::BlockDevice;
+use mirror::format::{LOG_START, read_label};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
 
 const MAGIC: &[u8; 8] = b"PULSARCF";
 const FORMAT: u32 = 2;
 const HEADER_BYTES: usize = 56;
-/// Blocks of one copy.
-const BLOCKS: usize = 3;
-/// First blocks of the copies.
-const PLACES: [u64; 2] = [2, 5];
-const _: () = assert!(PLACES[1] + BLOCKS as u64 <= mirror::format::LOG_START, "the log starts after the copies");
+/// The first block after the labels.
+const FIRST: u64 = 2;
+/// The delay between two writes of the configuration to the disks.
+const HINT_PAUSE: Duration = Duration::from_millis(250);
+/// How long one disk may take for its copy. The next disk waits for that.
+const HINT_TIME_MAX: Duration = Duration::from_secs(5);
 
-fn encode(config: &Config, number: u64) -> Option<Bytes> {
+/// The number of blocks that a disk has for one copy.
+async fn room(device: &dyn BlockDevice) -> u64 {
+    (read_label(device).await.map_or(LOG_START, |label| label.geometry.log_start) - FIRST) / 2
+}
+
+fn encode(config: &Config, number: u64, room: u64) -> Option<Bytes> {
     let body = postcard::to_allocvec(config).ok()?;
-    if body.len() > BLOCKS * BLOCK_SIZE - HEADER_BYTES {
+    let blocks = (HEADER_BYTES + body.len()).div_ceil(BLOCK_SIZE);
+    if blocks as u64 > room {
         return None;
     }
-    let mut bytes = Vec::with_capacity(BLOCKS * BLOCK_SIZE);
+    let mut bytes = Vec::with_capacity(blocks * BLOCK_SIZE);
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&FORMAT.to_le_bytes());
     bytes.extend_from_slice(&u32::try_from(body.len()).ok()?.to_le_bytes());
     bytes.extend_from_slice(&number.to_le_bytes());
     bytes.extend_from_slice(blake3::hash(&body).as_bytes());
     bytes.extend_from_slice(&body);
-    bytes.resize(BLOCKS * BLOCK_SIZE, 0);
+    bytes.resize(blocks * BLOCK_SIZE, 0);
     Some(Bytes::from(bytes))
 }
 
@@ -67,8 +78,12 @@ fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
 /// If the disk cannot be read.
 pub async fn read(device: &dyn BlockDevice) -> std::io::Result<Option<(u64, Config)>> {
     let mut newest = None;
-    for place in PLACES {
-        let found = decode(&device.read(place, BLOCKS).await?);
+    let room = room(device).await;
+    for place in [FIRST, FIRST + room] {
+        let head = device.read(place, 1).await?;
+        let length = head.get(12..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_le_bytes(*bytes));
+        let blocks = (HEADER_BYTES + length as usize).div_ceil(BLOCK_SIZE).min(room as usize);
+        let found = decode(&if blocks > 1 { device.read(place, blocks).await? } else { head });
         if found.as_ref().map(|(n, _)| *n) > newest.as_ref().map(|(n, _): &(u64, Config)| *n) {
             newest = found;
         }
@@ -77,9 +92,8 @@ pub async fn read(device: &dyn BlockDevice) -> std::io::Result<Option<(u64, Conf
 }
 
 /// Whether a disk has room for a copy of this configuration.
-#[must_use]
-pub fn has_room(config: &Config) -> bool {
-    encode(config, 0).is_some()
+pub async fn has_room(device: &dyn BlockDevice, config: &Config) -> bool {
+    encode(config, 0, room(device).await).is_some()
 }
 
 /// Writes a configuration, or skips it if it is too large.
@@ -88,14 +102,44 @@ pub fn has_room(config: &Config) -> bool {
 /// If the disk cannot be read or written.
 pub async fn write(device: &dyn BlockDevice, config: &Config) -> std::io::Result<()> {
     let number = read(device).await?.map_or(0, |(n, _)| n) + 1;
-    let Some(bytes) = encode(config, number) else {
+    let room = room(device).await;
+    let Some(bytes) = encode(config, number, room) else {
         tracing::warn!(
             "the configuration is too large to store on the disks as well; offline checks will need the state directory"
         );
         return Ok(());
     };
-    device.write(PLACES[(number % 2) as usize], vec![bytes]).await?;
+    device.write(FIRST + number % 2 * room, vec![bytes]).await?;
     device.flush().await
+}
+
+pub(super) async fn write_all(devices: Vec<Arc<dyn BlockDevice>>, config: &Config) {
+    for device in devices {
+        match tokio::time::timeout(HINT_TIME_MAX, write(&*device, config)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(e)) => tracing::warn!("cannot write the configuration to a disk: {e}"),
+            Err(_) => tracing::warn!("writing the configuration to a disk took too long"),
+        }
+    }
+}
+
+/// Keeps a copy of the configuration on every disk, for checks of a stopped cluster.
+pub(super) async fn keep_current(cluster: &dyn Cluster, served: &Mutex<Vec<Arc<dyn BlockDevice>>>) {
+    let mut views = cluster.view();
+    let mut written: Option<Arc<Config>> = None;
+    loop {
+        let config = views.borrow_and_update().config.clone();
+        if config.epoch.0 > 0 && written.as_ref().is_none_or(|w| **w != *config) {
+            let devices = served.lock().clone();
+            write_all(devices, &config).await;
+            written = Some(config);
+        }
+        // Changes come in bursts when copies catch up, and only the last one matters.
+        tokio::time::sleep(HINT_PAUSE).await;
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 #[cfg(test)]
@@ -116,7 +160,7 @@ mod tests {
             assert_eq!(read(&device).await.unwrap(), Some((epoch, config.clone())));
         }
         // The write of the fifth configuration is torn.
-        device.write(PLACES[1], vec![Bytes::from(vec![7; BLOCK_SIZE])]).await.unwrap();
+        device.write(FIRST + room(&device).await, vec![Bytes::from(vec![7; BLOCK_SIZE])]).await.unwrap();
         let (number, found) = read(&device).await.unwrap().unwrap();
         assert_eq!((number, found.epoch), (4, cluster::Epoch(4)));
     }
@@ -125,8 +169,23 @@ mod tests {
     fn malformed_copies_are_refused() {
         assert!(decode(b"").is_none());
         assert!(decode(&[0xff; 4096]).is_none());
-        let mut bytes = encode(&three(), 1).unwrap().to_vec();
+        let mut bytes = encode(&three(), 1, 3).unwrap().to_vec();
         bytes[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
         assert!(decode(&bytes).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_thousand_large_disks_fit() {
+        let device = mirror::testing::SimDisk::new(1 << 18, 1);
+        mirror::format_disk(&device, [1; 16], [2; 16]).await.unwrap();
+        let mut config = three();
+        let (disk, mirror) = (config.disks.values().next().unwrap().clone(), config.mirrors.values().next().unwrap().clone());
+        config.disks.extend((10..1010).map(|id| (cluster::DiskId(id), disk.clone())));
+        config.mirrors.extend((10..8010).map(|id| (cluster::MirrorId(id), mirror.clone())));
+        config.mirrors.values_mut().flat_map(|mirror| &mut mirror.members).for_each(|copy| copy.base = 1 << 33);
+        for number in 1..=2 {
+            write(&device, &config).await.unwrap();
+            assert!(read(&device).await.unwrap() == Some((number, config.clone())));
+        }
     }
 }

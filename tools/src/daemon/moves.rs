@@ -1,7 +1,6 @@
 //! The daemon's part of `node remove`, `disk remove`, `disk adopt` and `fs delete`. Each command is first tried on a copy of
 //! the configuration. That shows what it will move and what is at risk, and a refused command changes nothing.
 
-use super::hint;
 use super::labels::{self, Labels};
 use super::node::{Device, propose};
 use super::peers::Question;
@@ -281,7 +280,7 @@ impl Service {
                 "{name} cannot grow: {why}. It needs free space on {nodes} nodes, one for each copy"
             )));
         }
-        if hint::has_room(&before) && !hint::has_room(&after) {
+        if self.node.has_room_for(&before).await && !self.node.has_room_for(&after).await {
             return Err(Failure::new(format!(
                 "{name} cannot grow: it would have so many parts that the disks have no room for a copy of the configuration, which \
                  'pulsar salvage' needs. Grow by more at a time"

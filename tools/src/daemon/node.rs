@@ -43,7 +43,7 @@ pub struct Device {
     /// The identity from the disk's label.
     pub uuid: [u8; 16],
     /// Blocks of its data area.
-    pub blocks: u32,
+    pub blocks: u64,
     /// The open disk, ready to serve.
     pub disk: OpenDisk,
 }
@@ -109,10 +109,6 @@ const PEERS_TIME_MAX: Duration = Duration::from_millis(600);
 const NEWS_TIME_MAX: Duration = Duration::from_secs(3);
 /// How long a command waits until this node is a member.
 const MEMBER_TIME_MAX: Duration = Duration::from_secs(20);
-/// The delay between two writes of the configuration to the disks.
-const HINT_PAUSE: Duration = Duration::from_millis(250);
-/// How long one disk may take for its copy. The next disk waits for that.
-const HINT_TIME_MAX: Duration = Duration::from_secs(5);
 /// The notice that a node sends before it shuts down. The other nodes then flush while its disks are still available.
 const LEAVING: ObjectId = ObjectId::Task(u32::MAX, 1);
 /// A node that has had no lease for this many checks, 100 ms apart, counts as cut off.
@@ -188,7 +184,7 @@ impl Node {
         let (cluster, events) = (node.cluster.clone(), node.events.clone());
         node.spawn(async move { follow_view(&*cluster, &events).await });
         let (cluster, served) = (node.cluster.clone(), node.served.clone());
-        node.spawn(async move { keep_hints(&*cluster, &served).await });
+        node.spawn(async move { hint::keep_current(&*cluster, &served).await });
         node.spawn(damage::follow(Arc::downgrade(&node), node.mirror.events()));
         let (weak, mut views) = (Arc::downgrade(&node), node.cluster.view());
         node.spawn(async move {
@@ -279,6 +275,17 @@ impl Node {
     #[must_use]
     pub fn sld(&self) -> &Arc<Sld> {
         &self.sld
+    }
+
+    /// Whether all responding disks of this node have room for a copy of a configuration.
+    pub(super) async fn has_room_for(&self, config: &Config) -> bool {
+        let devices = self.served.lock().clone();
+        for device in devices {
+            if tokio::time::timeout(RETRY, hint::has_room(&*device, config)).await == Ok(false) {
+                return false;
+            }
+        }
+        true
     }
 
     pub(super) fn config(&self) -> Arc<Config> {
@@ -787,7 +794,7 @@ impl Node {
     pub async fn close_disks(&self) {
         let (devices, config) = (self.served.lock().clone(), self.config());
         if config.epoch.0 > 0 {
-            write_hints(devices, &config).await;
+            hint::write_all(devices, &config).await;
         }
         self.mirror.shutdown().await;
     }
@@ -895,35 +902,6 @@ async fn follow_view(cluster: &dyn Cluster, events: &EventLog) {
         let view = views.borrow_and_update().clone();
         events.view_changed(last.as_deref(), &view);
         last = Some(view);
-        if views.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-async fn write_hints(devices: Vec<Arc<dyn BlockDevice>>, config: &Config) {
-    for device in devices {
-        match tokio::time::timeout(HINT_TIME_MAX, hint::write(&*device, config)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(e)) => tracing::warn!("cannot write the configuration to a disk: {e}"),
-            Err(_) => tracing::warn!("writing the configuration to a disk took too long"),
-        }
-    }
-}
-
-/// Keeps a copy of the configuration on every disk, for checks of a stopped cluster.
-async fn keep_hints(cluster: &dyn Cluster, served: &Mutex<Vec<Arc<dyn BlockDevice>>>) {
-    let mut views = cluster.view();
-    let mut written: Option<Arc<Config>> = None;
-    loop {
-        let config = views.borrow_and_update().config.clone();
-        if config.epoch.0 > 0 && written.as_ref().is_none_or(|w| **w != *config) {
-            let devices = served.lock().clone();
-            write_hints(devices, &config).await;
-            written = Some(config);
-        }
-        // Changes come in bursts when copies catch up, and only the last one matters.
-        tokio::time::sleep(HINT_PAUSE).await;
         if views.changed().await.is_err() {
             return;
         }

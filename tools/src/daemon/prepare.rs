@@ -122,7 +122,7 @@ pub(super) async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -
             }
         }
     }
-    let geometry = Geometry::for_disk(device.blocks()).filter(|g| g.data_blocks >= REGION_BLOCKS);
+    let geometry = Geometry::for_disk(device.blocks()).filter(|g| g.data_blocks >= u64::from(REGION_BLOCKS));
     let Some(geometry) = geometry else {
         return refuse(format!(
             "{} is too small; a disk needs at least {}",
@@ -136,7 +136,8 @@ pub(super) async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -
 /// The size of the smallest disk that has room for data.
 fn least() -> u64 {
     let mib = |n: u64| n << 20;
-    let fits = |n: &u64| Geometry::for_disk(mib(*n) / BLOCK_SIZE as u64).is_some_and(|g| g.data_blocks >= REGION_BLOCKS);
+    let fits =
+        |n: &u64| Geometry::for_disk(mib(*n) / BLOCK_SIZE as u64).is_some_and(|g| g.data_blocks >= u64::from(REGION_BLOCKS));
     (1..1024).find(fits).map_or(0, mib)
 }
 
@@ -278,12 +279,12 @@ fn stable_name_in(names: &Path, path: &Path) -> PathBuf {
 
 fn size_of(geometry: &Geometry) -> String {
     let bytes = |blocks: u64| human(blocks * BLOCK_SIZE as u64);
-    let (size, used) = (geometry.blocks, geometry.data_start + u64::from(geometry.data_blocks));
+    let (size, used) = (geometry.blocks, geometry.data_start + geometry.data_blocks);
     if size - used < size / 100 {
         return bytes(size);
     }
     format!(
-        "{}, of which only {} are used; to use the rest, divide the disk into partitions of up to 16 TiB",
+        "{}, of which only {} are used; to use the rest, divide the disk into partitions of up to 512 TiB",
         bytes(size),
         bytes(used)
     )
@@ -292,7 +293,7 @@ fn size_of(geometry: &Geometry) -> String {
 impl Candidate {
     /// The number of its data blocks.
     #[must_use]
-    pub fn blocks(&self) -> u32 {
+    pub fn data_blocks(&self) -> u64 {
         self.geometry.data_blocks
     }
 
@@ -371,8 +372,8 @@ mod tests {
     #[test]
     fn unused_space_of_large_disks_is_reported() {
         let size = |tib: u64| size_of(&Geometry::for_disk((tib << 40) / BLOCK_SIZE as u64).unwrap());
-        assert_eq!(size(10), "10.0 TiB");
-        assert!(size(20).starts_with("20.0 TiB, of which only 16.3 TiB are used; to use the rest"), "{}", size(20));
+        assert_eq!(size(20), "20.0 TiB");
+        assert!(size(600).starts_with("600 TiB, of which only 520 TiB are used; to use the rest"), "{}", size(600));
     }
 
     #[test]

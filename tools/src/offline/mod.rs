@@ -97,7 +97,7 @@ async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
 impl Disks {
     /// The copies of a mirror on the given disks, each with its first block there. Copies that are out of date count only if
     /// there is no current one.
-    fn copies(&self, mirror: MirrorId) -> Vec<(&Mutex<DiskReader>, u32)> {
+    fn copies(&self, mirror: MirrorId) -> Vec<(&Mutex<DiskReader>, u64)> {
         let members = self.config.mirrors.get(&mirror).map(|m| m.members.as_slice()).unwrap_or_default();
         let is_current = self.has_current(mirror);
         let members = members.iter().filter(|m| !is_current || m.state == MemberState::InSync);

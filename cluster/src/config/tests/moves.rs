@@ -16,7 +16,7 @@ fn clear_all(config: &mut Config) {
 }
 
 fn disk(config: &mut Config, node: u32, uuid: u8, regions: u32) -> DiskId {
-    match config.apply(&Command::DiskAdd { node: NodeId(node), uuid: [uuid; 16], blocks: regions * REGION }) {
+    match config.apply(&Command::DiskAdd { node: NodeId(node), uuid: [uuid; 16], blocks: u64::from(regions * REGION) }) {
         Applied::Disk(id) => id,
         other => panic!("{other:?}"),
     }
@@ -44,7 +44,7 @@ fn lost_node_is_replaced_by_others() {
     let joined = config.apply(&Command::NodeJoin { name: "n3".into(), addr: "10.0.0.3:7000".into() });
     assert_eq!(joined, Applied::Node(NodeId(4)));
     up(&mut config, 4, 1);
-    let back = Command::DiskAdd { node: NodeId(4), uuid: [3; 16], blocks: 20 * REGION };
+    let back = Command::DiskAdd { node: NodeId(4), uuid: [3; 16], blocks: u64::from(20 * REGION) };
     assert!(refused(&mut config, back).contains("erase"), "a removed disk must not pass for a new one");
 }
 
