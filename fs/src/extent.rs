@@ -25,6 +25,8 @@ pub const RESIDUE: u32 = 1;
 
 /// Maximum number of records that one read of the tree returns.
 const RECORDS_AT_ONCE: usize = 64;
+/// Maximum number of runs that one operation removes.
+const REMOVED_MAX: usize = 256;
 
 /// Blocks that are contiguous both in the file and on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -249,9 +251,7 @@ impl Removed {
         let mut after = self.after;
         after.push(After::Write(written));
         for extent in self.extents {
-            for index in extent.start.index..extent.start.index.saturating_add(extent.len) {
-                tx.free(inode.object(), BlockNo::new(extent.start.mirror, index), &after);
-            }
+            tx.free_run(inode.object(), extent, &after);
         }
     }
 
@@ -286,7 +286,7 @@ pub async fn remove<D: Disk>(
         let Some(run) = Run::decode(at, &value, inode)?.clip(from, to) else {
             return Ok((removed, true));
         };
-        if left == 0 {
+        if left == 0 || removed.extents.len() == REMOVED_MAX {
             return Ok((removed, false));
         }
         let take = run.len.min(left);

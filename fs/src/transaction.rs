@@ -58,6 +58,7 @@ impl<'a, D: Disk> Source<'a, D> {
 pub struct Transaction<'a, D: Disk> {
     disk: &'a D,
     op: Operation,
+    /// Only the first block of a run is listed. No operation reads file data that it has reserved or freed.
     newest: BTreeMap<BlockNo, WriteId>,
     allocated: Vec<Extent>,
     has_fetched: AtomicBool,
@@ -197,13 +198,36 @@ impl<'a, D: Disk> Transaction<'a, D> {
 
     /// Writes a block that holds a structure.
     pub fn write(&mut self, object: ObjectId, block: BlockNo, data: Bytes, tag: Tag, after: &[After]) -> WriteId {
-        self.push(Write { block, object, content: Content::Data(data), tag, class: WriteClass::Metadata, after: after.to_vec() })
+        self.push(Write {
+            block,
+            len: 1,
+            object,
+            content: Content::Data(data),
+            tag,
+            class: WriteClass::Metadata,
+            after: after.to_vec(),
+        })
     }
 
     /// Frees a block.
     pub fn free(&mut self, object: ObjectId, block: BlockNo, after: &[After]) -> WriteId {
+        self.free_run(object, Extent { start: block, len: 1 }, after)
+    }
+
+    /// Frees a run of blocks. If the last write frees the blocks before them on the same terms, it takes these as well.
+    pub fn free_run(&mut self, object: ObjectId, run: Extent, after: &[After]) -> WriteId {
+        if let Some(last) = self.op.writes.last_mut()
+            && (last.object, &last.content, last.after.as_slice()) == (object, &Content::Free, after)
+            && (Extent { start: last.block, len: last.len }).end() == run.start
+        {
+            last.len += run.len;
+            let id = WriteId(self.op.writes.len() - 1);
+            self.newest.insert(run.start, id);
+            return id;
+        }
         self.push(Write {
-            block,
+            block: run.start,
+            len: run.len,
             object,
             content: Content::Free,
             tag: Tag::default(),
@@ -217,7 +241,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
     pub fn push(&mut self, write: Write) -> WriteId {
         let last = WriteId(self.op.writes.len().wrapping_sub(1));
         if let Some(previous) = self.op.writes.last_mut()
-            && previous.block == write.block
+            && (previous.block, previous.len) == (write.block, write.len)
             && previous.object == write.object
             && previous.class == write.class
             && previous.content != Content::Free

@@ -16,7 +16,7 @@ const BLOCKS: u32 = 4 * 16_384;
 fn group(first: u32, count: u32, fresh_data: bool) -> WriteGroup {
     let data = Bytes::from(vec![first as u8; BLOCK_SIZE]);
     let tag = Tag { kind: Kind::Data, owner: 1, offset: 0, birth: 1 };
-    let write = |i| BlockWrite { block: BlockNo::new(M, (first + i) % BLOCKS), tag, data: Some(data.clone()) };
+    let write = |i| BlockWrite { block: BlockNo::new(M, (first + i) % BLOCKS), len: 1, tag, data: Some(data.clone()) };
     WriteGroup { writes: (0..count).map(write).collect(), fresh_data }
 }
 

@@ -63,18 +63,28 @@ pub struct Tag {
     pub birth: u32,
 }
 
-/// A new version of a block.
+impl Tag {
+    /// The tag of block `n` of a run whose first block has this tag.
+    #[must_use]
+    pub fn nth(self, n: u32) -> Tag {
+        if self.kind == Kind::Free { self } else { Tag { offset: self.offset.wrapping_add(n.into()), ..self } }
+    }
+}
+
+/// A new version of a block, or of a run of blocks without contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockWrite {
     /// The block to write. All writes of a group are in one mirror.
     pub block: BlockNo,
-    /// The new tag.
+    /// Number of blocks from `block` on. It must be 1 if the write has contents.
+    pub len: u32,
+    /// The new tag of the first block.
     pub tag: Tag,
     /// The new contents, 4096 bytes. `None` if the block has none: it is freed, or reads as zeros.
     pub data: Option<Bytes>,
 }
 
-/// Writes that become durable together. If a crash comes first, none of them does. At most [`WriteGroup::BLOCKS_MAX`].
+/// Writes that become durable together. If a crash comes first, none of them does.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteGroup {
     /// The writes. No block occurs twice.
@@ -86,8 +96,20 @@ pub struct WriteGroup {
 }
 
 impl WriteGroup {
-    /// Maximum number of blocks in a group: 4 MiB of payload.
+    /// Maximum weight of a group: 4 MiB of contents, or runs of 256 MiB.
     pub const BLOCKS_MAX: usize = 1024;
+
+    /// The weight of a write of `len` blocks. A run counts as the blocks that its tags fill.
+    #[must_use]
+    pub fn weight_of(len: u32) -> usize {
+        len.div_ceil(crate::format::TAGS_PER_BLOCK) as usize
+    }
+
+    /// The weight of all writes.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        self.writes.iter().map(|write| Self::weight_of(write.len)).sum()
+    }
 }
 
 /// A block that was read.

@@ -13,7 +13,7 @@
 //! Excludes: reads, transport.
 
 use crate::api::{MirrorError, Version, WriteGroup};
-use crate::format::{Digest, seal};
+use crate::format::{Digest, TAG_BYTES, seal};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, DiskId, Epoch, MirrorId, NodeId};
@@ -70,7 +70,8 @@ struct Group {
 
 impl Group {
     fn bytes(&self) -> usize {
-        self.writes.writes.len() * (BLOCK_SIZE / 8) + self.writes.writes.iter().filter(|w| w.data.is_some()).count() * BLOCK_SIZE
+        let tags = |len: u32| (len as usize * TAG_BYTES).max(BLOCK_SIZE / 8);
+        self.writes.writes.iter().map(|w| tags(w.len) + w.data.as_ref().map_or(0, Bytes::len)).sum()
     }
 
     fn head(&self, mirror: MirrorId, writer: Writer, epoch: Epoch, completed_upto: u64, clock: u64) -> WriteHead {
@@ -87,6 +88,7 @@ impl Group {
             slots: slots
                 .map(|(w, digest)| Slot {
                     index: w.block.index,
+                    len: w.len,
                     tag: w.tag,
                     version,
                     has_data: w.data.is_some(),

@@ -1,7 +1,7 @@
 //! The log of a disk: circular, with records of whole blocks.
 //!
 //! ```text
-//! record = head blocks (fixed part, then a 64-byte slot per block written) + payload blocks, in slot order
+//! record = head blocks (fixed part, a 64-byte slot per block or run, skipped blocks of runs) + payload blocks, in slot order
 //! ```
 //!
 //! Invariants:
@@ -27,8 +27,10 @@ const VERSION: u16 = 1;
 const FIXED: usize = 128;
 const SLOT: usize = 64;
 const SUM_AT: usize = 104;
+/// Maximum size of `Skipped` in bytes.
+pub(crate) const SKIPPED_MAX: usize = WriteGroup::BLOCKS_MAX * crate::format::TAGS_PER_BLOCK as usize / 8;
 /// Maximum number of blocks in a record.
-pub(crate) const RECORD_BLOCKS_MAX: u64 = head_blocks(WriteGroup::BLOCKS_MAX) as u64 + WriteGroup::BLOCKS_MAX as u64;
+pub(crate) const RECORD_BLOCKS_MAX: u64 = head_blocks(WriteGroup::BLOCKS_MAX, SKIPPED_MAX) as u64 + WriteGroup::BLOCKS_MAX as u64;
 const _: () = assert!(crate::format::LOG_BLOCKS_MIN >= 3 * RECORD_BLOCKS_MAX);
 /// Maximum number of blocks that one batch puts into the log.
 pub(crate) const BATCH_BLOCKS_MAX: u64 = 2048;
@@ -74,14 +76,43 @@ pub(crate) struct Record {
     /// The writer's groups to this mirror were complete everywhere up to this one.
     pub completed_upto: u64,
     pub slots: Vec<LogSlot>,
+    pub skipped: Skipped,
+}
+
+/// The blocks of a record's runs that already had newer versions: one bit for each block of each run, in slot order.
+/// Trailing zeros are left out, so it is empty unless a group is repeated.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Skipped(Vec<u8>);
+
+impl Skipped {
+    pub(crate) fn insert(&mut self, bit: u32) {
+        let byte = bit as usize / 8;
+        self.0.resize(self.0.len().max(byte + 1), 0);
+        self.0[byte] |= 1 << (bit % 8);
+    }
+
+    fn contains(&self, bit: u32) -> bool {
+        self.0.get(bit as usize / 8).is_some_and(|byte| byte >> (bit % 8) & 1 != 0)
+    }
 }
 
 /// Number of blocks in a record's head.
-const fn head_blocks(slots: usize) -> usize {
-    (FIXED + SLOT * slots).div_ceil(BLOCK_SIZE)
+const fn head_blocks(slots: usize, skipped: usize) -> usize {
+    (FIXED + SLOT * slots + skipped).div_ceil(BLOCK_SIZE)
 }
 
 impl Record {
+    /// The blocks that take a new version: (position of the slot, number of the block within the slot).
+    pub(crate) fn applied(&self) -> impl Iterator<Item = (usize, u32)> {
+        let mut bits = 0;
+        self.slots.iter().enumerate().flat_map(move |(i, LogSlot { slot, applied, .. })| {
+            let first = bits;
+            bits += if slot.is_run() { slot.len } else { 0 };
+            let takes = move |n: &u32| *applied && !(slot.is_run() && self.skipped.contains(first + n));
+            (0..slot.len).filter(takes).map(move |n| (i, n))
+        })
+    }
+
     /// Number of payload blocks.
     #[must_use]
     pub(crate) fn payload_blocks(&self) -> usize {
@@ -91,14 +122,14 @@ impl Record {
     /// Total number of blocks.
     #[must_use]
     pub(crate) fn blocks(&self) -> u64 {
-        (head_blocks(self.slots.len()) + self.payload_blocks()) as u64
+        (head_blocks(self.slots.len(), self.skipped.0.len()) + self.payload_blocks()) as u64
     }
 
     /// Encodes the head. Also returns its checksum, which is the chain of the next record.
     #[must_use]
     pub(crate) fn encode(&self, uuid: &[u8; 16], chain: &Checksum) -> (Bytes, Checksum) {
         assert!(self.slots.len() <= WriteGroup::BLOCKS_MAX, "a replay would take this record for the end of the log");
-        let mut b = vec![0; head_blocks(self.slots.len()) * BLOCK_SIZE];
+        let mut b = vec![0; head_blocks(self.slots.len(), self.skipped.0.len()) * BLOCK_SIZE];
         put(&mut b, 0, &MAGIC.to_le_bytes());
         put(&mut b, 4, &VERSION.to_le_bytes());
         b[6] = self.kind as u8;
@@ -115,6 +146,8 @@ impl Record {
         put(&mut b, 72, &self.wseq.to_le_bytes());
         put(&mut b, 80, &self.completed_upto.to_le_bytes());
         put(&mut b, 88, &self.durable.to_le_bytes());
+        put(&mut b, 96, &(self.skipped.0.len() as u32).to_le_bytes());
+        put(&mut b, FIXED + self.slots.len() * SLOT, &self.skipped.0);
         for (i, s) in self.slots.iter().enumerate() {
             let at = FIXED + i * SLOT;
             put(&mut b, at, &s.slot.index.to_le_bytes());
@@ -122,6 +155,7 @@ impl Record {
             b[at + 5] =
                 u8::from(s.slot.has_data) | u8::from(s.in_log) << 1 | u8::from(s.applied) << 2 | u8::from(s.slot.lost) << 3;
             put(&mut b, at + 8, &s.slot.tag.birth.to_le_bytes());
+            put(&mut b, at + 12, &(s.slot.len - 1).to_le_bytes());
             put(&mut b, at + 16, &s.slot.tag.owner.to_le_bytes());
             put(&mut b, at + 24, &s.slot.tag.offset.to_le_bytes());
             put_version(&mut b, [at + 32, at + 56], s.slot.version);
@@ -139,11 +173,11 @@ impl Record {
         if first.len() < BLOCK_SIZE || get_u32(first, 0) != MAGIC || first[4..6] != VERSION.to_le_bytes() {
             return None;
         }
-        let (blocks, slots) = (get_u32(first, 32) as usize, get_u32(first, 36) as usize);
-        if slots > WriteGroup::BLOCKS_MAX {
+        let [blocks, slots, skipped] = [32, 36, 96].map(|at| get_u32(first, at) as usize);
+        if slots > WriteGroup::BLOCKS_MAX || skipped > SKIPPED_MAX {
             return None;
         }
-        let head = head_blocks(slots);
+        let head = head_blocks(slots, skipped);
         (head <= blocks && blocks <= head + slots).then_some((head, blocks))
     }
 
@@ -169,6 +203,7 @@ impl Record {
             slots.push(LogSlot {
                 slot: Slot {
                     index: get_u32(b, at),
+                    len: get_u32(b, at + 12).checked_add(1)?,
                     tag: Tag {
                         kind: Kind::from_u8(b[at + 4])?,
                         birth: get_u32(b, at + 8),
@@ -194,9 +229,11 @@ impl Record {
             writer: Writer { node: NodeId(get_u32(b, 56)), incarnation: Incarnation(get_u64(b, 64)) },
             wseq: get_u64(b, 72),
             completed_upto: get_u64(b, 80),
+            skipped: Skipped(b[FIXED + slots.len() * SLOT..][..get_u32(b, 96) as usize].to_vec()),
             slots,
         };
-        (record.blocks() == blocks as u64).then_some((record, get_16(b, 16), sum))
+        let weight: usize = record.slots.iter().map(|s| WriteGroup::weight_of(s.slot.len)).sum();
+        (record.blocks() == blocks as u64 && weight <= WriteGroup::BLOCKS_MAX).then_some((record, get_16(b, 16), sum))
     }
 
     /// Whether the payload blocks, in slot order, match the checksums in the slots.
@@ -310,7 +347,8 @@ mod tests {
             let (index, version) = (i * 3, crate::Version::new(Epoch(7), sequence << 39));
             let data = (i % 4 != 3).then(|| vec![i as u8 + 1; BLOCK_SIZE]);
             let checksum = block_checksum(MirrorId(2), index, version, &tag, data.as_deref());
-            let slot = Slot { index, tag, version, has_data: data.is_some(), lost: i % 5 == 3 && data.is_none(), checksum };
+            let len = if data.is_some() { 1 } else { 3 };
+            let slot = Slot { index, len, tag, version, has_data: data.is_some(), lost: i % 5 == 3 && data.is_none(), checksum };
             slots.push(LogSlot { slot, in_log: data.is_some(), applied: i % 2 == 0 });
             payload.extend(data.unwrap_or_default());
         }
@@ -325,6 +363,7 @@ mod tests {
             writer,
             wseq: 9,
             completed_upto: 3,
+            skipped: Skipped(vec![5; n as usize]),
             slots,
         };
         (record, payload)

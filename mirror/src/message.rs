@@ -4,10 +4,11 @@
 //! Invariant: the receiver checks counts against limits, and parts against slots, before it uses either.
 
 use crate::api::{Kind, Space, Tag, Version, WriteGroup};
-use crate::format::{Addr, Checksum, Digest, TagEntry};
+use crate::format::{Addr, Checksum, Digest, TagEntry, seal, tag_block_of};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, DiskId, Epoch, Incarnation, Message, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
 
 /// One incarnation of a node, as the origin of writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -17,11 +18,13 @@ pub(crate) struct Writer {
     pub incarnation: Incarnation,
 }
 
-/// A new version of a block, without its contents.
+/// A new version of a block or of a run, without its contents. Tag and checksum are those of the first block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Slot {
     /// Index of the block in its mirror.
     pub index: u32,
+    /// Number of blocks. A run has more than one, and no contents.
+    pub len: u32,
     pub tag: Tag,
     pub version: Version,
     pub has_data: bool,
@@ -42,6 +45,30 @@ impl Slot {
     pub(crate) fn entry(&self) -> TagEntry {
         let Slot { version, tag, has_data, lost, checksum, .. } = *self;
         TagEntry { version, tag, has_data, lost, checksum }
+    }
+
+    /// The entry of block `n` of a run.
+    pub(crate) fn nth_entry(&self, mirror: MirrorId, n: u32) -> TagEntry {
+        if n == 0 {
+            return self.entry();
+        }
+        let tag = self.tag.nth(n);
+        TagEntry { tag, checksum: seal(mirror, self.index + n, self.version, &tag, None), ..self.entry() }
+    }
+
+    pub(crate) fn is_run(&self) -> bool {
+        self.len > 1
+    }
+
+    /// Whether the slot is well-formed, and lies within a mirror of `blocks` blocks.
+    pub(crate) fn fits(&self, blocks: u32) -> bool {
+        let has_shape = self.len == 1 || (self.is_run() && !self.has_data && !self.lost);
+        has_shape && self.index.checked_add(self.len).is_some_and(|end| end <= blocks)
+    }
+
+    /// The blocks of the tag table that the slot changes.
+    pub(crate) fn tag_blocks(&self, base: Addr) -> RangeInclusive<u32> {
+        tag_block_of(self.addr(base))..=tag_block_of(self.addr(base) + u64::from(self.len - 1))
     }
 }
 
@@ -298,9 +325,24 @@ impl Wire {
 }
 
 impl WriteHead {
+    /// See `WriteGroup::weight`.
+    pub(crate) fn weight(&self) -> usize {
+        self.slots.iter().map(|slot| WriteGroup::weight_of(slot.len).max(1)).sum()
+    }
+
+    /// Whether a mirror of `blocks` blocks can take the group. No block may occur twice.
+    pub(crate) fn fits(&self, blocks: u32) -> bool {
+        if self.weight() > WriteGroup::BLOCKS_MAX || !self.slots.iter().all(|slot| slot.fits(blocks)) {
+            return false;
+        }
+        let mut places: Vec<(u32, u32)> = self.slots.iter().map(|slot| (slot.index, slot.index + slot.len)).collect();
+        places.sort_unstable();
+        places.windows(2).all(|pair| pair[0].1 <= pair[1].0)
+    }
+
     /// Number of parts that belong to the write; `None` if it has too many slots.
     #[must_use]
     pub(crate) fn parts(&self) -> Option<usize> {
-        (self.slots.len() <= WriteGroup::BLOCKS_MAX).then(|| self.slots.iter().filter(|s| s.has_data).count())
+        (self.weight() <= WriteGroup::BLOCKS_MAX).then(|| self.slots.iter().filter(|s| s.has_data).count())
     }
 }

@@ -18,7 +18,7 @@
 use crate::api::{Kind, Version};
 use crate::bitmap::Bitmap;
 use crate::format::{Addr, Checksum, Geometry, Label, TAG_BYTES, TagEntry, Zones, tag_block_of, tag_bytes_of};
-use crate::log::{LogSlot, LogState, Mark, Record, RecordKind};
+use crate::log::{LogSlot, LogState, Mark, Record, RecordKind, SKIPPED_MAX, Skipped};
 use crate::message::{Damage, Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, Epoch, MirrorId};
@@ -63,7 +63,17 @@ impl Incoming {
 
     /// Maximum number of blocks that it can take in the log.
     pub(crate) fn log_blocks_max(&self) -> u64 {
-        2 + self.head.slots.len() as u64 / 63 + self.data.iter().flatten().count() as u64
+        let skipped = if self.has_runs() { SKIPPED_MAX / BLOCK_SIZE } else { 0 };
+        (2 + self.head.slots.len() / 63 + skipped + self.data.iter().flatten().count()) as u64
+    }
+
+    /// Whether it writes runs. These take little room in the log, but change many tags.
+    pub(crate) fn has_runs(&self) -> bool {
+        self.kind == RecordKind::Write && self.head.slots.iter().any(Slot::is_run)
+    }
+
+    fn tag_blocks(&self) -> impl Iterator<Item = u32> {
+        self.head.slots.iter().flat_map(|slot| slot.tag_blocks(self.base))
     }
 }
 
@@ -232,25 +242,17 @@ impl DiskCore {
         self.generation
     }
 
-    /// Adds a tag block that was read. Returns false if a checkpoint has ended since: the caller must read the block again.
-    pub(crate) fn install_tags(&mut self, block: u32, bytes: &[u8], generation: u64) -> bool {
-        if self.tags.contains(&block) {
-            return true;
+    /// Adds a tag block. If it could not be read, all its tags are damaged. If a checkpoint has ended since the read, this
+    /// adds nothing, and the caller must read the block again.
+    pub(crate) fn install_tags(&mut self, block: u32, read: std::io::Result<Bytes>, generation: u64) {
+        if self.tags.contains(&block) || generation != self.generation {
+            return;
         }
-        if generation != self.generation {
-            return false;
-        }
-        self.tags.put(block, TagBlock { bytes: bytes.to_vec(), dirty: 0 });
-        true
-    }
-
-    /// Records that a tag block cannot be read, so that all its tags are damaged. Returns the same as `install_tags`.
-    pub(crate) fn install_lost_tags(&mut self, block: u32, generation: u64, why: &std::io::Error) -> bool {
-        let news = !self.tags.contains(&block) && generation == self.generation;
-        if news {
+        let bytes = read.map(|bytes| bytes.to_vec()).unwrap_or_else(|why| {
             self.tags_lost.push((block, why.to_string()));
-        }
-        self.install_tags(block, &[LOST; BLOCK_SIZE], generation)
+            vec![LOST; BLOCK_SIZE]
+        });
+        self.tags.put(block, TagBlock { bytes, dirty: 0 });
     }
 
     /// Replaces the entries of `new` that could not be read with those of `old`, which the disk has returned since.
@@ -356,16 +358,7 @@ impl DiskCore {
 
     /// Tag blocks that the caller must load before `plan`.
     pub(crate) fn missing<'a>(&self, writes: impl Iterator<Item = &'a Incoming>) -> BTreeSet<u32> {
-        let mut missing = BTreeSet::new();
-        for write in writes {
-            for slot in &write.head.slots {
-                let block = tag_block_of(slot.addr(write.base));
-                if !self.tags.contains(&block) {
-                    missing.insert(block);
-                }
-            }
-        }
-        missing
+        writes.flat_map(Incoming::tag_blocks).filter(|block| !self.tags.contains(block)).collect()
     }
 
     /// Whether `slot` replaces the block's current version.
@@ -397,24 +390,41 @@ impl DiskCore {
         new > old || (new == old && slot.version > now.version)
     }
 
+    /// A block's entry after the groups that are planned so far; `None` if it is damaged.
+    fn planned_entry(&mut self, batch: &BTreeMap<Addr, TagEntry>, addr: Addr) -> Option<TagEntry> {
+        batch.get(&addr).copied().or_else(|| self.entry(addr).flatten())
+    }
+
     /// Decides what each incoming group changes, and lays out the writes.
     /// The log must have room, and `missing` must return nothing.
     pub(crate) fn plan(&mut self, writes: Vec<Incoming>) -> Plan {
-        self.pinned = writes.iter().flat_map(|w| w.head.slots.iter().map(|s| tag_block_of(s.addr(w.base)))).collect();
+        self.pinned = writes.iter().flat_map(Incoming::tag_blocks).collect();
         let start = self.log.head();
         let (mut sequence, mut chain) = (start.sequence, start.chain);
         let mut batch: BTreeMap<Addr, TagEntry> = BTreeMap::new();
         let mut plan = Plan { home: Vec::new(), pos: start.pos, parts: Vec::new(), records: Vec::new() };
-        for write in writes {
+        let count = writes.len();
+        for (number, write) in (1..).zip(writes) {
+            let (mut skipped, mut bits) = (Skipped::default(), 0..);
             let mut slots = Vec::with_capacity(write.head.slots.len());
             let mut payload = Vec::new();
             for i in 0..write.head.slots.len() {
                 let slot = write.head.slots[i];
                 let addr = slot.addr(write.base);
-                let now = match batch.get(&addr) {
-                    Some(entry) => Some(*entry),
-                    None => self.entry(addr).flatten(),
-                };
+                if slot.is_run() && write.kind == RecordKind::Write {
+                    for (addr, bit) in (addr..addr + u64::from(slot.len)).zip(&mut bits) {
+                        let now = self.planned_entry(&batch, addr);
+                        if !self.replaces(&write, &slot, now) {
+                            skipped.insert(bit);
+                        } else if number < count {
+                            // Later groups compare only the version, which all blocks of the run share.
+                            batch.insert(addr, slot.entry());
+                        }
+                    }
+                    slots.push(LogSlot { slot, in_log: false, applied: true });
+                    continue;
+                }
+                let now = self.planned_entry(&batch, addr);
                 let applied = write.kind == RecordKind::Write && self.replaces(&write, &slot, now);
                 tracing::trace!(
                     "disk {:02x}: {}:{} {:?} of {} group {} version {} {} syncing {:?}, had {:?}: {}",
@@ -468,6 +478,7 @@ impl DiskCore {
                 wseq: if is_certain { 0 } else { write.head.wseq },
                 completed_upto: write.head.completed_upto,
                 slots,
+                skipped,
             };
             let (head, sum) = record.encode(&self.uuid, &chain);
             plan.parts.push(head);
@@ -493,13 +504,11 @@ impl DiskCore {
 
     /// Applies a record, at commit or at replay. For each slot, `data` holds the contents if they are in memory.
     fn apply(&mut self, record: &Record, data: &mut Vec<Option<Bytes>>, live: bool) {
-        for (i, s) in record.slots.iter().enumerate() {
-            self.clock = self.clock.max(counter(s.slot.version));
-            if !s.applied {
-                continue;
-            }
-            let addr = s.slot.addr(record.base);
-            self.set_entry(addr, s.slot.entry());
+        self.clock = record.slots.iter().map(|s| counter(s.slot.version)).fold(self.clock, u64::max);
+        for (i, n) in record.applied() {
+            let s = &record.slots[i];
+            let addr = s.slot.addr(record.base) + u64::from(n);
+            self.set_entry(addr, s.slot.nth_entry(record.mirror, n));
             match data.get(i).cloned().flatten() {
                 Some(data) if s.in_log => {
                     self.overlay.insert(addr, Pending { data, sequence: record.sequence });
@@ -598,7 +607,7 @@ impl DiskCore {
     pub(crate) fn is_uncertain(&self, mirror: MirrorId, index: u32, version: Version) -> bool {
         let groups = self.uncertain.get(&mirror);
         let mut groups = groups.into_iter().flat_map(BTreeMap::values).filter(|u| u.epoch == version.epoch());
-        groups.any(|u| u.head.slots.iter().any(|s| s.index == index && s.version == version))
+        groups.any(|u| u.head.slots.iter().any(|s| s.version == version && (s.index..s.index + s.len).contains(&index)))
     }
 
     /// Returns carry records for the uncertain groups whose records are before `upto`. Once they are at the head of the log,
@@ -629,6 +638,11 @@ impl DiskCore {
     /// Whether a checkpoint is due because many tag blocks are dirty.
     pub(crate) fn tags_crowded(&self) -> bool {
         self.tags_dirty > self.tags_max / 2
+    }
+
+    /// Whether dirty tag blocks fill the whole cache. Runs must then wait for a checkpoint.
+    pub(crate) fn tags_full(&self) -> bool {
+        self.tags_dirty > self.tags_max
     }
 
     /// Collects what must be written home so that the log up to its current head is no longer needed.
@@ -733,7 +747,8 @@ impl DiskCore {
 
     /// Whether all block addresses in a record are on this disk.
     pub(crate) fn fits(&self, record: &Record) -> bool {
-        record.slots.iter().all(|s| record.base.checked_add(s.slot.index.into()).is_some_and(|a| a < self.geometry.data_blocks))
+        let room = u32::try_from(self.geometry.data_blocks.saturating_sub(record.base)).unwrap_or(u32::MAX);
+        record.slots.iter().all(|s| s.slot.fits(room))
     }
 
     /// Asserts what must hold between steps.

@@ -83,6 +83,19 @@ pub struct Extent {
     pub len: u32,
 }
 
+impl Extent {
+    /// The blocks, in order.
+    pub fn blocks(self) -> impl Iterator<Item = BlockNo> {
+        (self.start.index..self.end().index).map(move |index| BlockNo::new(self.start.mirror, index))
+    }
+
+    /// The block after the last one.
+    #[must_use]
+    pub fn end(self) -> BlockNo {
+        BlockNo::new(self.start.mirror, self.start.index.saturating_add(self.len))
+    }
+}
+
 /// Space of the file system, in blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -140,16 +153,25 @@ pub enum WriteClass {
 pub struct Write {
     /// The block to write.
     pub block: BlockNo,
+    /// Number of blocks from `block` on. Only `Zeros` and `Free` can cover more than one.
+    pub len: u32,
     /// The object that owns the block. This write is flushed when that object is flushed, or when its token is given up.
     pub object: ObjectId,
     /// The new contents.
     pub content: Content,
-    /// The new tag; ignored if the block is freed.
+    /// The new tag of the first block (`Tag::nth`); ignored if the block is freed.
     pub tag: Tag,
     /// How write-behind may treat this write.
     pub class: WriteClass,
     /// Everything that must be durable before this write. A block's own earlier versions always come first.
     pub after: Vec<After>,
+}
+
+impl Write {
+    /// The blocks that the write covers.
+    pub fn blocks(&self) -> impl Iterator<Item = BlockNo> + use<> {
+        Extent { start: self.block, len: self.len }.blocks()
+    }
 }
 
 /// The writes of a file operation, in order. `after` may name only earlier writes, so the whole graph is acyclic.
@@ -170,12 +192,6 @@ impl Operation {
     pub fn push(&mut self, write: Write) -> WriteId {
         self.writes.push(write);
         WriteId(self.writes.len() - 1)
-    }
-
-    /// The newest contents that this operation gives a block, for code that changes a block again.
-    #[must_use]
-    pub fn latest(&self, block: BlockNo) -> Option<&Content> {
-        self.writes.iter().rev().find(|w| w.block == block).map(|w| &w.content)
     }
 }
 

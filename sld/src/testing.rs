@@ -10,7 +10,8 @@
 //! Excludes: other nodes, the order of writes, the cost of anything.
 
 use crate::api::{
-    Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, WriteClass, ZEROS,
+    After, Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, Write,
+    WriteClass, WriteId, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome};
 use crate::tokens::holder::Forgotten;
@@ -267,6 +268,21 @@ impl MemoryDisk {
     }
 }
 
+/// Splits the runs of an operation, because a crash can leave any part of a run.
+fn in_single_blocks(operation: Operation) -> Operation {
+    let (mut split, mut ids) = (Operation::new(), Vec::<Vec<WriteId>>::new());
+    for write in operation.writes {
+        let edges = |after: &After| match after {
+            After::Write(id) => ids[id.0].iter().copied().map(After::Write).collect(),
+            other => vec![*other],
+        };
+        let write = Write { after: write.after.iter().flat_map(edges).collect(), ..write };
+        let single = |(block, n)| split.push(Write { block, len: 1, tag: write.tag.nth(n), ..write.clone() });
+        ids.push(write.blocks().zip(0..).map(single).collect());
+    }
+    split
+}
+
 impl Disk for MemoryDisk {
     type Tokens = MemoryTokens;
 
@@ -353,9 +369,10 @@ impl Disk for MemoryDisk {
             state.refused -= 1;
             return Err(DiskError::Lost);
         }
+        let operation = in_single_blocks(operation);
         for (position, write) in operation.writes.iter().enumerate() {
             for after in &write.after {
-                if let crate::After::Write(id) = after {
+                if let After::Write(id) = after {
                     assert!(id.0 < position, "write {position} comes after write {}, which is not earlier", id.0);
                 }
             }
@@ -466,11 +483,12 @@ impl Disk for MemoryDisk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Kind, Write};
+    use crate::Kind;
 
     fn write(block: BlockNo, byte: u8) -> Write {
         Write {
             block,
+            len: 1,
             object: ObjectId::Inode(1),
             content: Content::Data(Bytes::from(vec![byte; BLOCK_SIZE])),
             tag: Tag { kind: Kind::Data, owner: 1, offset: 0, birth: 1 },

@@ -36,9 +36,9 @@ const BS: u64 = BLOCK_SIZE as u64;
 /// Maximum number of bytes that one operation writes. The kernel sends no more in one request.
 const CHUNK: u64 = 1024 * 1024;
 /// Maximum number of bytes that one operation reserves without writing them.
-const RESERVE_CHUNK: u64 = 4 * CHUNK;
+const RESERVE_CHUNK: u64 = 64 * CHUNK;
 /// Maximum number of blocks that one operation frees.
-const FREE_MAX: u32 = if cfg!(test) { 64 } else { 1024 };
+pub(super) const FREE_MAX: u32 = if cfg!(test) { 64 } else { 16_384 };
 
 /// Returns whether the caller is in a group, or has the privilege to act as if it were.
 pub type IsInGroup<'a> = &'a (dyn Fn(u32) -> bool + Sync);
@@ -658,7 +658,7 @@ impl<D: Disk> FileSystem<D> {
 
 fn write_data<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, at: u64, block: BlockNo, content: Content, class: WriteClass) {
     let tag = inode.tag(Kind::Data, at);
-    tx.push(Write { block, object: inode.object(), content, tag, class, after: Vec::new() });
+    tx.push(Write { block, len: 1, object: inode.object(), content, tag, class, after: Vec::new() });
 }
 
 /// Puts contents into `from..to` of a file: writes data blocks and changes the tree. Changes the inode in memory, except
@@ -710,8 +710,17 @@ async fn put<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, from: u64,
     for run in &all {
         let was_there = !run.fresh && !run.run.unwritten;
         if stays_empty(run) {
-            for at in (run.run.at..run.run.end()).filter(|_| run.fresh) {
-                write_data(tx, inode, at, run.run.block(at), Content::Zeros, WriteClass::FreshData);
+            if run.fresh {
+                let (block, len, tag) = (run.run.start, run.run.len, inode.tag(Kind::Data, run.run.at));
+                tx.push(Write {
+                    block,
+                    len,
+                    object,
+                    content: Content::Zeros,
+                    tag,
+                    class: WriteClass::FreshData,
+                    after: Vec::new(),
+                });
             }
             continue;
         }

@@ -28,10 +28,10 @@ use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tokio::time::{Instant, timeout};
 
-/// Approximate maximum number of blocks that one operation frees.
+/// Approximate maximum number of blocks that an operation frees together with their inode.
 pub(crate) const FREE_MAX: usize = 512;
 /// Number of operations in one turn of a job.
-const TURN_OPERATIONS: usize = 8;
+const TURN_OPERATIONS: usize = 4;
 /// While programs are active, freeing a large file pauses after each turn for this multiple of the turn's duration.
 const PAUSE_FACTOR: u32 = 3;
 /// Queue length at which a caller that adds a job must also run one.
@@ -153,15 +153,17 @@ impl<D: Disk> FileSystem<D> {
 
     /// Like `free_removed`, but leaves most of the time to active programs.
     pub async fn free_gently(&self) {
+        let mut is_busy = true;
         loop {
             let (began, operations) = (Instant::now(), self.removed.operations.load(Ordering::Relaxed));
-            match self.free_next(TURN_OPERATIONS).await {
+            match self.free_next(if is_busy { 1 } else { TURN_OPERATIONS }).await {
                 Turn::Idle => return,
                 Turn::Finished => {}
                 Turn::Unfinished(ino) => {
                     // Otherwise the frees would fill the write-behind, and programs would wait for room there.
                     let _ = timeout(MOMENT, self.disk().flush_quietly(&[FlushTarget::Object(ino.object())])).await;
-                    if self.removed.operations.load(Ordering::Relaxed) != operations {
+                    is_busy = self.removed.operations.load(Ordering::Relaxed) != operations;
+                    if is_busy {
                         tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).min(PORTION)).await;
                     }
                 }
@@ -343,7 +345,7 @@ impl<D: Disk> FileSystem<D> {
             }
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
             if inode.kind() == FileKind::File && matches!(inode.body, Body::Tree(_)) {
-                let (removed, _) = extent::remove(&mut work.tx, inode, 0, u64::MAX, FREE_MAX as u32, &[]).await?;
+                let (removed, _) = extent::remove(&mut work.tx, inode, 0, u64::MAX, super::data::FREE_MAX, &[]).await?;
                 if removed.extents.is_empty() {
                     // The tree leads to no data, so the inode's count of blocks is wrong, as a crash can leave it. Without
                     // this correction the inode would never count as small.

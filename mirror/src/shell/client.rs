@@ -411,7 +411,7 @@ impl Client {
         copies: Vec<(Source, Version)>,
     ) -> u64 {
         let (checksum, has_data) = checksum.unwrap_or_default();
-        let slot = Slot { index, tag: read.tag, version: read.version, has_data, lost: false, checksum };
+        let slot = Slot { index, len: 1, tag: read.tag, version: read.version, has_data, lost: false, checksum };
         let mut repaired = 0;
         let mut views = self.cluster.view();
         for (source, bad) in copies {
@@ -627,13 +627,15 @@ impl Mirrors for Client {
             let view = self.cluster.view().borrow().clone();
             let mut bad = None;
             for write in &group.writes {
-                let right = write.block.mirror == mirror && write.data.as_ref().is_none_or(|d| d.len() == BLOCK_SIZE);
+                let right =
+                    write.block.mirror == mirror && write.data.as_ref().is_none_or(|d| d.len() == BLOCK_SIZE && write.len == 1);
                 assert!(right, "a group's writes are whole blocks of one mirror");
-                if let Err(e) = Self::check_block(&view, write.block) {
+                let last = BlockNo::new(mirror, write.block.index.saturating_add(write.len - 1));
+                if let Err(e) = Self::check_block(&view, last) {
                     bad = Some(e);
                 }
             }
-            assert!(group.writes.len() <= WriteGroup::BLOCKS_MAX, "a group is bounded");
+            assert!(group.weight() <= WriteGroup::BLOCKS_MAX, "a group is bounded");
             bad
         };
         if let Some(error) = bad {

@@ -17,7 +17,7 @@ use crate::format::{
 use crate::log::{BATCH_BLOCKS_MAX, RecordKind};
 use crate::message::{Damage, WriteHead, WriteMode, Writer};
 use crate::replica::{Checkpoint, DiskCore, Incoming, Lookup, has_lost};
-use crate::shell::open::{Expected, open_core};
+use crate::shell::open::{Expected, open_core, read_scattered};
 use crate::shell::patient::{Condition, PatientDevice, is_no_room};
 use crate::shell::tasks::{Tasks, parallel};
 use bytes::Bytes;
@@ -317,9 +317,9 @@ impl Disk {
             tokio::pin!(released);
             released.as_mut().enable();
             // Some room is reserved, so that uncertain groups can always be carried forward.
-            let (room, reserve) = self.with(|c| (c.log().free(), c.log().blocks() / 8));
+            let (room, reserve, tags_full) = self.with(|c| (c.log().free(), c.log().blocks() / 8, c.tags_full()));
             let mut batch = Vec::new();
-            let (mut blocks, mut starved) = (0, false);
+            let (mut blocks, mut weight, mut starved) = (0, 0, false);
             {
                 let mut queue = self.queue.lock();
                 while let Some(work) = queue.work.front() {
@@ -338,11 +338,13 @@ impl Disk {
                                 (RecordKind::Write, _) => 2 * reserve,
                                 _ => 0,
                             };
-                            if blocks + need + keep > room {
+                            let lacks_tags = tags_full && incoming.has_runs() && incoming.head.mode == WriteMode::Normal;
+                            if blocks + need + keep > room || lacks_tags {
                                 starved = batch.is_empty();
                                 break;
                             }
-                            if !batch.is_empty() && blocks + need > BATCH_BLOCKS_MAX {
+                            weight += incoming.head.weight() as u64;
+                            if !batch.is_empty() && (blocks + need).max(weight) > BATCH_BLOCKS_MAX {
                                 break;
                             }
                             blocks += need;
@@ -600,19 +602,14 @@ impl Disk {
     async fn load_tags(&self, blocks: BTreeSet<u32>) {
         let (start, generation) = self.with(|c| (c.geometry.tags_start, c.generation()));
         let list: Vec<u32> = blocks.into_iter().collect();
-        let reads = list.iter().map(|b| -> BoxFuture<'_, _> { Box::pin(self.read_one(start + u64::from(*b))) }).collect();
-        let read = parallel(READ_PARALLEL, reads).await;
+        let read = read_scattered(&*self.device, start, &list, |at| Box::pin(self.read_one(at))).await;
         if self.is_faulted() {
             return;
         }
         let lost = {
             let mut core = self.core.lock();
-            for (block, bytes) in list.iter().zip(read) {
-                // If a checkpoint has ended since, the caller finds the block still missing, and loads it again.
-                match bytes {
-                    Ok(bytes) => core.install_tags(*block, &bytes, generation),
-                    Err(e) => core.install_lost_tags(*block, generation, &e),
-                };
+            for (block, read) in read {
+                core.install_tags(block, read, generation);
             }
             core.take_tags_lost()
         };

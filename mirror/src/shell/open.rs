@@ -10,8 +10,9 @@ use crate::message::Slot;
 use crate::replica::DiskCore;
 use crate::shell::tasks::parallel;
 use bytes::{Bytes, BytesMut};
-use cluster::BLOCK_SIZE;
+use cluster::{BLOCK_SIZE, BoxFuture};
 use std::collections::BTreeSet;
+use std::io;
 
 /// Maximum number of blocks per read.
 const CHUNK: u64 = 256;
@@ -219,34 +220,39 @@ async fn bitmap_from_tags(device: &dyn BlockDevice, g: &Geometry, block: u32) ->
 }
 
 fn tag_blocks(record: &Record) -> BTreeSet<u32> {
-    record.slots.iter().filter(|s| s.applied).map(|s| crate::format::tag_block_of(s.slot.addr(record.base))).collect()
+    record.slots.iter().filter(|s| s.applied).flat_map(|s| s.slot.tag_blocks(record.base)).collect()
 }
 
 /// Loads tag blocks into a core that nobody else uses. If a tag block cannot be read, all its tags count as damaged.
 pub(crate) async fn load_tags(device: &dyn BlockDevice, core: &mut DiskCore, blocks: BTreeSet<u32>) {
     let (start, generation) = (core.geometry.tags_start, core.generation());
-    let mut runs: Vec<(u32, usize)> = Vec::new();
-    for block in blocks.into_iter().filter(|block| !core.has_tags(*block)) {
-        match runs.last_mut() {
-            Some((first, count)) if *first + *count as u32 == block && *count < CHUNK as usize => *count += 1,
-            _ => runs.push((block, 1)),
-        }
+    let missing: Vec<u32> = blocks.into_iter().filter(|block| !core.has_tags(*block)).collect();
+    for (block, read) in read_scattered(device, start, &missing, |at| device.read(at, 1)).await {
+        core.install_tags(block, read, generation);
     }
-    let reads = runs.iter().map(|(first, count)| device.read(start + u64::from(*first), *count)).collect();
-    for ((first, count), run) in runs.iter().zip(parallel(READ_PARALLEL, reads).await) {
-        for i in 0..*count {
-            let block = first + i as u32;
-            let read = match &run {
+}
+
+/// Reads sorted blocks of an area that begins at `start`, neighbours together. If such a read fails, `read_one` reads each of
+/// its blocks, so that a bad sector does not hide its neighbours.
+pub(crate) async fn read_scattered<'a>(
+    device: &dyn BlockDevice,
+    start: u64,
+    blocks: &[u32],
+    read_one: impl Fn(u64) -> BoxFuture<'a, io::Result<Bytes>>,
+) -> Vec<(u32, io::Result<Bytes>)> {
+    let runs: Vec<&[u32]> = blocks.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(CHUNK as usize)).collect();
+    let reads = runs.iter().map(|run| device.read(start + u64::from(run[0]), run.len())).collect();
+    let mut all = Vec::with_capacity(blocks.len());
+    for (run, read) in runs.into_iter().zip(parallel(READ_PARALLEL, reads).await) {
+        for (i, block) in run.iter().enumerate() {
+            let one = match &read {
                 Ok(bytes) => Ok(bytes.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)),
-                // Read the blocks one by one, so that a bad sector does not hide its neighbours.
-                Err(_) => device.read(start + u64::from(block), 1).await,
+                Err(_) => read_one(start + u64::from(*block)).await,
             };
-            match read {
-                Ok(bytes) => core.install_tags(block, &bytes, generation),
-                Err(e) => core.install_lost_tags(block, generation, &e),
-            };
+            all.push((*block, one));
         }
     }
+    all
 }
 
 /// Decides whether an invalid record is the end of the log. The log may end in records that were being written when the

@@ -247,7 +247,7 @@ pub(crate) fn renew(epoch: Epoch, mut head: WriteHead, data: Vec<Option<Bytes>>,
     let mut contents = Vec::new();
     for (mut slot, data) in std::mem::take(&mut head.slots).into_iter().zip(data) {
         let right = slot.has_data == data.is_some()
-            && slot.index < blocks
+            && slot.fits(blocks)
             && block_checksum(mirror, slot.index, slot.version, &slot.tag, data.as_deref()) == slot.checksum;
         if right {
             slot.version = Version::new(epoch, counter(slot.version));

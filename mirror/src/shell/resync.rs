@@ -255,7 +255,7 @@ async fn fetch(client: &Client, view: &View, mirror: MirrorId, copy: &Copy, bloc
             match check_found(mirror, index, found, &mut parts) {
                 Ok((read, sum)) if counter(read.version) >= newest => {
                     let (checksum, has_data) = sum.unwrap_or_default();
-                    slots.push(Slot { index, tag: read.tag, version: read.version, has_data, lost: false, checksum });
+                    slots.push(Slot { index, len: 1, tag: read.tag, version: read.version, has_data, lost: false, checksum });
                     data.push(has_data.then_some(read.data));
                     damaged.remove(&index);
                 }
@@ -281,7 +281,15 @@ async fn fetch(client: &Client, view: &View, mirror: MirrorId, copy: &Copy, bloc
     let lost = |(index, damage): (&u32, &Damage)| {
         let known = damage.version != Version(0);
         let version = if known { damage.version } else { Version::new(view.epoch(), 0) };
-        Slot { index: *index, tag: damage.tag.unwrap_or_default(), version, has_data: false, lost: true, checksum: [0; 16] }
+        Slot {
+            index: *index,
+            len: 1,
+            tag: damage.tag.unwrap_or_default(),
+            version,
+            has_data: false,
+            lost: true,
+            checksum: [0; 16],
+        }
     };
     let slots: Vec<Slot> = damaged.iter().map(lost).collect();
     let data = vec![None; slots.len()];

@@ -6,7 +6,7 @@
 //! - Writes are queued in arrival order. A group is refused if the one before it has not arrived.
 //! - No callback runs while the state is locked.
 
-use crate::api::{Space, Version, WriteGroup};
+use crate::api::{Space, Version};
 use crate::events::MirrorEvent;
 use crate::format::Addr;
 use crate::log::RecordKind;
@@ -20,7 +20,7 @@ use bytes::Bytes;
 use cluster::config::{Config, DiskHealth, MemberState, Waste};
 use cluster::{Cluster, Command, DiskId, Epoch, Incarnation, Layer, MirrorId, View};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Notify, broadcast, oneshot};
@@ -237,16 +237,12 @@ impl Server {
             return Err(Reply::Faulted);
         }
         let copy = state.copy(head.mirror, disk).ok_or(Reply::Refused)?;
-        if matches!(copy.state, MemberState::Stale { .. }) || head.slots.len() > WriteGroup::BLOCKS_MAX {
+        if matches!(copy.state, MemberState::Stale { .. }) || !head.fits(copy.blocks) {
             return Err(Reply::Refused);
         }
         let mut parts = parts.into_iter();
-        let mut seen = BTreeSet::new();
         let mut data = Vec::with_capacity(head.slots.len());
         for slot in &head.slots {
-            if slot.index >= copy.blocks || !seen.insert(slot.index) {
-                return Err(Reply::Refused);
-            }
             data.push(if slot.has_data { Some(parts.next().ok_or(Reply::Refused)?) } else { None });
             self.clock.fetch_max(counter(slot.version), Ordering::AcqRel);
         }
@@ -290,7 +286,7 @@ impl Server {
             if !blocks.is_empty() {
                 incoming.kind = RecordKind::Write;
                 incoming.head.mode = WriteMode::Copy;
-                incoming.head.slots = blocks.iter().map(|index| Slot { index: *index, ..Slot::default() }).collect();
+                incoming.head.slots = blocks.iter().map(|index| Slot { index: *index, len: 1, ..Slot::default() }).collect();
                 incoming.data = vec![None; blocks.len()];
                 (incoming.base, incoming.is_syncing) = (area.base, true);
             }

@@ -57,7 +57,7 @@ impl Writer {
     /// Submits the next group.
     pub fn submit(&mut self) -> Vec<Message> {
         self.submitted += 1;
-        let write = BlockWrite { block: BlockNo::new(M, self.submitted), tag: Tag::default(), data: None };
+        let write = BlockWrite { block: BlockNo::new(M, self.submitted), len: 1, tag: Tag::default(), data: None };
         let group = WriteGroup { writes: vec![write], fresh_data: false };
         self.step(|core, out| core.submit(M, group, vec![None], 0, out))
     }
@@ -199,6 +199,6 @@ fn empty() -> DiskCore {
         zones: crate::format::Zones::empty(&geometry),
     };
     let mut core = DiskCore::new(label, &[], 64);
-    core.install_tags(0, &[0; BLOCK_SIZE], 0);
+    core.install_tags(0, Ok(vec![0; BLOCK_SIZE].into()), 0);
     core
 }

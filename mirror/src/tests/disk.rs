@@ -43,7 +43,7 @@ fn incoming(wseq: u64, completed_upto: u64, fresh: bool, writes: &[(u32, u64)]) 
     for (index, v) in writes {
         let w = if *v == 0 { free(*index) } else { write(*index, *v) };
         let checksum = block_checksum(M, *index, version, &w.tag, w.data.as_deref());
-        slots.push(Slot { index: *index, tag: w.tag, version, has_data: w.data.is_some(), lost: false, checksum });
+        slots.push(Slot { index: *index, len: 1, tag: w.tag, version, has_data: w.data.is_some(), lost: false, checksum });
         data.push(w.data);
     }
     let writer = Writer { node: NodeId(1), incarnation: Incarnation(1) };
@@ -459,4 +459,21 @@ async fn blocks_beyond_16_tib_survive_a_crash() {
     });
     assert_eq!(found.collect::<Vec<_>>(), [Some(7), Some(8), None, None]);
     assert_eq!(value(&device.peek(geometry.data_start + base)), 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_run_spares_newer_blocks() {
+    let device = new_disk(1).await;
+    let (disk, tasks) = open(&device).await;
+    let mut runs = incoming(2, 1, false, &[(0, 0), (100, 0)]);
+    runs.head.slots.iter_mut().for_each(|slot| slot.len = 70);
+    disk.write_wait(incoming(1, 0, false, &[(69, 1), (70, 2), (169, 3)])).await;
+    disk.write_wait(runs.clone()).await;
+    disk.write_wait(incoming(3, 1, false, &[(5, 4), (168, 5)])).await;
+    disk.write_wait(runs).await;
+    let before = contents(&disk, 200).await;
+    assert_eq!(before.clone().into_iter().filter(|(_, value)| *value != 0).collect::<Vec<_>>(), [(5, 4), (70, 2), (168, 5)]);
+    drop((disk, tasks));
+    device.crash(1);
+    assert_eq!(contents(&open(&device).await.0, 200).await, before);
 }

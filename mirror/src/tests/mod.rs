@@ -150,11 +150,11 @@ fn write(index: u32, byte: u64) -> BlockWrite {
 
 fn write_to(mirror: MirrorId, index: u32, byte: u64) -> BlockWrite {
     let tag = Tag { kind: Kind::Data, owner: 1, offset: byte, birth: 1 };
-    BlockWrite { block: BlockNo::new(mirror, index), tag, data: Some(block(byte)) }
+    BlockWrite { block: BlockNo::new(mirror, index), len: 1, tag, data: Some(block(byte)) }
 }
 
 fn free(index: u32) -> BlockWrite {
-    BlockWrite { block: BlockNo::new(M, index), tag: Tag::default(), data: None }
+    BlockWrite { block: BlockNo::new(M, index), len: 1, tag: Tag::default(), data: None }
 }
 
 fn group(writes: Vec<BlockWrite>) -> WriteGroup {

@@ -8,6 +8,8 @@ use parking_lot::Mutex;
 
 /// Number of blocks of each mirror that one node writes in a run.
 const OWN: u32 = 48;
+/// Number of consecutive blocks that belong to one node.
+const RUN: u32 = 6;
 
 #[derive(Clone, Debug)]
 struct Sent {
@@ -45,8 +47,8 @@ impl Run {
     }
 
     fn index(node: u32, i: u32) -> u32 {
-        // The blocks of the nodes are interleaved, so that they share tag blocks.
-        i * 4 + node
+        // The stretches of the nodes are interleaved, so that they share tag blocks.
+        (i / RUN * 4 + node) * RUN + i % RUN
     }
 
     /// A node submits some groups, all at once.
@@ -66,7 +68,7 @@ impl Run {
                 let freed = self.rng.percent(15);
                 writes.insert(Self::index(node, i as u32), if freed { 0 } else { self.next });
             }
-            let group = WriteGroup {
+            let mut group = WriteGroup {
                 fresh_data: self.rng.percent(40),
                 writes: writes
                     .iter()
@@ -83,6 +85,14 @@ impl Run {
                     })
                     .collect(),
             };
+            for stretch in (0..OWN / RUN).filter(|_| self.rng.percent(10)) {
+                let run = Self::index(node, stretch * RUN)..Self::index(node, stretch * RUN) + RUN;
+                group.writes.retain(|write| !run.contains(&write.block.index));
+                let first = write_to(MirrorId(m), run.start, 1);
+                let tag = if stretch % 2 == 0 { Tag::default() } else { first.tag };
+                group.writes.push(BlockWrite { len: RUN, tag, data: None, ..first });
+                writes.extend(run.map(|index| (index, 0)));
+            }
             let number = {
                 let mut d = domain.lock();
                 d.sent.push(Sent { writes: writes.into_iter().collect() });

@@ -21,9 +21,14 @@
 //!
 //! Excludes: calls of `Mirrors` (the shell), clean blocks (`cache`).
 
-use crate::api::{After, Block, Content, FlushTarget, ObjectId, Operation, WriteClass};
+mod invariants;
+mod runs;
+
+use crate::api::{After, Block, Content, Extent, FlushTarget, ObjectId, Operation, WriteClass};
 use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId};
 use mirror::{BlockWrite, Tag, WriteGroup};
+use runs::Runs;
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of blocks in one group of fresh data: 1 MiB.
@@ -33,7 +38,7 @@ pub const FRESH_RUN: usize = 256;
 const FRESH_LOGGED: usize = 16;
 /// Maximum number of data blocks that a merge puts before the versions of other objects.
 const MERGED_DATA_MAX: usize = 64;
-/// Number of bytes that a freed block counts as, so that frees are limited as well.
+/// Number of bytes that a freed block or a block of a run counts as, so that these are limited as well.
 const FREE_BYTES: usize = 128;
 /// Number of bytes that a reserved block counts as. Everything that must come after the block waits until it is durable.
 const RESERVED_BYTES: usize = 1024;
@@ -55,6 +60,8 @@ pub struct FlushId(pub u64);
 #[derive(Clone)]
 struct Version {
     block: BlockNo,
+    /// More than 1 for a run.
+    len: u32,
     object: ObjectId,
     content: Content,
     tag: Tag,
@@ -85,13 +92,25 @@ impl Version {
     fn bytes(&self) -> usize {
         match self.content {
             Content::Data(_) => BLOCK_SIZE,
-            Content::Zeros => RESERVED_BYTES,
-            Content::Free => FREE_BYTES,
+            Content::Zeros if self.len == 1 => RESERVED_BYTES,
+            Content::Zeros | Content::Free => FREE_BYTES * self.len as usize,
         }
     }
 
-    fn key(&self) -> ((MirrorId, u64), WriteClass) {
-        ((self.block.mirror, self.level), self.class)
+    fn extent(&self) -> Extent {
+        Extent { start: self.block, len: self.len }
+    }
+
+    fn weight(&self) -> usize {
+        WriteGroup::weight_of(self.len)
+    }
+
+    fn frees(&self) -> usize {
+        if self.content == Content::Free { self.len as usize } else { 0 }
+    }
+
+    fn key(&self) -> (MirrorId, u64) {
+        (self.block.mirror, self.level)
     }
 
     fn is_data(&self) -> bool {
@@ -154,8 +173,9 @@ pub struct WriteBack {
     versions: BTreeMap<VersionId, Version>,
     /// Versions of each block, oldest first.
     chains: BTreeMap<BlockNo, VecDeque<VersionId>>,
+    runs: Runs,
     objects: BTreeMap<ObjectId, Object>,
-    /// Number of dirty (not submitted) versions for each mirror and level, without fresh data.
+    /// Weight of the dirty (not submitted) versions for each mirror and level, without fresh data.
     batches: BTreeMap<(MirrorId, u64), usize>,
     /// Versions that are wanted and not submitted, without fresh data.
     queue: BTreeMap<MirrorId, BTreeMap<u64, BTreeSet<VersionId>>>,
@@ -200,6 +220,12 @@ impl WriteBack {
         self.unwanted_bytes
     }
 
+    /// Whether some versions are wanted, and wait for `pump`.
+    #[must_use]
+    pub fn has_queued(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
     /// Whether everything is durable.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -209,8 +235,8 @@ impl WriteBack {
     /// A block's newest contents, if they are not durable yet.
     #[must_use]
     pub fn newest(&self, block: BlockNo) -> Option<&Content> {
-        let id = self.chains.get(&block)?.back()?;
-        self.versions.get(id).map(|v| &v.content)
+        let own = self.chains.get(&block).and_then(|chain| chain.back().copied());
+        self.versions.get(&own.or_else(|| self.runs.over(block, 1).max())?).map(|v| &v.content)
     }
 
     /// Whether some data of an object is not durable yet.
@@ -230,16 +256,17 @@ impl WriteBack {
     /// Returns the versions that this call settles: those of blocks that were freed before they were written.
     pub fn commit(&mut self, now: Instant, operation: Operation, first: impl Fn(BlockNo) -> bool) -> Settled {
         let start = VersionId(self.next + 1);
-        let mut made: Vec<Option<VersionId>> = Vec::with_capacity(operation.writes.len());
+        let mut made: Vec<SmallVec<[VersionId; 1]>> = Vec::with_capacity(operation.writes.len());
         let mut settled = Settled::default();
         for w in operation.writes {
             let (mut deps, mut data_of) = (BTreeSet::new(), Vec::new());
             for after in &w.after {
                 match after {
-                    After::Write(i) => deps.extend(made.get(i.0).copied().flatten().filter(|d| self.versions.contains_key(d))),
+                    After::Write(i) => deps.extend(made.get(i.0).into_iter().flatten().filter(|d| self.versions.contains_key(d))),
                     After::Block(b) => {
                         let chain = self.chains.get(b);
                         deps.extend(chain.and_then(|c| c.iter().rev().find(|v| **v < start)).copied());
+                        deps.extend(self.runs.over(*b, 1).filter(|run| *run < start));
                     }
                     After::DataOf(o) => {
                         if self.objects.get(o).is_some_and(|o| !o.data.is_empty()) {
@@ -248,28 +275,38 @@ impl WriteBack {
                     }
                 }
             }
-            let id = if w.content == Content::Free && self.cancel((w.block, w.object), &deps, &data_of, &mut settled) {
-                None
-            } else {
-                let first = first(w.block) && !self.chains.contains_key(&w.block);
-                Some(self.put(Version {
-                    block: w.block,
+            let (mut ids, mut rest) = (SmallVec::new(), Extent { start: w.block, len: w.len });
+            while rest.len > 0 {
+                let piece = runs::next_piece(rest, &self.chains);
+                rest = Extent { start: piece.end(), len: rest.len - piece.len };
+                let Extent { start: block, len } = piece;
+                if w.content == Content::Free && self.cancel((block, w.object), &deps, &data_of, &mut settled) {
+                    continue;
+                }
+                let id = self.put(Version {
+                    block,
+                    len,
                     object: w.object,
-                    content: w.content,
-                    tag: w.tag,
+                    content: w.content.clone(),
+                    tag: w.tag.nth(block.index - w.block.index),
                     class: w.class,
                     level: 0,
-                    deps,
-                    data_of,
+                    deps: deps.clone(),
+                    data_of: data_of.clone(),
                     dependents: BTreeSet::new(),
                     wanted: false,
                     ticket: None,
-                    first,
+                    first: first(block) && self.newest(block).is_none(),
                     born: now,
                     flushes: Vec::new(),
-                }))
-            };
-            made.push(id);
+                });
+                if len > 1 && w.content == Content::Zeros {
+                    // Data for these blocks can bypass the log only once the run is submitted.
+                    self.want([id]);
+                }
+                ids.push(id);
+            }
+            made.push(ids);
         }
         settled
     }
@@ -300,22 +337,29 @@ impl WriteBack {
             self.merge(id, v);
             return id;
         }
-        let below = newest.and_then(|id| self.versions.get(&id)).filter(|w| w.ticket.is_none()).map(|w| (w.level, w.class));
-        if v.class == WriteClass::FreshData && (newest.is_some() || !v.deps.is_empty() || !v.data_of.is_empty()) {
+        let level_of = |id: VersionId| self.versions.get(&id).filter(|w| w.ticket.is_none()).map(|w| w.level);
+        let runs: Vec<VersionId> = self.runs.over(v.block, v.len).filter(|run| level_of(*run).is_some()).collect();
+        v.deps.extend(&runs);
+        let below = runs.into_iter().chain(newest).filter_map(level_of).max();
+        if v.class == WriteClass::FreshData && (newest.is_some() || v.len > 1 || !v.deps.is_empty() || !v.data_of.is_empty()) {
             v.class = WriteClass::OverwrittenData;
         }
-        v.level = needed.max(below.map_or(0, |(l, _)| l + 1));
+        v.level = needed.max(below.map_or(0, |level| level + 1));
         if v.class != WriteClass::FreshData {
-            while self.batches.get(&(mirror, v.level)).is_some_and(|n| *n >= WriteGroup::BLOCKS_MAX) {
+            while self.batches.get(&(mirror, v.level)).is_some_and(|n| n + v.weight() > WriteGroup::BLOCKS_MAX) {
                 v.level += 1;
             }
-            *self.batches.entry((mirror, v.level)).or_default() += 1;
+            *self.batches.entry((mirror, v.level)).or_default() += v.weight();
         }
         let id = VersionId(self.id());
         self.bytes += v.bytes();
         self.unwanted_bytes += v.bytes();
-        self.frees += usize::from(v.content == Content::Free);
-        self.chains.entry(v.block).or_default().push_back(id);
+        self.frees += v.frees();
+        if v.len > 1 {
+            self.runs.insert(v.extent(), id);
+        } else {
+            self.chains.entry(v.block).or_default().push_back(id);
+        }
         let o = self.objects.entry(v.object).or_default();
         o.all.insert(id);
         if v.is_data() {
@@ -375,8 +419,8 @@ impl WriteBack {
         self.edges(id, &v.deps, &v.data_of);
         let Some(w) = self.versions.get_mut(&id) else { return };
         let before = w.bytes();
-        self.frees += usize::from(v.content == Content::Free);
-        self.frees -= usize::from(w.content == Content::Free);
+        self.frees += v.frees();
+        self.frees -= w.frees();
         (w.content, w.tag) = (v.content, v.tag);
         if w.class != WriteClass::FreshData {
             w.class = v.class;
@@ -465,7 +509,7 @@ impl WriteBack {
     fn remove(&mut self, id: VersionId, settled: &mut Settled) -> Option<Version> {
         let v = self.versions.remove(&id)?;
         self.bytes -= v.bytes();
-        self.frees -= usize::from(v.content == Content::Free);
+        self.frees -= v.frees();
         if !v.wanted {
             self.unwanted_bytes -= v.bytes();
         }
@@ -485,7 +529,9 @@ impl WriteBack {
             }
             self.tidy(*o);
         }
-        if let Some(chain) = self.chains.get_mut(&v.block) {
+        if v.len > 1 {
+            self.runs.remove(v.block, id);
+        } else if let Some(chain) = self.chains.get_mut(&v.block) {
             chain.retain(|c| *c != id);
             if chain.is_empty() {
                 self.chains.remove(&v.block);
@@ -506,10 +552,10 @@ impl WriteBack {
         }
         self.tidy(v.object);
         if v.ticket.is_none() {
-            let (key, class) = v.key();
-            self.unqueue(id, key, class);
-            if class == WriteClass::FreshData {
+            if v.class == WriteClass::FreshData {
                 self.fresh.remove(&v.block);
+            } else {
+                self.unqueue(id, v.key(), v.weight());
             }
         }
         for f in &v.flushes {
@@ -531,12 +577,9 @@ impl WriteBack {
     }
 
     /// Removes a version from the structures of versions that wait to be written.
-    fn unqueue(&mut self, id: VersionId, key: (MirrorId, u64), class: WriteClass) {
-        if class == WriteClass::FreshData {
-            return;
-        }
+    fn unqueue(&mut self, id: VersionId, key: (MirrorId, u64), weight: usize) {
         if let Some(n) = self.batches.get_mut(&key) {
-            *n -= 1;
+            *n -= weight;
             if *n == 0 {
                 self.batches.remove(&key);
             }
@@ -583,7 +626,7 @@ impl WriteBack {
                     *bound = v.level.max(*bound);
                 }
             }
-            *self.batches.entry((mirror, v.level)).or_default() += 1;
+            *self.batches.entry((mirror, v.level)).or_default() += v.weight();
             if v.wanted {
                 self.queue.entry(mirror).or_default().entry(v.level).or_default().insert(*id);
             }
@@ -640,7 +683,9 @@ impl WriteBack {
         for t in targets {
             match t {
                 FlushTarget::Object(o) => ids.extend(self.objects.get(o).into_iter().flat_map(|o| o.all.iter())),
-                FlushTarget::Block(b) => ids.extend(self.chains.get(b).into_iter().flatten()),
+                FlushTarget::Block(b) => {
+                    ids.extend(self.chains.get(b).into_iter().flatten().copied().chain(self.runs.over(*b, 1)))
+                }
                 FlushTarget::All => ids.extend(self.versions.keys()),
             }
         }
@@ -685,7 +730,7 @@ impl WriteBack {
         self.frees
     }
 
-    /// The blocks whose freeing is not durable yet.
+    /// The blocks whose freeing is not durable yet. The first block of a run stands for all.
     #[must_use]
     pub fn freed_blocks(&self) -> Vec<BlockNo> {
         self.versions.values().filter(|v| v.content == Content::Free).map(|v| v.block).collect()
@@ -712,8 +757,8 @@ impl WriteBack {
                 }
                 let mut ids: Vec<VersionId> = set.iter().copied().collect();
                 for id in &ids {
-                    if let Some((key, class)) = self.versions.get(id).map(Version::key) {
-                        self.unqueue(*id, key, class);
+                    if let Some((key, weight)) = self.versions.get(id).map(|v| (v.key(), v.weight())) {
+                        self.unqueue(*id, key, weight);
                     }
                 }
                 match runs.remove(&mirror) {
@@ -737,7 +782,8 @@ impl WriteBack {
             let chain = self.versions.get(id).and_then(|v| self.chains.get(&v.block));
             chain.is_none_or(|chain| chain.len() == 1)
         };
-        fresh.len() <= FRESH_LOGGED && fresh.len() + others.len() <= WriteGroup::BLOCKS_MAX && fresh.iter().all(is_only)
+        let weight: usize = others.iter().filter_map(|id| self.versions.get(id)).map(Version::weight).sum();
+        fresh.len() <= FRESH_LOGGED && fresh.len() + weight <= WriteGroup::BLOCKS_MAX && fresh.iter().all(is_only)
     }
 
     /// Whether no version in another mirror must become durable first.
@@ -768,7 +814,7 @@ impl WriteBack {
                     Content::Zeros => (v.tag, None),
                     Content::Free => (Tag::default(), None),
                 };
-                writes.push(BlockWrite { block: v.block, tag, data });
+                writes.push(BlockWrite { block: v.block, len: v.len, tag, data });
             }
         }
         debug_assert!(writes.len() <= WriteGroup::BLOCKS_MAX);
@@ -805,14 +851,13 @@ impl WriteBack {
     fn settle(&mut self, ticket: Ticket, settled: &mut Settled) {
         for id in self.tickets.remove(&ticket).unwrap_or_default() {
             let Some(v) = self.remove(id, settled) else { continue };
-            settled.durable.push(v.block);
-            if !self.chains.contains_key(&v.block) {
-                match v.content {
-                    Content::Data(data) => settled.clean.push((v.block, v.object, data)),
-                    // Such blocks are rarely read, so they must not displace others from the cache.
-                    Content::Zeros => {}
-                    Content::Free => settled.freed.push((v.block, v.object)),
-                }
+            settled.durable.extend(v.extent().blocks());
+            let current = v.extent().blocks().filter(|block| self.newest(*block).is_none());
+            match &v.content {
+                Content::Data(data) => settled.clean.extend(current.map(|block| (block, v.object, data.clone()))),
+                // Such blocks are rarely read, so they must not displace others from the cache.
+                Content::Zeros => {}
+                Content::Free => settled.freed.extend(current.map(|block| (block, v.object))),
             }
         }
     }
@@ -824,7 +869,7 @@ impl WriteBack {
         let mirror = self.mirror_of(ticket);
         for id in self.tickets.remove(&ticket).unwrap_or_default() {
             if let Some(v) = self.remove(id, &mut settled) {
-                lost.push((v.block, v.object));
+                lost.extend(v.extent().blocks().map(|block| (block, v.object)));
             }
         }
         if let Some(mirror) = mirror {
@@ -840,60 +885,5 @@ impl WriteBack {
         let away = std::mem::take(&mut self.away);
         *self = WriteBack { next: self.next, planted: self.planted, away, ..WriteBack::default() };
         (lost.into_iter().collect(), flushes)
-    }
-
-    /// Panics if an invariant is broken.
-    pub fn check_invariants(&self) {
-        let mut batches: BTreeMap<(MirrorId, u64), usize> = BTreeMap::new();
-        let (mut bytes, mut unwanted) = (0, 0);
-        for (id, v) in &self.versions {
-            bytes += v.bytes();
-            if !v.wanted {
-                unwanted += v.bytes();
-                assert!(v.ticket.is_none(), "{id:?} submitted but not wanted");
-            }
-            if v.ticket.is_none() && v.class != WriteClass::FreshData {
-                *batches.entry((v.block.mirror, v.level)).or_default() += 1;
-            }
-            if v.class == WriteClass::FreshData {
-                assert!(v.deps.is_empty() && v.data_of.is_empty() && v.level == 0, "{id:?}: fresh data after something");
-            }
-            for d in &v.deps {
-                let w = self.versions.get(d).expect("an edge to a version that is gone");
-                assert!(w.dependents.contains(id));
-                let strict = u64::from(w.block.mirror != v.block.mirror);
-                assert!(v.level >= w.level + strict || w.ticket.is_some() && strict == 0, "{id:?} {v:?} after {d:?} {w:?}");
-                assert!(!v.wanted || w.wanted, "{id:?} wanted, {d:?} not");
-                if v.ticket.is_some() {
-                    assert!(strict == 0 && w.ticket.is_some_and(|t| Some(t) <= v.ticket), "{id:?} submitted before {d:?}");
-                }
-            }
-            for (o, upto) in &v.data_of {
-                for (m, set) in self.objects.get(o).map(|o| &o.data).into_iter().flatten() {
-                    for d in set.range(..=*upto) {
-                        let w = &self.versions[d];
-                        assert!(v.level >= w.level + u64::from(*m != v.block.mirror), "{id:?} {v:?} after data {d:?} {w:?}");
-                        assert!(!v.wanted || w.wanted);
-                        assert!(v.ticket.is_none() || w.ticket.is_some_and(|t| Some(t) <= v.ticket));
-                    }
-                }
-            }
-        }
-        assert_eq!((bytes, unwanted), (self.bytes, self.unwanted_bytes), "dirty bytes");
-        assert_eq!(batches, self.batches, "sizes of batches");
-        for ((m, l), n) in &batches {
-            assert!(*n <= WriteGroup::BLOCKS_MAX, "batch {m} {l} of {n} blocks");
-        }
-        let mut chained = 0;
-        for (block, chain) in &self.chains {
-            chained += chain.len();
-            for (a, b) in chain.iter().zip(chain.iter().skip(1)) {
-                let (va, vb) = (&self.versions[a], &self.versions[b]);
-                assert!(a < b && va.block == *block && vb.block == *block);
-                assert!(va.ticket.is_some() || (vb.ticket.is_none() && va.level < vb.level), "{block}: {va:?} before {vb:?}");
-                assert!(!vb.wanted || va.wanted);
-            }
-        }
-        assert_eq!(chained, self.versions.len());
     }
 }

@@ -7,14 +7,14 @@ use super::losses::Losses;
 use super::meters;
 use super::node::Node;
 use crate::api::{
-    Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, ZEROS,
+    Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, Write, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
 use crate::blocks::writeback::{FlushId, Settled, Ticket, WriteBack};
 use crate::tokens::holder::Forgotten;
 use cluster::{BLOCK_SIZE, BlockNo, FsId, MirrorId};
-use mirror::{MirrorError, Tag, Version};
+use mirror::{MirrorError, Tag, Version, WriteGroup};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -699,16 +699,17 @@ impl Disk for PulsarDisk {
                 return Err(DiskError::Lost);
             }
             for w in &operation.writes {
-                state.cache.written(w.block);
-                if state.wb.newest(w.block).is_none() && state.allocator.is_pending(w.block) {
-                    state.losses.renewed(w.block);
+                for block in w.blocks() {
+                    state.cache.written(block);
+                    if state.allocator.is_pending(block) && state.wb.newest(block).is_none() {
+                        state.losses.renewed(block);
+                    }
+                    if w.content == Content::Free { state.allocator.leaves(block) } else { state.allocator.stays(block) }
                 }
             }
-            let bytes = operation.writes.len() * BLOCK_SIZE;
-            for w in &operation.writes {
-                if w.content == Content::Free { state.allocator.leaves(w.block) } else { state.allocator.stays(w.block) }
-            }
-            let blocks: Vec<BlockNo> = operation.writes.iter().map(|w| w.block).collect();
+            let bytes = operation.writes.iter().map(|w| WriteGroup::weight_of(w.len)).sum::<usize>() * BLOCK_SIZE;
+            let blocks: Vec<BlockNo> = operation.writes.iter().flat_map(Write::blocks).collect();
+            let has_runs = blocks.len() > operation.writes.len();
             let allocator = &state.allocator;
             let settled = state.wb.commit(now, operation, |b| allocator.is_pending(b));
             for b in blocks {
@@ -726,7 +727,7 @@ impl Disk for PulsarDisk {
             for wake in wakes {
                 let _ = wake.send(());
             }
-            (settled, kick)
+            (settled, kick || (has_runs && state.wb.has_queued()))
         };
         if kick {
             shared.kick.notify_one();

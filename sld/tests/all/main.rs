@@ -5,6 +5,7 @@ mod disk;
 mod locks;
 mod notices;
 mod random;
+mod runs;
 mod stories;
 mod tokens;
 mod world;

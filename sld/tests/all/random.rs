@@ -65,7 +65,7 @@ struct Worker {
 
 fn write(b: BlockNo, at: BlockNo, kind: Kind, content: Content, class: WriteClass, after: Vec<After>) -> Write {
     let tag = Tag { kind, owner: b.pack(), offset: 0, birth: 1 };
-    Write { block: at, object: inode(b), content, tag, class, after }
+    Write { block: at, len: 1, object: inode(b), content, tag, class, after }
 }
 
 impl Worker {

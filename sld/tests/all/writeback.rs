@@ -142,6 +142,7 @@ impl Model {
             let data = class != WriteClass::Metadata && !free;
             op.push(Write {
                 block,
+                len: 1,
                 object,
                 content: if free { Content::Free } else { Content::Data(content(start + n)) },
                 tag: Tag::default(),
@@ -402,6 +403,7 @@ fn write_groups_are_bounded() {
     let object = ObjectId::Inode(1);
     let write = |i: u32, class, after| Write {
         block: BlockNo::new(MirrorId(1), i),
+        len: 1,
         object,
         content: Content::Data(content(i as usize)),
         tag: Tag::default(),
@@ -434,6 +436,7 @@ fn short_lived_files_cost_no_writes() {
     let (dir, file) = (ObjectId::Inode(b(1).pack()), ObjectId::Inode(b(2).pack()));
     let w = |block, object, n, class, after| Write {
         block,
+        len: 1,
         object,
         content: Content::Data(content(n)),
         tag: Tag::default(),
@@ -453,6 +456,7 @@ fn short_lived_files_cost_no_writes() {
     let inode = unlink.push(w(b(2), file, 6, WriteClass::Metadata, vec![After::Write(e)]));
     let free = |block, after| Write {
         block,
+        len: 1,
         object: file,
         content: Content::Free,
         tag: Tag::default(),
@@ -478,7 +482,7 @@ fn lost_mirrors_delay_no_other_mirror() {
     let change = |wb: &mut WriteBack, n: u32, data: MirrorId| {
         let write = |block, class, after| {
             let content = Content::Data(content(n as usize));
-            Write { block, object: file(n.into()), content, tag: Tag::default(), class, after }
+            Write { block, len: 1, object: file(n.into()), content, tag: Tag::default(), class, after }
         };
         let mut op = Operation::new();
         op.push(write(BlockNo::new(data, n), WriteClass::OverwrittenData, vec![]));
@@ -518,6 +522,7 @@ fn late_acknowledgements_keep_the_newest_contents() {
         let mut op = Operation::new();
         op.push(Write {
             block,
+            len: 1,
             object: ObjectId::Inode(block.pack()),
             content: Content::Data(content(n)),
             tag: Tag::default(),
@@ -545,7 +550,7 @@ fn pressure_never_splits_a_write() {
         let mut op = Operation::new();
         for i in 0..10 {
             let (block, content) = (BlockNo::new(MirrorId(1), at * 100 + i), Content::Data(content(i as usize)));
-            op.push(Write { block, object, content, tag: Tag::default(), class: WriteClass::Metadata, after: vec![] });
+            op.push(Write { block, len: 1, object, content, tag: Tag::default(), class: WriteClass::Metadata, after: vec![] });
         }
         wb.commit(Instant(u64::from(at)), op, |_| false);
     }
@@ -560,7 +565,7 @@ fn names_never_wait_for_large_data() {
     let (file, dir) = (ObjectId::Inode(1), ObjectId::Inode(2));
     let write = |object, index, class, after| {
         let (block, content) = (BlockNo::new(MirrorId(1), index), Content::Data(content(0)));
-        Write { block, object, content, tag: Tag::default(), class, after }
+        Write { block, len: 1, object, content, tag: Tag::default(), class, after }
     };
     let mut op = Operation::new();
     let inode = op.push(write(file, 1, WriteClass::Metadata, vec![]));

@@ -138,7 +138,11 @@ impl Store {
         let clock = self.clocks.entry(key.0).or_default();
         *clock += 1;
         let version = *clock;
-        for w in group.writes {
+        let singles = |w: mirror::BlockWrite| {
+            let blocks = sld::Extent { start: w.block, len: w.len }.blocks().zip(0..);
+            blocks.map(move |(block, n)| mirror::BlockWrite { block, len: 1, tag: w.tag.nth(n), data: w.data.clone() })
+        };
+        for w in group.writes.into_iter().flat_map(singles) {
             let data = w.data.unwrap_or_else(|| Bytes::from(vec![0; BLOCK_SIZE]));
             if let Some(old) = self.blocks.get(&w.block) {
                 assert!(

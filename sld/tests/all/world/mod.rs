@@ -156,7 +156,7 @@ pub(crate) fn inode(block: BlockNo) -> ObjectId {
 pub(crate) fn write(object: ObjectId, block: BlockNo, fill: u64, after: Vec<After>) -> Write {
     let ObjectId::Inode(owner) = object else { panic!("not an inode") };
     let tag = Tag { kind: Kind::Inode, owner, offset: 0, birth: 1 };
-    Write { block, object, content: Content::Data(page(fill)), tag, class: WriteClass::Metadata, after }
+    Write { block, len: 1, object, content: Content::Data(page(fill)), tag, class: WriteClass::Metadata, after }
 }
 
 pub(crate) fn one(w: Write) -> Operation {

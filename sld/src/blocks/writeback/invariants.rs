@@ -1,0 +1,67 @@
+//! Checks the invariants of the write-behind, for tests and the simulator.
+
+use super::WriteBack;
+use crate::api::WriteClass;
+use cluster::MirrorId;
+use mirror::WriteGroup;
+use std::collections::BTreeMap;
+
+impl WriteBack {
+    /// Panics if an invariant is broken.
+    pub fn check_invariants(&self) {
+        let mut batches: BTreeMap<(MirrorId, u64), usize> = BTreeMap::new();
+        let (mut bytes, mut unwanted) = (0, 0);
+        for (id, v) in &self.versions {
+            bytes += v.bytes();
+            if !v.wanted {
+                unwanted += v.bytes();
+                assert!(v.ticket.is_none(), "{id:?} submitted but not wanted");
+            }
+            if v.ticket.is_none() && v.class != WriteClass::FreshData {
+                *batches.entry((v.block.mirror, v.level)).or_default() += v.weight();
+            }
+            if v.class == WriteClass::FreshData {
+                assert!(v.deps.is_empty() && v.data_of.is_empty() && v.level == 0, "{id:?}: fresh data after something");
+            }
+            for run in self.runs.over(v.block, v.len).filter(|run| run < id).map(|run| &self.versions[&run]) {
+                assert!(run.ticket.is_some() || (v.ticket.is_none() && run.level < v.level), "{v:?} overtakes {run:?}");
+            }
+            for d in &v.deps {
+                let w = self.versions.get(d).expect("an edge to a version that is gone");
+                assert!(w.dependents.contains(id));
+                let strict = u64::from(w.block.mirror != v.block.mirror);
+                assert!(v.level >= w.level + strict || w.ticket.is_some() && strict == 0, "{id:?} {v:?} after {d:?} {w:?}");
+                assert!(!v.wanted || w.wanted, "{id:?} wanted, {d:?} not");
+                if v.ticket.is_some() {
+                    assert!(strict == 0 && w.ticket.is_some_and(|t| Some(t) <= v.ticket), "{id:?} submitted before {d:?}");
+                }
+            }
+            for (o, upto) in &v.data_of {
+                for (m, set) in self.objects.get(o).map(|o| &o.data).into_iter().flatten() {
+                    for d in set.range(..=*upto) {
+                        let w = &self.versions[d];
+                        assert!(v.level >= w.level + u64::from(*m != v.block.mirror), "{id:?} {v:?} after data {d:?} {w:?}");
+                        assert!(!v.wanted || w.wanted);
+                        assert!(v.ticket.is_none() || w.ticket.is_some_and(|t| Some(t) <= v.ticket));
+                    }
+                }
+            }
+        }
+        assert_eq!((bytes, unwanted), (self.bytes, self.unwanted_bytes), "dirty bytes");
+        assert_eq!(batches, self.batches, "sizes of batches");
+        for ((m, l), n) in &batches {
+            assert!(*n <= WriteGroup::BLOCKS_MAX, "batch {m} {l} of {n} blocks");
+        }
+        let mut chained = 0;
+        for (block, chain) in &self.chains {
+            chained += chain.len();
+            for (a, b) in chain.iter().zip(chain.iter().skip(1)) {
+                let (va, vb) = (&self.versions[a], &self.versions[b]);
+                assert!(a < b && va.block == *block && vb.block == *block);
+                assert!(va.ticket.is_some() || (vb.ticket.is_none() && va.level < vb.level), "{block}: {va:?} before {vb:?}");
+                assert!(!vb.wanted || va.wanted);
+            }
+        }
+        assert_eq!(chained + self.runs.count(), self.versions.len());
+    }
+}

@@ -1,0 +1,66 @@
+//! Tests of runs in the write-behind.
+
+use cluster::testing::Rng;
+use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId};
+use mirror::{REGION_BLOCKS, WriteGroup};
+use sld::blocks::writeback::WriteBack;
+use sld::{After, Content, FlushTarget, Kind, ObjectId, Operation, Tag, Write, WriteClass, WriteId, ZEROS};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+fn write(index: u32, len: u32, content: Content, birth: u32) -> Write {
+    let (tag, class) = match content {
+        Content::Free => (Tag::default(), WriteClass::Metadata),
+        _ => (Tag { kind: Kind::Data, owner: 1, offset: index.into(), birth }, WriteClass::FreshData),
+    };
+    Write { block: BlockNo::new(MirrorId(1), index), len, object: ObjectId::Inode(1), content, tag, class, after: Vec::new() }
+}
+
+#[test]
+fn freeing_a_terabyte_takes_4097_groups() {
+    let mut wb = WriteBack::default();
+    let inode = Write { class: WriteClass::Metadata, ..write(0, 1, Content::Data(ZEROS), 1) };
+    let free = write(REGION_BLOCKS, ((1u64 << 40) / BLOCK_SIZE as u64) as u32, Content::Free, 0);
+    wb.commit(Instant(1), Operation { writes: vec![inode, Write { after: vec![After::Write(WriteId(0))], ..free }] }, |_| false);
+    wb.flush(&[FlushTarget::All]);
+    let groups = wb.pump();
+    assert_eq!(groups.len(), 4097);
+    assert!(groups.iter().all(|submitted| submitted.group.weight() <= WriteGroup::BLOCKS_MAX));
+}
+
+#[test]
+fn overlapping_writes_reach_the_disk_in_order() {
+    for seed in 0..100 {
+        let (mut rng, mut wb) = (Rng::new(seed), WriteBack::default());
+        let (mut wanted, mut disk, mut tickets) = (BTreeMap::new(), BTreeMap::new(), VecDeque::new());
+        for step in 1..=60 {
+            let (index, len) = (REGION_BLOCKS - 100 + rng.below(150) as u32, rng.range(1..60) as u32);
+            let (len, content) =
+                [(1, Content::Data(ZEROS)), (len, Content::Zeros), (len, Content::Free)][rng.below(3) as usize].clone();
+            let write = write(index, len, content, step);
+            wanted.extend((0..len).map(|n| (index + n, write.tag.nth(n))));
+            let operation = Operation { writes: vec![write.clone()] };
+            let mut freed = wb.commit(Instant(1), operation, |block| !disk.contains_key(&block.index)).freed;
+            assert!(write.blocks().all(|block| *wb.newest(block).unwrap_or(&Content::Free) == write.content));
+            if step == 60 || rng.percent(30) {
+                wb.flush(&[if step == 60 { FlushTarget::All } else { FlushTarget::Block(write.block) }]);
+                for submitted in wb.pump() {
+                    let mut seen = BTreeSet::new();
+                    for w in &submitted.group.writes {
+                        assert!((0..w.len).all(|n| seen.insert(w.block.index + n)), "seed {seed}: a block twice in a group");
+                        disk.extend((0..w.len).map(|n| (w.block.index + n, w.tag.nth(n))));
+                    }
+                    tickets.push_back(submitted.ticket);
+                }
+                assert_eq!(disk.get(&index).copied().unwrap_or_default(), write.tag, "seed {seed}");
+            }
+            while rng.percent(60)
+                && let Some(ticket) = tickets.pop_front()
+            {
+                freed.extend(wb.acked(ticket).freed);
+            }
+            assert!(freed.iter().all(|(block, _)| wanted[&block.index].kind == Kind::Free), "seed {seed}");
+            wb.check_invariants();
+        }
+        assert!(wanted.iter().all(|(index, tag)| disk.get(index).copied().unwrap_or_default() == *tag), "seed {seed}");
+    }
+}
