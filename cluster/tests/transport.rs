@@ -368,3 +368,23 @@ async fn removed_nodes_learn_of_their_removal() {
     let mut told = b.transport.removed();
     tokio::time::timeout(Duration::from_secs(20), told.wait_for(|told| *told)).await.expect("no removal notice").unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bulk_data_falls_back_to_quic() {
+    let (a, mut b) = (start(1).await, start(2).await);
+    // Node 2 is behind a firewall that forwards UDP, and never answers over TCP.
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let firewall = tokio::net::UdpSocket::bind(silent.local_addr().unwrap()).await.unwrap();
+    let [outside, inside] = [&a, &b].map(|node| node.transport.local_addr().unwrap());
+    b.addr.addr = silent.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        let mut packet = vec![0; 1 << 16];
+        while let Ok((len, from)) = firewall.recv_from(&mut packet).await {
+            firewall.send_to(&packet[..len], if from == inside { outside } else { inside }).await.unwrap();
+        }
+    });
+    introduce(&[&a, &b]);
+    let message = Message { head: Bytes::from("blocks"), parts: vec![Bytes::from(vec![7; 4096]); 256] };
+    a.transport.send(NodeId(2), Service::Mirror, message.clone());
+    all_of(&mut b, [Event::Message(NodeId(1), Incarnation(1), message)]).await;
+}
