@@ -203,6 +203,10 @@ pub trait Mirrors: Send + Sync + 'static {
     /// Reads the tags and versions of up to 16,384 blocks from `first` on, without their contents.
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>>;
 
+    /// Compares the versions of up to 16,384 blocks on all in-sync copies, and brings older copies up to date. Returns whether
+    /// all copies agreed. A block that came back with its old tag has a valid checksum, so no read notices it.
+    fn compare(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<bool, MirrorError>>;
+
     /// Returns the free blocks of a region. A region's number is the index of its first block / `REGION_BLOCKS`. Afterwards
     /// this node's clock is past the versions with which any node freed these blocks. No token message carries those versions.
     fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>>;

@@ -527,6 +527,11 @@ impl TagEntry {
         get(blake3::hash(&input[..len]).as_bytes(), 0)
     }
 
+    /// Whether an encoded entry claims a kind other than `Free`. This does not check the entry.
+    pub(crate) fn has_kind(b: &[u8]) -> bool {
+        b[44] != Kind::Free as u8
+    }
+
     /// Decodes an entry; `None` if it is damaged.
     #[must_use]
     pub fn decode(b: &[u8], addr: Addr) -> Option<TagEntry> {

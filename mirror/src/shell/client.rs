@@ -685,6 +685,11 @@ impl Mirrors for Client {
         Box::pin(async move { client.tags_of(first, count).await })
     }
 
+    fn compare(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<bool, MirrorError>> {
+        let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
+        Box::pin(async move { crate::shell::scrub::compare(&client, first, count.min(TAGS_MAX)).await })
+    }
+
     fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
         let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
         Box::pin(async move {

@@ -754,7 +754,7 @@ impl Disk {
                     }
                 }
             };
-            let core = self.core.lock();
+            let mut core = self.core.lock();
             if core.generation() != generation || (all_here && !(block..block + blocks).all(|b| core.has_tags(b))) {
                 continue;
             }
@@ -762,6 +762,10 @@ impl Disk {
                 if let Some(from) = core.tag_block(b) {
                     to.copy_from_slice(from);
                 }
+            }
+            let missed = core.mend_bitmap(first_in_tag_block(block), &bytes);
+            if missed > 0 {
+                tracing::error!("the disk's bitmap lacked {missed} blocks that are in use; it has them again");
             }
             return Ok(bytes);
         }

@@ -2,14 +2,14 @@
 //!
 //! Excludes: copies that are being synced (resync rewrites them), free blocks.
 
-use crate::api::{BlockRead, Kind};
+use crate::api::{BlockRead, Kind, MirrorError};
 use crate::events::ScrubReport;
 use crate::format::Checksum;
 use crate::message::{Damage, Found, READ_BLOCKS_MAX, Reply, Request};
 use crate::replica::counter;
 use crate::shell::client::{Client, Source, check_found, sources};
 use cluster::config::MemberState;
-use cluster::{DiskId, MirrorId, View};
+use cluster::{BlockNo, DiskId, MirrorId, View};
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
@@ -64,6 +64,25 @@ pub(crate) async fn repair_area(client: &Client, disk: DiskId, area: Range<u64>)
     if left > 0 {
         tracing::error!("{disk}: {left} damaged blocks could not be repaired yet; the next read or scrub will retry");
     }
+}
+
+/// See `Mirrors::compare`. A copy that does not reply counts as a disagreement.
+pub(crate) async fn compare(client: &Client, first: BlockNo, count: u32) -> Result<bool, MirrorError> {
+    let (view, BlockNo { mirror, index: first }) = (client.ready().await?, first);
+    let mut copies = Vec::new();
+    for source in client.sources(&view, mirror, 0) {
+        match client.ask(view.epoch(), source.node, source.disk, Request::Tags { mirror, first, count }).await {
+            Some((Reply::Tags(tags), _)) if tags.len() == count as usize => copies.push(tags),
+            _ => return Ok(false),
+        }
+    }
+    let Some((one, others)) = copies.split_first() else { return Ok(false) };
+    let differs = |n: &u32| others.iter().any(|other| other[*n as usize] != one[*n as usize]);
+    let blocks: Vec<u32> = (0..count).filter(differs).map(|n| first + n).collect();
+    for some in blocks.chunks(READ_BLOCKS_MAX) {
+        stretch(client, mirror, some.to_vec(), &Mutex::default()).await;
+    }
+    Ok(blocks.is_empty())
 }
 
 async fn stretch(client: &Client, mirror: MirrorId, mut blocks: Vec<u32>, report: &Mutex<ScrubReport>) {

@@ -343,3 +343,33 @@ async fn resync_reads_no_tags_of_unchanged_zones() {
     assert!(reads[0] > 0 && reads[2] == 0, "{reads:?}");
     world.copies_agree().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn comparing_copies_replaces_old_images() {
+    let mut world = World::new(1, 3, 2).await;
+    let mut images = Vec::new();
+    for writes in [vec![write(5, 1)], vec![write(5, 2), write(700, 3)]] {
+        world.at(1).submit(M, group(writes)).await.unwrap();
+        for (n, (_, node)) in &world.nodes {
+            until(|| node.disk(DiskId(*n)).with(|core| core.uncertain_writers(M).is_empty())).await;
+            node.disk(DiskId(*n)).checkpoint_once().await.unwrap();
+        }
+        images.push(world.disks[&1].fork());
+    }
+    // A resync would compare everything that is as young as its epoch.
+    world.blackout(&mut Rng::new(1)).await;
+    world.in_sync().await;
+    let g = world.nodes[&1].1.disk(DiskId(1)).with(|core| core.geometry);
+    for at in [g.bitmap_start, g.tags_start, g.data_start + 5] {
+        world.disks[&1].poke(at, images[0].peek(at));
+    }
+    world.blackout(&mut Rng::new(1)).await;
+    world.in_sync().await;
+    assert_eq!(read(&world.at(1), 5).await, 1, "the old block has a valid checksum");
+    for agree in [false, true] {
+        assert_eq!(world.at(3).compare(BlockNo::new(M, 0), BLOCKS).await, Ok(agree));
+    }
+    assert_eq!(read(&world.at(1), 5).await, 2);
+    assert_eq!(world.at(1).space(M).await.unwrap().free, u64::from(BLOCKS) - 2);
+    world.copies_agree().await;
+}

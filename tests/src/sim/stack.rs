@@ -261,6 +261,9 @@ impl Mirrors for EarlyAck {
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {
         self.0.tags(first, count)
     }
+    fn compare(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<bool, MirrorError>> {
+        self.0.compare(first, count)
+    }
     fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
         self.0.region_free(mirror, region)
     }

@@ -262,6 +262,10 @@ impl Mirrors for FakeMirrors {
         })
     }
 
+    fn compare(&self, _first: BlockNo, _count: u32) -> BoxFuture<'static, Result<bool, MirrorError>> {
+        Box::pin(std::future::ready(Ok(true)))
+    }
+
     fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
         let delay = self.delay();
         let (store, node) = (self.store.clone(), self.node);
