@@ -422,9 +422,6 @@ impl WriteBack {
         self.frees += v.frees();
         self.frees -= w.frees();
         (w.content, w.tag) = (v.content, v.tag);
-        if w.class != WriteClass::FreshData {
-            w.class = v.class;
-        }
         w.deps.extend(v.deps);
         for (o, upto) in v.data_of {
             match w.data_of.iter_mut().find(|(x, _)| *x == o) {
