@@ -201,6 +201,12 @@ pub struct Holder {
     takes_turns: bool,
 }
 
+/// Whether new operations must wait for the users of this token after a reset. A task holds its token while it runs
+/// operations, so it would wait for itself.
+fn is_for_operations(object: ObjectId) -> bool {
+    !matches!(object, ObjectId::Task(..))
+}
+
 impl Holder {
     /// Creates a holder that keeps at most `idle_max` unused tokens.
     #[must_use]
@@ -342,7 +348,7 @@ impl Holder {
     /// Ends the use of a token by an operation.
     pub fn done(&mut self, generation: u64, object: ObjectId, mode: Mode, out: &mut Out) {
         if generation != self.generation {
-            self.zombies = self.zombies.saturating_sub(1);
+            self.zombies = self.zombies.saturating_sub(is_for_operations(object).into());
             if self.zombies == 0 {
                 self.poll_all(out);
             }
@@ -771,7 +777,8 @@ impl Holder {
     /// it.
     pub fn reset(&mut self) {
         self.generation += 1;
-        let users: u64 = self.objects.values().map(|e| u64::from(e.readers) + u64::from(e.writer)).sum();
+        let used = self.objects.iter().filter(|(object, _)| is_for_operations(**object));
+        let users: u64 = used.map(|(_, e)| u64::from(e.readers) + u64::from(e.writer)).sum();
         self.zombies += users;
         self.objects.clear();
         self.reserved.clear();

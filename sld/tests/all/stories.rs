@@ -149,6 +149,8 @@ async fn cut_off_nodes_drop_their_cache() {
     disk.flush(&[FlushTarget::All]).await.unwrap();
     change(&disk, a, 11).await;
     let old = disk.acquire(&[(inode(b), Mode::Exclusive)]).await.unwrap();
+    // A collector holds this token throughout, and must not keep the node from working again.
+    let _task = disk.acquire(&[(ObjectId::Task(1, 1), Mode::Shared)]).await.unwrap();
     // The lease has expired. Nothing is served, although everything is still there.
     *cluster.lease.lock() = false;
     assert!(disk.try_acquire(&[(inode(a), Mode::Shared)]).is_none());
