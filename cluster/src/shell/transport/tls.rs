@@ -17,9 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The ALPN name of traffic between members. Members with different numbers do not understand each other, and cannot connect.
-/// The number grows whenever a message changes. 2: recovery reports open objects, and locks have spaces. 3: notices. 4:
-/// nodes, disks and file systems can leave. 5: heartbeats report the support of earlier leaders. 6: nodes sign their own
-/// certificates.
+/// The number grows whenever a message changes.
 pub const ALPN_MEMBER: &[u8] = b"pulsar/7";
 /// The ALPN name of the join protocol.
 pub const ALPN_JOIN: &[u8] = b"pulsar-join/2";
