@@ -187,7 +187,7 @@ impl<D: Disk> Server<D> {
             let result = Session::from_fd(Fuse(cx.clone()), fuse, SessionACL::All, config).and_then(|session| {
                 state.send_replace(State::Ready);
                 if let Some(directory) = directory {
-                    let device = device.clone();
+                    let (device, cx) = (device.clone(), cx.clone());
                     // This runs in a separate thread, because it accesses the mount.
                     std::thread::Builder::new().name("pulsar-tune".to_owned()).spawn(move || {
                         let Some(found) = mount::device(&directory) else { return };
@@ -206,6 +206,8 @@ impl<D: Disk> Server<D> {
                     tracing::warn!(%error, "cannot abort the requests to a mount that pulsard no longer serves");
                 }
             }
+            cx.close_abandoned();
+            drop(cx);
             stop.send_replace(true);
             state.send_replace(State::Ended(result.as_ref().err().map(ToString::to_string)));
             if let Some(device) = device.get() {

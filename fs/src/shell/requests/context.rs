@@ -198,6 +198,23 @@ impl<D: Disk> Context<D> {
         None
     }
 
+    /// Closes the files that are open when the mount ends, and releases their locks. After an abort the kernel reports no
+    /// closes. Other nodes would wait for these locks, and removed files would keep their space.
+    pub(crate) fn close_abandoned(&self) {
+        for (handle, node) in self.handles.claim_all() {
+            let unlocked = self.close_locks(INodeNo(node), self.handles.released(node, handle));
+            let (fs, ino) = (self.fs.clone(), self.identity.ino(INodeNo(node)));
+            self.runtime.spawn(async move {
+                unlocked.await;
+                if let Err(error) = fs.close(ino).await {
+                    tracing::debug!(%ino, %error, "the collector must free this file if it was removed");
+                }
+                // The mount's own task for this has ended.
+                fs.free_gently().await;
+            });
+        }
+    }
+
     /// Lists a directory. If `unnoticed` is set, leaves the access time unchanged.
     pub(crate) async fn list(
         &self,

@@ -620,7 +620,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             let closed = cx.close_with(async move {
                 closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)).await;
                 closing.twins.forget(ino.0, || closing.handles.may_be_mapped(ino.0));
-                closing.fs.close(closing.identity.ino(ino)).await
+                if closing.handles.claim(handle) { closing.fs.close(closing.identity.ino(ino)).await } else { Ok(()) }
             });
             empty(closed.await.unwrap_or(Ok(())), reply);
         });

@@ -56,6 +56,8 @@ pub(crate) fn is_unnoticed(handle: FileHandle) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct Handles {
     opened: AtomicU64,
+    /// By handle: the kernel's inode number, until the file is closed.
+    files: Mutex<HashMap<u64, u64>>,
     /// The last handle that was opened before the newest loss of locks.
     newest: AtomicU64,
     /// By the kernel's inode number: the last handle that was opened before the inode's locks were lost. Only inodes that the
@@ -107,6 +109,7 @@ impl Handles {
         let unnoticed = if flags & nix::libc::O_NOATIME != 0 { UNNOTICED } else { 0 };
         let mappable = if flags & nix::libc::O_ACCMODE == nix::libc::O_RDWR { MAPPABLE } else { 0 };
         let handle = FileHandle(number << BITS | synchronous | unnoticed | mappable | if direct { DIRECT } else { 0 });
+        self.files.lock().insert(handle.0, ino);
         if direct {
             self.writers.lock().open.entry(ino).or_default().insert(handle.0);
         }
@@ -179,6 +182,16 @@ impl Handles {
         if let Some(owners) = self.owners.lock().get_mut(&handle.0) {
             owners.remove(&owner.0);
         }
+    }
+
+    /// Claims the duty to close a handle's file. Returns false if the end of the mount has claimed it.
+    pub(crate) fn claim(&self, handle: FileHandle) -> bool {
+        self.files.lock().remove(&handle.0).is_some()
+    }
+
+    /// Claims all files that are still open, with the kernel's inode numbers.
+    pub(crate) fn claim_all(&self) -> Vec<(FileHandle, u64)> {
+        self.files.lock().drain().map(|(handle, ino)| (FileHandle(handle), ino)).collect()
     }
 
     /// Releases a handle. Returns the owners whose locks end with it.

@@ -152,18 +152,21 @@ impl<D: Disk> Context<D> {
     }
 
     /// Releases all locks of these owners on a file that was closed.
-    pub(crate) async fn close_locks(&self, node: INodeNo, owners: impl IntoIterator<Item = LockOwner>) {
-        let Some(locks) = &self.locks else { return };
-        let each = |owner: LockOwner| {
-            let spaces = [LockSpace::Flock, LockSpace::Record];
-            spaces.map(|space| Box::pin(locks.unlock(self.target(node, space), owner.0, LockRange::ALL)))
-        };
-        // Send all requests before waiting for the first reply: an owner's number may soon be reused, or take a new lock.
-        let mut asked: Vec<_> = owners.into_iter().flat_map(each).collect();
-        poll_fn(|context| {
-            asked.retain_mut(|unlocked| unlocked.as_mut().poll(context).is_pending());
-            if asked.is_empty() { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
+    pub(crate) fn close_locks<O>(&self, node: INodeNo, owners: O) -> impl Future<Output = ()> + use<D, O>
+    where
+        O: IntoIterator<Item = LockOwner>,
+    {
+        let (locks, targets) = (self.locks.clone(), [LockSpace::Flock, LockSpace::Record].map(|space| self.target(node, space)));
+        async move {
+            let Some(locks) = locks else { return };
+            let each = |owner: LockOwner| targets.map(|target| Box::pin(locks.unlock(target, owner.0, LockRange::ALL)));
+            // Send all requests before waiting for the first reply: an owner's number may soon be reused, or take a new lock.
+            let mut asked: Vec<_> = owners.into_iter().flat_map(each).collect();
+            poll_fn(|context| {
+                asked.retain_mut(|unlocked| unlocked.as_mut().poll(context).is_pending());
+                if asked.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+        }
     }
 }
