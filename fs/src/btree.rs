@@ -49,6 +49,20 @@ struct Step {
     high: Option<u64>,
 }
 
+impl Step {
+    /// The slot and the range of the child that covers a key.
+    fn child_for(&self, key: u64) -> (usize, u64, Option<u64>) {
+        let index = self.node.search(key).unwrap_or_else(|i| i.saturating_sub(1));
+        let low = if index == 0 { self.low } else { self.node.key(index) };
+        let next = (index + 1 < self.node.len()).then(|| self.node.key(index + 1));
+        let high = match (next, self.high) {
+            (Some(a), Some(b)) => Some(a.min(b)),
+            (a, b) => a.or(b),
+        };
+        (index, low, high)
+    }
+}
+
 /// A leaf with the range of keys that it covers.
 #[derive(Clone, Debug)]
 pub struct Leaf {
@@ -62,7 +76,7 @@ pub struct Leaf {
     pub high: Option<u64>,
 }
 
-fn kind_of(inode: &Inode) -> Kind {
+pub(crate) fn kind_of(inode: &Inode) -> Kind {
     if inode.is_directory() { Kind::Directory } else { Kind::Extents }
 }
 
@@ -94,24 +108,25 @@ fn child_of(node: &Node, index: usize, at: BlockNo) -> Result<BlockNo> {
 }
 
 async fn descend<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Result<Vec<Step>> {
-    let mut path = vec![Step { block: None, node: inode.root()?.clone(), index: 0, low: 0, high: None }];
+    let mut path = Vec::new();
+    descend_into(source, inode, key, &mut path).await?;
+    Ok(path)
+}
+
+/// Follows the path to a key. After an error, `path` has the nodes that were readable.
+async fn descend_into<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64, path: &mut Vec<Step>) -> Result<()> {
+    path.push(Step { block: None, node: inode.root()?.clone(), index: 0, low: 0, high: None });
     loop {
         let last = &path[path.len() - 1];
         let at = last.block.unwrap_or(inode.ino.block());
         let level = last.node.level();
         if level == 0 {
-            return Ok(path);
+            return Ok(());
         }
         if path.len() > LEVELS_MAX || last.node.is_empty() {
             return Err(FsError::corrupt(at, "the tree's inner nodes are inconsistent"));
         }
-        let index = last.node.search(key).unwrap_or_else(|i| i.saturating_sub(1));
-        let low = if index == 0 { last.low } else { last.node.key(index) };
-        let next = (index + 1 < last.node.len()).then(|| last.node.key(index + 1));
-        let high = match (next, last.high) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        };
+        let (index, low, high) = last.child_for(key);
         let block = child_of(&last.node, index, at)?;
         let mut node = decode_block(&source.read(inode.object(), block).await?, block, inode)?;
         if node.level() + 1 != level {
@@ -132,6 +147,32 @@ pub async fn leaf<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Re
     let mut path = descend(source, inode, key).await?;
     let step = path.pop().ok_or(FsError::corrupt(inode.ino.block(), "no root"))?;
     Ok(Leaf { block: step.block.unwrap_or(inode.ino.block()), node: step.node, low: step.low, high: step.high })
+}
+
+/// One step of a walk over all leaves of a tree that may be damaged.
+pub(crate) struct Visit {
+    /// The nodes whose ranges begin at the key. So a walk gets each node once.
+    pub(crate) entered: Vec<BlockNo>,
+    /// The leaf, or the error that hides it.
+    pub(crate) leaf: Result<Node>,
+    /// The key of the next step.
+    pub(crate) next: Option<u64>,
+}
+
+/// Visits the leaf that covers a key. If a node on its path is damaged, the walk continues after that node's range.
+pub(crate) async fn visit<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Visit {
+    let mut path = Vec::new();
+    let mut found = descend_into(source, inode, key, &mut path).await;
+    let entered = || path.iter().filter(|step| step.low == key);
+    if let Some(step) = entered().find(|step| (1..step.node.len()).any(|at| step.node.key(at - 1) >= step.node.key(at))) {
+        found = Err(FsError::corrupt(step.block.unwrap_or(inode.ino.block()), "keys out of order"));
+    }
+    let next = path.last().and_then(|last| if last.node.level() == 0 { last.high } else { last.child_for(key).2 });
+    Visit {
+        entered: entered().filter_map(|step| step.block).collect(),
+        leaf: found.map(|()| path[path.len() - 1].node.clone()),
+        next: next.filter(|next| *next > key),
+    }
 }
 
 /// The value of a key.
@@ -190,12 +231,9 @@ pub async fn range<D: Disk>(source: Source<'_, D>, inode: &Inode, from: u64, max
     }
 }
 
-/// Whether a block is a node on the path from the root to a key.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
-pub async fn is_on_path<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64, block: BlockNo) -> Result<bool> {
-    Ok(descend(source, inode, key).await?.iter().any(|step| step.block == Some(block)))
+/// The blocks of the nodes on the path from the root to a key.
+pub(crate) async fn path<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Result<Vec<BlockNo>> {
+    Ok(descend(source, inode, key).await?.iter().filter_map(|step| step.block).collect())
 }
 
 /// All blocks of the tree except the root's, children before their parents. The walk stops soon after it has found `max` blocks.

@@ -79,7 +79,7 @@ impl Run {
         ExtentRecord { start: self.start, len: self.len, flags: if self.unwritten { ExtentRecord::UNWRITTEN } else { 0 } }
     }
 
-    fn decode(at: u64, value: &Bytes, inode: &Inode) -> Result<Run> {
+    pub(crate) fn decode(at: u64, value: &Bytes, inode: &Inode) -> Result<Run> {
         let bad = FsError::corrupt(inode.ino.block(), "a damaged extent");
         let record = ExtentRecord::decode(value).ok_or(bad)?;
         Ok(Run { at, start: record.start, len: record.len, unwritten: record.flags & ExtentRecord::UNWRITTEN != 0 })

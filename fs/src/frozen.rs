@@ -1,18 +1,44 @@
 //! A read-only disk, backed by a [`BlockSource`]. With it, all read operations of [`FileSystem`](crate::FileSystem) work on the
-//! disks of a stopped cluster.
+//! disks of a stopped cluster. A check uses it to read a running cluster without tokens.
 //!
 //! Tokens are always granted, and every change is refused as if no space was left.
 
-use crate::check::BlockSource;
 use cluster::{BLOCK_SIZE, BlockNo, MirrorId};
 use lru::LruCache;
 use parking_lot::Mutex;
-use sld::{Block, Disk, DiskError, Extent, FlushTarget, ObjectId, Operation, Tag, Upcalls, Usage, Use, Want};
+use sld::{Block, Disk, DiskError, Extent, FlushTarget, Kind, ObjectId, Operation, Tag, Upcalls, Usage, Use, Want};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 /// Blocks kept in memory: 16 MiB. They are mostly inodes and directories.
 const CACHE_BLOCKS: NonZeroUsize = NonZeroUsize::new((16 << 20) / BLOCK_SIZE).unwrap();
+
+/// The blocks of a file system as its disks store them.
+pub trait BlockSource: Send + Sync {
+    /// See [`Disk::stored`].
+    fn stored(&self, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<(Tag, Block)>, DiskError>> + Send;
+    /// See [`Disk::tags`].
+    fn tags(&self, first: BlockNo, count: u32) -> impl Future<Output = Result<Vec<Tag>, DiskError>> + Send;
+    /// See [`Disk::mirrors`].
+    fn mirrors(&self) -> Vec<(MirrorId, u32)>;
+}
+
+/// A disk in use as a source.
+pub(crate) struct Stored<D>(pub(crate) D);
+
+impl<D: Disk> BlockSource for Stored<D> {
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
+        self.0.stored(blocks).await
+    }
+
+    async fn tags(&self, first: BlockNo, count: u32) -> Result<Vec<Tag>, DiskError> {
+        self.0.tags(first, count).await
+    }
+
+    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
+        self.0.mirrors()
+    }
+}
 
 /// A read-only disk. Clones share their state.
 pub struct Frozen<S>(Arc<Shared<S>>);
@@ -25,7 +51,7 @@ struct Shared<S> {
 impl<S> Frozen<S> {
     /// A disk with the contents of a source.
     pub fn new(source: S) -> Self {
-        Frozen(Arc::new(Shared { source, cache: Mutex::new(LruCache::new(CACHE_BLOCKS)) }))
+        Frozen(Arc::new(Shared { source, cache: Mutex::new(LruCache::sparse(CACHE_BLOCKS)) }))
     }
 
     /// The source that backs this disk.
@@ -41,10 +67,25 @@ impl<S> Clone for Frozen<S> {
     }
 }
 
-fn owner(object: ObjectId) -> u64 {
-    match object {
-        ObjectId::Inode(number) => number,
-        ObjectId::Region(..) | ObjectId::Rename(_) | ObjectId::Task(..) => 0,
+impl<S: BlockSource> Frozen<S> {
+    /// Reads many blocks into memory at once. Later reads report any errors.
+    pub(crate) async fn preload(&self, blocks: &[BlockNo]) {
+        let stored = self.source().stored(blocks).await.unwrap_or_default();
+        let mut cache = self.0.cache.lock();
+        for (block, (tag, data)) in blocks.iter().zip(stored) {
+            // A block that stays in the cache must not keep the buffer of its neighbours alive.
+            cache.put((ObjectId::Inode(tag.owner), *block), Block::copy_from_slice(&data));
+        }
+    }
+}
+
+/// Rejects a block that is free, or whose owner does not match the pointer.
+fn owned(object: ObjectId, block: BlockNo, (tag, data): (Tag, Block)) -> Result<Block, DiskError> {
+    match tag.kind {
+        Kind::Super => Ok(data),
+        kind if kind != Kind::Free && object == ObjectId::Inode(tag.owner) => Ok(data),
+        _ if object == ObjectId::Inode(block.pack()) => Err(DiskError::NoSuchBlock(block)),
+        _ => Err(DiskError::Corrupt(block)),
     }
 }
 
@@ -67,7 +108,7 @@ impl<S: BlockSource + 'static> Disk for Frozen<S> {
         if let Some(data) = self.try_read(object, block) {
             return Ok(data);
         }
-        let data = self.source().read(owner(object), block).await?;
+        let data = self.read_many(object, &[block]).await?.pop().ok_or(DiskError::NoSuchBlock(block))?;
         self.0.cache.lock().put((object, block), data.clone());
         Ok(data)
     }
@@ -78,17 +119,8 @@ impl<S: BlockSource + 'static> Disk for Frozen<S> {
 
     /// Reads the contents of files, which are not kept in memory.
     async fn read_many(&self, object: ObjectId, blocks: &[BlockNo]) -> Result<Vec<Block>, DiskError> {
-        let mut data = Vec::with_capacity(blocks.len());
-        let mut rest = blocks;
-        while let Some(first) = rest.first() {
-            let follows = |(i, block): &(usize, &BlockNo)| {
-                block.mirror == first.mirror && u64::from(block.index) == u64::from(first.index) + *i as u64
-            };
-            let run = rest.iter().enumerate().take_while(follows).count();
-            data.extend(self.source().read_run(owner(object), *first, run as u32).await?);
-            rest = &rest[run..];
-        }
-        Ok(data)
+        let stored = self.source().stored(blocks).await?;
+        blocks.iter().zip(stored).map(|(block, stored)| owned(object, *block, stored)).collect()
     }
 
     fn read_ahead(&self, _object: ObjectId, _blocks: &[BlockNo]) {}
@@ -136,6 +168,10 @@ impl<S: BlockSource + 'static> Disk for Frozen<S> {
 
     async fn tags(&self, first: BlockNo, count: u32) -> Result<Vec<Tag>, DiskError> {
         self.source().tags(first, count).await
+    }
+
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
+        self.source().stored(blocks).await
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {

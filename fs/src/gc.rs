@@ -5,39 +5,33 @@
 //! - An inode without parent records that is not open anywhere is freed with everything that it owns.
 //! - An inode that has parent records, but no readable entry for any of them, is never freed. Neither is a removed directory
 //!   with names in it. They get a name in `lost+found` (`ops::rescue`). Records without an entry are dropped after that. If a
-//!   repair can give the inode its name back (`ops::repair`), it stays as it is.
+//!   repair can give the inode its name back (`repair`), it stays as it is.
 //! - The unsettled names of a directory are settled.
 //! - An inode without its names gets them from its directories. Repairs need them (`Inode::names`).
+//! - Unfinished truncations are finished.
 //! - Wrong counts of blocks and directories are corrected (`counts`).
 //!
-//! A block that the collector frees is really leaked, for three reasons. Once nothing points to a block, no operation can
-//! find it again. Pointers never move between inodes. Under the owner's exclusive token, after a flush of the owner, no
-//! allocation or free for it is in progress.
+//! Before it changes an inode, it makes sure that all copies agree on it. In doubt it skips the inode (`leaks`).
 //!
 //! The size of a batch bounds the memory. A run can stop anywhere, and another one can continue from the position that it reports.
 //!
 //! Excludes: damage (`check`), and running only one collector at a time (the caller ensures it; two would only waste time).
 
 mod counts;
+mod leaks;
 
-use crate::btree;
 use crate::directory::{self, Listed};
 use crate::error::{FsError, Result};
-use crate::extent;
-use crate::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
-use crate::ops::{FileSystem, Locks, attribute_blocks};
+use crate::extent::RESIDUE;
+use crate::inode::{Ino, MENDED, Parent};
+use crate::ops::{FileSystem, Locks};
 use crate::parents;
+use crate::sweep::{Sweep, by_owner, inodes_in};
 use crate::transaction::Source;
 use bytes::Bytes;
-use cluster::{BlockNo, MirrorId};
+use cluster::BlockNo;
 use serde::{Deserialize, Serialize};
-use sld::{After, Disk, DiskError, FlushTarget, Kind, Mode, Tag};
-use std::collections::BTreeMap;
-
-/// Maximum number of tags that are read together.
-const BATCH: u32 = 4096;
-/// Maximum number of blocks of one owner that are checked while its token is held.
-const PORTION: usize = 64;
+use sld::{After, Disk, Mode};
 
 /// The name in the entry that matches a parent record. Without an entry: the block where it would be, if there is one.
 pub(crate) type Found = std::result::Result<Bytes, Option<BlockNo>>;
@@ -49,8 +43,8 @@ pub struct GcOptions {
     pub dry_run: bool,
     /// Where to start. `None` means at the first block.
     pub from: Option<BlockNo>,
-    /// Stop after about this many blocks. `None` means at the end.
-    pub blocks_max: Option<u64>,
+    /// No person has asked for this run. It leaves the contents of damaged directories to a repair, which can restore their paths.
+    pub is_automatic: bool,
 }
 
 /// Progress of a run. In a dry run, the numbers say what a real run would do.
@@ -71,6 +65,8 @@ pub struct GcReport {
     pub records: u64,
     /// Number of inodes whose counts of blocks or directories were corrected.
     pub counts: u64,
+    /// Number of truncations that were finished.
+    pub truncations: u64,
     /// Number of names that were settled.
     pub names: u64,
     /// Number of objects that were skipped, because of damage or because `lost+found` could not take them.
@@ -85,150 +81,50 @@ impl<D: Disk> FileSystem<D> {
     /// # Errors
     /// Those of the disk when it stops working altogether. Damaged objects are skipped and counted.
     pub async fn collect(&self, options: GcOptions, progress: &mut (dyn FnMut(&GcReport) -> bool + Send)) -> Result<GcReport> {
-        let mirrors: BTreeMap<MirrorId, u32> = self.disk().mirrors().into_iter().collect();
-        let mut report = GcReport { blocks: mirrors.values().map(|b| u64::from(*b)).sum(), ..GcReport::default() };
-        let from = options.from.unwrap_or_default();
-        for (mirror, blocks) in mirrors.range(from.mirror..) {
-            let mut index = if *mirror == from.mirror { from.index } else { 0 };
-            while index < *blocks {
-                if options.blocks_max.is_some_and(|max| report.swept >= max) {
-                    report.next = Some(BlockNo::new(*mirror, index));
-                    return Ok(report);
-                }
-                let tags = self.disk().tags(BlockNo::new(*mirror, index), BATCH.min(*blocks - index)).await?;
-                if tags.is_empty() {
-                    break;
-                }
-                self.collect_batch(BlockNo::new(*mirror, index), &tags, options.dry_run, &mut report).await?;
-                index += tags.len() as u32;
-                report.swept += tags.len() as u64;
-                if !progress(&report) {
-                    report.next = Some(BlockNo::new(*mirror, index));
-                    return Ok(report);
-                }
+        let mut sweep = Sweep::new(self.disk());
+        sweep.position = options.from.unwrap_or_default();
+        let mut report = GcReport { blocks: sweep.sizes.blocks(), ..GcReport::default() };
+        while let Some(batch) = sweep.next(self.disk()).await? {
+            for block in inodes_in(&batch) {
+                let ino = Ino(block.pack());
+                let done = self.collect_inode(ino, options, &mut report).await;
+                skip_in_doubt(ino, done, &mut report)?;
+            }
+            for (owner, blocks) in by_owner(&batch) {
+                let freed = self.free_leaks(Ino(owner), &blocks, options.dry_run).await;
+                skip_in_doubt(Ino(owner), freed.map(|freed| report.leaked += freed), &mut report)?;
+            }
+            report.swept = sweep.swept;
+            if !progress(&report) {
+                report.next = Some(sweep.position);
+                break;
             }
         }
         Ok(report)
     }
 
-    async fn collect_batch(&self, first: BlockNo, tags: &[Tag], dry_run: bool, report: &mut GcReport) -> Result<()> {
-        let mut owned: BTreeMap<u64, Vec<(BlockNo, Tag)>> = BTreeMap::new();
-        for (offset, tag) in (0..).zip(tags) {
-            let block = BlockNo::new(first.mirror, first.index + offset);
-            match tag.kind {
-                Kind::Free | Kind::Super => {}
-                Kind::Inode => {
-                    let done = self.collect_inode(Ino(block.pack()), dry_run, report).await;
-                    skip_damage(done, report)?;
-                }
-                Kind::Directory | Kind::Extents | Kind::Data | Kind::Attribute => {
-                    owned.entry(tag.owner).or_default().push((block, *tag));
-                }
-            }
-        }
-        for (owner, blocks) in owned {
-            let done = self.collect_blocks(Ino(owner), &blocks, dry_run, report).await;
-            skip_damage(done, report)?;
-        }
-        Ok(())
-    }
-
-    /// Frees leaked blocks whose tags name this owner.
-    async fn collect_blocks(&self, owner: Ino, blocks: &[(BlockNo, Tag)], dry_run: bool, report: &mut GcReport) -> Result<()> {
-        let mut suspects: Vec<(BlockNo, Tag)> = Vec::new();
-        for some in blocks.chunks(PORTION) {
-            let _tokens = self.tokens(&[(owner.object(), Mode::Shared)]).await?;
-            let source = Source::disk(self.disk());
-            match self.load(source, owner).await {
-                // A repair of this directory still needs the names in its unreachable blocks.
-                Ok(inode) if inode.flags & MENDED != 0 => {
-                    report.skipped += 1;
-                    return Ok(());
-                }
-                Ok(inode) => suspects.extend(misplaced(source, &inode, some).await?),
-                Err(FsError::Stale) => suspects.extend(some),
-                Err(error) => return Err(error),
-            }
-        }
-        if !suspects.is_empty() {
-            let _tokens = self.tokens(&[(owner.object(), Mode::Shared)]).await?;
-            suspects = self.unreferenced(owner, &suspects).await?;
-        }
-        if suspects.is_empty() {
-            return Ok(());
-        }
-        self.disk().admit().await?;
-        let _tokens = self.tokens(&[(owner.object(), Mode::Exclusive)]).await?;
-        // The flush makes the owner's earlier allocations and frees visible in the tags. While the token is held, no new
-        // ones are in progress.
-        match self.disk().flush_quietly(&[FlushTarget::Object(owner.object())]).await {
-            Ok(()) | Err(DiskError::Lost) => {}
-            Err(error) => return Err(error.into()),
-        }
-        let suspects = self.unreferenced(owner, &suspects).await?;
-        let mut tx = self.transaction();
-        for (block, tag) in suspects {
-            let now = self.disk().tags(block, 1).await?;
-            if now.first() != Some(&tag) {
-                continue; // Freed meanwhile, and perhaps used by another inode.
-            }
-            tracing::info!(%block, owner = %owner.block(), kind = ?tag.kind, dry_run, "found a leaked block");
-            report.leaked += 1;
-            if !dry_run {
-                tx.free(owner.object(), block, &[]);
-            }
-        }
-        tx.commit()
-    }
-
-    /// Returns those of the blocks that the owner does not point to. The caller must hold its token.
-    async fn unreferenced(&self, owner: Ino, blocks: &[(BlockNo, Tag)]) -> Result<Vec<(BlockNo, Tag)>> {
-        let source = Source::disk(self.disk());
-        let inode = match self.load(source, owner).await {
-            Ok(inode) => inode,
-            Err(FsError::Stale) => return Ok(blocks.to_vec()),
-            Err(error) => return Err(error),
-        };
-        let suspects = misplaced(source, &inode, blocks).await?;
-        if suspects.is_empty() {
-            return Ok(suspects);
-        }
-        // The place in a tag is only a hint. Before a block counts as leaked, check all pointers of its owner.
-        let mut wanted: BTreeMap<BlockNo, Tag> = suspects.into_iter().collect();
-        for block in inode.overflow.iter().map(|b| BlockNo::unpack(*b)).chain(attribute_blocks(source, &inode).await?) {
-            wanted.remove(&block);
-        }
-        if let Body::Tree(_) = &inode.body {
-            for block in btree::blocks(source, &inode, usize::MAX).await? {
-                wanted.remove(&block);
-            }
-            if inode.kind() == FileKind::File {
-                let mut from = 0;
-                while let Some(run) = extent::next(source, &inode, from).await? {
-                    from = run.end();
-                    let end = BlockNo::new(run.start.mirror, run.start.index + run.len);
-                    let inside: Vec<BlockNo> = wanted.range(run.start..end).map(|(b, _)| *b).collect();
-                    for block in inside {
-                        wanted.remove(&block);
-                    }
-                }
-            }
-        }
-        Ok(wanted.into_iter().collect())
-    }
-
     /// Handles an inode: its names if it is a directory, its counts, its parent records, and whether it is still needed.
-    async fn collect_inode(&self, ino: Ino, dry_run: bool, report: &mut GcReport) -> Result<()> {
-        let (is_directory, records, orphan, lacks_names) = {
+    async fn collect_inode(&self, ino: Ino, options: GcOptions, report: &mut GcReport) -> Result<()> {
+        let dry_run = options.dry_run;
+        let (inode, records) = {
             let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
             let source = Source::disk(self.disk());
-            let inode = match self.load(source, ino).await {
-                Ok(inode) => inode,
-                Err(FsError::Stale) => return Ok(()),
-                Err(error) => return Err(error),
-            };
-            (inode.is_directory(), parents::all(source, &inode).await?, inode.is_orphan(), inode.lacks_names())
+            let inode = self.load(source, ino).await?;
+            let records = parents::all(source, &inode).await?;
+            (inode, records)
         };
+        if records.len() != inode.links as usize || inode.flags & MENDED != 0 {
+            return Err(FsError::corrupt(ino.block(), "the inode needs a repair"));
+        }
+        let (is_directory, orphan, lacks_names) = (inode.is_directory(), inode.is_orphan(), inode.lacks_names());
+        if inode.flags & RESIDUE != 0 && !orphan {
+            if !dry_run {
+                self.require_current(ino).await?;
+                self.require_whole(ino, u32::MAX).await?;
+                self.trim(ino, usize::MAX).await?;
+            }
+            report.truncations += 1;
+        }
         if is_directory && !orphan {
             self.collect_names(ino, dry_run, report).await?;
         }
@@ -248,11 +144,20 @@ impl<D: Disk> FileSystem<D> {
                 Err(error) => return Err(error),
             }
         }
+        if options.is_automatic && !hidden.is_empty() {
+            return Err(FsError::corrupt(ino.block(), "the inode's directory is damaged"));
+        }
+        if !dry_run && ((orphan && !self.is_open(ino)) || !stale.is_empty() || lacks_names) {
+            self.require_current(ino).await?;
+            for record in &stale {
+                self.require_current_entry(*record).await?;
+            }
+        }
         if lacks_names && !names.is_empty() && !dry_run {
             self.add_names(ino, names).await?;
         }
         for (record, is_hidden) in hidden.iter().map(|record| (record, true)).chain(stale.iter().map(|record| (record, false))) {
-            // A repair gives the directory this name back (`ops::repair`).
+            // A repair gives the directory this name back (`repair`).
             if self.inode(Ino(record.dir)).await.is_ok_and(|dir| is_hidden || dir.flags & MENDED != 0) {
                 report.skipped += 1;
                 return Ok(());
@@ -276,6 +181,8 @@ impl<D: Disk> FileSystem<D> {
             report.orphans += u64::from(!self.is_open(ino));
             return Ok(());
         }
+        // A wrong pointer would free another file's blocks.
+        self.require_whole(ino, u32::MAX).await?;
         match self.reclaim(ino).await {
             Ok(freed) => report.orphans += u64::from(freed),
             // The orphan stays, and the collector continues with other inodes.
@@ -324,6 +231,10 @@ impl<D: Disk> FileSystem<D> {
             for name in listed.iter().filter(|name| name.flagged()) {
                 report.names += 1;
                 if !dry_run && let Some(entry) = name.candidates.first() {
+                    self.require_current_entry(entry.record(dir, name.hash)).await?;
+                    for candidate in &name.candidates {
+                        self.require_current(candidate.ino).await?;
+                    }
                     self.settle(dir, &entry.name).await?;
                 }
             }
@@ -425,39 +336,16 @@ impl<D: Disk> FileSystem<D> {
     }
 }
 
-fn skip_damage(result: Result<()>, report: &mut GcReport) -> Result<()> {
+/// Lets the run continue after an error that concerns one inode.
+fn skip_in_doubt(ino: Ino, result: Result<()>, report: &mut GcReport) -> Result<()> {
     match result {
-        Err(error) if error.is_damage() => {
-            tracing::warn!(%error, "the collector skips a damaged object");
+        // The inode is gone or changing, or the mirror has just replaced an outdated copy and reported that.
+        Err(FsError::Stale | FsError::Again) => Ok(()),
+        Err(error) if error.is_damage() || error == FsError::NoSpace => {
+            tracing::warn!(%ino, %error, "the collector skips an inode");
             report.skipped += 1;
             Ok(())
         }
         other => other,
-    }
-}
-
-/// Returns those of the blocks that the owner does not point to from the places in their tags.
-async fn misplaced<D: Disk>(source: Source<'_, D>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<Vec<(BlockNo, Tag)>> {
-    let mut found = Vec::new();
-    for (block, tag) in blocks {
-        if !points_to(source, inode, *block, tag).await? {
-            found.push((*block, *tag));
-        }
-    }
-    Ok(found)
-}
-
-/// Whether an owner points to a block from the place in the block's tag.
-async fn points_to<D: Disk>(source: Source<'_, D>, inode: &Inode, block: BlockNo, tag: &Tag) -> Result<bool> {
-    if !matches!(inode.body, Body::Tree(_)) {
-        return Ok(false);
-    }
-    match tag.kind {
-        Kind::Data => {
-            let runs = extent::map(source, inode, tag.offset, tag.offset.saturating_add(1)).await?;
-            Ok(runs.iter().any(|run| run.block(tag.offset) == block))
-        }
-        Kind::Directory | Kind::Extents => btree::is_on_path(source, inode, tag.offset, block).await,
-        _ => Ok(false),
     }
 }

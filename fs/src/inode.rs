@@ -106,8 +106,10 @@ pub const HAS_CAPABILITY: u32 = 2;
 pub const HAS_ACCESS_ACL: u32 = 4;
 /// Flag in [`Inode::flags`]: the inode has a default list.
 pub const HAS_DEFAULT_ACL: u32 = 8;
-/// Flag in [`Inode::flags`]: a repair has replaced damaged blocks of the directory, and has not restored all names yet.
+/// Flag in [`Inode::flags`]: a repair has not restored all names of the directory, or all extents of the file, yet.
 pub const MENDED: u32 = 16;
+/// Flag in [`Inode::flags`], only with [`MENDED`]: the file's old tree is gone, so only the tags know all its blocks.
+pub const EMPTIED: u32 = 32;
 
 /// An inode's own record of one of its names. A directory entry is valid only if its inode has the matching record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -172,7 +174,7 @@ pub struct Inode {
     pub btime: Time,
     /// Grows with every change of the data.
     pub data_version: u64,
-    /// [`crate::extent::RESIDUE`], [`HAS_CAPABILITY`], [`HAS_ACCESS_ACL`], [`HAS_DEFAULT_ACL`], [`MENDED`].
+    /// [`crate::extent::RESIDUE`], [`HAS_CAPABILITY`], [`HAS_ACCESS_ACL`], [`HAS_DEFAULT_ACL`], [`MENDED`], [`EMPTIED`].
     pub flags: u32,
     /// Number of directories in this directory. After a crash it can be too high, but never too low.
     pub subdirs: u32,

@@ -8,6 +8,7 @@ pub mod acl;
 pub mod btree;
 pub mod check;
 pub mod directory;
+pub mod dump;
 pub mod error;
 pub mod extent;
 pub mod format;
@@ -16,7 +17,9 @@ pub mod gc;
 pub mod inode;
 pub mod ops;
 pub mod parents;
+pub mod repair;
 pub mod shell;
+mod sweep;
 pub mod testing;
 pub mod transaction;
 

@@ -318,6 +318,18 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Tags of blocks as they are on the disks, for the collector and the checker. See `mirror::Mirrors::tags`.
     fn tags(&self, first: BlockNo, count: u32) -> impl Future<Output = Result<Vec<Tag>, DiskError>> + Send;
 
+    /// Reads blocks with their tags as they are on the disks, past tokens and caches. Any node may have newer versions.
+    fn stored(&self, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<(Tag, Block)>, DiskError>> + Send;
+
+    /// Brings outdated copies of blocks up to date, and returns whether all agreed. See `mirror::Mirrors::compare`.
+    fn compare(&self, _blocks: Extent) -> impl Future<Output = Result<bool, DiskError>> + Send {
+        std::future::ready(Ok(true))
+    }
+
+    /// Drops the clean blocks of an object, because they may come from an outdated copy. The caller must hold its token
+    /// exclusively.
+    fn distrust(&self, _object: ObjectId) {}
+
     /// The file system's mirrors, with their sizes in blocks. Block 0 of the first one is the superblock.
     fn mirrors(&self) -> Vec<(cluster::MirrorId, u32)>;
 

@@ -56,6 +56,8 @@ struct State {
     lost: Vec<FlushTarget>,
     refused: u32,
     damaged: BTreeSet<BlockNo>,
+    /// Versions that only another copy has.
+    newer: Image,
     recorded: Option<Vec<Operation>>,
     upcalls: Option<Arc<dyn Upcalls>>,
 }
@@ -235,6 +237,14 @@ impl MemoryDisk {
         }
     }
 
+    /// Puts an old version of a block on the copy that reads use. Another copy keeps the current one.
+    pub fn set_back(&self, block: BlockNo, old: (Tag, Block)) {
+        let mut state = self.shared.state.lock();
+        if let Some(current) = state.blocks.insert(block, old) {
+            state.newer.entry(block).or_insert(current);
+        }
+    }
+
     fn lock_of(&self, object: ObjectId) -> Arc<RwLock<()>> {
         let mut locks = self.shared.locks.lock();
         if locks.len() > IDLE_LOCKS_MAX && !locks.contains_key(&object) {
@@ -377,6 +387,7 @@ impl Disk for MemoryDisk {
                 }
             }
             state.damaged.remove(&write.block);
+            state.newer.remove(&write.block);
             let space = state.mirrors.get_mut(&write.block.mirror);
             let Some(space) = space.filter(|s| write.block.index < s.blocks) else {
                 panic!("a write to block {}, which does not exist", write.block);
@@ -469,6 +480,18 @@ impl Disk for MemoryDisk {
             tags[(block.index - first.index) as usize] = *tag;
         }
         Ok(tags)
+    }
+
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
+        let tag = |block| self.shared.state.lock().blocks.get(block).map_or_else(Tag::default, |(tag, _)| *tag);
+        blocks.iter().map(|block| Ok((tag(block), self.block(*block)?))).collect()
+    }
+
+    async fn compare(&self, blocks: Extent) -> Result<bool, DiskError> {
+        let mut state = self.shared.state.lock();
+        let newer: Image = blocks.blocks().filter_map(|block| state.newer.remove_entry(&block)).collect();
+        state.blocks.extend(newer.clone());
+        Ok(newer.is_empty())
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {

@@ -61,6 +61,9 @@ pub struct Settings {
     /// Days between automatic scrubs of this node's disks; 0 for none.
     #[serde(default = "default_scrub_days", skip_serializing_if = "is_default_scrub_days")]
     pub scrub_days: u32,
+    /// Seconds from the last death or start of a node until the collector starts by itself; 0 for never.
+    #[serde(default = "default_gc_after_s", skip_serializing_if = "is_default_gc_after")]
+    pub gc_after_s: u32,
     /// Accepted from files of older versions, without effect. The timing belongs to the cluster, and is fixed when the cluster
     /// is created.
     #[serde(default, skip_serializing)]
@@ -93,6 +96,17 @@ fn default_scrub_days() -> u32 {
 fn is_default_scrub_days(days: &u32) -> bool {
     *days == SCRUB_DAYS
 }
+
+fn default_gc_after_s() -> u32 {
+    GC_AFTER_S
+}
+
+fn is_default_gc_after(seconds: &u32) -> bool {
+    *seconds == GC_AFTER_S
+}
+
+/// The default of `gc_after_s`. A restart of all nodes, one after the other, then causes only one sweep.
+pub const GC_AFTER_S: u32 = 600;
 
 /// The default of `scrub_days`.
 pub const SCRUB_DAYS: u32 = 30;
@@ -179,6 +193,7 @@ mod tests {
             cache_mib: 64,
             disk_timeout_s: 5,
             scrub_days: 7,
+            gc_after_s: 9,
             timings: None,
             disks: vec![DiskSetting { path: "/dev/sdb".into() }],
         };

@@ -2,28 +2,35 @@
 //! may add damage.
 //!
 //! `FS_DAMAGE_SEEDS=100..2100 cargo test --release random_damage` runs a different range of seeds.
+//! `FS_DAMAGE_FILES` sets the size of the image.
 
-use super::{DiskSource, check};
-use crate::gc::GcOptions;
+use super::Problem;
 use crate::ops::data::{At, Payload};
 use crate::ops::tests::{ROOT, clock, fresh};
 use crate::ops::xattr::SetMode;
 use crate::ops::{FileSystem, NewNode};
 use crate::testing::fixture::Random;
-use crate::{DirEntry, FileKind, Ino};
+use crate::{DirEntry, FileKind};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::testing::{Image, MemoryDisk};
 use std::collections::{BTreeMap, BTreeSet};
 
-const SIZES: [u32; 2] = [4096, 4096];
+/// Number of files in the image.
+fn files() -> usize {
+    std::env::var("FS_DAMAGE_FILES").map_or(600, |files| files.parse().unwrap())
+}
+
+fn sizes() -> [u32; 2] {
+    [7 * files() as u32; 2]
+}
 
 /// An image of a file system, and an older one.
 async fn images() -> (Image, Image) {
-    let fs = fresh(&SIZES).await;
+    let fs = fresh(&sizes()).await;
     let mut dirs = vec![fs.root()];
     let mut older = None;
-    for i in 0..600_usize {
+    for i in 0..files() {
         let dir = dirs[i * 7 % dirs.len()];
         let name = format!("{i:0>60}");
         if i % 12 == 0 {
@@ -38,10 +45,10 @@ async fn images() -> (Image, Image) {
             fs.write(file, At::Offset(block * 2 * BLOCK_SIZE as u64), Payload::new(0, &data), false).await.unwrap();
         }
         if i % 5 == 0 {
-            fs.set_xattr(file, b"user.x", &vec![7; i * 9], SetMode::Any).await.unwrap();
+            fs.set_xattr(file, b"user.x", &vec![7; i % 600 * 9], SetMode::Any).await.unwrap();
             fs.link(file, dirs[i % dirs.len()], format!("link{i}").as_bytes()).await.unwrap();
         }
-        if i == 400 {
+        if i == files() / 3 * 2 {
             older = Some(fs.disk().image());
         }
     }
@@ -49,7 +56,7 @@ async fn images() -> (Image, Image) {
 }
 
 /// The readable files, by path, with their contents.
-type Files = BTreeMap<String, Bytes>;
+type Files = BTreeMap<String, (crate::Ino, Bytes)>;
 
 async fn read_all(fs: &FileSystem<MemoryDisk>) -> Files {
     let (mut files, mut seen) = (Files::new(), BTreeSet::from([fs.root()]));
@@ -70,17 +77,17 @@ async fn read_all(fs: &FileSystem<MemoryDisk>) -> Files {
             } else if fs.lookup(dir, &entry.name).await.is_ok()
                 && let Ok(data) = fs.read_unnoticed(entry.ino, 0, 2 << 20).await
             {
-                files.insert(path, data.contiguous());
+                files.insert(path, (entry.ino, data.contiguous()));
             }
         }
     }
     files
 }
 
-/// Damages some blocks. Returns whether the checksums would have revealed all of it.
-fn damage(disk: &MemoryDisk, image: &Image, older: &Image, random: &mut Random) -> bool {
+/// Damages some blocks. Returns the owners of those that still have valid checksums.
+fn damage(disk: &MemoryDisk, image: &Image, older: &Image, random: &mut Random) -> Vec<u64> {
     let blocks: Vec<BlockNo> = image.keys().copied().collect();
-    let mut is_known = true;
+    let mut hit = Vec::new();
     for _ in 0..=random.below(6) {
         let block = blocks[random.below(blocks.len() as u64) as usize];
         let (tag, data) = &image[&block];
@@ -100,39 +107,37 @@ fn damage(disk: &MemoryDisk, image: &Image, older: &Image, random: &mut Random) 
             4 => match older.get(&block) {
                 Some((tag, data)) => {
                     disk.overwrite(block, *tag, data.clone());
-                    is_known = false;
+                    hit.push(tag.owner);
                     continue;
                 }
                 None => bytes.fill(0),
             },
             _ => bytes = image[&blocks[random.below(blocks.len() as u64) as usize]].1.to_vec(),
         }
-        is_known = false;
+        hit.push(tag.owner);
         disk.overwrite(block, *tag, Bytes::from(bytes));
     }
-    is_known
+    hit
 }
 
 /// Returns whether the check has found damage.
 async fn survive(seed: u64, image: &Image, older: &Image) -> bool {
-    let disk = MemoryDisk::from_image(&SIZES, image.clone());
+    let disk = MemoryDisk::from_image(&sizes(), image.clone());
     let mut random = Random::new(seed);
-    let is_known = damage(&disk, image, older, &mut random);
+    let hit = damage(&disk, image, older, &mut random);
+    let is_known = hit.is_empty();
     let fs = FileSystem::open_damaged(disk.clone(), clock()).await;
     let before = read_all(&fs).await;
-    let found = check(&DiskSource(disk.clone()), &mut |_| {}).await.unwrap();
-    let dirs: BTreeSet<Ino> = found.damaged_directories.clone();
-    let lost = fs.lost_names(&dirs, &mut |_, _| {}).await.unwrap();
-    for dir in &dirs {
-        let _ = fs.mend_directory(*dir, &|| true).await;
-    }
-    let _ = fs.restore_names(&dirs, &lost).await;
-    let _ = fs.collect(GcOptions::default(), &mut |_| true).await;
-    let _ = check(&DiskSource(disk.clone()), &mut |_| {}).await.unwrap();
+    let found = fs.report().await;
+    let left = fs.repair_all().await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    let has_root = !found.issues.iter().any(|issue| issue.problem == Problem::NoRoot);
+    assert!(left.is_sound() || !is_known || !has_root, "seed {seed}: the repair leaves {:?}", left.issues);
     let after = read_all(&fs).await;
-    if is_known {
-        for (path, data) in &before {
-            assert!(after.get(path) == Some(data), "seed {seed}: {path} was readable before the repair");
+    for (path, (ino, data)) in &before {
+        if after.get(path).is_none_or(|(_, now)| now != data) {
+            // Damage with a valid checksum may cost an intact file its path, but never its contents.
+            let now = fs.read_unnoticed(*ino, 0, 2 << 20).await.map(|now| now.contiguous());
+            assert!(!is_known && (hit.contains(&ino.0) || now.as_ref() == Ok(data)), "seed {seed}: the repair has lost {path}");
         }
     }
     !found.is_sound()

@@ -1,13 +1,19 @@
 //! Plants each issue once, and checks that it is found and that the collector removes the leftovers.
 
+mod damage;
+
 use super::*;
-use crate::format::put_u64;
+use crate::format::ExtentRecord;
 use crate::gc::{GcOptions, GcReport};
+use crate::inode::{Body, Inode, Parent};
 use crate::ops::data::{At, Payload};
 use crate::ops::tests::{ROOT, clock, fresh};
 use crate::ops::{FileSystem, NewNode};
 use crate::testing::fixture::CutOff;
+use bytes::Bytes;
+use cluster::{BLOCK_SIZE, BlockNo, MirrorId};
 use sld::testing::MemoryDisk;
+use sld::{Kind, Tag};
 use std::sync::atomic::Ordering;
 
 struct Planted {
@@ -31,7 +37,7 @@ async fn planted() -> Planted {
 }
 
 async fn issues(fs: &FileSystem<MemoryDisk>) -> Vec<Issue> {
-    check(&DiskSource(fs.disk().clone()), &mut |_| {}).await.unwrap().issues
+    fs.report().await.issues
 }
 
 impl Planted {
@@ -64,76 +70,6 @@ impl Planted {
 }
 
 #[tokio::test]
-async fn the_check_finds_planted_damage() {
-    let p = planted().await;
-    let first = BlockNo::new(MirrorId(1), 0);
-    p.damage(first, |bytes| bytes[0] ^= 1);
-    assert!(matches!(issues(&p.fs).await[..], [Issue::Superblock { .. }]));
-
-    let p = planted().await;
-    p.damage(p.fs.root().block(), |bytes| bytes[4] ^= 1);
-    let found = issues(&p.fs).await;
-    assert!(found.iter().any(|i| matches!(i, Issue::Superblock { .. })), "{found:?}");
-
-    let p = planted().await;
-    p.damage(p.file.block(), |bytes| put_u64(bytes, 16, 12345));
-    let found = issues(&p.fs).await;
-    assert!(found.iter().any(|i| matches!(i, Issue::EntryWithoutInode { name, .. } if name == "file")), "{found:?}");
-
-    let p = planted().await;
-    p.damage(p.file.block(), |bytes| bytes[8] ^= 1);
-    let found = issues(&p.fs).await;
-    assert!(found.iter().any(|i| matches!(i, Issue::Format { owner, .. } if *owner == p.file)), "{found:?}");
-
-    let p = planted().await;
-    let node = p.block_of(Kind::Directory, p.dir);
-    p.damage(node, |bytes| bytes[4] ^= 1);
-    let found = issues(&p.fs).await;
-    assert!(found.iter().any(|i| matches!(i, Issue::Format { block, .. } if *block == node)), "{found:?}");
-
-    let p = planted().await;
-    p.rewrite(p.file, |inode| inode.mode = inode.mode & 0o7777 | 0o120_000);
-    let found = issues(&p.fs).await;
-    assert!(found.iter().any(|i| matches!(i, Issue::WrongEntryKind { .. })), "{found:?}");
-
-    let p = planted().await;
-    p.rewrite(p.file, |inode| inode.links = 3);
-    let found = issues(&p.fs).await;
-    assert!(found.iter().any(|i| matches!(i, Issue::WrongRecordCount { stored: 3, counted: 1, .. })), "{found:?}");
-
-    let p = planted().await;
-    p.rewrite(p.fs.root(), |inode| inode.subdirs = 0);
-    assert!(matches!(issues(&p.fs).await[..], [Issue::SubdirsTooFew { stored: 0, counted: 1, .. }]));
-
-    // An extent that leads to another inode's block, and one that leads outside the file system.
-    for (target, far) in [(p.dir.block(), false), (BlockNo::new(MirrorId(9), 3), true)] {
-        let p = planted().await;
-        let record = ExtentRecord { start: target, len: 1, flags: 0 }.encode();
-        p.rewrite(p.file, |inode| {
-            if let Body::Tree(root) = &mut inode.body {
-                root.insert(1000, &record);
-            }
-        });
-        let found = issues(&p.fs).await;
-        assert!(
-            found.iter().any(|i| match i {
-                Issue::UsedTwice { block, .. } => !far && *block == target,
-                Issue::OutOfRange { block, .. } => far && *block == target,
-                _ => false,
-            }),
-            "{found:?}"
-        );
-    }
-
-    let p = planted().await;
-    let data = p.block_of(Kind::Data, p.file);
-    let bytes = p.fs.disk().image()[&data].1.clone();
-    p.fs.disk().overwrite(data, Tag { owner: 99, ..p.tag(data) }, bytes);
-    let found = issues(&p.fs).await;
-    assert!(matches!(found[..], [Issue::WrongTag { owner: 99, .. }]), "{found:?}");
-}
-
-#[tokio::test]
 async fn leftovers_are_found_and_collected() {
     let p = planted().await;
     // Plant a data block that the file does not point to, one of a missing inode, and a tree node. Also plant an inode
@@ -161,13 +97,13 @@ async fn leftovers_are_found_and_collected() {
         inode.blocks += 4;
     });
     p.rewrite(p.dir, |inode| inode.subdirs = 4);
-    let report = check(&DiskSource(p.fs.disk().clone()), &mut |_| {}).await.unwrap();
+    let report = p.fs.report().await;
     assert!(report.is_sound() && !report.is_clean());
     assert_eq!((report.leftovers, report.unnamed, report.blocks_leaked), (6, 1, 3), "{:?}", report.issues);
 
     let dry = p.collect(true).await;
     assert_eq!((dry.leaked, dry.rescued, dry.records, dry.counts), (3, 1, 2, 2), "{dry:?}");
-    assert_eq!(check(&DiskSource(p.fs.disk().clone()), &mut |_| {}).await.unwrap(), report);
+    assert_eq!(p.fs.report().await, report);
     let done = p.collect(false).await;
     assert_eq!(GcReport { ..done }, dry);
     assert!(issues(&p.fs).await.is_empty());
@@ -229,8 +165,8 @@ async fn collector_saves_files_without_names() {
         make(dir, &format!("later{number}"), NewNode::File).await;
         fs.unlink(&ROOT, dir, format!("later{number}").as_bytes()).await.unwrap();
     }
-    let found = check(&DiskSource(fs.disk().clone()), &mut |_| {}).await.unwrap();
-    assert!(found.unnamed >= 30 && found.issues.iter().any(|i| matches!(i, Issue::CutOff { .. })), "{found:?}");
+    let found = fs.report().await;
+    assert!(found.unnamed >= 30 && found.issues.iter().any(|i| i.problem == Problem::CutOff), "{found:?}");
 
     let done = fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
     assert_eq!((done.orphans, done.leaked, done.rescued), (0, 0, found.unnamed + 1), "{done:?}");
@@ -240,7 +176,7 @@ async fn collector_saves_files_without_names() {
     }
     let home = fs.lookup(fs.root(), crate::ops::LOST_AND_FOUND).await.unwrap().ino;
     assert_eq!(fs.lookup(home, b"60").await.unwrap().ino, files[60].0);
-    let report = check(&DiskSource(fs.disk().clone()), &mut |_| {}).await.unwrap();
+    let report = fs.report().await;
     assert!(report.is_clean(), "{:?}", report.issues);
 }
 

@@ -3,13 +3,13 @@
 //! The collector counts in batches and releases the token in between, so that others wait for one batch at most. If the inode
 //! changes meanwhile, this run skips it, and a later one corrects it.
 
-use crate::btree;
+use super::leaks::structures;
 use crate::directory;
 use crate::error::{FsError, Result};
 use crate::extent;
 use crate::format::Time;
 use crate::inode::{Body, FileKind, Ino, Inode};
-use crate::ops::{FileSystem, Locks, attribute_blocks};
+use crate::ops::{FileSystem, Locks};
 use crate::transaction::Source;
 use sld::{Disk, Mode};
 
@@ -66,6 +66,9 @@ impl<D: Disk> FileSystem<D> {
             }
         }
         let Some(began) = began.filter(|s| (s.blocks, s.subdirs) != (counted.blocks, counted.subdirs)) else { return Ok(false) };
+        if !dry_run {
+            self.require_current(ino).await?;
+        }
         let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         match work.load(ino).await {
             Ok(inode) if State::of(inode) == began => {}
@@ -84,11 +87,8 @@ impl<D: Disk> FileSystem<D> {
 
 /// Counts the blocks that an inode owns besides its own, without a file's data.
 async fn count_own<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Counted> {
-    let mut blocks = inode.overflow.len() as u64 + attribute_blocks(source, inode).await?.len() as u64;
+    let blocks = structures(source, inode).await?.len() as u64;
     let is_tree = matches!(inode.body, Body::Tree(_));
-    if is_tree {
-        blocks += btree::blocks(source, inode, usize::MAX).await?.len() as u64;
-    }
     let has_more = is_tree && matches!(inode.kind(), FileKind::File | FileKind::Directory);
     Ok(Counted { blocks, subdirs: 0, next: has_more.then_some(0) })
 }

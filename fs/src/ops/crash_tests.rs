@@ -13,7 +13,6 @@
 
 use super::tests::{ROOT, clock, fresh};
 use super::*;
-use crate::check::{self, DiskSource};
 use crate::gc::{GcOptions, GcReport};
 use crate::inode::FileKind;
 use crate::testing::crash::Graph;
@@ -341,7 +340,7 @@ impl Checker {
                 "the names {shown:?} after {done:#?} from {start:?}, required {required:?}, are not those of any closed set"
             );
             if self.rng.below(8) == 0 {
-                let report = check::check(&DiskSource(crashed.clone()), &mut |_| {}).await.unwrap();
+                let report = fs.report().await;
                 assert!(report.is_sound(), "{:?}, {}", report.issues, context());
                 let dry = fs.collect(GcOptions { dry_run: true, ..GcOptions::default() }, &mut |_| true).await.unwrap();
                 assert_eq!(report.is_clean(), dry == GcReport { swept: dry.swept, blocks: dry.blocks, ..GcReport::default() });
@@ -349,7 +348,7 @@ impl Checker {
                 for _ in 0..3 {
                     fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
                 }
-                let report = check::check(&DiskSource(crashed.clone()), &mut |_| {}).await.unwrap();
+                let report = fs.report().await;
                 assert!(report.is_clean(), "{:?}, {}", report.issues, context());
                 assert_eq!(visible(&fs, &self.dirs, dir2, &context).await, shown, "names after the collector, {}", context());
             }
@@ -525,14 +524,14 @@ async fn crashes_never_split_an_exchange() {
                 let below = fs.rename(&ROOT, *dir, name, sub, b"x", RenameFlags::Replace).await;
                 assert!(matches!(below, Err(FsError::Invalid(_))), "state {state:?}");
             }
-            let report = check::check(&DiskSource(crashed.clone()), &mut |_| {}).await.unwrap();
+            let report = fs.report().await;
             assert!(report.is_sound(), "{:?}, state {state:?}", report.issues);
             // Leftovers of the exchange must not disturb later operations, so half of the states continue without the collector.
             if state.len() % 2 == 0 {
                 for _ in 0..3 {
                     fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
                 }
-                let report = check::check(&DiskSource(crashed.clone()), &mut |_| {}).await.unwrap();
+                let report = fs.report().await;
                 assert!(report.is_clean(), "{:?}, state {state:?}", report.issues);
             }
             fs.rename(&ROOT, dirs[0], NAMES[0], dirs[1], b"moved", RenameFlags::Replace).await.unwrap();

@@ -23,7 +23,7 @@ use super::time::next_timestamp;
 use super::xattr::drop_capability;
 use crate::extent::{self, RESIDUE, Run};
 use crate::format::{BODY_LEN, FILE_SIZE_MAX};
-use crate::inode::{Body, FileKind, Inode};
+use crate::inode::{Body, FileKind, Inode, MENDED};
 use crate::transaction::{Source, Transaction};
 use crate::{Attributes, FileSystem, FsError, Ino, Result};
 use beyond::{in_the_way_of_write, is_in_the_way};
@@ -152,6 +152,7 @@ impl Written {
 
 fn check_file(inode: &Inode) -> Result<()> {
     match inode.kind() {
+        FileKind::File if inode.flags & MENDED != 0 => Err(FsError::corrupt(inode.ino.block(), "its repair is unfinished")),
         FileKind::File => Ok(()),
         FileKind::Directory => Err(FsError::IsDirectory),
         _ => Err(FsError::Invalid("not a regular file")),

@@ -252,7 +252,7 @@ impl<D: Disk> FileSystem<D> {
         Ok(true)
     }
 
-    pub(super) async fn records(&self, ino: Ino) -> Result<Vec<Parent>> {
+    pub(crate) async fn records(&self, ino: Ino) -> Result<Vec<Parent>> {
         let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
         let source = Source::disk(&self.disk);
         parents::all(source, &self.load(source, ino).await?).await

@@ -138,8 +138,11 @@ impl<D: Disk> FileSystem<D> {
     /// The last known path of an inode. Directories along it may be damaged. An unknown name shows as `#` and the inode number.
     pub async fn likely_path_of(&self, ino: Ino) -> Option<Vec<u8>> {
         let mut names = Vec::new();
-        let mut at = ino;
+        let (mut at, mut seen) = (ino, std::collections::BTreeSet::new());
         while at != self.root() && names.len() < DEPTH_MAX {
+            if !seen.insert(at) {
+                return None;
+            }
             let (dir, name) = match self.name_of(at).await {
                 Ok(Some((dir, name))) => (dir, Some(name)),
                 _ => self.remembered_names(at).await.ok()?.into_iter().next()?,

@@ -41,7 +41,6 @@ mod payload;
 mod reclaim;
 mod remove;
 mod rename;
-mod repair;
 mod rescue;
 mod stream;
 mod time;
@@ -113,7 +112,7 @@ pub struct FileSystem<D: Disk> {
     disk: D,
     whole: ObjectId,
     superblock: Superblock,
-    hash: NameHash,
+    pub(crate) hash: NameHash,
     clock: Clock,
     /// The last generation that this node allocated. Generations follow the clock.
     generation: AtomicU64,
@@ -137,7 +136,7 @@ pub struct FileSystem<D: Disk> {
 /// attributes later. The caller holds the inode's token, so the function must return at once.
 pub type OnRemoval = dyn Fn(&Attributes) + Send + Sync;
 
-fn first_block(disk: &impl Disk) -> Result<BlockNo> {
+pub(crate) fn first_block(disk: &impl Disk) -> Result<BlockNo> {
     let first = disk.mirrors().into_iter().map(|(mirror, _)| mirror).min().ok_or(FsError::NoSpace)?;
     Ok(BlockNo::new(first, 0))
 }
@@ -217,6 +216,10 @@ impl<D: Disk> FileSystem<D> {
         let superblock = match disk.read(object, block).await {
             Ok(bytes) => Superblock::decode(&bytes, block).ok(),
             Err(_) => None,
+        };
+        let superblock = match superblock {
+            None => spare_superblock(&disk, root_after(block)).await,
+            intact => intact,
         };
         let root = root_after(block).0;
         let superblock = superblock.unwrap_or_else(|| Superblock { root, ..Superblock::default() });
@@ -342,8 +345,8 @@ pub(crate) async fn load<D: Disk>(source: Source<'_, D>, ino: Ino) -> Result<Ino
 #[cfg(test)]
 mod crash_tests;
 #[cfg(test)]
-mod removal_tests;
+mod exhaustive_tests;
 #[cfg(test)]
-mod repair_tests;
+mod removal_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -129,6 +129,11 @@ impl<D: Disk> FileSystem<D> {
         self.removed.wanted.store(true, Ordering::Relaxed);
     }
 
+    /// A number that grows while programs on this node use the file system.
+    pub(crate) fn activity(&self) -> usize {
+        self.removed.operations.load(Ordering::Relaxed)
+    }
+
     /// Waits until there may be something to free.
     pub async fn removed(&self) {
         self.removed.added.notified().await;

@@ -208,7 +208,7 @@ async fn the_operations_may_move_between_threads() {
 }
 
 async fn assert_clean(fs: &FileSystem<MemoryDisk>) {
-    let report = crate::check::check(&crate::check::DiskSource(fs.disk().clone()), &mut |_| {}).await.unwrap();
+    let report = fs.report().await;
     assert!(report.is_clean(), "{:?}", report.issues);
 }
 

@@ -131,6 +131,19 @@ async fn all<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Attributes
     Ok(attributes)
 }
 
+/// The flags that an inode must have with these attributes.
+fn flags_for(inode: &Inode, attributes: &Attributes) -> u32 {
+    let flagged = [(CAPABILITY, HAS_CAPABILITY), (acl::ACCESS, HAS_ACCESS_ACL), (acl::DEFAULT, HAS_DEFAULT_ACL)];
+    flagged
+        .into_iter()
+        .fold(inode.flags, |flags, (name, flag)| if attributes.contains_key(name) { flags | flag } else { flags & !flag })
+}
+
+/// Reads all attributes of an inode, and returns the flags that it must have.
+pub(crate) async fn expected_flags<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<u32> {
+    Ok(flags_for(inode, &all(source, inode).await?))
+}
+
 /// Encodes the attributes for the inode (the smallest ones, as many as fit) and those for the chain.
 fn place(attributes: &Attributes, room: usize) -> (Vec<u8>, Vec<u8>) {
     let mut order: Vec<(&Vec<u8>, &Bytes)> = attributes.iter().collect();
@@ -299,11 +312,7 @@ async fn change_attributes<D: Disk>(
 ) -> Result<Changed> {
     let mut attributes = all(tx.source(), inode).await?;
     change(inode, &mut attributes)?;
-    let has = |name: &[u8]| attributes.contains_key(name);
-    inode.flags &= !(HAS_CAPABILITY | HAS_ACCESS_ACL | HAS_DEFAULT_ACL);
-    for (name, flag) in [(CAPABILITY, HAS_CAPABILITY), (acl::ACCESS, HAS_ACCESS_ACL), (acl::DEFAULT, HAS_DEFAULT_ACL)] {
-        inode.flags |= if has(name) { flag } else { 0 };
-    }
+    inode.flags = flags_for(inode, &attributes);
     let (inline, stream) = place(&attributes, inode.attributes_room(tx.features()));
     if stream.len() > ATTRIBUTE_BLOCKS_MAX * STREAM_LEN {
         return Err(FsError::NoSpace);

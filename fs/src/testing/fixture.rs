@@ -196,11 +196,30 @@ impl Disk for CutOff {
         self.disk.tags(first, count).await
     }
 
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
+        // Lets a test change the file system in the middle of a survey.
+        tokio::task::yield_now().await;
+        self.disk.stored(blocks).await
+    }
+
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
         self.disk.mirrors()
     }
 
     fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
         self.disk.set_upcalls(upcalls);
+    }
+}
+
+impl<D: Disk> FileSystem<D> {
+    pub(crate) async fn report(&self) -> crate::check::Report {
+        self.check(&mut |_, _, _| {}).await.unwrap()
+    }
+
+    /// Does what `pulsar fsck --repair` does, and returns its last report.
+    pub(crate) async fn repair_all(&self) -> crate::Result<crate::check::Report> {
+        self.repair(self.report().await, &|| true, &mut |_, _, _| {}).await?;
+        self.collect(crate::gc::GcOptions::default(), &mut |_| true).await?;
+        Ok(self.report().await)
     }
 }

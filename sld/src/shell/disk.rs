@@ -766,6 +766,19 @@ impl Disk for PulsarDisk {
         Ok(tags.into_iter().map(|(tag, _)| tag).collect())
     }
 
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
+        let reads = self.shared.node.mirrors.read(blocks.to_vec()).await.map_err(super::fetch::disk_error)?;
+        Ok(reads.into_iter().map(|read| (read.tag, read.data)).collect())
+    }
+
+    async fn compare(&self, blocks: Extent) -> Result<bool, DiskError> {
+        self.shared.node.mirrors.compare(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)
+    }
+
+    fn distrust(&self, object: ObjectId) {
+        self.shared.state.lock().cache.drop_object(object);
+    }
+
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
         self.shared.mirrors()
     }

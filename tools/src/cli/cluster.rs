@@ -150,6 +150,7 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
         cache_mib: args.cache_mib.unwrap_or(crate::settings::CACHE_MIB),
         disk_timeout_s: crate::settings::DISK_TIMEOUT_S,
         scrub_days: crate::settings::SCRUB_DAYS,
+        gc_after_s: crate::settings::GC_AFTER_S,
         timings: None,
         disks: Vec::new(),
     })

@@ -2,6 +2,7 @@
 //! installation only needs links to `pulsar`, named `mount.pulsarfs` and so on.
 
 mod cluster;
+mod debug;
 mod events;
 mod fsck;
 mod install;
@@ -126,6 +127,9 @@ enum Command {
     Recover(recover::RecoverArgs),
     /// Copy the files out of the disks of a stopped or lost cluster
     Salvage(salvage::SalvageArgs),
+    /// Examine the structures on disks
+    #[command(subcommand)]
+    Debug(debug::DebugCommand),
     /// Flush all writes of this node's programs to disk
     Sync,
     /// Run a whole cluster on this machine, for trials and tests
@@ -332,6 +336,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
     match cli.command {
         Command::Init(args) => cluster::init(place, &args),
         Command::Join(args) => cluster::join(place, &args),
+        Command::Debug(command) => debug::run(&command),
         Command::Salvage(args) => salvage::run(args),
         Command::Recover(args) => recover::run(place, &args),
         Command::Token(args) => token::run(place, args),

@@ -42,7 +42,7 @@ pub(super) struct ScrubArgs {
 pub(super) struct OnlineFsckArgs {
     /// Name of the file system
     fs: String,
-    /// Repair damaged directories, and remove what crashes left behind
+    /// Repair damaged directories and files, and remove what crashes left behind
     #[arg(long)]
     repair: bool,
     /// Only show the repairs

@@ -1,9 +1,11 @@
-//! Runs the online collector of file systems, on request.
+//! Runs the online collector of file systems, on request. `automatic` runs it without one.
 //!
 //! Invariants: a file system has at most one run in the whole cluster, which holds a token for it. A run continues when the
 //! client that started it disconnects.
 //!
 //! Excludes: deciding what counts as garbage (`fs::gc`).
+
+pub(super) mod automatic;
 
 use super::node::Node;
 use super::peers::Question;
@@ -17,6 +19,7 @@ use fs::FileSystem;
 use fs::gc::{GcOptions, GcReport};
 use parking_lot::Mutex;
 use sld::{Disk, Mode, ObjectId};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -24,7 +27,7 @@ use tokio::sync::{mpsc, watch};
 /// The collector's number among the tasks of a file system.
 const TASK: u32 = 1;
 /// How long a run waits for its token, which another node may hold.
-const TURN_TIME_MAX: Duration = Duration::from_secs(2);
+const TURN_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State {
@@ -41,11 +44,13 @@ pub struct Collector {
     state: watch::Sender<State>,
     /// Keeps a second run from starting while one is starting.
     starting: Mutex<()>,
+    /// The state of the automatic sweep of each file system, in words.
+    sweeps: Mutex<BTreeMap<String, String>>,
 }
 
 impl Default for Collector {
     fn default() -> Self {
-        Collector { state: watch::Sender::new(State::default()), starting: Mutex::new(()) }
+        Collector { state: watch::Sender::new(State::default()), starting: Mutex::new(()), sweeps: Mutex::default() }
     }
 }
 
@@ -58,13 +63,16 @@ fn report(state: &State) -> TaskReport {
             "{}: {} leaked blocks and {} removed inodes {verb}; {} names, {} records and {} counts corrected; {} objects skipped",
             state.fs, r.leaked, r.orphans, r.names, r.records, r.counts, r.skipped
         ));
+        if r.truncations > 0 {
+            lines.push(format!("{}: the rest of {} truncated files {verb}", state.fs, r.truncations));
+        }
         if r.rescued > 0 {
             let done = if state.dry_run { "would be moved" } else { "were moved" };
             lines.push(format!("{}: {} files and directories without a name {done} to lost+found", state.fs, r.rescued));
         }
     }
     lines.extend(state.failed.iter().cloned());
-    let found = r.leaked + r.orphans + r.rescued + r.records + r.names + r.counts;
+    let found = r.leaked + r.orphans + r.rescued + r.records + r.names + r.counts + r.truncations;
     TaskReport {
         schema_version: SCHEMA_VERSION,
         task: "gc".into(),
@@ -95,7 +103,7 @@ fn of_all(nodes: impl Iterator<Item = (String, Option<TaskReport>)>) -> TaskRepo
             lines.push(format!("{name}: no answer"));
             continue;
         };
-        if report.state == "idle" {
+        if report.state == "idle" && report.lines.is_empty() {
             lines.push(format!("{name}: no run since its daemon started"));
         } else {
             lines.push(format!("{name}: {}; {}", report.state, report.lines.join("; ")));
@@ -119,7 +127,9 @@ impl Collector {
     }
 
     pub(super) fn report(&self) -> TaskReport {
-        report(&self.state.borrow())
+        let mut report = report(&self.state.borrow());
+        report.lines.extend(self.sweeps.lock().values().cloned());
+        report
     }
 
     /// Handles a command. After a start it reports the progress until the run ends. If the client disconnects, the run

@@ -217,6 +217,10 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         let now = cluster::shell::clock::unix_seconds;
         node.spawn(upkeep::scrub_regularly(Arc::downgrade(&node), settings.state_dir.clone(), settings.scrub_days, now));
     }
+    if settings.gc_after_s > 0 {
+        let quiet = Duration::from_secs(settings.gc_after_s.into());
+        node.spawn(collector::automatic::run(node.clone(), settings.state_dir.clone(), quiet));
+    }
     node.spawn({
         let (log, directory) = (node.events().clone(), hooks::directory(config));
         let (cluster, name) = (running.identity.cluster_name.clone(), running.identity.name.clone());

@@ -10,15 +10,13 @@ use super::damage;
 use super::hint;
 use super::losses::Written;
 use super::peers::{NodeFacts, Peers, Question, ScrubFacts};
-use crate::control::{Answer, TaskAction, TaskReport, Waits, Work};
+use crate::control::{TaskAction, TaskReport, Waits, Work};
 use crate::events::{EventLog, Kind};
 use crate::failure::{Context, Failure, Outcome};
-use crate::offline::check::{paths_of, report_of};
 use crate::status::{self, Facts, MountInfo, Resync, SCHEMA_VERSION, SpaceUse, Status};
 use cluster::config::{Applied, Command, Config, DiskHealth};
 use cluster::raft::Quorum;
 use cluster::{BLOCK_SIZE, Cluster, DiskId, FsId, NodeId, ProposeError, View};
-use fs::check::DiskSource;
 use fs::{FileSystem, FormatParams, Time};
 use mirror::{BlockDevice, Mirror, MirrorOptions, OpenDisk, ScrubReport};
 use parking_lot::Mutex;
@@ -26,7 +24,7 @@ use sld::{Disk, FlushTarget, ObjectId, PulsarDisk, Sld, Usage};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{OnceCell, mpsc, watch};
+use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 
 /// Nanoseconds since 1970.
@@ -99,8 +97,6 @@ pub struct Node {
     tasks: Mutex<JoinSet<()>>,
 }
 
-/// How many times an online check repeats if it finds a problem.
-const FSCK_AGAIN: usize = 2;
 /// The delay between attempts to change the configuration while there is no majority.
 const RETRY: Duration = Duration::from_secs(1);
 /// How long a report waits for facts from other nodes.
@@ -728,41 +724,6 @@ impl Node {
             None => BTreeMap::new(),
         };
         nodes.iter().map(|node| (status::node_name(&config, *node), answers.remove(node))).collect()
-    }
-
-    /// Checks a file system in use, without changing anything.
-    ///
-    /// # Errors
-    /// If there is no such file system, or it cannot be checked.
-    pub async fn fsck(&self, name: &str, answers: &mpsc::Sender<Answer>) -> Outcome<TaskReport> {
-        let (_, fs) = self.filesystem(name).await?;
-        let found = self.check(name, answers).await?;
-        Ok(report_of(name, &found, &paths_of(&fs, &found).await))
-    }
-
-    /// Checks a file system, without changing anything.
-    pub(super) async fn check(&self, name: &str, answers: &mpsc::Sender<Answer>) -> Outcome<fs::check::Report> {
-        let (_, fs) = self.filesystem(name).await?;
-        let source = DiskSource(fs.disk().clone());
-        let mut tell = |p: &fs::check::Progress| {
-            // A slow client may miss steps, but not the end.
-            let text = format!("{} inodes", p.inodes);
-            let _ = answers.try_send(Answer::Progress { text, done: p.swept, total: p.blocks });
-        };
-        let what = || format!("cannot check {name}");
-        // The sweep reads the disks, and the mark reads this node's memory, so a sync must make them agree first. Changes by
-        // programs during the check look like damage for a moment. So only damage that is found again counts.
-        fs.sync().await.context(what)?;
-        let mut found = fs::check::check(&source, &mut tell).await.context(what)?;
-        for _ in 0..FSCK_AGAIN {
-            if found.is_clean() {
-                break;
-            }
-            fs.sync().await.context(what)?;
-            let again = fs::check::check(&source, &mut tell).await.context(what)?;
-            found = found.confirmed_by(&again);
-        }
-        Ok(found)
     }
 
     /// The collector.

@@ -1,25 +1,32 @@
-//! `pulsar fsck --repair`: repairs damage that no copy can repair.
-//!
-//! It restores the entries of damaged directories (`fs::ops::repair`), and then runs the collector. It leaves files with lost
-//! contents unchanged, because only their owner can decide what to do.
+//! `pulsar fsck`: checks a file system in use. With `--repair` it also runs `fs::repair`, and then the collector.
 //!
 //! Invariant: it replaces nothing while a copy is missing, since that copy may still be good.
 
 use super::collector::Collector;
-use super::losses::show_path;
 use super::node::Node;
 use crate::control::{Answer, TaskAction, TaskReport};
 use crate::failure::{Context, Failure, Outcome};
-use crate::offline::check::{paths_of, report_of};
+use crate::offline::check::{place_of, report_of};
+use fs::FsError;
+use fs::check::{Issue, Problem, cause};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
+/// Reports progress to a client. A slow client may miss steps, but not the end.
+fn tell(answers: &mpsc::Sender<Answer>) -> impl FnMut(&str, u64, u64) + Send {
+    |text, done, total| drop(answers.try_send(Answer::Progress { text: text.into(), done, total }))
+}
+
 impl Node {
+    /// Checks a file system in use, without changing anything.
+    pub(super) async fn fsck(&self, name: &str, answers: &mpsc::Sender<Answer>) -> Outcome<TaskReport> {
+        let (_, fs) = self.filesystem(name).await?;
+        let found = fs.check(&mut tell(answers)).await.context(|| format!("cannot check {name}"))?;
+        Ok(report_of(name, &fs, &found).await)
+    }
+
     /// Repairs a file system in use, and checks it again.
-    ///
-    /// # Errors
-    /// If there is no such file system, it cannot be checked, or a copy is missing.
     pub(super) async fn repair(
         self: &Arc<Self>,
         name: &str,
@@ -28,46 +35,48 @@ impl Node {
     ) -> Outcome<TaskReport> {
         let what = || format!("cannot repair {name}");
         let (id, fs) = self.filesystem(name).await?;
-        let found = self.check(name, answers).await?;
-        if !dry_run && !found.is_clean() {
+        let mut found = fs.check(&mut tell(answers)).await.context(what)?;
+        let (mut lines, mut repaired) = (Vec::new(), 0);
+        if dry_run {
+            for (ino, change) in fs.plan_repair(&found).await {
+                lines.push(format!("{name}: {}: would {change}", place_of(&fs, ino).await));
+            }
+        } else if !found.is_clean() || self.require_all_copies(name).await.is_ok() {
+            let (epoch, before) = (self.config().epoch, found.issues.len());
             self.require_all_copies(name).await?;
-        }
-        let damaged = &found.damaged_directories;
-        let mut lines = Vec::new();
-        for dir in damaged {
-            let path = fs.likely_path_of(*dir).await.map_or_else(|| dir.to_string(), |path| show_path(&path));
-            let done = if dry_run { "would get" } else { "gets" };
-            lines.push(format!("{name}: {path} {done} its missing names back"));
-        }
-        let mut repaired = 0;
-        if !damaged.is_empty() && !dry_run {
             // The collector would mistake inodes without an entry for lost ones.
-            let turn = Collector::turn(&fs, id, name).await?;
-            let mut tell = |done, total| {
-                // A slow client may miss steps, but not the end.
-                let _ = answers.try_send(Answer::Progress { text: "missing names".into(), done, total });
+            let _turn = Collector::turn(&fs, id, name).await?;
+            let tried;
+            (tried, found) = match fs.repair(found, &|| self.config().epoch == epoch, &mut tell(answers)).await {
+                Err(FsError::Again) => {
+                    return Err(Failure::new(format!("{}: a node or disk came or went; run it again", what())));
+                }
+                done => done.context(what)?,
             };
-            let lost = fs.lost_names(damaged, &mut tell).await.context(what)?;
-            let epoch = self.config().epoch;
-            self.require_all_copies(name).await?;
-            for dir in damaged {
-                match fs.mend_directory(*dir, &|| self.config().epoch == epoch).await {
-                    Err(error) if error.is_damage() => lines.push(format!("{name}: {dir} cannot be repaired: {error}")),
-                    mended => drop(mended.context(what)?),
+            repaired = before.saturating_sub(found.issues.len()).max(tried.iter().filter(|tried| tried.2.is_ok()).count()) as u64;
+            for (ino, change, result) in tried {
+                let outcome = result.map_or_else(|error| format!("failed ({})", cause(&error)), |()| "done".into());
+                lines.push(format!("{name}: {}: {outcome}: {change}", place_of(&fs, ino).await));
+            }
+        }
+        // In a dry run, the changes above would restore most of these names.
+        if !dry_run || lines.is_empty() {
+            let verb = if dry_run { "would go" } else { "goes" };
+            for Issue { ino, problem } in &found.issues {
+                if matches!(problem, Problem::Unnamed | Problem::CutOff) {
+                    lines.push(format!("{name}: {}: it has no name, and {verb} to lost+found", place_of(&fs, *ino).await));
                 }
             }
-            let names = fs.restore_names(damaged, &lost).await.context(what)?;
-            drop(turn);
-            lines.push(format!("{name}: {names} of {} missing names are back", lost.len()));
-            repaired += names;
         }
         if !found.is_clean() {
             let collected = Collector::answer(self, name, TaskAction::Start, dry_run, answers).await?;
             repaired += collected.repaired;
             lines.extend(collected.lines);
+            if !dry_run {
+                found = fs.check(&mut tell(answers)).await.context(what)?;
+            }
         }
-        let left = if dry_run || found.is_clean() { found } else { self.check(name, answers).await? };
-        let mut report = report_of(name, &left, &paths_of(&fs, &left).await);
+        let mut report = report_of(name, &fs, &found).await;
         lines.append(&mut report.lines);
         Ok(TaskReport { repaired, lines, ..report })
     }

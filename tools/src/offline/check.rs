@@ -13,16 +13,13 @@ use fs::check::{Issue, Report};
 use fs::frozen::Frozen;
 use fs::{FileSystem, Ino};
 use sld::Disk;
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// The maximum number of issues that the report lists.
 const LINES_MAX: usize = 200;
-
-/// Paths of damaged files, as far as they are known.
-pub type Paths = BTreeMap<Ino, String>;
+/// The maximum number of unnamed files among them.
+const UNNAMED_MAX: usize = 20;
 
 /// Checks the disks and returns the exit code.
 ///
@@ -58,11 +55,10 @@ async fn check_one(disks: &Arc<Disks>, info: &FsInfo, args: &FsckArgs) -> Outcom
         return Err(failed(format!("{name}: the given disks have no current copy of some mirrors; add the disks of {nodes}")));
     }
     let disk = Frozen::new(Source::new(disks, info));
-    let found = fs::check::check(disk.source(), &mut |_| {}).await;
-    let found = found.context(|| name.clone()).map_err(|e| e.code(exit::OPERATIONAL))?;
-    let repairable = disk.source().repairable.load(Ordering::Relaxed);
     let fs = FileSystem::open_damaged(disk, Arc::new(fs::Time::default)).await;
-    let mut report = report_of(name, &found, &paths_of(&fs, &found).await);
+    let found = fs.check(&mut |_, _, _| {}).await.context(|| name.clone()).map_err(|e| e.code(exit::OPERATIONAL))?;
+    let repairable = fs.disk().source().repairable.lock().len();
+    let mut report = report_of(name, &fs, &found).await;
     if repairable > 0 {
         report.lines.push(format!(
             "{name}: {repairable} damaged copies of blocks that are good on another disk; 'pulsar scrub start' on the running cluster repairs them"
@@ -88,29 +84,23 @@ fn advice(name: &str) -> String {
     )
 }
 
-/// Finds the paths of the inodes that the reported issues concern.
-pub async fn paths_of<D: Disk>(fs: &FileSystem<D>, found: &Report) -> Paths {
-    let mut paths = Paths::new();
-    for ino in found.issues.iter().filter(|issue| issue.is_damage()).take(LINES_MAX).filter_map(Issue::concerns) {
-        if !paths.contains_key(&ino)
-            && let Some(path) = fs.likely_path_of(ino).await
-        {
-            paths.insert(ino, show_path(&path));
-        }
-    }
-    paths
+/// The path of an inode, or its number if the path is unknown.
+pub async fn place_of<D: Disk>(fs: &FileSystem<D>, ino: Ino) -> String {
+    fs.likely_path_of(ino).await.map_or_else(|| ino.to_string(), |path| show_path(&path))
 }
 
 /// The result of a check, as text and as JSON.
-#[must_use]
-pub fn report_of(name: &str, found: &Report, paths: &Paths) -> TaskReport {
-    let line = |issue: &Issue| match issue.concerns().and_then(|ino| paths.get(&ino)) {
-        Some(path) => format!("{name}: damage: {path}: {issue}"),
-        None => format!("{name}: damage: {issue}"),
-    };
-    let mut lines: Vec<String> = found.issues.iter().filter(|i| i.is_damage()).take(LINES_MAX).map(line).collect();
-    if found.damage > lines.len() as u64 {
-        lines.push(format!("{name}: and {} more", found.damage - lines.len() as u64));
+pub async fn report_of<D: Disk>(name: &str, fs: &FileSystem<D>, found: &Report) -> TaskReport {
+    let mut listed: Vec<&Issue> = found.issues.iter().filter(|issue| !issue.is_leftover()).collect();
+    listed.sort_by_key(|issue| !issue.is_damage());
+    listed.truncate(LINES_MAX.min(found.damage as usize + UNNAMED_MAX));
+    let mut lines = Vec::new();
+    for issue in listed {
+        let kind = if issue.is_damage() { "damage" } else { "no name" };
+        lines.push(format!("{name}: {kind}: {}: {}", place_of(fs, issue.ino).await, issue.problem));
+    }
+    if let more @ 1.. = found.damage + found.unnamed - lines.len() as u64 {
+        lines.push(format!("{name}: and {more} more"));
     }
     lines.push(format!(
         "{name}: {} directories, {} files, {} names; {} of {} in use",
@@ -121,22 +111,17 @@ pub fn report_of(name: &str, found: &Report, paths: &Paths) -> TaskReport {
         human(found.blocks * BLOCK_SIZE as u64)
     ));
     if found.unnamed > 0 {
-        let remedy = match found.is_sound() {
-            true => format!("'pulsar gc start {name}' moves them to lost+found"),
-            false => format!("'pulsar fsck {name} --repair' gives them their names back, if they still know them"),
-        };
-        lines.push(format!("{name}: {} files and directories have no name; {remedy}", found.unnamed));
+        lines.push(format!("{name}: {} files and directories have no name; 'pulsar fsck {name} --repair' restores it, or moves them to lost+found", found.unnamed));
     }
-    if found.leftovers > 0 {
+    // Beside damage, leaked blocks can be the remains that a repair needs.
+    if found.leftovers > 0 && found.is_sound() {
         lines.push(format!(
             "{name}: {} harmless leftovers of crashes ({} leaked blocks); 'pulsar gc start {name}' removes them",
             found.leftovers, found.blocks_leaked
         ));
     }
     if !found.is_sound() {
-        lines.push(format!(
-            "{name}: 'pulsar fsck {name} --repair' repairs directories; restore or remove the files with other damage"
-        ));
+        lines.push(format!("{name}: 'pulsar fsck {name} --repair' repairs what it can; add --dry-run to see its changes first"));
     }
     let state = match (found.is_sound(), found.unnamed) {
         (false, _) => "DAMAGED",

@@ -5,6 +5,7 @@
 //! This module only reads. It exposes the disks as a source of blocks; `check` and `salvage` use it.
 
 pub mod check;
+pub mod dump;
 pub mod salvage;
 
 use crate::cli::exit;
@@ -15,15 +16,17 @@ use crate::status::node_name;
 use bytes::Bytes;
 use cluster::config::{Config, FsInfo, MemberState};
 use cluster::{BlockNo, DiskId, MirrorId};
-use fs::check::BlockSource;
-use mirror::{BlockDevice, DiskReader, FileDevice, Kind, OfflineBlock, Tag, Version};
+use fs::frozen::BlockSource;
+use mirror::{BlockDevice, DiskReader, FileDevice, OfflineBlock, Tag, Version};
 use sld::DiskError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
+
+/// Bounds the memory for a disk that is damaged throughout.
+const REPAIRABLE_MAX: usize = 1_000_000;
 
 /// The given disks, by their ids in the configuration.
 struct Disks {
@@ -35,8 +38,8 @@ struct Disks {
 struct Source {
     disks: Arc<Disks>,
     info: FsInfo,
-    /// Damaged copies of blocks that have another, good copy.
-    repairable: AtomicU64,
+    /// Blocks with both a damaged and a good copy, up to `REPAIRABLE_MAX`.
+    repairable: parking_lot::Mutex<BTreeSet<BlockNo>>,
 }
 
 fn failed(message: impl Into<String>) -> Failure {
@@ -120,28 +123,11 @@ impl Disks {
 
 impl Source {
     fn new(disks: &Arc<Disks>, info: &FsInfo) -> Source {
-        Source { disks: disks.clone(), info: info.clone(), repairable: AtomicU64::new(0) }
-    }
-}
-
-/// Rejects a block that is free, or whose owner does not match the pointer.
-fn owned(owner: u64, block: BlockNo, tag: &Tag, data: Bytes) -> Result<Bytes, DiskError> {
-    match tag.kind {
-        Kind::Super => Ok(data),
-        Kind::Free if block.pack() == owner => Err(DiskError::NoSuchBlock(block)),
-        Kind::Free => Err(DiskError::Corrupt(block)),
-        _ if tag.owner == owner => Ok(data),
-        _ if block.pack() == owner => Err(DiskError::NoSuchBlock(block)),
-        _ => Err(DiskError::Corrupt(block)),
-    }
-}
-
-impl BlockSource for Source {
-    async fn read(&self, owner: u64, block: BlockNo) -> Result<Bytes, DiskError> {
-        self.read_run(owner, block, 1).await?.pop().ok_or(DiskError::Corrupt(block))
+        Source { disks: disks.clone(), info: info.clone(), repairable: parking_lot::Mutex::default() }
     }
 
-    async fn read_run(&self, owner: u64, first: BlockNo, count: u32) -> Result<Vec<Bytes>, DiskError> {
+    /// Reads neighbouring blocks, each from the copy with its newest version.
+    async fn read_run(&self, first: BlockNo, count: u32) -> Result<Vec<(Tag, Bytes)>, DiskError> {
         let mut best: Vec<Option<(Version, Tag, Bytes)>> = vec![None; count as usize];
         let mut damaged = vec![0; count as usize];
         for (reader, base) in self.disks.copies(first.mirror) {
@@ -159,13 +145,27 @@ impl BlockSource for Source {
                 }
             }
         }
-        let repairable = best.iter().zip(damaged).filter(|(best, _)| best.is_some()).map(|(_, damaged)| damaged).sum();
-        self.repairable.fetch_add(repairable, Ordering::Relaxed);
+        let mut repairable = self.repairable.lock();
+        let found = best.iter().zip(damaged).zip(first.index..).filter(|((best, damaged), _)| best.is_some() && *damaged > 0);
+        let room = REPAIRABLE_MAX - repairable.len();
+        repairable.extend(found.take(room).map(|(_, index)| BlockNo::new(first.mirror, index)));
         let checked = best.into_iter().zip(first.index..).map(|(best, index)| {
             let block = BlockNo::new(first.mirror, index);
-            best.ok_or(DiskError::Corrupt(block)).and_then(|(_, tag, data)| owned(owner, block, &tag, data))
+            best.ok_or(DiskError::Corrupt(block)).map(|(_, tag, data)| (tag, data))
         });
         checked.collect()
+    }
+}
+
+impl BlockSource for Source {
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Bytes)>, DiskError> {
+        let runs: Vec<&[BlockNo]> =
+            blocks.chunk_by(|a, b| a.mirror == b.mirror && a.index.checked_add(1) == Some(b.index)).collect();
+        let mut stored = Vec::with_capacity(blocks.len());
+        for run in runs {
+            stored.extend(self.read_run(run[0], run.len() as u32).await?);
+        }
+        Ok(stored)
     }
 
     async fn tags(&self, first: BlockNo, count: u32) -> Result<Vec<Tag>, DiskError> {

@@ -11,7 +11,7 @@
 
 use super::{BS, FREE_MAX, blocks_of};
 use crate::extent::{self, RESIDUE, Removed, Run};
-use crate::inode::{Body, Inode};
+use crate::inode::{Body, Inode, MENDED};
 use crate::transaction::{Source, Transaction};
 use crate::{FileSystem, Ino, Result};
 use bytes::Bytes;
@@ -103,7 +103,8 @@ impl<D: Disk> FileSystem<D> {
             self.disk().admit().await?;
             let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
             let mut inode = self.load(Source::disk(self.disk()), ino).await?;
-            if inode.flags & RESIDUE == 0 {
+            // A repair may have listed these blocks already. The collector finishes the truncation later.
+            if inode.flags & (RESIDUE | MENDED) != RESIDUE {
                 return Ok(true);
             }
             let mut tx = self.transaction();

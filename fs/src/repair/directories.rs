@@ -9,40 +9,26 @@
 //!
 //! Excludes: finding the damage (`check`), inodes that do not know their names (`rescue`).
 
-use super::{FileSystem, Locks};
+use super::IsWhole;
 use crate::btree;
+use crate::check::Progress;
 use crate::directory::Bucket;
 use crate::error::{FsError, Result};
 use crate::inode::{Body, Ino, MENDED, Parent};
+use crate::ops::{FileSystem, Locks};
 use crate::parents;
+use crate::sweep::Sweep;
 use crate::transaction::Source;
 use bytes::Bytes;
 use cluster::BlockNo;
 use sld::{After, Disk, DiskError, FlushTarget, Kind, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Tags that are read at a time.
-const BATCH: u32 = 4096;
 /// Added to the counter of sequence numbers, since the damaged blocks may have had a higher one than all others.
-const COUNTER_MARGIN: u64 = 1 << 32;
+pub(super) const COUNTER_MARGIN: u64 = 1 << 32;
 
 /// Names that damaged directories have lost.
-#[derive(Debug, Default)]
-pub struct LostNames(Vec<(Parent, Ino, Bytes)>);
-
-impl LostNames {
-    /// Number of lost names.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Whether the list of lost names is empty.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-}
+pub(super) type LostNames = Vec<(Parent, Ino, Bytes)>;
 
 /// Whether an error ends the whole repair. Other errors concern one inode.
 fn is_fatal(error: &FsError) -> bool {
@@ -50,42 +36,26 @@ fn is_fatal(error: &FsError) -> bool {
 }
 
 impl<D: Disk> FileSystem<D> {
-    /// Collects the names that damaged directories have lost. Changes nothing. Calls `progress` with the number of blocks
-    /// searched, and of all blocks.
-    ///
-    /// # Errors
-    /// Those of the disk if it stops working altogether. Damaged inodes are skipped.
-    pub async fn lost_names(&self, dirs: &BTreeSet<Ino>, progress: &mut (dyn FnMut(u64, u64) + Send)) -> Result<LostNames> {
-        let mirrors = self.disk().mirrors();
-        let blocks = mirrors.iter().map(|(_, blocks)| u64::from(*blocks)).sum();
-        let (mut missing, mut seen, mut searched) = (Vec::new(), BTreeMap::new(), 0);
-        for (mirror, blocks_here) in mirrors {
-            let mut index = 0;
-            while index < blocks_here {
-                let tags = self.disk().tags(BlockNo::new(mirror, index), BATCH.min(blocks_here - index)).await?;
-                if tags.is_empty() {
-                    break;
-                }
-                for (tag, i) in tags.iter().zip(index..) {
-                    let block = BlockNo::new(mirror, i);
-                    let done = match tag.kind {
-                        Kind::Inode => self.missing_names(Ino(block.pack()), dirs, &mut missing).await,
-                        // Good leaves below a damaged node cannot be reached, but they still have their names.
-                        Kind::Directory if dirs.contains(&Ino(tag.owner)) => {
-                            self.names_in_leaf(Ino(tag.owner), block, &mut seen).await
-                        }
-                        _ => Ok(()),
-                    };
-                    match done {
-                        Err(error) if is_fatal(&error) => return Err(error),
-                        Err(error) if error != FsError::Stale => tracing::warn!(%error, %block, "the repair skips a block"),
-                        _ => {}
+    /// Collects the names that damaged directories have lost. Changes nothing, and skips damaged inodes.
+    pub(super) async fn lost_names(&self, dirs: &BTreeSet<Ino>, progress: Progress<'_>) -> Result<LostNames> {
+        let (mut missing, mut seen, mut sweep) = (Vec::new(), BTreeMap::new(), Sweep::new(self.disk()));
+        while let Some(batch) = sweep.next(self.disk()).await? {
+            for (block, tag) in batch {
+                let done = match tag.kind {
+                    Kind::Inode => self.missing_names(Ino(block.pack()), dirs, &mut missing).await,
+                    // Good leaves below a damaged node cannot be reached, but they still have their names.
+                    Kind::Directory if dirs.contains(&Ino(tag.owner)) => {
+                        self.names_in_leaf(Ino(tag.owner), block, &mut seen).await
                     }
+                    _ => Ok(()),
+                };
+                match done {
+                    Err(error) if is_fatal(&error) => return Err(error),
+                    Err(error) if error != FsError::Stale => tracing::warn!(%error, %block, "the repair skips a block"),
+                    _ => {}
                 }
-                index += tags.len() as u32;
-                searched += tags.len() as u64;
-                progress(searched, blocks);
             }
+            progress("searching for names", sweep.swept, sweep.sizes.blocks());
         }
         let named = missing.into_iter().filter_map(|(record, ino, name): (Parent, Ino, Option<Bytes>)| {
             Some((record, ino, name.or_else(|| seen.get(&(ino, record.seq)).cloned())?))
@@ -93,7 +63,7 @@ impl<D: Disk> FileSystem<D> {
         let mut names: Vec<_> = named.collect();
         // If a crash has left a replaced file under the same name, the newer one gets it.
         names.sort_by_key(|(record, ..)| std::cmp::Reverse(record.seq));
-        Ok(LostNames(names))
+        Ok(names)
     }
 
     /// Finds the records of an inode that have no readable entry in these directories.
@@ -124,11 +94,11 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Replaces the damaged blocks of a directory by empty ones. Their names are missing until `restore_names`. Returns the
-    /// number of blocks. `is_whole` says whether all copies have been available throughout; a missing one may be good.
+    /// number of blocks.
     ///
     /// # Errors
     /// `Again` if a copy is missing; `NoSpace`; those of the disk; `Corrupt` if the inode itself is damaged.
-    pub async fn mend_directory(&self, dir: Ino, is_whole: &(dyn Fn() -> bool + Send + Sync)) -> Result<usize> {
+    pub(super) async fn mend_directory(&self, dir: Ino, is_whole: IsWhole<'_>) -> Result<usize> {
         let mut replaced = 0;
         loop {
             let mut work = self.begin(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
@@ -171,12 +141,12 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of the disk if it stops working altogether. Then a second repair continues.
-    pub async fn restore_names(&self, dirs: &BTreeSet<Ino>, names: &LostNames) -> Result<u64> {
+    pub(super) async fn restore_names(&self, dirs: &BTreeSet<Ino>, names: &LostNames) -> Result<u64> {
         let mut restored = 0;
-        for (record, ino, name) in &names.0 {
+        for (record, ino, name) in names {
             match self.restore_name(*ino, *record, name).await {
                 Ok(true) => restored += 1,
-                Ok(false) | Err(FsError::Stale) => {}
+                Ok(false) | Err(FsError::Stale | FsError::NotFound) => {}
                 Err(error) if !error.is_damage() => return Err(error),
                 Err(error) => tracing::warn!(%ino, %error, "cannot restore a name"),
             }

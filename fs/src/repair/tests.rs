@@ -1,9 +1,10 @@
 //! Damages directories, and checks that a repair brings all names back.
 
-use super::tests::{ROOT, fresh};
+use super::Change;
 use crate::btree;
-use crate::check::{DiskSource, Report, check};
+use crate::check::Report;
 use crate::gc::GcOptions;
+use crate::ops::tests::{ROOT, fresh};
 use crate::ops::{FileSystem, NewNode};
 use crate::transaction::Source;
 use crate::{FileKind, FsError, Ino};
@@ -47,13 +48,13 @@ async fn prepare() -> Damaged {
 impl Damaged {
     async fn repair(&self) -> (usize, u64) {
         let dirs = BTreeSet::from([self.dir]);
-        let lost = self.fs.lost_names(&dirs, &mut |_, _| {}).await.unwrap();
+        let lost = self.fs.lost_names(&dirs, &mut |_, _, _| {}).await.unwrap();
         let replaced = self.fs.mend_directory(self.dir, &|| true).await.unwrap();
         (replaced, self.fs.restore_names(&dirs, &lost).await.unwrap())
     }
 
     async fn issues(&self) -> Report {
-        check(&DiskSource(self.fs.disk().clone()), &mut |_| {}).await.unwrap()
+        self.fs.report().await
     }
 
     async fn assert_whole(&self) {
@@ -73,7 +74,7 @@ async fn repair_restores_names_in_damaged_directories() {
         let d = prepare().await;
         // The last blocks are the highest nodes.
         d.blocks.iter().rev().step_by(every).for_each(|block| d.fs.disk().damage(*block));
-        assert_eq!(d.issues().await.damaged_directories, BTreeSet::from([d.dir]));
+        assert_eq!(d.fs.plan_repair(&d.issues().await).await, [(d.dir, Change::Names)]);
         let (replaced, restored) = d.repair().await;
         assert!(replaced > 0 && restored > 0, "{replaced} blocks, {restored} names");
         assert_eq!(d.repair().await, (0, 0));
@@ -90,7 +91,7 @@ async fn interrupted_repairs_resume() {
     d.fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
     assert_eq!(d.fs.lookup(d.fs.root(), crate::ops::LOST_AND_FOUND).await, Err(FsError::NotFound));
     let found = d.issues().await;
-    assert!(!found.is_sound() && found.damaged_directories.contains(&d.dir), "{found:?}");
+    assert!(!found.is_sound() && d.fs.plan_repair(&found).await == [(d.dir, Change::Names)], "{found:?}");
     assert_eq!(d.repair().await, (0, d.names.len() as u64));
     d.assert_whole().await;
 }
@@ -116,7 +117,7 @@ async fn repair_preserves_newly_created_names() {
     let d = prepare().await;
     d.blocks.iter().for_each(|block| d.fs.disk().damage(*block));
     let dirs = BTreeSet::from([d.dir]);
-    let lost = d.fs.lost_names(&dirs, &mut |_, _| {}).await.unwrap();
+    let lost = d.fs.lost_names(&dirs, &mut |_, _, _| {}).await.unwrap();
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();
     assert_eq!(d.fs.lookup(d.dir, &name(5)).await, Err(FsError::NotFound));
     let new = d.fs.make(&ROOT, d.dir, &name(5), NewNode::Directory, 0o755).await.unwrap();
@@ -135,8 +136,8 @@ async fn names_survive_a_lost_superblock() {
     let fs = fresh(&[4096]).await;
     let file = fs.make(&ROOT, fs.root(), b"file", NewNode::File, 0o644).await.unwrap().ino;
     fs.disk().damage(BlockNo::new(fs.root().block().mirror, 0));
-    let again = FileSystem::mount(fs.disk().clone(), super::tests::clock()).await.unwrap();
+    let again = FileSystem::mount(fs.disk().clone(), crate::ops::tests::clock()).await.unwrap();
     assert_eq!(again.lookup(again.root(), b"file").await.unwrap().ino, file);
-    let report = check(&DiskSource(again.disk().clone()), &mut |_| {}).await.unwrap();
+    let report = again.report().await;
     assert!(!report.is_sound() && report.files == 1, "{report:?}");
 }

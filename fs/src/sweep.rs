@@ -1,0 +1,92 @@
+//! Walks over the tags of a file system in batches. The check, the collector and repairs find all blocks in use this way.
+
+use crate::error::Result;
+use cluster::{BlockNo, MirrorId};
+use sld::{Disk, DiskError, Extent, Kind, Tag};
+use std::collections::BTreeMap;
+
+/// Maximum number of tags that are read together.
+pub(crate) const TAGS_MAX: u32 = 4096;
+/// The same limit after a batch with many inodes, because each of them takes time and memory.
+const TAGS_AMONG_INODES: u32 = 512;
+
+/// The size of each mirror in blocks.
+#[derive(Clone, Debug)]
+pub(crate) struct Sizes(BTreeMap<MirrorId, u32>);
+
+impl Sizes {
+    pub(crate) fn of(disk: &impl Disk) -> Sizes {
+        Sizes(disk.mirrors().into_iter().collect())
+    }
+
+    pub(crate) fn blocks(&self) -> u64 {
+        self.0.values().map(|blocks| u64::from(*blocks)).sum()
+    }
+
+    /// Whether `len` blocks from `start` on are part of the file system.
+    pub(crate) fn contain(&self, start: BlockNo, len: u32) -> bool {
+        self.0.get(&start.mirror).is_some_and(|blocks| u64::from(start.index) + u64::from(len) <= u64::from(*blocks))
+    }
+
+    /// Up to `max` blocks at or after `from`; `None` at the end of the file system.
+    pub(crate) fn next(&self, from: BlockNo, max: u32) -> Option<Extent> {
+        self.0.range(from.mirror..).find_map(|(mirror, blocks)| {
+            let start = from.max(BlockNo::new(*mirror, 0));
+            (start.index < *blocks).then(|| Extent { start, len: max.min(blocks - start.index) })
+        })
+    }
+}
+
+pub(crate) struct Sweep {
+    pub(crate) sizes: Sizes,
+    /// The first block of the next batch.
+    pub(crate) position: BlockNo,
+    /// Number of blocks that the sweep has passed.
+    pub(crate) swept: u64,
+    /// Number of tags that are damaged on all copies. The batches leave them out.
+    pub(crate) lost: u64,
+    tags_max: u32,
+}
+
+impl Sweep {
+    pub(crate) fn new(disk: &impl Disk) -> Sweep {
+        Sweep { sizes: Sizes::of(disk), position: BlockNo::default(), swept: 0, lost: 0, tags_max: TAGS_MAX }
+    }
+
+    /// The blocks in use within the next batch, with their tags.
+    pub(crate) async fn next(&mut self, disk: &impl Disk) -> Result<Option<Vec<(BlockNo, Tag)>>> {
+        // A sweep over cached blocks never waits, and the node's other tasks share its thread.
+        tokio::task::yield_now().await;
+        let Some(mut batch) = self.sizes.next(self.position, self.tags_max) else { return Ok(None) };
+        let tags = loop {
+            match disk.tags(batch.start, batch.len).await {
+                Err(DiskError::Corrupt(_)) if batch.len > 1 => batch.len /= 2,
+                Err(DiskError::Corrupt(_)) => {
+                    self.lost += 1;
+                    break Vec::new();
+                }
+                tags => break tags?,
+            }
+        };
+        let inodes: Vec<u32> = (0..).zip(&tags).filter(|(_, tag)| tag.kind == Kind::Inode).map(|(n, _)| n).collect();
+        batch.len = inodes.get(TAGS_AMONG_INODES as usize).copied().unwrap_or(batch.len);
+        self.tags_max = if inodes.len() > tags.len() / 4 { TAGS_AMONG_INODES } else { TAGS_MAX };
+        self.position = batch.end();
+        self.swept += u64::from(batch.len);
+        Ok(Some(batch.blocks().zip(tags).filter(|(_, tag)| tag.kind != Kind::Free).collect()))
+    }
+}
+
+/// Sorts the blocks of a batch by their owners, without the inodes themselves.
+pub(crate) fn by_owner(batch: &[(BlockNo, Tag)]) -> BTreeMap<u64, Vec<(BlockNo, Tag)>> {
+    let mut owned: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (block, tag) in batch.iter().filter(|(_, tag)| !matches!(tag.kind, Kind::Inode | Kind::Super)) {
+        owned.entry(tag.owner).or_default().push((*block, *tag));
+    }
+    owned
+}
+
+/// The blocks of a batch that hold inodes.
+pub(crate) fn inodes_in(batch: &[(BlockNo, Tag)]) -> Vec<BlockNo> {
+    batch.iter().filter(|(_, tag)| tag.kind == Kind::Inode).map(|(block, _)| *block).collect()
+}

@@ -1,0 +1,24 @@
+//! `pulsar debug`.
+
+use crate::failure::Outcome;
+use crate::offline::dump::{dump, parse_block};
+use clap::Subcommand;
+use cluster::BlockNo;
+use std::path::PathBuf;
+
+#[derive(Clone, Debug, Subcommand)]
+pub(super) enum DebugCommand {
+    /// Show structures on the disks of a stopped cluster as text
+    Dump {
+        /// Disks (devices or files) of the cluster
+        #[arg(required = true)]
+        disks: Vec<PathBuf>,
+        /// Show this block (m1:5) or inode number [default: an overview of the disks]
+        #[arg(long, value_parser = parse_block)]
+        block: Vec<BlockNo>,
+    },
+}
+
+pub(super) fn run(DebugCommand::Dump { disks, block }: &DebugCommand) -> Outcome<u8> {
+    dump(disks, block).map(|()| 0)
+}

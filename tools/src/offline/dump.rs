@@ -1,0 +1,93 @@
+//! `pulsar debug dump`: shows the labels, the copies and single blocks on the disks of a stopped cluster.
+
+use super::{Disks, failed, open, run};
+use crate::failure::{Context, Outcome};
+use cluster::{BlockNo, MirrorId};
+use mirror::OfflineBlock;
+use mirror::format::{Label, hex};
+use std::path::PathBuf;
+
+/// Parses a block as messages show it (`m1:5`), or an inode number.
+///
+/// # Errors
+/// If the text is neither.
+pub fn parse_block(text: &str) -> Result<BlockNo, String> {
+    let parsed = || match text.trim().split_once(':') {
+        Some((mirror, index)) => {
+            Some(BlockNo::new(MirrorId(mirror.trim_start_matches(['m', 'M']).parse().ok()?), index.parse().ok()?))
+        }
+        None => text.trim().parse().ok().map(BlockNo::unpack),
+    };
+    parsed().ok_or_else(|| "write a block as m1:5, or an inode number as 'ls -i' shows it".into())
+}
+
+/// Prints each copy of the blocks. Without blocks, prints an overview of each disk.
+///
+/// # Errors
+/// If a disk cannot be read, or the disks have no copy of a block.
+pub fn dump(disks: &[PathBuf], blocks: &[BlockNo]) -> Outcome<()> {
+    let work = async {
+        let disks = open(disks).await?;
+        if blocks.is_empty() {
+            overview(&disks).await;
+        }
+        for block in blocks {
+            copies(&disks, *block).await?;
+        }
+        Ok(())
+    };
+    run(work, "cancelled")
+}
+
+async fn overview(Disks { config, readers }: &Disks) {
+    say!("cluster {} in epoch {}", config.name, config.epoch);
+    for fs in config.filesystems.values() {
+        let first = fs.mirrors.first().copied().unwrap_or_default();
+        say!("file system {}: superblock {first}:0, root directory {first}:1", fs.name);
+    }
+    for (id, reader) in readers {
+        let Label { uuid, generation, geometry: g, tail_pos, tail_sequence, epoch, .. } = reader.lock().await.label().clone();
+        say!("disk {id} ({}): {} blocks, label {generation} of epoch {epoch}", hex(&uuid), g.blocks);
+        say!("  log at {}, bitmap at {}, tags at {}, data at {}", g.log_start, g.bitmap_start, g.tags_start, g.data_start);
+        say!("  the log begins with record {tail_sequence} at {}", g.log_start + tail_pos);
+        for (mirror, info) in &config.mirrors {
+            for copy in info.members.iter().filter(|copy| copy.disk == *id) {
+                say!("  copy of {mirror}: {} blocks at {}, {:?}", info.blocks, g.data_start + copy.base, copy.state);
+            }
+        }
+    }
+}
+
+async fn copies(disks: &Disks, block: BlockNo) -> Outcome<()> {
+    let mirror = disks.config.mirrors.get(&block.mirror).filter(|mirror| block.index < mirror.blocks);
+    let copies: Vec<_> = mirror
+        .iter()
+        .flat_map(|mirror| &mirror.members)
+        .filter_map(|copy| Some((copy, disks.readers.get(&copy.disk)?)))
+        .collect();
+    if copies.is_empty() {
+        return Err(failed(format!(
+            "these disks have no copy of block {block}; without --block, the command lists their copies"
+        )));
+    }
+    for (copy, reader) in copies {
+        let mut reader = reader.lock().await;
+        let place =
+            format!("{block} on {} at {}", copy.disk, reader.label().geometry.data_start + copy.base + u64::from(block.index));
+        match reader.read_run(block.mirror, copy.base, block.index, 1).await.context(|| place.clone())?.pop() {
+            Some(OfflineBlock::Good { data, tag, version }) => {
+                let owner = BlockNo::unpack(tag.owner);
+                say!(
+                    "{place}: {:?}, owner {owner}, offset {}, version {}.{}",
+                    tag.kind,
+                    tag.offset,
+                    version.epoch(),
+                    version.0 as u64
+                );
+                fs::dump::describe(block, tag.kind, &data).iter().for_each(|line| say!("  {line}"));
+            }
+            _ => say!("{place}: damaged"),
+        }
+    }
+    Ok(())
+}
