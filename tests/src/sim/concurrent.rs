@@ -9,7 +9,7 @@ use super::stack::StackDisk;
 use super::world::{PATIENCE, World};
 use crate::driver::Driver;
 use crate::driver::node::NodeDriver;
-use crate::op::{Op, OpenHow, Outcome, RenameFlag, Reply, errno};
+use crate::op::{Fallocate, Op, OpenHow, Outcome, RenameFlag, Reply, errno};
 use cluster::testing::Rng;
 use fs::FileSystem;
 use parking_lot::Mutex;
@@ -252,11 +252,15 @@ impl Program {
         let path = format!("shared/n{}-{}-{number}", self.node + 1, self.rng.below(1 << 40));
         let how = OpenHow { write: true, create: true, ..OpenHow::default() };
         let len = self.rng.below(9000) as u32;
-        let made = vec![
+        let mut made = vec![
             Op::Open { slot: 0, path: path.clone(), how },
             Op::Write { slot: 0, offset: self.rng.below(3) * 5000, len, fill: 1 },
             Op::Close { slot: 0 },
         ];
+        if number % 4 == 3 {
+            // The disks reserve and free this many blocks as runs.
+            made.insert(1, Op::Fallocate { slot: 0, what: Fallocate::Allocate, offset: 0, len: 100_000 });
+        }
         if self.all(made).await && self.rng.percent(50) {
             match self.run(Op::Unlink { path }).await {
                 Ok(_) => {}
@@ -299,15 +303,34 @@ impl Program {
     }
 }
 
+/// No fault and no concurrent change may look like damage. The registers show whether the collector frees something live.
+async fn check_and_collect(shared: Arc<Shared>, fs: Arc<FileSystem<StackDisk>>) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        // Both fail if the node is cut off meanwhile.
+        if let Ok(report) = fs.check(&mut |_, _, _| {}).await {
+            shared.count("online check");
+            if let Some(issue) = report.issues.iter().find(|issue| issue.is_damage()) {
+                shared.fail(format!("the online check finds {issue:?}"));
+            }
+        }
+        if let Ok(report) = fs.collect(fs::gc::GcOptions::default(), &mut |_| true).await {
+            *shared.counts.lock().entry("leftovers collected").or_default() += report.leaked + report.orphans + report.rescued;
+        }
+    }
+}
+
 /// The programs of all running nodes.
 pub(super) struct Programs {
     shared: Arc<Shared>,
     tasks: Vec<Vec<JoinHandle<()>>>,
+    /// The node that runs the check and the collector beside its programs.
+    keeper: Option<usize>,
 }
 
 impl Programs {
     pub(super) fn new(shared: Arc<Shared>, nodes: usize) -> Programs {
-        Programs { shared, tasks: (0..nodes).map(|_| Vec::new()).collect() }
+        Programs { shared, keeper: None, tasks: (0..nodes).map(|_| Vec::new()).collect() }
     }
 
     /// Starts a short script of each kind on a node, if it is up.
@@ -346,6 +369,9 @@ impl Programs {
                 tokio::spawn(program.work(kind))
             })
             .collect();
+        if self.keeper == Some(node) {
+            self.tasks[node].push(tokio::spawn(check_and_collect(self.shared.clone(), fs)));
+        }
         Ok(())
     }
 
@@ -372,6 +398,7 @@ pub async fn run(world: &mut World, steps: usize, faults: bool, no_fsync: bool) 
     let nodes = world.len();
     let shared = Arc::new(Shared::new(nodes, no_fsync));
     let mut programs = Programs::new(shared.clone(), nodes);
+    programs.keeper = Some(world.rng.clone().below(2 * nodes as u64) as usize);
     prepare(world, &programs).await?;
     for node in 0..nodes {
         programs.start(world, node)?;

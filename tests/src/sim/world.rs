@@ -606,9 +606,7 @@ impl World {
     /// Runs the check of the file system, which must find no damage. Leftovers of a crash are not damage.
     async fn check_files(&mut self) -> Result<(), String> {
         let Some(fs) = self.fs(0) else { return Ok(()) };
-        let source = fs::check::DiskSource(fs.disk().clone());
-        let mut progress = |_: &fs::check::Progress| {};
-        let checked = tokio::time::timeout(PATIENCE, fs::check::check(&source, &mut progress)).await;
+        let checked = tokio::time::timeout(PATIENCE, fs.check(&mut |_, _, _| {})).await;
         let report = checked.map_err(|_| "fsck does not finish")?.map_err(|e| format!("fsck: {e}"))?;
         if !report.is_sound() {
             let damage: Vec<String> = report.issues.iter().filter(|i| i.is_damage()).take(5).map(|i| format!("{i:?}")).collect();

@@ -2,6 +2,7 @@
 //! further one would take a minute to build.
 
 mod cluster;
+mod collector;
 mod devices;
 mod faults;
 mod formats;
