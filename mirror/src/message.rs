@@ -123,7 +123,7 @@ pub(crate) enum Request {
         mirror: MirrorId,
         /// At most [`READ_BLOCKS_MAX`].
         blocks: Vec<u32>,
-        /// Whether the reply must say which versions are uncertain. That takes time.
+        /// Whether the reply must say which versions are uncertain. That takes time, and only resync and scrub need it.
         uncertain: bool,
     },
     /// Reads the tags of blocks. Reply: `Tags`.
@@ -162,6 +162,8 @@ pub(crate) enum Request {
         /// The sender's clock.
         clock: u64,
     },
+    /// Asks how busy the node is. It concerns no disk. Reply: `Activity`.
+    Activity,
 }
 
 /// A block as a server has it. The message's parts hold its contents, if any.
@@ -253,6 +255,8 @@ pub(crate) enum Reply {
     Same(Vec<bool>),
     /// The server's clock.
     Clock(u64),
+    /// The number of reads and writes that the node has served for programs.
+    Activity(u64),
     /// The request's epoch is not the server's.
     Stale {
         /// The server's epoch.

@@ -8,6 +8,7 @@ pub(crate) mod disk;
 pub mod meters;
 pub(crate) mod mirror;
 pub(crate) mod open;
+pub(crate) mod pace;
 pub(crate) mod patient;
 pub(crate) mod reader;
 pub(crate) mod recovery;

@@ -18,6 +18,7 @@ use crate::message::{Change, Damage, Found, READ_BLOCKS_MAX, Reply, Request, Slo
 use crate::replica::{Incoming, counter};
 use crate::shell::client::{Client, check_found, sources};
 use crate::shell::disk::{Got, Outcome};
+use crate::shell::pace::Pace;
 use crate::shell::server::Copy;
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
@@ -26,13 +27,12 @@ use cluster::{BlockNo, BoxFuture, Command, DiskId, Epoch, Layer, MirrorId, View}
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Number of pieces in flight at the same time, so that both disks and the network work at once.
 const PIECES: usize = 4;
-/// Pause between the pieces while other reads and writes are active.
-const GIVE_WAY: Duration = Duration::from_millis(5);
+/// Beside busy programs, a resync works a third of the time. It yields less than a scrub, because copies are missing.
+const PAUSES_MAX: u32 = 2;
 /// Maximum time, roughly, that finished copies wait for others to be reported with them.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 /// Interval between events that report progress.
@@ -42,7 +42,9 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 const OTHERS_FIRST: Duration = Duration::from_secs(1);
 /// Pause before a retry.
 const RETRY: Duration = Duration::from_millis(50);
-/// Number of pauses of `GIVE_WAY` after which a resync no longer waits for writes that are in flight. It then starts again.
+/// Interval between checks for writes that are in flight.
+const ARRIVAL_POLL: Duration = Duration::from_millis(5);
+/// Number of checks after which a resync no longer waits for writes that are in flight. It then starts again.
 const ARRIVAL_TRIES: u32 = 2_000;
 
 /// Progress of this node's resyncs.
@@ -114,34 +116,25 @@ async fn report(client: &Client, view: &View, done: &mut Vec<(MirrorId, DiskId)>
 async fn one(client: &Client, view: &View, mirror: MirrorId, disk: DiskId, copy: &Copy, progress: &Progress) -> Option<u64> {
     let MemberState::Syncing { since } = copy.state else { return None };
     let (started, mut found, mut copied, mut first) = (client.cluster.now(), 0u64, 0u64, 0u32);
-    let mut told = started;
+    let (mut told, mut pace) = (started, Pace::new(client, mirror, PAUSES_MAX));
     while first < copy.blocks {
         let count = TAGS_MAX.min(copy.blocks - first);
-        let before = client.server.activity.load(Ordering::Relaxed);
         let differ = compare(client, view, mirror, copy, first, count, since).await?;
         found += differ.len() as u64;
         if !copy.is_unchanged(first, count, since) {
-            give_way(client, before).await;
+            pace.give_way().await;
         }
         for pieces in differ.chunks(PIECES * READ_BLOCKS_MAX) {
-            let before = client.server.activity.load(Ordering::Relaxed);
             let start = |piece| -> BoxFuture<'_, _> { Box::pin(fetch(client, view, mirror, copy, piece)) };
             let fetches = pieces.chunks(READ_BLOCKS_MAX).map(start).collect();
             copied += parallel(PIECES, fetches).await.into_iter().sum::<Option<u64>>()?;
-            give_way(client, before).await;
+            pace.give_way().await;
             note(client, progress, (mirror, disk), (started, &mut told), (u64::from(first), found, copied));
         }
         first += count;
         note(client, progress, (mirror, disk), (started, &mut told), (u64::from(first), found, copied));
     }
     copy.disk.barrier().await.then_some(copied)
-}
-
-/// Pauses if there were other reads or writes since `before`.
-async fn give_way(client: &Client, before: u64) {
-    if client.server.activity.load(Ordering::Relaxed) > before {
-        tokio::time::sleep(GIVE_WAY).await;
-    }
 }
 
 fn note(
@@ -315,7 +308,7 @@ async fn arrival(copy: &Copy, mut versions: Vec<(u32, Version)>) -> Option<()> {
             return Some(());
         }
         versions = missing;
-        tokio::time::sleep(GIVE_WAY).await;
+        tokio::time::sleep(ARRIVAL_POLL).await;
     }
     None
 }

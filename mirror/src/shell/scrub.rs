@@ -4,10 +4,11 @@
 
 use crate::api::{BlockRead, Kind, MirrorError};
 use crate::events::ScrubReport;
-use crate::format::Checksum;
+use crate::format::{Checksum, TAGS_PER_BLOCK};
 use crate::message::{Damage, Found, READ_BLOCKS_MAX, Reply, Request};
 use crate::replica::counter;
 use crate::shell::client::{Client, Source, check_found, sources};
+use crate::shell::pace::Pace;
 use cluster::config::MemberState;
 use cluster::{BlockNo, DiskId, MirrorId, View};
 use parking_lot::Mutex;
@@ -18,6 +19,10 @@ use std::time::Duration;
 /// Number of comparisons before a difference in versions counts as damage. Until then, writes may be in flight.
 const TRIES: u32 = 5;
 const RETRY: Duration = Duration::from_millis(50);
+/// Beside busy programs, a scrub works a tenth of the time.
+const PAUSES_MAX: u32 = 9;
+/// Number of blocks to check between pauses: 4 MiB.
+const PIECE: usize = 4 * READ_BLOCKS_MAX;
 
 /// The reply of one copy for one block.
 type Answer = Result<(BlockRead, Option<(Checksum, bool)>), Damage>;
@@ -28,15 +33,20 @@ pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
     let blocks = copies.iter().map(|(_, _, c)| u64::from(c.blocks)).sum();
     *report.lock() = ScrubReport { running: true, blocks, ..ScrubReport::default() };
     for (mirror, _, copy) in copies {
-        let mut first = 0;
+        let (mut first, mut work, mut pace) = (0, 0, Pace::new(client, mirror, PAUSES_MAX));
         while first < copy.blocks {
             let count = (READ_BLOCKS_MAX as u32).min(copy.blocks - first);
             // A block with a damaged tag counts as allocated, so it is checked.
             let Ok(tags) = copy.disk.tags(copy.addr(first), count).await else { break };
             let used = tags.into_iter().zip(first..).filter(|(t, _)| t.is_none_or(|t| t.tag.kind != Kind::Free));
             let blocks: Vec<u32> = used.map(|(_, i)| i).collect();
+            work += blocks.len() + count.div_ceil(TAGS_PER_BLOCK) as usize;
             if !blocks.is_empty() {
                 stretch(client, mirror, blocks, report).await;
+            }
+            if work >= PIECE {
+                pace.give_way().await;
+                work = 0;
             }
             first += count;
             report.lock().looked += u64::from(count);

@@ -48,7 +48,7 @@ pub(crate) struct Server {
     opened: Notify,
     pub clock: Arc<AtomicU64>,
     pub events: broadcast::Sender<MirrorEvent>,
-    /// Grows with foreground reads and writes. Resync pauses while it does.
+    /// Grows with foreground reads and writes. Background work pauses while it does.
     pub activity: AtomicU64,
 }
 
@@ -357,7 +357,7 @@ impl Server {
         };
         let reply = match request {
             Request::Read { mirror, blocks, uncertain } => {
-                self.activity.fetch_add(1, Ordering::Relaxed);
+                self.activity.fetch_add(u64::from(!uncertain), Ordering::Relaxed);
                 let copy = copy(mirror)?;
                 if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|b| *b >= copy.blocks) {
                     return Err(Reply::Refused);
@@ -441,6 +441,7 @@ impl Server {
                 }
                 Reply::Same(same)
             }
+            Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
             Request::Clock { clock } => {
                 self.clock.fetch_max(clock, Ordering::AcqRel);
                 Reply::Clock(self.clock.load(Ordering::Acquire))
