@@ -76,6 +76,8 @@ pub(crate) struct Removed {
     operations: AtomicUsize,
     /// Held by the task that runs the first job.
     owner: AsyncMutex<()>,
+    /// Held in `free_gently`, so that a second caller does not fill the pauses of the first.
+    pace: AsyncMutex<()>,
 }
 
 /// The blocks in an inode's chain of extended attributes.
@@ -152,12 +154,13 @@ impl<D: Disk> FileSystem<D> {
     /// about to be free.
     pub(crate) async fn free_for_a_moment(&self) {
         if !self.removed.jobs.lock().is_empty() {
-            let _ = timeout(MOMENT, self.free_removed()).await;
+            let _ = timeout(MOMENT, self.free_gently()).await;
         }
     }
 
     /// Like `free_removed`, but leaves most of the time to active programs.
     pub async fn free_gently(&self) {
+        let _pace = self.removed.pace.lock().await;
         let mut is_busy = true;
         loop {
             let (began, operations) = (Instant::now(), self.removed.operations.load(Ordering::Relaxed));
