@@ -147,7 +147,7 @@ impl<D: Disk> FileSystem<D> {
         if let Err(error) = damage(read.await)? {
             report.add(self.root(), Problem::Superblock(error));
         }
-        if !damage(self.inode(self.root()).await)?.is_ok_and(|root| root.is_directory()) {
+        if damage(self.require_root().await)?.is_err() {
             report.add(self.root(), Problem::NoRoot);
         }
         Ok(self.superblock().hash_key != [0; 16] || report.is_sound())

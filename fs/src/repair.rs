@@ -33,6 +33,8 @@ pub type IsWhole<'a> = &'a (dyn Fn() -> bool + Send + Sync);
 pub enum Change {
     /// Writes the superblock again.
     Superblock,
+    /// Replaces the damaged inode of the root directory.
+    Root,
     /// Replaces the damaged inode that one of this directory's names leads to.
     Child(Name),
     /// Replaces a damaged inode that has no known name.
@@ -53,6 +55,7 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Change::Superblock => write!(f, "write the superblock again"),
+            Change::Root => write!(f, "rebuild the root directory; only root can use it until you set its owner and mode"),
             Change::Child(name) if name.entry.kind == FileKind::Directory => {
                 write!(f, "rebuild the directory {name}; only root can use it until you set its owner and mode")
             }
@@ -81,6 +84,7 @@ impl<D: Disk> FileSystem<D> {
                 | Problem::Tree(FsError::TooNew(_))
                 | Problem::Fields(FsError::TooNew(_)) => continue,
                 Problem::Superblock(_) => Change::Superblock,
+                Problem::NoRoot if self.superblock().hash_key != [0; 16] => Change::Root,
                 Problem::DamagedEntry(name) => Change::Child(name.clone()),
                 Problem::Inode(_) if *ino != self.root() && !found.issues.iter().any(|issue| leads_to(*ino, issue)) => {
                     Change::Inode
@@ -174,7 +178,7 @@ impl<D: Disk> FileSystem<D> {
             let result = match &change {
                 Change::Superblock => self.rewrite_superblock().await,
                 Change::Child(name) => self.replace_inode(name.entry.ino, Some((ino, name)), is_whole).await,
-                Change::Inode => self.replace_inode(ino, None, is_whole).await,
+                Change::Root | Change::Inode => self.replace_inode(ino, None, is_whole).await,
                 Change::Fields => self.mend_fields(ino, is_whole).await,
                 Change::Counter(seq) => self.raise_counter(ino, *seq, is_whole).await,
                 Change::Remove(name) => self.remove_entry(ino, name, is_whole).await,

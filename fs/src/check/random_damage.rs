@@ -130,8 +130,8 @@ async fn survive(seed: u64, image: &Image, older: &Image) -> bool {
     let before = read_all(&fs).await;
     let found = fs.report().await;
     let left = fs.repair_all().await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    let has_root = !found.issues.iter().any(|issue| issue.problem == Problem::NoRoot);
-    assert!(left.is_sound() || !is_known || !has_root, "seed {seed}: the repair leaves {:?}", left.issues);
+    let has_key = fs.superblock().hash_key != [0; 16];
+    assert!(left.is_sound() || !is_known || !has_key, "seed {seed}: the repair leaves {:?}", left.issues);
     let after = read_all(&fs).await;
     for (path, (ino, data)) in &before {
         if after.get(path).is_none_or(|(_, now)| now != data) {

@@ -184,7 +184,7 @@ impl<D: Disk> FileSystem<D> {
         Ok(())
     }
 
-    /// Opens the file system on a disk. Reads the superblock and checks the root directory.
+    /// Opens the file system on a disk. Needs only the superblock, so that a repair can rebuild the root directory.
     ///
     /// # Errors
     /// `Corrupt` if the disk has no file system; `TooNew` if a newer version made it; those of the disk.
@@ -201,11 +201,18 @@ impl<D: Disk> FileSystem<D> {
             }
             read => read?,
         };
-        let fs = FileSystem::new(disk, object, superblock, clock);
-        if !fs.inode(fs.root()).await?.is_directory() {
-            return Err(FsError::corrupt(fs.root().block(), "the root is not a directory"));
+        Ok(FileSystem::new(disk, object, superblock, clock))
+    }
+
+    /// Checks that programs can use the root directory.
+    ///
+    /// # Errors
+    /// `Corrupt`; those of the disk.
+    pub async fn require_root(&self) -> Result<()> {
+        match self.inode(self.root()).await?.is_directory() {
+            true => Ok(()),
+            false => Err(FsError::corrupt(self.root().block(), "the root is not a directory")),
         }
-        Ok(fs)
     }
 
     /// Opens a file system that may be damaged anywhere, to read the intact parts. Without the superblock, names can be listed

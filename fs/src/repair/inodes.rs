@@ -77,6 +77,13 @@ impl<D: Disk> FileSystem<D> {
                 inode.add_record(entry.record(dir, *hash), &entry.name);
                 raise(&mut inode, entry.generation.max(self.now().as_nanos()).saturating_add(COUNTER_MARGIN));
             }
+            _ if ino == self.root() => {
+                inode = new(FileKind::Directory, self.now().as_nanos().max(1), 0o700);
+                inode.parents.push(placeholder(ino));
+                inode.links = 1;
+                inode.spare = self.superblock().spare();
+                raise(&mut inode, self.now().as_nanos().saturating_add(COUNTER_MARGIN));
+            }
             _ => inode.add_record(placeholder(ino), name.map_or(&[], |(_, name)| &name.entry.name)),
         }
         store(work, &inode, is_whole)

@@ -193,6 +193,11 @@ impl Mounts {
     async fn server(&self, fs: &str) -> Outcome<Arc<Server<PulsarDisk>>> {
         let name = fs.to_owned();
         let (id, fs) = self.node.filesystem(fs).await?;
+        if !self.servers.lock().await.contains_key(&id) {
+            fs.require_root()
+                .await
+                .context(|| format!("cannot read the root directory of {name} ('pulsar fsck {name}' checks it)"))?;
+        }
         let mut servers = self.servers.lock().await;
         if let Some(server) = servers.get(&id) {
             return Ok(server.clone());

@@ -55,7 +55,8 @@ impl Planted {
 /// The problem that the check must find, the path of the file after a repair, and the damage.
 type Case = (&'static str, &'static str, fn(&Planted));
 
-const CASES: [Case; 17] = [
+const CASES: [Case; 18] = [
+    ("NoRoot", "file", |p| p.fs.disk().damage(p.fs.root().block())),
     ("Superblock", "file", |p| p.fs.disk().damage(BlockNo::new(MirrorId(1), 0))),
     ("Tree", "file", |p| p.damage(p.block_of(Kind::Directory, p.dir), |bytes| bytes[4] ^= 1)),
     ("Tree", "file", |p| p.fs.disk().damage(p.block_of(Kind::Extents, p.file))),
