@@ -157,7 +157,8 @@ impl<'a, D: Disk> Examiner<'a, D> {
                 continue;
             }
             let _tokens = self.tokens(&[dir.ino, entry.ino]).await?;
-            if !self.entries(dir.ino, listed.hash).await?.contains(entry) {
+            let entries = self.entries(dir.ino, listed.hash).await?;
+            if !entries.contains(entry) {
                 continue;
             }
             let found = async {
@@ -171,7 +172,7 @@ impl<'a, D: Disk> Examiner<'a, D> {
             match damage(found.await)? {
                 Ok(Some(kind)) if kind == entry.kind => winner = Some(kind),
                 Ok(Some(_)) => self.report.add(dir.ino, Problem::WrongEntry(name, "has the type of another inode")),
-                Ok(None) | Err(FsError::Stale) if listed.flagged() || dir.is_orphan() => {}
+                Ok(None) | Err(FsError::Stale) if !is_settled(entry, &entries) || dir.is_orphan() => {}
                 Ok(None) | Err(FsError::Stale) => self.report.add(dir.ino, Problem::EntryWithoutInode(name)),
                 Err(_) => self.report.add(dir.ino, Problem::DamagedEntry(name)),
             }
@@ -194,10 +195,10 @@ impl<'a, D: Disk> Examiner<'a, D> {
     /// The entry that matches a parent record, and whether its name is settled. The caller must hold the directory's token.
     async fn entry_for(&self, ino: Ino, record: Parent) -> Result<Option<(Name, bool)>> {
         let entries = self.entries(Ino(record.dir), record.hash).await?;
-        Ok(entries.iter().find(|entry| (entry.ino, entry.seq) == (ino, record.seq)).map(|entry| {
-            let is_settled = !entry.flagged && entries.iter().all(|other| other == entry || other.name != entry.name);
-            (Name { hash: record.hash, entry: entry.clone() }, is_settled)
-        }))
+        Ok(entries
+            .iter()
+            .find(|entry| (entry.ino, entry.seq) == (ino, record.seq))
+            .map(|entry| (Name { hash: record.hash, entry: entry.clone() }, is_settled(entry, &entries))))
     }
 
     /// Looks for the entries of an inode's parent records.
@@ -243,4 +244,9 @@ impl<'a, D: Disk> Examiner<'a, D> {
         }
         Ok(())
     }
+}
+
+/// Whether an entry is the only candidate for its name, and no change of it is unfinished.
+fn is_settled(entry: &Entry, bucket: &[Entry]) -> bool {
+    !entry.flagged && bucket.iter().all(|other| other == entry || other.name != entry.name)
 }

@@ -4,7 +4,6 @@
 //! `FS_DAMAGE_SEEDS=100..2100 cargo test --release random_damage` runs a different range of seeds.
 //! `FS_DAMAGE_FILES` sets the size of the image.
 
-use super::Problem;
 use crate::ops::data::{At, Payload};
 use crate::ops::tests::{ROOT, clock, fresh};
 use crate::ops::xattr::SetMode;
