@@ -77,7 +77,7 @@ pub(crate) struct Removed {
     /// Held by the task that runs the first job.
     owner: AsyncMutex<()>,
     /// Held in `free_gently`, so that a second caller does not fill the pauses of the first.
-    pace: AsyncMutex<()>,
+    pub(super) pace: AsyncMutex<()>,
 }
 
 /// The blocks in an inode's chain of extended attributes.

@@ -321,3 +321,18 @@ async fn small_removals_overtake_large_ones() {
     let freed = writes.filter(|write| write.content == sld::Content::Free).map(|write| Ino(write.block.pack()));
     assert_eq!(freed.filter(|ino| [large, small].contains(ino)).collect::<Vec<_>>(), [small, large]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn df_respects_the_pauses_of_freeing() {
+    let f = fixture(&[16_384]).await;
+    f.fs.free_in_background();
+    let large = f.file(b"large").await;
+    f.fs.allocate(large, Allocate::Reserve, 0, 10_000 * BLOCK_SIZE as u64, false).await.unwrap();
+    f.unlink(b"large").await;
+    let (before, pause) = (f.disk_free().await, f.fs.removed.pace.lock().await);
+    f.fs.free_for_a_moment().await;
+    assert_eq!(f.disk_free().await, before);
+    drop(pause);
+    f.fs.free_for_a_moment().await;
+    assert!(f.disk_free().await > before + 10_000);
+}

@@ -15,6 +15,7 @@ use std::time::Duration;
 mod disk;
 mod faults;
 mod held_up;
+mod pace;
 mod partial;
 mod random;
 mod stories;
@@ -33,12 +34,16 @@ struct World {
 impl World {
     /// Starts `nodes` nodes with one disk each, and `copies` copies of each block.
     async fn new(seed: u64, nodes: u32, copies: u32) -> World {
+        World::with_size(seed, nodes, copies, BLOCKS).await
+    }
+
+    async fn with_size(seed: u64, nodes: u32, copies: u32, blocks: u32) -> World {
         let net = SimNet::new(seed);
-        let group = FixedGroup::new(&net, test_config(nodes, copies, BLOCKS));
+        let group = FixedGroup::new(&net, test_config(nodes, copies, blocks));
         group.set_auto(&[Layer::Sld, Layer::Fs]);
         let mut world = World { net, group, disks: BTreeMap::new(), nodes: BTreeMap::new() };
         for n in 1..=nodes {
-            let disk = SimDisk::new(DISK, seed * 10 + u64::from(n));
+            let disk = SimDisk::new(DISK + 3 * u64::from(blocks - BLOCKS), seed * 10 + u64::from(n));
             format_disk(&disk, [7; 16], [n as u8; 16]).await.unwrap();
             world.disks.insert(n, disk);
         }
