@@ -4,6 +4,7 @@
 
 mod clocks;
 pub mod concurrent;
+pub mod costs;
 mod disks;
 pub mod exact;
 mod keeper;

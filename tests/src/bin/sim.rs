@@ -50,6 +50,9 @@ struct Args {
     /// In a sweep, cut the power only after this many events.
     #[arg(long)]
     after: Option<u64>,
+    /// Compare the messages and flushes of file operations on three nodes and on `--nodes` nodes.
+    #[arg(long)]
+    costs: bool,
     /// Continue after a failure.
     #[arg(long)]
     keep_going: bool,
@@ -228,6 +231,17 @@ fn crash_guarded(args: &Args, seed: u64, nodes: usize, before: Before, after: Op
     })
 }
 
+fn costs(nodes: usize) -> Result<(), String> {
+    let (small, large) = (tests::sim::costs::run(3)?, tests::sim::costs::run(nodes)?);
+    let mut has_grown = false;
+    for (small, large) in small.into_iter().zip(large) {
+        println!("3 nodes: {small:.1?}; {nodes} nodes: {large:.1?}");
+        // With three nodes, a copy or a token's master is often local, which saves its messages.
+        has_grown |= large.messages > 3.0 * small.messages || large.flushes > 1.2 * small.flushes + 0.5;
+    }
+    if has_grown { Err("operations cost more in the large cluster".into()) } else { Ok(()) }
+}
+
 /// Shows the virtual time of the run.
 struct VirtualTime;
 
@@ -253,6 +267,8 @@ fn main() -> ExitCode {
     }
     let good = if args.planted {
         planted(&args)
+    } else if args.costs {
+        costs(args.nodes.max(3)).inspect_err(|what| println!("FAILED: {what}")).is_ok()
     } else if let Some(every) = args.sweep {
         sweep(&args, every.max(1))
     } else {
