@@ -16,6 +16,8 @@
 //! - A version in flight never changes. The versions of a block are written in order.
 //! - Fresh data comes after nothing, and is written before everything that comes after it.
 //! - If a version is wanted, everything that it comes after is wanted as well.
+//! - A freed inode's block comes back only when nothing of the inode is dirty, because its token ends then. Without the token,
+//!   a collector would take the blocks that wait for their free for leaks, and free them a second time.
 //!
 //! Bounds: the callers of `commit` limit `dirty_bytes` (`Disk::admit`).
 //!
@@ -127,6 +129,8 @@ struct Object {
     data_unwanted: usize,
     /// Versions that come after this object's data.
     data_waiters: BTreeSet<VersionId>,
+    /// The inode's own block, if it is durably free and waits for `all`.
+    freed: Option<BlockNo>,
 }
 
 /// A group for a mirror. The shell must submit groups in the order in which they are returned.
@@ -536,6 +540,7 @@ impl WriteBack {
         }
         if let Some(o) = self.objects.get_mut(&v.object) {
             o.all.remove(&id);
+            settled.freed.extend(o.freed.take_if(|_| o.all.is_empty()).map(|block| (block, v.object)));
             if v.is_data() {
                 if let Some(set) = o.data.get_mut(&v.block.mirror) {
                     set.remove(&id);
@@ -854,7 +859,15 @@ impl WriteBack {
                 Content::Data(data) => settled.clean.extend(current.map(|block| (block, v.object, data.clone()))),
                 // Such blocks are rarely read, so they must not displace others from the cache.
                 Content::Zeros => {}
-                Content::Free => settled.freed.extend(current.map(|block| (block, v.object))),
+                Content::Free => {
+                    let is_dirty = self.objects.get(&v.object).is_some_and(|o| !o.all.is_empty());
+                    let (own, others): (Vec<_>, _) =
+                        current.partition(|block| is_dirty && v.object == ObjectId::Inode(block.pack()));
+                    settled.freed.extend(others.into_iter().map(|block| (block, v.object)));
+                    if let Some(block) = own.first() {
+                        self.objects.entry(v.object).or_default().freed = Some(*block);
+                    }
+                }
             }
         }
     }

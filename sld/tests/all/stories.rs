@@ -459,3 +459,23 @@ async fn reused_inodes_are_new_on_all_nodes() {
     drop(soon(there.acquire(&[(object, Mode::Exclusive)])).await.unwrap());
     drop(soon(here.acquire(&[(object, Mode::Exclusive)])).await.unwrap());
 }
+
+/// Otherwise a collector on another node takes the file's data for a leak, and frees it a second time.
+#[tokio::test(start_paused = true)]
+async fn freed_inodes_keep_tokens_while_dirty() {
+    for is_written in [false, true] {
+        let world = World::new(3, 2 * REGION, 1).await;
+        let disk = world.disk(1);
+        let own = create(&disk, 1).await;
+        let (file, data) = (inode(own), disk.alloc(Use::Data, None, 1).await.unwrap().start);
+        let tokens = disk.acquire(&[(file, Mode::Exclusive)]).await.unwrap();
+        disk.commit(one(write(file, data, 2, vec![]))).unwrap();
+        disk.flush(&[if is_written { FlushTarget::All } else { FlushTarget::Block(data) }]).await.unwrap();
+        let free = |block, after| Write { content: Content::Free, ..write(file, block, 0, after) };
+        disk.commit(Operation { writes: vec![free(own, vec![]), free(data, vec![After::Write(sld::WriteId(0))])] }).unwrap();
+        drop(tokens);
+        disk.flush(&[FlushTarget::Block(own)]).await.unwrap();
+        let _tokens = world.disk(2).acquire(&[(file, Mode::Shared)]).await.unwrap();
+        assert!(!world.store.allocated().contains(&data), "written: {is_written}");
+    }
+}
