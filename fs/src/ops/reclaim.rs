@@ -33,7 +33,7 @@ pub(crate) const FREE_MAX: usize = 512;
 /// Number of operations in one turn of a job.
 const TURN_OPERATIONS: usize = 4;
 /// While programs are active, freeing a large file pauses after each turn for this multiple of the turn's duration.
-const PAUSE_FACTOR: u32 = 3;
+const PAUSE_FACTOR: u32 = 6;
 /// Queue length at which a caller that adds a job must also run one.
 const JOBS_MAX: usize = 1024;
 /// Maximum time that a query of the free space waits for removed files to be freed.
