@@ -37,6 +37,8 @@ pub struct Facts {
     pub disk_errors: Vec<(NodeId, String, String)>,
     /// Disks that do not answer.
     pub silent: BTreeSet<u32>,
+    /// A block for which some node has found no good copy.
+    pub lost_block: Option<cluster::BlockNo>,
     /// The locations that are out of space: node, location, error.
     pub no_room: Vec<(NodeId, String, String)>,
     /// Seconds since the daemon started.
@@ -356,6 +358,14 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     status.raw_bytes = status.disks.iter().map(|d| d.size_bytes).sum();
     status.raw_free_bytes = status.disks.iter().map(|d| d.size_bytes.saturating_sub(d.used_bytes)).sum();
 
+    if let Some(fs) = facts.lost_block.and_then(|block| config.filesystems.get(&config.mirrors.get(&block.mirror)?.fs)) {
+        let what = format!("{} has blocks that are damaged on every copy within reach", fs.name);
+        let action = format!("'pulsar events' names the files; restore or remove them, and run 'pulsar fsck {}'", fs.name);
+        if lost.is_empty() {
+            status.data_safe = answer(Level::Bad, format!("not all of it: {what}"));
+        }
+        status.problems.push(Problem { code: "blocks_lost".into(), level: Level::Bad, what, action });
+    }
     if !current {
         let known = format!("its last known state, from epoch {}", config.epoch.0);
         status.data_safe = answer(Level::Unknown, format!("unknown: this node is cut off from the majority. Below is {known}"));

@@ -3,7 +3,7 @@
 //! Excludes: copies that are being synced (resync rewrites them), free blocks.
 
 use crate::api::{BlockRead, Kind, MirrorError};
-use crate::events::ScrubReport;
+use crate::events::{MirrorEvent, ScrubReport};
 use crate::format::{Checksum, TAGS_PER_BLOCK};
 use crate::message::{Damage, Found, READ_BLOCKS_MAX, Reply, Request};
 use crate::replica::counter;
@@ -143,6 +143,10 @@ async fn settle(
     let newest = answers.iter().filter_map(|(_, a)| a.as_ref().ok()).max_by_key(|(r, _)| (counter(r.version), r.version));
     let Some((read, sum)) = newest.cloned() else {
         report.lock().unrepaired += answers.len() as u64;
+        let owner = answers.iter().filter_map(|(_, answer)| answer.as_ref().err()).map(Damage::owner).max();
+        if let Some(owner) = owner.filter(|_| answers.len() == client.sources(view, mirror, 0).len()) {
+            let _ = client.events.send(MirrorEvent::Corrupt { block: BlockNo::new(mirror, index), owner });
+        }
         return true;
     };
     let mut bad = Vec::new();

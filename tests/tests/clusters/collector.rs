@@ -110,9 +110,12 @@ fn repair_rebuilds_destroyed_inodes() {
     inodes.into_iter().for_each(|(ino, name)| destroy(&cluster, ino, name));
     cluster.start(&[1, 2]);
     cluster.wait_healthy();
+    cluster.pulsar(1, &["scrub", "start"]).expect("a scrub");
+    cluster.wait_status(2, "the loss is known", PATIENCE, |status| status["problems"][0]["code"] == "blocks_lost");
     let dry = cluster.pulsar(2, &["fsck", "dev", "--repair", "--dry-run"]).expect("a dry run");
     assert!(dry.code == 4 && dry.text.contains("would rebuild the directory \"dir\""), "{}{}", dry.text, dry.errors);
     let output = cluster.pulsar(2, &["fsck", "dev", "--repair"]).expect("a repair");
     assert_eq!(output.code, 1, "{}{}", output.text, output.errors);
     assert_eq!(sums("lost+found/big"), before);
+    cluster.wait_healthy();
 }

@@ -72,6 +72,10 @@ pub(super) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>)
         let Some(node) = node.upgrade() else { return };
         match next {
             Ok(Ok(report)) => {
+                // The watcher reads the block once more, and that report must fall into this burst.
+                if let MirrorEvent::Corrupt { block, .. } = report {
+                    node.lost_blocks.add(block);
+                }
                 if let Some((kind, bad, text)) = burst.add(report).and_then(|report| tell(&report)) {
                     node.events().add(kind, bad, text);
                 }
@@ -88,6 +92,7 @@ pub(super) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>)
                 let burst = std::mem::take(&mut burst);
                 burst.repairs().into_iter().for_each(|(kind, bad, text)| node.events().add(kind, bad, text));
                 if !burst.lost.is_empty() {
+                    burst.lost.values().flatten().for_each(|block| node.lost_blocks.add(*block));
                     let weak = std::sync::Arc::downgrade(&node);
                     node.spawn(tell_lost(weak, burst.lost));
                 }

@@ -10,6 +10,7 @@ pub mod hint;
 mod hooks;
 pub(crate) mod labels;
 pub(crate) mod losses;
+mod lost_blocks;
 pub mod mounts;
 mod moves;
 pub mod node;

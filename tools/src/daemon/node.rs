@@ -9,6 +9,7 @@ use super::collector::Collector;
 use super::damage;
 use super::hint;
 use super::losses::Written;
+use super::lost_blocks::LostBlocks;
 use super::peers::{NodeFacts, Peers, Question, ScrubFacts};
 use crate::control::{TaskAction, TaskReport, Waits, Work};
 use crate::events::{EventLog, Kind};
@@ -88,6 +89,7 @@ pub struct Node {
     /// File systems that are open or being opened. Opening one waits until all blocks that it needs can be reached.
     open: Mutex<BTreeMap<FsId, Arc<OnceCell<Arc<PulsarFs>>>>>,
     collector: Arc<Collector>,
+    pub(super) lost_blocks: Arc<LostBlocks>,
     /// The disks that this node has, by their identities. `None` for a disk that is about to be opened.
     own: Mutex<BTreeMap<[u8; 16], Option<DiskId>>>,
     /// Lists the mounts on this node.
@@ -153,6 +155,7 @@ impl Node {
             ending: watch::Sender::new(false),
             open: Mutex::default(),
             collector: Arc::default(),
+            lost_blocks: Arc::default(),
             own: Mutex::new(own),
             mounted: OnceLock::new(),
             served: Arc::new(Mutex::new(served)),
@@ -181,6 +184,7 @@ impl Node {
         node.spawn(async move { follow_view(&*cluster, &events).await });
         let (cluster, served) = (node.cluster.clone(), node.served.clone());
         node.spawn(async move { hint::keep_current(&*cluster, &served).await });
+        node.spawn(node.lost_blocks.clone().watch(node.cluster.clone(), node.mirror.mirrors()));
         node.spawn(damage::follow(Arc::downgrade(&node), node.mirror.events()));
         let (weak, mut views) = (Arc::downgrade(&node), node.cluster.view());
         node.spawn(async move {
@@ -615,6 +619,7 @@ impl Node {
         for (node, known) in peers.into_iter().chain([(me, self.answer(&Question::Facts))]) {
             facts.resync.extend(known.resync);
             facts.disk_errors.extend(known.disk_errors.into_iter().map(|(name, why)| (node, name, why)));
+            facts.lost_block = facts.lost_block.or(known.lost_block);
             facts.silent.extend(known.silent);
             facts.no_room.extend(known.no_room.into_iter().map(|(what, why)| (node, what, why)));
         }
@@ -673,7 +678,17 @@ impl Node {
         let no_room = disks.chain(state).collect();
         let mounts = self.mounted.get().map(|mounted| mounted()).unwrap_or_default();
         let waits = self.sld.waits().into_iter().map(|(waits, held, times)| (waits.0, held.0, times)).collect();
-        NodeFacts { resync, disk_errors: self.disk_errors.lock().clone(), silent, no_room, scrub, gc, mounts, waits }
+        NodeFacts {
+            resync,
+            disk_errors: self.disk_errors.lock().clone(),
+            silent,
+            no_room,
+            scrub,
+            gc,
+            mounts,
+            waits,
+            lost_block: self.lost_blocks.first(),
+        }
     }
 
     /// What this node has done since its daemon started, and which nodes have waited for each other.

@@ -44,6 +44,9 @@ pub struct NodeFacts {
     /// The locations on this node that are out of space, each with its error.
     #[serde(default)]
     pub no_room: Vec<(String, String)>,
+    /// A block for which the node has found no good copy.
+    #[serde(default)]
+    pub lost_block: Option<cluster::BlockNo>,
     /// The progress of the node's scrub.
     pub scrub: ScrubFacts,
     /// The state of the node's collector, if the question asked for it.
