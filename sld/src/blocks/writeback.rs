@@ -16,7 +16,7 @@
 //! - A version in flight never changes. The versions of a block are written in order.
 //! - Fresh data comes after nothing, and is written before everything that comes after it.
 //! - If a version is wanted, everything that it comes after is wanted as well.
-//! - A freed inode's block comes back only when nothing of the inode is dirty, because its token ends then. Without the token,
+//! - A durably freed inode's block comes back only when nothing of the inode is dirty, because its token ends then. Otherwise
 //!   a collector would take the blocks that wait for their free for leaks, and free them a second time.
 //!
 //! Bounds: the callers of `commit` limit `dirty_bytes` (`Disk::admit`).

@@ -484,6 +484,8 @@ impl Holder {
                 }
                 self.poll(object, out);
             }
+            // This node wants the token again, so the block must not become another inode.
+            Msg::Forgotten { object } if self.objects.contains_key(&object) => {}
             Msg::Forgotten { object } => out.events.push(Event::Forgotten { object }),
             Msg::Opened { object } => {
                 // An operation that was admitted earlier also sees this, if it asks afterwards.
@@ -815,6 +817,22 @@ impl Holder {
 mod tests {
     use super::*;
     use cluster::{Epoch, Incarnation};
+
+    #[test]
+    fn wanted_inodes_are_never_forgotten() {
+        let (master, wanted, other) = (NodeId(1), ObjectId::Inode(7), ObjectId::Inode(8));
+        let membership = Membership { epoch: Epoch(1), up: [(master, Incarnation(1))].into() };
+        let (mut holder, mut history, mut out) = (Holder::new(10), History::default(), Out::default());
+        history.push(membership.clone());
+        holder.epoch(&membership, &history, &mut out);
+        holder.reassert(&mut out);
+        holder.ask_ahead(&[(wanted, Mode::Shared)], &mut out);
+        out = Out::default();
+        for object in [wanted, other] {
+            holder.receive(master, Msg::Forgotten { object }, &mut out);
+        }
+        assert_eq!(out.events, [Event::Forgotten { object: other }]);
+    }
 
     #[test]
     fn tokens_asked_ahead_need_no_wait() {
