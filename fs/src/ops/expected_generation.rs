@@ -19,12 +19,12 @@ tokio::task_local! {
 }
 
 /// Runs an operation that can note inodes.
-pub(crate) fn scope<F: Future>(operation: F) -> impl Future<Output = F::Output> {
+pub fn scope<F: Future>(operation: F) -> impl Future<Output = F::Output> {
     EXPECTED.scope(RefCell::new(Vec::new()), operation)
 }
 
 /// Notes which generation of an inode the current operation refers to, if there is one.
-pub(crate) fn note(ino: Ino, generation: u64) {
+pub fn note(ino: Ino, generation: u64) {
     let _ = EXPECTED.try_with(|expected| expected.borrow_mut().push((ino, generation)));
 }
 

@@ -30,7 +30,7 @@
 mod access;
 mod attributes;
 pub mod data;
-pub(crate) mod expected_generation;
+pub mod expected_generation;
 mod handles;
 mod linger;
 mod link;

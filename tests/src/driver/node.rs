@@ -4,6 +4,7 @@
 use super::Driver;
 use crate::op::{Acl, Fallocate, FileKind, Op, OpenHow, Outcome, RenameFlag, Reply, Special, Stat, XattrHow, errno::*, pattern};
 use fs::ops::data::{Allocate, At, Payload, Seek};
+use fs::ops::expected_generation;
 use fs::ops::xattr::SetMode;
 use fs::{
     Attributes, Caller, DirEntry, FileKind as NodeKind, FileSystem, FsError, Ino, NewNode, OpenFlags, RenameFlags, SetAttributes,
@@ -20,7 +21,8 @@ const AGAIN_MAX: u32 = 50;
 /// The file systems of several nodes. `None` for a node that is down.
 pub struct NodeDriver<D: Disk> {
     nodes: Vec<Option<Arc<FileSystem<D>>>>,
-    slots: BTreeMap<(usize, u8), (Ino, OpenHow)>,
+    /// The open files, with their generations.
+    slots: BTreeMap<(usize, u8), (Ino, u64, OpenHow)>,
 }
 
 fn err(error: &FsError) -> i32 {
@@ -45,7 +47,7 @@ impl<D: Disk> NodeDriver<D> {
         let Some(fs) = self.nodes[node].clone() else { return };
         let slots: Vec<_> = self.slots.keys().filter(|(n, _)| *n == node).copied().collect();
         for slot in slots {
-            if let Some((ino, _)) = self.slots.remove(&slot) {
+            if let Some((ino, ..)) = self.slots.remove(&slot) {
                 let _ = fs.close(ino).await;
             }
         }
@@ -105,7 +107,9 @@ impl<D: Disk> NodeDriver<D> {
     }
 
     fn slot(&self, node: usize, slot: u8) -> Result<(Ino, OpenHow), i32> {
-        self.slots.get(&(node, slot)).copied().ok_or(EBADF)
+        let (ino, generation, how) = *self.slots.get(&(node, slot)).ok_or(EBADF)?;
+        expected_generation::note(ino, generation);
+        Ok((ino, how))
     }
 
     fn writable(&self, node: usize, slot: u8, otherwise: i32) -> Result<(Ino, OpenHow), i32> {
@@ -216,7 +220,7 @@ impl<D: Disk> NodeDriver<D> {
             Err(ENOENT) if how.create => None,
             found => Some(found?),
         };
-        let ino = match found {
+        let file = match found {
             Some(_) if how.create && how.exclusive => return Err(EEXIST),
             Some(found) => {
                 match found.kind {
@@ -229,22 +233,22 @@ impl<D: Disk> NodeDriver<D> {
                     let change = SetAttributes { size: Some(0), ..SetAttributes::default() };
                     fs.set_attributes(&Self::caller(), found.ino, change).await.map_err(|e| err(&e))?;
                 }
-                found.ino
+                found
             }
             None => match Self::make(fs, path, NewNode::File, 0o644).await {
                 // The file has appeared since the lookup. Another node created it, or this node was cut off and its last
                 // changes were undone. The shell then returns ESTALE, and the kernel looks the name up again.
                 Err(EEXIST) if !how.exclusive => return Box::pin(self.open(fs, node, slot, path, how)).await,
-                made => made?.ino,
+                made => made?,
             },
         };
-        fs.open(ino, OpenFlags { read: how.read, write: how.write, append: how.append }).await.map_err(|e| err(&e))?;
-        self.fill(fs, (node, slot), ino, how).await
+        fs.open(file.ino, OpenFlags { read: how.read, write: how.write, append: how.append }).await.map_err(|e| err(&e))?;
+        self.fill(fs, (node, slot), &file, how).await
     }
 
     /// Opens an inode in a slot, and closes what was open there.
-    async fn fill(&mut self, fs: &FileSystem<D>, slot: (usize, u8), ino: Ino, how: OpenHow) -> Outcome {
-        if let Some((old, _)) = self.slots.insert(slot, (ino, how)) {
+    async fn fill(&mut self, fs: &FileSystem<D>, slot: (usize, u8), file: &Attributes, how: OpenHow) -> Outcome {
+        if let Some((old, ..)) = self.slots.insert(slot, (file.ino, file.generation, how)) {
             fs.close(old).await.map_err(|e| err(&e))?;
         }
         Ok(Reply::Done)
@@ -280,9 +284,9 @@ fn stat(a: &Attributes) -> Reply {
 
 impl<D: Disk> Driver for NodeDriver<D> {
     async fn run(&mut self, node: usize, op: &Op) -> Outcome {
-        match self.attempt(node, op).await {
+        match expected_generation::scope(self.attempt(node, op)).await {
             // The inode behind a name has disappeared meanwhile. The kernel walks the path again, but only once.
-            Err(ESTALE) if op.has_path() => self.attempt(node, op).await,
+            Err(ESTALE) if op.has_path() => expected_generation::scope(self.attempt(node, op)).await,
             outcome => outcome,
         }
     }
@@ -345,7 +349,7 @@ impl<D: Disk> NodeDriver<D> {
             Op::OpenNameless { slot, dir, mode } => {
                 let dir = Self::walk(&fs, dir, true).await?;
                 let made = fs.make_nameless(&caller, dir.ino, *mode).await.map_err(|e| err(&e))?;
-                self.fill(&fs, (node, *slot), made.ino, OpenHow { read: true, write: true, ..OpenHow::default() }).await
+                self.fill(&fs, (node, *slot), &made, OpenHow { read: true, write: true, ..OpenHow::default() }).await
             }
             Op::LinkOpen { slot, to } => {
                 let (ino, _) = self.slot(node, *slot)?;
@@ -354,7 +358,7 @@ impl<D: Disk> NodeDriver<D> {
                 fs.link(ino, dir, name.as_bytes()).await.map(|_| Reply::Done).map_err(|e| err(&e))
             }
             Op::Close { slot } => {
-                let (ino, _) = self.slots.remove(&(node, *slot)).ok_or(EBADF)?;
+                let (ino, ..) = self.slots.remove(&(node, *slot)).ok_or(EBADF)?;
                 done(fs.close(ino).await)
             }
             Op::Read { slot, offset, len } => {
