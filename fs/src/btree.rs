@@ -92,6 +92,11 @@ pub fn decode_block(bytes: &Bytes, block: BlockNo, inode: &Inode) -> Result<Node
     Node::decode(bytes.slice(NODE_AT..BLOCK_SIZE)).ok_or(FsError::corrupt(block, "the tree node is damaged"))
 }
 
+/// The generation of the inode that a block of a tree belongs to.
+pub(crate) fn generation_of(bytes: &[u8], block: BlockNo) -> Option<u64> {
+    check_header(bytes, magic::TREE, block).ok().map(|_| get_u64(bytes, 24))
+}
+
 fn encode_block(node: &Node, block: BlockNo, inode: &Inode, low: u64) -> Bytes {
     let mut bytes = vec![0; BLOCK_SIZE];
     put_header(&mut bytes, magic::TREE, kind_of(inode), block);

@@ -178,7 +178,8 @@ impl<D: Disk> FileSystem<D> {
             let result = match &change {
                 Change::Superblock => self.rewrite_superblock().await,
                 Change::Child(name) => self.replace_inode(name.entry.ino, Some((ino, name)), is_whole).await,
-                Change::Root | Change::Inode => self.replace_inode(ino, None, is_whole).await,
+                Change::Root => self.replace_root(is_whole).await,
+                Change::Inode => self.replace_inode(ino, None, is_whole).await,
                 Change::Fields => self.mend_fields(ino, is_whole).await,
                 Change::Counter(seq) => self.raise_counter(ino, *seq, is_whole).await,
                 Change::Remove(name) => self.remove_entry(ino, name, is_whole).await,

@@ -107,7 +107,9 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Problem::Superblock(error) => write!(f, "the superblock is damaged: {}", cause(error)),
-            Problem::NoRoot => write!(f, "the root directory is damaged"),
+            Problem::NoRoot => {
+                write!(f, "the root directory is damaged; if a repair fails, 'pulsar salvage' copies the files out")
+            }
             Problem::Inode(error) | Problem::Tree(error) | Problem::Fields(error) => f.write_str(&cause(error)),
             Problem::WrongPointer(block) => write!(f, "it uses block {block}, which does not belong there"),
             Problem::DamagedEntry(name) => write!(f, "{name} leads to a damaged inode ({})", name.entry.ino),

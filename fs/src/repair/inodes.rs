@@ -2,12 +2,14 @@
 
 use super::IsWhole;
 use super::directories::COUNTER_MARGIN;
+use crate::btree;
 use crate::check::{Name, damage, possible_size};
 use crate::directory;
 use crate::error::{FsError, Result};
 use crate::inode::{Body, EMPTIED, FileKind, HAS_ACCESS_ACL, Ino, Inode, MENDED, Parent};
 use crate::ops::{FileSystem, Locks, Work, first_block, xattr};
 use crate::parents;
+use crate::sweep::Sweep;
 use bytes::Bytes;
 use cluster::BlockNo;
 use sld::{After, Disk, Kind, Mode, Tag};
@@ -77,16 +79,40 @@ impl<D: Disk> FileSystem<D> {
                 inode.add_record(entry.record(dir, *hash), &entry.name);
                 raise(&mut inode, entry.generation.max(self.now().as_nanos()).saturating_add(COUNTER_MARGIN));
             }
-            _ if ino == self.root() => {
-                inode = new(FileKind::Directory, self.now().as_nanos().max(1), 0o700);
-                inode.parents.push(placeholder(ino));
-                inode.links = 1;
-                inode.spare = self.superblock().spare();
-                raise(&mut inode, self.now().as_nanos().saturating_add(COUNTER_MARGIN));
-            }
             _ => inode.add_record(placeholder(ino), name.map_or(&[], |(_, name)| &name.entry.name)),
         }
         store(work, &inode, is_whole)
+    }
+
+    /// Replaces the damaged root directory by an empty one. The next round fills it.
+    pub(super) async fn replace_root(&self, is_whole: IsWhole<'_>) -> Result<()> {
+        let (root, now) = (self.root(), self.now());
+        let generation = self.generation_in_tree(root).await?.unwrap_or(now.as_nanos()).max(1);
+        let work = self.begin(&mut Locks::new([(root.object(), Mode::Exclusive)])).await?;
+        match damage(self.load(work.tx.source(), root).await)? {
+            Ok(inode) if inode.is_directory() => return Ok(()),
+            Err(error @ FsError::TooNew(_)) => return Err(error),
+            _ => {}
+        }
+        let empty = Inode::new(root, generation, FileKind::Directory.mode_bits() | 0o700, 0, 0, now);
+        let mut inode = Inode { flags: MENDED, links: 1, spare: self.superblock().spare(), ..empty };
+        inode.parents.push(placeholder(root));
+        raise(&mut inode, now.as_nanos().saturating_add(COUNTER_MARGIN));
+        store(work, &inode, is_whole)
+    }
+
+    /// The generation that the blocks of a directory's tree name. Only an inode with this generation can read them.
+    async fn generation_in_tree(&self, dir: Ino) -> Result<Option<u64>> {
+        let mut sweep = Sweep::new(self.disk());
+        while let Some(batch) = sweep.next(self.disk()).await? {
+            for (block, _) in batch.into_iter().filter(|(_, tag)| (tag.kind, tag.owner) == (Kind::Directory, dir.0)) {
+                let stored = self.disk().stored(&[block]).await.unwrap_or_default();
+                if let Some(generation) = stored.first().and_then(|(_, bytes)| btree::generation_of(bytes, block)) {
+                    return Ok(Some(generation));
+                }
+            }
+        }
+        Ok(None)
     }
 
     pub(super) async fn mend_fields(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {

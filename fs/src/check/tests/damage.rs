@@ -120,6 +120,17 @@ async fn rescued_files_survive_a_second_repair() {
 }
 
 #[tokio::test]
+async fn a_rebuilt_root_reads_its_leaves() {
+    let p = planted().await;
+    for i in 0..60 {
+        p.fs.link(p.file, p.fs.root(), format!("{i:0>100}").as_bytes()).await.unwrap();
+    }
+    p.fs.disk().damage(p.fs.root().block());
+    assert!(p.fs.repair_all().await.unwrap().is_clean());
+    assert_eq!(p.fs.attributes(p.file).await.unwrap().nlink, 61);
+}
+
+#[tokio::test]
 async fn intact_leaves_keep_their_holes() {
     let p = planted().await;
     p.scatter(0..PIECES).await;
