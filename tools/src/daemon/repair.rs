@@ -60,7 +60,8 @@ impl Node {
             }
         }
         // In a dry run, the changes above would restore most of these names.
-        if !dry_run || lines.is_empty() {
+        let collects = !dry_run || lines.is_empty();
+        if collects {
             let verb = if dry_run { "would go" } else { "goes" };
             for Issue { ino, problem } in &found.issues {
                 if matches!(problem, Problem::Unnamed | Problem::CutOff) {
@@ -68,7 +69,7 @@ impl Node {
                 }
             }
         }
-        if !found.is_clean() {
+        if collects && !found.is_clean() {
             let collected = Collector::answer(self, name, TaskAction::Start, dry_run, answers).await?;
             repaired += collected.repaired;
             lines.extend(collected.lines);

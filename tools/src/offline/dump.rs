@@ -32,6 +32,9 @@ pub fn dump(disks: &[PathBuf], blocks: &[BlockNo]) -> Outcome<()> {
             overview(&disks).await;
         }
         for block in blocks {
+            if block.pack() == 1 {
+                return Err(failed("mounts show each root directory as inode 1; run this without --block to see its block"));
+            }
             copies(&disks, *block).await?;
         }
         Ok(())
