@@ -15,7 +15,7 @@
 //!
 //! The size of a batch bounds the memory. A run can stop anywhere, and another one can continue from the position that it reports.
 //!
-//! Excludes: damage (`check`), and running only one collector at a time (the caller ensures it; two would only waste time).
+//! Excludes: damage (`check`), and sharing the work between nodes (two collectors in one place only waste time).
 
 mod counts;
 mod leaks;
