@@ -58,7 +58,7 @@ impl<D: Disk> FileSystem<D> {
             progress("searching for names", sweep.swept, sweep.sizes.blocks());
         }
         let named = missing.into_iter().filter_map(|(record, ino, name): (Parent, Ino, Option<Bytes>)| {
-            Some((record, ino, name.or_else(|| seen.get(&(ino, record.seq)).cloned())?))
+            Some((record, ino, name.or_else(|| seen.get(&(ino, record)).cloned())?))
         });
         let mut names: Vec<_> = named.collect();
         // If a crash has left a replaced file under the same name, the newer one gets it.
@@ -81,14 +81,17 @@ impl<D: Disk> FileSystem<D> {
         Ok(())
     }
 
-    async fn names_in_leaf(&self, dir: Ino, block: BlockNo, seen: &mut BTreeMap<(Ino, u64), Bytes>) -> Result<()> {
+    async fn names_in_leaf(&self, dir: Ino, block: BlockNo, seen: &mut BTreeMap<(Ino, Parent), Bytes>) -> Result<()> {
         let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;
         let source = Source::disk(self.disk());
         let inode = self.load(source, dir).await?;
         let node = btree::decode_block(&source.read(dir.object(), block).await?, block, &inode)?;
         if node.level() == 0 {
-            let buckets = (0..node.len()).filter_map(|index| Bucket::decode(&node.value(index)?));
-            seen.extend(buckets.flat_map(|bucket| bucket.entries).map(|entry| ((entry.ino, entry.seq), entry.name)));
+            for index in 0..node.len() {
+                let entries =
+                    node.value(index).and_then(|value| Bucket::decode(&value)).into_iter().flat_map(|bucket| bucket.entries);
+                seen.extend(entries.map(|entry| ((entry.ino, entry.record(dir, node.key(index))), entry.name)));
+            }
         }
         Ok(())
     }
