@@ -272,12 +272,23 @@ impl RealCluster {
         }
     }
 
-    /// Waits until every node is up and every copy is in sync.
+    /// Waits until every node is up, every copy is in sync, and the data is safe.
     #[track_caller]
     pub fn wait_healthy(&self) {
+        self.wait_whole("all is well", false);
+    }
+
+    /// Like `wait_healthy`, for tests that have destroyed all copies of a block.
+    #[track_caller]
+    pub fn wait_in_sync(&self) {
+        self.wait_whole("all copies are in sync", true);
+    }
+
+    #[track_caller]
+    fn wait_whole(&self, what: &str, accepts_loss: bool) {
         for node in 1..=self.nodes {
-            self.wait_status(node, "all is well", Duration::from_secs(90), |s| {
-                s["data_safe"]["level"] == "ok"
+            self.wait_status(node, what, Duration::from_secs(90), |s| {
+                (s["data_safe"]["level"] == "ok" || accepts_loss && s["problems"][0]["code"] == "blocks_lost")
                     && s["writes_accepted"]["level"] == "ok"
                     && s["current"] == true
                     && s["nodes"].as_array().is_some_and(|n| n.iter().all(|n| n["up"] == true))

@@ -499,7 +499,7 @@ fn damaged_copies_are_read_around_and_repaired() {
         damage(&cluster, node, places);
     }
     cluster.start(&[1, 2, 3]);
-    cluster.wait_healthy();
+    cluster.wait_in_sync();
     for node in 1..=3 {
         let path = cluster.mount(node).join("precious");
         let (direct, good) = within(LONG, "reading a file without a good copy", move || {

@@ -109,7 +109,7 @@ fn repair_rebuilds_destroyed_inodes() {
     cluster.stop(&[1, 2]);
     inodes.into_iter().for_each(|(ino, name)| destroy(&cluster, ino, name));
     cluster.start(&[1, 2]);
-    cluster.wait_healthy();
+    cluster.wait_in_sync();
     cluster.pulsar(1, &["scrub", "start"]).expect("a scrub");
     cluster.wait_status(2, "the loss is known", PATIENCE, |status| status["problems"][0]["code"] == "blocks_lost");
     let dry = cluster.pulsar(2, &["fsck", "dev", "--repair", "--dry-run"]).expect("a dry run");

@@ -81,7 +81,7 @@ fn salvage_recovers_all_files_from_one_disk() {
     // The cluster repairs itself, even if every copy of these names is gone.
     destroy_names(&cluster.disk(2));
     cluster.start(&[1, 2]);
-    cluster.wait_healthy();
+    cluster.wait_in_sync();
     assert!(fs::read_dir(mount.join("many")).expect("a directory").any(|entry| entry.is_err()), "it is damaged");
     let output = cluster.pulsar(1, &["fsck", "dev"]).expect("a check");
     assert_eq!(output.code, 4, "{}", output.text);

@@ -81,7 +81,8 @@ fn new_disks_get_all_readable_blocks() {
         .pulsar(loses, &["disk", "replace", &format!("d{loses}"), &new.to_string_lossy(), "--size", "512M"])
         .expect("an answer");
     assert_eq!(replaced.code, 0, "{}{}", replaced.text, replaced.errors);
-    cluster.wait_healthy();
+    cluster.wait_in_sync();
+    cluster.wait_status(third, "the loss is known", Duration::from_secs(60), |status| status["data_safe"]["level"] == "bad");
 
     let lost: BTreeSet<_> = chosen.into_keys().copied().collect();
     let check = |nodes: &[usize]| {
@@ -103,5 +104,5 @@ fn new_disks_get_all_readable_blocks() {
     file.write_all_at(&contents(number, block), block * BLOCK as u64).expect("a write");
     assert!(!unreadable(&cluster.mount(loses)).contains(&(number, block)));
     cluster.start(&[keeps]);
-    cluster.wait_healthy();
+    cluster.wait_in_sync();
 }
