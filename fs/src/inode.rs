@@ -446,7 +446,8 @@ impl Inode {
             gid: get_u32(bytes, 32),
             rdev: get_u32(bytes, 36),
             size: get_u64(bytes, 40),
-            blocks: get_u64(bytes, 48),
+            // A damaged count must not overflow when it is turned into bytes.
+            blocks: get_u64(bytes, 48).min(i64::MAX as u64 / BLOCK_SIZE as u64),
             atime: time(56),
             mtime: time(68),
             ctime: time(80),
@@ -632,7 +633,7 @@ mod tests {
                 let mut bytes = good.to_vec();
                 bytes[at] ^= value;
                 if let Ok(inode) = Inode::decode(&Bytes::from(bytes), ino) {
-                    let _ = inode.encode();
+                    let _ = (inode.encode(), inode.blocks512());
                 }
             }
         }
