@@ -14,7 +14,7 @@ use std::fmt;
 pub struct Issue {
     /// The inode whose path locates the problem. For a problem of a name, this is the directory.
     pub ino: Ino,
-    /// What the check has found.
+    /// The problem that the check has found.
     pub problem: Problem,
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Pointer {
 }
 
 impl Pointer {
-    /// What the pointer says about a block, if it covers the block.
+    /// Returns the pointer's claim on a block, if the pointer covers the block.
     pub(super) fn claim_on(&self, block: BlockNo) -> Option<[u64; 3]> {
         (self.blocks.start..self.blocks.end())
             .contains(&block)

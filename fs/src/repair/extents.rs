@@ -3,7 +3,7 @@
 //! The flag [`MENDED`] keeps programs and the collector away from the file until its tree is complete, also after a crash.
 
 use super::IsWhole;
-use super::inodes::{placeholder, store};
+use super::inodes::{own_parent, store};
 use crate::btree;
 use crate::check::{Progress, damage};
 use crate::error::{FsError, Result};
@@ -34,7 +34,7 @@ pub(super) struct Found {
 
 /// Whether a repair has replaced the inode, so that its size is unknown.
 fn is_replaced(inode: &Inode) -> bool {
-    inode.parents == [placeholder(inode.ino)] && inode.size == 0
+    inode.parents == [own_parent(inode.ino)] && inode.size == 0
 }
 
 /// A key of the old tree with its run. Without a run, the file's blocks up to the next key are unknown.
@@ -80,11 +80,11 @@ impl<D: Disk> FileSystem<D> {
     pub(super) async fn search_extents(&self, files: &BTreeSet<Ino>, progress: Progress<'_>) -> Result<BTreeMap<Ino, Found>> {
         let mut found = BTreeMap::new();
         for ino in files {
+            // A program may have replaced the contents by a small file since the check.
             if let Ok((work, before)) = damage(self.edit(*ino).await)?
                 && before.kind() == FileKind::File
                 && !before.is_orphan()
-// A program may have replaced the contents by a small file since the check.
-&& (before.root().is_ok() || before.flags & EMPTIED != 0)
+                && (before.root().is_ok() || before.flags & EMPTIED != 0)
             {
                 store(work, &Inode { flags: before.flags | MENDED, ..before.clone() }, &|| true)?;
                 self.show_in_tags(*ino).await?;

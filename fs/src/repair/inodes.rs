@@ -14,8 +14,9 @@ use bytes::Bytes;
 use cluster::BlockNo;
 use sld::{After, Disk, Kind, Mode, Tag};
 
-/// A parent record that no entry matches. The collector moves an inode with only this record to `lost+found`.
-pub(super) fn placeholder(ino: Ino) -> Parent {
+/// A record that makes an inode its own parent, like the root. The collector moves other inodes with only this record to
+/// `lost+found`.
+pub(super) fn own_parent(ino: Ino) -> Parent {
     Parent { dir: ino.0, hash: 0, seq: 0 }
 }
 
@@ -79,7 +80,7 @@ impl<D: Disk> FileSystem<D> {
                 inode.add_record(entry.record(dir, *hash), &entry.name);
                 raise(&mut inode, entry.generation.max(self.now().as_nanos()).saturating_add(COUNTER_MARGIN));
             }
-            _ => inode.add_record(placeholder(ino), name.map_or(&[], |(_, name)| &name.entry.name)),
+            _ => inode.add_record(own_parent(ino), name.map_or(&[], |(_, name)| &name.entry.name)),
         }
         store(work, &inode, is_whole)
     }
@@ -96,7 +97,7 @@ impl<D: Disk> FileSystem<D> {
         }
         let empty = Inode::new(root, generation, FileKind::Directory.mode_bits() | 0o700, 0, 0, now);
         let mut inode = Inode { flags: MENDED, links: 1, spare: self.superblock().spare(), ..empty };
-        inode.parents.push(placeholder(root));
+        inode.parents.push(own_parent(root));
         raise(&mut inode, now.as_nanos().saturating_add(COUNTER_MARGIN));
         store(work, &inode, is_whole)
     }
@@ -126,7 +127,7 @@ impl<D: Disk> FileSystem<D> {
             }
         }
         if was_named && inode.is_orphan() && inode.has_room_for_record() {
-            inode.add_record(placeholder(ino), b"");
+            inode.add_record(own_parent(ino), b"");
         }
         if damage(xattr::expected_flags(source, &Inode { attribute_block: 0, ..inode.clone() }).await)?.is_err() {
             inode.attributes_inline = Bytes::new();

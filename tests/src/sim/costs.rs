@@ -11,7 +11,7 @@ const FILES: u32 = 500;
 /// The messages and flushes of a step, for each file.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
-    /// What the step does with each file.
+    /// The name of the step.
     pub step: &'static str,
     /// Messages about blocks and tokens.
     pub messages: f64,
