@@ -104,8 +104,8 @@ impl<D: Disk> FileSystem<D> {
         let (mut survey, mut sweep) = (Survey::new(self), Sweep::new(disk));
         let mut began = (Instant::now(), self.activity());
         while let Some(batch) = sweep.next(disk).await? {
-            let done = effort(report.blocks_used, sweep.swept);
-            let mut tell = || progress("reading structures", done, done.max(effort(usage.blocks - usage.free, usage.blocks)));
+            let done = report.blocks_used;
+            let mut tell = || progress("reading structures", done, done.max(usage.blocks - usage.free));
             tell();
             survey.add(&batch, &mut report, &mut tell).await?;
             self.give_way(&mut began).await;
@@ -113,8 +113,7 @@ impl<D: Disk> FileSystem<D> {
         let Some(suspects) = survey.suspects() else { return Ok(report) };
         let (mut sweep, mut done, used) = (Sweep::new(disk), 0, report.blocks_used);
         while let Some(batch) = sweep.next(disk).await? {
-            let so_far = effort(done, sweep.swept);
-            let mut tell = || progress("examining suspects", so_far, so_far.max(effort(used, usage.blocks)));
+            let mut tell = || progress("examining suspects", done, used.max(done));
             tell();
             let mut examiner = Examiner::new(self, &suspects, &mut report);
             for block in inodes_in(&batch) {
@@ -162,11 +161,6 @@ impl<D: Disk> FileSystem<D> {
         }
         *began = (Instant::now(), activity);
     }
-}
-
-/// A measure of the work for `used` blocks among `all`. Free blocks cost only their tags, of which a block holds 64.
-fn effort(used: u64, all: u64) -> u64 {
-    used + all / 64
 }
 
 /// Separates errors that end the whole work (outer) from those of one damaged or vanished object (inner).

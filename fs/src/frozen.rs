@@ -19,6 +19,8 @@ pub trait BlockSource: Send + Sync {
     fn stored(&self, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<(Tag, Block)>, DiskError>> + Send;
     /// See [`Disk::tags`].
     fn tags(&self, first: BlockNo, count: u32) -> impl Future<Output = Result<Vec<Tag>, DiskError>> + Send;
+    /// See [`Disk::skip_empty`].
+    fn skip_empty(&self, first: BlockNo) -> impl Future<Output = BlockNo> + Send;
     /// See [`Disk::mirrors`].
     fn mirrors(&self) -> Vec<(MirrorId, u32)>;
 }
@@ -33,6 +35,10 @@ impl<D: Disk> BlockSource for Stored<D> {
 
     async fn tags(&self, first: BlockNo, count: u32) -> Result<Vec<Tag>, DiskError> {
         self.0.tags(first, count).await
+    }
+
+    async fn skip_empty(&self, first: BlockNo) -> BlockNo {
+        self.0.skip_empty(first).await
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
@@ -176,6 +182,10 @@ impl<S: BlockSource + 'static> Disk for Frozen<S> {
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
         self.source().mirrors()
+    }
+
+    async fn skip_empty(&self, first: BlockNo) -> BlockNo {
+        self.source().skip_empty(first).await
     }
 
     fn set_upcalls(&self, _upcalls: Arc<dyn Upcalls>) {}

@@ -122,7 +122,8 @@ impl<D: Disk> FileSystem<D> {
                     self.read_anew(ino).await?;
                 }
             }
-            (position, done) = (blocks.end(), done + u64::from(blocks.len));
+            position = self.disk().skip_empty(blocks.end()).await;
+            done += u64::from(position.index - blocks.start.index);
             progress("comparing copies", done, sizes.blocks());
         }
         if found.is_clean() {

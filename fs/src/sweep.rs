@@ -71,9 +71,10 @@ impl Sweep {
         let inodes: Vec<u32> = (0..).zip(&tags).filter(|(_, tag)| tag.kind == Kind::Inode).map(|(n, _)| n).collect();
         batch.len = inodes.get(TAGS_AMONG_INODES as usize).copied().unwrap_or(batch.len);
         self.tags_max = if inodes.len() > tags.len() / 4 { TAGS_AMONG_INODES } else { TAGS_MAX };
-        self.position = batch.end();
-        self.swept += u64::from(batch.len);
-        Ok(Some(batch.blocks().zip(tags).filter(|(_, tag)| tag.kind != Kind::Free).collect()))
+        let used: Vec<_> = batch.blocks().zip(tags).filter(|(_, tag)| tag.kind != Kind::Free).collect();
+        self.position = if used.is_empty() { disk.skip_empty(batch.end()).await } else { batch.end() };
+        self.swept += u64::from(self.position.index - batch.start.index);
+        Ok(Some(used))
     }
 }
 

@@ -207,6 +207,11 @@ pub trait Mirrors: Send + Sync + 'static {
     /// all copies agreed. A block that came back with its old tag has a valid checksum, so no read notices it.
     fn compare(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<bool, MirrorError>>;
 
+    /// Skips the regions from `first` on that are empty on all in-sync copies, at most to the end of the mirror.
+    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
+        Box::pin(std::future::ready(first))
+    }
+
     /// Returns the free blocks of a region. A region's number is the index of its first block / `REGION_BLOCKS`. Afterwards
     /// this node's clock is past the versions with which any node freed these blocks. No token message carries those versions.
     fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>>;

@@ -54,6 +54,15 @@ impl Bitmap {
         self.counts.iter().take(region_of(area.end)).skip(region_of(area.start)).map(|count| u64::from(*count)).sum()
     }
 
+    /// Skips the empty regions at the start of an area. Returns the area's end if all are empty.
+    pub(crate) fn skip_empty(&self, area: Range<Addr>) -> Addr {
+        let size = u64::from(REGION_BLOCKS);
+        let mut regions = area.start / size..area.end.div_ceil(size);
+        regions
+            .find(|region| self.counts.get(*region as usize) != Some(&0))
+            .map_or(area.end, |region| area.start.max(region * size))
+    }
+
     /// Marks blocks of the bitmap that were rebuilt from the tags.
     pub(crate) fn mark_dirty(&mut self, blocks: Vec<u32>) {
         self.dirty.extend(blocks);

@@ -164,6 +164,8 @@ pub(crate) enum Request {
     },
     /// Asks how busy the node is. It concerns no disk. Reply: `Activity`.
     Activity,
+    /// Asks for the first block from `first` on whose region is in use, or the size of the mirror. Reply: `Index`.
+    SkipEmpty { mirror: MirrorId, first: u32 },
 }
 
 /// A block as a server has it. The message's parts hold its contents, if any.
@@ -267,6 +269,8 @@ pub(crate) enum Reply {
     /// The server cannot take the request: a place is outside the mirror, a limit is exceeded, or the server is too busy. Or
     /// the group before the written one is missing.
     Refused,
+    /// A place in a mirror.
+    Index(u32),
 }
 
 /// A request or a reply, as it is sent.

@@ -325,9 +325,9 @@ impl DiskCore {
         self.zones.note(addr, entry.version.epoch());
     }
 
-    /// Marks the blocks from `first` on that are in use according to their current tags. Returns how many the bitmap lacked.
+    /// Marks the blocks from `first` on that are in use according to their current tags.
     /// It never clears a bit, because the tag could be the part that is outdated.
-    pub(crate) fn mend_bitmap(&mut self, first: Addr, tags: &[u8]) -> usize {
+    pub(crate) fn mend_bitmap(&mut self, first: Addr, tags: &[u8]) {
         let mut missed = 0;
         for (addr, entry) in (first..self.geometry.data_blocks).zip(tags.chunks_exact(TAG_BYTES)) {
             if TagEntry::has_kind(entry) && !self.bitmap.get(addr) && TagEntry::decode(entry, addr).is_some() {
@@ -335,7 +335,9 @@ impl DiskCore {
                 missed += 1;
             }
         }
-        missed
+        if missed > 0 {
+            tracing::error!("the disk's bitmap lacked {missed} blocks that are in use; it has them again");
+        }
     }
 
     pub(crate) fn is_allocated(&self, addr: Addr) -> bool {

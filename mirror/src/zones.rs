@@ -56,6 +56,13 @@ impl Zones {
         self.bounds.iter_mut().filter(|bound| **bound == UNKNOWN).for_each(|bound| *bound = bound_of(epoch));
     }
 
+    /// Skips the zones at the start of an area that were never written. Returns the area's end if that holds for all.
+    pub(crate) fn skip_unwritten(&self, area: Range<Addr>) -> Addr {
+        let mut zones = area.start / self.size..area.end.div_ceil(self.size);
+        let written = zones.find(|zone| self.bounds.get(*zone as usize) != Some(&bound_of(Epoch(0))));
+        written.map_or(area.end, |zone| area.start.max(zone * self.size))
+    }
+
     /// Whether all versions of these blocks are certainly of epochs before `since`.
     pub(crate) fn are_older(&self, blocks: Range<Addr>, since: Epoch) -> bool {
         let zones = self.bounds.get((blocks.start / self.size) as usize..blocks.end.div_ceil(self.size) as usize);

@@ -318,6 +318,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Tags of blocks as they are on the disks, for the collector and the checker. See `mirror::Mirrors::tags`.
     fn tags(&self, first: BlockNo, count: u32) -> impl Future<Output = Result<Vec<Tag>, DiskError>> + Send;
 
+    /// Skips blocks from `first` on that are certainly free on the disks, at most to the end of the mirror.
+    fn skip_empty(&self, first: BlockNo) -> impl Future<Output = BlockNo> + Send {
+        std::future::ready(first)
+    }
+
     /// Reads blocks with their tags as they are on the disks, past tokens and caches. Any node may have newer versions.
     fn stored(&self, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<(Tag, Block)>, DiskError>> + Send;
 

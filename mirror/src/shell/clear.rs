@@ -63,7 +63,8 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
                 tokio::time::sleep(GIVE_WAY).await;
             }
         }
-        first += count;
+        let rest = area.base + u64::from(first + count)..area.base + u64::from(area.blocks);
+        first = (disk.with(|core| core.zones.skip_unwritten(rest)) - area.base) as u32;
     }
     // The uncertain groups of the old copy are useless, and would stay in the log.
     client.server.clear(id, area, &[]).await?;

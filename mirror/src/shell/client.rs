@@ -690,6 +690,21 @@ impl Mirrors for Client {
         Box::pin(async move { crate::shell::scrub::compare(&client, first, count.min(TAGS_MAX)).await })
     }
 
+    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
+        Box::pin(async move {
+            let Ok(view) = self.ready().await else { return first };
+            let mut found = Vec::new();
+            for source in self.sources(&view, first.mirror, 0) {
+                let request = Request::SkipEmpty { mirror: first.mirror, first: first.index };
+                let Some((Reply::Index(index), _)) = self.ask(view.epoch(), source.node, source.disk, request).await else {
+                    return first;
+                };
+                found.push(BlockNo::new(first.mirror, index));
+            }
+            found.into_iter().min().unwrap_or(first).max(first)
+        })
+    }
+
     fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
         let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
         Box::pin(async move {

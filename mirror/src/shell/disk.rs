@@ -609,6 +609,13 @@ impl Disk {
         let lost = {
             let mut core = self.core.lock();
             for (block, read) in read {
+                if let Ok(tags) = &read
+                    && !core.has_tags(block)
+                    && core.generation() == generation
+                {
+                    // Sweeps skip regions that the bitmap calls empty, so they would not find this error.
+                    core.mend_bitmap(first_in_tag_block(block), tags);
+                }
                 core.install_tags(block, read, generation);
             }
             core.take_tags_lost()
@@ -763,10 +770,7 @@ impl Disk {
                     to.copy_from_slice(from);
                 }
             }
-            let missed = core.mend_bitmap(first_in_tag_block(block), &bytes);
-            if missed > 0 {
-                tracing::error!("the disk's bitmap lacked {missed} blocks that are in use; it has them again");
-            }
+            core.mend_bitmap(first_in_tag_block(block), &bytes);
             return Ok(bytes);
         }
     }

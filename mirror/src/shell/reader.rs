@@ -59,6 +59,15 @@ impl DiskReader {
         self.core.label()
     }
 
+    /// The first of these blocks of a copy that may have been written, or their end.
+    #[must_use]
+    pub fn skip_unwritten(&self, base: Addr, blocks: Range<u32>) -> u32 {
+        match self.place(base, blocks.start, blocks.len() as u32) {
+            Ok(place) if !self.core.is_doubtful => (self.core.zones.skip_unwritten(place) - base) as u32,
+            _ => blocks.start,
+        }
+    }
+
     /// Returns tags and versions of blocks of a copy. `base` is the copy's first block in the data area. `None` stands
     /// for a damaged tag.
     ///

@@ -48,8 +48,9 @@ pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
                 pace.give_way().await;
                 work = 0;
             }
-            first += count;
-            report.lock().looked += u64::from(count);
+            let next = copy.skip_unwritten(first + count);
+            report.lock().looked += u64::from(next - first);
+            first = next;
         }
     }
     let mut report = report.lock();

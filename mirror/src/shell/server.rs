@@ -74,7 +74,13 @@ impl Copy {
     /// Whether no block of a range can have a version from epoch `since` on. This reads nothing from the disk.
     pub(crate) fn is_unchanged(&self, first: u32, count: u32, since: Epoch) -> bool {
         let start = self.addr(first);
-        self.disk.with(|c| c.zones.are_older(start..start + u64::from(count), since))
+        // No block is written before the first epoch.
+        self.disk.with(|c| c.zones.are_older(start..start + u64::from(count), since.max(Epoch(1))))
+    }
+
+    /// The first block from `first` on that may have been written, or the size of the copy.
+    pub(crate) fn skip_unwritten(&self, first: u32) -> u32 {
+        (self.disk.with(|c| c.zones.skip_unwritten(self.addr(first)..self.addr(self.blocks))) - self.base) as u32
     }
 }
 
@@ -440,6 +446,11 @@ impl Server {
                     same.push(copy.disk.contents(copy.addr(index)).await.map_err(fault)? == Some(theirs));
                 }
                 Reply::Same(same)
+            }
+            Request::SkipEmpty { mirror, first } => {
+                let copy = copy(mirror)?;
+                let next = copy.disk.with(|c| c.bitmap.skip_empty(copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks)));
+                Reply::Index((next - copy.base) as u32)
             }
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
             Request::Clock { clock } => {

@@ -1,7 +1,7 @@
-//! Background work beside programs, in virtual time.
+//! The cost of background work, in virtual time.
 
 use super::*;
-use crate::MirrorEvent;
+use crate::{MirrorEvent, REGION_BLOCKS};
 
 #[tokio::test(start_paused = true)]
 async fn scrubs_yield_to_other_nodes_programs() {
@@ -17,17 +17,63 @@ async fn scrubs_yield_to_other_nodes_programs() {
         began.elapsed()
     };
     // Node 2 reads its own copy, so no request reaches the node that scrubs.
-    let program = async {
-        loop {
-            read(&world.at(2), 5).await;
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
+    let mirrors = world.at(2);
     let idle = scrub().await;
     let busy = tokio::select! {
         biased;
         busy = scrub() => busy,
-        never = program => never,
+        never = keep_reading(&mirrors) => never,
     };
     assert!(2 * idle < busy && busy < 15 * idle, "{idle:?} alone, {busy:?} beside a program");
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_space_costs_no_reads() {
+    let mut costs = Vec::new();
+    for size in [8 * REGION_BLOCKS, 64 * REGION_BLOCKS] {
+        let world = World::with_size(1, 2, 2, size).await;
+        let (mirrors, region) = (world.at(1), size / 2);
+        mirrors.submit(M, group(vec![write(region + 7, 1)])).await.unwrap();
+        for (from, to) in [(1, region), (region + 5, region + 5), (region + REGION_BLOCKS, size), (size, size)] {
+            assert_eq!(mirrors.skip_empty(BlockNo::new(M, from)).await.index, to);
+        }
+        world.disks[&1].reset_counts();
+        let node = &world.nodes[&1].1;
+        node.scrub();
+        until(|| node.status().scrub.finished).await;
+        let scrub = node.status().scrub;
+        assert_eq!((scrub.checked, scrub.looked), (1, scrub.blocks));
+        costs.push(world.disks[&1].counts().reads);
+    }
+    assert_eq!(costs[0], costs[1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn resyncs_yield_to_programs() {
+    const SIZE: u32 = 8 * BLOCKS;
+    let mut times = Vec::new();
+    for is_busy in [false, true] {
+        let mut world = World::with_size(1, 3, 2, SIZE).await;
+        world.in_sync().await;
+        world.crash(2, 1);
+        world.group.down(NodeId(2));
+        for first in (0..SIZE).step_by(128) {
+            world.at(1).submit(M, group((first..first + 128).map(|index| write(index, 1)).collect())).await.unwrap();
+        }
+        world.up(2).await;
+        let (began, mirrors) = (tokio::time::Instant::now(), world.at(1));
+        tokio::select! {
+            biased;
+            () = world.in_sync() => times.push(began.elapsed()),
+            never = keep_reading(&mirrors), if is_busy => never,
+        }
+    }
+    assert!(3 * times[0] < 2 * times[1] && times[1] < 5 * times[0], "alone, and beside a program: {times:?}");
+}
+
+async fn keep_reading(mirrors: &Arc<dyn Mirrors>) -> ! {
+    loop {
+        read(mirrors, 5).await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
 }

@@ -766,6 +766,10 @@ impl Disk for PulsarDisk {
         Ok(tags.into_iter().map(|(tag, _)| tag).collect())
     }
 
+    async fn skip_empty(&self, first: BlockNo) -> BlockNo {
+        self.shared.node.mirrors.skip_empty(first).await
+    }
+
     async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
         let reads = self.shared.node.mirrors.read(blocks.to_vec()).await.map_err(super::fetch::disk_error)?;
         Ok(reads.into_iter().map(|read| (read.tag, read.data)).collect())

@@ -185,6 +185,15 @@ impl BlockSource for Source {
         best.into_iter().map(|tag| tag.map(|(t, _)| t).ok_or(DiskError::Corrupt(first))).collect()
     }
 
+    async fn skip_empty(&self, first: BlockNo) -> BlockNo {
+        let size = self.disks.config.mirrors.get(&first.mirror).map_or(0, |m| m.blocks);
+        let mut next = size.max(first.index);
+        for (reader, base) in self.disks.copies(first.mirror) {
+            next = reader.lock().await.skip_unwritten(base, first.index..next);
+        }
+        BlockNo::new(first.mirror, next)
+    }
+
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
         let sizes = self.info.mirrors.iter().map(|id| (*id, self.disks.config.mirrors.get(id).map_or(0, |m| m.blocks)));
         sizes.collect()

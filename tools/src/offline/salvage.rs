@@ -194,7 +194,7 @@ impl Salvage<'_> {
                         inodes.insert(Ino(BlockNo::new(mirror, i).pack()));
                     }
                 }
-                index += count;
+                index = disk.skip_empty(BlockNo::new(mirror, index + count)).await.index;
             }
         }
         inodes

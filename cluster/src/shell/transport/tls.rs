@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// The ALPN name of traffic between members. Members with different numbers do not understand each other, and cannot connect.
 /// The number grows whenever a message changes.
-pub const ALPN_MEMBER: &[u8] = b"pulsar/8";
+pub const ALPN_MEMBER: &[u8] = b"pulsar/9";
 /// The ALPN name of the join protocol.
 pub const ALPN_JOIN: &[u8] = b"pulsar-join/2";
 
