@@ -244,6 +244,11 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// was only full, the caller must write them again. After any other error it must fault the disk and never retry.
     fn flush(&self) -> BoxFuture<'_, io::Result<()>>;
 
+    /// Makes blocks read as zeros, if the device can do that without moving data. Returns whether it could.
+    fn zero_quickly(&self, _at: u64, _count: u64) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Runs `write`, and then `flush`. A device can do that faster than two calls.
     fn write_and_flush(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {

@@ -29,11 +29,19 @@ fn region_of(addr: Addr) -> usize {
 }
 
 impl Bitmap {
-    /// Decodes a bitmap of `blocks` blocks. Missing bytes count as zeros.
-    pub(crate) fn new(blocks: u64, bytes: &[u8]) -> Bitmap {
-        let mut words: Vec<u64> = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
-        words.resize(blocks as usize * WORDS_PER_BLOCK, 0);
-        Bitmap { counts: words.chunks(WORDS_PER_REGION).map(count_ones).collect(), words, dirty: BTreeSet::new() }
+    /// An empty bitmap of `blocks` blocks.
+    pub(crate) fn new(blocks: u64) -> Bitmap {
+        let words = vec![0; blocks as usize * WORDS_PER_BLOCK];
+        Bitmap { counts: vec![0; words.len() / WORDS_PER_REGION], words, dirty: BTreeSet::new() }
+    }
+
+    /// Decodes stored blocks of the bitmap, each once. It leaves zeros untouched, so that they take no memory.
+    pub(crate) fn load(&mut self, first: u64, bytes: &[u8]) {
+        let words = (first as usize * WORDS_PER_BLOCK..).zip(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+        for (at, word) in words.filter(|(_, word)| *word != 0) {
+            self.words[at] = word;
+            self.counts[at / WORDS_PER_REGION] += word.count_ones();
+        }
     }
 
     pub(crate) fn get(&self, addr: Addr) -> bool {
@@ -114,17 +122,19 @@ mod tests {
 
     #[test]
     fn counts_match_the_bits() {
-        let (mut bitmap, mut rng) = (Bitmap::new(2, &[]), Rng::new(1));
+        let (mut bitmap, mut rng) = (Bitmap::new(2), Rng::new(1));
         for _ in 0..100_000 {
             bitmap.set(u64::from(rng.below(4 * u64::from(REGION_BLOCKS)) as u32), rng.percent(60));
         }
         let stored: Vec<u8> = bitmap.take_dirty().into_iter().flat_map(|(_, bytes)| bytes).collect();
+        let mut loaded = Bitmap::new(2);
+        loaded.load(0, &stored);
         for base in [0, 100, REGION_BLOCKS] {
             let blocks: Vec<u32> = (base..base + 40_000).collect();
             let count = |region: &[u32]| region.iter().filter(|addr| !bitmap.get(u64::from(**addr))).count() as u32;
             let free: Vec<u32> = blocks.chunks(REGION_BLOCKS as usize).map(count).collect();
             assert_eq!(bitmap.free_counts(u64::from(base), 40_000), free);
-            assert_eq!(Bitmap::new(2, &stored).free_counts(u64::from(base), 40_000), free);
+            assert_eq!(loaded.free_counts(u64::from(base), 40_000), free);
         }
     }
 }

@@ -48,6 +48,8 @@ pub const BITS_PER_BLOCK: u32 = (BLOCK_SIZE * 8) as u32;
 /// Minimum size of a disk: the smallest log and 4 MiB more.
 pub const DISK_BLOCKS_MIN: u64 = LOG_START + LOG_BLOCKS_MIN + 1024;
 
+/// Number of blocks that formatting clears in one step: 256 MiB.
+const CLEAR_BLOCKS: u64 = 1 << 16;
 /// Maximum number of data blocks: 512 TiB.
 const DATA_BLOCKS_MAX: u64 = 1 << 37;
 /// The same limit on disks that were made in formats 1 and 2: 16 TiB.
@@ -369,7 +371,12 @@ pub async fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8;
     let zero = Bytes::from(vec![0; 256 * BLOCK_SIZE]);
     device.write(0, vec![zero.slice(..LOG_START as usize * BLOCK_SIZE)]).await?;
     device.flush().await?;
-    clear(device, geometry.bitmap_start, geometry.data_start, &zero).await?;
+    for start in (geometry.bitmap_start..geometry.data_start).step_by(CLEAR_BLOCKS as usize) {
+        let end = geometry.data_start.min(start + CLEAR_BLOCKS);
+        if !device.zero_quickly(start, end - start).await {
+            clear(device, start, end, &zero).await?;
+        }
+    }
     // The chain and the disk's identity already exclude records of an old log. Zeros are written to allocate the log's
     // space in a sparse file. Then a flush after an append need not wait for the file system's own journal.
     let mut at = LOG_START;

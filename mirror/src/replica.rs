@@ -187,8 +187,8 @@ pub(crate) fn has_lost(tags: &[u8]) -> bool {
 }
 
 impl DiskCore {
-    /// Creates the state from a label and the bytes of the whole bitmap area.
-    pub(crate) fn new(label: Label, bitmap: &[u8], tags_max: usize) -> Self {
+    /// Creates the state from a label. The caller must load the bitmap.
+    pub(crate) fn new(label: Label, tags_max: usize) -> Self {
         let tail = Mark { pos: label.tail_pos, sequence: label.tail_sequence, chain: label.tail_chain };
         let geometry = label.geometry;
         DiskCore {
@@ -197,7 +197,7 @@ impl DiskCore {
             log: LogState::new(geometry.log_blocks, tail),
             marks: VecDeque::new(),
             durable: tail.sequence - 1,
-            bitmap: Bitmap::new(geometry.bitmap_blocks, bitmap),
+            bitmap: Bitmap::new(geometry.bitmap_blocks),
             zones: label.zones.clone(),
             tags: LruCache::unbounded(),
             tags_max: tags_max.max(64),

@@ -11,7 +11,8 @@ use crate::shell::meters::disks as meters;
 use crate::shell::patient::is_no_room;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture};
-use nix::fcntl::{Flock, FlockArg};
+use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
+use nix::unistd::{Whence, lseek};
 use std::cell::Cell;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, Write};
@@ -291,6 +292,17 @@ fn whole(mut file: &File, expected: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// See [`BlockDevice::zero_quickly`].
+fn zero_quickly(file: &File, offset: i64, length: i64) -> io::Result<bool> {
+    if file.metadata()?.is_file() {
+        // A file must keep its reserved space, so only existing holes count.
+        let data = lseek(file, offset, Whence::SeekData);
+        return Ok(data.map_or_else(|error| error == nix::errno::Errno::ENXIO, |data| data >= offset + length));
+    }
+    // On a block device, this mode fails unless the hardware guarantees zeros.
+    Ok(fallocate(file, FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE, offset, length).is_ok())
+}
+
 /// Whether direct reads work. Some file systems accept the flag, but refuse the read.
 fn works(file: &File) -> bool {
     let mut page = Aligned::zeroed(1);
@@ -322,6 +334,12 @@ impl BlockDevice for FileDevice {
 
     fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
         self.run(WRITE, self.flushing())
+    }
+
+    fn zero_quickly(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
+        let (offset, length) = (self.check(at, count), count.saturating_mul(BLOCK_SIZE as u64));
+        let done = self.run(WRITE, move |file| zero_quickly(file, offset?.cast_signed(), length.cast_signed()));
+        Box::pin(async { done.await.unwrap_or(false) })
     }
 
     fn write_and_flush(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
@@ -360,5 +378,14 @@ mod tests {
         drop(device);
         assert!(FileDevice::open(dir.path()).is_err());
         assert!(FileDevice::create(&path, 1).is_err(), "exists");
+    }
+
+    #[tokio::test]
+    async fn written_blocks_never_pass_for_zeros() {
+        let dir = tempfile::tempdir().unwrap();
+        let device = FileDevice::create(dir.path().join("disk"), 64 << 20).unwrap();
+        device.write(5000, vec![vec![1; BLOCK_SIZE].into()]).await.unwrap();
+        assert!(device.zero_quickly(0, 1000).await && device.zero_quickly(9000, 1000).await);
+        assert!(!device.zero_quickly(0, 5001).await && !device.zero_quickly(5000, 1).await);
     }
 }

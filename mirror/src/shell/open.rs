@@ -107,22 +107,22 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
         return Err(OpenError::OtherDisk { found: hex(&label.uuid), expected: hex(&uuid) });
     }
     let (g, uuid) = (label.geometry, label.uuid);
-    let mut bitmap = BytesMut::new();
+    let mut core = DiskCore::new(label, tags_max);
     let mut remade = Vec::new();
     let mut at = 0;
     while at < g.bitmap_blocks {
         let count = CHUNK.min(g.bitmap_blocks - at);
         match device.read(g.bitmap_start + at, count as usize).await {
-            Ok(read) => bitmap.extend_from_slice(&read),
+            Ok(read) => core.bitmap.load(at, &read),
             Err(_) => {
                 for block in at..at + count {
                     match device.read(g.bitmap_start + block, 1).await {
-                        Ok(read) => bitmap.extend_from_slice(&read),
+                        Ok(read) => core.bitmap.load(block, &read),
                         Err(e) => {
                             tracing::warn!(
                                 "block {block} of the disk's bitmap cannot be read ({e}); rebuilding it from the tags"
                             );
-                            bitmap.extend_from_slice(&bitmap_from_tags(device, &g, block as u32).await);
+                            core.bitmap.load(block, &bitmap_from_tags(device, &g, block as u32).await);
                             remade.push(block as u32);
                         }
                     }
@@ -131,9 +131,7 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
         }
         at += count;
     }
-    let mut core = DiskCore::new(label, &bitmap, tags_max);
     core.bitmap.mark_dirty(remade);
-    drop(bitmap);
     let mut log =
         LogReader { device, start: g.log_start, blocks: g.log_blocks, chunk: (0, Bytes::new()), unreadable: BTreeSet::new() };
     let mut state = core.log().clone();

@@ -198,7 +198,7 @@ fn empty() -> DiskCore {
         copies: 0,
         zones: crate::format::Zones::empty(&geometry),
     };
-    let mut core = DiskCore::new(label, &[], 64);
+    let mut core = DiskCore::new(label, 64);
     core.install_tags(0, Ok(vec![0; BLOCK_SIZE].into()), 0);
     core
 }

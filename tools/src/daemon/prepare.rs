@@ -360,6 +360,14 @@ impl BlockDevice for Measured {
         self.device.write(at, parts)
     }
 
+    fn zero_quickly(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let is_done = self.device.zero_quickly(at, count).await;
+            self.add(if is_done { count } else { 0 });
+            is_done
+        })
+    }
+
     fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
         self.device.flush()
     }
