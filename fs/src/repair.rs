@@ -109,7 +109,10 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Brings all outdated copies of blocks up to date, and then checks the file system.
-    async fn take_from_copies(&self, found: Report, progress: Progress<'_>) -> Result<Report> {
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub async fn take_from_copies(&self, found: Report, progress: Progress<'_>) -> Result<Report> {
         let (sizes, mut position, mut done) = (Sizes::of(self.disk()), BlockNo::default(), 0);
         while let Some(blocks) = sizes.next(position, TAGS_MAX) {
             if !self.disk().compare(blocks).await? {

@@ -27,6 +27,7 @@ pub mod events;
 pub mod failure;
 pub mod mount;
 pub mod offline;
+mod repair;
 pub mod settings;
 pub mod size;
 pub mod status;

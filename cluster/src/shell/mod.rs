@@ -14,6 +14,7 @@ pub mod meter;
 pub mod meters;
 pub mod redb_store;
 mod room;
+pub mod solo;
 pub mod state;
 pub mod survivor;
 pub mod transport;

@@ -17,7 +17,7 @@ use crate::shell::server::Server;
 use crate::shell::tasks::Tasks;
 use crate::shell::{clear, recovery, resync, scrub};
 use cluster::config::MemberState;
-use cluster::{Cluster, DiskId, Epoch, Layer, Message, NodeId, Peer, Receiver, Service, View};
+use cluster::{BlockNo, Cluster, DiskId, Epoch, Layer, Message, NodeId, Peer, Receiver, Service, View};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -39,11 +39,13 @@ pub struct MirrorOptions {
     pub tag_blocks_max: usize,
     /// Maximum duration of a call to a disk. A slower disk counts as missing until it responds.
     pub silence_max: Duration,
+    /// Whether labels record each recovery. An offline repair must not, because a disk's node may never have seen the epoch.
+    pub notes_epochs: bool,
 }
 
 impl Default for MirrorOptions {
     fn default() -> Self {
-        MirrorOptions { tag_blocks_max: 16_384, silence_max: Duration::from_secs(30) }
+        MirrorOptions { tag_blocks_max: 16_384, silence_max: Duration::from_secs(30), notes_epochs: true }
     }
 }
 
@@ -179,7 +181,7 @@ impl Mirror {
                 }
             }
         });
-        let (server, client) = (Arc::clone(&self.server), Arc::clone(&self.client));
+        let (server, client, options) = (Arc::clone(&self.server), Arc::clone(&self.client), self.options);
         let mut views = self.cluster.view();
         self.tasks.spawn(async move {
             let mut recovered = None;
@@ -189,7 +191,8 @@ impl Mirror {
                 if view.member && view.recovered >= Layer::Cluster {
                     if view.recovered < Layer::Mirror && recovered != Some(epoch) {
                         server.adopt();
-                        if until_newer(&mut views, epoch, recovery::recover(&client, &view)).await.is_none() {
+                        if until_newer(&mut views, epoch, recovery::recover(&client, &view, options.notes_epochs)).await.is_none()
+                        {
                             continue;
                         }
                     }
@@ -416,6 +419,11 @@ impl Mirror {
             let report = *report.lock();
             let _ = client.events.send(MirrorEvent::ScrubFinished { report });
         });
+    }
+
+    /// Reads all copies of a block, and repairs bad ones.
+    pub async fn scrub_block(&self, block: BlockNo) {
+        scrub::stretch(&self.client, block.mirror, vec![block.index], &Mutex::default()).await;
     }
 
     /// Stops cleanly. Pending calls fail with `Shutdown`, and the disks write everything home.

@@ -96,7 +96,7 @@ pub(crate) async fn compare(client: &Client, first: BlockNo, count: u32) -> Resu
     Ok(blocks.is_empty())
 }
 
-async fn stretch(client: &Client, mirror: MirrorId, mut blocks: Vec<u32>, report: &Mutex<ScrubReport>) {
+pub(crate) async fn stretch(client: &Client, mirror: MirrorId, mut blocks: Vec<u32>, report: &Mutex<ScrubReport>) {
     report.lock().checked += blocks.len() as u64;
     for attempt in 1..=TRIES {
         let Ok(view) = client.ready().await else { return };

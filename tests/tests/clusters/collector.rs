@@ -2,9 +2,11 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tests::cluster::{Options, RealCluster, sh, within};
+use tests::cluster::{Options, RealCluster, run, sh, within};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -81,34 +83,121 @@ fn checks_beside_programs_find_no_damage() {
     }
 }
 
-/// Destroys all copies of an inode, at the places that `debug dump` shows.
-fn destroy(cluster: &RealCluster, ino: u64, name: &str) {
-    for disk in [1, 2].map(|node| cluster.disk(node)) {
-        let dump = cluster.pulsar(1, &["debug", "dump", &disk.to_string_lossy(), "--block", &ino.to_string()]).expect("a dump");
-        assert!(dump.text.contains(&format!("name {name:?}")), "{}{}", dump.text, dump.errors);
-        let at: u64 = dump.text.split(" at ").nth(1).and_then(|rest| rest.split(':').next()?.parse().ok()).expect("its place");
-        File::options().write(true).open(disk).and_then(|disk| disk.write_all_at(&[0xff; 4096], at * 4096)).expect("a write");
+/// The number that follows `before` in the output of `debug dump` for a node's disk.
+fn dumped(cluster: &RealCluster, node: usize, options: &[&str], before: &str) -> Option<u64> {
+    let disk = cluster.disk(node).display().to_string();
+    let dump = cluster.pulsar(1, &[&["debug", "dump", &disk], options].concat()).expect("a dump");
+    dump.text.split(before).nth(1)?.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+}
+
+fn open_disk(cluster: &RealCluster, node: usize) -> File {
+    File::options().read(true).write(true).open(cluster.disk(node)).expect("a disk")
+}
+
+/// Stops all nodes, one after the other. After the second stop, the logs no longer hold recent blocks.
+fn stop_with_empty_logs(cluster: &RealCluster) {
+    cluster.stop(&[1, 2, 3]);
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_healthy();
+    cluster.stop(&[3]);
+    sh(&cluster.mount(1), "date >> missed-by-n3; sync missed-by-n3");
+    cluster.stop(&[1, 2]);
+}
+
+fn sums(cluster: &RealCluster, node: usize, big: &str) -> String {
+    sh(&cluster.mount(node), &format!("md5sum < {big}; find dir -type f | sort | xargs md5sum"))
+}
+
+/// A stopped cluster without any good copy of two inodes, and the sums of its files. A third inode has one good copy.
+fn with_destroyed_inodes() -> (RealCluster, String) {
+    let cluster = RealCluster::up(&Options::default());
+    let mount = cluster.mount(1);
+    sh(
+        &mount,
+        "mkdir -p dir/sub; for i in $(seq 200); do echo $i > dir/$i; done; echo x > dir/sub/x; head -c 5M /dev/urandom > big",
+    );
+    let before = sums(&cluster, 1, "big");
+    let inodes = ["dir", "big", "dir/7"].map(|name| fs::metadata(mount.join(name)).expect("stat").ino().to_string());
+    stop_with_empty_logs(&cluster);
+    for (ino, copies) in inodes.iter().zip([2, 2, 1]) {
+        for (node, at) in (1..=3).filter_map(|node| Some((node, dumped(&cluster, node, &["--block", ino], " at ")?))).take(copies)
+        {
+            open_disk(&cluster, node).write_all_at(&[0xff; 4096], at * 4096).expect("a write");
+        }
+    }
+    (cluster, before)
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn stopped_clusters_can_be_repaired() {
+    let (cluster, before) = with_destroyed_inodes();
+    let fsck = |option: &str, nodes: usize, code: i32, text: &str| {
+        let mut command = Command::new(cluster.program());
+        command.arg0("fsck.pulsarfs").arg(option).args((1..=nodes).map(|node| cluster.disk(node)));
+        let output = run(command, PATIENCE).expect("a check");
+        let said = output.text + &output.errors;
+        assert!(output.code == code && said.contains(text), "{option} gave {}: {said}", output.code);
+    };
+    fsck("-y", 2, 4, "nothing was changed: a repair also needs");
+    fsck("-p", 3, 4, "replaced with good ones");
+    fsck("-n", 3, 4, "would rebuild the directory \"dir\"");
+    fsck("-y", 3, 1, "lost+found/big");
+    fsck("-y", 3, 0, "dev: clean");
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_healthy();
+    for node in 1..=3 {
+        assert_eq!(sums(&cluster, node, "lost+found/big"), before);
+        cluster.fsck(node);
+    }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn old_images_cost_no_file() {
+    // Values of `mirror::Kind` in byte 44 of a tag. The bitmap has no tags.
+    for (what, kind) in [("inodes", Some(2)), ("leaves", Some(3)), ("tree nodes", Some(4)), ("the bitmap", None)] {
+        let cluster = RealCluster::up(&Options::default());
+        let fill = |numbers: &str| {
+            let each = "echo $i > dir/$i; echo $i | dd of=big bs=8K seek=$i conv=notrunc status=none";
+            sh(&cluster.mount(1), &format!("mkdir -p dir; for i in $(seq {numbers}); do {each}; done"));
+            let sums = sums(&cluster, 1, "big");
+            stop_with_empty_logs(&cluster);
+            sums
+        };
+        fill("200");
+        let [bitmap, tags, data] =
+            ["bitmap at ", "tags at ", "data at "].map(|area| 4096 * dumped(&cluster, 1, &[], area).expect(area));
+        let disk = open_disk(&cluster, 1);
+        let read = |at: u64, len: u64| {
+            let mut bytes = vec![0; len as usize];
+            disk.read_exact_at(&mut bytes, at).expect("a read");
+            (at, bytes)
+        };
+        let table = read(tags, data - tags).1;
+        let chosen = (0..).zip(table.chunks(64)).filter(|(_, tag)| Some(tag[44]) == kind);
+        let mut old: Vec<_> = chosen.flat_map(|(n, _)| [read(tags + 64 * n, 64), read(data + 4096 * n, 4096)]).collect();
+        old.extend(kind.is_none().then(|| read(bitmap, tags - bitmap)));
+        cluster.start(&[1, 2, 3]);
+        let before = fill("201 400");
+        assert!(old.iter().any(|(at, bytes)| read(*at, bytes.len() as u64).1 != *bytes), "{what} did not change");
+        old.iter().for_each(|(at, bytes)| disk.write_all_at(bytes, *at).expect("a write"));
+        cluster.start(&[1, 2, 3]);
+        cluster.wait_in_sync();
+        for (command, codes) in [(&["gc", "start"][..], 0..=0), (&["fsck", "dev", "--repair"], 0..=1)] {
+            let output = cluster.pulsar(1, command).expect("a command");
+            assert!(codes.contains(&output.code), "{what}: {}{}", output.text, output.errors);
+        }
+        sh(&cluster.mount(1), "head -c 20M /dev/urandom > new; sync new");
+        (1..=3).for_each(|node| assert_eq!(sums(&cluster, node, "big"), before, "{what}, node {node}"));
     }
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn repair_rebuilds_destroyed_inodes() {
-    let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
-    let mount = cluster.mount(1);
-    sh(
-        &mount,
-        "mkdir -p dir/sub; for i in $(seq 200); do echo $i > dir/$i; done; echo x > dir/sub/x; head -c 5M /dev/urandom > big",
-    );
-    let sums = |big| sh(&mount, &format!("md5sum < {big}; find dir -type f | sort | xargs md5sum"));
-    let (before, inodes) = (sums("big"), ["dir", "big"].map(|name| (fs::metadata(mount.join(name)).expect("stat").ino(), name)));
-    // After the second stop, the logs no longer hold these inodes.
-    cluster.stop(&[1, 2]);
-    cluster.start(&[1, 2]);
-    cluster.wait_healthy();
-    cluster.stop(&[1, 2]);
-    inodes.into_iter().for_each(|(ino, name)| destroy(&cluster, ino, name));
-    cluster.start(&[1, 2]);
+    let (cluster, before) = with_destroyed_inodes();
+    cluster.start(&[1, 2, 3]);
     cluster.wait_in_sync();
     cluster.pulsar(1, &["scrub", "start"]).expect("a scrub");
     cluster.wait_status(2, "the loss is known", PATIENCE, |status| status["problems"][0]["code"] == "blocks_lost");
@@ -116,6 +205,6 @@ fn repair_rebuilds_destroyed_inodes() {
     assert!(dry.code == 4 && dry.text.contains("would rebuild the directory \"dir\""), "{}{}", dry.text, dry.errors);
     let output = cluster.pulsar(2, &["fsck", "dev", "--repair"]).expect("a repair");
     assert_eq!(output.code, 1, "{}{}", output.text, output.errors);
-    assert_eq!(sums("lost+found/big"), before);
+    assert_eq!(sums(&cluster, 1, "lost+found/big"), before);
     cluster.wait_healthy();
 }

@@ -1,10 +1,4 @@
-//! `fsck.pulsarfs`: checks the disks of a stopped cluster. Any one in-sync copy of each mirror is enough.
-//!
-//! It never writes, whatever the options. The running cluster makes repairs, because it has all copies and changes them under
-//! tokens. Boot scripts pass `-p` and `-y`, so both are accepted. The output says that nothing was changed.
-//!
-//! The exit code is a combination of those of fsck(8): 0 clean, 4 errors left uncorrected, 8 operational error, 16 wrong usage,
-//! 32 cancelled. It never contains 1 (corrected) or 2 (restart the system).
+//! `fsck.pulsarfs`: its options and exit codes.
 
 use super::Place;
 use crate::failure::{Failure, Outcome};
@@ -16,6 +10,8 @@ use std::path::PathBuf;
 pub mod exit {
     /// Nothing is damaged.
     pub const CLEAN: u8 = 0;
+    /// The command has repaired all damage.
+    pub const CORRECTED: u8 = 1;
     /// The check found damage and left it uncorrected.
     pub const UNCORRECTED: u8 = 4;
     /// An operational error prevented the check.
@@ -24,6 +20,16 @@ pub mod exit {
     pub const USAGE: u8 = 16;
     /// A signal cancelled the check.
     pub const CANCELLED: u8 = 32;
+
+    /// The code for the result of a check or a repair.
+    #[must_use]
+    pub fn of(report: &crate::control::TaskReport) -> u8 {
+        match (report.found, report.repaired) {
+            (0, 0) => CLEAN,
+            (0, _) => CORRECTED,
+            _ => UNCORRECTED,
+        }
+    }
 }
 
 /// `fsck.pulsarfs`.
@@ -34,13 +40,13 @@ pub struct FsckArgs {
     /// Check only this file system [default: all]
     #[arg(long, value_name = "NAME")]
     pub fs: Option<String>,
-    /// Change nothing
+    /// Change nothing, and list what -y would change (the default)
     #[arg(short = 'n')]
     pub no: bool,
-    /// Same as -n, for scripts. If there is damage, shows how to repair it on the running cluster
+    /// Repair all damage. This needs all disks of the cluster
     #[arg(short = 'y', conflicts_with = "no")]
     pub yes: bool,
-    /// Same as -n, for boot scripts. Leftovers of a crash are harmless, and do not count as errors
+    /// Only replace damaged copies with good ones. This needs all disks of the cluster
     #[arg(short = 'p', short_alias = 'a', conflicts_with_all = ["no", "yes"])]
     pub preen: bool,
     /// Check even if the file system looks clean (always on)

@@ -32,6 +32,7 @@ use std::process::ExitCode;
 pub use fsck::{FsckArgs, exit};
 pub use mkfs::MkfsArgs;
 pub use mount::MountArgs;
+pub(crate) use progress::Bar;
 
 /// Pulsar: a coherent, mirrored, POSIX cluster file system.
 #[derive(Debug, Parser)]
@@ -280,7 +281,7 @@ struct MountCli {
 }
 
 #[derive(Debug, Parser)]
-#[command(name = "fsck.pulsarfs", version, about = "Check the disks of a stopped Pulsar cluster")]
+#[command(name = "fsck.pulsarfs", version, about = "Check and repair the disks of a stopped Pulsar cluster")]
 struct FsckCli {
     #[command(flatten)]
     place: Place,

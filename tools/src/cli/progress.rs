@@ -7,10 +7,10 @@ use std::sync::{Arc, OnceLock};
 
 /// The progress line. It appears with the first step.
 #[derive(Clone, Default)]
-pub(super) struct Bar(Arc<OnceLock<ProgressBar>>);
+pub(crate) struct Bar(Arc<OnceLock<ProgressBar>>);
 
 impl Bar {
-    pub(super) fn show(&self, text: &str, done: u64, total: u64) {
+    pub(crate) fn show(&self, text: &str, done: u64, total: u64) {
         if !std::io::stderr().is_terminal() {
             return;
         }
@@ -23,12 +23,12 @@ impl Bar {
         bar.set_message(text.to_owned());
     }
 
-    pub(super) fn tell(&self) -> Tell {
+    pub(crate) fn tell(&self) -> Tell {
         let bar = self.clone();
         Arc::new(move |text, done, total| bar.show(text, done, total))
     }
 
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         if let Some(bar) = self.0.get() {
             bar.finish_and_clear();
         }

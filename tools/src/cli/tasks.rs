@@ -2,7 +2,7 @@
 
 use super::cluster::unexpected;
 use super::progress::Bar;
-use super::{Place, Verb, json};
+use super::{Place, Verb, exit, json};
 use crate::control::{Answer, Request, TaskReport};
 use crate::failure::{Failure, Outcome};
 use clap::Args;
@@ -79,9 +79,10 @@ fn report(answer: &Answer, as_json: bool) -> Outcome<TaskReport> {
     }
     let progress = match report.total {
         0 => String::new(),
-        total => format!(", {} of {total}", report.done),
+        total => format!(", {} of {total} blocks", report.done),
     };
-    say!("{}: {}{progress}, {} found, {} repaired", report.task, report.state, report.found, report.repaired);
+    let found = if report.task == "fsck" && report.repaired > 0 { "left" } else { "found" };
+    say!("{}: {}{progress}, {} {found}, {} repaired", report.task, report.state, report.found, report.repaired);
     Ok(report)
 }
 
@@ -98,13 +99,8 @@ pub(super) fn scrub(place: &Place, args: &ScrubArgs) -> Outcome<u8> {
 
 pub(super) fn fsck(place: &Place, args: &OnlineFsckArgs) -> Outcome<u8> {
     let answer = watch(place, Request::Fsck { fs: args.fs.clone(), repair: args.repair, dry_run: args.dry_run })
-        .map_err(|e| Failure::code(e, 8))?;
-    let report = report(&answer, args.json)?;
-    Ok(match (report.found, report.repaired) {
-        (0, 0) => 0,
-        (0, _) => 1,
-        _ => 4,
-    })
+        .map_err(|e| Failure::code(e, exit::OPERATIONAL))?;
+    Ok(exit::of(&report(&answer, args.json)?))
 }
 
 pub(super) fn sync(place: &Place) -> Outcome<u8> {

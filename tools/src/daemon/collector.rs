@@ -54,25 +54,26 @@ impl Default for Collector {
     }
 }
 
+/// The number of a run's findings, and their description.
+pub(crate) fn summary(name: &str, r: &GcReport, dry_run: bool) -> (u64, Vec<String>) {
+    let (freed, moved) = if dry_run { ("to be freed", "would be moved") } else { ("freed", "were moved") };
+    let mut lines = vec![format!(
+        "{name}: {} leaked blocks and {} removed inodes {freed}; {} names, {} records and {} counts corrected; {} objects skipped",
+        r.leaked, r.orphans, r.names, r.records, r.counts, r.skipped
+    )];
+    if r.truncations > 0 {
+        lines.push(format!("{name}: the rest of {} truncated files {freed}", r.truncations));
+    }
+    if r.rescued > 0 {
+        lines.push(format!("{name}: {} files and directories without a name {moved} to lost+found", r.rescued));
+    }
+    (r.leaked + r.orphans + r.rescued + r.records + r.names + r.counts + r.truncations, lines)
+}
+
 fn report(state: &State) -> TaskReport {
     let r = &state.report;
-    let verb = if state.dry_run { "to be freed" } else { "freed" };
-    let mut lines = Vec::new();
-    if !state.fs.is_empty() {
-        lines.push(format!(
-            "{}: {} leaked blocks and {} removed inodes {verb}; {} names, {} records and {} counts corrected; {} objects skipped",
-            state.fs, r.leaked, r.orphans, r.names, r.records, r.counts, r.skipped
-        ));
-        if r.truncations > 0 {
-            lines.push(format!("{}: the rest of {} truncated files {verb}", state.fs, r.truncations));
-        }
-        if r.rescued > 0 {
-            let done = if state.dry_run { "would be moved" } else { "were moved" };
-            lines.push(format!("{}: {} files and directories without a name {done} to lost+found", state.fs, r.rescued));
-        }
-    }
+    let (found, mut lines) = if state.fs.is_empty() { (0, Vec::new()) } else { summary(&state.fs, r, state.dry_run) };
     lines.extend(state.failed.iter().cloned());
-    let found = r.leaked + r.orphans + r.rescued + r.records + r.names + r.counts + r.truncations;
     TaskReport {
         schema_version: SCHEMA_VERSION,
         task: "gc".into(),

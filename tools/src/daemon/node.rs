@@ -458,7 +458,7 @@ impl Node {
             uid: 0,
             gid: 0,
             mode: 0o755,
-            now: time(&self.wall_ns),
+            now: time((self.wall_ns)()),
         };
         FileSystem::format(&self.sld.disk(id), &params).await.context(|| format!("cannot create file system {name}"))?;
         propose(&*self.cluster, Command::FsFormatted { fs: id }).await?;
@@ -494,7 +494,7 @@ impl Node {
         let open = self.open.lock().entry(id).or_default().clone();
         let opened = open.get_or_try_init(async || {
             let wall_ns = self.wall_ns.clone();
-            FileSystem::mount(self.sld.disk(id), Arc::new(move || time(&wall_ns))).await.map(Arc::new)
+            FileSystem::mount(self.sld.disk(id), Arc::new(move || time(wall_ns()))).await.map(Arc::new)
         });
         let fs = opened.await.context(|| format!("cannot open {name}"))?;
         Ok((id, fs.clone()))
@@ -834,8 +834,7 @@ fn disk_id(config: &Config, node: NodeId, uuid: &[u8; 16]) -> Option<DiskId> {
     config.disks.iter().find(|(_, d)| d.uuid == *uuid && d.node == node).map(|(id, _)| *id)
 }
 
-fn time(wall_ns: &WallClock) -> Time {
-    let ns = wall_ns();
+pub(crate) fn time(ns: u64) -> Time {
     Time { seconds: i64::try_from(ns / 1_000_000_000).unwrap_or(i64::MAX), nanos: (ns % 1_000_000_000) as u32 }
 }
 

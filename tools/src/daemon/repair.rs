@@ -4,11 +4,11 @@
 
 use super::collector::Collector;
 use super::node::Node;
-use crate::control::{Answer, TaskAction, TaskReport};
+use crate::control::{Answer, TaskReport};
 use crate::failure::{Context, Failure, Outcome};
-use crate::offline::check::{place_of, report_of};
+use crate::offline::check::report_of;
+use crate::repair;
 use fs::FsError;
-use fs::check::{Issue, Problem, cause};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -35,51 +35,20 @@ impl Node {
     ) -> Outcome<TaskReport> {
         let what = || format!("cannot repair {name}");
         let (id, fs) = self.filesystem(name).await?;
-        let mut found = fs.check(&mut tell(answers)).await.context(what)?;
-        let (mut lines, mut repaired) = (Vec::new(), 0);
-        if dry_run {
-            for (ino, change) in fs.plan_repair(&found).await {
-                lines.push(format!("{name}: {}: would {change}", place_of(&fs, ino).await));
-            }
-        } else if !found.is_clean() || self.require_all_copies(name).await.is_ok() {
-            let (epoch, before) = (self.config().epoch, found.issues.len());
-            self.require_all_copies(name).await?;
-            // The collector would mistake inodes without an entry for lost ones.
-            let _turn = Collector::turn(&fs, id, name).await?;
-            let tried;
-            (tried, found) = match fs.repair(found, &|| self.config().epoch == epoch, &mut tell(answers)).await {
-                Err(FsError::Again) => {
-                    return Err(Failure::new(format!("{}: a node or disk came or went; run it again", what())));
-                }
-                done => done.context(what)?,
-            };
-            repaired = before.saturating_sub(found.issues.len()).max(tried.iter().filter(|tried| tried.2.is_ok()).count()) as u64;
-            for (ino, change, result) in tried {
-                let outcome = result.map_or_else(|error| format!("failed ({})", cause(&error)), |()| "done".into());
-                lines.push(format!("{name}: {}: {outcome}: {change}", place_of(&fs, ino).await));
-            }
+        let found = fs.check(&mut tell(answers)).await.context(what)?;
+        if dry_run || (found.is_clean() && self.require_all_copies(name).await.is_err()) {
+            let mut report = report_of(name, &fs, &found).await;
+            report.lines.splice(..0, repair::plan(name, &fs, &found).await);
+            return Ok(report);
         }
-        // In a dry run, the changes above would restore most of these names.
-        let collects = !dry_run || lines.is_empty();
-        if collects {
-            let verb = if dry_run { "would go" } else { "goes" };
-            for Issue { ino, problem } in &found.issues {
-                if matches!(problem, Problem::Unnamed | Problem::CutOff) {
-                    lines.push(format!("{name}: {}: it has no name, and {verb} to lost+found", place_of(&fs, *ino).await));
-                }
-            }
+        let epoch = self.config().epoch;
+        self.require_all_copies(name).await?;
+        // The collector would mistake inodes without an entry for lost ones.
+        let _turn = Collector::turn(&fs, id, name).await?;
+        match repair::repair(name, &fs, found, &|| self.config().epoch == epoch, &mut tell(answers)).await {
+            Err(FsError::Again) => Err(Failure::new(format!("{}: a node or disk came or went; run it again", what()))),
+            done => done.context(what),
         }
-        if collects && !found.is_clean() {
-            let collected = Collector::answer(self, name, TaskAction::Start, dry_run, answers).await?;
-            repaired += collected.repaired;
-            lines.extend(collected.lines);
-            if !dry_run {
-                found = fs.check(&mut tell(answers)).await.context(what)?;
-            }
-        }
-        let mut report = report_of(name, &fs, &found).await;
-        lines.append(&mut report.lines);
-        Ok(TaskReport { repaired, lines, ..report })
     }
 
     /// Refuses if a copy of the file system is missing or out of date.

@@ -1,14 +1,15 @@
 //! `fsck.pulsarfs`: checks the disks of a stopped cluster. One current copy of each mirror is enough.
 
+use super::repair::{Depth, Workshop};
 use super::{Disks, Source, failed, open, run};
-use crate::cli::{FsckArgs, exit};
+use crate::cli::{Bar, FsckArgs, exit};
 use crate::control::TaskReport;
 use crate::daemon::losses::show_path;
 use crate::failure::{Context, Outcome};
 use crate::size::human;
 use crate::status::SCHEMA_VERSION;
-use cluster::BLOCK_SIZE;
 use cluster::config::FsInfo;
+use cluster::{BLOCK_SIZE, FsId};
 use fs::check::{Issue, Report};
 use fs::frozen::Frozen;
 use fs::{FileSystem, Ino};
@@ -26,16 +27,16 @@ const UNNAMED_MAX: usize = 20;
 /// # Errors
 /// If the check could not be done.
 pub fn check(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
-    run(check_all(disks, args), "cancelled; the check is incomplete")
+    run(check_all(disks, args), "cancelled; the check is incomplete, and you can run it again")
 }
 
 async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
     let disks = Arc::new(open(disks).await?);
     let mut code = exit::CLEAN;
     let mut any = false;
-    for info in disks.config.filesystems.values().filter(|f| args.fs.as_ref().is_none_or(|name| *name == f.name)) {
+    for (id, info) in disks.config.filesystems.iter().filter(|(_, f)| args.fs.as_ref().is_none_or(|name| *name == f.name)) {
         any = true;
-        code |= check_one(&disks, info, args).await?;
+        code |= check_one(&disks, *id, info, args).await?;
     }
     match (&args.fs, any) {
         (Some(name), false) => Err(failed(format!("there is no file system {name} on these disks"))),
@@ -43,7 +44,7 @@ async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
     }
 }
 
-async fn check_one(disks: &Arc<Disks>, info: &FsInfo, args: &FsckArgs) -> Outcome<u8> {
+async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs) -> Outcome<u8> {
     let name = &info.name;
     if !info.formatted {
         say!("{name}: its mkfs did not finish; there is nothing to check");
@@ -56,32 +57,39 @@ async fn check_one(disks: &Arc<Disks>, info: &FsInfo, args: &FsckArgs) -> Outcom
     }
     let disk = Frozen::new(Source::new(disks, info));
     let fs = FileSystem::open_damaged(disk, Arc::new(fs::Time::default)).await;
-    let found = fs.check(&mut |_, _, _| {}).await.context(|| name.clone()).map_err(|e| e.code(exit::OPERATIONAL))?;
-    let repairable = fs.disk().source().repairable.lock().len();
+    let bar = Bar::default();
+    let progress = &mut |text: &str, done, total| bar.show(text, done, total);
+    let found = fs.check(progress).await.context(|| name.clone()).map_err(|e| e.code(exit::OPERATIONAL))?;
+    let bad = fs.disk().source().repairable.lock().clone();
     let mut report = report_of(name, &fs, &found).await;
-    if repairable > 0 {
+    report.lines.splice(..0, crate::repair::plan(name, &fs, &found).await);
+    if !bad.is_empty() {
         report.lines.push(format!(
-            "{name}: {repairable} damaged copies of blocks that are good on another disk; 'pulsar scrub start' on the running cluster repairs them"
+            "{name}: {} damaged copies of blocks that are good on another disk; -p repairs them, or 'pulsar scrub start' on the running cluster",
+            bad.len()
         ));
     }
+    let depth = if args.yes { Some(Depth::Structures) } else { args.preen.then_some(Depth::Copies) };
+    let mut advice =
+        (!found.is_sound() && !args.yes).then(|| "-y repairs the damage, if you name all disks of the cluster".to_owned());
+    if let Some(depth) = depth.filter(|_| !found.is_sound() || !bad.is_empty() || (args.yes && found.unnamed > 0)) {
+        match Workshop::open(disks, id, name).await {
+            Ok(workshop) => report = workshop.repair(depth, bad, progress).await.map_err(|e| e.code(exit::OPERATIONAL))?,
+            Err(why) => {
+                advice = Some(format!("nothing was changed: {why}. Start the cluster and run 'pulsar fsck {name} --repair'"))
+            }
+        }
+    }
+    bar.clear();
     if args.json {
         crate::cli::print_json(&report)?;
     } else {
         report.lines.iter().for_each(|line| say!("{line}"));
     }
-    if found.is_sound() {
-        return Ok(exit::CLEAN);
+    if let Some(advice) = advice.filter(|_| exit::of(&report) != exit::CORRECTED) {
+        eprintln!("fsck.pulsarfs: {name}: {advice}");
     }
-    eprintln!("fsck.pulsarfs: {}", advice(name));
-    Ok(exit::UNCORRECTED)
-}
-
-/// What to do about damage. Nothing is repaired here, whatever the options.
-fn advice(name: &str) -> String {
-    format!(
-        "{name}: nothing was changed: this program only checks, even with -p or -y. Start the cluster and run \
-         'pulsar scrub start', which repairs damaged copies from good ones. Then run 'pulsar fsck {name} --repair'"
-    )
+    Ok(exit::of(&report))
 }
 
 /// The path of an inode, or its number if the path is unknown.

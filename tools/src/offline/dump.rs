@@ -42,7 +42,7 @@ pub fn dump(disks: &[PathBuf], blocks: &[BlockNo]) -> Outcome<()> {
     run(work, "cancelled")
 }
 
-async fn overview(Disks { config, readers }: &Disks) {
+async fn overview(Disks { config, readers, .. }: &Disks) {
     say!("cluster {} in epoch {}", config.name, config.epoch);
     for fs in config.filesystems.values() {
         let first = fs.mirrors.first().copied().unwrap_or_default();

@@ -2,10 +2,11 @@
 //! [`hint`]). If there are several copies of a block, the newest one wins, as it will when the cluster
 //! starts again.
 //!
-//! This module only reads. It exposes the disks as a source of blocks; `check` and `salvage` use it.
+//! This module exposes the disks as a source of blocks for `check` and `salvage`. Only `repair` writes.
 
 pub mod check;
 pub mod dump;
+mod repair;
 pub mod salvage;
 
 use crate::cli::exit;
@@ -32,6 +33,7 @@ const REPAIRABLE_MAX: usize = 1_000_000;
 struct Disks {
     config: Config,
     readers: BTreeMap<DiskId, Mutex<DiskReader>>,
+    paths: BTreeMap<DiskId, PathBuf>,
 }
 
 /// A file system on these disks.
@@ -87,14 +89,17 @@ async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
         opened.push((path.clone(), reader));
     }
     let config = newest.ok_or_else(|| failed("none of these disks holds the cluster's configuration yet"))?;
-    let mut readers = BTreeMap::new();
+    let (mut readers, mut paths) = (BTreeMap::new(), BTreeMap::new());
     for (path, reader) in opened {
         match config.disks.iter().find(|(_, d)| d.uuid == reader.label().uuid) {
-            Some((id, _)) => drop(readers.insert(*id, Mutex::new(reader))),
+            Some((id, _)) => {
+                readers.insert(*id, Mutex::new(reader));
+                paths.insert(*id, path);
+            }
             None => eprintln!("{} is not (yet) a disk of cluster {}; skipped", path.display(), config.name),
         }
     }
-    Ok(Disks { config, readers })
+    Ok(Disks { config, readers, paths })
 }
 
 impl Disks {

@@ -1,0 +1,146 @@
+//! `fsck.pulsarfs -p` and `-y`: repairs a file system on the disks of a stopped cluster.
+//!
+//! The real layers run on a [`Solo`] cluster. So each change reaches all copies through their logs, in the usual order.
+//!
+//! Invariant: it writes only if it has all copies, and no daemon can hold any block of them in its cache.
+
+use super::Disks;
+use super::check::report_of;
+use crate::control::TaskReport;
+use crate::daemon::{node::time, wall_ns};
+use crate::failure::{Context, Failure, Outcome};
+use crate::status::node_name;
+use cluster::config::{Config, DiskHealth, MemberState};
+use cluster::shell::solo::Solo;
+use cluster::{BlockNo, DiskId, Epoch, FsId, Incarnation};
+use fs::FileSystem;
+use fs::check::Progress;
+use mirror::{FileDevice, Mirror, MirrorOptions, OpenDisk};
+use sld::Sld;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// How far a repair goes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    /// It only replaces bad copies with good ones.
+    Copies,
+    /// It also rebuilds what no copy has.
+    Structures,
+}
+
+/// Refuses unless disks whose labels have these epochs allow a repair.
+fn require_all(config: &Config, fs: FsId, given: &BTreeMap<DiskId, Epoch>) -> Outcome<()> {
+    let refuse = |why: String| Err(Failure::new(why));
+    for copy in config.mirrors.values().filter(|mirror| mirror.fs == fs).flat_map(|mirror| &mirror.members) {
+        let node = config.node_of(copy.disk).unwrap_or_default();
+        let disk = format!("disk {} of {}", copy.disk, node_name(config, node));
+        let Some(epoch) = given.get(&copy.disk) else { return refuse(format!("a repair also needs {disk}")) };
+        let oldest = match copy.state {
+            MemberState::InSync => config.nodes.get(&node).map_or(Epoch(0), |node| node.recovered),
+            MemberState::Stale { since } | MemberState::Syncing { since } => since,
+        };
+        if config.disks.get(&copy.disk).is_some_and(|disk| disk.health == DiskHealth::Failed) {
+            return refuse(format!("{disk} has failed"));
+        }
+        if !(oldest.max(Epoch(1))..=config.epoch).contains(epoch) {
+            return refuse(format!("{disk} is older or newer than the configuration on the disks"));
+        }
+    }
+    let stopped: BTreeSet<_> =
+        given.keys().filter(|disk| config.serves(**disk)).filter_map(|disk| config.node_of(*disk)).collect();
+    match config.up().difference(&stopped).next() {
+        Some(node) => refuse(format!("node {} may still run, since none of these disks is its own", node_name(config, *node))),
+        None => Ok(()),
+    }
+}
+
+/// The disks of a file system, open for writing.
+pub(super) struct Workshop {
+    name: String,
+    id: FsId,
+    cluster: Arc<Solo>,
+    mirror: Arc<Mirror>,
+}
+
+impl Workshop {
+    /// Opens the disks. After an error, the file system is unchanged.
+    pub(super) async fn open(disks: &Disks, id: FsId, name: &str) -> Outcome<Workshop> {
+        let (config, mut epochs) = (&disks.config, BTreeMap::new());
+        for (disk, reader) in &disks.readers {
+            epochs.insert(*disk, reader.lock().await.label().epoch);
+        }
+        require_all(config, id, &epochs)?;
+        let (options, mut open) = (MirrorOptions { notes_epochs: false, ..MirrorOptions::default() }, Vec::new());
+        let copies = config.mirrors.values().filter(|mirror| mirror.fs == id).flat_map(|mirror| &mirror.members);
+        for (disk, path) in disks.paths.iter().filter(|(disk, _)| copies.clone().any(|copy| copy.disk == **disk)) {
+            let what = || format!("disk {}", path.display());
+            let opened =
+                OpenDisk::open(Arc::new(FileDevice::open(path).context(what)?), config.cluster, options).await.context(what)?;
+            epochs.insert(*disk, opened.epoch());
+            open.push((*disk, opened));
+        }
+        // A damaged log lowers the epoch, and a daemon that has run since the check raises it.
+        require_all(config, id, &epochs)?;
+        let cluster = Solo::new(config, id, Incarnation(wall_ns()));
+        let mirror = Mirror::start_open(cluster.clone(), open, options).context(|| "cannot open the disks".into())?;
+        Ok(Workshop { name: name.into(), id, cluster, mirror })
+    }
+
+    /// Repairs the file system, and closes the disks. `bad` lists blocks with a damaged copy.
+    pub(super) async fn repair(self, depth: Depth, bad: BTreeSet<BlockNo>, progress: Progress<'_>) -> Outcome<TaskReport> {
+        let done = tokio::select! {
+            biased;
+            () = self.cluster.failure() => Err(Failure::new(format!("cannot repair {}: a disk has failed; see 'dmesg'", self.name))),
+            done = self.work(depth, bad, progress) => done.context(|| format!("cannot repair {}", self.name)),
+        };
+        self.mirror.shutdown().await;
+        done
+    }
+
+    async fn work(&self, depth: Depth, bad: BTreeSet<BlockNo>, progress: Progress<'_>) -> Result<TaskReport, fs::FsError> {
+        let sld = Sld::start(self.cluster.clone(), self.mirror.mirrors(), sld::Options::default());
+        self.cluster.in_sync().await;
+        for (done, block) in (0..).zip(&bad) {
+            progress("replacing damaged copies", done, bad.len() as u64);
+            self.mirror.scrub_block(*block).await;
+        }
+        let fs = FileSystem::mount(sld.disk(self.id), Arc::new(|| time(wall_ns()))).await?;
+        let found = fs.check(progress).await?;
+        let mut report = match depth {
+            Depth::Copies => report_of(&self.name, &fs, &fs.take_from_copies(found, progress).await?).await,
+            Depth::Structures => crate::repair::repair(&self.name, &fs, found, &|| true, progress).await?,
+        };
+        sld.shutdown().await?;
+        if let copies @ 1.. = self.mirror.status().repaired {
+            report.lines.insert(0, format!("{}: bad copies of blocks replaced with good ones: {copies}", self.name));
+            report.repaired += copies;
+        }
+        Ok(report)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::NodeId;
+    use cluster::config::NodeInfo;
+
+    #[test]
+    fn repairs_need_all_disks_and_no_daemon() {
+        let mut config = crate::status::tests::three();
+        config.epoch = Epoch(9);
+        config.nodes.values_mut().for_each(|node| node.recovered = Epoch(8));
+        let refusal = |config: &Config, epochs: &[u64]| {
+            let given = (1..).map(DiskId).zip(epochs.iter().copied().map(Epoch)).collect();
+            require_all(config, FsId(1), &given).map_or_else(|failure| failure.message, |()| String::new())
+        };
+        assert_eq!(refusal(&config, &[8, 9, 9]), "");
+        assert!(refusal(&config, &[9]).contains("also needs disk"));
+        assert!(
+            refusal(&config, &[9, 7, 9]).contains("older or newer") && refusal(&config, &[9, 10, 9]).contains("older or newer")
+        );
+        config.nodes.insert(NodeId(4), NodeInfo { up: true, ..NodeInfo::default() });
+        assert!(refusal(&config, &[9, 9, 9]).contains("may still run"));
+    }
+}
