@@ -37,7 +37,11 @@ struct LogReader<'a> {
 /// A record that was read: (record, its chain field, its checksum, its payload).
 type Read = (Record, [u8; 16], [u8; 16], Bytes);
 
-impl LogReader<'_> {
+impl<'a> LogReader<'a> {
+    fn new(device: &'a dyn BlockDevice, g: &Geometry) -> Self {
+        LogReader { device, start: g.log_start, blocks: g.log_blocks, chunk: (0, Bytes::new()), unreadable: BTreeSet::new() }
+    }
+
     /// Returns a block of the log. If the block cannot be read, it counts as empty: no record begins there, and contents
     /// there are damaged.
     async fn block(&mut self, pos: u64) -> Bytes {
@@ -132,8 +136,7 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
         at += count;
     }
     core.bitmap.mark_dirty(remade);
-    let mut log =
-        LogReader { device, start: g.log_start, blocks: g.log_blocks, chunk: (0, Bytes::new()), unreadable: BTreeSet::new() };
+    let mut log = LogReader::new(device, &g);
     let mut state = core.log().clone();
     loop {
         // Many records are replayed together, so that their tags can be read in disk order.
@@ -181,6 +184,17 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
     let (end, blocks) = (core.log().head().pos, core.log().blocks());
     core.is_doubtful |= log.unreadable.iter().any(|pos| (pos + blocks - end) % blocks < LOOK_AHEAD);
     Ok(core)
+}
+
+/// Passes the records of a replayed log to `each`, with their places on the disk.
+pub(crate) async fn read_records(device: &dyn BlockDevice, core: &DiskCore, mut each: impl FnMut(u64, Record)) {
+    let (mut log, mut passed) = (LogReader::new(device, &core.geometry), 0);
+    while passed < core.log().used() {
+        let pos = (core.log().tail().pos + passed) % log.blocks;
+        let record = log.record(pos, core.log().used() - passed, &core.label().uuid).await.map(|(record, ..)| record);
+        passed += record.as_ref().map_or(1, Record::blocks);
+        record.into_iter().for_each(|record| each(log.start + pos, record));
+    }
 }
 
 /// Removes damaged contents from a record. Their blocks are lost.

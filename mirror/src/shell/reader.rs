@@ -4,11 +4,13 @@
 //! opened the disk. Groups that were in flight may be on one copy and not on another.
 
 use crate::api::{BlockDevice, Kind, Tag, Version};
+use crate::events::show;
 use crate::format::{
     Addr, Checksum, Label, OpenError, TAG_BYTES, TagEntry, block_checksum, first_in_tag_block, tag_block_of, tag_bytes_of,
 };
+use crate::log::{LogSlot, Record};
 use crate::replica::{DiskCore, Lookup};
-use crate::shell::open::{Expected, load_tags, open_core};
+use crate::shell::open::{Expected, load_tags, open_core, read_records};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, MirrorId};
 use std::io;
@@ -57,6 +59,18 @@ impl DiskReader {
     #[must_use]
     pub fn label(&self) -> &Label {
         self.core.label()
+    }
+
+    /// Describes the records in the log, line by line.
+    pub async fn describe_log(&self, mut line: impl FnMut(String)) {
+        let describe = |at, Record { kind, sequence, mirror, epoch, writer, wseq, slots, .. }| {
+            line(format!("record {sequence} at {at}: {kind:?} in epoch {epoch}, group {wseq} of {} for {mirror}", writer.node));
+            for LogSlot { slot, applied, .. } in slots {
+                let (index, kind, note) = (slot.index, slot.tag.kind, if applied { "" } else { ", skipped" });
+                line(format!("  {mirror}:{index}, length {}: {kind:?}, version {}{note}", slot.len, show(slot.version)));
+            }
+        };
+        read_records(&*self.device, &self.core, describe).await;
     }
 
     /// The first of these blocks of a copy that may have been written, or their end.

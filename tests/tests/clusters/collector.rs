@@ -34,6 +34,7 @@ fn space_comes_back_after_a_crash() {
     let file = removed_file(&cluster, 1);
     cluster.kill(&[1, 2, 3]);
     drop(file);
+    assert!(dumped(&cluster, 1, &["--log"], "    record ").is_some(), "the dump shows no log record");
     for config in [1, 2, 3].map(|node| cluster.config(node)) {
         fs::write(&config, format!("gc_after_s = 1\n{}", fs::read_to_string(&config).expect("the settings"))).expect("a write");
     }

@@ -16,9 +16,12 @@ pub(super) enum DebugCommand {
         /// Show this block (m1:5) or inode number [default: an overview of the disks]
         #[arg(long, value_parser = parse_block)]
         block: Vec<BlockNo>,
+        /// Add the records of each disk's log to the overview
+        #[arg(long, conflicts_with = "block")]
+        log: bool,
     },
 }
 
-pub(super) fn run(DebugCommand::Dump { disks, block }: &DebugCommand) -> Outcome<u8> {
-    dump(disks, block).map(|()| 0)
+pub(super) fn run(DebugCommand::Dump { disks, block, log }: &DebugCommand) -> Outcome<u8> {
+    dump(disks, block, *log).map(|()| 0)
 }

@@ -25,11 +25,11 @@ pub fn parse_block(text: &str) -> Result<BlockNo, String> {
 ///
 /// # Errors
 /// If a disk cannot be read, or the disks have no copy of a block.
-pub fn dump(disks: &[PathBuf], blocks: &[BlockNo]) -> Outcome<()> {
+pub fn dump(disks: &[PathBuf], blocks: &[BlockNo], with_log: bool) -> Outcome<()> {
     let work = async {
         let disks = open(disks).await?;
         if blocks.is_empty() {
-            overview(&disks).await;
+            overview(&disks, with_log).await;
         }
         for block in blocks {
             if block.pack() == 1 {
@@ -42,7 +42,7 @@ pub fn dump(disks: &[PathBuf], blocks: &[BlockNo]) -> Outcome<()> {
     run(work, "cancelled")
 }
 
-async fn overview(Disks { config, readers, .. }: &Disks) {
+async fn overview(Disks { config, readers, .. }: &Disks, with_log: bool) {
     say!("cluster {} in epoch {}", config.name, config.epoch);
     for fs in config.filesystems.values() {
         let first = fs.mirrors.first().copied().unwrap_or_default();
@@ -53,6 +53,9 @@ async fn overview(Disks { config, readers, .. }: &Disks) {
         say!("disk {id} ({}): {} blocks, label {generation} of epoch {epoch}", hex(&uuid), g.blocks);
         say!("  log at {}, bitmap at {}, tags at {}, data at {}", g.log_start, g.bitmap_start, g.tags_start, g.data_start);
         say!("  the log begins with record {tail_sequence} at {}", g.log_start + tail_pos);
+        if with_log {
+            reader.lock().await.describe_log(|line| say!("    {line}")).await;
+        }
         for (mirror, info) in &config.mirrors {
             for copy in info.members.iter().filter(|copy| copy.disk == *id) {
                 say!("  copy of {mirror}: {} blocks at {}, {:?}", info.blocks, g.data_start + copy.base, copy.state);
