@@ -174,6 +174,8 @@ pub(crate) struct DiskCore {
     clock: u64,
     /// Set on open if part of the log cannot be read. The disk may then lack acknowledged writes.
     pub is_doubtful: bool,
+    /// See `MirrorOptions::is_offline`.
+    pub is_offline: bool,
     /// Number of writes that were skipped because their counter was unexpectedly lower than the block's.
     pub conflicts: u64,
 }
@@ -214,6 +216,7 @@ impl DiskCore {
             clock: label.clock,
             label,
             is_doubtful: false,
+            is_offline: false,
             conflicts: 0,
         }
     }
@@ -393,6 +396,10 @@ impl DiskCore {
         // not: resync may have copied something newer already.
         if write.is_syncing && write.head.mode != WriteMode::Recover && now.version.epoch() < write.epoch {
             // This includes the same version, because its contents may be damaged here.
+            return true;
+        }
+        // An interrupted offline repair may have left writes of this same epoch. No writer runs beside an offline resync.
+        if self.is_offline && write.head.mode == WriteMode::Copy {
             return true;
         }
         let (old, new) = (counter(now.version), counter(slot.version));
@@ -724,7 +731,8 @@ impl DiskCore {
     /// label already covers that epoch.
     pub(crate) fn label_of(&self, epoch: Epoch, copies: u64) -> Option<Label> {
         let generation = self.label.generation + 1;
-        (self.label.epoch < epoch).then(|| Label { generation, epoch, copies, ..self.label.clone() })
+        // After an offline repair, a later epoch would make the disk's node think that it has lost its Raft state.
+        (self.label.epoch < epoch && !self.is_offline).then(|| Label { generation, epoch, copies, ..self.label.clone() })
     }
 
     /// Adopts a durable label that changes nothing about the log.

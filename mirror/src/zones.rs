@@ -89,6 +89,6 @@ mod tests {
         let zones = Zones::decode(&geometry, &zones.encode());
         assert!(zones.are_older(first.clone(), Epoch(5)) && !zones.are_older(first.clone(), Epoch(4)));
         assert!(zones.are_older(both.clone(), Epoch(8)) && !zones.are_older(both, Epoch(7)));
-        assert!(!Zones::empty(&geometry).are_older(first, Epoch(0)), "a full resync trusts no bound");
+        assert!(!Zones::empty(&geometry).are_older(first, Epoch(0)), "nothing is older than epoch 0");
     }
 }

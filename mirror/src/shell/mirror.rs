@@ -39,13 +39,13 @@ pub struct MirrorOptions {
     pub tag_blocks_max: usize,
     /// Maximum duration of a call to a disk. A slower disk counts as missing until it responds.
     pub silence_max: Duration,
-    /// Whether labels record each recovery. An offline repair must not, because a disk's node may never have seen the epoch.
-    pub notes_epochs: bool,
+    /// Whether the layer repairs the disks of a stopped cluster, within that cluster's last epoch.
+    pub is_offline: bool,
 }
 
 impl Default for MirrorOptions {
     fn default() -> Self {
-        MirrorOptions { tag_blocks_max: 16_384, silence_max: Duration::from_secs(30), notes_epochs: true }
+        MirrorOptions { tag_blocks_max: 16_384, silence_max: Duration::from_secs(30), is_offline: false }
     }
 }
 
@@ -181,7 +181,7 @@ impl Mirror {
                 }
             }
         });
-        let (server, client, options) = (Arc::clone(&self.server), Arc::clone(&self.client), self.options);
+        let (server, client) = (Arc::clone(&self.server), Arc::clone(&self.client));
         let mut views = self.cluster.view();
         self.tasks.spawn(async move {
             let mut recovered = None;
@@ -191,8 +191,7 @@ impl Mirror {
                 if view.member && view.recovered >= Layer::Cluster {
                     if view.recovered < Layer::Mirror && recovered != Some(epoch) {
                         server.adopt();
-                        if until_newer(&mut views, epoch, recovery::recover(&client, &view, options.notes_epochs)).await.is_none()
-                        {
+                        if until_newer(&mut views, epoch, recovery::recover(&client, &view)).await.is_none() {
                             continue;
                         }
                     }
@@ -266,7 +265,8 @@ impl Mirror {
             }
         });
         match core {
-            Ok(core) => {
+            Ok(mut core) => {
+                core.is_offline = self.options.is_offline;
                 let tasks = Tasks::default();
                 let is_new = core.label().epoch == Epoch(0);
                 let disk = Disk::start(device, core, on_news, &tasks);

@@ -61,6 +61,12 @@ impl DiskReader {
         self.core.label()
     }
 
+    /// Whether the log is damaged, so that the disk may lack acknowledged writes.
+    #[must_use]
+    pub fn is_doubtful(&self) -> bool {
+        self.core.is_doubtful
+    }
+
     /// Describes the records in the log, line by line.
     pub async fn describe_log(&self, mut line: impl FnMut(String)) {
         let describe = |at, Record { kind, sequence, mirror, epoch, writer, wseq, slots, .. }| {

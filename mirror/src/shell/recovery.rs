@@ -45,7 +45,7 @@ const RETRY: Duration = Duration::from_millis(20);
 type Groups = BTreeMap<(Writer, u64), Vec<(WriteHead, Vec<Option<Bytes>>)>>;
 
 /// Recovers this node's disks for an epoch. The caller drops this future when a newer epoch begins.
-pub(crate) async fn recover(client: &Client, view: &Arc<View>, notes_epoch: bool) {
+pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
     client.server.all_open().await;
     for (disk, epoch, since) in behind(client, view) {
         if view.config.serves(disk) {
@@ -76,7 +76,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>, notes_epoch: bool
     });
     crate::shell::tasks::parallel(16, work.collect()).await;
     // Excluded disks took no part in this recovery.
-    for (id, disk) in client.server.disks().into_iter().filter(|(id, _)| notes_epoch && view.config.serves(*id)) {
+    for (id, disk) in client.server.disks().into_iter().filter(|(id, _)| view.config.serves(*id)) {
         let copies = places(&view.config, id, |state| *state == MemberState::InSync);
         tokio::select! {
             biased;

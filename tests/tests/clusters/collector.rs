@@ -1,5 +1,7 @@
 //! The collector, the check and repairs on running clusters.
 
+use mirror::Kind;
+use mirror::format::TagEntry;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::process::CommandExt;
@@ -156,34 +158,46 @@ fn stopped_clusters_can_be_repaired() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn old_images_cost_no_file() {
-    // Values of `mirror::Kind` in byte 44 of a tag. The bitmap has no tags.
-    for (what, kind) in [("inodes", Some(2)), ("leaves", Some(3)), ("tree nodes", Some(4)), ("the bitmap", None)] {
-        let cluster = RealCluster::up(&Options::default());
-        let fill = |numbers: &str| {
-            let each = "echo $i > dir/$i; echo $i | dd of=big bs=8K seek=$i conv=notrunc status=none";
-            sh(&cluster.mount(1), &format!("mkdir -p dir; for i in $(seq {numbers}); do {each}; done"));
-            let sums = sums(&cluster, 1, "big");
-            stop_with_empty_logs(&cluster);
-            sums
-        };
-        fill("200");
-        let [bitmap, tags, data] =
-            ["bitmap at ", "tags at ", "data at "].map(|area| 4096 * dumped(&cluster, 1, &[], area).expect(area));
-        let disk = open_disk(&cluster, 1);
-        let read = |at: u64, len: u64| {
-            let mut bytes = vec![0; len as usize];
-            disk.read_exact_at(&mut bytes, at).expect("a read");
-            (at, bytes)
-        };
-        let table = read(tags, data - tags).1;
-        let chosen = (0..).zip(table.chunks(64)).filter(|(_, tag)| Some(tag[44]) == kind);
-        let mut old: Vec<_> = chosen.flat_map(|(n, _)| [read(tags + 64 * n, 64), read(data + 4096 * n, 4096)]).collect();
-        old.extend(kind.is_none().then(|| read(bitmap, tags - bitmap)));
-        cluster.start(&[1, 2, 3]);
-        let before = fill("201 400");
+    let cluster = RealCluster::up(&Options { copies: 3, ..Options::default() });
+    let fill = |numbers: &str| {
+        let each = "echo $i > dir/$i; echo $i | dd of=big bs=8K seek=$i conv=notrunc status=none";
+        sh(&cluster.mount(1), &format!("mkdir -p dir; for i in $(seq {numbers}); do {each}; done"));
+        sums(&cluster, 1, "big")
+    };
+    fill("200");
+    cluster.stop(&[1]);
+    let [bitmap, tags, data] =
+        ["bitmap at ", "tags at ", "data at "].map(|area| 4096 * dumped(&cluster, 1, &[], area).expect(area));
+    let disk = open_disk(&cluster, 1);
+    let read = |at: u64, len: u64| {
+        let mut bytes = vec![0; len as usize];
+        disk.read_exact_at(&mut bytes, at).expect("a read");
+        (at, bytes)
+    };
+    let table = read(tags, data - tags).1;
+    let of_kind = |kind: Kind| -> Vec<_> {
+        let is_kind = |(n, tag): &(u64, &[u8])| TagEntry::decode(tag, *n).is_some_and(|entry| entry.tag.kind == kind);
+        (0..)
+            .zip(table.chunks(64))
+            .filter(is_kind)
+            .flat_map(|(n, _)| [read(tags + 64 * n, 64), read(data + 4096 * n, 4096)])
+            .collect()
+    };
+    let images = [
+        ("the bitmap", vec![read(bitmap, tags - bitmap)]),
+        ("inodes", of_kind(Kind::Inode)),
+        ("leaves", of_kind(Kind::Directory)),
+        ("tree nodes", of_kind(Kind::Extents)),
+    ];
+    cluster.start(&[1]);
+    let before = fill("201 400");
+    for (what, old) in images {
+        cluster.wait_in_sync();
+        // The restart empties the caches, which would hide the images.
+        cluster.stop(&[1]);
         assert!(old.iter().any(|(at, bytes)| read(*at, bytes.len() as u64).1 != *bytes), "{what} did not change");
         old.iter().for_each(|(at, bytes)| disk.write_all_at(bytes, *at).expect("a write"));
-        cluster.start(&[1, 2, 3]);
+        cluster.start(&[1]);
         cluster.wait_in_sync();
         for (command, codes) in [(&["gc", "start"][..], 0..=0), (&["fsck", "dev", "--repair"], 0..=1)] {
             let output = cluster.pulsar(1, command).expect("a command");

@@ -163,7 +163,7 @@ fn not_there(path: &Path) -> String {
 }
 
 /// Opens a disk. Waits if another program has it open for a moment.
-async fn open(path: &Path) -> Outcome<FileDevice> {
+pub(crate) async fn open(path: &Path) -> Outcome<FileDevice> {
     let in_use = |by: String| Failure::new(format!("disk {} is in use: {by}", path.display()));
     if let Some(user) = contents::used_for(path) {
         return Err(in_use(user));

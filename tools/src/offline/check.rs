@@ -27,7 +27,7 @@ const UNNAMED_MAX: usize = 20;
 /// # Errors
 /// If the check could not be done.
 pub fn check(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
-    run(check_all(disks, args), "cancelled; the check is incomplete, and you can run it again")
+    run(check_all(disks, args), "cancelled; the work is incomplete, so run the command again")
 }
 
 async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
@@ -72,9 +72,12 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     let depth = if args.yes { Some(Depth::Structures) } else { args.preen.then_some(Depth::Copies) };
     let mut advice =
         (!found.is_sound() && !args.yes).then(|| "-y repairs the damage, if you name all disks of the cluster".to_owned());
-    if let Some(depth) = depth.filter(|_| !found.is_sound() || !bad.is_empty() || (args.yes && found.unnamed > 0)) {
+    let is_needed = !found.is_sound() || !bad.is_empty();
+    // The check above reads the newest copy of each block. Only a repair finds outdated ones.
+    if let Some(depth) = depth.filter(|_| is_needed || args.yes) {
         match Workshop::open(disks, id, name).await {
             Ok(workshop) => report = workshop.repair(depth, bad, progress).await.map_err(|e| e.code(exit::OPERATIONAL))?,
+            Err(_) if !is_needed => {}
             Err(why) => {
                 advice = Some(format!("nothing was changed: {why}. Start the cluster and run 'pulsar fsck {name} --repair'"))
             }

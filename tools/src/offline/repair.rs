@@ -7,7 +7,7 @@
 use super::Disks;
 use super::check::report_of;
 use crate::control::TaskReport;
-use crate::daemon::{node::time, wall_ns};
+use crate::daemon::{node::time, prepare, wall_ns};
 use crate::failure::{Context, Failure, Outcome};
 use crate::status::node_name;
 use cluster::config::{Config, DiskHealth, MemberState};
@@ -15,10 +15,13 @@ use cluster::shell::solo::Solo;
 use cluster::{BlockNo, DiskId, Epoch, FsId, Incarnation};
 use fs::FileSystem;
 use fs::check::Progress;
-use mirror::{FileDevice, Mirror, MirrorOptions, OpenDisk};
+use mirror::{Mirror, MirrorOptions, OpenDisk};
 use sld::Sld;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
+
+const TELL_EVERY: Duration = Duration::from_millis(500);
 
 /// How far a repair goes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,19 +71,22 @@ impl Workshop {
     pub(super) async fn open(disks: &Disks, id: FsId, name: &str) -> Outcome<Workshop> {
         let (config, mut epochs) = (&disks.config, BTreeMap::new());
         for (disk, reader) in &disks.readers {
-            epochs.insert(*disk, reader.lock().await.label().epoch);
+            let reader = reader.lock().await;
+            if reader.is_doubtful() || reader.label().epoch == Epoch(0) {
+                return Err(Failure::new(format!("disk {disk} has a damaged log or an old format")));
+            }
+            epochs.insert(*disk, reader.label().epoch);
         }
         require_all(config, id, &epochs)?;
-        let (options, mut open) = (MirrorOptions { notes_epochs: false, ..MirrorOptions::default() }, Vec::new());
+        let (options, mut open) = (MirrorOptions { is_offline: true, ..MirrorOptions::default() }, Vec::new());
         let copies = config.mirrors.values().filter(|mirror| mirror.fs == id).flat_map(|mirror| &mirror.members);
         for (disk, path) in disks.paths.iter().filter(|(disk, _)| copies.clone().any(|copy| copy.disk == **disk)) {
             let what = || format!("disk {}", path.display());
-            let opened =
-                OpenDisk::open(Arc::new(FileDevice::open(path).context(what)?), config.cluster, options).await.context(what)?;
+            let opened = OpenDisk::open(Arc::new(prepare::open(path).await?), config.cluster, options).await.context(what)?;
             epochs.insert(*disk, opened.epoch());
             open.push((*disk, opened));
         }
-        // A damaged log lowers the epoch, and a daemon that has run since the check raises it.
+        // A daemon may have run since the check.
         require_all(config, id, &epochs)?;
         let cluster = Solo::new(config, id, Incarnation(wall_ns()));
         let mirror = Mirror::start_open(cluster.clone(), open, options).context(|| "cannot open the disks".into())?;
@@ -99,8 +105,14 @@ impl Workshop {
     }
 
     async fn work(&self, depth: Depth, bad: BTreeSet<BlockNo>, progress: Progress<'_>) -> Result<TaskReport, fs::FsError> {
+        let mut most = 0;
         let sld = Sld::start(self.cluster.clone(), self.mirror.mirrors(), sld::Options::default());
-        self.cluster.in_sync().await;
+        while tokio::time::timeout(TELL_EVERY, self.cluster.in_sync()).await.is_err() {
+            let resyncs = self.mirror.status().disks.into_iter().flat_map(|disk| disk.copies).filter_map(|copy| copy.resync);
+            let left: u64 = resyncs.map(|resync| resync.blocks - resync.scanned).sum();
+            most = most.max(left);
+            progress("updating stale copies", most - left, most);
+        }
         for (done, block) in (0..).zip(&bad) {
             progress("replacing damaged copies", done, bad.len() as u64);
             self.mirror.scrub_block(*block).await;
