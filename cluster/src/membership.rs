@@ -16,6 +16,7 @@
 //!   - A leader grants leases only after it has applied an entry of its own term. Before that, an earlier leader's declaration
 //!     may still be in flight. It grants none to a node that it has begun to declare dead.
 //! - A node whose process has definitely exited holds no lease. The leader declares it dead at once, but only that incarnation.
+//!   Only an announced restart delays this.
 //! - A node holds a lease only for the incarnation that is up in the configuration.
 //! - A layer is reported as recovered only when every node that is up in the epoch has reported it, in that epoch and
 //!   incarnation.
@@ -219,6 +220,8 @@ pub enum Input {
         /// Its last incarnation that has ended. All earlier ones have ended as well.
         upto: Incarnation,
     },
+    /// Another node announces that its daemon restarts at once.
+    Restarting(NodeId),
     /// A layer of this node has recovered.
     Finish {
         /// The epoch in which it recovered.
@@ -263,6 +266,8 @@ pub struct Membership {
     /// The newest epoch in any message from another node.
     newest: Epoch,
     gone: BTreeMap<NodeId, Incarnation>,
+    /// Incarnations that have announced a restart, and until when the leader waits for their successors.
+    restarting: BTreeMap<NodeId, (Incarnation, Instant)>,
     stamp: Option<(u64, Instant)>,
     support: Support,
     /// The voters, and when this node learned of them.
@@ -343,6 +348,8 @@ impl Followed {
 
 /// A voter that has been down for this many times `absent` is replaced by a node that is up, if there is one.
 const VOTER_ABSENT_FACTOR: u32 = 6;
+/// How long the leader waits for an announced restart. Writes to the node's copies wait as well.
+const RESTART_MAX: Duration = Duration::from_secs(15);
 const LAYERS: [Layer; 4] = [Layer::Cluster, Layer::Mirror, Layer::Sld, Layer::Fs];
 
 impl Membership {
@@ -362,6 +369,7 @@ impl Membership {
             recovered: (Epoch(0), Layer::None),
             newest: Epoch(0),
             gone: BTreeMap::new(),
+            restarting: BTreeMap::new(),
             stamp: None,
             support: Support::default(),
             voters: (Vec::new(), Instant(0)),
@@ -432,6 +440,9 @@ impl Membership {
                     out.push(Output::LeaderGone(node));
                 }
                 self.beat(now, out);
+            }
+            Input::Restarting(node) => {
+                self.restarting.extend(self.config.nodes.get(&node).map(|info| (node, (info.incarnation, now + RESTART_MAX))));
             }
             Input::Finish { epoch, layer } => self.finish(now, epoch, layer, out),
             Input::Incarnation(incarnation) => {
@@ -784,7 +795,8 @@ impl Membership {
             let (silent, limit) = silence(id, incarnation);
             silent >= limit
         };
-        let up = || self.config.nodes.iter().filter(|(id, n)| n.up && **id != self.me);
+        let restarts = |id, n: &NodeInfo| self.restarting.get(id).is_some_and(|(of, until)| *of == n.incarnation && now < *until);
+        let up = || self.config.nodes.iter().filter(|(id, n)| n.up && **id != self.me && !restarts(*id, n));
         let is_gone = |id: &NodeId, incarnation: Incarnation| {
             let later = lead.peers.get(id).is_some_and(|p| p.incarnation > incarnation);
             !later && self.gone.get(id).is_some_and(|upto| incarnation <= *upto)

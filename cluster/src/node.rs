@@ -87,6 +87,9 @@ pub trait Cluster: Send + Sync + 'static {
     /// Reports that a layer of this node has recovered in an epoch. Outdated reports are ignored.
     fn finish(&self, epoch: Epoch, layer: Layer);
 
+    /// Delays the declaration of another node's death, because its daemon restarts at once.
+    fn expect_restart(&self, _node: NodeId) {}
+
     /// Changes the configuration. Resolves when the change is committed and applied here.
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>>;
 

@@ -244,6 +244,10 @@ impl Cluster for ClusterNode {
         self.shared.clock.now()
     }
 
+    fn expect_restart(&self, node: NodeId) {
+        self.shared.step(Input::Restarting(node));
+    }
+
     fn finish(&self, epoch: Epoch, layer: Layer) {
         self.shared.step(Input::Finish { epoch, layer });
     }

@@ -110,6 +110,21 @@ impl LockClient {
         }
     }
 
+    /// All locks of this node.
+    #[must_use]
+    pub fn bequeath(&self) -> Vec<(LockTarget, HeldLock<LockOwner>)> {
+        self.held.iter().flat_map(|(target, table)| table.held().iter().map(|lock| (*target, lock.clone()))).collect()
+    }
+
+    /// Takes over the locks of the previous incarnation, before this one's first epoch.
+    pub fn inherit(&mut self, incarnation: Incarnation, locks: Vec<(LockTarget, HeldLock<LockOwner>)>) {
+        self.incarnation = incarnation;
+        for (target, lock) in locks {
+            let owner = self.owner(lock.owner.id);
+            self.held.entry(target).or_default().lock(HeldLock { owner, ..lock });
+        }
+    }
+
     /// Drops all locks, because this node is not a member.
     pub fn lose(&mut self, out: &mut Vec<LockOutput>) {
         self.members.clear();

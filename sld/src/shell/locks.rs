@@ -9,11 +9,13 @@
 use crate::api::{DiskError, ObjectId};
 use crate::locks::master::Early;
 use crate::locks::{
-    Deferred, LockAnswer, LockClient, LockKind, LockMaster, LockMessage, LockOutput, LockRange, LockRequest, LockTarget, Wait,
+    Deferred, HeldLock, LockAnswer, LockClient, LockKind, LockMaster, LockMessage, LockOutput, LockOwner, LockRange, LockRequest,
+    LockTarget, Wait,
 };
 use crate::tokens::message::Membership;
 use cluster::{Cluster, Epoch, Layer, Message, NodeId, Peer, Receiver, Service, Transport, View};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::future::{Future, pending};
 use std::sync::{Arc, Weak};
@@ -26,7 +28,24 @@ const EARLY_MAX: usize = 262_144;
 /// Called with the objects on which this node has lost its locks, because it was cut off. Returns whether it wants further calls.
 pub type LostLocks = Box<dyn Fn(&[ObjectId]) -> bool + Send + Sync>;
 
+/// The locks that a daemon leaves to its successor.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Bequest {
+    /// An epoch in which the node still had them.
+    epoch: Epoch,
+    locks: Vec<(LockTarget, HeldLock<LockOwner>)>,
+}
+
+impl Bequest {
+    /// The locked objects.
+    pub fn objects(&self) -> impl Iterator<Item = ObjectId> {
+        self.locks.iter().map(|(target, _)| target.object)
+    }
+}
+
 struct State {
+    /// Locks of the previous daemon, until this one's first epoch.
+    inherited: Option<Bequest>,
     client: LockClient,
     master: LockMaster,
     membership: Membership,
@@ -54,9 +73,16 @@ impl Locks {
     /// the tokens have recovered. It reports [`Layer::Fs`] when all members have done so.
     #[must_use]
     pub fn start(cluster: Arc<dyn Cluster>) -> Arc<Locks> {
+        Locks::resume(cluster, Bequest::default())
+    }
+
+    /// Like `start`, with the locks of the previous daemon. They stay valid only if no epoch has excluded this node.
+    #[must_use]
+    pub fn resume(cluster: Arc<dyn Cluster>, inherited: Bequest) -> Arc<Locks> {
         let node = Arc::new(Node {
             transport: cluster.transport(),
             state: Mutex::new(State {
+                inherited: Some(inherited),
                 client: LockClient::new(cluster.local()),
                 master: LockMaster::default(),
                 membership: Membership::default(),
@@ -120,6 +146,13 @@ impl Locks {
     /// even if the lock service has not begun the new epoch yet.
     pub fn lose(&self) {
         self.node.step(|s, out| s.client.lose(out));
+    }
+
+    /// This node's locks, for its next daemon.
+    #[must_use]
+    pub fn bequeath(&self) -> Bequest {
+        let state = self.node.state.lock();
+        Bequest { epoch: state.epoch, locks: state.client.bequeath() }
     }
 
     /// The strongest lock that `owner` holds on the target.
@@ -267,6 +300,10 @@ impl Node {
             let members: BTreeMap<_, _> =
                 view.config.nodes.iter().filter(|(_, n)| n.up).map(|(id, n)| (*id, n.incarnation)).collect();
             let Some(life) = members.get(&view.me).copied() else { return };
+            let came_up = view.config.nodes.get(&view.me).map(|node| node.changed);
+            if let Some(bequest) = s.inherited.take().filter(|bequest| came_up == Some(bequest.epoch.next())) {
+                s.client.inherit(life, bequest.locks);
+            }
             s.epoch = view.epoch();
             s.master.begin_epoch(view.epoch(), members.clone());
             s.client.begin_epoch(view.epoch(), life, members.into_keys().collect(), &|o| master_of(&membership, o), out);

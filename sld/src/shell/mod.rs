@@ -10,6 +10,6 @@ mod node;
 mod notices;
 
 pub use disk::{PulsarDisk, Status, TokenSet};
-pub use locks::{Locks, LostLocks};
+pub use locks::{Bequest, Locks, LostLocks};
 pub use node::{Options, Sld, with_last_known};
 pub use notices::{Heed, Notices};

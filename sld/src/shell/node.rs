@@ -407,6 +407,12 @@ impl Sld {
         PulsarDisk::new(shared)
     }
 
+    /// Declares the objects that programs had open under the previous daemon, before their file systems can be opened.
+    pub fn keep_open(&self, objects: &[ObjectId]) {
+        self.node
+            .step(|t, now, step| t.with(now, step, |h, out| objects.iter().for_each(|object| h.set_open(*object, true, out))));
+    }
+
     /// Makes everything durable, releases all tokens, and stops. Waits for the mirrors as long as they take, but at most five
     /// seconds for the masters.
     ///
