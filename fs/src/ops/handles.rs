@@ -7,7 +7,7 @@ use crate::inode::{Attributes, Ino, Parent};
 use crate::parents;
 use crate::transaction::Source;
 use cluster::BlockNo;
-use sld::{Disk, DiskError, FlushTarget, Mode};
+use sld::{Disk, DiskError, FlushTarget, Mode, ObjectId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Access for which a file is opened.
@@ -22,11 +22,18 @@ pub struct OpenFlags {
 }
 
 /// The inodes that this node has open, with the number of opens.
-#[derive(Default)]
-pub(crate) struct Opens {
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+pub struct Opens {
     counts: BTreeMap<u64, u32>,
     /// Inodes that were created without a name and have not got one yet.
     nameless: BTreeSet<u64>,
+}
+
+impl Opens {
+    /// The open inodes.
+    pub fn objects(&self) -> impl Iterator<Item = ObjectId> {
+        self.counts.keys().copied().map(ObjectId::Inode)
+    }
 }
 
 /// Maximum number of inodes whose entry blocks are remembered. Beyond it, the oldest ones are flushed and forgotten.
@@ -130,6 +137,22 @@ impl<D: Disk> FileSystem<D> {
     /// All inodes that this node has open.
     pub(crate) fn open_inodes(&self) -> Vec<Ino> {
         self.opens.lock().counts.keys().copied().map(Ino).collect()
+    }
+
+    /// The opens of this node's programs, for its next daemon.
+    pub async fn save_opens(&self) -> Opens {
+        self.let_go(true).await;
+        self.opens.lock().clone()
+    }
+
+    /// Adds the opens that the previous daemon has saved.
+    pub fn restore_opens(&self, saved: Opens) {
+        let mut opens = self.opens.lock();
+        for (ino, count) in saved.counts {
+            *opens.counts.entry(ino).or_default() += count;
+            self.disk.set_open(ObjectId::Inode(ino), true);
+        }
+        opens.nameless.extend(saved.nameless);
     }
 
     /// Opens an inode (a file or a directory). It lives until it is closed, with or without a name.

@@ -50,7 +50,7 @@ pub mod xattr;
 
 pub use access::{AccessPolicy, AccessTimes};
 pub use attributes::{Permit, SetAttributes, SetTime};
-pub use handles::OpenFlags;
+pub use handles::{OpenFlags, Opens};
 pub use list::DirEntry;
 pub use lookup::StatFs;
 pub use make::NewNode;
@@ -66,7 +66,7 @@ use crate::inode::{Attributes, Ino, Inode, Parent};
 use crate::transaction::{Source, Transaction};
 use bytes::Bytes;
 use cluster::{BlockNo, MirrorId};
-use handles::{Names, Opens};
+use handles::Names;
 use parking_lot::Mutex;
 use sld::{Disk, FlushTarget, Kind, Mode, ObjectId, Tag, Want};
 use std::sync::atomic::{AtomicU64, Ordering};

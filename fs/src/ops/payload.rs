@@ -22,7 +22,7 @@ pub struct Payload {
 }
 
 /// Contents of a page when the kernel got it, or when it last wrote the page back.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Twin {
     pub(crate) bytes: Bytes,
     /// From this offset on, the kernel may have zeroed the page since, because another node truncated the file there. So

@@ -7,6 +7,7 @@
 //!   kernel may cache nothing. (A bind mount of the first is better: the kernel then has one view.)
 
 use super::caller::loss_reports::Reports;
+use super::handover::{Pausable, Paused, SavedMount};
 use super::kernel::cached::KernelCache;
 use super::kernel::invalidate::Invalidator;
 use super::kernel::page_twins::Twins;
@@ -115,10 +116,18 @@ impl<D: Disk> Server<D> {
     /// # Errors
     /// No threads or descriptors are left, or this process cannot open /dev/fuse.
     pub fn serve(&self, fuse: OwnedFd, options: ServeOptions) -> io::Result<MountHandle> {
+        self.resume(fuse, options, None)
+    }
+
+    /// Like `serve`. With `saved`, it continues a mount that another process has paused.
+    ///
+    /// # Errors
+    /// Those of `serve`.
+    pub fn resume(&self, fuse: OwnedFd, options: ServeOptions, saved: Option<SavedMount>) -> io::Result<MountHandle> {
         let runtime = Handle::current();
         self.keep_access_times(options.access_times);
-        let cache = Arc::new(KernelCache::new());
-        let invalidator = Invalidator::new(fuse.try_clone()?, &cache, options.directory.clone(), runtime.clone())?;
+        let (cache, gate) = (Arc::new(KernelCache::new()), Arc::default());
+        let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &gate, options.directory.clone(), runtime.clone())?;
         let (stop, stopped) = watch::channel(false);
         let (state, states) = watch::channel(State::Starting);
         let identity = Identity::new(self.fs.root(), cache.clone());
@@ -159,6 +168,8 @@ impl<D: Disk> Server<D> {
             siblings,
             cache: cache.clone(),
             invalidator,
+            gate,
+            greeting: OnceLock::new(),
             lifetime: options.lifetime,
             stuck: options.stuck,
             identity,
@@ -170,6 +181,12 @@ impl<D: Disk> Server<D> {
         let peer: Arc<dyn Peer> = cx.clone();
         self.mounts.peers.lock().push(Arc::downgrade(&peer));
         drop(peer);
+        let greeting = saved.map(|saved| {
+            // The requests that have waited may need probes at once.
+            options.directory.as_deref().and_then(mount::device).into_iter().for_each(|found| cx.invalidator.found(found));
+            cx.restore(saved)
+        });
+        let mount = Arc::downgrade(&cx);
 
         runtime.spawn(free(self.fs.clone(), stopped.clone()));
         runtime.spawn(tend(Arc::downgrade(&self.fs), Arc::downgrade(&self.mounts), stopped));
@@ -184,7 +201,11 @@ impl<D: Disk> Server<D> {
         let mounted_on = directory.clone();
         let device = Arc::new(OnceLock::new());
         let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
-            let result = Session::from_fd(Fuse(cx.clone()), fuse, SessionACL::All, config).and_then(|session| {
+            let session = match greeting {
+                Some(greeting) => greeting.resume(Fuse(cx.clone()), fuse, config),
+                None => Session::from_fd(Fuse(cx.clone()), fuse, SessionACL::All, config),
+            };
+            let result = session.and_then(|session| {
                 state.send_replace(State::Ready);
                 if let Some(directory) = directory {
                     let (device, cx) = (device.clone(), cx.clone());
@@ -215,7 +236,7 @@ impl<D: Disk> Server<D> {
             }
             result
         })?;
-        Ok(MountHandle { directory: options.directory, states, not_before, thread: Some(thread) })
+        Ok(MountHandle { mount, directory: options.directory, states, not_before, thread: Some(thread) })
     }
 }
 
@@ -271,6 +292,7 @@ enum State {
 /// A served mount. Dropping it disconnects the kernel.
 #[derive(Debug)]
 pub struct MountHandle {
+    mount: Weak<dyn Pausable>,
     directory: Option<PathBuf>,
     states: watch::Receiver<State>,
     /// Until then the kernel may still use replies that the node's other mounts sent before this mount existed.
@@ -308,6 +330,14 @@ impl MountHandle {
             Ok(_) => None,
             Err(_) => Some("the mount's thread is gone".to_owned()),
         }
+    }
+
+    /// Makes all requests wait, so that another process can take the mount over.
+    ///
+    /// # Errors
+    /// If the kernel is too old, or the mount is gone.
+    pub async fn pause(&self) -> io::Result<Paused> {
+        Paused::new(self.mount.upgrade().ok_or_else(|| io::Error::other("the mount is gone"))?).await
     }
 
     /// Whether the mount is gone.

@@ -46,6 +46,7 @@ impl Bequest {
 struct State {
     /// Locks of the previous daemon, until this one's first epoch.
     inherited: Option<Bequest>,
+    has_inherited: bool,
     client: LockClient,
     master: LockMaster,
     membership: Membership,
@@ -83,6 +84,7 @@ impl Locks {
             transport: cluster.transport(),
             state: Mutex::new(State {
                 inherited: Some(inherited),
+                has_inherited: false,
                 client: LockClient::new(cluster.local()),
                 master: LockMaster::default(),
                 membership: Membership::default(),
@@ -153,6 +155,12 @@ impl Locks {
     pub fn bequeath(&self) -> Bequest {
         let state = self.node.state.lock();
         Bequest { epoch: state.epoch, locks: state.client.bequeath() }
+    }
+
+    /// Whether the locks of the previous daemon have passed to this one, and are not lost since.
+    #[must_use]
+    pub fn has_inherited(&self) -> bool {
+        self.node.state.lock().has_inherited
     }
 
     /// The strongest lock that `owner` holds on the target.
@@ -254,7 +262,10 @@ impl Node {
                             let _ = w.send(answer);
                         }
                     }
-                    LockOutput::Lost(objects) => lost.extend(objects),
+                    LockOutput::Lost(objects) => {
+                        state.has_inherited = false;
+                        lost.extend(objects);
+                    }
                 }
             }
             r
@@ -303,6 +314,7 @@ impl Node {
             let came_up = view.config.nodes.get(&view.me).map(|node| node.changed);
             if let Some(bequest) = s.inherited.take().filter(|bequest| came_up == Some(bequest.epoch.next())) {
                 s.client.inherit(life, bequest.locks);
+                s.has_inherited = true;
             }
             s.epoch = view.epoch();
             s.master.begin_epoch(view.epoch(), members.clone());

@@ -32,6 +32,8 @@
 //! Excludes: notifications (`invalidate`), the requests themselves (`fuse`), and which replies may still be in flight
 //! (`replies`).
 
+pub(crate) mod saved;
+
 use super::name_leases::{self, Found, Names};
 pub(crate) use super::replies::{Data, Reach};
 use super::replies::{Kind, RepliesInFlight};

@@ -20,6 +20,7 @@ use super::cached::{Data, KernelCache, NextStep, Refresh, Revocation, spread};
 use super::own_fds::use_own_fds;
 use super::probe::{self, Device as Number, Probe, ProbeError};
 use crate::shell::caller::Thread;
+use crate::shell::requests::gate::Gate;
 use fuser::{FileAttr, INodeNo};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::gettid;
@@ -65,6 +66,7 @@ const AGAIN_SOON: Duration = Duration::from_millis(10);
 const REFRESH_AFTER: Duration = Duration::from_millis(30);
 
 const FUSE_NOTIFY_INVAL_INODE: i32 = 2;
+const FUSE_NOTIFY_RESEND: i32 = 7;
 const FUSE_NOTIFY_PRUNE: i32 = 9;
 /// Maximum number of inodes in one notification.
 const PRUNED_MAX: usize = 256;
@@ -94,6 +96,15 @@ impl Device {
     /// Makes the kernel ask for the attributes again. Never waits. Returns whether the kernel has the inode.
     pub(crate) fn forget_attributes(&self, ino: u64) -> io::Result<bool> {
         has_inode(self.send(FUSE_NOTIFY_INVAL_INODE, &[ino, -1i64 as u64, 0]))
+    }
+
+    /// Puts all requests without a reply back into the kernel's queue.
+    pub(crate) fn resend(&self) -> io::Result<()> {
+        self.send(FUSE_NOTIFY_RESEND, &[])
+    }
+
+    pub(crate) fn duplicate(&self) -> io::Result<OwnedFd> {
+        self.0.as_fd().try_clone_to_owned()
     }
 
     /// Whether requests wait in the kernel's queue.
@@ -180,7 +191,13 @@ pub(crate) struct Invalidator {
 }
 
 impl Invalidator {
-    pub(crate) fn new(fd: OwnedFd, cache: &Arc<KernelCache>, directory: Option<PathBuf>, runtime: Handle) -> io::Result<Self> {
+    pub(crate) fn new(
+        fd: OwnedFd,
+        cache: &Arc<KernelCache>,
+        gate: &Arc<Gate>,
+        directory: Option<PathBuf>,
+        runtime: Handle,
+    ) -> io::Result<Self> {
         let probe = Arc::new(Probe::new(directory));
         let device = Arc::new(Device::new(fd));
         let threads: Arc<[AtomicU32; LANES]> = Arc::default();
@@ -188,6 +205,7 @@ impl Invalidator {
             let (sender, jobs) = mpsc::channel(QUEUE_MAX);
             let (ready, started) = std::sync::mpsc::channel();
             let (fd, cache, probe, threads) = (device.0.as_raw_fd(), cache.clone(), probe.clone(), threads.clone());
+            let gate = gate.clone();
             std::thread::Builder::new().name(name.to_owned()).spawn(move || {
                 let thread = gettid().as_raw() as u32;
                 if let Some(number) = number {
@@ -196,7 +214,7 @@ impl Invalidator {
                 match use_own_fds(fd) {
                     Ok(own) => {
                         let _ = ready.send(Ok(()));
-                        Lane { device: Device::new(own), cache, probe, thread }.run(jobs);
+                        Lane { device: Device::new(own), cache, probe, thread }.run(jobs, &gate);
                     }
                     Err(error) => _ = ready.send(Err(error)),
                 }
@@ -390,8 +408,9 @@ struct Lane {
 }
 
 impl Lane {
-    fn run(&self, mut jobs: mpsc::Receiver<Job>) {
+    fn run(&self, mut jobs: mpsc::Receiver<Job>, gate: &Gate) {
         while let Some(job) = jobs.blocking_recv() {
+            let _pass = gate.enter_blocking();
             match job {
                 Job::Renew(renewal, done) => {
                     let _ = done.send(self.renew(renewal));

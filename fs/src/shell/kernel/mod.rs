@@ -8,3 +8,4 @@ pub(super) mod own_fds;
 pub(super) mod page_twins;
 pub(super) mod probe;
 pub(super) mod replies;
+pub(super) mod resume;

@@ -85,6 +85,20 @@ impl Twins {
         Twins { pages: Mutex::new(pages), events: AtomicU64::new(0), used: AtomicBool::new(false) }
     }
 
+    /// All twins by inode and page, the oldest first. Their write-backs must be durable.
+    pub(crate) fn save(&self) -> Vec<((u64, u64), Twin)> {
+        self.pages.lock().pages.iter().rev().map(|(place, page)| (*place, page.twin.clone())).collect()
+    }
+
+    pub(crate) fn restore(&self, saved: Vec<((u64, u64), Twin)>) {
+        self.used.store(!saved.is_empty(), Ordering::SeqCst);
+        let Pages { pages, of, .. } = &mut *self.pages.lock();
+        for ((ino, page), twin) in saved {
+            pages.put((ino, page), Page { twin, before: None, began: Began(0), written_by: 0, cut_by: 0 });
+            of.entry(ino).or_default().pages.insert(page);
+        }
+    }
+
     /// Call this when a request for pages begins.
     pub(crate) fn begin(&self) -> Began {
         Began(self.events.load(Ordering::SeqCst))

@@ -6,6 +6,7 @@
 //!
 //! Excludes: the requests (`fuse`), what the kernel has cached (`cached`), notifications (`invalidate`).
 
+use super::gate::Gate;
 use super::handles::{self, Handles};
 use super::rename_race::Renames;
 use super::translate::{self, Identity, errno};
@@ -16,12 +17,13 @@ use crate::shell::kernel::cached::{Answer, Append, Changing, Data, KernelCache, 
 use crate::shell::kernel::invalidate::Invalidator;
 use crate::shell::kernel::name_leases::Found;
 use crate::shell::kernel::page_twins::Twins;
+use crate::shell::kernel::resume::Greeting;
 use crate::shell::serve::SiblingMounts;
 use crate::{Attributes, DirEntry, FileSystem, FsError, Ino};
 use fuser::{FileHandle, FopenFlags, Generation, INodeNo, OpenAccMode, OpenFlags, ReplyAttr, ReplyCreate, ReplyEntry};
 use sld::{Disk, Locks, Notices};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -38,6 +40,8 @@ pub(crate) struct Context<D: Disk> {
     pub(crate) fs: Arc<FileSystem<D>>,
     pub(crate) cache: Arc<KernelCache>,
     pub(crate) invalidator: Invalidator,
+    pub(crate) gate: Arc<Gate>,
+    pub(crate) greeting: OnceLock<Greeting>,
     pub(crate) lifetime: Lifetime,
     /// How long this node has been unable to make anything durable.
     pub(crate) stuck: Lifetime,

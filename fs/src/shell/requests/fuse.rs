@@ -22,6 +22,7 @@ use crate::ops::expected_generation;
 use crate::ops::xattr::SetMode;
 use crate::shell::caller::{Thread, permissions};
 use crate::shell::kernel::cached::{Reach, ReplyKind};
+use crate::shell::kernel::resume::Greeting;
 use crate::shell::meters;
 use crate::shell::mount::TRANSFER_MAX;
 use crate::shell::serve::Peer;
@@ -141,7 +142,8 @@ macro_rules! operation {
             $thread,
             expected_generation::scope(async move {
                 let _running = running;
-                let _ = (&$caller, &$start);
+                let _pass = $cx.gate.enter(|| $cx.invalidator.recognise($caller.pid)).await;
+                let _ = &$start;
                 $body
             }),
         );
@@ -150,6 +152,7 @@ macro_rules! operation {
 
 impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        let _ = self.0.greeting.set(Greeting::of(config));
         // Not `FUSE_ATOMIC_O_TRUNC`: some time after the reply the kernel would set the size to 0 once more.
         let required = InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_MAX_PAGES

@@ -25,6 +25,7 @@
 
 use fuser::{FileHandle, LockOwner};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -93,7 +94,7 @@ impl Drop for Writing<'_> {
 }
 
 /// Handles that may write.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Writers {
     /// By the kernel's inode number.
     open: HashMap<u64, BTreeSet<u64>>,
@@ -101,7 +102,39 @@ struct Writers {
     owed: BTreeSet<u64>,
 }
 
+/// The fields of [`Handles`], for the next daemon.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedHandles {
+    opened: u64,
+    files: HashMap<u64, u64>,
+    losses: HashMap<u64, u64>,
+    writers: Writers,
+    owners: HashMap<u64, BTreeSet<u64>>,
+    failed: BTreeSet<u64>,
+}
+
 impl Handles {
+    pub(crate) fn save(&self) -> SavedHandles {
+        SavedHandles {
+            opened: self.opened.load(Ordering::SeqCst),
+            files: self.files.lock().clone(),
+            losses: self.losses.lock().clone(),
+            writers: self.writers.lock().clone(),
+            owners: self.owners.lock().clone(),
+            failed: self.failed.lock().clone(),
+        }
+    }
+
+    pub(crate) fn restore(&self, saved: SavedHandles) {
+        self.opened.store(saved.opened, Ordering::SeqCst);
+        self.newest.store(saved.losses.values().copied().max().unwrap_or(0), Ordering::SeqCst);
+        *self.files.lock() = saved.files;
+        *self.losses.lock() = saved.losses;
+        *self.writers.lock() = saved.writers;
+        *self.owners.lock() = saved.owners;
+        *self.failed.lock() = saved.failed;
+    }
+
     /// Creates a handle for a file that is opened now, with these flags. `direct`: for writing.
     pub(crate) fn open(&self, ino: u64, direct: bool, flags: i32) -> FileHandle {
         let number = self.opened.fetch_add(1, Ordering::SeqCst) + 1;

@@ -118,7 +118,8 @@ impl<D: Disk> Context<D> {
             if *space == LockSpace::Flock && kind == LockKind::Write && locks.holds(target, owner.0) == Some(LockKind::Read) {
                 let _ = locks.unlock(target, owner.0, range).await;
             }
-            let answer = locks.lock(target, owner.0, range, kind, pid, wait, Thread(thread).interrupted()).await;
+            let asking = locks.lock(target, owner.0, range, kind, pid, wait, Thread(thread).interrupted());
+            let answer = if wait == Wait::No { asking.await } else { self.gate.wait_outside(asking).await };
             let error = match answer {
                 Ok(LockAnswer::Done) => continue,
                 Ok(LockAnswer::Cancelled) => Errno::EINTR,

@@ -3,6 +3,7 @@
 pub(super) mod change;
 pub(super) mod context;
 pub(super) mod fuse;
+pub(super) mod gate;
 pub(super) mod getattr;
 pub(super) mod handles;
 pub(super) mod locks;

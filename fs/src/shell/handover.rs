@@ -1,0 +1,118 @@
+//! Passes a mount to another process, with its open files. Programs notice only a pause.
+//!
+//! 1. The old process shuts the mount's `gate`, empties the kernel's cache, makes all writes durable, and saves its tables.
+//! 2. The new process inherits every descriptor of /dev/fuse, and calls [`requeue`] before it closes any.
+//! 3. It restores the tables, and serves the requests that have waited.
+//!
+//! Excludes: how descriptors and tables travel (the daemon), and the locks themselves (`sld::Bequest`).
+
+use super::kernel::cached::saved::SavedInode;
+use super::kernel::invalidate::Device;
+use super::kernel::resume::Greeting;
+use super::requests::context::Context;
+use super::requests::gate::Gate;
+use super::requests::handles::SavedHandles;
+use super::serve::Peer;
+use crate::Ino;
+use crate::ops::data::Twin;
+use serde::{Deserialize, Serialize};
+use sld::{Disk, ObjectId};
+use std::collections::BTreeSet;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+/// The tables of a mount. If their encoding or the features of the session change, the daemon's handover needs a new version.
+#[derive(Serialize, Deserialize)]
+pub struct SavedMount {
+    greeting: Greeting,
+    locked: BTreeSet<u64>,
+    handles: SavedHandles,
+    inodes: Vec<SavedInode>,
+    twins: Vec<((u64, u64), Twin)>,
+}
+
+/// A mount, whatever its type of disk.
+pub(super) trait Pausable: Peer {
+    fn gate(&self) -> &Gate;
+    fn greeting(&self) -> Option<Greeting>;
+    fn save(&self, greeting: Greeting) -> io::Result<(OwnedFd, SavedMount)>;
+}
+
+impl<D: Disk> Pausable for Context<D> {
+    fn gate(&self) -> &Gate {
+        &self.gate
+    }
+
+    fn greeting(&self) -> Option<Greeting> {
+        self.greeting.get().copied()
+    }
+
+    fn save(&self, greeting: Greeting) -> io::Result<(OwnedFd, SavedMount)> {
+        let (locked, handles) = (self.locked(), self.handles.save());
+        let saved = SavedMount { greeting, locked, handles, inodes: self.cache.save(), twins: self.twins.save() };
+        Ok((self.invalidator.device().duplicate()?, saved))
+    }
+}
+
+impl<D: Disk> Context<D> {
+    /// The kernel's numbers of the inodes that this node has locked.
+    fn locked(&self) -> BTreeSet<u64> {
+        let node = |object| match object {
+            ObjectId::Inode(ino) => Some(self.identity.node(Ino(ino))),
+            _ => None,
+        };
+        self.locks.as_ref().map(|locks| locks.bequeath()).unwrap_or_default().objects().filter_map(node).collect()
+    }
+
+    /// Takes over the tables. The lock service must have recovered.
+    pub(super) fn restore(&self, saved: SavedMount) -> Greeting {
+        self.handles.restore(saved.handles);
+        self.cache.restore(saved.inodes);
+        self.twins.restore(saved.twins);
+        let lost = if self.locks.as_ref().is_some_and(|locks| locks.has_inherited()) { BTreeSet::new() } else { saved.locked };
+        if !lost.is_empty() {
+            tracing::warn!(files = lost.len(), "the cluster changed during the restart; this node has lost its file locks");
+            self.handles.lose_locks(lost.into_iter());
+        }
+        // Other nodes may have changed anything meanwhile.
+        self.reset();
+        saved.greeting
+    }
+}
+
+/// A mount whose requests wait. Dropping this lets them continue.
+pub struct Paused(Arc<dyn Pausable>, Greeting);
+
+impl Paused {
+    pub(super) async fn new(mount: Arc<dyn Pausable>) -> io::Result<Paused> {
+        let greeting = mount.greeting().filter(|greeting| greeting.can_resend());
+        let paused = Paused(mount, greeting.ok_or_else(|| io::Error::other("this needs Linux 6.9 or newer"))?);
+        paused.0.gate().shut().await;
+        // The next daemon starts without tokens, so nothing would protect what the kernel has cached.
+        tokio::time::sleep(paused.0.distrust()).await;
+        Ok(paused)
+    }
+
+    /// The mount's descriptor and tables. All writes must be durable.
+    ///
+    /// # Errors
+    /// If no descriptor is left.
+    pub fn save(&self) -> io::Result<(OwnedFd, SavedMount)> {
+        self.0.save(self.1)
+    }
+}
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        self.0.gate().open();
+    }
+}
+
+/// Returns the requests that the previous process has held to the kernel's queue.
+///
+/// # Errors
+/// If the mount is gone.
+pub fn requeue(fuse: &OwnedFd) -> io::Result<()> {
+    Device::new(fuse.try_clone()?).resend()
+}

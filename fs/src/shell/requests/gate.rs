@@ -1,0 +1,117 @@
+//! The gate that all work of a mount passes. It shuts before another process takes the mount over.
+//!
+//! Invariant: while the gate is shut, no request is half done, and no thread of this process waits for the mount in the kernel.
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// Only the daemon's own threads pass, because running requests wait for them.
+const CLOSING: u64 = 1 << 62;
+const SHUT: u64 = 1 << 63;
+const POLL: Duration = Duration::from_millis(2);
+
+#[derive(Debug, Default)]
+pub(crate) struct Gate {
+    /// The two flags, and the number of passes.
+    state: AtomicU64,
+    opened: Notify,
+}
+
+/// Keeps the gate from shutting.
+pub(crate) struct Pass<'a>(&'a Gate);
+
+impl Drop for Pass<'_> {
+    fn drop(&mut self) {
+        self.0.state.fetch_sub(1, SeqCst);
+    }
+}
+
+/// Stands for a pass whose holder waits outside.
+struct Outside<'a>(&'a Gate);
+
+impl Drop for Outside<'_> {
+    fn drop(&mut self) {
+        self.0.state.fetch_add(1, SeqCst);
+    }
+}
+
+impl Gate {
+    fn try_enter(&self, is_ours: impl Fn() -> bool) -> Option<Pass<'_>> {
+        let may_pass = |state| state & SHUT == 0 && (state & CLOSING == 0 || is_ours());
+        self.state.fetch_update(SeqCst, SeqCst, |state| may_pass(state).then_some(state + 1)).ok().map(|_| Pass(self))
+    }
+
+    /// Lets a request in. `is_ours` says whether one of the daemon's threads has made it.
+    pub(crate) async fn enter(&self, is_ours: impl Fn() -> bool) -> Pass<'_> {
+        loop {
+            let opened = self.opened.notified();
+            match self.try_enter(&is_ours) {
+                Some(pass) => return pass,
+                None => opened.await,
+            }
+        }
+    }
+
+    /// Lets one of the daemon's threads in.
+    pub(crate) fn enter_blocking(&self) -> Pass<'_> {
+        loop {
+            match self.try_enter(|| true) {
+                Some(pass) => return pass,
+                None => std::thread::sleep(POLL),
+            }
+        }
+    }
+
+    /// Lets the gate shut during a wait that has no limit. The caller must have a pass, and its request must be repeatable.
+    pub(crate) async fn wait_outside<T>(&self, wait: impl Future<Output = T>) -> T {
+        self.state.fetch_sub(1, SeqCst);
+        let outside = Outside(self);
+        let result = wait.await;
+        let _pass = self.enter(|| false).await;
+        drop(outside);
+        result
+    }
+
+    /// Returns when the gate is shut. A caller that stops waiting must open it.
+    pub(crate) async fn shut(&self) {
+        for polls in (20..).step_by(20) {
+            self.state.fetch_or(CLOSING, SeqCst);
+            for _ in 0..polls {
+                if self.state.compare_exchange(CLOSING, SHUT, SeqCst, SeqCst).is_ok() {
+                    return;
+                }
+                tokio::time::sleep(POLL).await;
+            }
+            // A purge may need a page that a waiting request has locked.
+            self.open();
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    pub(crate) fn open(&self) {
+        self.state.fetch_and(!(CLOSING | SHUT), SeqCst);
+        self.opened.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn ends(work: impl Future) -> bool {
+        tokio::time::timeout(Duration::from_secs(1), work).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_gate_shuts_only_between_requests() {
+        let gate = Gate::default();
+        let _pass = gate.enter(|| false).await;
+        assert!(!ends(gate.shut()).await);
+        let mut waiting = Box::pin(gate.wait_outside(gate.shut()));
+        assert!(!ends(&mut waiting).await && !ends(gate.enter(|| true)).await);
+        gate.open();
+        assert!(ends(waiting).await);
+        assert_eq!(gate.state.load(SeqCst), 1);
+    }
+}
