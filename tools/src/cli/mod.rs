@@ -11,6 +11,7 @@ mod mkfs;
 mod mount;
 mod progress;
 mod recover;
+mod restart;
 mod salvage;
 mod status;
 mod tasks;
@@ -93,6 +94,8 @@ enum Command {
     Token(token::TokenArgs),
     /// Start this node's daemon in the background (systemd does this at boot)
     Start,
+    /// Restart this node's daemon with the installed program and settings. Programs keep their open files and locks
+    Restart,
     /// Stop this node's daemon cleanly. Its mounts remain, and return errors until it runs again
     Stop {
         /// Also unmount its file systems. Programs then see the directories underneath
@@ -251,6 +254,9 @@ pub struct DaemonArgs {
     /// Detach from the terminal's session, to run in the background
     #[arg(long, hide = true)]
     detached: bool,
+    /// Only test whether this program reads a version of the state that a restarting daemon saves
+    #[arg(long, hide = true)]
+    can_inherit: Option<u8>,
 }
 
 #[derive(Debug, Parser)]
@@ -342,6 +348,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Recover(args) => recover::run(place, &args),
         Command::Token(args) => token::run(place, args),
         Command::Start => cluster::start(place),
+        Command::Restart => restart::run(place),
         Command::Stop { unmount } => cluster::stop(place, unmount),
         Command::Status(args) => status::run(place, &args),
         Command::Top(args) => top::run(place, &args),
@@ -371,6 +378,9 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
 }
 
 fn daemon(place: &Place, args: &DaemonArgs) -> Outcome<u8> {
+    if let Some(version) = args.can_inherit {
+        return Ok(u8::from(version != crate::daemon::restart::VERSION));
+    }
     crate::daemon::run(&place.config_file(), place.in_netns.as_deref(), args.detached)?;
     Ok(0)
 }

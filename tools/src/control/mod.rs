@@ -191,6 +191,10 @@ pub enum Request {
     Work,
     /// Flush all data that programs on this node have written.
     Sync,
+    /// Restart the daemon, and keep its mounts alive. On success the connection closes without an answer.
+    Restart,
+    /// Wait until the daemon serves the mounts that it has inherited.
+    Resumed,
     /// Stop the daemon cleanly: it flushes its data, and releases its tokens. Its mounts stay.
     Stop,
 }

@@ -4,6 +4,7 @@
 pub mod collector;
 mod contents;
 mod damage;
+mod descriptors;
 mod disks;
 mod grow;
 pub mod hint;
@@ -17,6 +18,7 @@ pub mod node;
 pub mod peers;
 pub mod prepare;
 mod repair;
+pub mod restart;
 pub mod service;
 pub mod setup;
 mod tokens;
@@ -166,6 +168,9 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     // Closing the terminal must not stop the daemon.
     let mut hangup = signal(SignalKind::hangup()).context(|| "cannot set up signal handling".into())?;
 
+    let inherited = restart::inherit().inspect_err(|e| tracing::error!("cannot take over the previous daemon's mounts: {e}"));
+    let restart::Inherited { locks, opens, mounts: handed } = inherited.unwrap_or_default();
+
     // The lock of the state directory keeps a second daemon out.
     let state = state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
     let pid_files = pid_files(&settings);
@@ -206,6 +211,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         cache_bytes: usize::try_from(settings.cache_mib).unwrap_or(usize::MAX).saturating_mul(1 << 20),
         wall_ns: Arc::new(wall_ns),
         random: Arc::new(|| cluster::shell::identity::random().unwrap_or_default()),
+        inherited: (locks, opens.values().flat_map(fs::ops::Opens::objects).collect()),
     })
     .await?;
     for (path, why) in opened.unusable {
@@ -255,7 +261,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
 
     let restore = tokio::spawn({
         let mounts = mounts.clone();
-        async move { mounts.restore().await }
+        async move { mounts.restore(handed, opens).await }
     });
     node.spawn(service.clone().follow_leavers());
     let serving = server.run(service.clone());
@@ -265,7 +271,14 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         tokio::select! {
             biased;
             _ = terminate.recv() => break Ok(()),
-            _ = interrupt.recv() => break Ok(()),
+            _ = interrupt.recv() => {
+                // The unit uses this signal for restarts only.
+                if is_started_by_systemd() {
+                    let Err(e) = service.leave_to_systemd().await;
+                    tracing::warn!("programs lose their open files in this restart: {e}");
+                }
+                break Ok(());
+            }
             _ = stopped.wait_for(|s| *s) => break Ok(()),
             () = has_left(&node, &running.cluster) => {
                 left = true;

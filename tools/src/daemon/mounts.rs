@@ -3,6 +3,7 @@
 //! Invariants:
 //! - The daemon never unmounts. However it exits, its mounts stay and return errors (`ENOTCONN`) until the next daemon replaces
 //!   them. Otherwise programs would write into the directories below. Users unmount, with `umount` or [`take_away`].
+//!   Only a `restart` hands the mounts over alive.
 //! - The record names every mount that is served or must be served again, so that the next daemon finds the dead mounts.
 //! - A dead mount stays until its file system can be reached. If a user unmounts it or mounts something there, the daemon
 //!   leaves that place alone. It recognizes a dead mount by its device number. A newer mount of the same file system may have
@@ -17,8 +18,9 @@ use crate::mount::{self, Mounted};
 use crate::settings::write_atomically;
 use crate::status::MountInfo;
 use cluster::config::Config;
-use cluster::{BoxFuture, FsId};
-use fs::shell::{MountHandle, ServeOptions, Server, Unmount};
+use cluster::{BoxFuture, FsId, Layer};
+use fs::ops::Opens;
+use fs::shell::{MountHandle, Paused, SavedMount, ServeOptions, Server, Unmount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -43,8 +45,8 @@ const AGAIN: Duration = Duration::from_secs(1);
 
 /// A mount in the record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Remembered {
-    fs: String,
+pub(super) struct Remembered {
+    pub fs: String,
     dir: PathBuf,
     options: Vec<String>,
     /// `major:minor`, which identifies a dead mount as ours. Empty while the daemon is about to replace it: then any mount of
@@ -53,6 +55,13 @@ struct Remembered {
     /// The same for the dead mount that an older kernel keeps below it.
     #[serde(default)]
     below: Option<String>,
+}
+
+/// A mount that the previous daemon has handed over.
+pub(super) struct Handed {
+    pub mounted: Remembered,
+    pub fuse: OwnedFd,
+    pub saved: SavedMount,
 }
 
 impl Remembered {
@@ -137,6 +146,7 @@ struct State {
     live: BTreeMap<u64, (Remembered, Arc<Served>)>,
     /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
+    has_resumed: bool,
     stopping: bool,
 }
 
@@ -228,17 +238,24 @@ impl Mounts {
         }
         // An earlier mount in this place must not come back, unless this one fails.
         let before: Vec<Remembered> = self.state.lock().missing.extract_if(.., |missing| missing.dir == dir).collect();
-        let served = self.serve(fs, dir, options, fuse).await;
+        let served = self.serve(fs, dir, options, fuse, None).await;
         if served.is_err() {
             self.state.lock().missing.extend(before);
         }
         served
     }
 
-    async fn serve(self: &Arc<Self>, fs: &str, dir: &Path, options: Vec<String>, fuse: OwnedFd) -> Outcome<()> {
+    async fn serve(
+        self: &Arc<Self>,
+        fs: &str,
+        dir: &Path,
+        options: Vec<String>,
+        fuse: OwnedFd,
+        saved: Option<SavedMount>,
+    ) -> Outcome<()> {
         let server = self.server(fs).await?;
         // That may have taken long, and the user may have unmounted it meanwhile.
-        if is_unmounted(&fuse) {
+        if saved.is_none() && is_unmounted(&fuse) {
             return Err(Failure::new(format!("{} was unmounted before {fs} could be reached", dir.display())));
         }
         let disk = self.node.filesystem(fs).await?.1.disk().clone();
@@ -251,7 +268,7 @@ impl Mounts {
             notices: Some(self.node.notices()),
             ..ServeOptions::default()
         };
-        let handle = Arc::new(Served(Some(server.serve(fuse, serve).context(|| format!("cannot serve {fs}"))?)));
+        let handle = Arc::new(Served(Some(server.resume(fuse, serve, saved).context(|| format!("cannot serve {fs}"))?)));
         let greeted = match tokio::time::timeout(GREETING, handle.ready()).await {
             Ok(greeted) => greeted.context(|| format!("cannot serve {fs}")),
             Err(_) => Err(Failure::new(format!("the kernel did not start the mount within {} s", GREETING.as_secs()))),
@@ -341,15 +358,52 @@ impl Mounts {
         }
     }
 
-    /// Restores the previous daemon's mounts.
-    pub async fn restore(self: &Arc<Self>) {
-        let Some(record) = Record::read(&self.file) else { return };
-        self.state.lock().missing.clone_from(&record.mounts);
+    /// Pauses all mounts for a restart.
+    pub(super) async fn pause(&self) -> Outcome<Vec<(Remembered, Paused)>> {
+        let live: Vec<_> = {
+            let state = self.state.lock();
+            if !state.has_resumed {
+                return Err(Failure::new("pulsard is still taking over its mounts; try again"));
+            }
+            state.live.values().cloned().collect()
+        };
+        let mut paused = Vec::new();
+        // The daemon reaches an inner mount through the outer one, so the newest pauses first.
+        for (mounted, handle) in live.into_iter().rev() {
+            let pause = handle.pause().await.context(|| format!("cannot hand over {}", mounted.dir.display()))?;
+            paused.insert(0, (mounted, pause));
+        }
+        Ok(paused)
+    }
+
+    /// Whether the daemon has dealt with all mounts that the previous one handed over.
+    pub(super) fn has_resumed(&self) -> bool {
+        self.state.lock().has_resumed
+    }
+
+    async fn resume(self: &Arc<Self>, Handed { mounted, fuse, saved }: Handed, opens: Option<Opens>) -> Outcome<()> {
+        let mut views = self.node.cluster().view();
+        views.wait_for(|view| view.member && view.recovered == Layer::Fs).await.context(|| "the daemon is stopping".into())?;
+        self.node.filesystem(&mounted.fs).await?.1.restore_opens(opens.unwrap_or_default());
+        self.serve(&mounted.fs, &mounted.dir, mounted.options, fuse, Some(saved)).await
+    }
+
+    /// Continues the mounts that the previous daemon has handed over, and replaces its other ones.
+    pub(super) async fn restore(self: &Arc<Self>, handed: Vec<Handed>, mut opens: BTreeMap<String, Opens>) {
+        let record = Record::read(&self.file).unwrap_or_default();
+        self.state.lock().missing = record.mounts;
+        for mount in handed {
+            let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(&mount.mounted.fs));
+            if let Err(e) = self.resume(mount, opens).await {
+                self.events().add(Kind::Mount, true, format!("cannot take over the mount on {}: {e}", dir.display()));
+            }
+        }
+        self.state.lock().has_resumed = true;
+        let missing = self.state.lock().missing.clone();
         // Restore them concurrently, so that an unreachable file system does not delay the others.
         let mut restoring = tokio::task::JoinSet::new();
-        for mounted in record.mounts {
-            let this = self.clone();
-            restoring.spawn(async move { this.restore_or_tell(mounted, record.stay).await });
+        for mounted in missing {
+            restoring.spawn(self.restore_or_tell(mounted, record.stay));
         }
         while restoring.join_next().await.is_some() {}
     }
@@ -405,7 +459,7 @@ impl Mounts {
             None => mount::mount_kernel(&fs, &dir, &options),
         });
         let fuse = mounting.await.context(|| "the daemon is stopping".into())??;
-        self.serve(&mounted.fs, &mounted.dir, mounted.options, fuse).await
+        self.serve(&mounted.fs, &mounted.dir, mounted.options, fuse, None).await
     }
 
     /// Stops serving all mounts, and leaves them in place.

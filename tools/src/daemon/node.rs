@@ -63,6 +63,8 @@ pub struct Parts {
     pub wall_ns: WallClock,
     /// The source of random bytes.
     pub random: Random,
+    /// The locks and the open files of the previous daemon's programs.
+    pub inherited: (sld::Bequest, Vec<ObjectId>),
 }
 
 /// The file system on a cluster.
@@ -122,7 +124,7 @@ impl Node {
     /// # Errors
     /// If a disk cannot be used.
     pub async fn start(parts: Parts) -> Outcome<Arc<Node>> {
-        let Parts { cluster, deciders, devices, silence_max, cache_bytes, wall_ns, random } = parts;
+        let Parts { cluster, deciders, devices, silence_max, cache_bytes, wall_ns, random, inherited: (locks, open) } = parts;
         // This configuration may be old. The ids of this node's disks are certain only when it is a member in its new
         // incarnation.
         let config = cluster.view().borrow().config.clone();
@@ -140,7 +142,8 @@ impl Node {
         let served = ids.into_iter().filter_map(|id| mirror.device(id)).collect();
         let options = sld::Options { cache_bytes, dirty_bytes: (cache_bytes / 4).max(16 << 20), ..sld::Options::default() };
         let sld = Sld::start(cluster.clone(), mirror.mirrors(), options);
-        let locks = sld::Locks::start(cluster.clone());
+        sld.keep_open(&open);
+        let locks = sld::Locks::resume(cluster.clone(), locks);
         let notices = sld::Notices::start(cluster.clone());
         let node = Arc::new(Node {
             locks,
@@ -169,7 +172,9 @@ impl Node {
         node.notices.on_notice(Box::new(move |object| {
             let node = weak.upgrade()?;
             Some(Box::pin(async move {
-                if object == LEAVING {
+                if let Some(other) = super::restart::announced(object) {
+                    node.cluster.expect_restart(other);
+                } else if object == LEAVING {
                     // If this node is also stopping, it cannot flush later. So it first waits until local programs have stopped
                     // writing.
                     let _ = node.ending.subscribe().wait_for(|ending| !ending).await;
@@ -510,7 +515,7 @@ impl Node {
     }
 
     /// Flushes all data written on this node. The programs that wrote the data get any loss reports, not the caller.
-    async fn write_back(&self) {
+    pub(super) async fn write_back(&self) {
         for fs in self.opened() {
             if let Err(error) = fs.sync().await {
                 tracing::warn!(%error, "cannot flush all data written on this node");

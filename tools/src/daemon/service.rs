@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 
 /// How often the daemon sends a keepalive to a client that waits for a mount.
 const PATIENCE: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(10);
 
 /// Creates a join token that is valid for a time and for a number of machines (`None`: any number).
 pub(super) type Tokens = Arc<dyn Fn(Duration, Option<u32>) -> BoxFuture<'static, Outcome<String>> + Send + Sync>;
@@ -139,6 +140,18 @@ impl Service {
             Request::Sync => {
                 self.node.sync().await?;
                 Ok(Answer::done(""))
+            }
+            Request::Restart => {
+                static ONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+                let _one = ONE.lock().await;
+                match self.restart().await? {}
+            }
+            Request::Resumed => {
+                self.node.until_member().await?;
+                while !self.mounts.has_resumed() {
+                    tokio::time::sleep(POLL).await;
+                }
+                Ok(Answer::done(format!("pulsard has restarted, and is version {}", env!("CARGO_PKG_VERSION"))))
             }
             Request::Stop => {
                 self.stop.send_replace(true);
