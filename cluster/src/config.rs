@@ -21,10 +21,14 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 mod admission;
+mod balance;
 mod filesystems;
 mod moves;
+mod pool;
 mod spare;
 pub mod stored;
+
+pub use pool::{Pool, PoolCommand};
 
 /// Everything the members agree on. Its encoding is stored on disk, so changing a field needs a new version in [`stored`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +53,9 @@ pub struct Config {
     pub next: NextIds,
     /// Identities of disks that have left the cluster. Their old contents must never be mistaken for those of a new disk.
     pub retired: BTreeSet<[u8; 16]>,
+    /// The shared space, once all nodes know of it. Its encoding follows the rest, so that older programs can read that.
+    #[serde(skip)]
+    pub pool: Option<Pool>,
 }
 
 /// The limits on the use of a join token.
@@ -431,6 +438,8 @@ pub enum Command {
     },
     /// Like [`Command::Heal`], but begins with the mirrors that lack the most copies. They need a place on every new node.
     HealNeediestFirst,
+    /// A command that version 0.1 does not know. A daemon of that version stops when it meets one.
+    Pool(PoolCommand),
 }
 
 /// The result of applying a command.
@@ -527,6 +536,7 @@ impl Config {
             Command::DiskLeave { disk, leave } => self.disk_leave(*disk, *leave),
             Command::Heal => Ok(self.heal_all(self.lacking().collect())),
             Command::HealNeediestFirst => Ok(self.heal_all(self.neediest_first())),
+            Command::Pool(command) => self.apply_to_pool(command),
             Command::AreaCleared { disk, area } => self.area_cleared(*disk, area),
             Command::ClearFreeSpace { disk } => Ok(self.clear_free_space(*disk)),
             Command::FsDelete { fs } => self.fs_delete(*fs),
@@ -861,7 +871,8 @@ impl Config {
             let fs = self.filesystems.get(&mirror.fs);
             assert!(fs.is_some_and(|f| f.mirrors.contains(id)), "{id}: not listed by its file system");
             let stay = mirror.members.iter().filter(|m| self.stays(m.disk));
-            assert!(stay.clone().count() <= fs.map_or(0, |f| usize::from(f.copies)), "{id}: too many copies");
+            let moving = usize::from(self.pool.is_some());
+            assert!(stay.clone().count() <= fs.map_or(0, |f| usize::from(f.copies)) + moving, "{id}: too many copies");
             assert!(mirror.blocks > 0 && mirror.blocks % REGION_BLOCKS == 0, "{id}: size {}", mirror.blocks);
             let in_sync: Vec<_> = mirror.members.iter().filter(|m| m.state == MemberState::InSync).collect();
             assert!(!in_sync.is_empty(), "{id}: no copy in sync");

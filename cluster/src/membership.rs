@@ -25,7 +25,7 @@
 //!
 //! Excludes: how members agree on commands (`raft`), and what the layers do to recover.
 
-use crate::config::{Command, Config, MemberState, NodeInfo};
+use crate::config::{Command, Config, MemberState, NodeInfo, PoolCommand};
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::node::Layer;
 use crate::raft::{Quorum, RaftStatus};
@@ -838,6 +838,9 @@ impl Membership {
         out.extend(voters_wanted(&self.config, self.me).into_iter().map(Output::Propose));
         if self.config.can_heal() {
             out.push(Output::Propose(Command::HealNeediestFirst));
+        }
+        if self.recovered() == Layer::Fs && self.config.can_balance() {
+            out.push(Output::Propose(Command::Pool(PoolCommand::Balance)));
         }
         let left = |id: &NodeId, n: &NodeInfo| n.leaving && !n.up && !n.voter && !self.config.has_copies(*id);
         if let Some((node, _)) = self.config.nodes.iter().find(|(id, n)| left(id, n)) {

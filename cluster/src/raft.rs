@@ -554,12 +554,14 @@ const MACHINE_VERSION: u8 = 3;
 
 /// Feature bits, which follow the version. Each marks something in the replicated state that an older program of the same
 /// version would not understand. A program refuses a state with a bit that it does not know.
-const FEATURES_KNOWN: u64 = 0;
+const FEATURES_KNOWN: u64 = FEATURE_POOL;
+const FEATURE_POOL: u64 = 1;
 
 fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
     let mut bytes = vec![MACHINE_VERSION];
-    bytes.extend_from_slice(&FEATURES_KNOWN.to_le_bytes());
-    postcard::to_extend(machine, bytes).map_err(|e| tracing::error!("cannot encode the cluster state: {e}")).ok()
+    bytes.extend_from_slice(&machine.config.pool.as_ref().map_or(0, |_| FEATURE_POOL).to_le_bytes());
+    let encoded = postcard::to_extend(machine, bytes).and_then(|bytes| machine.config.append_pool(bytes));
+    encoded.map_err(|e| tracing::error!("cannot encode the cluster state: {e}")).ok()
 }
 
 fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
@@ -576,7 +578,8 @@ fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
         let unknown = features & !FEATURES_KNOWN;
         return Err(RaftError(format!("a newer program has written it (unknown features {unknown:#x}); use that one")));
     }
-    let machine = if *version < 3 { Machine::decode_2(body) } else { postcard::from_bytes(body) };
+    let with_pool = |(mut machine, rest): (Machine, _)| machine.config.read_pool(rest).map(|()| machine);
+    let machine = if *version < 3 { Machine::decode_2(body) } else { postcard::take_from_bytes(body).and_then(with_pool) };
     machine.map_err(|e| RaftError(e.to_string()))
 }
 

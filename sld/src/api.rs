@@ -96,7 +96,7 @@ impl Extent {
     }
 }
 
-/// Space of the file system, in blocks.
+/// Space of the file system, in blocks. What it can still take from the pool counts as free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Total number of blocks.

@@ -5,15 +5,17 @@
 //! Excludes: where the copies go (`layout`), and deleting a file system (`moves`).
 
 use super::{Applied, Config, FsInfo, Member, MemberState, MirrorInfo, check_name, refuse};
-use crate::ids::{FsId, MirrorId};
+use crate::ids::{Epoch, FsId, MirrorId};
 use crate::layout;
 
 impl Config {
-    pub(super) fn fs_create(&mut self, name: &str, uuid: [u8; 16], copies: u8, blocks: Option<u64>) -> Result<Applied, Applied> {
+    pub(super) fn check_fs_name(&self, name: &str) -> Result<(), Applied> {
         check_name("file system", name)?;
-        if let Some((id, _)) = self.fs_named(name) {
-            return Err(refuse(format!("there is a file system named {name:?} already ({id})")));
-        }
+        self.fs_named(name).map_or(Ok(()), |(id, _)| Err(refuse(format!("there is a file system named {name:?} already ({id})"))))
+    }
+
+    pub(super) fn fs_create(&mut self, name: &str, uuid: [u8; 16], copies: u8, blocks: Option<u64>) -> Result<Applied, Applied> {
+        self.check_fs_name(name)?;
         let plan = layout::plan(self, copies, blocks).map_err(refuse)?;
         let fs = FsId(self.next.fs);
         self.next.fs += 1;
@@ -40,13 +42,13 @@ impl Config {
         Ok(Applied::Ok)
     }
 
-    fn add_mirrors(&mut self, fs: FsId, plan: Vec<layout::Planned>) -> Vec<MirrorId> {
+    pub(super) fn add_mirrors(&mut self, fs: FsId, plan: Vec<layout::Planned>) -> Vec<MirrorId> {
         let mut ids = Vec::with_capacity(plan.len());
         for mirror in plan {
             let id = MirrorId(self.next.mirror);
             self.next.mirror += 1;
-            let members =
-                mirror.areas.into_iter().map(|(disk, base)| Member { disk, base, state: MemberState::InSync }).collect();
+            let state = |disk| if self.serves(disk) { MemberState::InSync } else { MemberState::Stale { since: Epoch(0) } };
+            let members = mirror.areas.into_iter().map(|(disk, base)| Member { disk, base, state: state(disk) }).collect();
             self.mirrors.insert(id, MirrorInfo { fs, blocks: mirror.blocks, members });
             ids.push(id);
         }

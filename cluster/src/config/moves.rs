@@ -13,9 +13,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A copy to create.
-struct Wanted {
+pub(super) struct Wanted {
     mirror: MirrorId,
-    disk: DiskId,
+    pub disk: DiskId,
     base: u64,
 }
 
@@ -44,7 +44,7 @@ impl Config {
     }
 
     /// The number of copies that a mirror should have.
-    fn wanted(&self, mirror: &MirrorInfo) -> usize {
+    pub(super) fn wanted(&self, mirror: &MirrorInfo) -> usize {
         self.filesystems.get(&mirror.fs).map_or(0, |fs| usize::from(fs.copies))
     }
 
@@ -54,7 +54,7 @@ impl Config {
     }
 
     /// Chooses the place for another copy of a mirror, on the node with the most free space.
-    fn place(&self, id: MirrorId) -> Option<Wanted> {
+    pub(super) fn place(&self, id: MirrorId) -> Option<Wanted> {
         let mirror = self.mirrors.get(&id)?;
         let taken: BTreeSet<NodeId> =
             mirror.members.iter().filter(|m| self.stays(m.disk)).filter_map(|m| self.node_of(m.disk)).collect();
@@ -84,20 +84,23 @@ impl Config {
         let mut made = false;
         for id in order {
             for _ in 0..self.mirrors.get(&id).map_or(0, |mirror| self.lacks(mirror)) {
-                let Some(Wanted { mirror, disk, base }) = self.place(id) else { break };
-                let state = MemberState::Syncing { since: Epoch(0) };
-                if let Some(mirror) = self.mirrors.get_mut(&mirror) {
-                    mirror.members.push(Member { disk, base, state });
-                }
-                let node = self.node_of(disk).and_then(|node| self.nodes.get_mut(&node));
-                if let Some(node) = node {
-                    // Reports on an earlier copy in the same place must not count.
-                    node.changed = epoch;
-                }
+                let Some(wanted) = self.place(id) else { break };
+                self.add_copy(wanted, epoch);
                 made = true;
             }
         }
         made
+    }
+
+    /// Adds an empty copy. The caller must start `epoch`.
+    pub(super) fn add_copy(&mut self, Wanted { mirror, disk, base }: Wanted, epoch: Epoch) {
+        if let Some(mirror) = self.mirrors.get_mut(&mirror) {
+            mirror.members.push(Member { disk, base, state: MemberState::Syncing { since: Epoch(0) } });
+        }
+        if let Some(node) = self.node_of(disk).and_then(|node| self.nodes.get_mut(&node)) {
+            // Reports on an earlier copy in the same place must not count.
+            node.changed = epoch;
+        }
     }
 
     pub(super) fn heal_all(&mut self, order: Vec<MirrorId>) -> Applied {
@@ -135,7 +138,7 @@ impl Config {
         gone.into_iter().for_each(|disk| self.retire(disk));
     }
 
-    fn note_waste(&mut self, left: Vec<(DiskId, Waste)>) {
+    pub(super) fn note_waste(&mut self, left: Vec<(DiskId, Waste)>) {
         for (disk, area) in left {
             if let Some(disk) = self.disks.get_mut(&disk) {
                 disk.waste.push(area);
@@ -384,6 +387,9 @@ impl Config {
 
     pub(super) fn fs_delete(&mut self, id: FsId) -> Result<Applied, Applied> {
         let fs = self.filesystems.remove(&id).ok_or_else(|| refuse(format!("there is no file system {id}")))?;
+        if let Some(pool) = &mut self.pool {
+            pool.limits.remove(&id);
+        }
         let mut left = Vec::new();
         for id in fs.mirrors {
             let Some(mirror) = self.mirrors.remove(&id) else { continue };

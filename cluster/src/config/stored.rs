@@ -6,6 +6,25 @@ use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
+impl Config {
+    /// Appends the pool, if there is one, to an encoding that contains this configuration.
+    ///
+    /// # Errors
+    /// Those of `postcard`.
+    pub fn append_pool(&self, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
+        self.pool.iter().try_fold(bytes, |bytes, pool| postcard::to_extend(pool, bytes))
+    }
+
+    /// Decodes what `append_pool` has appended.
+    ///
+    /// # Errors
+    /// Those of `postcard`.
+    pub fn read_pool(&mut self, rest: &[u8]) -> postcard::Result<()> {
+        self.pool = if rest.is_empty() { None } else { Some(postcard::from_bytes(rest)?) };
+        Ok(())
+    }
+}
+
 /// Versions 1 and 2 of the replicated state.
 #[derive(Deserialize)]
 pub struct Config2 {
@@ -61,6 +80,7 @@ impl From<Config2> for Config {
             tokens: tokens.into_iter().map(|(hash, expires_unix)| (hash, TokenInfo { expires_unix, uses: None })).collect(),
             next,
             retired: BTreeSet::new(),
+            pool: None,
         }
     }
 }

@@ -4,8 +4,8 @@ use super::disk::DiskShared;
 use super::fetch::disk_error;
 use crate::api::{DiskError, Extent, FlushTarget, ObjectId, Usage, Use};
 use crate::blocks::allocator::RegionId;
-use cluster::config::MemberState;
-use cluster::{BlockNo, Config, MirrorId};
+use cluster::config::{Applied, MemberState, PoolCommand};
+use cluster::{BlockNo, Command, Config, Layer, MirrorId, ProposeError};
 use mirror::Space;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -115,6 +115,14 @@ impl DiskShared {
                 return Err(self.node.broken());
             }
             let mirror = near.map(|n| n.mirror);
+            let config = self.node.cluster.view().borrow().config.clone();
+            if config.room_for(self.fs) > 0 {
+                match self.lease_one(use_, mirror, &[false], true).await? {
+                    Lease::Got => continue,
+                    Lease::Full if self.extend(&config).await => continue,
+                    Lease::Full | Lease::Unheard => {}
+                }
+            }
             // While there is room for the other use, no other node needs to give up a region for this one.
             if self.state.lock().allocator.has_any() {
                 if self.lease_one(use_, mirror, &[false], true).await? != Lease::Got {
@@ -146,6 +154,16 @@ impl DiskShared {
                 }
             }
         }
+    }
+
+    /// Asks the pool for more mirrors than `config` has. Returns false if the pool refuses.
+    async fn extend(&self, config: &Config) -> bool {
+        let known = config.filesystems.get(&self.fs).map_or(0, |fs| fs.mirrors.len() as u32);
+        let answer = self.node.cluster.propose(Command::Pool(PoolCommand::Extend(self.fs, known))).await;
+        // Before the tokens have recovered, the new regions would look taken.
+        let mut views = self.node.cluster.view();
+        let _ = tokio::time::timeout(PATIENCE, views.wait_for(|view| view.recovered >= Layer::Sld)).await;
+        !matches!(answer, Ok(Applied::Refused(_)) | Err(ProposeError::Refused(_)))
     }
 
     /// Makes pending frees durable.
@@ -317,15 +335,15 @@ impl DiskShared {
                 return Ok(state.usage);
             }
         }
+        let (mirrors, pooled) = (self.mirrors(), self.node.cluster.view().borrow().config.clone().room_for(self.fs));
         let heard = tokio::time::timeout(2 * PATIENCE, self.spaces()).await;
         let (spaces, is_all) = heard.unwrap_or_else(|_| Ok((Vec::new(), false)))?;
-        let mirrors = self.mirrors();
         let mut state = self.state.lock();
         let state = &mut *state;
         for (mirror, space) in &spaces {
             state.last_free.insert(*mirror, space.free);
         }
-        let mut usage = Usage { is_partial: !is_all, ..Usage::default() };
+        let mut usage = Usage { blocks: pooled, free: pooled, free_away: 0, is_partial: !is_all };
         for (mirror, blocks) in mirrors {
             usage.blocks += u64::from(blocks);
             let is_heard = spaces.is_empty() || spaces.iter().any(|(heard, _)| *heard == mirror);

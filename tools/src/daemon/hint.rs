@@ -38,7 +38,7 @@ async fn room(device: &dyn BlockDevice) -> u64 {
 }
 
 fn encode(config: &Config, number: u64, room: u64) -> Option<Bytes> {
-    let body = postcard::to_allocvec(config).ok()?;
+    let body = config.append_pool(postcard::to_allocvec(config).ok()?).ok()?;
     let blocks = (HEADER_BYTES + body.len()).div_ceil(BLOCK_SIZE);
     if blocks as u64 > room {
         return None;
@@ -67,7 +67,11 @@ fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
     }
     let config = match format {
         1 => postcard::from_bytes::<Config2>(body).ok()?.into(),
-        _ => postcard::from_bytes(body).ok()?,
+        _ => {
+            let (mut config, rest) = postcard::take_from_bytes::<Config>(body).ok()?;
+            config.read_pool(rest).ok()?;
+            config
+        }
     };
     Some((u64::from_le_bytes(header.get(16..24)?.try_into().ok()?), config))
 }

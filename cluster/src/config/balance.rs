@@ -1,0 +1,108 @@
+//! Evens out the free space of the nodes. Otherwise the space of a new node would find no partner for second copies.
+//!
+//! A move has two steps: a mirror gets a further copy, and then drops the one on its fullest node.
+//!
+//! Invariants:
+//! - Each step waits until all copies in the cluster are in sync. So no mirror ever has fewer copies than it should.
+//! - Each move narrows the gap between two nodes, so the balancing ends.
+
+use super::moves::Wanted;
+use super::{Config, Member, MemberState, Waste};
+use crate::ids::{MirrorId, REGION_BLOCKS};
+
+/// Gaps below this part of an average disk are not worth a move.
+const GAP_PARTS: u64 = 8;
+
+enum Step {
+    Add(Wanted),
+    Drop(MirrorId),
+}
+
+impl Config {
+    /// Whether [`super::PoolCommand::Balance`] would change anything.
+    #[must_use]
+    pub fn can_balance(&self) -> bool {
+        self.next_step().is_some()
+    }
+
+    pub(super) fn balance(&mut self) {
+        match self.next_step() {
+            Some(Step::Add(wanted)) => self.add_copy(wanted, self.epoch.next()),
+            Some(Step::Drop(mirror)) => self.drop_worst_copy(mirror),
+            None => return,
+        }
+        self.epoch = self.epoch.next();
+    }
+
+    /// The configuration after all moves, if all goes well.
+    #[must_use]
+    pub fn balanced(&self) -> Config {
+        let mut config = self.clone();
+        config.pool.iter_mut().for_each(|pool| pool.is_stopped = false);
+        loop {
+            let copies = config.mirrors.values_mut().flat_map(|mirror| &mut mirror.members);
+            copies
+                .filter(|copy| matches!(copy.state, MemberState::Syncing { .. }))
+                .for_each(|copy| copy.state = MemberState::InSync);
+            config.disks.values_mut().for_each(|disk| disk.waste.clear());
+            if !config.can_balance() {
+                return config;
+            }
+            config.balance();
+        }
+    }
+
+    /// Whether every copy is in sync, can be reached, and stays where it is.
+    #[must_use]
+    pub fn is_at_rest(&self) -> bool {
+        let mut copies = self.mirrors.values().flat_map(|mirror| &mirror.members);
+        copies.all(|copy| copy.state == MemberState::InSync && self.serves(copy.disk) && self.stays(copy.disk))
+    }
+
+    fn next_step(&self) -> Option<Step> {
+        let pool = self.pool.as_ref().filter(|_| self.is_at_rest())?;
+        if let Some(mirror) = self.mirrors.keys().find(|mirror| self.has_surplus(**mirror)) {
+            return Some(Step::Drop(*mirror));
+        }
+        let is_clearing = self.disks.iter().any(|(id, disk)| self.serves(*id) && !disk.waste.is_empty());
+        if pool.is_stopped || is_clearing || self.lacking().next().is_some() {
+            return None;
+        }
+        let (room, gap) = (self.room_of_nodes(), self.average_disk().1 / GAP_PARTS);
+        let room_at = |disk| room.get(&self.node_of(disk)?).copied();
+        let mut moves = Vec::new();
+        for (id, mirror) in self.mirrors.iter().filter(|(_, mirror)| pool.limits.contains_key(&mirror.fs)) {
+            let least = mirror.members.iter().filter_map(|copy| room_at(copy.disk)).min()?;
+            let needed = least + 2 * u64::from(mirror.blocks / REGION_BLOCKS) + gap;
+            let has_copy = |node| mirror.members.iter().any(|copy| self.node_of(copy.disk) == Some(node));
+            if room.iter().any(|(node, room)| *room >= needed && !has_copy(*node)) {
+                moves.push((least, std::cmp::Reverse(needed), *id));
+            }
+        }
+        moves.sort_unstable();
+        moves
+            .into_iter()
+            .find_map(|(_, needed, id)| self.place(id).filter(|to| room_at(to.disk) >= Some(needed.0)))
+            .map(Step::Add)
+    }
+
+    pub(super) fn has_surplus(&self, id: MirrorId) -> bool {
+        self.mirrors
+            .get(&id)
+            .is_some_and(|mirror| mirror.members.iter().filter(|copy| self.stays(copy.disk)).count() > self.wanted(mirror))
+    }
+
+    /// Drops an incomplete copy, or else an unreachable one, or else the one on the fullest node.
+    pub(super) fn drop_worst_copy(&mut self, id: MirrorId) {
+        let room = self.room_of_nodes();
+        let worth = |copy: &&Member| {
+            (copy.state == MemberState::InSync, self.serves(copy.disk), self.node_of(copy.disk).and_then(|node| room.get(&node)))
+        };
+        let copies = self.mirrors.get(&id).into_iter().flat_map(|mirror| &mirror.members);
+        let worst = copies.filter(|copy| self.stays(copy.disk)).min_by_key(worth).cloned();
+        let (Some(worst), Some(mirror)) = (worst, self.mirrors.get_mut(&id)) else { return };
+        mirror.members.retain(|copy| copy.disk != worst.disk);
+        let area = Waste { mirror: id, base: worst.base, blocks: mirror.blocks };
+        self.note_waste(vec![(worst.disk, area)]);
+    }
+}
