@@ -127,11 +127,13 @@ pub struct Options {
     pub netns: bool,
     /// How soon the cluster declares a silent node dead, in the format of `dev up`.
     pub timings: &'static str,
+    /// Whether the file system takes all space at once. Its mirrors then stay where they are.
+    pub reserve: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Options { nodes: 3, disk_size: "1G", copies: 2, netns: false, timings: "normal" }
+        Options { nodes: 3, disk_size: "1G", copies: 2, netns: false, timings: "normal", reserve: false }
     }
 }
 
@@ -154,6 +156,7 @@ impl RealCluster {
         let (nodes, copies) = (options.nodes.to_string(), options.copies.min(options.nodes).to_string());
         let mut args = vec!["up", "--nodes", &nodes, "--copies", &copies, "--disk-size", options.disk_size];
         args.extend(["--timings", options.timings]);
+        args.extend(options.reserve.then_some("--reserve"));
         if options.netns {
             args.push("--netns");
         }

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 use tests::cluster::{Options, RealCluster, clock, sh, within};
 
-const FIVE: Options = Options { nodes: 5, disk_size: "1G", copies: 2, netns: false, timings: "normal" };
+const FIVE: Options = Options { nodes: 5, disk_size: "1G", copies: 2, netns: false, timings: "normal", reserve: true };
 
 fn took<T>(what: &str, body: impl FnOnce() -> T) -> (Duration, T) {
     let begun = clock();

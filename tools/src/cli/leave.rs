@@ -23,7 +23,7 @@ pub(super) struct How {
 }
 
 /// Sends the request to the daemon, and shows its consequences and its progress.
-fn watch(place: &Place, request: Request) -> Outcome<u8> {
+pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
     let client = place.client()?;
     client.call(Request::Ping, QUICK)?;
     let bar = Bar::default();

@@ -1,8 +1,8 @@
-//! `mkfs.pulsarfs NAME`.
+//! `mkfs.pulsarfs NAME`, and the settings of `pulsar fs set`.
 
 use super::Place;
 use super::cluster::unexpected;
-use crate::control::{Answer, Request};
+use crate::control::{Answer, FsSetting, Request};
 use crate::failure::{EXIT_USAGE, Failure, Outcome};
 use crate::size::Size;
 use clap::Args;
@@ -19,10 +19,13 @@ pub struct MkfsArgs {
     /// Copies of every block, each on a different node
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=8))]
     pub copies: u8,
-    /// Usable size [default: all free space]
+    /// Limit of the usable size [default: none]
     #[arg(long)]
     pub size: Option<Size>,
-    /// Reserve room on the other nodes for the copies of a lost one, so that no new machine is needed
+    /// Take all space up to the limit at once, so that no other file system can use it
+    #[arg(long)]
+    pub reserve: bool,
+    /// Like --reserve, but leave room on the other nodes for the copies of a lost one
     #[arg(long, conflicts_with = "size")]
     pub spare: bool,
 }
@@ -38,11 +41,33 @@ pub(super) fn run(place: &Place, args: &MkfsArgs) -> Outcome<u8> {
             Failure::new(format!("--size {0} means {0} bytes: write {0}G for GiB or {0}M for MiB", size.0)).code(EXIT_USAGE)
         );
     }
-    let request =
-        Request::Mkfs { name: args.name.clone(), copies: args.copies, size_bytes: args.size.map(|s| s.0), spare: args.spare };
+    let request = Request::Mkfs {
+        name: args.name.clone(),
+        copies: args.copies,
+        size_bytes: args.size.map(|s| s.0),
+        spare: args.spare,
+        reserve: args.reserve,
+    };
     match place.client()?.call_with(request, None, Duration::from_secs(60), |_| {})? {
         Answer::Done { text } => say!("{text}"),
         other => return Err(unexpected(&other)),
     }
     Ok(0)
+}
+
+/// Parses `copies=3` or `limit=2T`.
+pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
+    let text = text.to_lowercase();
+    match text.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
+        Some(("copies", value)) => match value.parse() {
+            Ok(copies @ 1..=8) => Ok(FsSetting::Copies(copies)),
+            _ => Err("a file system can have 1 to 8 copies".into()),
+        },
+        Some(("limit", "none")) => Ok(FsSetting::Limit(None)),
+        Some(("limit", value)) => match value.parse::<Size>()? {
+            Size(..SIZE_MIN) => Err("give the limit with a unit, such as limit=500G, or write limit=none".into()),
+            Size(bytes) => Ok(FsSetting::Limit(Some(bytes))),
+        },
+        _ => Err("write copies=3, limit=2T or limit=none".into()),
+    }
 }

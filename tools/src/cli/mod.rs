@@ -18,8 +18,8 @@ mod tasks;
 mod token;
 mod top;
 
-use crate::control::TaskAction;
 use crate::control::client::Client;
+use crate::control::{FsSetting, Request, TaskAction};
 use crate::dev;
 use crate::failure::{EXIT_USAGE, Failure, Outcome};
 use crate::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
@@ -114,9 +114,15 @@ enum Command {
     /// List, add, replace, remove or adopt disks
     #[command(subcommand)]
     Disk(DiskCommand),
-    /// List, grow or delete file systems
+    /// List, change, rename or delete file systems
     #[command(subcommand)]
     Fs(FsCommand),
+    /// Show, stop or continue the moves that even out the nodes' free space
+    Balance {
+        /// What to do
+        #[arg(default_value = "status")]
+        verb: Verb,
+    },
     /// Create a file system (same as mkfs.pulsarfs)
     Mkfs(MkfsArgs),
     /// Mount a file system (same as mount.pulsarfs)
@@ -224,7 +230,25 @@ enum FsCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Grow a file system into free space, while it is in use
+    /// Change the limit or the number of copies of a file system, while it is in use
+    Set {
+        /// Name of the file system
+        name: String,
+        /// copies=3, limit=2T or limit=none
+        #[arg(value_parser = mkfs::setting)]
+        setting: FsSetting,
+        /// Only show what would move, and what would be at risk
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Rename a file system. Unmount it on all nodes first
+    Rename {
+        /// Name of the file system
+        name: String,
+        /// Its new name
+        new: String,
+    },
+    /// Grow a reserved file system, or raise the limit of a pooled one
     Grow {
         /// Name of the file system
         name: String,
@@ -365,6 +389,13 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Fs(FsCommand::List { json }) => status::filesystems(place, json),
         Command::Fs(FsCommand::Grow { name, by, dry_run }) => leave::grow(place, name, by, dry_run),
         Command::Fs(FsCommand::Delete { name, yes, dry_run }) => leave::filesystem(place, name, yes, dry_run),
+        Command::Fs(FsCommand::Set { name, setting, dry_run }) => {
+            leave::watch(place, Request::FsSet { fs: name, setting, dry_run })
+        }
+        Command::Fs(FsCommand::Rename { name, new }) => {
+            leave::watch(place, Request::FsSet { fs: name, setting: FsSetting::Name(new), dry_run: false })
+        }
+        Command::Balance { verb } => leave::watch(place, Request::Balance(verb.into())),
         Command::Mkfs(args) => mkfs::run(place, &args),
         Command::Mount(args) => mount::run(place, &args),
         Command::Fsck(args) => tasks::fsck(place, &args),

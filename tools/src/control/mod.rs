@@ -134,6 +134,17 @@ pub enum Request {
         /// Only report the new size.
         dry_run: bool,
     },
+    /// Change a file system.
+    FsSet {
+        /// Name of the file system.
+        fs: String,
+        /// The change.
+        setting: FsSetting,
+        /// Only report the consequences.
+        dry_run: bool,
+    },
+    /// Control the moves that even out the free space of the nodes.
+    Balance(TaskAction),
     /// Create a file system.
     Mkfs {
         /// Name of the new file system.
@@ -145,6 +156,9 @@ pub enum Request {
         /// Whether to leave room on the other nodes to replace the copies of a lost one.
         #[serde(default)]
         spare: bool,
+        /// Whether to take the space at once. Otherwise the size is a limit.
+        #[serde(default)]
+        reserve: bool,
     },
     /// Serve a file system on the descriptor of /dev/fuse that comes with this request.
     Mount {
@@ -197,6 +211,18 @@ pub enum Request {
     Resumed,
     /// Stop the daemon cleanly: it flushes its data, and releases its tokens. Its mounts stay.
     Stop,
+}
+
+/// A property of a file system.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FsSetting {
+    /// The number of copies of each block.
+    Copies(u8),
+    /// The maximum size in bytes.
+    Limit(Option<u64>),
+    /// The name.
+    Name(String),
 }
 
 /// What to do with a long task.

@@ -55,7 +55,7 @@ impl Service {
         let (_, size) = self.take(wanted, None, tell).await?;
         let path = wanted.path.display();
         Ok(format!(
-            "{path} ({size}) is now part of the cluster. New file systems use it, and 'pulsar fs grow NAME' gives its space to an existing one"
+            "{path} ({size}) is now part of the cluster. Pooled file systems use it at once, and 'pulsar fs grow NAME' gives its space to a reserved one"
         ))
     }
 

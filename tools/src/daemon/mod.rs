@@ -12,10 +12,12 @@ mod hooks;
 pub(crate) mod labels;
 pub(crate) mod losses;
 mod lost_blocks;
+mod mkfs;
 pub mod mounts;
 mod moves;
 pub mod node;
 pub mod peers;
+mod pool;
 pub mod prepare;
 mod repair;
 pub mod restart;
@@ -264,6 +266,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         async move { mounts.restore(handed, opens).await }
     });
     node.spawn(service.clone().follow_leavers());
+    node.spawn(node.clone().enable_pool_soon());
     let serving = server.run(service.clone());
     tokio::pin!(serving);
     let mut left = false;

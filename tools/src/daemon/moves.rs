@@ -4,8 +4,9 @@
 use super::labels::{self, Labels};
 use super::node::{Device, propose};
 use super::peers::Question;
+use super::pool::find_fs;
 use super::service::{Service, in_full};
-use crate::control::Answer;
+use crate::control::{Answer, FsSetting};
 use crate::events::Kind;
 use crate::failure::{Context, Failure, Outcome};
 use crate::settings::{DiskSetting, Settings};
@@ -22,6 +23,9 @@ use tokio::sync::mpsc;
 
 /// The interval between progress reports.
 const LOOK: Duration = Duration::from_secs(1);
+
+/// The bytes per second that estimates assume: for idle disks, and for busy ones.
+const RATES: [u64; 2] = [200 << 20, 20 << 20];
 
 /// The options of a command.
 #[derive(Clone, Copy, Debug, Default)]
@@ -46,7 +50,7 @@ fn copies(config: &Config) -> BTreeSet<Copy> {
 }
 
 /// Describes what a change of the configuration means for the data.
-fn consequences(before: &Config, after: &Config) -> Vec<String> {
+pub(super) fn consequences(before: &Config, after: &Config) -> Vec<String> {
     let mut lines = Vec::new();
     let had = copies(before);
     let mut made: BTreeMap<NodeId, u64> = BTreeMap::new();
@@ -67,7 +71,7 @@ fn consequences(before: &Config, after: &Config) -> Vec<String> {
         };
         let current: Vec<DiskId> =
             mirror.members.iter().filter(|copy| copy.state == MemberState::InSync).map(|copy| copy.disk).collect();
-        if current.iter().any(|disk| !was_current(*disk)) {
+        if current.iter().any(|disk| had.contains(&(*id, *disk)) && !was_current(*disk)) {
             *older.entry(&fs.name).or_default() += size(mirror);
         }
         if let [only] = current[..]
@@ -85,11 +89,19 @@ fn consequences(before: &Config, after: &Config) -> Vec<String> {
     };
     let gone = before.filesystems.iter().filter(|(id, _)| !after.filesystems.contains_key(id));
     lines.extend(gone.map(|(_, fs)| format!("all data in file system {} is lost", fs.name)));
+    let was_mirrored = |id| before.filesystems.get(id).is_some_and(|fs| fs.copies > 1);
+    let unsafe_now = after.filesystems.iter().filter(|(id, fs)| fs.copies == 1 && was_mirrored(*id));
+    lines.extend(
+        unsafe_now.map(|(_, fs)| format!("with one copy, file system {} loses data when any of its disks fails", fs.name)),
+    );
     lines.extend(older.iter().map(|(fs, size)| {
         format!("file system {fs}: {} of its space reverts to an older state; check it with 'pulsar fsck {fs}'", human(*size))
     }));
     if !made.is_empty() {
-        lines.push(format!("the cluster makes new copies on {}", each(&made)));
+        let minutes = |rate: u64| Duration::from_secs(made.values().sum::<u64>().div_ceil(60 * rate) * 60);
+        let [fast, slow] = RATES.map(|rate| humantime::format_duration(minutes(rate)).to_string());
+        let time = if fast == slow { format!("up to {slow}") } else { format!("{fast} to {slow}") };
+        lines.push(format!("the cluster makes new copies on {}; expect {time} if that space is full", each(&made)));
     }
     lines.extend(lacking.iter().map(|(fs, size)| {
         format!("file system {fs}: {} of its space lacks a copy until the cluster has room; add a node or a disk", human(*size))
@@ -106,7 +118,12 @@ fn consequences(before: &Config, after: &Config) -> Vec<String> {
 impl Service {
     /// Tries a command on a copy of the configuration, reports the consequences, and proposes it to the cluster. Returns the
     /// copies to rebuild, or `None` after a dry run.
-    async fn change(&self, command: Command, how: How, answers: &mpsc::Sender<Answer>) -> Outcome<Option<BTreeSet<Copy>>> {
+    pub(super) async fn change(
+        &self,
+        command: Command,
+        how: How,
+        answers: &mpsc::Sender<Answer>,
+    ) -> Outcome<Option<BTreeSet<Copy>>> {
         let before = self.node.config();
         let mut after = Config::clone(&before);
         if let Applied::Refused(why) = after.apply(&command) {
@@ -125,7 +142,12 @@ impl Service {
 
     /// Reports the progress of copies until all are in sync and `is_done` holds. If the client disconnects, the cluster
     /// continues with them.
-    async fn follow(&self, copies: &BTreeSet<Copy>, answers: &mpsc::Sender<Answer>, is_done: impl Fn(&Config) -> bool) {
+    pub(super) async fn follow(
+        &self,
+        copies: &BTreeSet<Copy>,
+        answers: &mpsc::Sender<Answer>,
+        is_done: impl Fn(&Config) -> bool,
+    ) {
         let config = self.node.config();
         let size_of = |config: &Config, mirror: &MirrorId| config.mirrors.get(mirror).map_or(0, size);
         let total: u64 = copies.iter().map(|(mirror, _)| size_of(&config, mirror)).sum();
@@ -250,14 +272,8 @@ impl Service {
 
     pub(super) async fn fs_delete(&self, name: &str, how: How, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
         self.node.until_member().await?;
-        let config = self.node.config();
-        let Some((fs, _)) = config.fs_named(name) else {
-            return Err(Failure::new(format!("there is no file system {name}; 'pulsar fs list' shows them")));
-        };
-        let mounted = self.mounted(|_, fs| fs == name).await?;
-        if !mounted.is_empty() {
-            return Err(Failure::new(format!("{name} is in use: unmount {} first", mounted.join(", "))));
-        }
+        let fs = find_fs(&self.node.config(), name)?;
+        self.require_unmounted(name).await?;
         if self.change(Command::FsDelete { fs }, how, answers).await?.is_none() {
             return Ok("nothing was changed".into());
         }
@@ -265,12 +281,21 @@ impl Service {
     }
 
     /// Grows a file system while it is in use.
-    pub(super) async fn fs_grow(&self, name: &str, size: Option<u64>, dry_run: bool) -> Outcome<String> {
+    pub(super) async fn fs_grow(
+        &self,
+        name: &str,
+        size: Option<u64>,
+        dry_run: bool,
+        answers: &mpsc::Sender<Answer>,
+    ) -> Outcome<String> {
         self.node.until_member().await?;
         let before = self.node.config();
-        let Some((fs, info)) = before.fs_named(name) else {
-            return Err(Failure::new(format!("there is no file system {name}; 'pulsar fs list' shows them")));
-        };
+        let fs = find_fs(&before, name)?;
+        if let Some(limit) = before.limit_of(fs) {
+            let limit = limit.zip(size).map(|(blocks, more)| blocks.saturating_mul(BLOCK_SIZE as u64).saturating_add(more));
+            return self.fs_set(name, FsSetting::Limit(limit), dry_run, answers).await;
+        }
+        let info = &before.filesystems[&fs];
         let mirrors = u32::try_from(info.mirrors.len()).unwrap_or(u32::MAX);
         let command = Command::FsGrow { fs, mirrors, blocks: size.map(|size| size.div_ceil(BLOCK_SIZE as u64)) };
         let mut after = Config::clone(&before);
@@ -293,6 +318,15 @@ impl Service {
         let shown = |config: &Config| human(config.mirrors.values().filter(|mirror| mirror.fs == fs).map(self::size).sum());
         let has = if dry_run { "would grow" } else { "has grown" };
         Ok(format!("file system {name} {has} from {} to {}", shown(&before), shown(&after)))
+    }
+
+    pub(super) async fn require_unmounted(&self, name: &str) -> Outcome<()> {
+        let mounted = self.mounted(|_, fs| fs == name).await?;
+        if mounted.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::new(format!("{name} is in use: unmount {} first", mounted.join(", "))))
+        }
     }
 
     /// Lists the mounts that `is_meant` selects by the names of their node and file system. Fails if a node that is up does not

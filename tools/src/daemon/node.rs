@@ -18,7 +18,7 @@ use crate::status::{self, Facts, MountInfo, Resync, SCHEMA_VERSION, SpaceUse, St
 use cluster::config::{Applied, Command, Config, DiskHealth};
 use cluster::raft::Quorum;
 use cluster::{BLOCK_SIZE, Cluster, DiskId, FsId, NodeId, ProposeError, View};
-use fs::{FileSystem, FormatParams, Time};
+use fs::{FileSystem, Time};
 use mirror::{BlockDevice, Mirror, MirrorOptions, OpenDisk, ScrubReport};
 use parking_lot::Mutex;
 use sld::{Disk, FlushTarget, ObjectId, PulsarDisk, Sld, Usage};
@@ -80,8 +80,8 @@ pub struct Node {
     peers: OnceLock<Arc<Peers>>,
     events: Arc<EventLog>,
     deciders: Deciders,
-    wall_ns: WallClock,
-    random: Random,
+    pub(super) wall_ns: WallClock,
+    pub(super) random: Random,
     started: cluster::Instant,
     disk_errors: Mutex<Vec<(String, String)>>,
     /// Why this node's own state cannot be written at the moment.
@@ -425,56 +425,6 @@ impl Node {
         Ok(())
     }
 
-    /// Creates a file system. If an earlier mkfs was interrupted, completes it.
-    ///
-    /// # Errors
-    /// If the cluster refuses: the name is taken, or there is too little space, or too few nodes have disks.
-    pub async fn mkfs(&self, name: &str, copies: u8, size_bytes: Option<u64>, spare: bool) -> Outcome<String> {
-        let interrupted = self.config().fs_named(name).filter(|(_, f)| !f.formatted).map(|(id, _)| id);
-        let id = match interrupted {
-            Some(id) => id,
-            None => {
-                let mut blocks = size_bytes.map(|b| b.div_ceil(BLOCK_SIZE as u64));
-                if spare {
-                    let size = self.config().size_with_spare(copies).ok_or_else(|| {
-                        Failure::new(format!(
-                            "--spare with {copies} copies needs disks with free space on {} running nodes, so that one of them can be lost",
-                            copies + 1
-                        ))
-                    })?;
-                    blocks = Some(size);
-                }
-                let command = Command::FsCreate { name: name.into(), uuid: (self.random)(), copies, blocks };
-                match propose(&*self.cluster, command).await? {
-                    Applied::Fs(id) => id,
-                    other => return Err(Failure::new(format!("{name}: unexpected reply from the cluster: {other:?}"))),
-                }
-            }
-        };
-        let config = self.config();
-        let info = config
-            .filesystems
-            .get(&id)
-            .ok_or_else(|| Failure::new(format!("this node does not know file system {name} yet; try again")))?;
-        let params = FormatParams {
-            uuid: info.uuid,
-            hash_key: (self.random)(),
-            label: name.into(),
-            uid: 0,
-            gid: 0,
-            mode: 0o755,
-            now: time((self.wall_ns)()),
-        };
-        FileSystem::format(&self.sld.disk(id), &params).await.context(|| format!("cannot create file system {name}"))?;
-        propose(&*self.cluster, Command::FsFormatted { fs: id }).await?;
-        let blocks: u64 = info.mirrors.iter().filter_map(|m| config.mirrors.get(m)).map(|m| u64::from(m.blocks)).sum();
-        let size = crate::size::human(blocks * BLOCK_SIZE as u64);
-        Ok(format!(
-            "created file system {name}: {size}, {} copies of every block; mount it with 'mount -t pulsarfs {name} DIR'",
-            info.copies
-        ))
-    }
-
     /// Opens a file system, once per node.
     ///
     /// # Errors
@@ -684,6 +634,7 @@ impl Node {
         let mounts = self.mounted.get().map(|mounted| mounted()).unwrap_or_default();
         let waits = self.sld.waits().into_iter().map(|(waits, held, times)| (waits.0, held.0, times)).collect();
         NodeFacts {
+            knows_pool: true,
             resync,
             disk_errors: self.disk_errors.lock().clone(),
             silent,

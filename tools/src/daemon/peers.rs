@@ -34,6 +34,9 @@ pub enum Question {
 /// Facts that only the node itself knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFacts {
+    /// Whether its version knows the pool.
+    #[serde(default)]
+    pub knows_pool: bool,
     /// Copies on its disks that are being brought up to date.
     pub resync: Vec<Resync>,
     /// Disks of its settings that cannot be used, with the reason.

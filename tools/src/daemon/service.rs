@@ -1,6 +1,7 @@
 //! Handles the requests that commands send.
 
 use super::collector::Collector;
+use super::mkfs::Space;
 use super::mounts::Mounts;
 use super::moves::How;
 use super::node::Node;
@@ -99,10 +100,19 @@ impl Service {
             Request::FsDelete { fs, dry_run } => {
                 self.fs_delete(&fs, How { dry_run, ..How::default() }, answers).await.map(Answer::done)
             }
-            Request::FsGrow { fs, size_bytes, dry_run } => self.fs_grow(&fs, size_bytes, dry_run).await.map(Answer::done),
-            Request::Mkfs { name, copies, size_bytes, spare } => {
+            Request::FsGrow { fs, size_bytes, dry_run } => {
+                self.fs_grow(&fs, size_bytes, dry_run, answers).await.map(Answer::done)
+            }
+            Request::FsSet { fs, setting, dry_run } => self.fs_set(&fs, setting, dry_run, answers).await.map(Answer::done),
+            Request::Balance(action) => self.balance(action).await.map(Answer::done),
+            Request::Mkfs { name, copies, size_bytes, spare, reserve } => {
+                let space = match (spare, reserve) {
+                    (true, _) => Space::WithSpare,
+                    (false, true) => Space::Reserved(size_bytes),
+                    (false, false) => Space::Pooled(size_bytes),
+                };
                 let node = self.node.clone();
-                in_full(async move { node.mkfs(&name, copies, size_bytes, spare).await }).await.map(Answer::done)
+                in_full(async move { node.mkfs(&name, copies, space).await }).await.map(Answer::done)
             }
             Request::Mount { fs, dir, options } => {
                 let fd = fd.ok_or_else(|| Failure::new("the mount request came without a file descriptor of /dev/fuse"))?;

@@ -90,6 +90,9 @@ pub struct UpArgs {
     /// Copies of every block [default: 2, or 1 on a single node]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
     copies: Option<u8>,
+    /// Give all space to the file system at once, like 'pulsar mkfs --reserve'
+    #[arg(long)]
+    reserve: bool,
     /// Size of each node's disk, a sparse file
     #[arg(long, default_value = "8G")]
     disk_size: Size,
@@ -307,7 +310,9 @@ impl Dev {
         })?;
         self.wait_for_votes()?;
         let copies = self.record.copies.to_string();
-        self.command(1, &["mkfs", FS_NAME, "--copies", &copies])?;
+        let mut mkfs = vec!["mkfs", FS_NAME, "--copies", &copies];
+        mkfs.extend(args.reserve.then_some("--reserve"));
+        self.command(1, &mkfs)?;
         say!("created file system '{FS_NAME}', {copies} copies of every block");
         for node in self.all() {
             self.mount(node)?;

@@ -1,0 +1,64 @@
+//! Creates a file system.
+
+use super::node::{Node, propose, time};
+use crate::failure::{Context, Failure, Outcome};
+use crate::size::human;
+use cluster::config::{Applied, Command, PoolCommand};
+use cluster::{BLOCK_SIZE, FsId};
+use fs::{FileSystem, FormatParams};
+
+/// How a new file system gets its space. Sizes are in bytes.
+#[derive(Clone, Copy)]
+pub(super) enum Space {
+    /// It takes space as it fills, up to a limit.
+    Pooled(Option<u64>),
+    /// It takes this much at once, or everything.
+    Reserved(Option<u64>),
+    /// It takes everything except the room for a lost node's copies.
+    WithSpare,
+}
+
+impl Node {
+    async fn create(&self, name: &str, copies: u8, space: Space) -> Outcome<FsId> {
+        let (uuid, blocks) = ((self.random)(), |bytes: Option<u64>| bytes.map(|bytes| bytes.div_ceil(BLOCK_SIZE as u64)));
+        let reserve = |blocks| Command::FsCreate { name: name.into(), uuid, copies, blocks };
+        let command = match space {
+            Space::Pooled(limit) if self.enable_pool().await.is_ok() => {
+                Command::Pool(PoolCommand::Create { name: name.into(), uuid, copies, limit: blocks(limit) })
+            }
+            Space::Pooled(size) | Space::Reserved(size) => reserve(blocks(size)),
+            Space::WithSpare => reserve(Some(self.config().size_with_spare(copies).ok_or_else(|| {
+                Failure::new(format!(
+                    "--spare with {copies} copies needs disks with free space on {} running nodes, so that one of them can be lost",
+                    copies + 1
+                ))
+            })?)),
+        };
+        match propose(&**self.cluster(), command).await? {
+            Applied::Fs(id) => Ok(id),
+            other => Err(Failure::new(format!("{name}: unexpected reply from the cluster: {other:?}"))),
+        }
+    }
+
+    /// Creates a file system. If an earlier mkfs was interrupted, completes it.
+    pub(super) async fn mkfs(&self, name: &str, copies: u8, space: Space) -> Outcome<String> {
+        self.until_member().await?;
+        let id = match self.config().fs_named(name).filter(|(_, f)| !f.formatted) {
+            Some((interrupted, _)) => interrupted,
+            None => self.create(name, copies, space).await?,
+        };
+        let config = self.config();
+        let info = config
+            .filesystems
+            .get(&id)
+            .ok_or_else(|| Failure::new(format!("this node does not know file system {name} yet; try again")))?;
+        let (hash_key, now) = ((self.random)(), time((self.wall_ns)()));
+        let params = FormatParams { uuid: info.uuid, hash_key, label: name.into(), uid: 0, gid: 0, mode: 0o755, now };
+        FileSystem::format(&self.sld().disk(id), &params).await.context(|| format!("cannot create file system {name}"))?;
+        propose(&**self.cluster(), Command::FsFormatted { fs: id }).await?;
+        let size = human((config.size_of(id) + config.room_for(id)) * BLOCK_SIZE as u64);
+        let size = if config.limit_of(id).is_some() { format!("up to {size} from the pool") } else { format!("{size} reserved") };
+        let copies = if info.copies == 1 { "1 copy".into() } else { format!("{} copies", info.copies) };
+        Ok(format!("created file system {name}: {size}, {copies} of every block; mount it with 'mount -t pulsarfs {name} DIR'"))
+    }
+}

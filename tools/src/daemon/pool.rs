@@ -1,0 +1,97 @@
+//! The daemon's part of `fs set`, `fs rename` and `balance`. It also switches the pool on, once all nodes know it.
+
+use super::moves::{How, consequences};
+use super::node::{Node, propose};
+use super::peers::Question;
+use super::service::Service;
+use crate::control::{Answer, FsSetting, TaskAction};
+use crate::failure::{Failure, Outcome};
+use crate::size::human;
+use cluster::config::{Command, Config, MemberState, PoolCommand};
+use cluster::{BLOCK_SIZE, FsId};
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+pub(super) fn find_fs(config: &Config, name: &str) -> Outcome<FsId> {
+    let found = config.fs_named(name).map(|(fs, _)| fs);
+    found.ok_or_else(|| Failure::new(format!("there is no file system {name}; 'pulsar fs list' shows them")))
+}
+
+impl Node {
+    /// Makes sure that the cluster has a pool. Fails while any node may run a version without it.
+    pub(super) async fn enable_pool(&self) -> Outcome<()> {
+        self.until_member().await?;
+        let config = self.config();
+        if config.pool.is_some() {
+            return Ok(());
+        }
+        let answers = self.ask_all(&Question::Facts).await;
+        let knows =
+            |node: &str| answers.iter().any(|(name, facts)| name == node && facts.as_ref().is_some_and(|facts| facts.knows_pool));
+        let others: Vec<&str> = config.nodes.values().map(|node| &*node.name).filter(|name| !knows(name)).collect();
+        if !others.is_empty() {
+            return Err(Failure::new(format!(
+                "this needs version 0.2 or newer on all nodes; upgrade or start {}",
+                others.join(", ")
+            )));
+        }
+        propose(&**self.cluster(), Command::Pool(PoolCommand::Enable(config.nodes.keys().copied().collect()))).await.map(drop)
+    }
+
+    pub(super) async fn enable_pool_soon(self: Arc<Self>) {
+        let mut views = self.cluster().view();
+        while self.enable_pool().await.is_err() && views.changed().await.is_ok() {}
+    }
+}
+
+impl Service {
+    pub(super) async fn fs_set(
+        &self,
+        name: &str,
+        setting: FsSetting,
+        dry_run: bool,
+        answers: &mpsc::Sender<Answer>,
+    ) -> Outcome<String> {
+        self.node.enable_pool().await?;
+        let fs = find_fs(&self.node.config(), name)?;
+        let (command, done) = match setting {
+            FsSetting::Copies(1) => (PoolCommand::SetCopies(fs, 1), "has only one copy of every block".into()),
+            FsSetting::Copies(copies) => (PoolCommand::SetCopies(fs, copies), format!("has {copies} copies of every block")),
+            FsSetting::Limit(bytes) => (
+                PoolCommand::SetLimit(fs, bytes.map(|bytes| bytes.div_ceil(BLOCK_SIZE as u64))),
+                bytes.map_or_else(
+                    || "can use the whole pool".into(),
+                    |bytes| format!("can use up to {} of the pool", human(bytes)),
+                ),
+            ),
+            FsSetting::Name(new) => {
+                self.require_unmounted(name).await?;
+                (PoolCommand::Rename(fs, new.clone()), format!("is now {new}; change the name in /etc/fstab on each node"))
+            }
+        };
+        let Some(made) = self.change(Command::Pool(command), How { dry_run, ..How::default() }, answers).await? else {
+            return Ok("nothing was changed".into());
+        };
+        self.follow(&made, answers, |_| true).await;
+        Ok(format!("file system {name} {done}"))
+    }
+
+    pub(super) async fn balance(&self, action: TaskAction) -> Outcome<String> {
+        self.node.enable_pool().await?;
+        if action != TaskAction::Status {
+            propose(&**self.node.cluster(), Command::Pool(PoolCommand::StopBalance(action == TaskAction::Stop))).await?;
+        }
+        let mut config = Config::clone(&self.node.config());
+        let balanced = tokio::task::block_in_place(|| config.balanced());
+        for mirror in config.mirrors.values_mut() {
+            mirror.members.retain(|copy| !matches!(copy.state, MemberState::Syncing { .. }));
+        }
+        let state = match &config.pool {
+            Some(pool) if pool.is_stopped => "balancing is stopped; 'pulsar balance start' continues it",
+            _ if !balanced.is_at_rest() => return Ok("balancing waits for other nodes or moves; see 'pulsar status'".into()),
+            _ if balanced.mirrors == config.mirrors => "the nodes are in balance",
+            _ => "balancing runs, and every block keeps all its copies meanwhile",
+        };
+        Ok([vec![state.into()], consequences(&config, &balanced)].concat().join("\n"))
+    }
+}
