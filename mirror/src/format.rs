@@ -353,7 +353,11 @@ impl Label {
         };
         // The limit leaves room for sequence and generation to grow forever.
         let high = u64::MAX / 2;
-        if stored != made || label.tail_pos >= g.log_blocks || label.tail_sequence > high || label.generation > high {
+        if stored != made
+            || label.tail_pos >= g.log_blocks
+            || !(1..=high).contains(&label.tail_sequence)
+            || label.generation > high
+        {
             return Err(OpenError::LabelDamaged);
         }
         Ok(label)
@@ -639,6 +643,11 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(Label::decode(&bad).is_err());
         }
+    }
+
+    #[test]
+    fn decoding_refuses_a_tail_at_zero() {
+        assert!(matches!(Label::decode(&Label { tail_sequence: 0, ..label() }.encode()), Err(OpenError::LabelDamaged)));
     }
 
     #[test]
