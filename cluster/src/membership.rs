@@ -117,10 +117,10 @@ impl Timing {
     /// # Errors
     /// If the times contradict each other.
     pub fn check(&self) -> Result<(), String> {
-        if self.dead <= self.lease + self.heartbeat {
+        if self.dead <= self.lease.saturating_add(self.heartbeat) {
             return Err(format!("`dead` ({:?}) must be longer than `lease` and `heartbeat` together", self.dead));
         }
-        if self.lease < self.heartbeat * 4 {
+        if self.lease < self.heartbeat.saturating_mul(4) {
             return Err(format!("`lease` ({:?}) must be at least four times `heartbeat` ({:?})", self.lease, self.heartbeat));
         }
         if self.heartbeat.is_zero() || self.raft_tick.is_zero() || self.election_ticks < 3 {

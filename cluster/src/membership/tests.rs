@@ -369,3 +369,9 @@ fn voter_count_is_one_three_or_five() {
     assert!([Timing::default(), Timing::quick(), Timing::patient()].iter().all(|t| t.check().is_ok()));
     assert!(Timing { dead: Duration::from_secs(2), ..Timing::default() }.check().is_err());
 }
+
+#[test]
+fn the_check_refuses_timings_that_overflow() {
+    assert!(Timing { lease: Duration::MAX, ..TIMING }.check().is_err());
+    assert!(Timing { heartbeat: Duration::MAX / 2, dead: Duration::MAX, ..TIMING }.check().is_err());
+}
