@@ -59,7 +59,7 @@ impl From<BTreeMap<NodeId, PeerAddr>> for Roll {
     /// complete when it joined, so missing numbers belong to nodes that have left.
     fn from(nodes: BTreeMap<NodeId, PeerAddr>) -> Roll {
         let last = nodes.last_key_value().filter(|_| nodes.values().any(|peer| peer.key.is_some()));
-        let next = last.map_or(0, |(node, _)| node.0 + 1);
+        let next = last.map_or(0, |(node, _)| node.0.saturating_add(1));
         Roll { nodes, next, ..Roll::default() }
     }
 }
@@ -139,5 +139,10 @@ mod tests {
         assert_eq!((known.standing(NodeId(1)), known.next), (Standing::Unknown, 0));
         let known = Roll::from(roll(1, &[1, 3], 9).nodes);
         assert_eq!((known.standing(NodeId(2)), known.standing(NodeId(4))), (Standing::Left, Standing::Unknown));
+    }
+
+    #[test]
+    fn rolls_survive_the_highest_node_number() {
+        assert_eq!(Roll::from(roll(1, &[u32::MAX], 0).nodes).standing(NodeId(1)), Standing::Left);
     }
 }
