@@ -118,7 +118,7 @@ impl Link {
             self.unacked.pop_front();
         }
         let mut fresh = Vec::new();
-        for (n, msg) in (envelope.first..).zip(envelope.messages) {
+        for (n, msg) in (envelope.first..=u64::MAX).zip(envelope.messages) {
             if n == self.received + 1 {
                 self.received = n;
                 fresh.push(msg);
@@ -175,5 +175,12 @@ mod tests {
         }
         assert_eq!(got, (1..=sent).map(msg).collect::<Vec<_>>());
         assert!(a.unacked.is_empty());
+    }
+
+    #[test]
+    fn links_survive_the_highest_message_number() {
+        let (from, to) = (Incarnation(1), Incarnation(1));
+        let envelope = Envelope { epoch: Epoch(1), clock: 0, from, to, ack: 0, first: u64::MAX, messages: vec![msg(1); 3] };
+        assert_eq!(Link::new(from).receive(envelope), []);
     }
 }
