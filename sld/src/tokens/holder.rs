@@ -466,7 +466,7 @@ impl Holder {
                     ObjectId::Region(mirror, region) => {
                         // Inodes that this node wants or holds must not be allocated either.
                         let first = BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
-                        let last = first + u64::from(REGION_BLOCKS) - 1;
+                        let last = first + u64::from(REGION_BLOCKS - 1);
                         let mut busy: BTreeSet<u32> = busy.into_iter().collect();
                         for (o, e) in self.objects.range(ObjectId::Inode(first)..=ObjectId::Inode(last)) {
                             if let ObjectId::Inode(p) = o
@@ -578,7 +578,7 @@ impl Holder {
         let mut adopted = Vec::new();
         if let (ObjectId::Region(mirror, region), None) = (object, keep) {
             let first = BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
-            let last = first + u64::from(REGION_BLOCKS) - 1;
+            let last = first + u64::from(REGION_BLOCKS - 1);
             for (o, e) in self.objects.range_mut(ObjectId::Inode(first)..=ObjectId::Inode(last)) {
                 if let Some(mode) = e.held
                     && std::mem::take(&mut e.untold)

@@ -424,7 +424,7 @@ impl Master {
     fn busy(&self, object: ObjectId) -> Vec<u32> {
         let ObjectId::Region(mirror, region) = object else { return Vec::new() };
         let first = BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
-        let last = first + u64::from(REGION_BLOCKS) - 1;
+        let last = first + u64::from(REGION_BLOCKS - 1);
         let inodes = self.objects.range(ObjectId::Inode(first)..=ObjectId::Inode(last)).filter_map(|(o, _)| match o {
             ObjectId::Inode(p) => Some(*p),
             _ => None,

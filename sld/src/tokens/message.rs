@@ -143,6 +143,16 @@ pub enum Msg {
 }
 
 impl Msg {
+    /// Whether its regions can exist, and its grant numbers leave room to grow. Holders and masters compute with both.
+    pub(crate) fn fits(&self) -> bool {
+        let can_exist = |object| !matches!(object, ObjectId::Region(_, region) if region > u32::MAX / REGION_BLOCKS);
+        let asserted = match self {
+            Msg::Release { adopted: tokens, .. } | Msg::Reassert { tokens, .. } => &tokens[..],
+            _ => &[],
+        };
+        self.object().is_none_or(can_exist) && asserted.iter().all(|token| can_exist(token.object) && token.seq <= u64::MAX / 2)
+    }
+
     /// The object of the message, if it has one.
     #[must_use]
     pub fn object(&self) -> Option<ObjectId> {

@@ -202,7 +202,11 @@ impl Tokens {
         }
         let Some(link) = self.links.get_mut(&from).filter(|l| l.incarnation == envelope.from) else { return };
         for msg in link.receive(envelope) {
-            self.act(from, msg, step);
+            if msg.fits() {
+                self.act(from, msg, step);
+            } else {
+                tracing::warn!(node = %from, "ignored a token message with impossible numbers");
+            }
         }
     }
 
@@ -304,5 +308,36 @@ impl Tokens {
     pub fn check_invariants(&self) {
         self.holder.check_invariants();
         self.master.check_invariants();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{Mode, ObjectId};
+    use mirror::REGION_BLOCKS;
+
+    /// Counts the grants for a peer that asserts one region of many mirrors, and then asks for it.
+    fn grants(region: u32, seq: u64) -> usize {
+        let config = cluster::testing::test_config(2, 2, REGION_BLOCKS).into();
+        let (mut node, mut step) = (Tokens::new(NodeId(2), 16), Step::default());
+        node.view(Instant(0), &View { me: NodeId(2), config, recovered: Layer::Mirror, member: true }, &mut step);
+        let objects = (u32::MAX - 16..=u32::MAX).map(|mirror| ObjectId::Region(mirror, region));
+        let tokens = objects.clone().map(|object| message::Asserted { object, mode: Mode::Shared, seq }).collect();
+        let history = node.history.epochs();
+        let mut messages = vec![Msg::Reassert { history, full: true, tokens, opens: vec![], reserved: vec![], last: true }];
+        messages.extend(objects.clone().map(|object| Msg::Request { object, mode: Mode::Exclusive, steal: true }));
+        messages.extend(objects.map(|object| Msg::Revoke { object, seq, keep: None }));
+        let (from, to) = (Incarnation(1), Incarnation(1));
+        let envelope = Envelope { epoch: Epoch(1), clock: 0, from, to, ack: 0, first: 1, messages };
+        node.receive(Instant(0), NodeId(1), envelope, &mut step);
+        step.envelopes.iter().flat_map(|(_, sent)| &sent.messages).filter(|msg| matches!(msg, Msg::Grant { .. })).count()
+    }
+
+    #[test]
+    fn nodes_ignore_messages_with_impossible_numbers() {
+        let last = u32::MAX / REGION_BLOCKS;
+        assert!(grants(last, 1) > 0);
+        assert_eq!((grants(last + 1, 1), grants(1, u64::MAX)), (0, 0));
     }
 }
