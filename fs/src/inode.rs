@@ -349,7 +349,7 @@ impl Inode {
     /// Adds a parent record with its name. There must be room for the record.
     pub(crate) fn add_record(&mut self, record: Parent, name: &[u8]) {
         self.parents.push(record);
-        self.links += 1;
+        self.links = self.links.saturating_add(1);
         if self.name_of(record).is_none() {
             self.names.push((record.hash, Bytes::copy_from_slice(name)));
         }
@@ -637,5 +637,13 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn damaged_link_counts_never_wrap() {
+        let damaged = Inode { links: u32::MAX, ..Inode::new(Ino(1), 77, 0o100_644, 1, 2, Time::default()) };
+        let mut inode = Inode::decode(&damaged.encode(), damaged.ino).unwrap();
+        inode.add_record(Parent { dir: 1, hash: 2, seq: 3 }, b"name");
+        assert!(!inode.is_orphan());
     }
 }

@@ -99,7 +99,7 @@ pub async fn add<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, record
             records.push(record);
             let (block, after) = write_overflow(tx, inode, &records).await?;
             inode.overflow[index] = block;
-            inode.links += 1;
+            inode.links = inode.links.saturating_add(1);
             change.after.push(after);
             change.free.push(old);
             return Ok(change);
@@ -111,7 +111,7 @@ pub async fn add<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, record
     let (block, after) = write_overflow(tx, inode, &[record]).await?;
     inode.overflow.push(block);
     inode.blocks += 1;
-    inode.links += 1;
+    inode.links = inode.links.saturating_add(1);
     change.after.push(after);
     Ok(change)
 }
