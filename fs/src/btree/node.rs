@@ -5,6 +5,7 @@
 
 use crate::format::{get_u16, get_u64, put_u16, put_u64};
 use bytes::Bytes;
+use std::ops::Range;
 
 const HEADER: usize = 16;
 const SLOT: usize = 12;
@@ -80,12 +81,16 @@ impl Node {
     /// The value at a position. Returns `None` if there is none, or if its slot is damaged.
     #[must_use]
     pub fn value(&self, index: usize) -> Option<Bytes> {
+        self.span(index).map(|span| self.bytes.slice(span))
+    }
+
+    fn span(&self, index: usize) -> Option<Range<usize>> {
         if index >= self.len() {
             return None;
         }
         let slot = HEADER + index * SLOT;
         let (at, len) = (usize::from(get_u16(&self.bytes, slot + 8)), usize::from(get_u16(&self.bytes, slot + 10)));
-        (at >= self.heap() && at + len <= self.bytes.len()).then(|| self.bytes.slice(at..at + len))
+        (at >= self.heap() && at + len <= self.bytes.len()).then_some(at..at + len)
     }
 
     /// Searches for a key. Returns its position, or as an error the position where it would be inserted.
@@ -105,11 +110,16 @@ impl Node {
     /// Whether a value of `len` bytes fits for a key. It replaces the key's current value, if there is one.
     #[must_use]
     pub fn fits(&self, key: u64, len: usize) -> bool {
-        let live = usize::from(get_u16(&self.bytes, 6));
-        let free = self.bytes.len() - HEADER - self.len() * SLOT - live;
+        let slots_end = HEADER + self.len() * SLOT;
+        if slots_end + SLOT + len <= self.heap() {
+            return true;
+        }
+        // `insert` may have to compact the node. A damaged header can understate the live bytes, so only the slots count.
+        let len_of = |index| self.span(index).map_or(0, |span| span.len());
+        let used = slots_end + (0..self.len()).map(len_of).sum::<usize>();
         match self.search(key) {
-            Ok(index) => free + self.value(index).map_or(0, |v| v.len()) >= len,
-            Err(_) => free >= len + SLOT,
+            Ok(index) => used - len_of(index) + len <= self.bytes.len(),
+            Err(_) => used + SLOT + len <= self.bytes.len(),
         }
     }
 

@@ -248,3 +248,14 @@ fn a_crash_keeps_durable_keys() {
         }
     });
 }
+
+#[test]
+fn full_nodes_distrust_their_live_count() {
+    let mut node = Node::empty(0, BODY_LEN);
+    node.insert(1, &[1; VALUE_MAX]);
+    let mut bytes = node.bytes().to_vec();
+    crate::format::put_u16(&mut bytes, 6, 0);
+    let damaged = Node::decode(bytes.into()).unwrap();
+    assert!(!damaged.fits(2, VALUE_MAX));
+    assert!(damaged.fits(1, VALUE_MAX) && damaged.fits(2, 8));
+}
