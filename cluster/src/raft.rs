@@ -557,14 +557,14 @@ const MACHINE_VERSION: u8 = 3;
 const FEATURES_KNOWN: u64 = FEATURE_POOL;
 const FEATURE_POOL: u64 = 1;
 
-fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
+pub(crate) fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
     let mut bytes = vec![MACHINE_VERSION];
     bytes.extend_from_slice(&machine.config.pool.as_ref().map_or(0, |_| FEATURE_POOL).to_le_bytes());
     let encoded = postcard::to_extend(machine, bytes).and_then(|bytes| machine.config.append_pool(bytes));
     encoded.map_err(|e| tracing::error!("cannot encode the cluster state: {e}")).ok()
 }
 
-fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
+pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
     let (version, rest) = bytes.split_first().ok_or_else(|| RaftError("it is empty".into()))?;
     let (features, body) = match version {
         1 => (0, rest),

@@ -272,7 +272,7 @@ pub(crate) fn get_version(bytes: &[u8], at: [usize; 2]) -> Version {
 }
 
 const LABEL_ZONES_AT: usize = 1024;
-const LABEL_SUM_AT: usize = BLOCK_SIZE - 32;
+pub(crate) const LABEL_SUM_AT: usize = BLOCK_SIZE - 32;
 
 impl Label {
     /// Encodes the label as a block.
@@ -529,7 +529,7 @@ impl TagEntry {
         b
     }
 
-    fn check(b: &[u8], addr: Addr) -> [u8; 8] {
+    pub(crate) fn check(b: &[u8], addr: Addr) -> [u8; 8] {
         let mut input = [0; 64];
         input[..56].copy_from_slice(&b[..56]);
         input[56..].copy_from_slice(&addr.to_le_bytes());

@@ -26,7 +26,7 @@ const MAGIC: u32 = u32::from_le_bytes(*b"PLOG");
 const VERSION: u16 = 1;
 const FIXED: usize = 128;
 const SLOT: usize = 64;
-const SUM_AT: usize = 104;
+pub(crate) const SUM_AT: usize = 104;
 /// Maximum size of `Skipped` in bytes.
 pub(crate) const SKIPPED_MAX: usize = WriteGroup::BLOCKS_MAX * crate::format::TAGS_PER_BLOCK as usize / 8;
 /// Maximum number of blocks in a record.
@@ -37,10 +37,11 @@ pub(crate) const BATCH_BLOCKS_MAX: u64 = 2048;
 const _: () = assert!(BATCH_BLOCKS_MAX >= RECORD_BLOCKS_MAX);
 
 /// The purpose of a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum RecordKind {
     /// A group of writes.
+    #[default]
     Write = 1,
     /// The groups of a mirror that were recorded so far are no longer uncertain. Writer 0 stands for all writers.
     Forget = 2,
@@ -59,7 +60,7 @@ pub(crate) struct LogSlot {
 }
 
 /// A record without its payload.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Record {
     pub kind: RecordKind,
     pub sequence: u64,
@@ -249,7 +250,7 @@ impl Record {
     }
 }
 
-fn checksum(head: &[u8], uuid: &[u8; 16]) -> Checksum {
+pub(crate) fn checksum(head: &[u8], uuid: &[u8; 16]) -> Checksum {
     // One contiguous buffer: hashing is several times slower if a part ends within one of the hash's chunks.
     let mut b = [uuid, head].concat();
     put(&mut b, uuid.len() + SUM_AT, &[0; 16]);

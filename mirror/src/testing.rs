@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub mod copies;
+pub mod decoders;
 
 /// The behaviour of a disk.
 #[derive(Clone, Debug)]

@@ -23,6 +23,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
+pub mod decoders;
+
 /// If there are more locks than this, those that nobody holds are dropped.
 const IDLE_LOCKS_MAX: usize = 4096;
 

@@ -22,6 +22,7 @@ macro_rules! say {
 pub mod cli;
 pub mod control;
 pub mod daemon;
+pub mod decoders;
 pub mod dev;
 pub mod events;
 pub mod failure;

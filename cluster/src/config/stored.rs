@@ -86,8 +86,7 @@ impl From<Config2> for Config {
 }
 
 /// Encodes a configuration as version 2 did, without the fields that were added later.
-#[cfg(test)]
-pub(crate) fn encode_2(c: &Config) -> Vec<u8> {
+pub fn encode_2(c: &Config) -> Vec<u8> {
     let node = |n: &NodeInfo| (n.name.clone(), n.addr.clone(), n.up, n.incarnation, n.voter, n.changed, n.recovered);
     let nodes: BTreeMap<_, _> = c.nodes.iter().map(|(id, n)| (id, node(n))).collect();
     let disks: BTreeMap<_, _> = c.disks.iter().map(|(id, d)| (id, (d.node, d.uuid, d.blocks, d.health))).collect();

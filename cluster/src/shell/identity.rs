@@ -202,9 +202,9 @@ impl Proof {
 
 /// The maximum number of members that a token names.
 pub const TOKEN_MEMBERS_MAX: usize = 3;
-const TOKEN_PREFIX: &str = "pulsar-join-2-";
+pub(crate) const TOKEN_PREFIX: &str = "pulsar-join-2-";
 const FORMER_PREFIX: &str = "pulsar-join-1-";
-const TOKEN_CHECK_BYTES: usize = 4;
+pub(crate) const TOKEN_CHECK_BYTES: usize = 4;
 
 impl Token {
     /// Generates a new token for a cluster.
@@ -288,7 +288,7 @@ pub fn hex(bytes: &[u8]) -> String {
 
 const BASE64URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-fn base64url(bytes: &[u8]) -> String {
+pub(crate) fn base64url(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
     for chunk in bytes.chunks(3) {
         let bits = chunk.iter().enumerate().fold(0u32, |bits, (i, b)| bits | u32::from(*b) << (16 - 8 * i));

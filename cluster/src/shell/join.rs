@@ -62,20 +62,20 @@ pub enum JoinError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Request {
+pub(crate) struct Request {
     key: [u8; 32],
     name: String,
     addr: String,
 }
 
 #[derive(Serialize, Deserialize)]
-enum Answer {
+pub(crate) enum Answer {
     Welcome(Box<Welcome>),
     Refused(String),
 }
 
 #[derive(Serialize, Deserialize)]
-struct Welcome {
+pub(crate) struct Welcome {
     node: NodeId,
     cluster_name: String,
     timing: Timing,

@@ -143,11 +143,7 @@ impl NewState {
     pub(super) fn finish(self, identity: &Identity) -> Result<(), StateError> {
         let path = self.dir.join("identity");
         let body = postcard::to_allocvec(&(identity, &identity.members)).map_err(|e| io(&path)(std::io::Error::other(e)))?;
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
-        bytes.extend_from_slice(MAGIC);
-        bytes.extend_from_slice(&VERSION.to_le_bytes());
-        bytes.extend_from_slice(blake3::hash(&body).as_bytes());
-        bytes.extend_from_slice(&body);
+        let bytes = seal(&body);
         let new = self.dir.join("identity.new");
         let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&new).map_err(io(&new))?;
         file.write_all(&bytes).and_then(|()| file.sync_all()).map_err(io(&new))?;
@@ -272,7 +268,15 @@ fn read_identity(path: &Path) -> Result<Identity, StateError> {
     if length > IDENTITY_BYTES_MAX {
         return Err(StateError::Foreign(path.to_owned()));
     }
-    let bytes = std::fs::read(path).map_err(io(path))?;
+    decode_identity(&std::fs::read(path).map_err(io(path))?, path)
+}
+
+/// Puts the header before an encoded identity.
+pub(crate) fn seal(body: &[u8]) -> Vec<u8> {
+    [&MAGIC[..], &VERSION.to_le_bytes(), blake3::hash(body).as_bytes(), body].concat()
+}
+
+pub(crate) fn decode_identity(bytes: &[u8], path: &Path) -> Result<Identity, StateError> {
     let Some((header, body)) = bytes.split_at_checked(HEADER_BYTES) else {
         return Err(StateError::Foreign(path.to_owned()));
     };

@@ -16,6 +16,8 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 pub mod certificates;
+pub mod decoders;
+pub mod fuzz;
 mod group;
 mod net;
 

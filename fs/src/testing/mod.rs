@@ -1,5 +1,6 @@
 //! For tests: a file system in memory, and the states in which a crash can leave its disks.
 
 pub mod crash;
+pub mod decoders;
 #[cfg(test)]
 pub(crate) mod fixture;

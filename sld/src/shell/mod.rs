@@ -7,7 +7,7 @@ mod locks;
 mod losses;
 pub mod meters;
 mod node;
-mod notices;
+pub(crate) mod notices;
 
 pub use disk::{PulsarDisk, Status, TokenSet};
 pub use locks::{Bequest, Locks, LostLocks};

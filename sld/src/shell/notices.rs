@@ -29,7 +29,7 @@ const HEEDED_MAX: usize = 1024;
 
 /// A message of the service.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-enum NoticeMessage {
+pub(crate) enum NoticeMessage {
     /// Asks the receiver to act on a notice. Numbers belong to one incarnation of the sender.
     Tell { number: u64, object: ObjectId },
     /// Acknowledges the notice with this number, which the receiver has sent in that incarnation.

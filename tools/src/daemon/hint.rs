@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-const MAGIC: &[u8; 8] = b"PULSARCF";
-const FORMAT: u32 = 2;
+pub(crate) const MAGIC: &[u8; 8] = b"PULSARCF";
+pub(crate) const FORMAT: u32 = 2;
 const HEADER_BYTES: usize = 56;
 /// The first block after the labels.
 const FIRST: u64 = 2;
@@ -37,7 +37,7 @@ async fn room(device: &dyn BlockDevice) -> u64 {
     (read_label(device).await.map_or(LOG_START, |label| label.geometry.log_start) - FIRST) / 2
 }
 
-fn encode(config: &Config, number: u64, room: u64) -> Option<Bytes> {
+pub(crate) fn encode(config: &Config, number: u64, room: u64) -> Option<Bytes> {
     let body = config.append_pool(postcard::to_allocvec(config).ok()?).ok()?;
     let blocks = (HEADER_BYTES + body.len()).div_ceil(BLOCK_SIZE);
     if blocks as u64 > room {
@@ -54,7 +54,7 @@ fn encode(config: &Config, number: u64, room: u64) -> Option<Bytes> {
     Some(Bytes::from(bytes))
 }
 
-fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
     let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
     let number = |at: usize| Some(u32::from_le_bytes(header.get(at..at + 4)?.try_into().ok()?));
     let format = number(8)?;

@@ -77,7 +77,7 @@ impl Remembered {
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+pub(crate) struct Record {
     boot: String,
     mounts: Vec<Remembered>,
     /// Whether the daemon leaves its mounts in place on exit. Older daemons did not, so the next daemon recreates their mounts.

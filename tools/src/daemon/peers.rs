@@ -87,7 +87,7 @@ pub struct ScrubFacts {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Wire {
+pub(crate) enum Wire {
     Question { id: u64, question: Question },
     Facts { id: u64, facts: Box<NodeFacts> },
 }

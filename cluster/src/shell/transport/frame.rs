@@ -32,20 +32,20 @@ const PARTS_MAX: usize = 4096;
 
 /// The start of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Hello {
+pub(crate) struct Hello {
     /// The service that sends and receives the messages.
-    pub(super) service: Service,
+    pub(crate) service: Service,
     /// The id of the sending node.
-    pub(super) node: NodeId,
+    pub(crate) node: NodeId,
     /// The sender's incarnation.
-    pub(super) incarnation: Incarnation,
+    pub(crate) incarnation: Incarnation,
     /// How many sessions, or attempts to start one, came before. Each of them may have lost messages.
-    pub(super) number: u64,
+    pub(crate) number: u64,
 }
 
 impl Hello {
     #[must_use]
-    pub(super) fn encode(self) -> Bytes {
+    pub(crate) fn encode(self) -> Bytes {
         let mut b = BytesMut::with_capacity(HELLO_BYTES);
         b.put_slice(&MAGIC);
         b.put_u16_le(VERSION);
@@ -61,7 +61,7 @@ impl Hello {
     ///
     /// # Errors
     /// `InvalidData` if it is not one of this version.
-    pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Hello> {
+    pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Hello> {
         let mut b = [0u8; HELLO_BYTES];
         stream.read_exact(&mut b).await?;
         Hello::decode(&b)
@@ -100,7 +100,7 @@ fn invalid(what: &str) -> io::Error {
 ///
 /// # Errors
 /// `InvalidInput` if the message is too large.
-pub(super) fn encode(message: Message) -> io::Result<Vec<Bytes>> {
+pub(crate) fn encode(message: Message) -> io::Result<Vec<Bytes>> {
     if message.len() > MESSAGE_BYTES_MAX || message.parts.len() > PARTS_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the message is too large"));
     }
@@ -122,7 +122,7 @@ pub(super) fn encode(message: Message) -> io::Result<Vec<Bytes>> {
 ///
 /// # Errors
 /// If the stream breaks, or the data is not a message (`InvalidData`).
-pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Message>> {
+pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Message>> {
     let mut start = [0u8; 6];
     match stream.read(&mut start).await? {
         0 => return Ok(None),

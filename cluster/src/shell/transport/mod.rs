@@ -13,7 +13,7 @@
 //! Excludes: certificates and joining (`identity`), and the list of members (`membership`).
 
 mod bulk;
-mod frame;
+pub(crate) mod frame;
 mod link;
 mod members;
 mod sessions;

@@ -1,0 +1,158 @@
+//! The decoders of this crate, for [`super::fuzz`].
+//!
+//! Excludes: how Raft reacts to well-formed messages that break its protocol. Raft trusts its members.
+
+use super::fuzz::{Decoder, decode, encode, ones, ready, variants};
+use super::test_config;
+use crate::config::stored::encode_2;
+use crate::machine::{Machine, Request};
+use crate::membership::{Input, Membership, Timing, Wire};
+use crate::raft::{RaftStatus, RaftWire, decode_machine, encode_machine};
+use crate::shell::identity::{Identity, Proof, TOKEN_CHECK_BYTES, TOKEN_PREFIX, Token, base64url};
+use crate::shell::transport::frame::{self, Hello};
+use crate::shell::{join, state};
+use crate::store::{Hard, LogEntry, SnapshotData};
+use crate::{Command, Config, Incarnation, Instant, Message, NodeId, Roll, Service};
+use protobuf::Message as _;
+use raft::eraftpb;
+use std::path::Path;
+
+type Stored = (Hard, SnapshotData, LogEntry);
+
+/// Lists the decoders with their samples.
+pub fn all() -> Vec<Decoder> {
+    let create = Command::FsCreate { name: "new".into(), uuid: [1; 16], copies: 2, blocks: None };
+    let requests = variants().chain([create]).map(|command| encode(&Request { command, ..ones() }));
+    let members = Roll::from(&ones::<Config>()).nodes;
+    vec![
+        Decoder::new("stream", stream, Service::ALL.map(stream_sample)),
+        Decoder::new("raft", raft_message, variants().skip(1).chain([raft_sample()]).map(|wire| encode(&wire))),
+        Decoder::new("entry", entry, requests),
+        Decoder::new("snapshot", snapshot, snapshot_samples()),
+        Decoder::new("store", |bytes| decode::<Stored>(bytes).map(drop), [encode(&ones::<Stored>())]),
+        Decoder::new("membership", membership, [encode(&variants().collect::<Vec<Wire>>())]),
+        Decoder::new("roll", roll, [encode(&Roll::from(&config()))]),
+        Decoder::new("token", token, [encode(&ones::<Token>())]),
+        Decoder::new("token-text", |bytes| Token::parse(str::from_utf8(bytes).ok()?).ok().map(drop), [ones::<Token>().print()]),
+        Decoder::new("join-proof", proof, ones::<Token>().prove(&[0; 32]).map(|proof| encode(&proof))),
+        Decoder::new("join-request", |bytes| decode::<join::Request>(bytes).map(drop), [encode(&ones::<join::Request>())]),
+        Decoder::new(
+            "join-answer",
+            |bytes| decode::<join::Answer>(bytes).map(drop),
+            variants().map(|a: join::Answer| encode(&a)),
+        ),
+        Decoder::new("identity", identity, [encode(&ones::<Identity>()), encode(&(ones::<Identity>(), members))]),
+    ]
+}
+
+/// Builds a small cluster that has room for another file system.
+pub fn config() -> Config {
+    let mut config = test_config(3, 2, crate::ids::REGION_BLOCKS);
+    config.disks.values_mut().for_each(|disk| disk.blocks *= 2);
+    config
+}
+
+/// Follows the references within a decoded configuration.
+pub fn inspect(config: &Config) {
+    let _ = (Roll::from(config), config.lacking().count(), config.only_on(|disk| config.serves(disk)));
+    config.up().into_iter().for_each(|node| _ = config.has_copies(node));
+}
+
+fn stream_sample(service: Service) -> Vec<u8> {
+    let hello = Hello { service, node: NodeId(1), incarnation: Incarnation(1), number: 1 };
+    let chunks = frame::encode(Message { head: "head".into(), parts: vec!["part".into(); 2] }).expect("the message is small");
+    [hello.encode().to_vec(), chunks.concat()].concat()
+}
+
+fn stream(bytes: &[u8]) -> Option<()> {
+    let mut rest = bytes;
+    let mut chunks = vec![ready(Hello::read(&mut rest)).ok()?.encode()];
+    while let Some(message) = ready(frame::read(&mut rest)).ok()? {
+        chunks.extend(frame::encode(message).expect("both directions have the same limits"));
+    }
+    assert_eq!(chunks.concat(), bytes);
+    Some(())
+}
+
+fn raft_sample() -> RaftWire {
+    let mut message = eraftpb::Message { from: 2, to: 1, term: 1, ..Default::default() };
+    message.entries.push(eraftpb::Entry { index: 2, data: encode(&ones::<Request>()).into(), ..Default::default() });
+    message.mut_snapshot().mut_metadata().mut_conf_state().voters = vec![1, 2];
+    RaftWire::Raft(message.write_to_bytes().expect("protobuf encodes every message").into())
+}
+
+fn raft_message(bytes: &[u8]) -> Option<()> {
+    if let RaftWire::Raft(bytes) = decode(bytes)? {
+        let message = eraftpb::Message::parse_from_bytes(&bytes).ok()?;
+        for eraftpb::Entry { data, .. } in &message.entries {
+            let _ = (eraftpb::ConfChange::parse_from_bytes(data), eraftpb::ConfChangeV2::parse_from_bytes(data));
+        }
+        message.write_to_bytes().expect("protobuf encodes every message");
+    }
+    Some(())
+}
+
+fn entry(bytes: &[u8]) -> Option<()> {
+    let request = decode(bytes)?;
+    let mut machine = Machine::new(config());
+    assert_eq!(machine.apply(&request), machine.apply(&request), "a repeated request gets the same answer");
+    inspect(&machine.config);
+    Some(())
+}
+
+fn snapshot_samples() -> impl Iterator<Item = Vec<u8>> {
+    let (no_features, no_answers) = (vec![0; 8], vec![0]);
+    let body = [encode_2(&config()), no_answers].concat();
+    let old = [[vec![1], body.clone()].concat(), [vec![2], no_features, body].concat()];
+    old.into_iter().chain(encode_machine(&Machine::new(config()))).chain(encode_machine(&ones()))
+}
+
+fn snapshot(bytes: &[u8]) -> Option<()> {
+    let machine = decode_machine(bytes).ok()?;
+    inspect(&machine.config);
+    assert_eq!(encode_machine(&machine).and_then(|bytes| decode_machine(&bytes).ok()), Some(machine));
+    Some(())
+}
+
+fn membership(bytes: &[u8]) -> Option<()> {
+    let wires: Vec<Wire> = decode(bytes)?;
+    let (me, from) = (NodeId(1), NodeId(2));
+    for leader in [me, from] {
+        let mut core = Membership::new(me, Incarnation(1), None, config().into(), Timing::default());
+        let (leading, quorums) = (leader == me, vec![[me, from].into_iter().collect()]);
+        let status = RaftStatus { term: 1, leader: Some(leader), leading, ready: leading, quorums };
+        let messages = wires.iter().flat_map(|wire| [Input::Message { from, wire: wire.clone() }, Input::Tick]);
+        for (beat, input) in (0..).zip([Input::Raft(status)].into_iter().chain(messages)) {
+            core.step(Instant(0) + Timing::default().heartbeat * beat, input, &mut Vec::new());
+        }
+    }
+    Some(())
+}
+
+fn roll(bytes: &[u8]) -> Option<()> {
+    decode(bytes).map(|other| Roll::from(&config()).learn(&other))
+}
+
+fn token(body: &[u8]) -> Option<()> {
+    let sealed = [body, &blake3::hash(body).as_bytes()[..TOKEN_CHECK_BYTES]].concat();
+    let token = Token::parse(&format!("{TOKEN_PREFIX}{}", base64url(&sealed))).ok()?;
+    assert_eq!(Token::parse(&token.print()).ok(), Some(token));
+    Some(())
+}
+
+fn proof(bytes: &[u8]) -> Option<()> {
+    decode::<Proof>(bytes)?.token(&[0; 32]).map(drop)
+}
+
+fn identity(body: &[u8]) -> Option<()> {
+    let path = Path::new("identity");
+    // Without the seal, the input exercises the checks of the header.
+    let identity = state::decode_identity(body, path).or_else(|_| state::decode_identity(&state::seal(body), path)).ok()?;
+    let _ = (identity.key_hash(), identity.tls(), identity.timing.check(), Roll::from(identity.members));
+    Some(())
+}
+
+#[test]
+fn decoders_survive_mutated_samples() {
+    super::fuzz::check(&all());
+}

@@ -1,0 +1,5 @@
+//! Fuzzes the decoders of `fs`.
+
+#![no_main]
+
+pulsar_fuzz::target!(fs::testing::decoders::all());

@@ -1,0 +1,5 @@
+//! Fuzzes the decoders of `sld`.
+
+#![no_main]
+
+pulsar_fuzz::target!(sld::testing::decoders::all());

@@ -1,0 +1,59 @@
+//! The decoders of this crate, for [`cluster::testing::fuzz`].
+
+use crate::control::{Answer, AnswerLine, RequestLine};
+use crate::daemon::{hint, mounts, peers};
+use crate::settings::Settings;
+use cluster::config::stored::encode_2;
+use cluster::testing::decoders::{config, inspect};
+use cluster::testing::fuzz::{Decoder, encode, ones, variants};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Lists the decoders with their samples.
+pub fn all() -> Vec<Decoder> {
+    let hints = [[vec![1], encode_2(&config())].concat(), [vec![hint::FORMAT as u8], encode(&config())].concat()];
+    let answers = variants().map(|answer: Answer| AnswerLine { schema_version: 1, answer });
+    vec![
+        Decoder::new("hint", hint_body, hints),
+        Decoder::new("hint-header", |bytes| hint::decode(bytes).map(drop), hint::encode(&config(), 1, 1)),
+        Decoder::new("peers", json::<peers::Wire>, variants::<peers::Wire>().map(to_json)),
+        Decoder::new("control-request", json::<RequestLine>, variants().map(RequestLine::new).map(to_json)),
+        Decoder::new("control-answer", json::<AnswerLine>, answers.map(to_json)),
+        Decoder::new("mounts", json::<mounts::Record>, [to_json(ones::<mounts::Record>())]),
+        Decoder::new("settings", settings, toml::to_string(&ones::<Settings>())),
+    ]
+}
+
+/// Takes the first byte as the format, and puts a matching header before the others.
+fn hint_body(bytes: &[u8]) -> Option<()> {
+    let (format, body) = bytes.split_first()?;
+    let [format, len] = [u32::from(*format), body.len() as u32].map(u32::to_le_bytes);
+    let (number, config) =
+        hint::decode(&[&hint::MAGIC[..], &format, &len, &[1; 8], blake3::hash(body).as_bytes(), body].concat())?;
+    inspect(&config);
+    assert_eq!(hint::encode(&config, number, u64::MAX).and_then(|bytes| hint::decode(&bytes)), Some((number, config)));
+    Some(())
+}
+
+fn to_json(value: impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(&value).expect("JSON holds every message")
+}
+
+fn json<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<()> {
+    let line = to_json(serde_json::from_slice::<T>(bytes).ok()?);
+    assert_eq!(serde_json::from_slice::<T>(&line).ok().map(to_json), Some(line));
+    Some(())
+}
+
+fn settings(bytes: &[u8]) -> Option<()> {
+    let settings: Settings = toml::from_str(str::from_utf8(bytes).ok()?).ok()?;
+    let again = toml::to_string_pretty(&settings).ok().and_then(|text| toml::from_str(&text).ok());
+    // The daemon reads `timings`, but never writes it.
+    assert_eq!(again, Some(Settings { timings: None, ..settings }));
+    Some(())
+}
+
+#[test]
+fn decoders_survive_mutated_samples() {
+    cluster::testing::fuzz::check(&all());
+}
