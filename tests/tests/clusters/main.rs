@@ -3,13 +3,16 @@
 
 mod cluster;
 mod collector;
+mod common;
 mod devices;
 mod faults;
 mod formats;
+mod handover;
 mod identity;
 mod leaving;
 mod mappings;
 mod nodes;
+mod pool;
 mod posix;
 mod programs;
 mod reach;
@@ -17,3 +20,4 @@ mod restarts;
 mod rounds;
 mod salvage;
 mod sectors;
+mod upgrades;

@@ -1,0 +1,112 @@
+//! `pulsar restart` under programs that must notice only a pause. `PULSAR_RESTARTS` sets the number of restarts.
+
+use crate::common::*;
+use rustix::fs::{FlockOperation, flock};
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::Duration;
+use tests::cluster::{Options, RealCluster, clock, sh};
+
+fn open(path: &Path) -> File {
+    File::options().read(true).append(true).create(true).open(path).expect("a file")
+}
+
+fn locked(path: &Path) -> File {
+    let file = open(path);
+    flock(&file, FlockOperation::LockExclusive).expect("a lock");
+    file
+}
+
+fn contents(file: &File) -> std::io::Result<Vec<u8>> {
+    let mut bytes = vec![0; file.metadata()?.len() as usize];
+    file.read_exact_at(&mut bytes, 0).map(|()| bytes)
+}
+
+/// A cluster, unless the kernel is too old for these tests.
+fn cluster() -> Option<RealCluster> {
+    let cluster = RealCluster::up(&Options::default());
+    let first = cluster.pulsar(3, &["restart"]).expect("a restart");
+    assert!(first.code == 0 || first.errors.contains("needs Linux 6.9"), "{}\n{}", first.errors, cluster.logs());
+    (first.code == 0).then_some(cluster)
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn programs_outlive_restarts() {
+    let Some(cluster) = cluster() else { return };
+    let restarts = std::env::var("PULSAR_RESTARTS").map_or(5, |count| count.parse().expect("a number"));
+    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    sh(&mount, "mkdir shell many; sqlite3 db 'pragma journal_mode=wal; create table t(n)'");
+    let files: Vec<File> = (0..1000).map(|n| open(&mount.join(format!("many/{n}")))).collect();
+    let each_round = "n=0; until [ -e ../stop ]; do n=$((n+1))";
+    let (rows, rounds, longest) = std::thread::scope(|scope| {
+        let shell = |line: String| {
+            let mut command = std::process::Command::new("bash");
+            command.args(["-e", "-o", "pipefail", "-c", &line]).current_dir(mount.join("shell"));
+            scope.spawn(move || command.output().expect("a shell"))
+        };
+        let programs = [
+            shell(format!(
+                "{{ {each_round}; echo \"insert into t values($n);\"; sleep .02; done; echo $n > rows; }} | sqlite3 -bail ../db"
+            )),
+            shell(format!("{each_round}; mkdir d; echo $n > d/f; mv d e; [ $(cat e/f) = $n ]; rm -r e; done")),
+        ];
+        let restarting = scope.spawn(|| (0..restarts).for_each(|_| drop(pulsar(&cluster, 1, &["restart"]))));
+        let (mut rounds, mut longest) = (0, Duration::ZERO);
+        while !restarting.is_finished() {
+            for mut file in &files {
+                let began = clock();
+                file.write_all(&[rounds as u8]).expect("an append");
+                longest = longest.max(clock() - began);
+            }
+            rounds += 1;
+        }
+        sh(&mount, "touch stop");
+        for output in programs.map(|program| program.join().expect("its end")) {
+            assert!(output.status.success() && output.stderr.is_empty(), "{output:?}\n{}", cluster.logs());
+        }
+        (sh(&mount, "cat shell/rows"), rounds, longest)
+    });
+    println!("{restarts} restarts, {rounds} rounds of appends, {} rows; the longest pause was {longest:?}", rows.trim());
+    let expected: Vec<u8> = (0..rounds).map(|round| round as u8).collect();
+    (0..1000).for_each(|n| assert_eq!(fs::read(other.join(format!("many/{n}"))).expect("a file"), expected));
+    assert_eq!(sh(&other, "sqlite3 db 'pragma integrity_check; select count(*) from t'"), format!("ok\n{rows}"));
+    cluster.fsck(2);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn locks_and_caches_stay_right() {
+    let Some(cluster) = cluster() else { return };
+    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    sh(&mount, "echo old > read; echo kept > removed");
+    let [read, removed] = ["read", "removed"].map(|name| File::open(mount.join(name)).expect("a file"));
+    let (mut ours, theirs) = (locked(&mount.join("ours")), locked(&other.join("theirs")));
+    let waiters = [other.join("ours"), mount.join("theirs")].map(|path| std::thread::spawn(move || drop(locked(&path))));
+    for text in ["new", "newer"] {
+        contents(&read).expect("a read");
+        pulsar(&cluster, 1, &["restart"]);
+        sh(&other, &format!("printf {text} > read; rm -f removed"));
+        assert_eq!(contents(&read).expect("a read"), text.as_bytes());
+    }
+    pulsar(&cluster, 2, &["gc", "start"]);
+    assert_eq!(contents(&removed).expect("the removed file"), b"kept\n");
+    ours.write_all(b"still locked").expect("a write");
+    assert!(waiters.iter().all(|waiter| !waiter.is_finished()));
+    drop((ours, theirs));
+    tests::cluster::within(SOON, "the locks", || waiters.into_iter().for_each(|waiter| waiter.join().expect("its lock")));
+
+    let settings = fs::read_to_string(cluster.config(1)).expect("the settings");
+    // The new daemon waits for a disk that never comes, and the cluster changes meanwhile.
+    fs::write(cluster.config(1), format!("{settings}\n[[disk]]\npath = {:?}\n", cluster.dir().join("absent"))).expect("a write");
+    let mut ours = locked(&mount.join("ours"));
+    std::thread::scope(|scope| {
+        scope.spawn(|| pulsar(&cluster, 1, &["restart"]));
+        cluster.wait_status(1, "the new daemon waits", SOON, |status| status["problems"][0]["code"] == "daemon_starting");
+        pulsar(&cluster, 2, &["mkfs", "other"]);
+    });
+    assert_eq!(ours.write(b"unprotected").expect_err("the lock is lost").raw_os_error(), Some(nix::libc::EIO));
+    assert_eq!(contents(&read).expect("a read"), b"newer");
+}
