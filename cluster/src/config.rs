@@ -56,6 +56,9 @@ pub struct Config {
     /// The shared space, once all nodes know of it. Its encoding follows the rest, so that older programs can read that.
     #[serde(skip)]
     pub pool: Option<Pool>,
+    /// See [`Config::up_since`]. It exists and is encoded together with the pool.
+    #[serde(skip)]
+    pub returns: BTreeMap<NodeId, Epoch>,
 }
 
 /// The limits on the use of a join token.
@@ -589,7 +592,9 @@ impl Config {
                 node.incarnation
             )));
         }
-        node.up = true;
+        if !std::mem::replace(&mut node.up, true) && self.pool.is_some() {
+            self.returns.insert(id, next);
+        }
         node.incarnation = incarnation;
         node.addr = addr.to_owned();
         node.changed = next;
@@ -923,6 +928,12 @@ impl Config {
     #[must_use]
     pub fn up(&self) -> BTreeSet<NodeId> {
         self.nodes.iter().filter(|(_, n)| n.up).map(|(id, _)| *id).collect()
+    }
+
+    /// An epoch since which a node that is up has never been down, although its daemon may have restarted.
+    #[must_use]
+    pub fn up_since(&self, node: NodeId) -> Epoch {
+        self.returns.get(&node).copied().or_else(|| self.nodes.get(&node).map(|info| info.changed)).unwrap_or(self.epoch)
     }
 
     /// Whether a disk can be read and written: it is not out of service, and its node is up.

@@ -220,6 +220,7 @@ impl Config {
         }
         disks.into_iter().for_each(|disk| self.retire(disk));
         self.nodes.remove(&id);
+        self.returns.remove(&id);
         self.epoch = self.epoch.next();
         self.heal(self.epoch);
         self.shed();

@@ -119,7 +119,10 @@ impl Config {
 
     fn change_pool(&mut self, command: &PoolCommand) -> Result<Applied, Applied> {
         match command {
-            PoolCommand::Enable(nodes) if self.nodes.keys().eq(nodes) => self.pool = Some(self.pool.take().unwrap_or_default()),
+            PoolCommand::Enable(nodes) if self.nodes.keys().eq(nodes) => {
+                self.returns = nodes.iter().map(|node| (*node, self.up_since(*node))).collect();
+                self.pool.get_or_insert_default();
+            }
             _ if self.pool.is_none() => return Err(refuse("not all nodes have reported a version with the pool yet")),
             PoolCommand::Enable(_) => {}
             PoolCommand::Create { name, uuid, copies, limit } => {

@@ -12,7 +12,7 @@ impl Config {
     /// # Errors
     /// Those of `postcard`.
     pub fn append_pool(&self, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
-        self.pool.iter().try_fold(bytes, |bytes, pool| postcard::to_extend(pool, bytes))
+        self.pool.iter().try_fold(bytes, |bytes, pool| postcard::to_extend(&(pool, &self.returns), bytes))
     }
 
     /// Decodes what `append_pool` has appended.
@@ -20,7 +20,10 @@ impl Config {
     /// # Errors
     /// Those of `postcard`.
     pub fn read_pool(&mut self, rest: &[u8]) -> postcard::Result<()> {
-        self.pool = if rest.is_empty() { None } else { Some(postcard::from_bytes(rest)?) };
+        if !rest.is_empty() {
+            let (pool, returns) = postcard::from_bytes(rest)?;
+            (self.pool, self.returns) = (Some(pool), returns);
+        }
         Ok(())
     }
 }
@@ -81,6 +84,7 @@ impl From<Config2> for Config {
             next,
             retired: BTreeSet::new(),
             pool: None,
+            returns: BTreeMap::new(),
         }
     }
 }

@@ -72,7 +72,7 @@ impl<D: Disk> Context<D> {
         self.twins.restore(saved.twins);
         let lost = if self.locks.as_ref().is_some_and(|locks| locks.has_inherited()) { BTreeSet::new() } else { saved.locked };
         if !lost.is_empty() {
-            tracing::warn!(files = lost.len(), "the cluster changed during the restart; this node has lost its file locks");
+            tracing::warn!(files = lost.len(), "the restart took too long; this node has lost its file locks");
             self.handles.lose_locks(lost.into_iter());
         }
         // Other nodes may have changed anything meanwhile.

@@ -311,8 +311,7 @@ impl Node {
             let members: BTreeMap<_, _> =
                 view.config.nodes.iter().filter(|(_, n)| n.up).map(|(id, n)| (*id, n.incarnation)).collect();
             let Some(life) = members.get(&view.me).copied() else { return };
-            let came_up = view.config.nodes.get(&view.me).map(|node| node.changed);
-            if let Some(bequest) = s.inherited.take().filter(|bequest| came_up == Some(bequest.epoch.next())) {
+            if let Some(bequest) = s.inherited.take().filter(|bequest| view.config.up_since(view.me) <= bequest.epoch.next()) {
                 s.client.inherit(life, bequest.locks);
                 s.has_inherited = true;
             }

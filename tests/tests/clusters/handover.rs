@@ -99,13 +99,17 @@ fn locks_and_caches_stay_right() {
     tests::cluster::within(SOON, "the locks", || waiters.into_iter().for_each(|waiter| waiter.join().expect("its lock")));
 
     let settings = fs::read_to_string(cluster.config(1)).expect("the settings");
-    // The new daemon waits for a disk that never comes, and the cluster changes meanwhile.
+    // The new daemon waits for a disk that never comes, and freezes until the others give it up.
     fs::write(cluster.config(1), format!("{settings}\n[[disk]]\npath = {:?}\n", cluster.dir().join("absent"))).expect("a write");
     let mut ours = locked(&mount.join("ours"));
     std::thread::scope(|scope| {
-        scope.spawn(|| pulsar(&cluster, 1, &["restart"]));
-        cluster.wait_status(1, "the new daemon waits", SOON, |status| status["problems"][0]["code"] == "daemon_starting");
-        pulsar(&cluster, 2, &["mkfs", "other"]);
+        let restart = scope.spawn(|| cluster.pulsar(1, &["restart"]));
+        while !cluster.pulsar(1, &["status", "--json"]).expect("a status").text.contains("daemon_starting") {
+            assert!(!restart.is_finished());
+        }
+        cluster.verb("pause", &[1]);
+        drop(locked(&other.join("ours")));
+        cluster.verb("resume", &[1]);
     });
     assert_eq!(ours.write(b"unprotected").expect_err("the lock is lost").raw_os_error(), Some(nix::libc::EIO));
     assert_eq!(contents(&read).expect("a read"), b"newer");

@@ -121,3 +121,20 @@ fn random_commands_keep_all_copies() {
         }
     }
 }
+
+#[test]
+fn only_a_death_interrupts_a_membership() {
+    let (mut config, node) = (pooled(&[20; 3], None), NodeId(2));
+    let before = config.epoch;
+    extend(&mut config);
+    up(&mut config, node);
+    assert!(config.up_since(node) <= before);
+    down(&mut config, node);
+    up(&mut config, node);
+    assert_eq!(config.up_since(node), config.epoch);
+
+    let bytes = config.append_pool(postcard::to_allocvec(&config).unwrap()).unwrap();
+    let (mut stored, rest) = postcard::take_from_bytes::<Config>(&bytes).unwrap();
+    stored.read_pool(rest).unwrap();
+    assert_eq!(stored, config);
+}
