@@ -332,6 +332,15 @@ impl Service {
     /// Lists the mounts that `is_meant` selects by the names of their node and file system. Fails if a node that is up does not
     /// answer.
     async fn mounted(&self, is_meant: impl Fn(&str, &str) -> bool) -> Outcome<Vec<String>> {
+        if self.mounted_now(&is_meant).await?.is_empty() {
+            return Ok(Vec::new());
+        }
+        // A daemon learns of an unmount only after `umount` has returned.
+        tokio::time::sleep(LOOK).await;
+        self.mounted_now(&is_meant).await
+    }
+
+    async fn mounted_now(&self, is_meant: impl Fn(&str, &str) -> bool) -> Outcome<Vec<String>> {
         let mut found = Vec::new();
         for (node, facts) in self.node.ask_all(&Question::Facts).await {
             let facts = facts.ok_or_else(|| Failure::new(format!("{node} did not report its mounts; try again")))?;
