@@ -141,14 +141,13 @@ impl Peers {
             asked.push((*node, receiver));
         }
         let mut answers = BTreeMap::new();
-        let _ = tokio::time::timeout(limit, async {
-            for (node, receiver) in asked {
-                if let Ok(facts) = receiver.await {
-                    answers.insert(node, facts);
-                }
+        let end = tokio::time::Instant::now() + limit;
+        for (node, receiver) in asked {
+            // An answer that has arrived counts even after the end, so a silent node hides no other one.
+            if let Ok(Ok(facts)) = tokio::time::timeout_at(end, receiver).await {
+                answers.insert(node, facts);
             }
-        })
-        .await;
+        }
         answers
     }
 }
