@@ -26,6 +26,7 @@ pub mod decoders;
 pub mod dev;
 pub mod events;
 pub mod failure;
+pub mod locks;
 pub mod mount;
 pub mod offline;
 mod repair;

@@ -13,12 +13,13 @@ use crate::locks::{
     LockTarget, Wait,
 };
 use crate::tokens::message::Membership;
-use cluster::{Cluster, Epoch, Layer, Message, NodeId, Peer, Receiver, Service, Transport, View};
+use cluster::{Cluster, Epoch, Instant, Layer, Message, NodeId, Peer, Receiver, Service, Transport, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::future::{Future, pending};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -43,6 +44,33 @@ impl Bequest {
     }
 }
 
+/// A lock that a process of this node holds or waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LockUse {
+    /// The locked file.
+    pub target: LockTarget,
+    /// The locked bytes.
+    pub range: LockRange,
+    /// Whether the lock is shared or exclusive.
+    pub kind: LockKind,
+    /// The process that asked for it.
+    pub pid: u32,
+    /// Whether the process still waits for it.
+    pub waits: bool,
+    /// How long the owner has waited, or has held any lock on the target without a break.
+    pub age: Duration,
+}
+
+/// A request without an answer.
+struct Waiter {
+    answer: oneshot::Sender<LockAnswer>,
+    target: LockTarget,
+    owner: u64,
+    range: LockRange,
+    request: LockRequest,
+    since: Instant,
+}
+
 struct State {
     /// Locks of the previous daemon, until this one's first epoch.
     inherited: Option<Bequest>,
@@ -53,7 +81,9 @@ struct State {
     /// The epoch that the cores are in.
     epoch: Epoch,
     deferred: Deferred,
-    waiters: BTreeMap<u64, oneshot::Sender<LockAnswer>>,
+    waiters: BTreeMap<u64, Waiter>,
+    /// When each owner got the first of its locks on a target.
+    held_since: BTreeMap<(LockTarget, u64), Instant>,
 }
 
 struct Node {
@@ -91,6 +121,7 @@ impl Locks {
                 epoch: Epoch::default(),
                 deferred: Deferred::new(EARLY_MAX),
                 waiters: BTreeMap::new(),
+                held_since: BTreeMap::new(),
             }),
             lost: Mutex::default(),
             cluster,
@@ -169,6 +200,26 @@ impl Locks {
         self.node.state.lock().client.holds(target, owner)
     }
 
+    /// The locks of this node's processes. Those that wait come first.
+    #[must_use]
+    pub fn list(&self) -> Vec<LockUse> {
+        let state = self.node.state.lock();
+        let now = self.node.cluster.now();
+        let mut all = Vec::new();
+        for &Waiter { target, range, request, since, .. } in state.waiters.values() {
+            if let LockRequest::Lock { kind, pid, .. } = request {
+                all.push(LockUse { target, range, kind, pid, waits: true, age: now.since(since) });
+            }
+        }
+        for (target, table) in state.client.relied_on() {
+            for &HeldLock { owner, range, kind, pid } in table.held() {
+                let since = state.held_since.get(&(target, owner.id)).unwrap_or(&now);
+                all.push(LockUse { target, range, kind, pid, waits: false, age: now.since(*since) });
+            }
+        }
+        all
+    }
+
     async fn ask(
         &self,
         target: LockTarget,
@@ -181,7 +232,7 @@ impl Locks {
         let ticket = self.node.step(|s, out| {
             let State { client, membership, waiters, .. } = s;
             let ticket = client.ask(target, owner, range, request, &|o| master_of(membership, o), out);
-            waiters.insert(ticket, tx);
+            waiters.insert(ticket, Waiter { answer: tx, target, owner, range, request, since: self.node.cluster.now() });
             ticket
         });
         let mut asking = Asking { node: &self.node, ticket, target, owner, range, request, answered: false };
@@ -226,8 +277,9 @@ impl Drop for Asking<'_> {
             return;
         }
         self.node.step(|s, out| {
-            let State { client, membership, waiters, .. } = s;
+            let State { client, membership, waiters, held_since, .. } = s;
             waiters.remove(&self.ticket);
+            held_since.remove(&(self.target, self.owner));
             let place = |o| master_of(membership, o);
             if client.is_pending(self.ticket) {
                 client.cancel(self.ticket, &place, out);
@@ -259,11 +311,17 @@ impl Node {
                     LockOutput::Send(to, message) => self.send(to, &message),
                     LockOutput::Answered(ticket, answer) => {
                         if let Some(w) = state.waiters.remove(&ticket) {
-                            let _ = w.send(answer);
+                            if state.client.holds(w.target, w.owner).is_some() {
+                                state.held_since.entry((w.target, w.owner)).or_insert_with(|| self.cluster.now());
+                            } else {
+                                state.held_since.remove(&(w.target, w.owner));
+                            }
+                            let _ = w.answer.send(answer);
                         }
                     }
                     LockOutput::Lost(objects) => {
                         state.has_inherited = false;
+                        state.held_since.clear();
                         lost.extend(objects);
                     }
                 }

@@ -10,6 +10,6 @@ mod node;
 pub(crate) mod notices;
 
 pub use disk::{PulsarDisk, Status, TokenSet};
-pub use locks::{Bequest, Locks, LostLocks};
+pub use locks::{Bequest, LockUse, Locks, LostLocks};
 pub use node::{Options, Sld, with_last_known};
 pub use notices::{Heed, Notices};

@@ -7,6 +7,7 @@ mod events;
 mod fsck;
 mod install;
 mod leave;
+mod locks;
 mod mkfs;
 mod mount;
 mod progress;
@@ -106,6 +107,12 @@ enum Command {
     Status(status::StatusArgs),
     /// Show this node's activity and latency by layer, and which nodes wait for each other
     Top(top::TopArgs),
+    /// Show which processes hold file locks and which wait for them, on all nodes
+    Locks {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Show cluster events: membership, recovery, repairs, lost data
     Events(events::EventsArgs),
     /// List or remove nodes
@@ -376,6 +383,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Stop { unmount } => cluster::stop(place, unmount),
         Command::Status(args) => status::run(place, &args),
         Command::Top(args) => top::run(place, &args),
+        Command::Locks { json } => locks::run(place, json),
         Command::Events(args) => events::run(place, &args),
         Command::Node(NodeCommand::List { json }) => status::nodes(place, json),
         Command::Node(NodeCommand::Remove { name, accept_loss, how }) => leave::node(place, name, accept_loss, how),

@@ -10,6 +10,7 @@ pub mod server;
 mod shell;
 
 use crate::events::Event;
+use crate::locks::LockReport;
 use crate::status::{SCHEMA_VERSION, Status};
 use cluster::shell::meter::Reading;
 use serde::{Deserialize, Serialize};
@@ -203,6 +204,8 @@ pub enum Request {
     },
     /// Report what this node has done since its daemon started.
     Work,
+    /// List the file locks of all nodes.
+    Locks,
     /// Flush all data that programs on this node have written.
     Sync,
     /// Restart the daemon, and keep its mounts alive. On success the connection closes without an answer.
@@ -280,6 +283,8 @@ pub enum Answer {
     Task(TaskReport),
     /// The node's activity counters.
     Work(Work),
+    /// The file locks of all nodes.
+    Locks(LockReport),
     /// The request failed.
     Error {
         /// What happened, to what, and what to do.

@@ -119,8 +119,13 @@ fn named(name: &str, ino: Ino, path: Option<&[u8]>) -> String {
 /// Makes a path printable, since it may hold any byte. Unprintable ones are escaped, so that no file name can look like another
 /// event.
 pub(crate) fn show_path(path: &[u8]) -> String {
-    let mut shown = String::from("/");
-    for chunk in path.utf8_chunks() {
+    format!("/{}", show_name(path))
+}
+
+/// Escapes the unprintable bytes of a name that a user has chosen.
+pub(super) fn show_name(name: &[u8]) -> String {
+    let mut shown = String::new();
+    for chunk in name.utf8_chunks() {
         for c in chunk.valid().chars() {
             if c.is_control() || c == '\\' {
                 let _ = write!(shown, "{}", c.escape_default());

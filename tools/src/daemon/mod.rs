@@ -10,6 +10,7 @@ mod grow;
 pub mod hint;
 mod hooks;
 pub(crate) mod labels;
+mod locks;
 pub(crate) mod losses;
 mod lost_blocks;
 mod mkfs;

@@ -608,7 +608,7 @@ impl Node {
                 }
                 gc = Some(self.collector.report());
             }
-            Question::Scrub(_) | Question::Facts => {}
+            Question::Scrub(_) | Question::Facts | Question::Locks => {}
         }
         let status = self.mirror.status();
         let mut resync = Vec::new();
@@ -641,6 +641,7 @@ impl Node {
             no_room,
             scrub,
             gc,
+            locks: (*question == Question::Locks).then(|| self.local_locks()),
             mounts,
             waits,
             lost_block: self.lost_blocks.first(),

@@ -6,6 +6,7 @@
 //! The encoding is JSON, as on the control socket. There are few messages, and daemons of two versions may meet.
 
 use crate::control::{TaskAction, TaskReport};
+use crate::locks::LockReport;
 use crate::status::{MountInfo, Resync};
 use bytes::Bytes;
 use cluster::{Cluster, Message, NodeId, Peer, Receiver, Service, Transport};
@@ -29,6 +30,8 @@ pub enum Question {
     Scrub(TaskAction),
     /// Stop this node's collector, or report its progress.
     Gc(TaskAction),
+    /// List the file locks of this node's processes.
+    Locks,
 }
 
 /// Facts that only the node itself knows.
@@ -55,6 +58,9 @@ pub struct NodeFacts {
     /// The state of the node's collector, if the question asked for it.
     #[serde(default)]
     pub gc: Option<TaskReport>,
+    /// The node's file locks, if the question asked for them.
+    #[serde(default)]
+    pub locks: Option<LockReport>,
     /// The mounts that the node serves.
     #[serde(default)]
     pub mounts: Vec<MountInfo>,

@@ -147,6 +147,7 @@ impl Service {
                 in_full(async move { node.repair(&fs, dry_run, &answers).await }).await.map(Answer::Task)
             }
             Request::Work => Ok(Answer::Work(self.node.work().await)),
+            Request::Locks => Ok(Answer::Locks(self.node.all_locks().await)),
             Request::Sync => {
                 self.node.sync().await?;
                 Ok(Answer::done(""))

@@ -1,0 +1,51 @@
+//! `pulsar locks`.
+
+use super::cluster::unexpected;
+use super::{Place, json, table};
+use crate::control::{Answer, Request};
+use crate::failure::Outcome;
+use crate::locks::Lock;
+use crate::size::duration;
+use std::time::Duration;
+
+/// The daemon first waits for the other nodes, and then for the paths.
+const TIME_MAX: Duration = Duration::from_secs(10);
+
+pub(super) fn run(place: &Place, as_json: bool) -> Outcome<u8> {
+    let report = match place.client()?.call(Request::Locks, TIME_MAX)? {
+        Answer::Locks(report) => report,
+        other => return Err(unexpected(&other)),
+    };
+    if as_json {
+        json(&report)?;
+    } else if report.locks.is_empty() {
+        say!("no locks");
+    } else {
+        let heads = ["STATE", "FOR", "NODE", "PID", "COMMAND", "LOCK", "BYTES", "FILE"].map(String::from).to_vec();
+        table(&std::iter::once(heads).chain(report.locks.iter().map(row)).collect::<Vec<_>>());
+    }
+    if report.omitted > 0 {
+        eprintln!("the list omits {} more locks", report.omitted);
+    }
+    for node in &report.silent {
+        eprintln!("the list lacks the locks of node {node}: it does not answer, or runs an older version; see 'pulsar status'");
+    }
+    Ok(0)
+}
+
+fn row(lock: &Lock) -> Vec<String> {
+    vec![
+        if lock.waits { "waits" } else { "holds" }.into(),
+        duration(lock.age_ms / 1000),
+        lock.node.clone(),
+        lock.pid.to_string(),
+        lock.command.clone().unwrap_or_else(|| "-".into()),
+        format!("{} {}", lock.call, if lock.exclusive { "write" } else { "read" }),
+        match (lock.start, lock.end) {
+            (0, None) => "all".into(),
+            (start, None) => format!("{start}-end"),
+            (start, Some(end)) => format!("{start}-{end}"),
+        },
+        format!("{}:{}", lock.fs, lock.path.clone().unwrap_or_else(|| format!("inode {}", lock.inode))),
+    ]
+}

@@ -1,0 +1,72 @@
+//! Collects the file locks of all nodes. Each node names its processes, and the node that asks names the files.
+
+use super::losses::{show_name, show_path};
+use super::node::Node;
+use super::peers::Question;
+use crate::locks::{Lock, LockReport};
+use crate::status::{SCHEMA_VERSION, node_name};
+use fs::Ino;
+use sld::locks::{LockKind, LockSpace};
+use sld::{LockUse, ObjectId};
+use std::time::Duration;
+
+/// The maximum number of locks in the answer of one node.
+const LISTED_MAX: usize = 2000;
+/// The timeout for finding all paths. A directory may be out of reach.
+const PATHS_TIME_MAX: Duration = Duration::from_secs(3);
+
+impl Node {
+    /// The locks of this node's processes, without paths.
+    pub(super) fn local_locks(&self) -> LockReport {
+        let (config, (service, me)) = (self.config(), self.locks());
+        let describe = |lock: &LockUse| {
+            let ObjectId::Inode(inode) = lock.target.object else { return None };
+            let mirror = config.mirrors.get(&Ino(inode).block().mirror)?;
+            Some(Lock {
+                fs: config.filesystems.get(&mirror.fs)?.name.clone(),
+                inode,
+                path: None,
+                node: node_name(&config, me),
+                pid: lock.pid,
+                command: std::fs::read(format!("/proc/{}/comm", lock.pid)).ok().map(|name| show_name(name.trim_ascii_end())),
+                waits: lock.waits,
+                age_ms: u64::try_from(lock.age.as_millis()).unwrap_or(u64::MAX),
+                call: if lock.target.space == LockSpace::Flock { "flock" } else { "fcntl" }.into(),
+                exclusive: lock.kind == LockKind::Write,
+                start: lock.range.start,
+                end: (lock.range.end != u64::MAX).then_some(lock.range.end),
+            })
+        };
+        let all = service.list();
+        let locks = all.iter().take(LISTED_MAX).filter_map(describe).collect();
+        LockReport { locks, omitted: all.len().saturating_sub(LISTED_MAX), ..LockReport::default() }
+    }
+
+    /// The locks of all nodes that are up.
+    pub(super) async fn all_locks(&self) -> LockReport {
+        let mut report = LockReport { schema_version: SCHEMA_VERSION, ..LockReport::default() };
+        for (node, facts) in self.ask_all(&Question::Locks).await {
+            match facts.and_then(|facts| facts.locks) {
+                Some(part) => {
+                    report.locks.extend(part.locks);
+                    report.omitted += part.omitted;
+                }
+                None => report.silent.push(node),
+            }
+        }
+        report.locks.sort_by_key(|lock| (lock.inode, lock.waits, std::cmp::Reverse(lock.age_ms)));
+        let name_files = async {
+            for locks in report.locks.chunk_by_mut(|a, b| a.inode == b.inode) {
+                let path = self.locked_path(&locks[0]).await;
+                locks.iter_mut().for_each(|lock| lock.path.clone_from(&path));
+            }
+        };
+        let _ = tokio::time::timeout(PATHS_TIME_MAX, name_files).await;
+        report
+    }
+
+    async fn locked_path(&self, lock: &Lock) -> Option<String> {
+        let (_, fs) = self.filesystem(&lock.fs).await.ok()?;
+        Some(show_path(&fs.path_of(Ino(lock.inode)).await.ok()??))
+    }
+}
