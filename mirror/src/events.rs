@@ -2,7 +2,7 @@
 
 use crate::api::Version;
 use cluster::{BlockNo, DiskId, Epoch, MirrorId};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// An event of the mirror layer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -140,6 +140,17 @@ pub struct CopyStatus {
     pub resync: Option<ResyncProgress>,
 }
 
+/// The errors of a disk since its daemon opened it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskErrors {
+    /// Failed reads.
+    pub read: u64,
+    /// Failed writes and flushes. Lack of space does not count.
+    pub write: u64,
+    /// Damaged blocks for which the disk has received a good copy.
+    pub damaged: u64,
+}
+
 /// One of this node's disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DiskStatus {
@@ -151,6 +162,8 @@ pub struct DiskStatus {
     pub silent: bool,
     /// The error, if writes wait for space.
     pub no_room: Option<String>,
+    /// Its errors so far.
+    pub errors: DiskErrors,
     /// Number of log blocks in use.
     pub log_used: u64,
     /// Size of its log in blocks.

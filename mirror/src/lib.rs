@@ -25,7 +25,7 @@ mod zones;
 pub use api::{
     BlockDevice, BlockRead, BlockWrite, Kind, MirrorError, Mirrors, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup,
 };
-pub use events::{CopyStatus, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport};
+pub use events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport};
 pub use format::{OpenError, format_disk};
 pub use shell::device::FileDevice;
 pub use shell::meters;

@@ -8,6 +8,7 @@
 use cluster::config::{Config, DiskHealth, Member, MemberState, MirrorInfo};
 use cluster::raft::Quorum;
 use cluster::{DiskId, Layer, MirrorId, NodeId, View};
+use mirror::DiskErrors;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +36,8 @@ pub struct Facts {
     pub mounts: Vec<MountInfo>,
     /// Disks named in a node's configuration file that cannot be used: node, disk, reason.
     pub disk_errors: Vec<(NodeId, String, String)>,
+    /// What the nodes report about their disks, by id.
+    pub disks: BTreeMap<u32, DiskFacts>,
     /// Disks that do not answer.
     pub silent: BTreeSet<u32>,
     /// A block for which some node has found no good copy.
@@ -43,6 +46,15 @@ pub struct Facts {
     pub no_room: Vec<(NodeId, String, String)>,
     /// Seconds since the daemon started.
     pub uptime_s: u64,
+}
+
+/// What only a disk's node knows about it. The fields are `None` if the node does not answer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskFacts {
+    /// The device or file on its node.
+    pub path: Option<String>,
+    /// The errors since its daemon started.
+    pub errors: Option<DiskErrors>,
 }
 
 /// Space of a file system.
@@ -165,6 +177,9 @@ pub struct DiskStatus {
     /// Whether it is leaving the cluster. Its copies move to other disks first.
     #[serde(default)]
     pub leaving: bool,
+    /// Its path and its errors.
+    #[serde(flatten)]
+    pub facts: DiskFacts,
 }
 
 /// A copy of a mirror.
@@ -344,7 +359,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         recovered: layer_name(view.recovered).into(),
         leader: facts.leader.map(|l| node_name(config, l)),
         nodes: nodes(config, facts),
-        disks: disks(config),
+        disks: disks(config, facts),
         mirrors: mirrors(config),
         filesystems: filesystems(config, facts),
         resync: facts.resync.clone(),
@@ -509,7 +524,7 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-fn disks(config: &Config) -> Vec<DiskStatus> {
+fn disks(config: &Config, facts: &Facts) -> Vec<DiskStatus> {
     let mut used: BTreeMap<DiskId, u64> = BTreeMap::new();
     for mirror in config.mirrors.values() {
         for member in &mirror.members {
@@ -530,6 +545,7 @@ fn disks(config: &Config) -> Vec<DiskStatus> {
         }
         .into(),
         leaving: !config.stays(*id),
+        facts: facts.disks.get(&id.0).cloned().unwrap_or_default(),
     };
     config.disks.iter().map(one).collect()
 }

@@ -11,6 +11,7 @@
 //!   are written only under `labelling`.
 
 use crate::api::BlockDevice;
+use crate::events::DiskErrors;
 use crate::format::{
     Addr, Digest, Label, OpenError, TAG_BYTES, TagEntry, digest, first_in_tag_block, tag_block_of, upgrade_labels,
 };
@@ -200,6 +201,10 @@ impl Disk {
         Arc::clone(&self.device) as Arc<dyn BlockDevice>
     }
 
+    pub(crate) fn errors(&self) -> DiskErrors {
+        *self.device.errors.lock()
+    }
+
     /// See `PatientDevice::lacks_room_for_long`.
     pub(crate) async fn lacks_room_for_long(&self) {
         self.device.lacks_room_for_long().await;
@@ -253,6 +258,9 @@ impl Disk {
         let mut queue = self.queue.lock();
         if queue.closed {
             return Err(done);
+        }
+        if matches!(incoming.head.mode, WriteMode::Repair { .. }) {
+            self.device.errors.lock().damaged += 1;
         }
         queue.work.push_back(Work::Log(incoming, done));
         drop(queue);

@@ -3,7 +3,7 @@
 //! When it is dropped, everything that it started stops.
 
 use crate::api::{BlockDevice, Mirrors, Tag, Version};
-use crate::events::{CopyStatus, DiskStatus, MirrorEvent, MirrorStatus, ScrubReport};
+use crate::events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ScrubReport};
 use crate::format::{OpenError, TagEntry, hex};
 use crate::message::{Reply, Wire, WriteHead, WriteMode, Writer};
 use crate::replica::DiskCore;
@@ -380,7 +380,8 @@ impl Mirror {
                 let (log_used, log_blocks, not_home, conflicts) = disk.counts();
                 let faulted = disk.is_faulted();
                 let Condition { silent, no_room } = disk.condition().borrow().clone();
-                DiskStatus { disk: id, faulted, silent, no_room, log_used, log_blocks, not_home, conflicts, copies: copies(id) }
+                let (errors, copies) = (disk.errors(), copies(id));
+                DiskStatus { disk: id, faulted, silent, no_room, errors, log_used, log_blocks, not_home, conflicts, copies }
             })
             .collect();
         disks.extend(self.broken.lock().iter().map(|id| DiskStatus {
@@ -388,6 +389,7 @@ impl Mirror {
             faulted: true,
             silent: false,
             no_room: None,
+            errors: DiskErrors::default(),
             log_used: 0,
             log_blocks: 0,
             not_home: 0,

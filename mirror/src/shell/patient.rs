@@ -12,6 +12,7 @@
 //! Excludes: the consequences if a disk does not respond (`server`).
 
 use crate::api::BlockDevice;
+use crate::events::DiskErrors;
 use bytes::Bytes;
 use cluster::{BoxFuture, watch};
 use parking_lot::Mutex;
@@ -88,6 +89,7 @@ pub(crate) struct PatientDevice {
     flushing: tokio::sync::Mutex<()>,
     unflushed: Mutex<Unflushed>,
     calls: Mutex<Calls>,
+    pub errors: Mutex<DiskErrors>,
     condition: watch::Sender<Condition>,
 }
 
@@ -109,6 +111,7 @@ impl PatientDevice {
             flushing: tokio::sync::Mutex::new(()),
             unflushed: Mutex::default(),
             calls: Mutex::default(),
+            errors: Mutex::default(),
             condition: watch::Sender::new(Condition::default()),
         })
     }
@@ -128,6 +131,11 @@ impl PatientDevice {
         };
         let _call = Call(self, number);
         call.await
+    }
+
+    /// Calls a write or a flush, and counts its failure.
+    async fn change(&self, call: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+        self.call(call).await.inspect_err(|error| self.errors.lock().write += u64::from(!is_no_room(error)))
     }
 
     fn oldest_call(&self) -> Option<u64> {
@@ -191,7 +199,7 @@ impl PatientDevice {
     /// Like `write`, but returns the error if there is no space.
     pub(crate) async fn write_now(&self, at: u64, parts: Vec<Bytes>) -> io::Result<()> {
         let _order = self.order.read().await;
-        self.call(self.device.write(at, parts.clone())).await?;
+        self.change(self.device.write(at, parts.clone())).await?;
         self.unflushed.lock().push(at, parts);
         Ok(())
     }
@@ -201,7 +209,7 @@ impl PatientDevice {
         let writes: Vec<_> = self.unflushed.lock().writes.iter().map(|(_, at, parts)| (*at, parts.clone())).collect();
         tracing::warn!("retrying {} writes because their flush may have lost them", writes.len());
         for (at, parts) in writes {
-            while let Err(error) = self.call(self.device.write(at, parts.clone())).await {
+            while let Err(error) = self.change(self.device.write(at, parts.clone())).await {
                 if !is_no_room(&error) {
                     return Err(error);
                 }
@@ -218,7 +226,8 @@ impl BlockDevice for PatientDevice {
     }
 
     fn read(&self, at: u64, count: usize) -> BoxFuture<'_, io::Result<Bytes>> {
-        Box::pin(self.call(self.device.read(at, count)))
+        let read = self.call(self.device.read(at, count));
+        Box::pin(async { read.await.inspect_err(|_| self.errors.lock().read += 1) })
     }
 
     fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
@@ -243,7 +252,7 @@ impl BlockDevice for PatientDevice {
             if let Ok(_one) = self.flushing.try_lock() {
                 let (last, in_doubt) = self.unflushed.lock().begin_flush();
                 if !in_doubt {
-                    match self.call(self.device.write_and_flush(at, parts.clone())).await {
+                    match self.change(self.device.write_and_flush(at, parts.clone())).await {
                         Err(error) if is_no_room(&error) => {}
                         done => return done.map(|()| self.unflushed.lock().cover(last)),
                     }
@@ -272,7 +281,7 @@ impl BlockDevice for PatientDevice {
                 if in_doubt {
                     self.repeat_writes().await?;
                 }
-                match self.call(self.device.flush()).await {
+                match self.change(self.device.flush()).await {
                     Err(error) if is_no_room(&error) => {
                         self.wait_for_room(&error).await;
                         waited = true;

@@ -92,6 +92,10 @@ fn new_disks_get_all_readable_blocks() {
         }
     };
     check(&[1, 2, 3]);
+    cluster.wait_status(third, "the read errors", Duration::from_secs(10), |status| {
+        let mut disks = status["disks"].as_array().into_iter().flatten();
+        disks.any(|disk| disk["node"] == format!("n{keeps}") && disk["errors"]["read"].as_u64() >= Some(50))
+    });
     let events = cluster.pulsar(loses, &["events"]).expect("events").text;
     let unnamed: Vec<_> = lost.iter().filter(|(file, _)| !events.contains(&format!("/file{file} "))).collect();
     assert!(unnamed.is_empty(), "events do not name the files of {unnamed:?}:\n{events}");

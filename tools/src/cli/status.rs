@@ -11,6 +11,7 @@ use crate::settings::Settings;
 use crate::size::{duration, human};
 use crate::status::{Answer, Level, MirrorStatus, Problem, Resync, SCHEMA_VERSION, Status};
 use clap::Args;
+use mirror::DiskErrors;
 use serde::Serialize;
 use std::io::IsTerminal;
 
@@ -173,6 +174,9 @@ pub(super) fn render(status: &Status, problems_only: bool) -> String {
             human(d.size_bytes),
             if d.leaving { colour(Level::Warning, ", leaves once its copies have moved") } else { String::new() }
         ));
+        if let Some(errors) = d.facts.errors.filter(|errors| *errors != DiskErrors::default()) {
+            lines.push(format!("    errors: {}", colour(Level::Warning, &errors_text(errors))));
+        }
     }
     if !status.filesystems.is_empty() {
         lines.push("\nfile systems".into());
@@ -228,6 +232,13 @@ pub(super) fn render(status: &Status, problems_only: bool) -> String {
         lines.extend(crate::mount::kernel_lacks().iter().map(|lack| format!("  on this kernel, {lack}")));
     }
     lines.join("\n")
+}
+
+fn errors_text(errors: DiskErrors) -> String {
+    match errors {
+        DiskErrors { read: 0, write: 0, damaged: 0 } => "none".into(),
+        DiskErrors { read, write, damaged } => format!("{read} read, {write} write, {damaged} damaged"),
+    }
 }
 
 fn resync_line(r: &Resync) -> String {
@@ -292,9 +303,10 @@ pub(super) fn nodes(place: &Place, as_json: bool) -> Outcome<u8> {
 
 pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
-    // Each node knows only the paths of its own disks.
+    // No daemon reports the path of a missing disk, but its node has a record.
     let places = Settings::load(&place.config_file()).map(|settings| labels::places(&settings.state_dir)).unwrap_or_default();
-    listed(&status, &status.disks, as_json, &["DISK", "NODE", "STATE", "SIZE", "USED", "UUID", "PATH (on this node)"], |d| {
+    listed(&status, &status.disks, as_json, &["DISK", "NODE", "STATE", "SIZE", "USED", "UUID", "PATH", "ERRORS"], |d| {
+        let recorded = || places.get(&d.uuid).map_or_else(|| "-".into(), |path| path.display().to_string());
         vec![
             format!("d{}", d.id),
             d.node.clone(),
@@ -302,7 +314,8 @@ pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
             human(d.size_bytes),
             human(d.used_bytes),
             d.uuid.clone(),
-            places.get(&d.uuid).map(|path| path.display().to_string()).unwrap_or_default(),
+            d.facts.path.clone().unwrap_or_else(recorded),
+            d.facts.errors.map_or_else(|| "-".into(), errors_text),
         ]
     })
 }

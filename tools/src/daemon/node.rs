@@ -14,7 +14,7 @@ use super::peers::{NodeFacts, Peers, Question, ScrubFacts};
 use crate::control::{TaskAction, TaskReport, Waits, Work};
 use crate::events::{EventLog, Kind};
 use crate::failure::{Context, Failure, Outcome};
-use crate::status::{self, Facts, MountInfo, Resync, SCHEMA_VERSION, SpaceUse, Status};
+use crate::status::{self, DiskFacts, Facts, MountInfo, Resync, SCHEMA_VERSION, SpaceUse, Status};
 use cluster::config::{Applied, Command, Config, DiskHealth};
 use cluster::raft::Quorum;
 use cluster::{BLOCK_SIZE, Cluster, DiskId, FsId, NodeId, ProposeError, View};
@@ -94,6 +94,8 @@ pub struct Node {
     pub(super) lost_blocks: Arc<LostBlocks>,
     /// The disks that this node has, by their identities. `None` for a disk that is about to be opened.
     own: Mutex<BTreeMap<[u8; 16], Option<DiskId>>>,
+    /// The paths of these disks.
+    paths: Mutex<BTreeMap<[u8; 16], String>>,
     /// Lists the mounts on this node.
     mounted: OnceLock<Box<dyn Fn() -> Vec<MountInfo> + Send + Sync>>,
     /// Disks that are served. The configuration is written to each of them.
@@ -129,6 +131,7 @@ impl Node {
         // incarnation.
         let config = cluster.view().borrow().config.clone();
         let own = devices.iter().map(|device| (device.uuid, disk_id(&config, cluster.local(), &device.uuid))).collect();
+        let paths = devices.iter().map(|device| (device.uuid, device.name.clone())).collect();
         let (mut known, mut new) = (Vec::new(), Vec::new());
         for device in devices {
             match disk_id(&config, cluster.local(), &device.uuid) {
@@ -160,6 +163,7 @@ impl Node {
             collector: Arc::default(),
             lost_blocks: Arc::default(),
             own: Mutex::new(own),
+            paths: Mutex::new(paths),
             mounted: OnceLock::new(),
             served: Arc::new(Mutex::new(served)),
             tasks: Mutex::default(),
@@ -317,6 +321,7 @@ impl Node {
         let Device { name, uuid, blocks, disk } = device;
         let node = self.cluster.local();
         self.own.lock().insert(uuid, None);
+        self.paths.lock().insert(uuid, name.clone());
         // Before that, this node may know an old configuration, from before it had this disk or had joined.
         let is_member = self.cluster.view().wait_for(|view| view.member).await;
         is_member.context(|| format!("disk {name}"))?;
@@ -575,6 +580,7 @@ impl Node {
             facts.resync.extend(known.resync);
             facts.disk_errors.extend(known.disk_errors.into_iter().map(|(name, why)| (node, name, why)));
             facts.lost_block = facts.lost_block.or(known.lost_block);
+            facts.disks.extend(known.disks);
             facts.silent.extend(known.silent);
             facts.no_room.extend(known.no_room.into_iter().map(|(what, why)| (node, what, why)));
         }
@@ -610,7 +616,7 @@ impl Node {
             }
             Question::Scrub(_) | Question::Facts | Question::Locks => {}
         }
-        let status = self.mirror.status();
+        let (status, config) = (self.mirror.status(), self.config());
         let mut resync = Vec::new();
         for disk in &status.disks {
             for copy in &disk.copies {
@@ -633,9 +639,11 @@ impl Node {
         let no_room = disks.chain(state).collect();
         let mounts = self.mounted.get().map(|mounted| mounted()).unwrap_or_default();
         let waits = self.sld.waits().into_iter().map(|(waits, held, times)| (waits.0, held.0, times)).collect();
+        let path = |disk| self.paths.lock().get(&config.disks.get(disk)?.uuid).cloned();
         NodeFacts {
             knows_pool: true,
             resync,
+            disks: status.disks.iter().map(|d| (d.disk.0, DiskFacts { path: path(&d.disk), errors: Some(d.errors) })).collect(),
             disk_errors: self.disk_errors.lock().clone(),
             silent,
             no_room,

@@ -7,7 +7,7 @@
 
 use crate::control::{TaskAction, TaskReport};
 use crate::locks::LockReport;
-use crate::status::{MountInfo, Resync};
+use crate::status::{DiskFacts, MountInfo, Resync};
 use bytes::Bytes;
 use cluster::{Cluster, Message, NodeId, Peer, Receiver, Service, Transport};
 use parking_lot::Mutex;
@@ -44,6 +44,9 @@ pub struct NodeFacts {
     pub resync: Vec<Resync>,
     /// Disks of its settings that cannot be used, with the reason.
     pub disk_errors: Vec<(String, String)>,
+    /// Its open disks, by id.
+    #[serde(default)]
+    pub disks: Vec<(u32, DiskFacts)>,
     /// Its disks that do not answer.
     #[serde(default)]
     pub silent: Vec<u32>,
