@@ -2,8 +2,8 @@
 //! successive views. Other layers add theirs (repairs, lost data). The newest [`EventLog::KEPT`] are kept.
 
 use crate::status::{layer_name, node_name};
-use cluster::View;
 use cluster::config::{DiskHealth, MemberState};
+use cluster::{DiskId, MirrorId, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -132,6 +132,8 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             say(Kind::FsMade, false, format!("file system {} was created (copies: {})", fs.name, fs.copies));
         }
     }
+    // A disk holds many copies, and they change together.
+    let mut copies: Vec<(DiskId, MemberState, Vec<MirrorId>)> = Vec::new();
     for (id, mirror) in &config.mirrors {
         let Some(old) = was.mirrors.get(id) else { continue };
         for member in &mirror.members {
@@ -139,19 +141,28 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             if then == member.state {
                 continue;
             }
-            let node = config.node_of(member.disk).map_or_else(|| "?".into(), |n| node_name(config, n));
-            let copy = format!("copy of mirror {id} on disk {} ({node})", member.disk);
-            match member.state {
-                MemberState::InSync => say(Kind::CopyInSync, false, format!("{copy} is in sync")),
-                MemberState::Stale { since } => {
-                    say(Kind::CopyStale, true, format!("{copy} has been out of date since epoch {}", since.0))
-                }
-                MemberState::Syncing { since } => say(
-                    Kind::CopySyncing,
-                    false,
-                    format!("{copy} is being brought up to date with all changes since epoch {}", since.0),
-                ),
+            match copies.iter_mut().find(|(disk, state, _)| (*disk, *state) == (member.disk, member.state)) {
+                Some((.., mirrors)) => mirrors.push(*id),
+                None => copies.push((member.disk, member.state, vec![*id])),
             }
+        }
+    }
+    for (disk, state, mirrors) in copies {
+        let node = config.node_of(disk).map_or_else(|| "?".into(), |n| node_name(config, n));
+        let (copy, is, has) = match mirrors[..] {
+            [id] => (format!("copy of mirror {id} on disk {disk} ({node})"), "is", "has"),
+            _ => (format!("{} copies on disk {disk} ({node})", mirrors.len()), "are", "have"),
+        };
+        match state {
+            MemberState::InSync => say(Kind::CopyInSync, false, format!("{copy} {is} in sync")),
+            MemberState::Stale { since } => {
+                say(Kind::CopyStale, true, format!("{copy} {has} been out of date since epoch {}", since.0))
+            }
+            MemberState::Syncing { since } => say(
+                Kind::CopySyncing,
+                false,
+                format!("{copy} {is} being brought up to date with all changes since epoch {}", since.0),
+            ),
         }
     }
     if config.epoch != was.epoch {
@@ -250,7 +261,7 @@ impl EventLog {
 mod tests {
     use super::*;
     use crate::status::tests::{three, view};
-    use cluster::{Epoch, Layer, MirrorId, NodeId};
+    use cluster::{Epoch, Layer, NodeId};
 
     #[test]
     fn events_report_deaths_and_returns() {

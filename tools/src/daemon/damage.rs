@@ -3,10 +3,10 @@
 
 use super::losses::show_path;
 use super::node::Node;
+use super::resyncs::Resyncs;
 use crate::events::{EventLog, Kind, News};
-use crate::size::human;
 use cluster::config::Config;
-use cluster::{BLOCK_SIZE, BlockNo, DiskId, FsId};
+use cluster::{BlockNo, DiskId, FsId};
 use fs::Ino;
 use mirror::MirrorEvent;
 use std::collections::BTreeMap;
@@ -66,7 +66,7 @@ impl Burst {
 
 /// Handles the reports of a node's mirror layer until it ends.
 pub(super) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>) {
-    let mut burst = Burst::default();
+    let (mut burst, mut resyncs) = (Burst::default(), Resyncs::default());
     loop {
         let next = if burst.is_empty() { Ok(reports.recv().await) } else { collect(&mut reports, &mut burst).await };
         let Some(node) = node.upgrade() else { return };
@@ -76,7 +76,8 @@ pub(super) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>)
                 if let MirrorEvent::Corrupt { block, .. } = report {
                     node.lost_blocks.add(block);
                 }
-                if let Some((kind, bad, text)) = burst.add(report).and_then(|report| tell(&report)) {
+                let resync = resyncs.add(&report, &node.config(), node.cluster().now());
+                if let Some((kind, bad, text)) = burst.add(report).and_then(|report| tell(&report)).or(resync) {
                     node.events().add(kind, bad, text);
                 }
             }
@@ -174,7 +175,7 @@ pub(super) fn room_text(what: &str, lacks: Option<&str>) -> String {
     }
 }
 
-/// Makes an event from any report that is not about damage.
+/// Makes an event from any report that is not about damage or a resync.
 fn tell(report: &MirrorEvent) -> Option<News> {
     Some(match report {
         MirrorEvent::Repaired { .. } | MirrorEvent::Corrupt { .. } => return None,
@@ -201,27 +202,9 @@ fn tell(report: &MirrorEvent) -> Option<News> {
             format!("disk {disk} does not respond; the cluster continues without it, and uses it again once it responds"),
         ),
         MirrorEvent::DiskSilent { disk, silent: false } => (Kind::DiskAdded, false, format!("disk {disk} responds again")),
-        MirrorEvent::ResyncStarted { mirror, disk, since } => (
-            Kind::CopySyncing,
-            false,
-            format!("mirror {mirror}: disk {disk} is catching up with the changes since epoch {}", since.0),
-        ),
-        MirrorEvent::ResyncProgress { mirror, disk, progress } => (
-            Kind::CopySyncing,
-            false,
-            format!(
-                "mirror {mirror}: disk {disk}: {} of {} blocks compared, {} copied, {} per second",
-                progress.scanned,
-                progress.blocks,
-                human(progress.copied * BLOCK_SIZE as u64),
-                human(progress.rate * BLOCK_SIZE as u64)
-            ),
-        ),
-        MirrorEvent::ResyncFinished { mirror, disk, copied } => (
-            Kind::CopyInSync,
-            false,
-            format!("mirror {mirror}: disk {disk} is up to date; {} were copied", human(copied * BLOCK_SIZE as u64)),
-        ),
+        MirrorEvent::ResyncStarted { .. } | MirrorEvent::ResyncProgress { .. } | MirrorEvent::ResyncFinished { .. } => {
+            return None;
+        }
         MirrorEvent::ScrubFinished { report } => (
             Kind::Task,
             report.unrepaired > 0,

@@ -22,6 +22,7 @@ mod pool;
 pub mod prepare;
 mod repair;
 pub mod restart;
+mod resyncs;
 pub mod service;
 pub mod setup;
 mod tokens;
