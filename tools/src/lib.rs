@@ -29,6 +29,7 @@ pub mod failure;
 pub mod locks;
 pub mod mount;
 pub mod offline;
+mod rates;
 mod repair;
 pub mod settings;
 pub mod size;

@@ -5,10 +5,8 @@ use super::cluster::unexpected;
 use crate::control::client::QUICK;
 use crate::control::{Answer, Request, Work};
 use crate::failure::{Context, Outcome};
-use crate::status::SCHEMA_VERSION;
+use crate::rates::{Report, Waited};
 use clap::Args;
-use cluster::shell::meter::Reading;
-use serde::Serialize;
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -32,72 +30,7 @@ fn delay(text: &str) -> Result<Duration, String> {
     seconds.map(Duration::from_secs_f64).ok_or_else(|| "expected a number of seconds from 0.1 to 3600".into())
 }
 
-/// The activity between two readings.
-#[derive(Debug, Serialize)]
-struct Report {
-    schema_version: u32,
-    node: String,
-    seconds: f64,
-    work: Vec<Row>,
-    waits: Vec<Waited>,
-}
-
-/// One kind of work.
-#[derive(Debug, Serialize)]
-struct Row {
-    layer: String,
-    name: String,
-    per_s: f64,
-    bytes_per_s: f64,
-    median_ms: f64,
-    p99_ms: f64,
-    /// The average number of calls in flight.
-    at_once: f64,
-}
-
-#[derive(Debug, Serialize)]
-struct Waited {
-    node: String,
-    held_by: String,
-    per_s: f64,
-}
-
 impl Report {
-    fn new(earlier: &Work, now: &Work) -> Report {
-        // A daemon restart resets all counters to 0.
-        let restarted = now.uptime_ms < earlier.uptime_ms;
-        let none = Work::default();
-        let earlier = if restarted { &none } else { earlier };
-        let seconds = (now.uptime_ms - earlier.uptime_ms).max(1) as f64 / 1000.0;
-        let row = |now: &Reading| {
-            let same = earlier.meters.iter().find(|m| (&m.layer, &m.name) == (&now.layer, &now.name));
-            let grown = now.since(same.unwrap_or(&Reading::default()));
-            (grown.count() > 0).then(|| Row {
-                layer: now.layer.clone(),
-                name: now.name.clone(),
-                per_s: grown.count() as f64 / seconds,
-                bytes_per_s: grown.bytes as f64 / seconds,
-                median_ms: grown.within_ms(0.5),
-                p99_ms: grown.within_ms(0.99),
-                at_once: grown.nanos as f64 / 1e9 / seconds,
-            })
-        };
-        // The counts of a node that has answered only once say nothing about this interval.
-        let waits = now.waits.iter().filter(|_| now.asked == earlier.asked).filter_map(|now| {
-            let same = earlier.waits.iter().find(|w| (&w.node, &w.held_by) == (&now.node, &now.held_by));
-            let grown = now.times.saturating_sub(same.map_or(0, |w| w.times));
-            let per_s = grown as f64 / seconds;
-            (grown > 0).then(|| Waited { node: now.node.clone(), held_by: now.held_by.clone(), per_s })
-        });
-        Report {
-            schema_version: SCHEMA_VERSION,
-            node: now.node.clone(),
-            seconds,
-            work: now.meters.iter().filter_map(row).collect(),
-            waits: waits.collect(),
-        }
-    }
-
     fn render(&self) -> String {
         let mut lines = vec![format!("{}, during the last {:.1} s", self.node, self.seconds)];
         if self.work.is_empty() {
@@ -162,6 +95,8 @@ pub(super) fn run(place: &Place, args: &TopArgs) -> Outcome<u8> {
 mod tests {
     use super::*;
     use crate::control::Waits;
+    use crate::status::SCHEMA_VERSION;
+    use cluster::shell::meter::Reading;
 
     fn work(uptime_ms: u64, writes: u64) -> Work {
         // A range of durations that ends at 1.024 ms.
