@@ -4,6 +4,8 @@
 use crate::failure::{Context, Failure, Outcome};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
+use std::net::SocketAddr;
+use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,6 +30,32 @@ pub enum Timings {
     Quick,
     /// For networks with long delays: noticed in about 10 s.
     Patient,
+}
+
+/// Without the setting `http`, the status page takes the first free one of these ports on 127.0.0.1.
+pub const HTTP_PORTS: Range<u16> = 9744..9844;
+
+/// Where the daemon serves the status page and the metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", try_from = "String")]
+pub enum Http {
+    /// Nowhere.
+    Off,
+    /// At this address only.
+    #[serde(untagged)]
+    At(SocketAddr),
+}
+
+impl TryFrom<String> for Http {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Http, Self::Error> {
+        if text == "off" {
+            return Ok(Http::Off);
+        }
+        let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, HTTP_PORTS.start)));
+        address.map(Http::At).map_err(|_| r#"expected "off", or an IP address such as "10.0.0.1" or "0.0.0.0:9744""#)
+    }
 }
 
 /// A disk (or a file used as one) that this node contributes to the cluster.
@@ -64,6 +92,8 @@ pub struct Settings {
     /// Seconds from the last death or start of a node until the collector starts by itself; 0 for never.
     #[serde(default = "default_gc_after_s", skip_serializing_if = "is_default_gc_after")]
     pub gc_after_s: u32,
+    /// The address of the status page and the metrics; `None` for [`HTTP_PORTS`].
+    pub http: Option<Http>,
     /// Accepted from files of older versions, without effect. The timing belongs to the cluster, and is fixed when the cluster
     /// is created.
     #[serde(default, skip_serializing)]
@@ -155,7 +185,8 @@ impl Settings {
         }
         let body = toml::to_string_pretty(self).context(what)?;
         let text = format!("# Pulsar: settings of this node. Read by pulsard when it starts.\n\n{body}");
-        write_atomically(path, text.as_bytes(), 0o600).context(what)
+        // The file holds no secret, and ordinary users find the socket through it.
+        write_atomically(path, text.as_bytes(), 0o644).context(what)
     }
 }
 
@@ -194,6 +225,7 @@ mod tests {
             disk_timeout_s: 5,
             scrub_days: 7,
             gc_after_s: 9,
+            http: Some("::1".to_owned().try_into().unwrap()),
             timings: None,
             disks: vec![DiskSetting { path: "/dev/sdb".into() }],
         };

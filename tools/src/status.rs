@@ -270,6 +270,8 @@ pub struct Status {
     pub mounts: Vec<MountInfo>,
     /// Seconds since the daemon started.
     pub uptime_s: u64,
+    /// The address of this node's status page, if it serves one.
+    pub page: Option<String>,
 }
 
 impl Status {
@@ -369,6 +371,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         cached_bytes: facts.cached_bytes,
         mounts: facts.mounts.clone(),
         uptime_s: facts.uptime_s,
+        page: None,
     };
     status.raw_bytes = status.disks.iter().map(|d| d.size_bytes).sum();
     status.raw_free_bytes = status.disks.iter().map(|d| d.size_bytes.saturating_sub(d.used_bytes)).sum();

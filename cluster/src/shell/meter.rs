@@ -71,11 +71,13 @@ impl Meter {
     pub fn read(&self) -> Reading {
         let running = self.running.load(Ordering::Relaxed);
         let under_way = running.saturating_mul(clock()).saturating_sub(self.began.load(Ordering::Relaxed));
+        let ended_nanos = self.nanos.load(Ordering::Relaxed);
         Reading {
             layer: self.layer.into(),
             name: self.name.into(),
             bytes: self.bytes.load(Ordering::Relaxed),
-            nanos: self.nanos.load(Ordering::Relaxed).saturating_add(under_way),
+            nanos: ended_nanos.saturating_add(under_way),
+            ended_nanos,
             times: self.times.iter().map(|t| t.load(Ordering::Relaxed)).collect(),
         }
     }
@@ -122,6 +124,9 @@ pub struct Reading {
     pub bytes: u64,
     /// Sum of all durations, in nanoseconds.
     pub nanos: u64,
+    /// The same sum without the operations in flight.
+    #[serde(default)]
+    pub ended_nanos: u64,
     /// The latency histogram: the number of operations in each bucket.
     pub times: Vec<u64>,
 }
@@ -136,6 +141,7 @@ impl Reading {
             name: self.name.clone(),
             bytes: self.bytes.saturating_sub(earlier.bytes),
             nanos: self.nanos.saturating_sub(earlier.nanos),
+            ended_nanos: self.ended_nanos.saturating_sub(earlier.ended_nanos),
             times: times.collect(),
         }
     }
@@ -144,6 +150,12 @@ impl Reading {
     #[must_use]
     pub fn count(&self) -> u64 {
         self.times.iter().sum()
+    }
+
+    /// The number of operations that took less than `micros`. It is exact for powers of two.
+    #[must_use]
+    pub fn faster_than(&self, micros: u32) -> u64 {
+        self.times.iter().take(range(Duration::from_micros(micros.into()))).sum()
     }
 
     /// The latency quantile for this share (0.99: the 99th percentile), in milliseconds. It overestimates by at most a quarter.
@@ -200,6 +212,7 @@ mod tests {
         assert_eq!((grown.count(), grown.bytes, grown.nanos), (100, 4096, 278_000_000));
         assert!((1.0..1.3).contains(&grown.within_ms(0.5)), "{}", grown.within_ms(0.5));
         assert!((90.0..113.0).contains(&grown.within_ms(0.99)), "{}", grown.within_ms(0.99));
+        assert_eq!([512, 1024, 131_072].map(|micros| grown.faster_than(micros)), [0, 98, 100]);
         assert_eq!(Reading::default().within_ms(0.5), 0.0);
     }
 }

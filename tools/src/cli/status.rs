@@ -3,17 +3,18 @@
 
 use super::cluster::unexpected;
 use super::{Place, json, table};
-use crate::control::client::{NoAnswer, QUICK};
+use crate::control::client::{Client, NoAnswer, QUICK};
 use crate::control::{Answer as Reply, Request};
 use crate::daemon::labels;
 use crate::failure::{Failure, Outcome};
-use crate::settings::Settings;
+use crate::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
 use crate::size::{duration, human};
 use crate::status::{Answer, Level, MirrorStatus, Problem, Resync, SCHEMA_VERSION, Status};
 use clap::Args;
 use mirror::DiskErrors;
 use serde::Serialize;
 use std::io::IsTerminal;
+use std::path::Path;
 
 /// `pulsar status`.
 #[derive(Clone, Debug, Args)]
@@ -60,7 +61,10 @@ impl NoStatus {
 }
 
 fn fetch(place: &Place) -> Outcome<Result<Status, NoAnswer>> {
-    match place.client()?.try_call(Request::Status, QUICK) {
+    // Ordinary users may be unable to read the settings, but most nodes have the default socket.
+    let is_default = place.config_file() == Path::new(CONFIG_FILE) && !nix::unistd::geteuid().is_root();
+    let client = place.client().or_else(|e| if is_default { Ok(Client::new(CONTROL_SOCKET)) } else { Err(e) })?;
+    match client.try_call(Request::Status, QUICK) {
         Ok(Reply::Status(status)) => Ok(Ok(*status)),
         Ok(Reply::Error { message }) => Err(Failure::new(message)),
         Ok(other) => Err(unexpected(&other)),
@@ -225,6 +229,7 @@ pub(super) fn render(status: &Status, problems_only: bool) -> String {
         human(status.dirty_bytes),
         human(status.cached_bytes)
     ));
+    lines.extend(status.page.iter().map(|page| format!("status page: {page}")));
     for m in &status.mounts {
         lines.push(format!("mounted here: {} on {}", m.fs, m.dir));
     }

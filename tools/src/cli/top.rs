@@ -101,8 +101,14 @@ mod tests {
     fn work(uptime_ms: u64, writes: u64) -> Work {
         // A range of durations that ends at 1.024 ms.
         let times = (0..40).map(|range| if range == 39 { writes } else { 0 }).collect();
-        let meter =
-            Reading { layer: "files".into(), name: "write".into(), bytes: writes * 4096, nanos: writes * 1_000_000, times };
+        let meter = Reading {
+            layer: "files".into(),
+            name: "write".into(),
+            bytes: writes * 4096,
+            nanos: writes * 1_000_000,
+            times,
+            ..Reading::default()
+        };
         let waits = vec![Waits { node: "n1".into(), held_by: "n2".into(), times: writes / 10 }];
         Work {
             schema_version: SCHEMA_VERSION,

@@ -1,6 +1,6 @@
 //! The command's end of the control socket. It never waits longer than its caller allows, even if the daemon is frozen.
 
-use super::{Answer, AnswerLine, Request, RequestLine, shell};
+use super::{Answer, AnswerLine, Request, RequestLine, public_socket, shell};
 use crate::dev::process::{self, Process};
 use crate::failure::{Failure, Outcome};
 use crate::settings::Settings;
@@ -140,8 +140,13 @@ fn converse(
         _ => NoAnswer::NotRunning(name.clone(), e.to_string()),
     };
     let broken = |e: std::io::Error| NoAnswer::Broken(e.to_string());
-    let (short, _dir) = shell::short_path(socket).map_err(no_daemon)?;
-    let stream = UnixStream::connect(short).map_err(no_daemon)?;
+    let connect =
+        |socket: &Path| shell::short_path(socket).and_then(|(short, _dir)| UnixStream::connect(short)).map_err(no_daemon);
+    let public = public_socket(socket);
+    let stream = match connect(socket) {
+        Err(NoAnswer::NotAllowed(_)) if request == Request::Status && public.exists() => connect(&public),
+        other => other,
+    }?;
     let mut line = serde_json::to_vec(&RequestLine::new(request)).map_err(|e| NoAnswer::Broken(e.to_string()))?;
     line.push(b'\n');
     let mut sent = 0;

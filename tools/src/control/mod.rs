@@ -4,6 +4,8 @@
 //!
 //! Invariants: a request has at most [`REQUEST_BYTES_MAX`]. Only root and the daemon's own user get an answer. A client never
 //! waits longer than its timeout, whatever the daemon does.
+//!
+//! A second, public socket gives the status to all users. They cannot use up the connections of the first one.
 
 pub mod client;
 pub mod server;
@@ -14,10 +16,15 @@ use crate::locks::LockReport;
 use crate::status::{SCHEMA_VERSION, Status};
 use cluster::shell::meter::Reading;
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The longest request line.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
+
+/// The public socket that belongs to a control socket.
+fn public_socket(control: &Path) -> PathBuf {
+    control.with_extension("public.sock")
+}
 
 /// A join token that can still be used.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! The daemon's end of the control socket.
 
-use super::{Answer, AnswerLine, REQUEST_BYTES_MAX, Request, RequestLine, shell};
+use super::{Answer, AnswerLine, REQUEST_BYTES_MAX, Request, RequestLine, public_socket, shell};
 use crate::failure::{Context, Failure, Outcome};
 use crate::status::SCHEMA_VERSION;
 use cluster::BoxFuture;
@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncWriteExt, Interest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
 
@@ -31,6 +31,7 @@ pub trait Handler: Send + Sync + 'static {
 pub struct Server {
     listener: UnixListener,
     path: PathBuf,
+    public: bool,
 }
 
 impl Drop for Server {
@@ -46,6 +47,15 @@ impl Server {
     /// # Errors
     /// If the socket cannot be created.
     pub fn bind(path: &Path) -> Outcome<Server> {
+        Server::listen(path, false)
+    }
+
+    /// Listens for all users, beside a control socket.
+    pub(crate) fn bind_public(control: &Path) -> Outcome<Server> {
+        Server::listen(&public_socket(control), true)
+    }
+
+    fn listen(path: &Path, public: bool) -> Outcome<Server> {
         let what = || format!("cannot listen on the control socket {}", path.display());
         if let Some(dir) = path.parent() {
             std::fs::create_dir_all(dir).context(what)?;
@@ -56,8 +66,8 @@ impl Server {
         }
         let (short, _dir) = shell::short_path(path).context(what)?;
         let listener = UnixListener::bind(short).context(what)?;
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).context(what)?;
-        Ok(Server { listener, path: path.to_path_buf() })
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(if public { 0o666 } else { 0o600 })).context(what)?;
+        Ok(Server { listener, path: path.to_path_buf(), public })
     }
 
     /// Serves until the future is dropped.
@@ -68,6 +78,7 @@ impl Server {
             while tasks.try_join_next().is_some() {}
             let Ok(place) = places.clone().acquire_owned().await else { return };
             match self.listener.accept().await {
+                Ok((stream, _)) if !self.public && !is_privileged(&stream) => {}
                 Ok((stream, _)) => {
                     let handler = handler.clone();
                     tasks.spawn(async move {
@@ -84,13 +95,12 @@ impl Server {
     }
 }
 
+fn is_privileged(stream: &UnixStream) -> bool {
+    stream.peer_cred().is_ok_and(|peer| peer.uid() == 0 || peer.uid() == nix::unistd::geteuid().as_raw())
+}
+
 async fn serve(mut stream: UnixStream, handler: Arc<impl Handler>) {
-    let owner = nix::unistd::geteuid().as_raw();
-    match stream.peer_cred() {
-        Ok(peer) if peer.uid() == 0 || peer.uid() == owner => {}
-        _ => return,
-    }
-    let (request, fd) = match tokio::time::timeout(REQUEST_TIME_MAX, read_request(&stream)).await {
+    let (request, fd) = match tokio::time::timeout(REQUEST_TIME_MAX, read_request(&mut stream)).await {
         Ok(Ok(request)) => request,
         Ok(Err(e)) => {
             let _ = write(&mut stream, Answer::error(format!("pulsard did not understand the request: {e}"))).await;
@@ -142,15 +152,18 @@ async fn write(stream: &mut UnixStream, answer: Answer) -> std::io::Result<()> {
     stream.write_all(&line).await
 }
 
-async fn read_request(stream: &UnixStream) -> Result<(Request, Option<OwnedFd>), String> {
+async fn read_request(stream: &mut UnixStream) -> Result<(Request, Option<OwnedFd>), String> {
     let mut line = Vec::new();
     let mut fds = Vec::new();
     let mut buffer = [0; 4096];
     while line.last() != Some(&b'\n') {
-        let n = stream
-            .async_io(Interest::READABLE, || shell::receive(stream.as_fd(), &mut buffer, &mut fds))
-            .await
-            .map_err(|e| e.to_string())?;
+        // A plain read discards descriptors, so ordinary users cannot fill the daemon's table with them.
+        let read = if is_privileged(stream) {
+            stream.async_io(Interest::READABLE, || shell::receive(stream.as_fd(), &mut buffer, &mut fds)).await
+        } else {
+            stream.read(&mut buffer).await
+        };
+        let n = read.map_err(|e| e.to_string())?;
         if n == 0 {
             return Err("it ended too soon".into());
         }

@@ -14,6 +14,7 @@ mod locks;
 pub(crate) mod losses;
 mod lost_blocks;
 mod mkfs;
+mod monitor;
 pub mod mounts;
 mod moves;
 pub mod node;
@@ -255,6 +256,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     node.set_mounted(move || listed.upgrade().map(|mounts| mounts.list()).unwrap_or_default());
     let service = Arc::new(Service { node: node.clone(), mounts: mounts.clone(), config: config.to_path_buf(), stop, tokens });
     let server = Server::bind(&settings.control)?;
+    monitor::start(&service, &settings);
     let mut failure = running.cluster.failure();
     let mut removed = running.transport.removed();
     node.events().add(Kind::Daemon, false, format!("pulsard started, version {}", env!("CARGO_PKG_VERSION")));

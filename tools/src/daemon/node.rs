@@ -92,6 +92,8 @@ pub struct Node {
     open: Mutex<BTreeMap<FsId, Arc<OnceCell<Arc<PulsarFs>>>>>,
     collector: Arc<Collector>,
     pub(super) lost_blocks: Arc<LostBlocks>,
+    /// The address of the status page, once the daemon serves it.
+    pub(super) page: OnceLock<String>,
     /// The disks that this node has, by their identities. `None` for a disk that is about to be opened.
     own: Mutex<BTreeMap<[u8; 16], Option<DiskId>>>,
     /// The paths of these disks.
@@ -162,6 +164,7 @@ impl Node {
             open: Mutex::default(),
             collector: Arc::default(),
             lost_blocks: Arc::default(),
+            page: OnceLock::new(),
             own: Mutex::new(own),
             paths: Mutex::new(paths),
             mounted: OnceLock::new(),
@@ -584,7 +587,7 @@ impl Node {
             facts.silent.extend(known.silent);
             facts.no_room.extend(known.no_room.into_iter().map(|(what, why)| (node, what, why)));
         }
-        status::assess(&view, &facts)
+        Status { page: self.page.get().cloned(), ..status::assess(&view, &facts) }
     }
 
     /// Used and free space. File systems that do not answer in time are left out.

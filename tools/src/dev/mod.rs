@@ -414,6 +414,10 @@ impl Dev {
         }
         say!("  {exe} --config {}/state/n1/pulsar.toml events --follow", self.dir.display());
         say!("  {pulsar} down");
+        if let Some(page) = self.status_of(1).and_then(|status| status.page) {
+            let inside = self.netns(1).map(|netns| format!(" (inside 'nsenter --net={}')", netns.display()));
+            say!("The status page of n1 is at {page}{}", inside.unwrap_or_default());
+        }
     }
 
     fn act(&self, verb: &DevVerb) -> Outcome<()> {

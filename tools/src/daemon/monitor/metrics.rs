@@ -1,0 +1,134 @@
+//! Renders the status and the counters in the text format of Prometheus. An unknown value has no sample.
+
+use crate::control::Work;
+use crate::status::{Level, Status};
+use std::collections::BTreeMap;
+use std::fmt::{Display, Write};
+
+/// The upper bounds of the latency buckets, in microseconds.
+const BUCKETS: [u32; 10] = [1 << 6, 1 << 8, 1 << 10, 1 << 12, 1 << 14, 1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24];
+
+type Labels<'a> = &'a [(&'a str, &'a str)];
+
+/// The text of each metric, by name. The format wants the samples of a metric together.
+#[derive(Default)]
+struct Metrics(BTreeMap<&'static str, String>);
+
+struct Metric<'a> {
+    name: &'static str,
+    text: &'a mut String,
+}
+
+impl Metrics {
+    fn metric(&mut self, kind: &str, name: &'static str, help: &str) -> Metric<'_> {
+        let head = || format!("# HELP pulsar_{name} {help}\n# TYPE pulsar_{name} {kind}\n");
+        Metric { name, text: self.0.entry(name).or_insert_with(head) }
+    }
+
+    fn gauge(&mut self, name: &'static str, help: &str, labels: Labels<'_>, value: impl Into<u64>) {
+        self.metric("gauge", name, help).sample("", labels, value.into());
+    }
+
+    fn counter(&mut self, name: &'static str, help: &str, labels: Labels<'_>, value: u64) {
+        self.metric("counter", name, help).sample("", labels, value);
+    }
+}
+
+impl Metric<'_> {
+    fn sample(&mut self, suffix: &str, labels: Labels<'_>, value: impl Display) {
+        let escape = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        let labels: Vec<String> = labels.iter().map(|(name, text)| format!("{name}=\"{}\"", escape(text))).collect();
+        let _ = writeln!(self.text, "pulsar_{}{suffix}{{{}}} {value}", self.name, labels.join(","));
+    }
+}
+
+pub(super) fn render(status: &Status, work: &Work) -> String {
+    let mut out = Metrics::default();
+    of_node(&mut out, status, work);
+    // The outdated view of a node that is cut off would contradict the other nodes.
+    if status.current {
+        of_cluster(&mut out, status);
+    }
+    out.0.into_values().collect()
+}
+
+fn of_cluster(out: &mut Metrics, status: &Status) {
+    let cluster = ("cluster", &*status.cluster);
+    let number = |level| match level {
+        Level::Ok => 0u8,
+        Level::Warning => 1,
+        Level::Bad | Level::Unknown => 2,
+    };
+    let Status { data_safe, can_lose_node, writes_accepted, .. } = status;
+    for (question, answer) in [("data_safe", data_safe), ("can_lose_node", can_lose_node), ("writes_accepted", writes_accepted)] {
+        out.gauge("health", "0 is ok, 1 a warning, 2 bad.", &[cluster, ("question", question)], number(answer.level));
+    }
+    // The worst problem of each code comes last, and stays.
+    let problems: BTreeMap<&str, Level> = status.problems.iter().rev().map(|p| (&*p.code, p.level)).collect();
+    for (code, level) in problems {
+        out.gauge("problem", "1 is a warning, 2 bad.", &[cluster, ("code", code)], number(level));
+    }
+    out.gauge("epoch", "The current epoch.", &[cluster], status.epoch);
+    let left: u64 = status.resync.iter().map(|copy| copy.left_bytes).sum();
+    out.gauge("resync_left_bytes", "Differences that resyncs have found, and not yet copied.", &[cluster], left);
+    let behind = status.mirrors.iter().flat_map(|mirror| &mirror.copies).filter(|copy| copy.state != "in_sync").count();
+    out.gauge("copies_behind", "Copies that are not in sync.", &[cluster], behind as u64);
+    for node in &status.nodes {
+        out.gauge("node_up", "Whether the node is up.", &[cluster, ("node", &node.name)], node.up);
+    }
+    for disk in &status.disks {
+        let labels = [cluster, ("node", &disk.node), ("disk", &format!("d{}", disk.id))];
+        out.gauge("disk_up", "Whether the cluster uses the disk.", &labels, disk.state == "ok");
+        out.gauge("disk_size_bytes", "The size of the data area.", &labels, disk.size_bytes);
+        out.gauge("disk_allocated_bytes", "The space that file systems have taken.", &labels, disk.used_bytes);
+    }
+    for fs in &status.filesystems {
+        let labels = [cluster, ("fs", &fs.name)];
+        out.gauge("fs_size_bytes", "The usable size.", &labels, fs.size_bytes);
+        if let Some(used) = fs.used_bytes {
+            out.gauge("fs_used_bytes", "The space in use.", &labels, used);
+        }
+    }
+}
+
+fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
+    let me @ [cluster, node] = [("cluster", &*status.cluster), ("node", &*status.node)];
+    out.gauge("build_info", "The daemon's version.", &[cluster, node, ("version", env!("CARGO_PKG_VERSION"))], true);
+    out.gauge("in_majority", "Whether this node reaches the majority.", &me, status.current);
+    out.gauge("uptime_seconds", "The time since the daemon started.", &me, status.uptime_s);
+    out.gauge("dirty_bytes", "Written data that is not yet on the disks.", &me, status.dirty_bytes);
+    out.gauge("cached_bytes", "Data in the block cache.", &me, status.cached_bytes);
+    for disk in status.disks.iter().filter(|disk| disk.node == status.node) {
+        let Some(errors) = disk.facts.errors else { continue };
+        for (kind, count) in [("read", errors.read), ("write", errors.write), ("damaged", errors.damaged)] {
+            let labels = [cluster, node, ("disk", &format!("d{}", disk.id)), ("kind", kind)];
+            out.counter("disk_errors_total", "Failed calls and damaged blocks.", &labels, count);
+        }
+    }
+    for meter in &work.meters {
+        let labels @ [.., layer, op] = [cluster, node, ("layer", &*meter.layer), ("op", &*meter.name)];
+        out.counter("op_bytes_total", "The data that operations have moved.", &labels, meter.bytes);
+        let mut times = out.metric("histogram", "op_duration_seconds", "The duration of operations.");
+        let buckets = BUCKETS.map(|micros| ((f64::from(micros) / 1e6).to_string(), meter.faster_than(micros)));
+        for (bound, count) in buckets.into_iter().chain([("+Inf".into(), meter.count())]) {
+            times.sample("_bucket", &[cluster, node, layer, op, ("le", &bound)], count);
+        }
+        times.sample("_sum", &labels, meter.ended_nanos as f64 / 1e9);
+        times.sample("_count", &labels, meter.count());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::assess;
+    use crate::status::tests::{facts, three, view};
+
+    #[test]
+    fn isolated_nodes_report_only_themselves() {
+        let status = Status { cluster: "a\"\\\n".into(), current: false, ..assess(&view(three()), &facts()) };
+        let text = render(&status, &Work::default());
+        assert!(text.contains(r#"pulsar_in_majority{cluster="a\"\\\n",node="n1"} 0"#), "{text}");
+        assert!(!text.contains("pulsar_node_up"), "{text}");
+    }
+}

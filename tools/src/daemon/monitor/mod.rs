@@ -1,0 +1,161 @@
+//! What everybody may see of a node: the status page, `/metrics`, and `pulsar status` for ordinary users.
+//!
+//! Invariants:
+//! - No request changes anything, and no answer contains the name of a user's file.
+//! - All readers share one snapshot, so their number does not change the load on the cluster.
+//! - The daemon also runs if it cannot listen.
+
+mod http;
+mod metrics;
+
+use super::node::Node;
+use super::service::Service;
+use crate::control::server::{Handler, Server};
+use crate::control::{Answer, Request, TaskAction, TaskReport, Work};
+use crate::events::{Event, Kind};
+use crate::rates::Report;
+use crate::settings::{HTTP_PORTS, Http, Settings};
+use crate::status::Status;
+use cluster::{BoxFuture, Instant};
+use serde::Serialize;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{sleep, timeout};
+
+/// How long readers share a snapshot.
+const SNAPSHOT_AGE_MAX: Duration = Duration::from_millis(500);
+/// How long a snapshot waits for the progress of the scrub on other nodes.
+const SCRUB_TIME_MAX: Duration = Duration::from_millis(600);
+/// The number of events on the page.
+const EVENTS_MAX: usize = 30;
+/// The pause between attempts to listen.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// The state of the cluster and the work of this node at one moment.
+#[derive(Serialize)]
+struct Snapshot {
+    status: Status,
+    /// The work since the previous snapshot.
+    rates: Report,
+    tasks: Vec<TaskReport>,
+    /// The newest event comes first.
+    events: Vec<Event>,
+    #[serde(skip)]
+    work: Work,
+    #[serde(skip)]
+    taken: Instant,
+}
+
+struct Monitor {
+    service: Arc<Service>,
+    last: Mutex<Option<Arc<Snapshot>>>,
+}
+
+/// Serves readers until the node stops.
+pub(super) fn start(service: &Arc<Service>, settings: &Settings) {
+    let node = &service.node;
+    let monitor = Arc::new(Monitor { service: service.clone(), last: Mutex::default() });
+    match Server::bind_public(&settings.control) {
+        Ok(server) => {
+            let monitor = monitor.clone();
+            node.spawn(async move { server.run(monitor).await });
+        }
+        Err(e) => node.events().add(Kind::Daemon, true, format!("only root can run 'pulsar status': {e}")),
+    }
+    let addresses: Vec<SocketAddr> = match settings.http {
+        None => HTTP_PORTS.map(|port| (Ipv4Addr::LOCALHOST, port).into()).collect(),
+        Some(Http::At(address)) => vec![address],
+        Some(Http::Off) => return,
+    };
+    node.spawn(async move {
+        let node = &monitor.service.node;
+        let (address, listener) = listen(node, &addresses).await;
+        let page = node.page.get_or_init(|| format!("http://{address}/"));
+        node.events().add(Kind::Daemon, false, format!("the status page is at {page}"));
+        http::serve(listener, address.ip().is_loopback(), monitor).await;
+    });
+}
+
+/// Waits until one of the addresses is free.
+async fn listen(node: &Node, addresses: &[SocketAddr]) -> (SocketAddr, TcpListener) {
+    let mut untold = addresses.first();
+    loop {
+        let error = match TcpListener::bind(addresses).await.and_then(|listener| Ok((listener.local_addr()?, listener))) {
+            Ok(bound) => return bound,
+            Err(error) => error,
+        };
+        if let Some(at) = untold.take() {
+            let text = format!("cannot serve the status page at {at}: {error}; free the address, or change the setting 'http'");
+            node.events().add(Kind::Daemon, true, text);
+        }
+        sleep(RETRY).await;
+    }
+}
+
+impl Monitor {
+    async fn snapshot(&self) -> Arc<Snapshot> {
+        let Service { node, mounts, .. } = &*self.service;
+        let mut last = self.last.lock().await;
+        if let Some(fresh) = last.as_ref().filter(|last| node.cluster().now().since(last.taken) < SNAPSHOT_AGE_MAX) {
+            return fresh.clone();
+        }
+        let scrub = timeout(SCRUB_TIME_MAX, node.scrub(TaskAction::Status));
+        let (status, work, scrub) = tokio::join!(node.status(mounts.list()), node.work(), scrub);
+        let tasks = scrub.into_iter().flatten().chain([node.collector().report()]);
+        let events =
+            node.events().since(0).into_iter().rev().filter(|event| !matches!(event.kind, Kind::Epoch | Kind::Recovered));
+        let mut events: Vec<Event> = events.map(without_names).collect();
+        events.dedup_by(|a, b| a.text == b.text);
+        events.truncate(EVENTS_MAX);
+        let snapshot = Snapshot {
+            status,
+            rates: Report::new(last.as_ref().map_or(&Work::default(), |last| &last.work), &work),
+            tasks: tasks.map(|task| TaskReport { lines: Vec::new(), ..task }).collect(),
+            events,
+            work,
+            taken: node.cluster().now(),
+        };
+        last.insert(Arc::new(snapshot)).clone()
+    }
+
+    /// The media type and the contents at a path.
+    async fn get(&self, path: &str) -> Option<(&'static str, String)> {
+        Some(match path {
+            "/" => ("text/html", include_str!("page.html").into()),
+            "/page.css" => ("text/css", include_str!("page.css").into()),
+            "/page.js" => ("text/javascript", include_str!("page.js").into()),
+            "/page.json" => ("application/json", serde_json::to_string(&*self.snapshot().await).ok()?),
+            "/metrics" => {
+                let snapshot = self.snapshot().await;
+                ("text/plain; version=0.0.4", metrics::render(&snapshot.status, &snapshot.work))
+            }
+            _ => return None,
+        })
+    }
+}
+
+impl Handler for Monitor {
+    fn handle(self: Arc<Self>, request: Request, _: Option<OwnedFd>, answers: mpsc::Sender<Answer>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let answer = match request {
+                Request::Status => Answer::Status(Box::new(self.snapshot().await.status.clone())),
+                _ => Answer::error("this command needs root; try with sudo"),
+            };
+            let _ = answers.send(answer).await;
+        })
+    }
+}
+
+/// Replaces the text of an event that can name a file.
+fn without_names(event: Event) -> Event {
+    let text = match event.kind {
+        Kind::Lost => "files have lost data; run 'pulsar events' as root on this node for their names",
+        Kind::Task if event.bad => "a scrub or the collector found a problem; run 'pulsar events' as root on this node",
+        _ => return event,
+    };
+    Event { text: text.into(), ..event }
+}

@@ -1,0 +1,151 @@
+// Draws the daemon's snapshot. All text enters the page as text nodes, so no name can become markup.
+
+const REFRESH_MS = 2000;
+const TIMEOUT_MS = 5000;
+const SLOW_MS = 100;
+const WORK_ROWS = 8;
+const CAUSES = {
+  tokens: "Nodes wait for each other. Give each node its own files and directories if you can.",
+  disks: "The disks of this node are slow or busy.",
+  network: "The network is slow or busy.",
+  mirrors: "The copies answer slowly. Check the network, and the pages of the other nodes.",
+};
+
+function element(tag, children, properties = {}) {
+  const made = Object.assign(document.createElement(tag), properties);
+  made.append(...[children].flat());
+  return made;
+}
+
+const paragraph = (children) => element("p", children);
+const state = (level, text) => element("span", text, { className: `state ${level}` });
+const bar = (value, max, text) => [element("progress", [], { value, max: max || 1, ariaLabel: text }), text];
+const space = (used, all) => bar(used, all, `${size(used)} of ${size(all)}`);
+const sum = (items, key) => items.reduce((total, item) => total + item[key], 0);
+const short = (number) => number.toLocaleString("en", { maximumSignificantDigits: 3 });
+const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+const withCommands = (text) => text.split(/\B'(.+?)'\B/).map((part, i) => (i % 2 ? element("code", part) : part));
+
+function size(bytes) {
+  const power = Math.floor(Math.log2(Math.max(bytes, 1)) / 10);
+  return `${short(Math.round(bytes) / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power]}`;
+}
+
+function table(heads, rows) {
+  const row = (tag, cells) => element("tr", cells.map((cell) => element(tag, cell)));
+  return rows.length ? [element("table", [row("th", heads), ...rows.map((cells) => row("td", cells))])] : [];
+}
+
+function answers(status) {
+  const card = (question, { level, text }) =>
+    element("div", [element("h2", question), state(level, capital(text))], { className: `card ${level}` });
+  return [
+    card("Is the data safe?", status.data_safe),
+    card("Can a node be lost now?", status.can_lose_node),
+    card("Are writes accepted?", status.writes_accepted),
+  ];
+}
+
+const hasErrors = ({ errors }) => errors && Object.values(errors).some(Boolean);
+
+function problems(status) {
+  const worn = status.disks.filter((disk) => disk.state === "ok" && hasErrors(disk)).map((disk) => ({
+    level: "warning",
+    what: `disk d${disk.id} on node ${disk.node} has had errors`,
+    action: "run 'pulsar scrub start'; if the numbers keep growing, replace the disk",
+  }));
+  const all = [...status.problems, ...worn];
+  if (!all.length) return paragraph("Nothing. No node or disk needs your attention.");
+  const steps = (action) => action.split("; ").map((step) => paragraph(withCommands(`${capital(step)}.`)));
+  return all.flatMap(({ level, what, action }) => [paragraph(state(level, capital(what))), ...steps(action)]);
+}
+
+function progress(status, tasks) {
+  const share = (done, all) => bar(done, all, `${Math.floor((100 * done) / (all || 1))} %`);
+  const resyncs = status.disks.flatMap((disk) => {
+    const running = status.resync.filter((copy) => copy.disk === disk.id);
+    if (!running.length) return [];
+    const left = status.mirrors.filter((mirror) => running.some((copy) => copy.mirror === mirror.id));
+    const bytes = sum(left, "size_bytes") - sum(running, "scanned_bytes");
+    const details = `${size(bytes)} left to compare, copies ${size(sum(running, "rate_bytes_s"))}/s`;
+    return [[`Resync of d${disk.id} on ${disk.node}`, share(disk.used_bytes - bytes, disk.used_bytes), details]];
+  });
+  const others = tasks.filter((task) => task.state === "running").map(({ task, done, total, found, repaired }) =>
+    [task === "gc" ? "Collector" : capital(task), share(done, total), `${found} found, ${repaired} repaired`]);
+  return table(["Task", "Done", "Details"], [...resyncs, ...others]);
+}
+
+function nodeRow({ name, addr, up, leaving, leader, voter }, current) {
+  const text = (up ? "up" : "down") + (leaving ? ", leaving" : "");
+  return [name, state(levelOf(up, current), text), addr, leader ? "leader" : voter ? "voter" : ""];
+}
+
+function diskRow(disk, current) {
+  const counts = Object.entries(disk.errors ?? {}).map(([kind, count]) => `${count} ${kind}`);
+  const errors = hasErrors(disk) ? state("warning", counts.join(", ")) : disk.errors ? "none" : "unknown";
+  const health = state(levelOf(disk.state === "ok", current), disk.state + (disk.leaving ? ", leaving" : ""));
+  return [`d${disk.id}`, disk.node, health, errors, space(disk.used_bytes, disk.size_bytes), disk.path ?? "unknown"];
+}
+
+// A node that is cut off knows only an old state.
+const levelOf = (good, current) => (!current ? "unknown" : good ? "ok" : "bad");
+const fsRow = (fs) => [fs.name, fs.copies, fs.used_bytes === null ? "unknown" : space(fs.used_bytes, fs.size_bytes)];
+const eventRow = ({ time_ms, bad, text }) => [
+  new Date(time_ms).toLocaleString([], { dateStyle: "short", timeStyle: "medium", hourCycle: "h23" }),
+  bad ? state("warning", text) : text,
+];
+
+function verdict(rows, seconds) {
+  const slow = rows.filter((row) => (row.per_s ? row.p99_ms : row.at_once * seconds * 1000) >= SLOW_MS);
+  const call = slow.find((row) => row.layer === "files");
+  if (!call) return state("ok", `Nothing: 99 % of the calls of programs take less than ${SLOW_MS} ms.`);
+  if (call.name === "lock") return [state("warning", "Programs wait for locks."), ...withCommands(" 'pulsar locks' names them.")];
+  const cause = Object.keys(CAUSES).find((layer) => slow.some((row) => row.layer === layer));
+  return [state("warning", `Programs wait for ${call.name}.`), " ", CAUSES[cause] ?? ""];
+}
+
+function work({ work, waits, seconds }) {
+  const rows = [...work].sort((a, b) => b.at_once - a.at_once);
+  const calls = rows.filter((row) => row.layer === "files");
+  const moved = (name) => `${size(calls.find((row) => row.name === name)?.bytes_per_s ?? 0)}/s`;
+  const times = (row) => [row.median_ms, row.p99_ms].map((ms) => (row.per_s ? `${short(ms)} ms` : "waits"));
+  const cells = (row) => [`${row.layer}: ${row.name}`, short(row.per_s), ...times(row)];
+  return [
+    paragraph(calls.length ? verdict(rows, seconds) : "Nothing: the programs here are idle."),
+    paragraph(`In the last ${short(seconds)} s, programs read ${moved("read")} and wrote ${moved("write")}.`),
+    ...table(["Most time goes to", "Per second", "Median", "99 %"], rows.slice(0, WORK_ROWS).map(cells)),
+    ...waits.map(({ node, held_by, per_s }) => paragraph(`${node} waits for ${held_by}, ${short(per_s)} times a second.`)),
+  ];
+}
+
+function draw({ status, rates, tasks, events }) {
+  document.title = `${status.problems.length ? `(${status.problems.length}) ` : ""}${status.cluster} · Pulsar`;
+  const parts = {
+    cluster: `Pulsar cluster ${status.cluster}`,
+    source: `as node ${status.node} saw it at ${new Date().toLocaleTimeString([], { hourCycle: "h23" })}`,
+    answers: answers(status),
+    problems: problems(status),
+    progress: progress(status, tasks),
+    nodes: table(["Node", "State", "Address", "Role"], status.nodes.map((node) => nodeRow(node, status.current))),
+    filesystems: table(["Name", "Copies", "Used"], status.filesystems.map(fsRow)),
+    disks: table(["Disk", "Node", "State", "Errors", "Allocated", "Path"], status.disks.map((d) => diskRow(d, status.current))),
+    work: work(rates),
+    events: table(["Time", "Event"], events.map(eventRow)),
+  };
+  for (const [id, children] of Object.entries(parts)) {
+    const [shown, fresh] = [document.getElementById(id), element("div", children)];
+    // An unchanged part stays, so that the reader can select and copy a command.
+    if (shown.innerHTML !== fresh.innerHTML) shown.replaceChildren(...fresh.childNodes);
+  }
+}
+
+async function refresh() {
+  const request = fetch("page.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const snapshot = await request.then((response) => response.json()).catch(() => null);
+  setTimeout(refresh, REFRESH_MS);
+  document.getElementById("silent").hidden = Boolean(snapshot);
+  if (snapshot) draw(snapshot);
+  else document.title = "No answer · Pulsar";
+}
+
+refresh();
