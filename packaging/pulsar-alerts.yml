@@ -1,0 +1,90 @@
+# Alert rules for Prometheus. They expect a job named "pulsar" that scrapes all nodes (docs/monitoring.md).
+groups:
+  - name: pulsar
+    rules:
+      - alert: PulsarDaemonSilent
+        expr: up{job="pulsar"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The daemon at {{ $labels.instance }} does not answer.
+          description: Run 'pulsar status' on that machine, and check its setting 'http'.
+
+      - alert: PulsarAllDaemonsSilent
+        expr: max(up{job="pulsar"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No Pulsar daemon answers.
+          description: Check the machines and the network.
+
+      - alert: PulsarNodeCutOff
+        expr: pulsar_in_majority == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.node }} cannot reach the majority, so its programs wait.
+          description: Check the network, and start the other nodes.
+
+      - alert: PulsarDataUnavailable
+        expr: max by (cluster) (pulsar_health) == 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Programs cannot read or write some data of cluster {{ $labels.cluster }}.
+          description: Run 'pulsar status'. It names the cause and the remedy.
+
+      - alert: PulsarNodeDown
+        expr: min by (cluster, node) (pulsar_node_up) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} is down.
+          description: Start pulsard there. If the machine is lost, run 'pulsar node remove'.
+
+      - alert: PulsarSevereProblem
+        expr: max by (cluster, code) (pulsar_problem) == 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has the problem {{ $labels.code }}.
+          description: Run 'pulsar status'. It names the cause and the remedy.
+
+      - alert: PulsarProblem
+        expr: max by (cluster, code) (pulsar_problem{code!~"node_down|resync"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has the problem {{ $labels.code }}.
+          description: Run 'pulsar status'. It names the cause and the remedy.
+
+      - alert: PulsarCopiesBehind
+        expr: max by (cluster) (pulsar_copies_behind) > 0
+        for: 12h
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has had outdated copies for 12 hours.
+          description: Run 'pulsar status'. It names the cause and the remedy.
+
+      - alert: PulsarDiskErrors
+        expr: sum by (cluster, node, disk) (increase(pulsar_disk_errors_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Disk {{ $labels.disk }} on node {{ $labels.node }} has new errors.
+          description: Run 'pulsar scrub start'. If the numbers keep growing, replace the disk.
+
+      - alert: PulsarFileSystemAlmostFull
+        expr: max by (cluster, fs) (pulsar_fs_used_bytes / pulsar_fs_size_bytes) > 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: File system {{ $labels.fs }} is more than 90 % full.
+          description: Remove files, or add space.
+
+      - alert: PulsarSlowDisks
+        expr: histogram_quantile(0.99, rate(pulsar_op_duration_seconds_bucket{layer="disks"}[5m])) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A disk of node {{ $labels.node }} often takes more than a second for a {{ $labels.op }}.
+          description: Run 'pulsar top' there, and check the kernel log.
