@@ -196,7 +196,8 @@ fn missing() -> Vec<String> {
     if !Path::new("/dev/fuse").exists() {
         missing.push("/dev/fuse (modprobe fuse)".to_owned());
     }
-    let programs = [("git", "git"), ("sqlite3", "sqlite3"), ("ip", "iproute2"), ("mount", "mount"), ("cc", "gcc")];
+    let programs =
+        [("git", "git"), ("sqlite3", "sqlite3"), ("ip", "iproute2"), ("mount", "mount"), ("cc", "gcc"), ("curl", "curl")];
     // `programs` can also use other programs, and skips those that are not installed.
     for (program, package) in programs {
         let found = std::env::var_os("PATH").is_some_and(|p| std::env::split_paths(&p).any(|d| d.join(program).exists()));

@@ -463,6 +463,9 @@ fn damaged_copies_are_read_around_and_repaired() {
     }
     let repairs = wait_events(&cluster, "repaired from");
     assert!(repairs.iter().all(|r| r.contains("block") && r.contains("disk")), "{}", repairs[0]);
+    cluster.wait_status(1, "a disk counts its damage", LONG, |s| {
+        (0..3).any(|d| s["disks"][d]["errors"]["damaged"].as_u64() > Some(0))
+    });
     // A node with a good copy does not read the damaged one. Scrubbing finds and repairs the rest.
     for node in 1..=3 {
         let started = cluster.pulsar(node, &["scrub", "start"]).expect("pulsar scrub runs");
@@ -523,6 +526,10 @@ fn damaged_copies_are_read_around_and_repaired() {
     }
     let losses = wait_events(&cluster, "damaged on every copy");
     assert!(losses.iter().any(|l| l.contains("/precious ")), "{losses:?}");
+    // All users can read the status page, so it reports the loss without the name.
+    let address = |node| cluster.status(node).expect("a status")["page"].clone();
+    let pages = [1, 2, 3].map(|node| sh(cluster.dir(), &format!("curl --noproxy '*' -fsS {}page.json", address(node)))).concat();
+    assert!(pages.contains("files have lost data") && !pages.contains("precious"), "{pages}");
     // A `stat` of a damaged inode also returns an error. Its name stays until it is removed.
     for mount in cluster.mounts() {
         assert_eq!(sh(&mount, "ls").split_whitespace().collect::<Vec<_>>(), ["doomed", "precious"]);

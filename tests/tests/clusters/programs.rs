@@ -26,7 +26,7 @@ fn script(name: &str, env: &[(&str, &str)]) {
     let cluster = RealCluster::up(&Options::default());
     let begun = clock();
     let mut command = Command::new(&path);
-    command.args(cluster.mounts()).envs(env.iter().copied());
+    command.args(cluster.mounts()).env("PULSAR", cluster.program()).envs(env.iter().copied());
     let output = run(command, LONG).unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
     println!("{name}: {:?}\n{}", clock().saturating_sub(begun), output.text);
     assert_eq!(output.code, 0, "{}{}\n{}", output.text, output.errors, cluster.logs());
@@ -72,5 +72,6 @@ scripts! {
     stressors_verify: "stress.sh", "SECONDS_EACH" = "1";
     pjdfstest_passes: "pjdfstest.sh";
     fsx_finds_nothing: "fsx.sh", "OPS" = "20000";
+    monitors_see_locks_and_failures: "monitoring.sh";
     fio_measures_a_mount: "fio.sh";
 }
