@@ -1,6 +1,6 @@
 //! Passes a mount to another process, with its open files. Programs notice only a pause.
 //!
-//! 1. The old process shuts the mount's `gate`, empties the kernel's cache, makes all writes durable, and saves its tables.
+//! 1. The old process shuts the mount's `gate`, invalidates cached attributes, makes all writes durable, and saves its tables.
 //! 2. The new process inherits every descriptor of /dev/fuse, and calls [`requeue`] before it closes any.
 //! 3. It restores the tables, and serves the requests that have waited.
 //!
@@ -70,10 +70,8 @@ impl<D: Disk> Context<D> {
         self.handles.restore(saved.handles);
         self.cache.restore(saved.inodes);
         self.twins.restore(saved.twins);
-        let lost = if self.locks.as_ref().is_some_and(|locks| locks.has_inherited()) { BTreeSet::new() } else { saved.locked };
-        if !lost.is_empty() {
-            tracing::warn!(files = lost.len(), "the restart took too long; this node has lost its file locks");
-            self.handles.lose_locks(lost.into_iter());
+        if !self.locks.as_ref().is_some_and(|locks| locks.has_inherited()) {
+            self.handles.lose_locks(saved.locked.into_iter());
         }
         // Other nodes may have changed anything meanwhile.
         self.reset();

@@ -428,6 +428,13 @@ impl Mirror {
         scrub::stretch(&self.client, block.mirror, vec![block.index], &Mutex::default()).await;
     }
 
+    /// Empties the logs as far as possible, so that a restart has little to replay.
+    pub async fn checkpoint(&self) {
+        for (_, disk) in self.server.disks().into_iter().filter(|(_, disk)| !disk.is_faulted()) {
+            disk.checkpoint_detached().await;
+        }
+    }
+
     /// Stops cleanly. Pending calls fail with `Shutdown`, and the disks write everything home.
     pub async fn shutdown(&self) {
         self.client.close();

@@ -370,6 +370,7 @@ impl Node {
                 view.config.nodes.iter().filter(|(_, n)| n.up).map(|(id, n)| (*id, n.incarnation)).collect();
             let Some(life) = members.get(&view.me).copied() else { return };
             if let Some(bequest) = s.inherited.take().filter(|bequest| view.config.up_since(view.me) <= bequest.epoch.next()) {
+                s.held_since.extend(bequest.locks.iter().map(|(target, lock)| ((*target, lock.owner.id), self.cluster.now())));
                 s.client.inherit(life, bequest.locks);
                 s.has_inherited = true;
             }

@@ -98,18 +98,13 @@ fn locks_and_caches_stay_right() {
     drop((ours, theirs));
     tests::cluster::within(SOON, "the locks", || waiters.into_iter().for_each(|waiter| waiter.join().expect("its lock")));
 
-    let settings = fs::read_to_string(cluster.config(1)).expect("the settings");
-    // The new daemon waits for a disk that never comes, and freezes until the others give it up.
-    fs::write(cluster.config(1), format!("{settings}\n[[disk]]\npath = {:?}\n", cluster.dir().join("absent"))).expect("a write");
-    let mut ours = locked(&mount.join("ours"));
+    // A pipe in place of this file holds the new daemon up, until the others have given its lock away.
+    let (state, mut ours) = (cluster.dir().join("state/n1/data"), locked(&mount.join("ours")));
+    sh(&state, "mv disks.json saved; mkfifo disks.json");
     std::thread::scope(|scope| {
-        let restart = scope.spawn(|| cluster.pulsar(1, &["restart"]));
-        while !cluster.pulsar(1, &["status", "--json"]).expect("a status").text.contains("daemon_starting") {
-            assert!(!restart.is_finished());
-        }
-        cluster.verb("pause", &[1]);
-        drop(locked(&other.join("ours")));
-        cluster.verb("resume", &[1]);
+        scope.spawn(|| refused(&cluster, 1, &["restart"], "file locks are lost"));
+        tests::cluster::within(SOON, "the lock", move || drop(locked(&other.join("ours"))));
+        sh(&state, "{ mv saved disks.json; cat disks.json; } > disks.json");
     });
     assert_eq!(ours.write(b"unprotected").expect_err("the lock is lost").raw_os_error(), Some(nix::libc::EIO));
     assert_eq!(contents(&read).expect("a read"), b"newer");

@@ -16,6 +16,8 @@ use std::time::Duration;
 const AT_BOOT: Duration = Duration::from_secs(90);
 /// The same timeout if a command starts the daemon. The user is waiting, and sees which disk is missing.
 const FOR_COMMANDS: Duration = Duration::from_secs(5);
+/// The same timeout in a restart, while programs and other nodes wait. udev opens a device for a moment after it was closed.
+const AT_RESTART: Duration = Duration::from_secs(1);
 /// How often the daemon polls for devices.
 const POLL: Duration = Duration::from_millis(250);
 /// The daemon scans all devices only once in this many polls, because links appear shortly after their device.
@@ -43,8 +45,11 @@ pub(super) struct Opened {
 
 /// Opens the disks. A disk that is not opened here is missing until the next start. So this waits a while: when the machine
 /// starts, devices may appear late, and other programs may open them for a moment.
-pub(super) async fn open_all(settings: &Settings, cluster: [u8; 16]) -> Opened {
+pub(super) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wait: bool) -> Opened {
     let mut patience = if std::env::var_os("NOTIFY_SOCKET").is_some() { AT_BOOT } else { FOR_COMMANDS };
+    if programs_wait {
+        patience = patience.min(AT_RESTART);
+    }
     let known = Labels::load(&settings.state_dir);
     let mut labels = known.clone();
     let mut opened = Opened::default();

@@ -173,8 +173,10 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     // Closing the terminal must not stop the daemon.
     let mut hangup = signal(SignalKind::hangup()).context(|| "cannot set up signal handling".into())?;
 
-    let inherited = restart::inherit().inspect_err(|e| tracing::error!("cannot take over the previous daemon's mounts: {e}"));
+    let inherited = restart::inherit();
+    let failed_handover = inherited.as_ref().err().map(|e| format!("cannot take over the previous daemon's mounts: {e}"));
     let restart::Inherited { locks, opens, mounts: handed } = inherited.unwrap_or_default();
+    let had_locks = locks.objects().next().is_some();
 
     // The lock of the state directory keeps a second daemon out.
     let state = state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
@@ -193,7 +195,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
         opened = async {
-            let opened = disks::open_all(&settings, cluster_id).await;
+            let opened = disks::open_all(&settings, cluster_id, !handed.is_empty()).await;
             wait_for_address(listen).await.map(|()| opened)
         } => opened?,
     };
@@ -265,9 +267,10 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         tracing::warn!("cannot tell systemd that pulsard is ready: {e}");
     }
 
+    failed_handover.into_iter().for_each(|text| mounts.note_failed_handover(text));
     let restore = tokio::spawn({
         let mounts = mounts.clone();
-        async move { mounts.restore(handed, opens).await }
+        async move { mounts.restore(handed, opens, had_locks).await }
     });
     node.spawn(service.clone().follow_leavers());
     node.spawn(node.clone().enable_pool_soon());

@@ -147,6 +147,7 @@ struct State {
     /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
     has_resumed: bool,
+    handover_failures: Vec<String>,
     stopping: bool,
 }
 
@@ -376,9 +377,15 @@ impl Mounts {
         Ok(paused)
     }
 
-    /// Whether the daemon has dealt with all mounts that the previous one handed over.
-    pub(super) fn has_resumed(&self) -> bool {
-        self.state.lock().has_resumed
+    /// What programs have lost in the restart; `None` until the daemon has dealt with all inherited mounts.
+    pub(super) fn handover_failures(&self) -> Option<Vec<String>> {
+        let state = self.state.lock();
+        state.has_resumed.then(|| state.handover_failures.clone())
+    }
+
+    pub(super) fn note_failed_handover(&self, text: String) {
+        self.events().add(Kind::Mount, true, text.clone());
+        self.state.lock().handover_failures.push(text);
     }
 
     async fn resume(self: &Arc<Self>, Handed { mounted, fuse, saved }: Handed, opens: Option<Opens>) -> Outcome<()> {
@@ -389,14 +396,18 @@ impl Mounts {
     }
 
     /// Continues the mounts that the previous daemon has handed over, and replaces its other ones.
-    pub(super) async fn restore(self: &Arc<Self>, handed: Vec<Handed>, mut opens: BTreeMap<String, Opens>) {
+    pub(super) async fn restore(self: &Arc<Self>, handed: Vec<Handed>, mut opens: BTreeMap<String, Opens>, had_locks: bool) {
         let record = Record::read(&self.file).unwrap_or_default();
         self.state.lock().missing = record.mounts;
         for mount in handed {
             let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(&mount.mounted.fs));
             if let Err(e) = self.resume(mount, opens).await {
-                self.events().add(Kind::Mount, true, format!("cannot take over the mount on {}: {e}", dir.display()));
+                self.note_failed_handover(format!("cannot take over the mount on {}: {e}", dir.display()));
             }
+        }
+        if had_locks && !self.node.locks().0.has_inherited() {
+            let text = "the cluster did not wait for this node, so its file locks are lost; restart the programs that held them";
+            self.note_failed_handover(text.into());
         }
         self.state.lock().has_resumed = true;
         let missing = self.state.lock().missing.clone();

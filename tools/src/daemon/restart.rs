@@ -85,8 +85,8 @@ fn program() -> io::Result<PathBuf> {
 }
 
 impl Service {
-    /// Replaces this process's program with the installed one. Returns only if that fails.
-    pub(super) async fn restart(&self) -> Outcome<std::convert::Infallible> {
+    /// Checks that the next daemon can start and take over. Returns its program.
+    async fn successor(&self) -> Outcome<PathBuf> {
         Settings::load(&self.config)?;
         let program = program().context(|| "cannot find this program".into())?;
         let what = || format!("cannot run {}", program.display());
@@ -95,12 +95,19 @@ impl Service {
         if !trial.status.success() {
             return Err(Failure::new(format!("the version of {} cannot take over mounts from this one", program.display())));
         }
+        Ok(program)
+    }
+
+    /// Replaces this process's program with the installed one. Returns only if that fails.
+    pub(super) async fn restart(&self) -> Outcome<std::convert::Infallible> {
+        let program = self.successor().await?;
         let handover = self.hand_over().await?;
-        Err(descriptors::exec(&program, &handover.fds)).context(what)
+        Err(descriptors::exec(&program, &handover.fds)).context(|| format!("cannot run {}", program.display()))
     }
 
     /// Leaves the mounts to systemd, and ends this process. Returns only if that fails.
     pub(super) async fn leave_to_systemd(&self) -> Outcome<std::convert::Infallible> {
+        self.successor().await?;
         let handover = self.hand_over().await?;
         descriptors::store(&handover.fds).context(|| "cannot pass the mounts to systemd".into())?;
         std::process::exit(0)
@@ -110,6 +117,8 @@ impl Service {
         let late = || Failure::new("this node cannot finish its programs' requests now; see 'pulsar status'");
         // Programs keep running while most of their data reaches the disks.
         tokio::time::timeout(PAUSE_MAX, self.node.write_back()).await.map_err(|_| late())?;
+        // A disk that hangs must not prevent the restart.
+        let _ = tokio::time::timeout(PAUSE_MAX, self.node.mirror().checkpoint()).await;
         tokio::time::timeout(PAUSE_MAX, self.pause_and_save()).await.map_err(|_| late())?
     }
 

@@ -159,8 +159,14 @@ impl Service {
             }
             Request::Resumed => {
                 self.node.until_member().await?;
-                while !self.mounts.has_resumed() {
-                    tokio::time::sleep(POLL).await;
+                loop {
+                    match self.mounts.handover_failures().as_deref() {
+                        None => tokio::time::sleep(POLL).await,
+                        Some([]) => break,
+                        Some(failures) => {
+                            return Err(Failure::new(format!("pulsard has restarted, but {}", failures.join("; "))));
+                        }
+                    }
                 }
                 Ok(Answer::done(format!("pulsard has restarted, and is version {}", env!("CARGO_PKG_VERSION"))))
             }
