@@ -7,7 +7,7 @@
 //! - Each move narrows the gap between two nodes, so the balancing ends.
 
 use super::moves::Wanted;
-use super::{Config, Member, MemberState, Waste};
+use super::{Config, Member, MemberState, MirrorInfo, Waste};
 use crate::ids::{MirrorId, REGION_BLOCKS};
 
 /// Gaps below this part of an average disk are not worth a move.
@@ -86,6 +86,13 @@ impl Config {
             .map(Step::Add)
     }
 
+    /// Whether a mirror has all the copies that it needs, in sync and on disks that stay.
+    #[must_use]
+    pub fn is_complete(&self, mirror: &MirrorInfo) -> bool {
+        let is_good = |copy: &&Member| copy.state == MemberState::InSync && self.serves(copy.disk) && self.stays(copy.disk);
+        mirror.members.iter().filter(is_good).count() >= self.wanted(mirror)
+    }
+
     pub(super) fn has_surplus(&self, id: MirrorId) -> bool {
         self.mirrors
             .get(&id)
@@ -94,7 +101,11 @@ impl Config {
 
     /// Drops an incomplete copy, or else an unreachable one, or else the one on the fullest node.
     pub(super) fn drop_worst_copy(&mut self, id: MirrorId) {
-        let room = self.room_of_nodes();
+        let mut room = self.room_of_nodes();
+        for disk in self.disks.values() {
+            *room.entry(disk.node).or_default() +=
+                disk.waste.iter().map(|area| u64::from(area.blocks / REGION_BLOCKS)).sum::<u64>();
+        }
         let worth = |copy: &&Member| {
             (copy.state == MemberState::InSync, self.serves(copy.disk), self.node_of(copy.disk).and_then(|node| room.get(&node)))
         };

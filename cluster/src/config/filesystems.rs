@@ -47,7 +47,8 @@ impl Config {
         for mirror in plan {
             let id = MirrorId(self.next.mirror);
             self.next.mirror += 1;
-            let state = |disk| if self.serves(disk) { MemberState::InSync } else { MemberState::Stale { since: Epoch(0) } };
+            // An empty area is a valid older state, so `--accept-loss` can fall back to it.
+            let state = |disk| if self.serves(disk) { MemberState::InSync } else { MemberState::Stale { since: Epoch(1) } };
             let members = mirror.areas.into_iter().map(|(disk, base)| Member { disk, base, state: state(disk) }).collect();
             self.mirrors.insert(id, MirrorInfo { fs, blocks: mirror.blocks, members });
             ids.push(id);

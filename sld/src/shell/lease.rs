@@ -32,6 +32,8 @@ enum Lease {
     Got,
     /// No other region has free blocks.
     Full,
+    /// Other nodes hold all regions that this node has asked for, but there are more.
+    Taken,
     /// Other regions may have free blocks, but there was no reply in time.
     Unheard,
 }
@@ -119,8 +121,14 @@ impl DiskShared {
             if config.room_for(self.fs) > 0 {
                 match self.lease_one(use_, mirror, &[false], true).await? {
                     Lease::Got => continue,
+                    Lease::Full if !flushed && self.state.lock().allocator.has_leaving() => {
+                        drop(one);
+                        flushed = true;
+                        self.flush_freed().await?;
+                        continue;
+                    }
                     Lease::Full if self.extend(&config).await => continue,
-                    Lease::Full | Lease::Unheard => {}
+                    Lease::Full | Lease::Taken | Lease::Unheard => {}
                 }
             }
             // While there is room for the other use, no other node needs to give up a region for this one.
@@ -140,7 +148,8 @@ impl DiskShared {
                     }
                     tokio::time::sleep(PAUSE).await;
                 }
-                Lease::Full => {
+                Lease::Full if config.room_for(self.fs) > 0 && self.extend(&config).await => {}
+                Lease::Full | Lease::Taken => {
                     // Blocks that were freed here come back once that is durable.
                     if flushed || !self.state.lock().allocator.has_leaving() {
                         if let Some(extent) = self.try_alloc(use_, near, count) {
@@ -280,6 +289,9 @@ impl DiskShared {
                     Err(_) => return Ok(Lease::Unheard),
                 }
             }
+        }
+        if candidates.len() > ASK_MAX && !passes.contains(&true) {
+            return Ok(Lease::Taken);
         }
         Ok(if is_all { Lease::Full } else { Lease::Unheard })
     }

@@ -77,6 +77,9 @@ fn file_systems_grow_while_nodes_are_down() {
     let mut config = pooled(&[100, 100], None);
     down(&mut config, NodeId(2));
     assert_eq!((fill(&mut config), config.lacking().count()), (100, 0));
+    down(&mut config, NodeId(1));
+    up(&mut config, NodeId(2));
+    assert!(run(&mut config, Command::NodeRemove { node: NodeId(1), accept_loss: true }));
 }
 
 #[test]
@@ -137,4 +140,14 @@ fn only_a_death_interrupts_a_membership() {
     let (mut stored, rest) = postcard::take_from_bytes::<Config>(&bytes).unwrap();
     stored.read_pool(rest).unwrap();
     assert_eq!(stored, config);
+}
+
+#[test]
+fn dropping_copies_needs_no_moves() {
+    let mut config = pooled(&[99, 100, 101], Some(90 * REGION));
+    assert!(run(&mut config, Command::Pool(PoolCommand::SetCopies(FS, 3))));
+    fill(&mut config);
+    let mut config = config.balanced();
+    run(&mut config, Command::Pool(PoolCommand::SetCopies(FS, 2)));
+    assert_eq!(config.balanced().mirrors, config.mirrors);
 }
