@@ -666,7 +666,7 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
         );
     }
     let mut syncing = 0;
-    for mirror in config.mirrors.values() {
+    for mirror in config.mirrors.values().filter(|mirror| !config.is_complete(mirror)) {
         syncing += mirror.members.iter().filter(|m| matches!(m.state, MemberState::Syncing { .. })).count();
     }
     if syncing > 0 {
@@ -721,7 +721,11 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
             "fs_full",
             Level::Warning,
             format!("file system {name} has less than 1 % of its space left"),
-            format!("remove files, or add disks ('pulsar disk add') and run 'pulsar fs grow {name}'"),
+            match config.fs_named(name).and_then(|(fs, _)| config.limit_of(fs)) {
+                Some(None) => "remove files, or add disks ('pulsar disk add') or nodes".into(),
+                Some(Some(_)) => format!("remove files, raise the limit ('pulsar fs set {name} limit=SIZE'), or add disks"),
+                None => format!("remove files, or add disks ('pulsar disk add') and run 'pulsar fs grow {name}'"),
+            },
         );
     }
     let voters = config.nodes.values().filter(|n| n.voter).count();

@@ -428,7 +428,15 @@ impl Node {
     pub(super) async fn replace_disk(&self, old: DiskId, uuid: &[u8; 16]) -> Outcome<()> {
         let new = disk_id(&self.config(), self.cluster.local(), uuid)
             .ok_or_else(|| Failure::new("the cluster does not know the new disk yet; try again"))?;
-        propose(&*self.cluster, Command::DiskReplace { old, new }).await?;
+        if let Err(refusal) = propose(&*self.cluster, Command::DiskReplace { old, new }).await {
+            // The pool may have used the new disk already. It then finds other places for the old disk's copies.
+            let config = self.config();
+            let pooled = config.mirrors.values().filter(|mirror| config.limit_of(mirror.fs).is_some());
+            if pooled.flat_map(|mirror| &mirror.members).all(|copy| copy.disk != new) {
+                return Err(refusal);
+            }
+            propose(&*self.cluster, Command::DiskLeave { disk: old, leave: true }).await?;
+        }
         self.events.add(Kind::DiskAdded, false, format!("disk {new} replaces the failed disk {old}"));
         Ok(())
     }

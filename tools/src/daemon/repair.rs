@@ -46,7 +46,7 @@ impl Node {
         // The collector would mistake inodes without an entry for lost ones.
         let _turn = Collector::turn(&fs, id, name).await?;
         match repair::repair(name, &fs, found, &|| self.config().epoch == epoch, &mut tell(answers)).await {
-            Err(FsError::Again) => Err(Failure::new(format!("{}: a node or disk came or went; run it again", what()))),
+            Err(FsError::Again) => Err(Failure::new(format!("{}: the cluster has changed meanwhile; run it again", what()))),
             done => done.context(what),
         }
     }
@@ -62,7 +62,7 @@ impl Node {
         }
         Err(Failure::new(format!(
             "{name} has copies that are missing or out of date, on {}. They may still have what is damaged here. Repair the file \
-             system once 'pulsar status' names no problem with them",
+             system once 'pulsar status' names no problem with them. 'pulsar balance stop' prevents further moves",
             missing.into_iter().collect::<Vec<_>>().join(", ")
         )))
     }
