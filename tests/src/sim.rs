@@ -103,7 +103,7 @@ impl Planted {
             Mode::Exact => 200,
             Mode::Concurrent | Mode::Linear => 60,
         };
-        Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self) }
+        Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self), pooled: false }
     }
 }
 
@@ -129,6 +129,8 @@ pub struct Plan {
     pub mode: Mode,
     /// The bug to plant.
     pub planted: Option<Planted>,
+    /// Whether the file system draws its space from the pool.
+    pub pooled: bool,
 }
 
 /// The result of a run.
@@ -169,7 +171,7 @@ fn in_virtual_time<T>(what: impl Future<Output = Result<T, String>>) -> Result<T
 pub fn run(plan: &Plan) -> Result<Report, String> {
     in_virtual_time(async {
         let mut options = WorldOptions::new(plan.seed, plan.nodes);
-        options.planted = plan.planted;
+        (options.planted, options.pooled) = (plan.planted, plan.pooled);
         let mut world = World::new(&options).await?;
         let result = drive(&mut world, plan).await;
         let (trace, time) = (world.net.trace(), elapsed());
@@ -218,7 +220,7 @@ mod tests {
     #[test]
     fn the_same_seed_gives_the_same_run() {
         for (seed, nodes, mode) in [(1, 3, Mode::Exact), (2, 3, Mode::Concurrent), (3, 5, Mode::Concurrent)] {
-            let plan = Plan { seed, nodes, steps: 25, faults: Faults::All, mode, planted: None };
+            let plan = Plan { seed, nodes, steps: 25, faults: Faults::All, mode, planted: None, pooled: false };
             let [first, second] = [(); 2].map(|()| run(&plan).map(|r| (r.trace, r.time, r.coverage)));
             assert_eq!(first, second, "{plan:?}");
             let other = run(&Plan { seed: seed + 100, ..plan }).map(|r| r.trace);

@@ -124,7 +124,7 @@ fn simulate(context: &Context) -> Tally {
     let (three, five) = (fresh(0, 30), fresh(1000, 15));
     // The first field says whether a failure fails the check. A new seed that fails is a finding (docs/testing.md): the cause
     // is probably older than the tested commit.
-    let runs: [(bool, &[&str]); 23] = [
+    let runs: [(bool, &[&str]); 24] = [
         (true, &["--seeds", "1..61"]),
         (true, &["--seeds", "1..31", "--nodes", "5"]),
         (false, &["--seeds", &three, "--steps", "150"]),
@@ -138,6 +138,7 @@ fn simulate(context: &Context) -> Tally {
         (true, &["--seeds", "1..31", "--mode", "linear"]),
         (true, &["--seeds", "1..21", "--mode", "linear", "--faults", "none"]),
         (true, &["--seeds", "1..11", "--mode", "linear", "--nodes", "5"]),
+        (true, &["--seeds", "1..21", "--nodes", "4", "--pooled"]),
         (true, &["--sweep", "19"]),
         (true, &["--costs", "--nodes", "100"]),
         (true, &["--seed", "162"]),

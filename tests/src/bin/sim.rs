@@ -34,6 +34,9 @@ struct Args {
     /// The workload. By default, odd seeds are exact, and even ones concurrent.
     #[arg(long, value_enum)]
     mode: Option<Mode>,
+    /// Let the file system draw its space from the pool.
+    #[arg(long)]
+    pooled: bool,
     /// Plant a bug.
     #[arg(long, value_enum)]
     plant: Option<Planted>,
@@ -110,6 +113,7 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
             faults: args.faults,
             mode: args.mode.unwrap_or(if seed % 2 == 1 { Mode::Exact } else { Mode::Concurrent }),
             planted: args.plant,
+            pooled: args.pooled,
         };
         match guarded(&plan) {
             Ok(report) => {
@@ -125,7 +129,8 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
                 println!("seed {seed} FAILED ({:?}): {what}", plan.mode);
                 let mode = format!("{:?}", plan.mode).to_lowercase();
                 let (nodes, steps, faults) = (args.nodes, args.steps, args.faults);
-                println!("replay: sim --seed {seed} --nodes {nodes} --steps {steps} --faults {faults} --mode {mode}");
+                let pooled = if args.pooled { " --pooled" } else { "" };
+                println!("replay: sim --seed {seed} --nodes {nodes} --steps {steps} --faults {faults} --mode {mode}{pooled}");
                 failed.push(seed);
                 if !args.keep_going {
                     break;

@@ -5,7 +5,7 @@ use super::Planted;
 use super::keeper::{Bay, Device};
 use super::stack::Stack;
 use super::world::{Node, PATIENCE, World};
-use cluster::config::{Applied, Command, Config};
+use cluster::config::{Applied, Command, Config, PoolCommand};
 use cluster::{NodeId, ProposeError};
 use mirror::format::Geometry;
 use mirror::testing::SimDisk;
@@ -218,6 +218,10 @@ impl World {
     /// # Errors
     /// If there is no decision.
     pub async fn end_leaving(&mut self) -> Result<(), String> {
+        if self.config().is_some_and(|config| config.pool.is_some()) {
+            // The last checks compare copies, which must then stay in place.
+            self.order(Command::Pool(PoolCommand::StopBalance(true))).await?;
+        }
         let is_leaving =
             |w: &World| w.config().is_some_and(|c| c.nodes.values().any(|n| n.leaving) || c.disks.values().any(|d| d.leaving));
         let ended = self.until("no node or disk is still leaving", |w| !is_leaving(w) || w.left().is_some());

@@ -10,7 +10,7 @@ use super::Planted;
 use super::clocks::{LeaseClock, WallClock};
 use super::keeper::{Bay, CLUSTER, Device};
 use super::stack::{Stack, StackDisk, StackOptions};
-use cluster::config::{Applied, Command, MemberState};
+use cluster::config::{Applied, Command, MemberState, PoolCommand};
 use cluster::membership::{Timing, voters_among};
 use cluster::raft::refound::{is_outdated, newest};
 use cluster::raft::{Quorum, bootstrap};
@@ -44,6 +44,8 @@ pub struct WorldOptions {
     pub disk: DiskOptions,
     /// The bug to plant.
     pub planted: Option<Planted>,
+    /// Whether the file system draws its space from the pool.
+    pub pooled: bool,
 }
 
 impl WorldOptions {
@@ -59,6 +61,7 @@ impl WorldOptions {
             net: NetOptions { gate: gate.clone(), ..NetOptions::default() },
             disk: DiskOptions { gate, ..DiskOptions::default() },
             planted: None,
+            pooled: false,
         }
     }
 }
@@ -163,7 +166,13 @@ impl World {
         }
         // Leave room for the copies of a leaving node.
         let blocks = Some((count as u64 + 1) * u64::from(mirror::REGION_BLOCKS));
-        let create = Command::FsCreate { name: "fs".into(), uuid: [9; 16], copies: options.copies, blocks };
+        let (name, uuid, copies) = ("fs".into(), [9; 16], options.copies);
+        let create = if options.pooled {
+            self.propose(Command::Pool(PoolCommand::Enable((0..count).map(|node| self.id(node)).collect()))).await?;
+            Command::Pool(PoolCommand::Create { name, uuid, copies, limit: blocks })
+        } else {
+            Command::FsCreate { name, uuid, copies, blocks }
+        };
         match self.propose(create).await? {
             Applied::Fs(fs) => self.fs = fs,
             other => return Err(format!("no file system was made: {other:?}")),
