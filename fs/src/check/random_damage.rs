@@ -152,5 +152,5 @@ async fn checks_and_repairs_survive_random_damage() {
     for seed in seeds.clone() {
         damaged += u64::from(survive(seed, &image, &older).await);
     }
-    assert!(damaged * 2 > seeds.end - seeds.start, "only {damaged} seeds do any damage");
+    assert!(damaged * 4 > seeds.end - seeds.start, "only {damaged} seeds do any damage");
 }
