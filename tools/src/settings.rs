@@ -171,7 +171,7 @@ impl Settings {
             };
             Failure::new(format!("cannot read the configuration file {}: {e}{hint}", path.display()))
         })?;
-        toml::from_str(&text).context(|| format!("invalid configuration file {}", path.display()))
+        toml::from_str(&text).map_err(|e| in_plain_words(&e)).context(|| format!("invalid configuration file {}", path.display()))
     }
 
     /// Replaces the file atomically.
@@ -188,6 +188,14 @@ impl Settings {
         // The file holds no secret, and ordinary users find the socket through it.
         write_atomically(path, text.as_bytes(), 0o644).context(what)
     }
+}
+
+/// Replaces the names of Rust's types in an error with what the user must write.
+fn in_plain_words(error: &toml::de::Error) -> String {
+    error
+        .to_string()
+        .replace("expected u32", "expected a whole number such as 1024, without quotes or unit")
+        .replace("invalid type: map, expected a sequence", "write this heading with double brackets, such as [[disk]]")
 }
 
 /// Replaces a file's contents atomically. After a crash the file has the old or the new ones.
@@ -239,6 +247,10 @@ mod tests {
         let path = dir.path().join("p.toml");
         std::fs::write(&path, "name = \"a\"\nlisten = \"x:1\"\ncash_mib = 3\n").unwrap();
         assert!(Settings::load(&path).unwrap_err().message.contains("cash_mib"));
+        for (line, advice) in [("cache_mib = '1G'", "whole number"), ("[disk]", "[[disk]]")] {
+            std::fs::write(&path, line).unwrap();
+            assert!(Settings::load(&path).unwrap_err().message.contains(advice), "{line}");
+        }
         assert!(Settings::load(&dir.path().join("none")).unwrap_err().message.contains("pulsar init"));
     }
 }
