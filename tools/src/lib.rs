@@ -19,6 +19,7 @@ macro_rules! say {
     }};
 }
 
+pub mod address;
 pub mod cli;
 pub mod control;
 pub mod daemon;

@@ -72,7 +72,7 @@ pub struct DiskSetting {
 pub struct Settings {
     /// The node's name, unique in the cluster.
     pub name: String,
-    /// `address:port` (UDP and TCP) where the other nodes reach this one.
+    /// The host name or address, with an optional port (UDP and TCP), where the other nodes reach this one.
     pub listen: String,
     /// Keys, certificate and the replicated configuration.
     #[serde(default = "default_state_dir")]
@@ -156,6 +156,14 @@ impl Settings {
     #[must_use]
     pub fn disk_timeout(&self) -> Duration {
         Duration::from_secs(u64::from(self.disk_timeout_s.max(1)))
+    }
+
+    /// Resolves `listen`.
+    ///
+    /// # Errors
+    /// If it is no address, or its name is unknown.
+    pub fn address(&self) -> Outcome<std::net::SocketAddr> {
+        crate::address::resolve(&self.listen, PORT).context(|| format!("listen = {:?}", self.listen))
     }
 
     /// Reads a configuration file.

@@ -73,7 +73,7 @@ pub(super) struct NodeArgs {
     /// Name of this node [default: the hostname]
     #[arg(long)]
     pub name: Option<String>,
-    /// Address, or address:port (UDP and TCP), at which the other nodes reach this one [default: this machine's address, port 7440]
+    /// Host name or address, with an optional :port (UDP and TCP), at which the other nodes reach this one [default: this machine's address, port 7440]
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<String>,
     /// Directory for the keys and the replicated configuration

@@ -188,7 +188,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         }
     }
     let cluster_id = state.identity.cluster;
-    let listen: SocketAddr = settings.listen.parse().context(|| format!("listen = \"{}\"", settings.listen))?;
+    let listen = settings.address()?;
 
     let opened = tokio::select! {
         biased;
@@ -205,7 +205,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         .context(|| "cannot use the state directory".into())?;
     // This comes after the disks are open and their logs replayed, so that no node waits for this node's copies before it has
     // them.
-    let running = Arc::new(launch::launch(state, listen, Some(settings.listen.clone())).await.context(|| "cannot start".into())?);
+    let running = Arc::new(launch::launch(state, listen, Some(listen.to_string())).await.context(|| "cannot start".into())?);
     let deciders = {
         let cluster = Arc::downgrade(&running.cluster);
         Arc::new(move || cluster.upgrade().map(|cluster| (cluster.leader(), cluster.quorums())).unwrap_or_default())

@@ -168,7 +168,7 @@ pub fn has_address(ip: IpAddr) -> bool {
     !UdpSocket::bind((ip, 0)).is_err_and(|e| e.kind() == ErrorKind::AddrNotAvailable)
 }
 
-/// Returns the `address:port` of this node. The user may give nothing, an address, or both. `towards` is the address of a node
+/// Returns the `address:port` of this node. The user may give nothing, a host, or both. `towards` is the address of a node
 /// that it must reach.
 ///
 /// # Errors
@@ -187,9 +187,9 @@ pub fn listen_address(given: Option<&str>, towards: Option<SocketAddr>) -> Outco
         return Ok(SocketAddr::new(own?, PORT).to_string());
     };
     let refuse = |why: String| Err(Failure::new(format!("--listen {text}: {why}")).code(EXIT_USAGE));
-    let parsed = text.parse::<SocketAddr>().or_else(|_| text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT)));
-    let Ok(address) = parsed else {
-        return refuse(format!("give the numeric address of this machine, such as 10.0.0.1 or 10.0.0.1:{PORT}"));
+    let address = match crate::address::resolve(text, PORT) {
+        Ok(address) => address,
+        Err(why) => return refuse(why),
     };
     if address.ip().is_unspecified() {
         return refuse("give the address that the other nodes use for this machine; 'ip address' lists its addresses".into());
@@ -241,7 +241,7 @@ mod tests {
         for any in ["0.0.0.0", "0.0.0.0:7440", "::", "[::]:7440"] {
             assert!(said(any, None).contains("'ip address'"), "{any}");
         }
-        assert!(said("host-a", None).contains("numeric"));
+        assert_eq!(said("localhost", None), format!("127.0.0.1:{PORT}"));
         assert!(has_address([127, 0, 0, 1].into()) && !has_address([192, 0, 2, 1].into()));
         assert!(said("192.0.2.1", Some("10.0.0.1:7440")).contains("no such address"));
         assert!(said("127.0.0.1", Some("10.0.0.1:7440")).contains("10.0.0.1:7440"));
