@@ -62,8 +62,12 @@ impl Place {
     /// The selected configuration file.
     #[must_use]
     pub fn config_file(&self) -> PathBuf {
-        let named = self.config.clone().or_else(|| std::env::var_os("PULSAR_CONFIG").map(PathBuf::from));
-        named.unwrap_or_else(|| CONFIG_FILE.into())
+        self.named().unwrap_or_else(|| CONFIG_FILE.into())
+    }
+
+    /// The configuration file that the user has named, if any.
+    fn named(&self) -> Option<PathBuf> {
+        self.config.clone().or_else(|| std::env::var_os("PULSAR_CONFIG").filter(|file| !file.is_empty()).map(PathBuf::from))
     }
 
     /// A client of the selected daemon.
@@ -72,7 +76,11 @@ impl Place {
     /// If the configuration file was named or exists, and cannot be read.
     pub fn client(&self) -> Outcome<Client> {
         let file = self.config_file();
-        if self.config.is_none() && !file.exists() {
+        if self.config.is_none() && self.named().is_some() && file.try_exists().is_ok_and(|exists| !exists) {
+            let text = format!("PULSAR_CONFIG names {}, which does not exist; correct or unset the variable", file.display());
+            return Err(Failure::new(text));
+        }
+        if self.named().is_none() && !file.exists() {
             return Ok(Client::new(CONTROL_SOCKET));
         }
         match Settings::load(&file) {
