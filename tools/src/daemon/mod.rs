@@ -29,6 +29,7 @@ pub mod setup;
 mod tokens;
 pub mod unit;
 mod upkeep;
+pub(crate) mod warnings;
 
 use crate::control::server::Server;
 use crate::dev::process::{Process, pid_files};
@@ -226,6 +227,9 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     }
     for text in opened.moved {
         node.events().add(Kind::Daemon, false, text);
+    }
+    for text in warnings::find(config, &settings) {
+        node.events().add(Kind::Daemon, true, text);
     }
     if settings.scrub_days > 0 {
         let now = cluster::shell::clock::unix_seconds;

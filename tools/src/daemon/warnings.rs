@@ -1,0 +1,36 @@
+//! Finds mistakes in a node's setup that do not stop its daemon. The daemon reports them as events when it starts.
+
+use crate::settings::Settings;
+use crate::size::human;
+use cluster::shell::state;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// Describes each mistake, with its remedy.
+pub(crate) fn find(config: &Path, settings: &Settings) -> Vec<String> {
+    let mut found = Vec::new();
+    if let Some(node) = state::identity(&settings.state_dir).ok().filter(|node| node.name != settings.name) {
+        found.push(format!(
+            "name = {:?} has no effect, and this node remains {}; to rename a node, remove it and let it join again",
+            settings.name, node.name
+        ));
+    }
+    let memory = nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |machine| machine.ram_total());
+    if u64::from(settings.cache_mib) << 20 > memory {
+        let (cache, memory) = (settings.cache_mib, human(memory));
+        found.push(format!("cache_mib = {cache} exceeds this machine's memory of {memory}; lower it in {}", config.display()));
+    }
+    let key = settings.state_dir.join("identity");
+    let disks = settings.disks.iter().map(|disk| (disk.path.as_path(), 0o006, "o-rw"));
+    let own = [(config, 0o022, "go-w"), (&settings.state_dir, 0o022, "go-w"), (&key, 0o066, "go-rw")];
+    for (path, forbidden, change) in own.into_iter().chain(disks) {
+        let Ok(file) = path.metadata() else { continue };
+        if file.uid() != 0 && file.uid() != nix::unistd::geteuid().as_raw() {
+            found.push(format!("user {} owns {}; run 'chown root' on it", file.uid(), path.display()));
+        }
+        if file.mode() & forbidden != 0 {
+            found.push(format!("other users have access to {}; run 'chmod {change}' on it", path.display()));
+        }
+    }
+    found
+}
