@@ -8,6 +8,7 @@ use crate::control::{Answer, Request};
 use crate::failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome};
 use crate::mount::{MountOptions, check_possible, in_namespace, kernel_lacks, mount_kernel, mount_point, mounted_at, take_away};
 use clap::Args;
+use nix::sys::signal::{SigSet, Signal};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -79,7 +80,10 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         );
         return Err(Failure::new(text));
     }
+    let signals = Signal::SIGINT | Signal::SIGTERM;
+    signals.thread_block().context(|| "cannot set up signal handling".into())?;
     let fd = in_namespace(namespace, || mount_kernel(&args.name, &dir, options))?;
+    unmount_at(signals, dir.clone(), args.namespace.clone());
     say(format!("mounted on {}, waiting for pulsard to serve it", dir.display()));
     let request = Request::Mount { fs: args.name.clone(), dir: dir.clone(), options: options.kept.clone() };
     let mut told = false;
@@ -107,6 +111,17 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     say("pulsard serves it".into());
     kernel_lacks().iter().for_each(|lack| say!("mount.pulsarfs: on this kernel, {lack}"));
     Ok(())
+}
+
+/// Unmounts and exits when one of the blocked signals arrives. Otherwise an interrupted command would leave a mount that hangs.
+fn unmount_at(signals: SigSet, dir: PathBuf, namespace: Option<PathBuf>) {
+    std::thread::spawn(move || {
+        let Ok(signal) = signals.wait() else { return };
+        if let Err(e) = in_namespace(namespace.as_deref(), || take_away(&dir)) {
+            eprintln!("mount.pulsarfs: {e}");
+        }
+        std::process::exit(128 + signal as i32);
+    });
 }
 
 /// Changes the options of a mount. Making a mount read-only must work even without the daemon, because a machine does that when
