@@ -110,6 +110,11 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     }
     say("pulsard serves it".into());
     kernel_lacks().iter().for_each(|lack| say!("mount.pulsarfs: on this kernel, {lack}"));
+    // The kernel passes these calls on only for a mount of a block device.
+    let mount = in_namespace(namespace, || mounted_at(&dir))?;
+    if kernel_lacks().is_empty() && mount.is_some_and(|mount| !mount.fs_type.starts_with("fuseblk")) {
+        say!("mount.pulsarfs: in a container or without loop devices, sync and syncfs return at once; use 'pulsar sync'");
+    }
     Ok(())
 }
 
