@@ -687,6 +687,7 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
             "add a node ('pulsar token', 'pulsar join') or a disk ('pulsar disk add'); the cluster then makes the copies by itself".into(),
         );
     }
+    let mut by_action = Vec::<(String, Vec<_>)>::new();
     for id in lost {
         let Some(mirror) = config.mirrors.get(id) else { continue };
         let disks: Vec<DiskId> = mirror.members.iter().filter(|m| m.state == MemberState::InSync).map(|m| m.disk).collect();
@@ -706,7 +707,14 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
                 name = node_name(config, node),
             ),
         };
-        add("no_current_copy", Level::Bad, format!("no current copy of mirror {id} can be reached"), action);
+        match by_action.iter_mut().find(|(known, _)| *known == action) {
+            Some((_, mirrors)) => mirrors.push(id),
+            None => by_action.push((action, vec![id])),
+        }
+    }
+    for (action, mirrors) in by_action {
+        let which = if let [only] = &mirrors[..] { format!("mirror {only}") } else { format!("{} mirrors", mirrors.len()) };
+        add("no_current_copy", Level::Bad, format!("no current copy of {which} can be reached"), action);
     }
     for fs in config.filesystems.values().filter(|f| !f.formatted) {
         add(
@@ -872,6 +880,7 @@ pub(crate) mod tests {
         }
         let action = |config: &Config| {
             let problems = assess(&view(config.clone()), &facts()).problems;
+            assert_eq!(problems.iter().filter(|p| p.action.starts_with("repair d1 on")).count(), 1, "{problems:?}");
             problems.into_iter().find(|p| p.code == "no_current_copy").map(|p| p.action).unwrap_or_default()
         };
         assert!(action(&config).ends_with("run 'pulsar node remove n1 --accept-loss' on another node"), "{}", action(&config));
