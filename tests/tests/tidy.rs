@@ -233,3 +233,20 @@ fn quoted_promises_appear_in_the_manual() {
     assert!(seen > 40, "only {seen} promises found");
     check(problems);
 }
+
+/// `pulsar explain` prints the rows of this page.
+#[test]
+fn manual_explains_every_problem_code() {
+    let page = fs::read_to_string(root().join("docs/problems.md")).expect("the manual can be read");
+    let rows = page.lines().filter(|line| line.matches(" | ").count() == 2);
+    let explained: Vec<&str> = rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
+    let tools = sources().filter(|(name, _)| name.starts_with("tools/"));
+    let code: String = tools.map(|(_, text)| text.split_whitespace().collect::<String>()).collect();
+    let parts: Vec<&str> = code.split('"').collect();
+    let is_code = |at: &&[&str]| at[0].ends_with("Problem{code:") || at[0].ends_with("add(") && at[2].contains("Level::");
+    let used: Vec<&str> = parts.windows(3).filter(is_code).map(|at| at[1]).collect();
+    assert!(used.len() > 10, "only {used:?} found");
+    let missing = used.iter().filter(|code| !explained.contains(code)).map(|code| format!("docs/problems.md lacks {code}"));
+    let unused = explained.iter().filter(|code| !parts.contains(code)).map(|code| format!("no problem has the code {code}"));
+    check(missing.chain(unused).collect());
+}

@@ -4,6 +4,7 @@
 mod cluster;
 mod debug;
 mod events;
+mod explain;
 mod fsck;
 mod install;
 mod leave;
@@ -155,6 +156,11 @@ enum Command {
     /// Examine the structures on disks
     #[command(subcommand)]
     Debug(debug::DebugCommand),
+    /// Explain a problem that 'pulsar status' reports
+    Explain {
+        /// The problem's code, such as node_down [default: all codes]
+        code: Option<String>,
+    },
     /// Flush all writes of this node's programs to disk
     Sync,
     /// Run a whole cluster on this machine, for trials and tests
@@ -417,6 +423,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Fsck(args) => tasks::fsck(place, &args),
         Command::Gc(args) => tasks::gc(place, &args),
         Command::Scrub(args) => tasks::scrub(place, &args),
+        Command::Explain { code } => explain::run(code.as_deref()),
         Command::Sync => tasks::sync(place),
         Command::Dev(args) => dev::run(&args),
         Command::Install(args) => install::run(&args),
