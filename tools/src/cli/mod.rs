@@ -3,6 +3,7 @@
 
 mod cluster;
 mod debug;
+mod doctor;
 mod events;
 mod explain;
 mod fsck;
@@ -153,6 +154,8 @@ enum Command {
     Recover(recover::RecoverArgs),
     /// Copy the files out of the disks of a stopped or lost cluster
     Salvage(salvage::SalvageArgs),
+    /// Collect status, settings and logs of this node into one file for support, without secrets
+    Doctor(doctor::DoctorArgs),
     /// Examine the structures on disks
     #[command(subcommand)]
     Debug(debug::DebugCommand),
@@ -389,6 +392,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Init(args) => cluster::init(place, &args),
         Command::Join(args) => cluster::join(place, &args),
         Command::Debug(command) => debug::run(&command),
+        Command::Doctor(args) => doctor::run(place, &args),
         Command::Salvage(args) => salvage::run(args),
         Command::Recover(args) => recover::run(place, &args),
         Command::Token(args) => token::run(place, args),
