@@ -20,4 +20,5 @@ mod restarts;
 mod rounds;
 mod salvage;
 mod sectors;
+mod support;
 mod upgrades;
