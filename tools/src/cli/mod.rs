@@ -168,8 +168,10 @@ enum Command {
     Sync,
     /// Run a whole cluster on this machine, for trials and tests
     Dev(dev::DevArgs),
-    /// Install this program under all its names, with a systemd unit
+    /// Install this program under all its names, with a systemd unit, manual pages and shell completions
     Install(install::InstallArgs),
+    /// Stop this node, and remove what 'pulsar install' has written. Settings, state and disks remain
+    Uninstall(install::InstallArgs),
     /// Run the daemon (same as pulsard)
     #[command(hide = true)]
     Daemon(DaemonArgs),
@@ -431,6 +433,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Sync => tasks::sync(place),
         Command::Dev(args) => dev::run(&args),
         Command::Install(args) => install::run(&args),
+        Command::Uninstall(args) => install::uninstall(&args),
         Command::Daemon(args) => daemon(place, &args),
     }
 }

@@ -1,0 +1,107 @@
+//! The files of an installation. `pulsar install`, `pulsar uninstall` and the Debian package all use this one list.
+
+use crate::cli::{Cli, DaemonCli, FsckCli, MkfsCli, MountCli};
+use clap::{Command, CommandFactory};
+use clap_complete::Shell;
+use std::fs;
+use std::io;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+
+/// The place of the unit in a package.
+pub(super) const PACKAGED_UNIT: &str = "usr/lib/systemd/system/pulsard.service";
+
+const UNIT: &str = include_str!("../../../../packaging/pulsard.service");
+const ROTATION: &str = include_str!("../../../../packaging/logrotate");
+const EXAMPLE: &str = include_str!("../../../../packaging/pulsar.toml");
+
+/// What an installed file holds.
+pub(super) enum Contents {
+    Program,
+    Link,
+    Unit,
+    Rotation,
+    Example,
+    Completions(Shell),
+    Manual(Box<Command>),
+}
+
+/// All files, with their paths below the root.
+pub(super) fn all(packaged: bool) -> Vec<(String, Contents)> {
+    let others = [DaemonCli::command(), MkfsCli::command(), MountCli::command(), FsckCli::command()];
+    let mut files = vec![("usr/sbin/pulsar".into(), Contents::Program)];
+    files.extend(others.iter().map(|command| (format!("usr/sbin/{}", command.get_name()), Contents::Link)));
+    files.extend([
+        (if packaged { PACKAGED_UNIT } else { "etc/systemd/system/pulsard.service" }.into(), Contents::Unit),
+        ("etc/logrotate.d/pulsarfs".into(), Contents::Rotation),
+        ("usr/share/doc/pulsarfs/pulsar.toml".into(), Contents::Example),
+        ("usr/share/bash-completion/completions/pulsar".into(), Contents::Completions(Shell::Bash)),
+        ("usr/share/zsh/vendor-completions/_pulsar".into(), Contents::Completions(Shell::Zsh)),
+        ("usr/share/fish/vendor_completions.d/pulsar.fish".into(), Contents::Completions(Shell::Fish)),
+    ]);
+    let mut commands = Vec::from(others);
+    commands.push(Cli::command());
+    while let Some(mut command) = commands.pop() {
+        // This gives the subcommands their full names, such as pulsar-disk-add.
+        command.build();
+        commands.extend(command.get_subcommands().filter(|below| !below.is_hide_set()).cloned());
+        let name = command.get_display_name().unwrap_or(command.get_name());
+        files.push((format!("usr/share/man/man8/{name}.8"), Contents::Manual(Box::new(command))));
+    }
+    files
+}
+
+impl Contents {
+    pub(super) fn description(&self) -> &'static str {
+        match self {
+            Contents::Program => "the program",
+            Contents::Link => "a link to it",
+            Contents::Unit => "the systemd unit",
+            Contents::Rotation => "log rotation",
+            Contents::Example => "example settings",
+            Contents::Completions(_) => "shell completions",
+            Contents::Manual(_) => "a manual page",
+        }
+    }
+
+    /// Replaces the file in one step, because the program may be running.
+    pub(super) fn write(&self, path: &Path) -> io::Result<()> {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let new = path.with_file_name(".pulsar.new");
+        let _ = fs::remove_file(&new);
+        self.create(&new).and_then(|()| fs::rename(&new, path)).inspect_err(|_| drop(fs::remove_file(&new)))
+    }
+
+    fn create(&self, path: &Path) -> io::Result<()> {
+        match self {
+            Contents::Program => {
+                fs::copy("/proc/self/exe", path)?;
+                fs::set_permissions(path, fs::Permissions::from_mode(0o755))
+            }
+            Contents::Link => symlink("pulsar", path),
+            Contents::Unit => fs::write(path, UNIT),
+            Contents::Rotation => fs::write(path, ROTATION),
+            Contents::Example => fs::write(path, EXAMPLE),
+            Contents::Completions(shell) => {
+                let mut script = Vec::new();
+                clap_complete::generate(*shell, &mut Cli::command(), "pulsar", &mut script);
+                fs::write(path, script)
+            }
+            Contents::Manual(command) => {
+                let page = clap_mangen::Man::new(Command::clone(command)).section("8");
+                page.source(concat!("Pulsar ", env!("CARGO_PKG_VERSION"))).render(&mut fs::File::create(path)?)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::settings::Settings;
+
+    #[test]
+    fn example_settings_show_the_defaults() {
+        let parse = |text| toml::from_str::<Settings>(text).unwrap();
+        assert_eq!(parse(super::EXAMPLE), parse("name = 'a'\nlisten = '10.0.0.1:7440'"));
+    }
+}

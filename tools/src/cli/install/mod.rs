@@ -1,0 +1,127 @@
+//! `pulsar install` and `pulsar uninstall`. Neither changes a node's settings, state or disks.
+
+mod files;
+
+use crate::dev::process;
+use crate::failure::{Context, Failure, Outcome};
+use crate::settings::{CONFIG_FILE, Settings};
+use clap::Args;
+use files::Contents;
+use nix::sys::stat::{Mode, umask};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+/// `pulsar install` and `pulsar uninstall`.
+#[derive(Clone, Debug, Args)]
+pub(super) struct InstallArgs {
+    /// Work below this directory instead of /
+    #[arg(long, default_value = "/")]
+    root: PathBuf,
+    /// Only show which files would change
+    #[arg(long)]
+    dry_run: bool,
+    /// Act for a package: install uses its layout, and uninstall leaves the files to the package manager
+    #[arg(long, hide = true)]
+    package: bool,
+}
+
+impl InstallArgs {
+    /// Whether the command changes the running system.
+    fn is_live(&self) -> bool {
+        !self.dry_run && self.root == Path::new("/")
+    }
+
+    fn check(&self, instead: &str) -> Outcome<()> {
+        if !self.package && self.root.join(files::PACKAGED_UNIT).exists() {
+            return Err(Failure::new(format!("a package has installed Pulsar here; use the package manager: {instead}")));
+        }
+        if self.is_live() && !nix::unistd::geteuid().is_root() {
+            return Err(Failure::new("this command needs root; try with sudo"));
+        }
+        Ok(())
+    }
+
+    fn systemctl(&self, line: &str) {
+        let succeeds = || Command::new("systemctl").args(line.split(' ')).status().is_ok_and(|status| status.success());
+        if self.is_live() && Path::new("/run/systemd/system").exists() && !succeeds() {
+            say!("'systemctl {line}' failed; run it again later");
+        }
+    }
+}
+
+pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
+    args.check("apt install ./pulsarfs_VERSION.deb")?;
+    // All users read the manual, whatever root's mask is.
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
+    for (path, contents) in files::all(args.package) {
+        let path = args.root.join(path);
+        if matches!(contents, Contents::Rotation) && path.exists() {
+            // The administrator may have changed it.
+            continue;
+        }
+        if args.dry_run {
+            say!("would write {}: {}", path.display(), contents.description());
+            continue;
+        }
+        contents.write(&path).context(|| format!("cannot write {}", path.display()))?;
+        if !matches!(contents, Contents::Manual(_)) || path.ends_with("pulsar.8") {
+            say!("{}: {}", path.display(), contents.description());
+        }
+    }
+    args.systemctl("daemon-reload");
+    let node = Settings::load(Path::new(CONFIG_FILE)).ok().filter(|_| args.is_live());
+    match node.as_ref().map(process::daemon_of) {
+        Some(Some(_)) => say!("\npulsard still runs the previous program. Next:  pulsar restart"),
+        Some(None) => say!("\nThis machine is a node already. Next:  systemctl enable --now pulsard   (or: pulsar start)"),
+        None if args.dry_run => {}
+        None => {
+            say!("\nNext, on the first machine:  pulsar init --disk /dev/sdX --start   (it prints the command for the others)");
+        }
+    }
+    Ok(0)
+}
+
+pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
+    args.check("apt remove pulsarfs")?;
+    let paths = files::all(args.package).into_iter().map(|(path, _)| args.root.join(path));
+    // The program goes last, so that the user can repeat a command that failed.
+    let paths: Vec<PathBuf> = paths.rev().filter(|path| path.symlink_metadata().is_ok()).collect();
+    if paths.is_empty() {
+        say!("Pulsar is not installed below {}", args.root.display());
+        return Ok(0);
+    }
+    if args.dry_run {
+        paths.iter().for_each(|path| say!("would remove {}", path.display()));
+        return Ok(0);
+    }
+    if args.is_live() && Path::new(CONFIG_FILE).exists() {
+        stop_node(args)?;
+    }
+    if !args.package {
+        args.systemctl("disable --quiet pulsard.service");
+        for path in &paths {
+            std::fs::remove_file(path).context(|| format!("cannot remove {}", path.display()))?;
+            // The installation may have created these directories. Only empty ones go.
+            let mut dirs = path.ancestors().skip(1).take_while(|dir| dir.starts_with(args.root.join("usr/share")));
+            let _ = dirs.try_for_each(std::fs::remove_dir);
+        }
+        args.systemctl("daemon-reload");
+        say!("removed the {} files of Pulsar", paths.len());
+    }
+    Ok(0)
+}
+
+fn stop_node(args: &InstallArgs) -> Outcome<()> {
+    // After a forced unmount, programs would write into the directory below.
+    if let Some(mount) = crate::mount::mounted().unwrap_or_default().first() {
+        let (name, dir) = (&mount.source, mount.dir.display());
+        return Err(Failure::new(format!("{name} is still mounted on {dir}; unmount it first, and remove it from /etc/fstab")));
+    }
+    let settings = Settings::load(Path::new(CONFIG_FILE))?;
+    args.systemctl("stop pulsard.service");
+    process::stop_daemon(&settings, Duration::from_secs(30))?;
+    say!("Node {} has stopped. It keeps its disks, {CONFIG_FILE} and {}.", settings.name, settings.state_dir.display());
+    say!("If it will not come back, run 'pulsar node remove {}' on another node.", settings.name);
+    Ok(())
+}
