@@ -9,6 +9,7 @@ mod faults;
 mod formats;
 mod handover;
 mod identity;
+mod install;
 mod leaving;
 mod mappings;
 mod nodes;

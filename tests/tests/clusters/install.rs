@@ -1,0 +1,41 @@
+//! Installs Pulsar below a temporary directory, by itself and as a Debian package. `ci` runs the tests.
+
+use tests::cluster::{pulsar, sh};
+
+#[test]
+#[ignore = "needs the built program: run by ci"]
+fn uninstall_removes_what_install_wrote() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let sh = |line: &str| sh(dir.path(), line);
+    assert!(sh(&format!("'{}' install --root .", pulsar().display())).contains("pulsar init"));
+    assert!(sh("usr/sbin/mkfs.pulsarfs --version").starts_with("mkfs.pulsarfs "));
+    assert!(sh("cat usr/share/man/man8/pulsar-disk-add.8").contains("overwrite"));
+    sh("bash -n usr/share/bash-completion/completions/pulsar");
+    sh("touch usr/sbin/other; usr/sbin/pulsar uninstall --root . --dry-run; usr/sbin/pulsar uninstall --root .");
+    assert_eq!(sh("find . ! -type d -o -name share"), "./usr/sbin/other\n");
+}
+
+#[test]
+#[ignore = "needs root and dpkg-dev: run by ci"]
+fn purge_spares_disks_and_live_state() {
+    if !tests::sys::is_installed("dpkg-shlibdeps") && std::env::var_os("PULSAR_TEST_ALL").is_none() {
+        return println!("not run, dpkg-dev is not installed");
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let sh = |line: &str| sh(dir.path(), line);
+    let build = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/debian/build");
+    sh(&format!("DPKG_DEB_COMPRESSOR_TYPE=none '{build}' '{}' .", pulsar().display()));
+    sh("mkdir -p r/var/lib/dpkg r/var/lib/pulsar/removed; cd r/var/lib/pulsar; touch identity raft.redb disk.img");
+    let dpkg = |args: &str| sh(&format!("dpkg --root=\"$PWD/r\" --log=log --force-depends,script-chrootless {args}"));
+    let left = || sh("find r -name dpkg -prune -o ! -type d -printf '%f\\n' | sort");
+
+    dpkg("--install *.deb");
+    assert!(sh("! r/usr/sbin/pulsar uninstall --root r 2>&1").contains("apt remove"));
+    assert!(dpkg("--purge pulsarfs").contains("still a node"));
+    assert_eq!(left(), "disk.img\nidentity\nraft.redb\n");
+
+    dpkg("--install *.deb");
+    sh("cd r/var/lib/pulsar; mv identity raft.redb removed");
+    dpkg("--purge pulsarfs");
+    assert_eq!(left(), "disk.img\n");
+}
