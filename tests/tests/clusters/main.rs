@@ -1,6 +1,7 @@
 //! Tests of real clusters. They need root and /dev/fuse. `ci` runs them, one at a time. They are one program, because each
 //! further one would take a minute to build.
 
+mod backup;
 mod cluster;
 mod collector;
 mod common;
