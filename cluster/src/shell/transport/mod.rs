@@ -85,6 +85,8 @@ struct PeerState {
     addr: String,
     /// The newest known incarnation of the peer, from the configuration or its hello.
     life: Incarnation,
+    /// The newest incarnation from a hello alone.
+    greeted: Option<Incarnation>,
     links: Links,
     /// Signalled when the peer has just responded or has a new address. Pending connection attempts then start again.
     redial: Arc<tokio::sync::Notify>,
@@ -299,7 +301,14 @@ impl Shared {
         let connections = std::array::from_fn(|_| Arc::default());
         peers.insert(
             node,
-            PeerState { addr: peer.addr.clone(), life: peer.incarnation, links, redial: Arc::default(), connections },
+            PeerState {
+                addr: peer.addr.clone(),
+                life: peer.incarnation,
+                greeted: None,
+                links,
+                redial: Arc::default(),
+                connections,
+            },
         );
     }
 
@@ -393,8 +402,10 @@ impl Shared {
     fn greeted(&self, hello: Hello) {
         let mut peers = self.peers.write();
         let Some(p) = peers.get_mut(&hello.node) else { return };
-        if p.life < hello.incarnation {
-            p.life = hello.incarnation;
+        let known = p.greeted.unwrap_or(p.life);
+        p.greeted = p.greeted.max(Some(hello.incarnation));
+        if known < hello.incarnation {
+            p.life = p.life.max(hello.incarnation);
             p.redial.notify_waiters();
             drop(peers);
             self.process_gone(hello.node, Incarnation(hello.incarnation.0 - 1));
