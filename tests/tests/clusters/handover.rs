@@ -104,7 +104,10 @@ fn locks_and_caches_stay_right() {
     std::thread::scope(|scope| {
         scope.spawn(|| refused(&cluster, 1, &["restart"], "file locks are lost"));
         tests::cluster::within(SOON, "the lock", move || drop(locked(&other.join("ours"))));
-        sh(&state, "{ mv saved disks.json; cat disks.json; } > disks.json");
+        // A child process would block, because it closes its copies of the open files.
+        let mut pipe = File::create(state.join("disks.json")).expect("the pipe");
+        fs::rename(state.join("saved"), state.join("disks.json")).expect("a rename");
+        pipe.write_all(&fs::read(state.join("disks.json")).expect("the file")).expect("a write");
     });
     assert_eq!(ours.write(b"unprotected").expect_err("the lock is lost").raw_os_error(), Some(nix::libc::EIO));
     assert_eq!(contents(&read).expect("a read"), b"newer");

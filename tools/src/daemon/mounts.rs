@@ -146,7 +146,7 @@ struct State {
     live: BTreeMap<u64, (Remembered, Arc<Served>)>,
     /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
-    has_resumed: bool,
+    has_resumed: tokio::sync::watch::Sender<bool>,
     handover_failures: Vec<String>,
     stopping: bool,
 }
@@ -361,13 +361,8 @@ impl Mounts {
 
     /// Pauses all mounts for a restart.
     pub(super) async fn pause(&self) -> Outcome<Vec<(Remembered, Paused)>> {
-        let live: Vec<_> = {
-            let state = self.state.lock();
-            if !state.has_resumed {
-                return Err(Failure::new("pulsard is still taking over its mounts; try again"));
-            }
-            state.live.values().cloned().collect()
-        };
+        self.resumed().await;
+        let live: Vec<_> = self.state.lock().live.values().cloned().collect();
         let mut paused = Vec::new();
         // The daemon reaches an inner mount through the outer one, so the newest pauses first.
         for (mounted, handle) in live.into_iter().rev() {
@@ -377,10 +372,11 @@ impl Mounts {
         Ok(paused)
     }
 
-    /// What programs have lost in the restart; `None` until the daemon has dealt with all inherited mounts.
-    pub(super) fn handover_failures(&self) -> Option<Vec<String>> {
-        let state = self.state.lock();
-        state.has_resumed.then(|| state.handover_failures.clone())
+    /// Waits until the daemon has dealt with all inherited mounts. Returns what programs have lost in the restart.
+    pub(super) async fn resumed(&self) -> Vec<String> {
+        let mut has_resumed = self.state.lock().has_resumed.subscribe();
+        let _ = has_resumed.wait_for(|has| *has).await;
+        self.state.lock().handover_failures.clone()
     }
 
     pub(super) fn note_failed_handover(&self, text: String) {
@@ -409,7 +405,7 @@ impl Mounts {
             let text = "the cluster did not wait for this node, so its file locks are lost; restart the programs that held them";
             self.note_failed_handover(text.into());
         }
-        self.state.lock().has_resumed = true;
+        self.state.lock().has_resumed.send_replace(true);
         let missing = self.state.lock().missing.clone();
         // Restore them concurrently, so that an unreachable file system does not delay the others.
         let mut restoring = tokio::task::JoinSet::new();

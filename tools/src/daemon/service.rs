@@ -19,7 +19,6 @@ use tokio::sync::{mpsc, watch};
 
 /// How often the daemon sends a keepalive to a client that waits for a mount.
 const PATIENCE: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(10);
 
 /// Creates a join token that is valid for a time and for a number of machines (`None`: any number).
 pub(super) type Tokens = Arc<dyn Fn(Duration, Option<u32>) -> BoxFuture<'static, Outcome<String>> + Send + Sync>;
@@ -159,14 +158,9 @@ impl Service {
             }
             Request::Resumed => {
                 self.node.until_member().await?;
-                loop {
-                    match self.mounts.handover_failures().as_deref() {
-                        None => tokio::time::sleep(POLL).await,
-                        Some([]) => break,
-                        Some(failures) => {
-                            return Err(Failure::new(format!("pulsard has restarted, but {}", failures.join("; "))));
-                        }
-                    }
+                let failures = self.mounts.resumed().await;
+                if !failures.is_empty() {
+                    return Err(Failure::new(format!("pulsard has restarted, but {}", failures.join("; "))));
                 }
                 Ok(Answer::done(format!("pulsard has restarted, and is version {}", env!("CARGO_PKG_VERSION"))))
             }
