@@ -63,10 +63,9 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     let bad = fs.disk().source().repairable.lock().clone();
     let mut report = report_of(name, &fs, &found).await;
     report.lines.splice(..0, crate::repair::plan(name, &fs, &found).await);
-    if !bad.is_empty() {
+    if let good @ 1.. = bad.values().filter(|is_good| **is_good).count() {
         report.lines.push(format!(
-            "{name}: {} damaged copies of blocks that are good on another disk; -p repairs them, or 'pulsar scrub start' on the running cluster",
-            bad.len()
+            "{name}: {good} damaged copies of blocks that are good on another disk; -p repairs them, or 'pulsar scrub start' on the running cluster"
         ));
     }
     let depth = if args.yes { Some(Depth::Structures) } else { args.preen.then_some(Depth::Copies) };
@@ -76,7 +75,10 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     // The check above reads the newest copy of each block. Only a repair finds outdated ones.
     if let Some(depth) = depth.filter(|_| is_needed || args.yes) {
         match Workshop::open(disks, id, name).await {
-            Ok(workshop) => report = workshop.repair(depth, bad, progress).await.map_err(|e| e.code(exit::OPERATIONAL))?,
+            Ok(workshop) => {
+                report =
+                    workshop.repair(depth, bad.into_keys().collect(), progress).await.map_err(|e| e.code(exit::OPERATIONAL))?
+            }
             Err(_) if !is_needed => {}
             Err(why) => {
                 advice = Some(format!("nothing was changed: {why}. Start the cluster and run 'pulsar fsck {name} --repair'"))

@@ -40,8 +40,8 @@ struct Disks {
 struct Source {
     disks: Arc<Disks>,
     info: FsInfo,
-    /// Blocks with both a damaged and a good copy, up to `REPAIRABLE_MAX`.
-    repairable: parking_lot::Mutex<BTreeSet<BlockNo>>,
+    /// Blocks with a damaged copy, and whether another current copy is good. At most `REPAIRABLE_MAX`.
+    repairable: parking_lot::Mutex<BTreeMap<BlockNo, bool>>,
 }
 
 fn failed(message: impl Into<String>) -> Failure {
@@ -151,9 +151,9 @@ impl Source {
             }
         }
         let mut repairable = self.repairable.lock();
-        let found = best.iter().zip(damaged).zip(first.index..).filter(|((best, damaged), _)| best.is_some() && *damaged > 0);
+        let found = best.iter().zip(damaged).zip(first.index..).filter(|((_, damaged), _)| *damaged > 0);
         let room = REPAIRABLE_MAX - repairable.len();
-        repairable.extend(found.take(room).map(|(_, index)| BlockNo::new(first.mirror, index)));
+        repairable.extend(found.take(room).map(|((best, _), index)| (BlockNo::new(first.mirror, index), best.is_some())));
         let checked = best.into_iter().zip(first.index..).map(|(best, index)| {
             let block = BlockNo::new(first.mirror, index);
             best.ok_or(DiskError::Corrupt(block)).map(|(_, tag, data)| (tag, data))
