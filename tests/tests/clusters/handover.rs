@@ -98,6 +98,11 @@ fn locks_and_caches_stay_right() {
     drop((ours, theirs));
     tests::cluster::within(SOON, "the locks", || waiters.into_iter().for_each(|waiter| waiter.join().expect("its lock")));
 
+    let edit = |change: &str| sh(cluster.dir(), &format!("sed -i {change} state/n1/pulsar.toml"));
+    edit("s/disk.img/typo.img/");
+    refused(&cluster, 1, &["restart"], "does not exist");
+    edit("s/typo.img/disk.img/");
+
     // A pipe in place of this file holds the new daemon up, until the others have given its lock away.
     let (state, mut ours) = (cluster.dir().join("state/n1/data"), locked(&mount.join("ours")));
     sh(&state, "mv disks.json saved; mkfifo disks.json");

@@ -304,7 +304,7 @@ pub struct DaemonArgs {
     /// Detach from the terminal's session, to run in the background
     #[arg(long, hide = true)]
     detached: bool,
-    /// Only test whether this program reads a version of the state that a restarting daemon saves
+    /// Only print whether this program reads a version of the state that a restarting daemon saves
     #[arg(long, hide = true)]
     can_inherit: Option<u8>,
 }
@@ -440,7 +440,8 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
 
 fn daemon(place: &Place, args: &DaemonArgs) -> Outcome<u8> {
     if let Some(version) = args.can_inherit {
-        return Ok(u8::from(version != crate::daemon::restart::VERSION));
+        say!("{}", version == crate::daemon::restart::VERSION);
+        return Ok(0);
     }
     crate::daemon::run(&place.config_file(), place.in_netns.as_deref(), args.detached)?;
     Ok(0)

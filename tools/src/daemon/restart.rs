@@ -7,6 +7,7 @@
 //! Excludes: pausing one mount (`fs::shell`), passing descriptors (`descriptors`).
 
 use super::descriptors::{self, Named};
+use super::labels::Labels;
 use super::mounts::{Handed, Remembered};
 use super::service::Service;
 use crate::failure::{Context, Failure, Outcome};
@@ -87,13 +88,21 @@ fn program() -> io::Result<PathBuf> {
 impl Service {
     /// Checks that the next daemon can start and take over. Returns its program.
     async fn successor(&self) -> Outcome<PathBuf> {
-        Settings::load(&self.config)?;
+        let settings = Settings::load(&self.config)?;
+        let mut absent = settings.disks.iter().map(|disk| &disk.path).filter(|path| !path.exists());
+        if let Some(path) = absent.find(|path| Labels::load(&settings.state_dir).of(path).is_none()) {
+            return Err(Failure::new(format!(
+                "{} names the disk {}, which does not exist",
+                self.config.display(),
+                path.display()
+            )));
+        }
         let program = program().context(|| "cannot find this program".into())?;
         let what = || format!("cannot run {}", program.display());
         let mut trial = tokio::process::Command::new(&program);
         let trial = trial.arg0("pulsard").arg(format!("--can-inherit={VERSION}")).output().await.context(what)?;
-        if !trial.status.success() {
-            return Err(Failure::new(format!("the version of {} cannot take over mounts from this one", program.display())));
+        if trial.stdout != b"true\n" {
+            return Err(Failure::new(format!("{} cannot take over mounts from this version", program.display())));
         }
         Ok(program)
     }
