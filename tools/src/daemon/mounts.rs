@@ -136,6 +136,8 @@ pub fn take_away(state_dir: &Path) -> Outcome<Vec<PathBuf>> {
 pub struct Mounts {
     node: Arc<Node>,
     file: PathBuf,
+    /// Held while the daemon writes `file`.
+    writing: Mutex<()>,
     state: Mutex<State>,
     servers: tokio::sync::Mutex<BTreeMap<FsId, Arc<Server<PulsarDisk>>>>,
 }
@@ -186,7 +188,13 @@ impl Mounts {
     /// Starts without mounts. The record is kept in the state directory.
     #[must_use]
     pub fn new(node: Arc<Node>, state_dir: &Path) -> Arc<Mounts> {
-        Arc::new(Mounts { node, file: file(state_dir), state: Mutex::default(), servers: tokio::sync::Mutex::default() })
+        Arc::new(Mounts {
+            node,
+            file: file(state_dir),
+            writing: Mutex::new(()),
+            state: Mutex::default(),
+            servers: tokio::sync::Mutex::default(),
+        })
     }
 
     fn events(&self) -> &EventLog {
@@ -345,6 +353,7 @@ impl Mounts {
     }
 
     fn remember(&self) {
+        let _one = self.writing.lock();
         let record = {
             let state = self.state.lock();
             let served = state.live.values().map(|(mounted, _)| mounted);
