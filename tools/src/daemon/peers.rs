@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// The maximum number of questions in flight.
 const WAITING_MAX: usize = 256;
@@ -132,6 +133,17 @@ impl Peers {
 
     /// Queries several nodes concurrently. Omits nodes that time out.
     pub async fn ask(&self, nodes: &[NodeId], question: &Question, limit: Duration) -> BTreeMap<NodeId, NodeFacts> {
+        let end = Instant::now() + limit;
+        let mut answers = self.ask_once(nodes, question, end).await;
+        if Instant::now() < end {
+            // Their sessions have ended, which also happens when a restarted node sends its first answer.
+            let rest: Vec<NodeId> = nodes.iter().copied().filter(|node| !answers.contains_key(node)).collect();
+            answers.extend(self.ask_once(&rest, question, end).await);
+        }
+        answers
+    }
+
+    async fn ask_once(&self, nodes: &[NodeId], question: &Question, end: Instant) -> BTreeMap<NodeId, NodeFacts> {
         let mut asked = Vec::new();
         for node in nodes {
             let (sender, receiver) = oneshot::channel();
@@ -150,7 +162,6 @@ impl Peers {
             asked.push((*node, receiver));
         }
         let mut answers = BTreeMap::new();
-        let end = tokio::time::Instant::now() + limit;
         for (node, receiver) in asked {
             // An answer that has arrived counts even after the end, so a silent node hides no other one.
             if let Ok(Ok(facts)) = tokio::time::timeout_at(end, receiver).await {
