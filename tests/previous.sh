@@ -10,7 +10,8 @@ if [ ! -x "$program" ]; then
     source=$(mktemp -d)
     trap 'rm -rf "$source"' EXIT
     git archive "$commit" | tar -x -C "$source"
-    # The unit tests have already built the dependencies for this profile.
+    # The unit tests have already built the dependencies for this profile. The variables of 'cargo test' would rebuild some.
+    unset $(env | grep -oE '^CARGO_(PKG|MANIFEST)_[A-Z_]+')
     cargo build --quiet --manifest-path "$source/Cargo.toml" --target-dir "$target" --workspace --bin pulsar
     mkdir -p "$target/previous"
     mv "$target/debug/pulsar" "$program"

@@ -65,8 +65,19 @@ const STEPS: [Step; 10] = [
     Step { name: "programs", what: "real programs", run: |c| mounted(c, &["programs::"]) },
 ];
 
-fn cargo(context: &Context, args: &[&str], env: &[(&str, &str)]) -> Tally {
+/// Cargo without the variables that `cargo run` has set. A build script watches them, and would cause a second build.
+fn plain_cargo() -> Command {
     let mut command = Command::new("cargo");
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+fn cargo(context: &Context, args: &[&str], env: &[(&str, &str)]) -> Tally {
+    let mut command = plain_cargo();
     command.args(args).current_dir(&context.root).envs(env.iter().copied());
     Tally::one(run(command))
 }
@@ -84,7 +95,7 @@ fn run(mut command: Command) -> bool {
 
 /// Runs `cargo test`, counts its tests, and shows its output only if something failed.
 fn cargo_test(context: &Context, args: &[&str]) -> Tally {
-    let mut command = Command::new("cargo");
+    let mut command = plain_cargo();
     command.args(args).current_dir(&context.root).stdin(Stdio::null());
     let output = match command.output() {
         Ok(output) => output,
