@@ -133,7 +133,15 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Options { nodes: 3, disk_size: "1G", copies: 2, netns: false, timings: "normal", reserve: false }
+        Options { nodes: 3, disk_size: "1G", copies: 2, netns: false, timings: "normal", reserve: true }
+    }
+}
+
+impl Options {
+    /// The defaults, with a file system that grows and moves.
+    #[must_use]
+    pub fn pooled() -> Self {
+        Options { reserve: false, ..Options::default() }
     }
 }
 

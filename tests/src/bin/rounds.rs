@@ -83,7 +83,7 @@ struct Rounds {
 impl Rounds {
     fn start(args: &Args) -> Result<Rounds, String> {
         let netns = args.faults.contains(&Fault::Cut);
-        let cluster = RealCluster::up(&Options { nodes: args.nodes, netns, copies: 2, ..Options::default() });
+        let cluster = RealCluster::up(&Options { nodes: args.nodes, netns, copies: 2, ..Options::pooled() });
         let nodes: Vec<usize> = (1..=args.nodes).collect();
         let mut disks = Vec::new();
         if args.faults.contains(&Fault::Power) {

@@ -7,11 +7,6 @@ use std::path::Path;
 use std::time::Duration;
 use tests::cluster::{Options, RealCluster, sh, within};
 
-/// These tests need disks without room for further copies.
-fn reserved() -> Options {
-    Options { reserve: true, ..Options::default() }
-}
-
 /// Destroys a machine with its disk.
 fn destroy(cluster: &RealCluster, node: usize) {
     cluster.kill(&[node]);
@@ -21,7 +16,7 @@ fn destroy(cluster: &RealCluster, node: usize) {
 
 /// Replaces a lost node under load. The new one gets the same name and address.
 fn replace(choose: impl FnOnce(&RealCluster) -> usize) {
-    let cluster = RealCluster::up(&reserved());
+    let cluster = RealCluster::up(&Options::default());
     let lost = choose(&cluster);
     let (stays, other) = (lost % 3 + 1, (lost + 1) % 3 + 1);
     let name = format!("n{lost}");
@@ -71,7 +66,7 @@ fn lost_first_node_is_replaced() {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn new_clusters_survive_their_first_node() {
-    let cluster = RealCluster::up(&Options { timings: "patient", ..reserved() });
+    let cluster = RealCluster::up(&Options { timings: "patient", ..Options::default() });
     cluster.kill(&[1]);
     cluster.wait_status(2, "the node is down", SOON, |s| s["nodes"][0]["up"] == false);
     sh(&cluster.mount(2), "echo still here >a; sync a");
@@ -80,7 +75,7 @@ fn new_clusters_survive_their_first_node() {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn two_of_five_nodes_are_replaced() {
-    let cluster = RealCluster::up(&Options { nodes: 5, copies: 3, ..reserved() });
+    let cluster = RealCluster::up(&Options { nodes: 5, copies: 3, ..Options::default() });
     let load = Load::start(cluster.mount(2).join("load"));
     let lost = ["n1", "n4"].map(|name| (name, address(&cluster, 2, name)));
     destroy(&cluster, 1);
@@ -100,7 +95,7 @@ fn two_of_five_nodes_are_replaced() {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn first_node_leaves_after_its_copies() {
-    let cluster = RealCluster::up(&reserved());
+    let cluster = RealCluster::up(&Options::default());
     let load = Load::start(cluster.mount(2).join("load"));
     let new = Joined::new(&cluster, 2, "n4", &free_address());
     sh(cluster.dir(), "umount n1");
@@ -115,7 +110,7 @@ fn first_node_leaves_after_its_copies() {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn disks_of_lost_nodes_are_adopted() {
-    let cluster = RealCluster::up(&reserved());
+    let cluster = RealCluster::up(&Options::default());
     let load = Load::start(cluster.mount(2).join("load"));
     let disk = cluster.disk(3).display().to_string();
     refused(&cluster, 1, &["disk", "adopt", &disk], "in use on n3");
@@ -148,7 +143,7 @@ fn disks_of_lost_nodes_are_adopted() {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn removed_disks_are_emptied_first() {
-    let cluster = RealCluster::up(&reserved());
+    let cluster = RealCluster::up(&Options::default());
     let load = Load::start(cluster.mount(1).join("load"));
     refused(&cluster, 1, &["disk", "remove", "d3"], "room");
     let more = cluster.dir().join("state/n3/more.img").display().to_string();
@@ -169,7 +164,7 @@ fn removed_disks_are_emptied_first() {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn a_witness_keeps_two_nodes_going() {
-    let cluster = RealCluster::up(&Options { nodes: 2, ..reserved() });
+    let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let token = pulsar(&cluster, 1, &["token"]);
     let (witness, output) = Joined::make(&cluster, &token, "witness", &free_address(), None);
     assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
@@ -201,7 +196,7 @@ fn wait_whole_on_two(cluster: &RealCluster) {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn removed_nodes_and_tokens_are_refused() {
-    let cluster = RealCluster::up(&reserved());
+    let cluster = RealCluster::up(&Options::default());
     cluster.kill(&[3]);
     cluster.wait_status(1, "the node is down", SOON, |s| s["nodes"][2]["up"] == false);
     pulsar(&cluster, 1, &["node", "remove", "n3"]);
@@ -230,7 +225,7 @@ fn removed_nodes_and_tokens_are_refused() {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn one_survivor_of_three_continues() {
-    let cluster = RealCluster::up(&Options { copies: 3, ..reserved() });
+    let cluster = RealCluster::up(&Options { copies: 3, ..Options::default() });
     let load = Load::start(cluster.mount(1).join("load"));
     let last = cluster.mount(3).join("load/20");
     within(SOON, "some files", move || {
@@ -280,7 +275,7 @@ fn votes_again(cluster: &RealCluster, node: usize, files: u32) {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn voters_without_raft_state_rejoin() {
-    let cluster = RealCluster::up(&reserved());
+    let cluster = RealCluster::up(&Options::default());
     let state = |node: usize| cluster.dir().join(format!("state/n{node}/data/raft.redb"));
     let old = state(3).with_extension("backup");
     cluster.stop(&[3]);
@@ -310,7 +305,7 @@ fn voters_without_raft_state_rejoin() {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn a_sole_voter_recovers_from_its_disks() {
-    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..reserved() });
+    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
     fs::write(cluster.mount(1).join("file"), "data").expect("a file");
     cluster.stop(&[1]);
     fs::remove_file(cluster.dir().join("state/n1/data/raft.redb")).expect("the Raft state can be removed");
@@ -328,7 +323,7 @@ fn a_sole_voter_recovers_from_its_disks() {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn full_file_systems_grow_online() {
-    let cluster = RealCluster::up(&Options { disk_size: "256M", ..reserved() });
+    let cluster = RealCluster::up(&Options { disk_size: "256M", ..Options::default() });
     let total = |node: usize| nix::sys::statvfs::statvfs(&cluster.mount(node)).expect("its size").blocks();
     let before = total(3);
     let write = |node: usize, name: &str| {

@@ -11,7 +11,7 @@ fn mib(mount: &Path) -> u64 {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn file_systems_share_the_pool() {
-    let cluster = RealCluster::up(&Options::default());
+    let cluster = RealCluster::up(&Options::pooled());
     let (all, mount) = (mib(&cluster.mount(1)), cluster.dir().join("other"));
     pulsar(&cluster, 2, &["mkfs", "first", "--size", "128M"]);
     pulsar(&cluster, 2, &["fs", "rename", "first", "other"]);
@@ -42,7 +42,7 @@ fn file_systems_share_the_pool() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_cluster_moves_to_other_machines() {
-    let cluster = RealCluster::up(&Options::default());
+    let cluster = RealCluster::up(&Options::pooled());
     let sum = sh(&cluster.mount(1), "fallocate -l 400M big; head -c 20M /dev/urandom | tee old | md5sum");
     let fourth = Joined::new(&cluster, 1, "n4", &free_address());
     let load = Load::start(fourth.mount.join("load"));

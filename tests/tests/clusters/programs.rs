@@ -23,7 +23,7 @@ fn script(name: &str, env: &[(&str, &str)]) {
         println!("{what}");
         return;
     }
-    let cluster = RealCluster::up(&Options::default());
+    let cluster = RealCluster::up(&Options::pooled());
     let begun = clock();
     let mut command = Command::new(&path);
     command.args(cluster.mounts()).env("PULSAR", cluster.program()).envs(env.iter().copied());
@@ -36,7 +36,7 @@ fn script(name: &str, env: &[(&str, &str)]) {
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn the_benchmark_measures_two_nodes() {
-    let cluster = RealCluster::up(&Options::default());
+    let cluster = RealCluster::up(&Options::pooled());
     let mounts = cluster.mounts();
     let plot = cluster.dir().join("plot.svg");
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
