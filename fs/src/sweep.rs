@@ -1,4 +1,6 @@
 //! Walks over the tags of a file system in batches. The check, the collector and repairs find all blocks in use this way.
+//!
+//! Excludes: regions that the bitmaps of all copies call empty. A read or a scrub mends a bitmap that is wrong.
 
 use crate::error::Result;
 use cluster::{BlockNo, MirrorId};

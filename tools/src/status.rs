@@ -36,7 +36,7 @@ pub struct Facts {
     pub mounts: Vec<MountInfo>,
     /// Disks named in a node's configuration file that cannot be used: node, disk, reason.
     pub disk_errors: Vec<(NodeId, String, String)>,
-    /// What the nodes report about their disks, by id.
+    /// The nodes' reports about their disks, by id.
     pub disks: BTreeMap<u32, DiskFacts>,
     /// Disks that do not answer.
     pub silent: BTreeSet<u32>,
@@ -48,7 +48,7 @@ pub struct Facts {
     pub uptime_s: u64,
 }
 
-/// What only a disk's node knows about it. The fields are `None` if the node does not answer.
+/// A node's report about one of its disks. The fields are `None` if the node does not answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskFacts {
     /// The device or file on its node.

@@ -51,7 +51,7 @@ pub(super) struct Handover {
     _paused: Vec<Paused>,
 }
 
-/// What the previous daemon has left.
+/// The locks, open files and mounts of the previous daemon.
 #[derive(Default)]
 pub(super) struct Inherited {
     pub locks: Bequest,

@@ -1,4 +1,6 @@
 //! `fsck.pulsarfs`: checks the disks of a stopped cluster. One current copy of each mirror is enough.
+//!
+//! With `-p` or `-y` it then calls `repair`, which needs all copies.
 
 use super::repair::{Depth, Workshop};
 use super::{Disks, Source, failed, open, run};

@@ -13,7 +13,7 @@ use std::os::unix::net::UnixDatagram;
 
 const FUSE_INIT: u32 = 26;
 
-/// What the kernel has offered in its `INIT`.
+/// The version and the features from the kernel's `INIT`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Greeting {
     version: (u32, u32),
