@@ -23,4 +23,5 @@ mod rounds;
 mod salvage;
 mod sectors;
 mod support;
+mod sync_command;
 mod upgrades;

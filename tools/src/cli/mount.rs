@@ -113,7 +113,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     // The kernel passes these calls on only for a mount of a block device.
     let mount = in_namespace(namespace, || mounted_at(&dir))?;
     if kernel_lacks().is_empty() && mount.is_some_and(|mount| !mount.fs_type.starts_with("fuseblk")) {
-        say!("mount.pulsarfs: in a container or without loop devices, sync and syncfs return at once; use 'pulsar sync'");
+        say!("mount.pulsarfs: in a container or without loop devices, plain 'sync' and syncfs(2) do nothing; run 'sync -f PATH'");
     }
     Ok(())
 }

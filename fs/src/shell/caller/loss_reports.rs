@@ -96,6 +96,12 @@ impl Reports {
         let process = Process::of(thread).unwrap_or_default();
         self.0.lock().as_mut().is_some_and(|loss| loss.owes(process, Process::is_there))
     }
+
+    /// Like `owes`, for a thread in any call. The answer stays true for its process.
+    pub(crate) fn concerns(&self, thread: u32) -> bool {
+        let process = Process::of(thread).unwrap_or_default();
+        self.0.lock().as_mut().is_some_and(|loss| loss.owes(process, Process::is_there) || loss.reported.contains(&process))
+    }
 }
 
 #[cfg(test)]

@@ -203,7 +203,16 @@ impl Thread {
 
     /// Whether the thread belongs to the program `umount`.
     pub(crate) fn is_umount(self) -> bool {
-        std::fs::read(format!("/proc/{}/comm", self.0)).is_ok_and(|name| name == b"umount\n")
+        self.runs("umount")
+    }
+
+    /// The command line, with a NUL after each word, if the thread belongs to this program.
+    pub(crate) fn arguments_of(self, program: &str) -> Option<Vec<u8>> {
+        self.runs(program).then(|| std::fs::read(format!("/proc/{}/cmdline", self.0)).ok())?
+    }
+
+    fn runs(self, program: &str) -> bool {
+        std::fs::read(format!("/proc/{}/comm", self.0)).is_ok_and(|name| name.strip_suffix(b"\n") == Some(program.as_bytes()))
     }
 }
 

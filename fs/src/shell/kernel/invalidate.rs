@@ -238,6 +238,11 @@ impl Invalidator {
         self.probe.found(device);
     }
 
+    /// The mount's device, once it is known.
+    pub(crate) fn device_number(&self) -> Option<Number> {
+        self.probe.device()
+    }
+
     /// Whether a request comes from one of our own threads.
     pub(crate) fn recognise(&self, thread: u32) -> bool {
         let is_ours = self.threads.iter().any(|t| t.load(Ordering::SeqCst) == thread);

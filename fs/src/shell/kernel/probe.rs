@@ -78,6 +78,11 @@ impl Probe {
         let _ = self.device.set(device);
     }
 
+    /// The mount's device, once it is known.
+    pub(crate) fn device(&self) -> Option<Device> {
+        self.device.get().copied()
+    }
+
     /// Records the reply that a probing thread is about to get.
     pub(crate) fn note_reply(&self, thread: u32, reply: FileAttr) {
         self.replies.lock().insert(thread, reply);

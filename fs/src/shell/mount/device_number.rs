@@ -159,6 +159,11 @@ fn is_mounted(path: &Path) -> bool {
     open(path, OFlag::O_RDONLY | OFlag::O_EXCL | OFlag::O_CLOEXEC, Mode::empty()).is_err_and(|error| error == Errno::EBUSY)
 }
 
+/// Whether a mount has a loop device. The kernel sends SYNCFS only for such a mount.
+pub(crate) fn is_loop((major, _): Device) -> bool {
+    major == MAJOR
+}
+
 /// Removes the device of a mount that is gone. Returns false if the device is still in use. (Where devices can have partitions,
 /// the kernel keeps them all. Such a device has no contents and no user, and the next mount takes it.)
 pub(crate) fn remove((major, minor): Device) -> bool {

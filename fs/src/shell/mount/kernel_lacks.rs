@@ -7,7 +7,7 @@ const SINCE: [((u32, u32), &str); 3] = [
     ((6, 6), "files open for reading and writing are slower, since they go through the page cache (not so from Linux 6.6 on)"),
     (
         (6, 18),
-        "'sync' and 'sync -f' do not reach Pulsar: call 'pulsar sync'; st_dev differs between mounts (not so from Linux 6.18 on)",
+        "plain 'sync' and syncfs(2) do not reach Pulsar: run 'sync -f PATH'; st_dev differs between mounts (not so from Linux 6.18 on)",
     ),
 ];
 

@@ -163,15 +163,19 @@ impl<D: Disk> Context<D> {
         );
     }
 
-    /// Makes everything durable that any node has written. Fails if this node has lost data and the thread's process has had no
-    /// report of it.
-    pub(crate) async fn sync_all(&self, thread: u32) -> Result<(), FsError> {
+    /// Makes everything durable that any node has written.
+    pub(crate) async fn flush_all(&self) -> Result<(), FsError> {
         let others = async {
             if let Some(notices) = &self.notices {
                 notices.tell(self.fs.whole()).await;
             }
         };
-        tokio::join!(self.fs.sync(), others).0?;
+        tokio::join!(self.fs.sync(), others).0
+    }
+
+    /// Like `flush_all`. Also fails if this node has lost data and the thread's process has had no report of it.
+    pub(crate) async fn sync_all(&self, thread: u32) -> Result<(), FsError> {
+        self.flush_all().await?;
         if self.reports.owes(thread).await { Err(FsError::Disk(sld::DiskError::Lost)) } else { Ok(()) }
     }
 

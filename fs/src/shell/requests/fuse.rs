@@ -432,6 +432,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _kill: bool, reply: ReplyOpen) {
         let direct = flags.acc_mode() != OpenAccMode::O_RDONLY;
         operation!(self, request, OPEN, |cx, start, caller| {
+            let Some(reply) = cx.serve_sync_command(caller.pid, flags, reply).await else { return };
             let result = cx.open_found(caller.pid, cx.identity.ino(ino), translate::open_flags(flags)).await;
             match result {
                 Ok(attributes) => {
@@ -687,6 +688,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             if cx.invalidator.recognise(caller.pid) {
                 return reply.opened(ASIDE, FopenFlags::empty());
             }
+            let Some(reply) = cx.serve_sync_command(caller.pid, flags, reply).await else { return };
             // After an open directory was removed, it still has attributes, and is empty.
             match cx.fs.open(cx.identity.ino(ino), translate::open_flags(flags)).await {
                 Ok(_) if flags.0 & nix::libc::O_NOATIME != 0 => reply.opened(UNNOTICED, FopenFlags::empty()),

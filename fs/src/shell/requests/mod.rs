@@ -9,5 +9,6 @@ pub(super) mod handles;
 pub(super) mod locks;
 pub(super) mod readdirplus;
 pub(super) mod rename_race;
+pub(super) mod sync_command;
 pub(super) mod translate;
 pub(super) mod vanished;
