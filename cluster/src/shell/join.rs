@@ -5,8 +5,8 @@
 //! 1. The new node compares the member's key with the one in the token. With the token's own key, it signs a value that only
 //!    the two ends of this connection know.
 //! 2. The member looks for the token in the configuration. It reads nothing else before that.
-//! 3. The new node sends its key's hash, name and address, and the member proposes it to the cluster. The member replies with
-//!    the new node's id, and the members with their addresses and keys. If the join is refused, it replies with the reason.
+//! 3. The new node sends its key's hash, name, address and `Level`, and the member proposes it to the cluster. The member replies
+//!    with the new node's id, and the members with their addresses and keys. If the join is refused, it replies with the reason.
 //!
 //! Excludes: the format of a token (`identity`), how the new node comes up (`membership`, when its daemon starts).
 
@@ -16,7 +16,7 @@ use super::identity::{Contact, Identity, IdentityError, NodeKey, Proof, Token};
 use super::state::{NewState, StateError};
 use super::transport::{ALPN_JOIN, JoinHandler, certificate_of, guest_config, key_of, node_name};
 use crate::BoxFuture;
-use crate::config::{Applied, Command};
+use crate::config::{Applied, Command, Config};
 use crate::ids::NodeId;
 use crate::membership::Timing;
 use crate::node::{Cluster, ProposeError};
@@ -61,11 +61,36 @@ pub enum JoinError {
     Refused(String),
 }
 
+/// How much of the replicated configuration a program understands. Each feature that older programs cannot read adds a level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Level(u32);
+
+impl Level {
+    /// Version 0.1.0, which sends no level.
+    const FIRST: Level = Level(0);
+    const POOL: Level = Level(1);
+    /// The level of this program.
+    const OWN: Level = Level::POOL;
+
+    /// Whether a program of this level can be a node of a cluster.
+    fn suffices_for(self, config: &Config) -> bool {
+        self >= if config.pool.is_some() { Level::POOL } else { Level::FIRST }
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Request {
     key: [u8; 32],
     name: String,
     addr: String,
+}
+
+impl Request {
+    /// Decodes a request and the level after it. Members of version 0.1.0 ignore all bytes after the request.
+    pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<(Request, Level)> {
+        let (request, rest) = postcard::take_from_bytes(bytes)?;
+        Ok((request, if rest.is_empty() { Level::FIRST } else { postcard::from_bytes(rest)? }))
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -111,8 +136,8 @@ impl JoinServer {
         let token = proof.token(&shared_value(connection)?).filter(|token| is_valid(&cluster, token));
         let answer = if let Some(token) = token {
             let bytes = recv.read_to_end(REQUEST_BYTES_MAX).await.map_err(|e| e.to_string())?;
-            match postcard::from_bytes::<Request>(&bytes) {
-                Ok(request) => self.admit(&cluster, request, token).await,
+            match Request::decode(&bytes) {
+                Ok((request, level)) => self.admit(&cluster, request, level, token).await,
                 Err(e) => Answer::Refused(format!("cannot decode the request ({e}); check that both nodes run the same version")),
             }
         } else {
@@ -130,16 +155,26 @@ impl JoinServer {
         Ok(())
     }
 
-    async fn admit(&self, cluster: &ClusterNode, request: Request, token: [u8; 32]) -> Answer {
+    async fn admit(&self, cluster: &ClusterNode, request: Request, level: Level, token: [u8; 32]) -> Answer {
         let Request { key, name, addr } = request;
+        if !level.suffices_for(&cluster.view().borrow().config) {
+            return too_old(&name);
+        }
         let node = match cluster.propose(Command::NodeAdmit { name: name.clone(), addr: addr.clone(), key, token }).await {
             Ok(Applied::Node(node)) => node,
             Ok(other) => return Answer::Refused(format!("unexpected answer {other:?}")),
             Err(ProposeError::Refused(why)) => return Answer::Refused(why),
             Err(e) => return Answer::Refused(e.to_string()),
         };
-        tracing::info!("{name} at {addr} joins as {node}");
         let view = cluster.view().borrow().clone();
+        // The cluster may have switched a feature on just before the admission. After it, features wait for the new node.
+        if !level.suffices_for(&view.config) {
+            if let Err(e) = cluster.propose(Command::NodeRemove { node, accept_loss: false }).await {
+                tracing::warn!("cannot undo the join of {name}: {e}; run 'pulsar node remove {name}'");
+            }
+            return too_old(&name);
+        }
+        tracing::info!("{name} at {addr} joins as {node}");
         Answer::Welcome(Box::new(Welcome {
             node,
             cluster_name: view.config.name.clone(),
@@ -147,6 +182,14 @@ impl JoinServer {
             members: Roll::from(&*view.config).nodes,
         }))
     }
+}
+
+fn too_old(name: &str) -> Answer {
+    tracing::warn!("refused the join of {name}: its version is too old");
+    Answer::Refused(format!(
+        "this machine's version of Pulsar lacks features that the cluster uses; install version {} or newer here, and join again",
+        env!("CARGO_PKG_VERSION")
+    ))
 }
 
 /// Whether the cluster has issued this token, and it has not expired.
@@ -189,7 +232,7 @@ impl JoinHandler for Handler {
 pub async fn join(dir: &Path, token: &Token, name: &str, addr: &str) -> Result<NodeId, JoinError> {
     let new = NewState::prepare(dir)?;
     let key = NodeKey::create()?;
-    let request = Request { key: key.hash(), name: name.to_owned(), addr: addr.to_owned() };
+    let request = (Request { key: key.hash(), name: name.to_owned(), addr: addr.to_owned() }, Level::OWN);
     let mut tried = Vec::new();
     for member in &token.members {
         let at = &member.addr;
@@ -222,7 +265,7 @@ pub async fn join(dir: &Path, token: &Token, name: &str, addr: &str) -> Result<N
     Err(JoinError::Unreachable(tried.join("; ")))
 }
 
-async fn ask(token: &Token, member: &Contact, request: &Request) -> Result<Answer, String> {
+async fn ask(token: &Token, member: &Contact, request: &impl Serialize) -> Result<Answer, String> {
     let text = |e: &dyn std::fmt::Display| e.to_string();
     let config = guest_config(ALPN_JOIN).map_err(|e| text(&e))?;
     let addr = tokio::net::lookup_host(&member.addr).await.map_err(|e| text(&e))?.next().ok_or("the name has no address")?;
@@ -244,4 +287,42 @@ async fn ask(token: &Token, member: &Contact, request: &Request) -> Result<Answe
     connection.close(0u32.into(), b"");
     let _ = tokio::time::timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
     postcard::from_bytes(&bytes).map_err(|e| text(&e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::PoolCommand;
+    use crate::shell::{launch::launch, state};
+
+    fn request(node: u8) -> Request {
+        Request { key: [node; 32], name: format!("n{node}"), addr: format!("127.0.0.1:{node}") }
+    }
+
+    /// Version 0.1.0 decodes a request in this way.
+    #[test]
+    fn old_members_ignore_the_level() {
+        let bytes = postcard::to_allocvec(&(request(2), Level::OWN)).unwrap();
+        assert_eq!(postcard::from_bytes::<Request>(&bytes).unwrap().addr, request(2).addr);
+    }
+
+    /// A bare request is what version 0.1.0 sends.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_pool_keeps_old_versions_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let addr = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let token = state::init(dir.path(), "n1", &addr.to_string(), "test", Timing::quick()).unwrap();
+        let running = launch(state::open(dir.path()).unwrap(), addr, None).await.unwrap();
+        let (cluster, member) = (&running.cluster, &token.members[0]);
+        cluster.view().wait_for(|view| view.member).await.unwrap();
+        let nodes = || cluster.view().borrow().config.nodes.keys().copied().collect();
+        assert!(matches!(ask(&token, member, &request(2)).await, Ok(Answer::Welcome(_))));
+
+        cluster.propose(Command::Pool(PoolCommand::Enable(nodes()))).await.unwrap();
+        let before = nodes();
+        let answer = ask(&token, member, &request(3)).await;
+        assert!(matches!(answer, Ok(Answer::Refused(why)) if why.contains("install version")));
+        assert_eq!(nodes(), before);
+        assert!(matches!(ask(&token, member, &(request(3), Level::OWN)).await, Ok(Answer::Welcome(_))));
+    }
 }

@@ -35,7 +35,11 @@ pub fn all() -> Vec<Decoder> {
         Decoder::new("token", token, [encode(&ones::<Token>())]),
         Decoder::new("token-text", |bytes| Token::parse(str::from_utf8(bytes).ok()?).ok().map(drop), [ones::<Token>().print()]),
         Decoder::new("join-proof", proof, ones::<Token>().prove(&[0; 32]).map(|proof| encode(&proof))),
-        Decoder::new("join-request", |bytes| decode::<join::Request>(bytes).map(drop), [encode(&ones::<join::Request>())]),
+        Decoder::new(
+            "join-request",
+            |bytes| join::Request::decode(bytes).ok().map(drop),
+            [encode(&ones::<(join::Request, join::Level)>())],
+        ),
         Decoder::new(
             "join-answer",
             |bytes| decode::<join::Answer>(bytes).map(drop),
