@@ -5,6 +5,8 @@
 //! problems, each with what to do. If the node is not in the majority, the report says so, and that the rest is the node's last
 //! known state.
 
+mod outside;
+
 use cluster::config::{Config, DiskHealth, Member, MemberState, MirrorInfo};
 use cluster::raft::Quorum;
 use cluster::{DiskId, Layer, MirrorId, NodeId, View};
@@ -20,6 +22,8 @@ pub const SCHEMA_VERSION: u32 = 1;
 pub struct Facts {
     /// Whether the node lease holds.
     pub lease_valid: bool,
+    /// Whether the daemon has just started, and still waits for its first lease.
+    pub is_starting: bool,
     /// The node that leads the configuration, if this node knows.
     pub leader: Option<NodeId>,
     /// The voter sets that currently need a majority. They lag the configuration slightly. Empty while they change.
@@ -385,24 +389,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         status.problems.push(Problem { code: "blocks_lost".into(), level: Level::Bad, what, action });
     }
     if !current {
-        let known = format!("its last known state, from epoch {}", config.epoch.0);
-        status.data_safe = answer(Level::Unknown, format!("unknown: this node is cut off from the majority. Below is {known}"));
-        status.can_lose_node = answer(Level::Unknown, "unknown: ask a node in the majority");
-        status.writes_accepted = answer(
-            Level::Bad,
-            "not on this node: reads and writes wait until it rejoins the cluster, and then continue without a remount",
-        );
-        status.problems.push(Problem {
-            code: "cut_off".into(),
-            level: Level::Bad,
-            what: format!(
-                "node {} cannot reach a majority of the {} voters ({})",
-                status.node,
-                voters.len(),
-                list(voters.iter().map(|v| node_name(config, *v)))
-            ),
-            action: "check the network between the nodes, and that pulsard runs on them; this node then rejoins by itself; if they are lost for good, 'pulsar recover' continues the cluster from here".into(),
-        });
+        outside::describe(&mut status, facts.is_starting);
     }
     problems(view, facts, &lost, &mut status.problems);
     status.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
@@ -600,7 +587,8 @@ fn lacking(config: &Config) -> BTreeSet<&str> {
 fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem>) {
     let config = &*view.config;
     let mut add = |code: &str, level, what: String, action: String| out.push(Problem { code: code.into(), level, what, action });
-    for node in config.nodes.values().filter(|n| !n.up) {
+    let starts_here = |node: NodeId| facts.is_starting && node == view.me;
+    for (_, node) in config.nodes.iter().filter(|(id, n)| !n.up && !starts_here(**id)) {
         let never = node.incarnation.0 == 0;
         add(
             if never { "node_never_up" } else { "node_down" },

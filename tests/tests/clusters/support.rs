@@ -52,3 +52,13 @@ fn interrupted_mount_leaves_no_mount() {
     sh("! grep -F \"$PWD/late\" /proc/mounts");
     sh("\"$P\" mount dev late; touch late/file; umount late");
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn status_tells_starting_from_cut_off() {
+    let cluster = RealCluster::up(&Options::default());
+    cluster.kill(&[1, 2, 3]);
+    let first = on_first(&cluster, "\"$P\" start >/dev/null; \"$P\" status -x || echo $?");
+    assert!(first.contains("[daemon_starting]") && first.ends_with("\n2\n") && !first.contains("cut off"), "{first}");
+    cluster.wait_status(1, "it is cut off", crate::common::SOON, |status| status["problems"][0]["code"] == "cut_off");
+}

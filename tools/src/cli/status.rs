@@ -279,7 +279,7 @@ fn listed<T: Serialize>(
         return Ok(0);
     }
     if !status.current {
-        eprintln!("this node is cut off from the majority; this is its last known state, from epoch {}", status.epoch);
+        eprintln!("this node is {}; this is its last known state, from epoch {}", status.absence(), status.epoch);
     }
     let mut rows = vec![heads.iter().map(|h| (*h).to_string()).collect()];
     rows.extend(items.iter().map(row));

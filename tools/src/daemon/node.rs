@@ -23,6 +23,7 @@ use mirror::{BlockDevice, Mirror, MirrorOptions, OpenDisk, ScrubReport};
 use parking_lot::Mutex;
 use sld::{Disk, FlushTarget, ObjectId, PulsarDisk, Sld, Usage};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
@@ -83,6 +84,8 @@ pub struct Node {
     pub(super) wall_ns: WallClock,
     pub(super) random: Random,
     started: cluster::Instant,
+    /// Whether this daemon has ever been a member.
+    was_member: AtomicBool,
     disk_errors: Mutex<Vec<(String, String)>>,
     /// Why this node's own state cannot be written at the moment.
     state_lacks_room: Mutex<Option<String>>,
@@ -113,6 +116,8 @@ const PEERS_TIME_MAX: Duration = Duration::from_millis(600);
 const NEWS_TIME_MAX: Duration = Duration::from_secs(3);
 /// How long a command waits until this node is a member.
 const MEMBER_TIME_MAX: Duration = Duration::from_secs(20);
+/// A daemon that is not in the majority after this time counts as cut off. Admission can wait for the old daemon's lease.
+const STARTING_MAX: Duration = Duration::from_secs(15);
 /// The notice that a node sends before it shuts down. The other nodes then flush while its disks are still available.
 const LEAVING: ObjectId = ObjectId::Task(u32::MAX, 1);
 /// A node that has had no lease for this many checks, 100 ms apart, counts as cut off.
@@ -158,6 +163,7 @@ impl Node {
             wall_ns,
             random,
             started: cluster.now(),
+            was_member: AtomicBool::new(false),
             disk_errors: Mutex::default(),
             state_lacks_room: Mutex::default(),
             ending: watch::Sender::new(false),
@@ -204,6 +210,7 @@ impl Node {
                 return;
             }
             let Some(node) = weak.upgrade() else { return };
+            node.was_member.store(true, Ordering::Relaxed);
             let missing = missing(&node.config(), node.cluster.local(), &node.own.lock());
             for disk in missing {
                 node.give_up(disk).await;
@@ -557,14 +564,24 @@ impl Node {
         synced.context(|| "cannot flush all data".into())
     }
 
+    /// Whether this daemon has just started, and still waits for its first lease. The lease follows the membership.
+    fn is_starting(&self) -> bool {
+        let (was_member, is_member) = (self.was_member.load(Ordering::Relaxed), self.cluster.view().borrow().member);
+        let is_entering = if is_member { self.cluster.lease_until() == cluster::Instant(0) } else { !was_member };
+        is_entering && self.cluster.now().since(self.started) < STARTING_MAX
+    }
+
     /// The status report.
     pub async fn status(&self, mounts: Vec<MountInfo>) -> Status {
+        // This comes first, so that a start that ends meanwhile cannot make the node look cut off.
+        let is_starting = self.is_starting();
         let view = self.cluster.view().borrow().clone();
         let config = &*view.config;
         let lease_valid = self.cluster.lease_valid();
         let (leader, quorums) = (self.deciders)();
         let mut facts = Facts {
             lease_valid,
+            is_starting,
             leader,
             quorums,
             mounts,

@@ -552,7 +552,7 @@ impl Dev {
             };
             let member = match report {
                 Some(s) if s.current => "member",
-                Some(_) => "cut off",
+                Some(s) => s.absence(),
                 None => "no answer",
             };
             let link = match network.as_ref().and_then(|n| n.linked(node)) {
