@@ -117,7 +117,7 @@ pub struct ScrubReport {
 /// Progress of a resync.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ResyncProgress {
-    /// Number of blocks whose tags have been compared.
+    /// Number of blocks that were compared, and copied if they differed. A new epoch does not lower it.
     pub scanned: u64,
     /// Total number of blocks in the copy.
     pub blocks: u64,
@@ -125,7 +125,7 @@ pub struct ResyncProgress {
     pub found: u64,
     /// Number of these that were copied.
     pub copied: u64,
-    /// Blocks copied per second since the resync began in this epoch.
+    /// Blocks copied per second in the running attempt; 0 while the copy waits for its turn.
     pub rate: u64,
 }
 

@@ -92,9 +92,9 @@ pub struct Resync {
     pub mirror: u32,
     /// The disk that is brought up to date.
     pub disk: u32,
-    /// Bytes that may still have to be copied.
+    /// Bytes that may still have to be copied: the part of the copy that is not yet compared.
     pub left_bytes: u64,
-    /// Bytes done so far.
+    /// Bytes copied so far.
     pub done_bytes: u64,
     /// Bytes of the copy that have been compared; those that differed are copied.
     #[serde(default)]
@@ -653,13 +653,18 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
             "free some space on the file system that holds it; the writes then continue by themselves".into(),
         );
     }
-    let mut syncing = 0;
-    for mirror in config.mirrors.values().filter(|mirror| !config.is_complete(mirror)) {
-        syncing += mirror.members.iter().filter(|m| matches!(m.state, MemberState::Syncing { .. })).count();
+    let mut rests: Vec<Option<u64>> = Vec::new();
+    for (id, mirror) in config.mirrors.iter().filter(|(_, mirror)| !config.is_complete(mirror)) {
+        for copy in mirror.members.iter().filter(|m| matches!(m.state, MemberState::Syncing { .. })) {
+            let report = facts.resync.iter().find(|r| (r.mirror, r.disk) == (id.0, copy.disk.0));
+            rests.push(report.map(|r| (u64::from(mirror.blocks) * BLOCK).saturating_sub(r.scanned_bytes)));
+        }
     }
+    let syncing = rests.len();
     if syncing > 0 {
-        let left: u64 = facts.resync.iter().map(|r| r.left_bytes).sum();
-        let text = if left > 0 { format!(", {} left", crate::size::human(left)) } else { String::new() };
+        // Without the report of one node, the sum would be too low.
+        let left = rests.into_iter().sum::<Option<u64>>();
+        let text = left.map_or_else(String::new, |left| format!(", {} left to compare", crate::size::human(left)));
         add(
             "resync",
             Level::Warning,

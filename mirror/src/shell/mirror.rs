@@ -11,7 +11,7 @@ use crate::shell::client::Client;
 use crate::shell::disk::{Disk, Got, News};
 use crate::shell::open::Expected;
 use crate::shell::patient::{Condition, PatientDevice};
-use crate::shell::resync::Progress;
+use crate::shell::progress::{Job, Progress};
 use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
 use crate::shell::tasks::Tasks;
@@ -356,7 +356,6 @@ impl Mirror {
     #[must_use]
     pub fn status(&self) -> MirrorStatus {
         let config = Arc::clone(&self.server.view().config);
-        let progress = self.progress.lock().clone();
         let copies = |disk: DiskId| {
             let members = config.mirrors.iter().flat_map(|(id, m)| m.members.iter().map(move |member| (*id, member)));
             members
@@ -368,7 +367,7 @@ impl Mirror {
                         MemberState::Stale { .. } => "stale",
                         MemberState::Syncing { .. } => "syncing",
                     },
-                    resync: progress.get(&(mirror, disk)).copied().filter(|_| matches!(m.state, MemberState::Syncing { .. })),
+                    resync: Job::of(&config, mirror, disk).map(|job| self.progress.of(job)),
                 })
                 .collect()
         };

@@ -10,6 +10,7 @@ pub(crate) mod mirror;
 pub(crate) mod open;
 pub(crate) mod pace;
 pub(crate) mod patient;
+pub(crate) mod progress;
 pub(crate) mod reader;
 pub(crate) mod recovery;
 pub(crate) mod resync;

@@ -11,7 +11,7 @@
 //! - The work can be interrupted at any time: blocks that were copied no longer differ. A new epoch starts the comparison again.
 
 use crate::api::Version;
-use crate::events::{MirrorEvent, ResyncProgress};
+use crate::events::MirrorEvent;
 use crate::format::{block_checksum, digest};
 use crate::log::RecordKind;
 use crate::message::{Change, Damage, Found, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode, Writer};
@@ -19,12 +19,12 @@ use crate::replica::{Incoming, counter};
 use crate::shell::client::{Client, check_found, sources};
 use crate::shell::disk::{Got, Outcome};
 use crate::shell::pace::Pace;
+use crate::shell::progress::{Job, Progress};
 use crate::shell::server::Copy;
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
 use cluster::config::MemberState;
 use cluster::{BlockNo, BoxFuture, Command, DiskId, Epoch, Layer, MirrorId, View};
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,18 +47,14 @@ const ARRIVAL_POLL: Duration = Duration::from_millis(5);
 /// Number of checks after which a resync no longer waits for writes that are in flight. It then starts again.
 const ARRIVAL_TRIES: u32 = 2_000;
 
-/// Progress of this node's resyncs.
-pub(crate) type Progress = Mutex<BTreeMap<(MirrorId, DiskId), ResyncProgress>>;
-
 /// Resyncs all copies here that need it, one after the other. The caller drops this future when a newer epoch begins.
 pub(crate) async fn resync(client: &Client, view: &Arc<View>, progress: &Progress) {
     let copies = client.server.copies();
-    progress.lock().clear();
+    progress.prune(&view.config);
     let mut left: Vec<_> =
         copies.into_iter().filter(|(_, _, c)| matches!(c.state, MemberState::Syncing { .. }) && !c.disk.is_faulted()).collect();
     for (mirror, disk, copy) in &left {
-        let (blocks, MemberState::Syncing { since }) = (u64::from(copy.blocks), copy.state) else { continue };
-        progress.lock().insert((*mirror, *disk), ResyncProgress { blocks, ..ResyncProgress::default() });
+        let MemberState::Syncing { since } = copy.state else { continue };
         let _ = client.events.send(MirrorEvent::ResyncStarted { mirror: *mirror, disk: *disk, since });
     }
     if !left.is_empty() {
@@ -86,7 +82,6 @@ pub(crate) async fn resync(client: &Client, view: &Arc<View>, progress: &Progres
                 Some(copied) => {
                     tracing::info!("{mirror} on {disk} is up to date: {copied} blocks copied");
                     let _ = client.events.send(MirrorEvent::ResyncFinished { mirror, disk, copied });
-                    progress.lock().remove(&(mirror, disk));
                     done.push((mirror, disk));
                 }
                 None if copy.disk.is_faulted() => {}
@@ -115,51 +110,37 @@ async fn report(client: &Client, view: &View, done: &mut Vec<(MirrorId, DiskId)>
 /// Resyncs one copy, and returns the number of blocks copied. Returns `None` if the caller must try again.
 async fn one(client: &Client, view: &View, mirror: MirrorId, disk: DiskId, copy: &Copy, progress: &Progress) -> Option<u64> {
     let MemberState::Syncing { since } = copy.state else { return None };
-    let (started, mut found, mut copied, mut first) = (client.cluster.now(), 0u64, 0u64, 0u32);
+    let (mut attempt, started) = (progress.attempt(Job::of(&view.config, mirror, disk)?), client.cluster.now());
     let (mut told, mut pace) = (started, Pace::new(client, mirror, PAUSES_MAX));
-    while first < copy.blocks {
+    let mut advance = |end, copied, pending| {
+        let now = client.cluster.now();
+        let progress = attempt.advance(end, copied, pending, now.since(started));
+        if now.since(told) >= TELL_EVERY {
+            told = now;
+            let _ = client.events.send(MirrorEvent::ResyncProgress { mirror, disk, progress });
+        }
+    };
+    for first in (0..copy.blocks).step_by(TAGS_MAX as usize) {
         let count = TAGS_MAX.min(copy.blocks - first);
         let differ = compare(client, view, mirror, copy, first, count, since).await?;
-        found += differ.len() as u64;
         if !copy.is_unchanged(first, count, since) {
             pace.give_way().await;
         }
+        let mut pending = &differ[..];
         for pieces in differ.chunks(PIECES * READ_BLOCKS_MAX) {
             let start = |piece| -> BoxFuture<'_, _> { Box::pin(fetch(client, view, mirror, copy, piece)) };
             let fetches = pieces.chunks(READ_BLOCKS_MAX).map(start).collect();
-            copied += parallel(PIECES, fetches).await.into_iter().sum::<Option<u64>>()?;
+            let copied = parallel(PIECES, fetches).await.into_iter().sum::<Option<u64>>()?;
+            pending = &pending[pieces.len()..];
+            advance(pending.first().copied().unwrap_or(first + count), copied, pending.len());
             pace.give_way().await;
-            note(client, progress, (mirror, disk), (started, &mut told), (u64::from(first), found, copied));
         }
-        first += count;
-        note(client, progress, (mirror, disk), (started, &mut told), (u64::from(first), found, copied));
+        advance(first + count, 0, 0);
     }
-    copy.disk.barrier().await.then_some(copied)
+    copy.disk.barrier().await.then(|| attempt.finish())
 }
 
-fn note(
-    client: &Client,
-    progress: &Progress,
-    key: (MirrorId, DiskId),
-    (started, told): (cluster::Instant, &mut cluster::Instant),
-    (scanned, found, copied): (u64, u64, u64),
-) {
-    let now = client.cluster.now();
-    let ms = now.since(started).as_millis().max(1) as u64;
-    let noted = progress.lock().get_mut(&key).map(|p| {
-        (p.scanned, p.found, p.copied, p.rate) = (scanned, found, copied, copied.saturating_mul(1000) / ms);
-        *p
-    });
-    if let Some(progress) = noted
-        && now.since(*told) >= TELL_EVERY
-    {
-        *told = now;
-        let (mirror, disk) = key;
-        let _ = client.events.send(MirrorEvent::ResyncProgress { mirror, disk, progress });
-    }
-}
-
-/// Finds the blocks of a range that may differ from those of a source.
+/// Finds the blocks of a range that may differ from those of a source, in ascending order.
 async fn compare(
     client: &Client,
     view: &View,
@@ -200,6 +181,7 @@ async fn compare(
     for some in equal.chunks(READ_BLOCKS_MAX) {
         differ.extend(damaged(mirror, copy, some).await?);
     }
+    differ.sort_unstable();
     Some(differ)
 }
 

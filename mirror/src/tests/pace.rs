@@ -71,6 +71,38 @@ async fn resyncs_yield_to_programs() {
     assert!(3 * times[0] < 2 * times[1] && times[1] < 5 * times[0], "alone, and beside a program: {times:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn resync_progress_survives_new_epochs() {
+    const SIZE: u32 = 8 * BLOCKS;
+    let mut world = World::with_size(1, 3, 2, SIZE).await;
+    world.in_sync().await;
+    world.crash(2, 1);
+    world.group.down(NodeId(2));
+    for first in (0..SIZE).step_by(128) {
+        world.at(1).submit(M, group((first..first + 128).map(|index| write(index, 1)).collect())).await.unwrap();
+    }
+    world.up(2).await;
+    let progress = || world.nodes[&2].1.status().disks[0].copies.iter().find(|copy| copy.mirror == M)?.resync;
+    until(|| progress().is_some()).await;
+    let (mut last, mut epochs) = (crate::ResyncProgress::default(), 0);
+    let watch = async {
+        while let Some(now) = progress() {
+            assert!(now.scanned >= last.scanned && now.copied >= last.copied, "{last:?}, then {now:?}");
+            assert!(now.scanned >= now.copied, "{now:?}");
+            if now.copied > last.copied && epochs < 3 {
+                world.group.change(|_| {});
+                epochs += 1;
+            }
+            last = now;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    within(60, watch).await;
+    assert_eq!(epochs, 3);
+    world.in_sync().await;
+    world.copies_agree().await;
+}
+
 async fn keep_reading(mirrors: &Arc<dyn Mirrors>) -> ! {
     loop {
         read(mirrors, 5).await;

@@ -253,7 +253,7 @@ fn resync_line(r: &Resync) -> String {
         Some((low, high)) => format!(", {} to {} more", duration(low), duration(high)),
         None => String::new(),
     };
-    format!("  m{} on d{}: {} left, {} done{rate}{eta}", r.mirror, r.disk, human(r.left_bytes), human(r.done_bytes))
+    format!("  m{} on d{}: {} left to compare, {} copied{rate}{eta}", r.mirror, r.disk, human(r.left_bytes), human(r.done_bytes))
 }
 
 fn fetched(place: &Place) -> Outcome<Status> {
@@ -371,6 +371,6 @@ mod tests {
             rate_bytes_s: 10 << 20,
             eta_s: Some((90, 300)),
         };
-        assert_eq!(resync_line(&r), "  m2 on d3: 1.0 GiB left, 1.0 MiB done, 10.0 MiB/s, 90 s to 5 min more");
+        assert_eq!(resync_line(&r), "  m2 on d3: 1.0 GiB left to compare, 1.0 MiB copied, 10.0 MiB/s, 90 s to 5 min more");
     }
 }

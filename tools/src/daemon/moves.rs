@@ -151,6 +151,7 @@ impl Service {
         let config = self.node.config();
         let size_of = |config: &Config, mirror: &MirrorId| config.mirrors.get(mirror).map_or(0, size);
         let total: u64 = copies.iter().map(|(mirror, _)| size_of(&config, mirror)).sum();
+        let mut done = 0;
         while !answers.is_closed() {
             let config = self.node.config();
             let is_left = |(mirror, disk): &&Copy| {
@@ -167,7 +168,9 @@ impl Service {
             let compared: u64 = of_these.map(|resync| resync.scanned_bytes).sum();
             let rest = left.iter().map(|(mirror, _)| size_of(&config, mirror)).sum::<u64>().saturating_sub(compared);
             let text = if left.is_empty() { "waiting for the node to stop" } else { "making copies" };
-            let _ = answers.send(Answer::Progress { text: text.into(), done: total.saturating_sub(rest), total }).await;
+            // A node that does not answer, or has finished a copy meanwhile, reports too little.
+            done = total.saturating_sub(rest).max(done);
+            let _ = answers.send(Answer::Progress { text: text.into(), done, total }).await;
             tokio::time::sleep(LOOK).await;
         }
     }

@@ -11,10 +11,11 @@ use super::hint;
 use super::losses::Written;
 use super::lost_blocks::LostBlocks;
 use super::peers::{NodeFacts, Peers, Question, ScrubFacts};
+use super::resyncs;
 use crate::control::{TaskAction, TaskReport, Waits, Work};
 use crate::events::{EventLog, Kind};
 use crate::failure::{Context, Failure, Outcome};
-use crate::status::{self, DiskFacts, Facts, MountInfo, Resync, SCHEMA_VERSION, SpaceUse, Status};
+use crate::status::{self, DiskFacts, Facts, MountInfo, SCHEMA_VERSION, SpaceUse, Status};
 use cluster::config::{Applied, Command, Config, DiskHealth};
 use cluster::raft::Quorum;
 use cluster::{BLOCK_SIZE, Cluster, DiskId, FsId, NodeId, ProposeError, View};
@@ -649,7 +650,7 @@ impl Node {
         for disk in &status.disks {
             for copy in &disk.copies {
                 let Some(progress) = copy.resync else { continue };
-                resync.push(progress_of(copy.mirror.0, disk.disk.0, &progress));
+                resync.push(resyncs::progress_of(copy.mirror.0, disk.disk.0, &progress));
             }
         }
         let scrub = ScrubFacts {
@@ -829,26 +830,6 @@ fn disk_id(config: &Config, node: NodeId, uuid: &[u8; 16]) -> Option<DiskId> {
 
 pub(crate) fn time(ns: u64) -> Time {
     Time { seconds: i64::try_from(ns / 1_000_000_000).unwrap_or(i64::MAX), nanos: (ns % 1_000_000_000) as u32 }
-}
-
-fn progress_of(mirror: u32, disk: u32, p: &mirror::ResyncProgress) -> Resync {
-    let block = BLOCK_SIZE as u64;
-    let left = p.found.saturating_sub(p.copied);
-    // Assumes that the blocks not yet scanned differ as often as the scanned ones.
-    let unknown = match p.scanned {
-        0 => 0,
-        scanned => (p.blocks.saturating_sub(scanned) as u128 * p.found as u128 / scanned as u128) as u64,
-    };
-    let eta = |blocks: u64| blocks.checked_div(p.rate);
-    Resync {
-        mirror,
-        disk,
-        left_bytes: left * block,
-        done_bytes: p.copied * block,
-        scanned_bytes: p.scanned * block,
-        rate_bytes_s: p.rate * block,
-        eta_s: eta(left).zip(eta((left + unknown) * 2)),
-    }
 }
 
 pub(super) async fn propose(cluster: &dyn Cluster, command: Command) -> Outcome<Applied> {

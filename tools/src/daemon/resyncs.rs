@@ -1,10 +1,12 @@
-//! Turns the reports about resyncs into a few events for each disk. The mirror layer reports each copy, in each epoch anew.
+//! Turns the reports about resyncs into progress for each copy, and a few events for each disk. The mirror layer reports each
+//! copy, in each epoch anew.
 
 use crate::events::{Kind, News};
 use crate::size::human;
+use crate::status::Resync;
 use cluster::config::{Config, MemberState};
 use cluster::{BLOCK_SIZE, DiskId, Instant, MirrorId};
-use mirror::MirrorEvent;
+use mirror::{MirrorEvent, ResyncProgress};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -59,4 +61,34 @@ impl Resyncs {
 
 fn is_behind(config: &Config, mirror: MirrorId, disk: DiskId) -> bool {
     config.mirrors.get(&mirror).is_some_and(|m| m.members.iter().any(|c| c.disk == disk && c.state != MemberState::InSync))
+}
+
+/// The progress of one copy, as the status shows it.
+pub(super) fn progress_of(mirror: u32, disk: u32, progress: &ResyncProgress) -> Resync {
+    let ResyncProgress { scanned, blocks, found, copied, rate } = *progress;
+    let (left, certain) = (blocks.saturating_sub(scanned), found.saturating_sub(copied));
+    // This assumes that the rest differs as often as the scanned blocks did.
+    let likely = (left.saturating_mul(copied.min(scanned)) / scanned.max(1)).max(certain);
+    let bytes = |blocks: u64| blocks * BLOCK_SIZE as u64;
+    Resync {
+        mirror,
+        disk,
+        left_bytes: bytes(left),
+        done_bytes: bytes(copied),
+        scanned_bytes: bytes(scanned),
+        rate_bytes_s: bytes(rate),
+        eta_s: certain.checked_div(rate).zip((2 * likely).checked_div(rate)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_differences_do_not_raise_the_rest() {
+        let at = |found| progress_of(1, 1, &ResyncProgress { scanned: 100, blocks: 1000, found, copied: 100, rate: 10 });
+        assert_eq!([at(100).left_bytes, at(200).left_bytes], [900 * BLOCK_SIZE as u64; 2]);
+        assert_eq!(at(200).eta_s, Some((10, 180)));
+    }
 }

@@ -70,7 +70,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
     }
     out.gauge("epoch", "The current epoch.", &[cluster], status.epoch);
     let left: u64 = status.resync.iter().map(|copy| copy.left_bytes).sum();
-    out.gauge("resync_left_bytes", "Differences that resyncs have found, and not yet copied.", &[cluster], left);
+    out.gauge("resync_left_bytes", "Bytes that resyncs must still compare, and copy if they differ.", &[cluster], left);
     let behind = status.mirrors.iter().flat_map(|mirror| &mirror.copies).filter(|copy| copy.state != "in_sync").count();
     out.gauge("copies_behind", "Copies that are not in sync.", &[cluster], behind as u64);
     for node in &status.nodes {
