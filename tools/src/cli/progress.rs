@@ -23,6 +23,12 @@ impl Bar {
         bar.set_message(text.to_owned());
     }
 
+    /// Prints a line above the bar, to standard error.
+    pub(crate) fn note(&self, text: &str) {
+        let print = || eprintln!("{text}");
+        self.0.get().map_or_else(print, |bar| bar.suspend(print));
+    }
+
     pub(crate) fn tell(&self) -> Tell {
         let bar = self.clone();
         Arc::new(move |text, done, total| bar.show(text, done, total))

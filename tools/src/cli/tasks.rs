@@ -56,10 +56,10 @@ pub(super) struct OnlineFsckArgs {
 /// Sends the request for a task, and shows its progress.
 fn watch(place: &Place, request: Request) -> Outcome<Answer> {
     let bar = Bar::default();
-    let answer = place.client()?.call_with(request, None, SILENCE, |answer| {
-        if let Answer::Progress { text, done, total } = answer {
-            bar.show(&text, done, total);
-        }
+    let answer = place.client()?.call_with(request, None, SILENCE, |answer| match answer {
+        Answer::Progress { text, done, total } => bar.show(&text, done, total),
+        Answer::Note { text } => bar.note(&text),
+        _ => {}
     });
     bar.clear();
     answer
