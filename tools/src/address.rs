@@ -3,14 +3,38 @@
 use crate::daemon::setup::has_address;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
+/// An address before any look-up.
+enum Written<'a> {
+    Numeric(SocketAddr),
+    Named(&'a str, u16),
+}
+
 /// Resolves an address of this machine. `port` applies if the text names none.
 ///
 /// # Errors
 /// If the text is no address, or the name has no address that other machines can reach.
 pub fn resolve(text: &str, port: u16) -> Result<SocketAddr, String> {
+    let (host, port) = match parse(text, port)? {
+        Written::Numeric(address) => return Ok(address),
+        Written::Named(host, port) => (host, port),
+    };
+    let found = (host, port).to_socket_addrs();
+    let found = found.map_err(|e| format!("cannot resolve {host} ({e}); check the name, or write the numeric address"))?;
+    choose(host, found.map(|address| address.ip()), has_address).map(|ip| SocketAddr::new(ip, port))
+}
+
+/// Checks the form of an address, without asking a name server. `port` appears in the advice.
+///
+/// # Errors
+/// If the text is no address.
+pub fn check(text: &str, port: u16) -> Result<(), String> {
+    parse(text, port).map(drop)
+}
+
+fn parse(text: &str, port: u16) -> Result<Written<'_>, String> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     if let Ok(numeric) = text.parse().or_else(|_| bare.parse().map(|ip| SocketAddr::new(ip, port))) {
-        return Ok(numeric);
+        return Ok(Written::Numeric(numeric));
     }
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) => (host, port.parse().map_err(|_| format!("'{port}' is not a port; write a number up to 65535"))?),
@@ -20,9 +44,7 @@ pub fn resolve(text: &str, port: u16) -> Result<SocketAddr, String> {
     if !host.contains(char::is_alphabetic) || !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
         return Err(format!("write a host name or an address, such as node1, 10.0.0.1 or 10.0.0.1:{port}"));
     }
-    let found = (host, port).to_socket_addrs();
-    let found = found.map_err(|e| format!("cannot resolve {host} ({e}); check the name, or write the numeric address"))?;
-    choose(host, found.map(|address| address.ip()), has_address).map(|ip| SocketAddr::new(ip, port))
+    Ok(Written::Named(host, port))
 }
 
 /// Prefers an address that this machine has, then IPv4. The resolver's order must not matter, because it can change.

@@ -4,7 +4,6 @@
 use crate::failure::{Context, Failure, Outcome};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
-use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -36,25 +35,26 @@ pub enum Timings {
 pub const HTTP_PORTS: Range<u16> = 9744..9844;
 
 /// Where the daemon serves the status page and the metrics.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", try_from = "String")]
 pub enum Http {
     /// Nowhere.
     Off,
-    /// At this address only.
+    /// Only at this host name or address, with an optional port.
     #[serde(untagged)]
-    At(SocketAddr),
+    At(String),
 }
 
 impl TryFrom<String> for Http {
-    type Error = &'static str;
+    type Error = String;
 
     fn try_from(text: String) -> Result<Http, Self::Error> {
         if text == "off" {
             return Ok(Http::Off);
         }
-        let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, HTTP_PORTS.start)));
-        address.map(Http::At).map_err(|_| r#"expected "off", or an IP address such as "10.0.0.1" or "0.0.0.0:9744""#)
+        // Every command reads the settings, so only the daemon resolves the name.
+        crate::address::check(&text, HTTP_PORTS.start).map_err(|why| format!(r#"{why}; "off" serves no page"#))?;
+        Ok(Http::At(text))
     }
 }
 
@@ -247,6 +247,16 @@ mod tests {
         };
         settings.save(&path).unwrap();
         assert_eq!(Settings::load(&path).unwrap(), settings);
+    }
+
+    #[test]
+    fn http_takes_host_names() {
+        let load = |http: &str| toml::from_str::<Settings>(&format!("name = 'a'\nlisten = 'a'\nhttp = '{http}'"));
+        for text in ["localhost:9744", "myhost", "0.0.0.0:80", "::1"] {
+            assert_eq!(load(text).unwrap().http, Some(Http::At(text.into())));
+        }
+        assert_eq!(load("off").unwrap().http, Some(Http::Off));
+        assert!(["9744", "http://a", "a:70000"].into_iter().all(|text| load(text).is_err()));
     }
 
     #[test]

@@ -62,3 +62,13 @@ fn status_tells_starting_from_cut_off() {
     assert!(first.contains("[daemon_starting]") && first.ends_with("\n2\n") && !first.contains("cut off"), "{first}");
     cluster.wait_status(1, "it is cut off", crate::common::SOON, |status| status["problems"][0]["code"] == "cut_off");
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn status_page_listens_at_a_name() {
+    let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
+    cluster.stop(&[1]);
+    on_first(&cluster, "sed -i '1i http = \"localhost:0\"' pulsar.toml");
+    cluster.start(&[1]);
+    cluster.wait_status(1, "it serves the page", crate::common::SOON, |status| status["page"].is_string());
+}

@@ -10,6 +10,7 @@ mod metrics;
 
 use super::node::Node;
 use super::service::Service;
+use crate::address;
 use crate::control::server::{Handler, Server};
 use crate::control::{Answer, Request, TaskAction, TaskReport, Work};
 use crate::events::{Event, Kind};
@@ -66,34 +67,47 @@ pub(super) fn start(service: &Arc<Service>, settings: &Settings) {
         }
         Err(e) => node.events().add(Kind::Daemon, true, format!("only root can run 'pulsar status': {e}")),
     }
-    let addresses: Vec<SocketAddr> = match settings.http {
-        None => HTTP_PORTS.map(|port| (Ipv4Addr::LOCALHOST, port).into()).collect(),
-        Some(Http::At(address)) => vec![address],
+    let wanted = match &settings.http {
+        None => None,
+        Some(Http::At(address)) => Some(address.clone()),
         Some(Http::Off) => return,
     };
     node.spawn(async move {
         let node = &monitor.service.node;
-        let (address, listener) = listen(node, &addresses).await;
+        let (address, listener) = listen(node, wanted.as_deref()).await;
         let page = node.page.get_or_init(|| format!("http://{address}/"));
         node.events().add(Kind::Daemon, false, format!("the status page is at {page}"));
         http::serve(listener, address.ip().is_loopback(), monitor).await;
     });
 }
 
-/// Waits until one of the addresses is free.
-async fn listen(node: &Node, addresses: &[SocketAddr]) -> (SocketAddr, TcpListener) {
-    let mut untold = addresses.first();
+/// Waits until the daemon can listen. The address may be busy, or the name server may start later than this machine.
+async fn listen(node: &Node, wanted: Option<&str>) -> (SocketAddr, TcpListener) {
+    let mut is_told = false;
     loop {
-        let error = match TcpListener::bind(addresses).await.and_then(|listener| Ok((listener.local_addr()?, listener))) {
+        match bind(wanted).await {
             Ok(bound) => return bound,
-            Err(error) => error,
-        };
-        if let Some(at) = untold.take() {
-            let text = format!("cannot serve the status page at {at}: {error}; free the address, or change the setting 'http'");
-            node.events().add(Kind::Daemon, true, text);
+            Err(why) if !std::mem::replace(&mut is_told, true) => {
+                let at = wanted.unwrap_or("127.0.0.1");
+                node.events().add(Kind::Daemon, true, format!("cannot serve the status page at {at}: {why}"));
+            }
+            Err(_) => {}
         }
         sleep(RETRY).await;
     }
+}
+
+/// Listens at the address of the setting `http`, or else at the first free default port.
+async fn bind(wanted: Option<&str>) -> Result<(SocketAddr, TcpListener), String> {
+    let addresses: Vec<SocketAddr> = match wanted.map(str::to_owned) {
+        None => HTTP_PORTS.map(|port| (Ipv4Addr::LOCALHOST, port).into()).collect(),
+        Some(text) => {
+            let resolving = tokio::task::spawn_blocking(move || address::resolve(&text, HTTP_PORTS.start));
+            vec![resolving.await.map_err(|e| e.to_string())??]
+        }
+    };
+    let bound = TcpListener::bind(&addresses[..]).await.and_then(|listener| Ok((listener.local_addr()?, listener)));
+    bound.map_err(|error| format!("{error}; free the address, or change the setting 'http'"))
 }
 
 impl Monitor {
