@@ -32,9 +32,10 @@ fn doctor_reports_mistakes_but_no_secrets() {
     assert!(["daemon_down", "pulsard started", "[join token]"].iter().all(|part| report.contains(part)), "{report}");
     assert!(!report.contains(&token.trim()[20..]) && !report.contains("private remark"), "{report}");
     cluster.start(&[1]);
-    let events = sh("\"$P\" events");
+    let (events, start) = (sh("\"$P\" events"), sh("\"$P\" start 2>&1"));
     for warning in ["remains n1", "exceeds this machine's memory", "chmod go-rw"] {
         assert!(events.contains(warning) && report.contains(warning), "{warning}: {events}");
+        assert!(start.contains(warning), "{warning}: {start}");
     }
 }
 

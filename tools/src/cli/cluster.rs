@@ -238,7 +238,15 @@ pub(super) fn join(place: &Place, args: &JoinArgs) -> Outcome<u8> {
 pub(super) fn start(place: &Place) -> Outcome<u8> {
     let started = unit::start(&place.config_file(), place.in_netns.as_deref(), false)?;
     say!("{}", if started { "pulsard has started" } else { "pulsard is already running" });
+    warn_of_setup(place);
     Ok(0)
+}
+
+/// Prints the mistakes in this node's setup. The daemon reports them as events, but the user who has just made one looks here.
+pub(super) fn warn_of_setup(place: &Place) {
+    let file = place.config_file();
+    let Ok(settings) = Settings::load(&file) else { return };
+    crate::daemon::warnings::find(&file, &settings).iter().for_each(|warning| eprintln!("warning: {warning}"));
 }
 
 pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {

@@ -1,7 +1,7 @@
 //! `pulsar restart`.
 
 use super::Place;
-use super::cluster::{CHANGE, start, unexpected};
+use super::cluster::{CHANGE, start, unexpected, warn_of_setup};
 use crate::control::client::{NoAnswer, QUICK};
 use crate::control::{Answer, Request};
 use crate::failure::{Failure, Outcome};
@@ -31,5 +31,6 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
         Answer::Done { text } => say!("{text}"),
         other => return Err(unexpected(&other)),
     }
+    warn_of_setup(place);
     Ok(0)
 }
