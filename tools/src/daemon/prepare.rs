@@ -91,6 +91,9 @@ pub(super) async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -
         }
         (Err(e), None) if e.kind() == ErrorKind::NotFound => return refuse(not_there(path)),
         (Err(e), _) => return Err(e).context(what),
+        (Ok(meta), _) if meta.is_file() && meta.len() == 0 => {
+            return refuse(format!("the file is empty; remove it, and give a size, such as {}:100G", path.display()));
+        }
         (Ok(meta), None) if meta.is_file() || meta.file_type().is_block_device() => Made(None),
         (Ok(_), None) => return refuse("it is neither a device nor a file".into()),
         (Ok(meta), Some(size)) if meta.is_file() && meta.len() == whole(size) => Made(None),
@@ -100,6 +103,14 @@ pub(super) async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -
         (Ok(_), Some(_)) => return refuse("only a new file takes a size; omit it".into()),
     };
     let device = Arc::new(open(path).await?);
+    let geometry = Geometry::for_disk(device.blocks()).filter(|g| g.data_blocks >= u64::from(REGION_BLOCKS));
+    let Some(geometry) = geometry else {
+        return refuse(format!(
+            "{} is too small; a disk needs at least {}",
+            human(device.blocks() * BLOCK_SIZE as u64),
+            human(least())
+        ));
+    };
     if made.0.is_none() {
         let holds = match contents::look(path, &device).await? {
             Contents::Free => None,
@@ -122,14 +133,6 @@ pub(super) async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -
             }
         }
     }
-    let geometry = Geometry::for_disk(device.blocks()).filter(|g| g.data_blocks >= u64::from(REGION_BLOCKS));
-    let Some(geometry) = geometry else {
-        return refuse(format!(
-            "{} is too small; a disk needs at least {}",
-            human(device.blocks() * BLOCK_SIZE as u64),
-            human(least())
-        ));
-    };
     Ok(Candidate { path: stable_name(path), device, geometry, made })
 }
 
@@ -397,6 +400,17 @@ mod tests {
         // Keep a link that the user chose.
         let chosen = dir.path().join("wwn-0x5");
         assert_eq!(stable_name_in(dir.path(), &chosen), chosen);
+    }
+
+    #[tokio::test]
+    async fn short_files_get_clear_errors() {
+        let (file, tell) = (tempfile::NamedTempFile::new().unwrap(), Arc::new(|_: &str, _, _| {}) as Tell);
+        for (len, advice) in [(0, "the file is empty"), (100, "too small")] {
+            file.as_file().set_len(len).unwrap();
+            let wanted = Wanted { path: file.path().into(), size: None, overwrite: false, sparse: false };
+            let said = check(&wanted, &tell, |_| Verdict::Ask).await.err().unwrap().message;
+            assert!(said.contains(advice), "{said}");
+        }
     }
 
     #[tokio::test]
