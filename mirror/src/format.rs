@@ -81,7 +81,9 @@ pub type Checksum = [u8; 16];
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Neither copy of the label has the magic number.
-    #[error("not a Pulsar disk (no label found); if it holds no data, prepare it with `pulsar disk add`")]
+    #[error(
+        "not a Pulsar disk (no label found); if it holds no data, use `pulsar disk replace` for a missing disk, or else `pulsar disk add`"
+    )]
     NotPulsar,
     /// The disk has a label, but both copies of it are damaged.
     #[error("both copies of the disk's label are damaged; replace the disk, or restore the label")]
