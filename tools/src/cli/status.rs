@@ -188,7 +188,8 @@ pub(super) fn render(status: &Status, problems_only: bool) -> String {
     for f in &status.filesystems {
         let used = f.used_bytes.map_or_else(String::new, |u| format!("{} used of ", human(u)));
         let state = if f.formatted { "" } else { ", not formatted" };
-        lines.push(format!("  {:<12} {} copies, {used}{}{state}", f.name, f.copies, human(f.size_bytes)));
+        let copies = if f.copies == 1 { "copy" } else { "copies" };
+        lines.push(format!("  {:<12} {} {copies}, {used}{}{state}", f.name, f.copies, human(f.size_bytes)));
         let mirrors: Vec<_> = status.mirrors.iter().filter(|m| m.fs == f.name).collect();
         let well = |m: &&&MirrorStatus| {
             m.copies.len() >= usize::from(f.copies) && m.copies.iter().all(|c| c.state == "in_sync" && c.reachable)
@@ -358,6 +359,13 @@ mod tests {
             ]
         );
         assert_eq!(render(&status, true), "all is well");
+    }
+
+    #[test]
+    fn one_copy_is_singular() {
+        let mut config = three();
+        config.filesystems.values_mut().for_each(|fs| fs.copies = 1);
+        assert!(render(&assess(&view(config), &facts()), false).contains(" 1 copy, "));
     }
 
     #[test]
