@@ -32,9 +32,7 @@ pub struct MkfsArgs {
 
 pub(super) fn run(place: &Place, args: &MkfsArgs) -> Outcome<u8> {
     if args.name.is_empty() || args.name.len() > 64 || args.name.contains(['/', ',', ' ', '\n', '\\']) {
-        return Err(
-            Failure::new("a file system's name must have 1 to 64 characters, without spaces, commas or slashes").code(EXIT_USAGE)
-        );
+        return Err(Failure::new("a file system's name must have 1 to 64 of a-z A-Z 0-9 . _ -").code(EXIT_USAGE));
     }
     if let Some(size) = args.size.filter(|size| size.0 < SIZE_MIN) {
         return Err(
