@@ -91,8 +91,10 @@ async fn three_machines_survive_losing_one() {
     settled(&[&one, &two], 2).await;
     // This token is created later, by a node that joined.
     let token = two.token(Duration::from_secs(60), None).await.unwrap();
-    let taken = join(&dirs[2], &token, "n2", &at[2].to_string()).await;
-    assert!(matches!(&taken, Err(JoinError::Refused(why)) if why.contains("n2")), "{taken:?}");
+    for name in ["n2", "N2"] {
+        let taken = join(&dirs[2], &token, name, &at[2].to_string()).await;
+        assert!(matches!(&taken, Err(JoinError::Refused(why)) if why.contains("n2")), "{taken:?}");
+    }
     assert_eq!(join(&dirs[2], &token, "n3", &at[2].to_string()).await.unwrap(), NodeId(3));
     let three = run(&dirs[2], at[2]).await;
     settled(&[&one, &two, &three], 3).await;

@@ -160,6 +160,11 @@ impl JoinServer {
         if !level.suffices_for(&cluster.view().borrow().config) {
             return too_old(&name);
         }
+        if let Some(other) = lookalike(&cluster.view().borrow().config, &name) {
+            return Answer::Refused(format!(
+                "the name {name} differs only in case from node {other}; choose another with --name"
+            ));
+        }
         let node = match cluster.propose(Command::NodeAdmit { name: name.clone(), addr: addr.clone(), key, token }).await {
             Ok(Applied::Node(node)) => node,
             Ok(other) => return Answer::Refused(format!("unexpected answer {other:?}")),
@@ -182,6 +187,11 @@ impl JoinServer {
             members: Roll::from(&*view.config).nodes,
         }))
     }
+}
+
+/// A node whose name differs from this one only in case. `Config::apply` cannot refuse it: all versions must agree there.
+fn lookalike<'a>(config: &'a Config, name: &str) -> Option<&'a str> {
+    config.nodes.values().map(|node| &*node.name).find(|other| *other != name && other.eq_ignore_ascii_case(name))
 }
 
 fn too_old(name: &str) -> Answer {
