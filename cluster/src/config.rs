@@ -28,7 +28,7 @@ mod pool;
 mod spare;
 pub mod stored;
 
-pub use pool::{Pool, PoolCommand};
+pub use pool::{Drains, Pool, PoolCommand};
 
 /// Everything the members agree on. Its encoding is stored on disk, so changing a field needs a new version in [`stored`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +59,9 @@ pub struct Config {
     /// See [`Config::up_since`]. It exists and is encoded together with the pool.
     #[serde(skip)]
     pub returns: BTreeMap<NodeId, Epoch>,
+    /// Exists once the cluster can shrink (see [`Config::can_shrink`]). Its encoding follows that of the pool.
+    #[serde(skip)]
+    pub drains: Option<Drains>,
 }
 
 /// The limits on the use of a join token.

@@ -28,6 +28,15 @@ pub struct Pool {
     pub is_stopped: bool,
 }
 
+/// The nodes and disks that stay in the cluster, but must hold no copies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drains {
+    /// A drained node uses none of its disks, not even those that it gets later.
+    pub nodes: BTreeSet<NodeId>,
+    /// The disks that an administrator has drained one by one.
+    pub disks: BTreeSet<DiskId>,
+}
+
 /// See [`super::Command::Pool`]. Add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PoolCommand {
@@ -56,6 +65,8 @@ pub enum PoolCommand {
     Balance,
     /// Stops the balancing after the current move, or continues it.
     StopBalance(bool),
+    /// These nodes know this command and those below. The cluster accepts them from now on, unless it has other nodes.
+    EnableShrinking(BTreeSet<NodeId>),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -67,6 +78,12 @@ fn capacity(room: &BTreeMap<NodeId, u64>, copies: usize) -> u64 {
 }
 
 impl Config {
+    /// Whether all nodes know how to release mirrors, to drain, and to balance the disks of a node.
+    #[must_use]
+    pub fn can_shrink(&self) -> bool {
+        self.drains.is_some()
+    }
+
     /// Whether new mirrors may use a disk, now or when it is back.
     fn is_pooled(&self, disk: DiskId) -> bool {
         self.stays(disk) && self.disks.get(&disk).is_some_and(|disk| disk.health != DiskHealth::Failed)
@@ -159,6 +176,9 @@ impl Config {
             }
             PoolCommand::Balance => self.balance(),
             PoolCommand::StopBalance(stop) => self.pool.get_or_insert_default().is_stopped = *stop,
+            PoolCommand::EnableShrinking(nodes) if self.nodes.keys().eq(nodes) => _ = self.drains.get_or_insert_default(),
+            _ if !self.can_shrink() => return Err(refuse("not all nodes have reported a version that can trim and drain yet")),
+            PoolCommand::EnableShrinking(_) => {}
         }
         Ok(Applied::Ok)
     }

@@ -7,12 +7,14 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Config {
-    /// Appends the pool, if there is one, to an encoding that contains this configuration.
+    /// Appends the pool and the drains, as far as they exist, to an encoding that contains this configuration.
     ///
     /// # Errors
     /// Those of `postcard`.
     pub fn append_pool(&self, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
-        self.pool.iter().try_fold(bytes, |bytes, pool| postcard::to_extend(&(pool, &self.returns), bytes))
+        let Some(pool) = &self.pool else { return Ok(bytes) };
+        let bytes = postcard::to_extend(&(pool, &self.returns), bytes)?;
+        self.drains.iter().try_fold(bytes, |bytes, drains| postcard::to_extend(drains, bytes))
     }
 
     /// Decodes what `append_pool` has appended.
@@ -21,8 +23,9 @@ impl Config {
     /// Those of `postcard`.
     pub fn read_pool(&mut self, rest: &[u8]) -> postcard::Result<()> {
         if !rest.is_empty() {
-            let (pool, returns) = postcard::from_bytes(rest)?;
+            let ((pool, returns), rest) = postcard::take_from_bytes(rest)?;
             (self.pool, self.returns) = (Some(pool), returns);
+            self.drains = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose()?;
         }
         Ok(())
     }
@@ -85,6 +88,7 @@ impl From<Config2> for Config {
             retired: BTreeSet::new(),
             pool: None,
             returns: BTreeMap::new(),
+            drains: None,
         }
     }
 }

@@ -69,12 +69,13 @@ impl Level {
     /// Version 0.1.0, which sends no level.
     const FIRST: Level = Level(0);
     const POOL: Level = Level(1);
+    const SHRINKING: Level = Level(2);
     /// The level of this program.
-    const OWN: Level = Level::POOL;
+    const OWN: Level = Level::SHRINKING;
 
     /// Whether a program of this level can be a node of a cluster.
     fn suffices_for(self, config: &Config) -> bool {
-        self >= if config.pool.is_some() { Level::POOL } else { Level::FIRST }
+        (self >= Level::POOL || config.pool.is_none()) && (self >= Level::SHRINKING || !config.can_shrink())
     }
 }
 
@@ -333,6 +334,10 @@ mod tests {
         let answer = ask(&token, member, &request(3)).await;
         assert!(matches!(answer, Ok(Answer::Refused(why)) if why.contains("install version")));
         assert_eq!(nodes(), before);
-        assert!(matches!(ask(&token, member, &(request(3), Level::OWN)).await, Ok(Answer::Welcome(_))));
+        assert!(matches!(ask(&token, member, &(request(3), Level::POOL)).await, Ok(Answer::Welcome(_))));
+
+        cluster.propose(Command::Pool(PoolCommand::EnableShrinking(nodes()))).await.unwrap();
+        assert!(matches!(ask(&token, member, &(request(4), Level::POOL)).await, Ok(Answer::Refused(_))));
+        assert!(matches!(ask(&token, member, &(request(4), Level::OWN)).await, Ok(Answer::Welcome(_))));
     }
 }

@@ -673,6 +673,7 @@ impl Node {
         let path = |disk| self.paths.lock().get(&config.disks.get(disk)?.uuid).cloned();
         NodeFacts {
             knows_pool: true,
+            knows_shrinking: true,
             resync,
             disks: status.disks.iter().map(|d| (d.disk.0, DiskFacts { path: path(&d.disk), errors: Some(d.errors) })).collect(),
             disk_errors: self.disk_errors.lock().clone(),

@@ -41,6 +41,9 @@ pub struct NodeFacts {
     /// Whether its version knows the pool.
     #[serde(default)]
     pub knows_pool: bool,
+    /// Whether its version can release mirrors, drain, and balance the disks of a node.
+    #[serde(default)]
+    pub knows_shrinking: bool,
     /// Copies on its disks that are being brought up to date.
     pub resync: Vec<Resync>,
     /// Disks of its settings that cannot be used, with the reason.

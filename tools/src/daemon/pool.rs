@@ -1,14 +1,15 @@
-//! The daemon's part of `fs set`, `fs rename` and `balance`. It also switches the pool on, once all nodes know it.
+//! The daemon's part of `fs set`, `fs rename` and `balance`. It also switches features on, once all nodes know them.
 
 use super::moves::{How, consequences};
 use super::node::{Node, propose};
-use super::peers::Question;
+use super::peers::{NodeFacts, Question};
 use super::service::Service;
 use crate::control::{Answer, FsSetting, TaskAction};
 use crate::failure::{Failure, Outcome};
 use crate::size::human;
 use cluster::config::{Command, Config, MemberState, PoolCommand};
-use cluster::{BLOCK_SIZE, FsId};
+use cluster::{BLOCK_SIZE, FsId, NodeId};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -21,26 +22,38 @@ impl Node {
     /// Makes sure that the cluster has a pool. Fails while any node may run a version without it.
     pub(super) async fn enable_pool(&self) -> Outcome<()> {
         self.until_member().await?;
-        let config = self.config();
-        if config.pool.is_some() {
+        if self.config().pool.is_some() {
             return Ok(());
         }
-        let answers = self.ask_all(&Question::Facts).await;
-        let knows =
-            |node: &str| answers.iter().any(|(name, facts)| name == node && facts.as_ref().is_some_and(|facts| facts.knows_pool));
-        let others: Vec<&str> = config.nodes.values().map(|node| &*node.name).filter(|name| !knows(name)).collect();
-        if !others.is_empty() {
-            return Err(Failure::new(format!(
-                "this needs version 0.2 or newer on all nodes; upgrade or start {}",
-                others.join(", ")
-            )));
+        let nodes = self.all_know("version 0.2 or newer", |facts| facts.knows_pool).await?;
+        propose(&**self.cluster(), Command::Pool(PoolCommand::Enable(nodes))).await.map(drop)
+    }
+
+    /// Makes sure that the cluster can trim and drain. Fails while any node may run a version that cannot.
+    pub(super) async fn enable_shrinking(&self) -> Outcome<()> {
+        self.enable_pool().await?;
+        if self.config().can_shrink() {
+            return Ok(());
         }
-        propose(&**self.cluster(), Command::Pool(PoolCommand::Enable(config.nodes.keys().copied().collect()))).await.map(drop)
+        let nodes = self.all_know("a version that can trim and drain", |facts| facts.knows_shrinking).await?;
+        propose(&**self.cluster(), Command::Pool(PoolCommand::EnableShrinking(nodes))).await.map(drop)
+    }
+
+    /// Returns the members if each of them reports a feature. A daemon stops when it meets a command that it does not know.
+    async fn all_know(&self, version: &str, knows: impl Fn(&NodeFacts) -> bool) -> Outcome<BTreeSet<NodeId>> {
+        let config = self.config();
+        let answers = self.ask_all(&Question::Facts).await;
+        let has_it = |node: &str| answers.iter().any(|(name, facts)| name == node && facts.as_ref().is_some_and(&knows));
+        let others: Vec<&str> = config.nodes.values().map(|node| &*node.name).filter(|name| !has_it(name)).collect();
+        if !others.is_empty() {
+            return Err(Failure::new(format!("this needs {version} on all nodes; upgrade or start {}", others.join(", "))));
+        }
+        Ok(config.nodes.keys().copied().collect())
     }
 
     pub(super) async fn enable_pool_soon(self: Arc<Self>) {
         let mut views = self.cluster().view();
-        while self.enable_pool().await.is_err() && views.changed().await.is_ok() {}
+        while self.enable_shrinking().await.is_err() && views.changed().await.is_ok() {}
     }
 }
 

@@ -1,6 +1,8 @@
 use super::*;
 use crate::config::{Command, MemberState};
 use crate::ids::Incarnation;
+use crate::machine::Machine;
+use crate::raft::{decode_machine, encode_machine};
 use crate::testing::Rng;
 
 const FS: FsId = FsId(1);
@@ -39,6 +41,14 @@ fn pooled(disks: &[u64], limit: Option<u64>) -> Config {
     let nodes = config.nodes.keys().copied().collect();
     run(&mut config, Command::Pool(PoolCommand::Enable(nodes)));
     assert!(run(&mut config, Command::Pool(PoolCommand::Create { name: "a".into(), uuid: [2; 16], copies: 2, limit })));
+    config
+}
+
+/// Like `pooled`, in a cluster that can shrink.
+fn shrinkable(disks: &[u64]) -> Config {
+    let mut config = pooled(disks, None);
+    let nodes = config.nodes.keys().copied().collect();
+    assert!(run(&mut config, Command::Pool(PoolCommand::EnableShrinking(nodes))));
     config
 }
 
@@ -150,4 +160,29 @@ fn dropping_copies_needs_no_moves() {
     let mut config = config.balanced();
     run(&mut config, Command::Pool(PoolCommand::SetCopies(FS, 2)));
     assert_eq!(config.balanced().mirrors, config.mirrors);
+}
+
+#[test]
+fn shrinking_needs_all_nodes() {
+    let mut config = pooled(&[20; 3], None);
+    assert!(!run(&mut config, Command::Pool(PoolCommand::EnableShrinking([NodeId(1), NodeId(2)].into()))));
+    assert!(!config.can_shrink() && shrinkable(&[20; 3]).can_shrink());
+}
+
+#[test]
+fn states_open_with_and_without_drains() {
+    let machine = Machine::new(pooled(&[20; 3], None));
+    // Programs that know only the pool write these bytes.
+    let body = postcard::to_allocvec(&(&machine, &machine.config.pool.clone().unwrap(), &machine.config.returns)).unwrap();
+    let earlier = [&[3], &1u64.to_le_bytes()[..], &body].concat();
+    assert_eq!(decode_machine(&earlier).ok().as_ref(), Some(&machine));
+    assert_eq!(encode_machine(&machine), Some(earlier));
+
+    let mut machine = Machine::new(shrinkable(&[20; 3]));
+    for drains in [Drains::default(), Drains { nodes: [NodeId(2)].into(), disks: [DiskId(3)].into() }] {
+        machine.config.drains = Some(drains);
+        let bytes = encode_machine(&machine).unwrap();
+        assert_eq!(bytes[1], 3, "earlier programs must refuse the state");
+        assert_eq!(decode_machine(&bytes).ok().as_ref(), Some(&machine));
+    }
 }
