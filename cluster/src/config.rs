@@ -25,6 +25,7 @@ mod balance;
 mod filesystems;
 mod moves;
 mod pool;
+mod release;
 mod spare;
 pub mod stored;
 

@@ -1,8 +1,8 @@
 //! Allocates mirrors to a file system when it is created and when it grows.
 //!
-//! Invariant: mirrors are only added, and the first one has the superblock.
+//! Invariant: the first mirror has the superblock.
 //!
-//! Excludes: where the copies go (`layout`), and deleting a file system (`moves`).
+//! Excludes: where the copies go (`layout`), giving mirrors back (`release`), and deleting a file system (`moves`).
 
 use super::{Applied, Config, FsInfo, Member, MemberState, MirrorInfo, check_name, refuse};
 use crate::ids::{Epoch, FsId, MirrorId};

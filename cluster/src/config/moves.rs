@@ -391,14 +391,19 @@ impl Config {
         if let Some(pool) = &mut self.pool {
             pool.limits.remove(&id);
         }
+        self.discard(fs.mirrors);
+        Ok(Applied::Ok)
+    }
+
+    /// Turns the copies of mirrors into waste, in a new epoch.
+    pub(super) fn discard(&mut self, mirrors: Vec<MirrorId>) {
         let mut left = Vec::new();
-        for id in fs.mirrors {
+        for id in mirrors {
             let Some(mirror) = self.mirrors.remove(&id) else { continue };
             left.extend(mirror.members.iter().map(|m| (m.disk, Waste { mirror: id, base: m.base, blocks: mirror.blocks })));
         }
         self.note_waste(left);
         self.epoch = self.epoch.next();
         self.shed();
-        Ok(Applied::Ok)
     }
 }

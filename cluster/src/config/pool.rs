@@ -4,16 +4,16 @@
 //! - A pooled file system never has more space than its limit, rounded up to a region.
 //! - It can grow while nodes are down. Copies on those nodes begin as stale.
 //!
-//! Excludes: when to grow (`sld` asks when it finds no free region), moving copies (`balance`).
+//! Excludes: when to grow (`sld` asks when it finds no free region), moving copies (`balance`), shrinking (`release`).
 
 use super::{Applied, Config, DiskHealth, FsInfo, refuse};
-use crate::ids::{DiskId, FsId, NodeId, REGION_BLOCKS};
+use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
 use crate::layout::{self, Free, Planned};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-const REGION: u64 = REGION_BLOCKS as u64;
+pub(super) const REGION: u64 = REGION_BLOCKS as u64;
 /// A new mirror has at least this part of an average disk. Smaller ones would make the configuration large.
 const PARTS_MAX: u64 = 256;
 /// A new mirror has at most this part. Larger ones would keep much unused space from other file systems.
@@ -67,6 +67,13 @@ pub enum PoolCommand {
     StopBalance(bool),
     /// These nodes know this command and those below. The cluster accepts them from now on, unless it has other nodes.
     EnableShrinking(BTreeSet<NodeId>),
+    /// Gives empty mirrors back to the pool. Begins a new epoch even without mirrors, which ends the nodes' promises.
+    Release {
+        /// The epoch for which all nodes have promised not to use the mirrors. Any other epoch ignores the command.
+        epoch: Epoch,
+        /// The mirrors. The command skips those that are not [`Config::releasable`].
+        mirrors: BTreeSet<MirrorId>,
+    },
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -120,11 +127,21 @@ impl Config {
     /// The number of blocks that a file system can still take from the pool.
     #[must_use]
     pub fn room_for(&self, fs: FsId) -> u64 {
-        let (Some(limit), Some(info)) = (self.limit_of(fs), self.filesystems.get(&fs)) else { return 0 };
-        let allowed = limit.unwrap_or(u64::MAX).saturating_sub(self.size_of(fs)).div_ceil(REGION);
+        let (Some(allowed), Some(info)) = (self.allowed_regions(fs), self.filesystems.get(&fs)) else { return 0 };
         let room = self.room_of_nodes();
         // A cluster that has lost too many disks keeps working, with fewer copies.
         allowed.min(capacity(&room, usize::from(info.copies).min(room.len()))) * REGION
+    }
+
+    /// The number of further regions that the limit of a pooled file system allows.
+    pub(super) fn allowed_regions(&self, fs: FsId) -> Option<u64> {
+        Some(self.limit_of(fs)?.unwrap_or(u64::MAX).saturating_sub(self.size_of(fs)).div_ceil(REGION))
+    }
+
+    /// The number of mirrors by which a file system of this many blocks grows, and the number of regions in each.
+    pub(super) fn extension(&self, blocks: u64) -> (u64, u64) {
+        let (disks, average) = self.average_disk();
+        (disks, (blocks / REGION / disks).clamp(average / PARTS_MAX, average / PARTS_MIN).clamp(1, layout::AREA_REGIONS_MAX))
     }
 
     pub(super) fn apply_to_pool(&mut self, command: &PoolCommand) -> Result<Applied, Applied> {
@@ -179,6 +196,7 @@ impl Config {
             PoolCommand::EnableShrinking(nodes) if self.nodes.keys().eq(nodes) => _ = self.drains.get_or_insert_default(),
             _ if !self.can_shrink() => return Err(refuse("not all nodes have reported a version that can trim and drain yet")),
             PoolCommand::EnableShrinking(_) => {}
+            PoolCommand::Release { epoch, mirrors } => self.release(*epoch, mirrors),
         }
         Ok(Applied::Ok)
     }
@@ -189,10 +207,9 @@ impl Config {
 
     /// Adds as many mirrors as there are disks, so that all disks share the work. This doubles a small file system.
     fn extend(&mut self, fs: FsId) -> Result<(), Applied> {
-        let (next, before, (disks, average)) = (self.epoch.next(), self.size_of(fs), self.average_disk());
+        let (next, before) = (self.epoch.next(), self.size_of(fs));
+        let (disks, regions) = self.extension(before);
         self.heal_all(self.neediest_first());
-        let regions =
-            (before / REGION / disks).clamp(average / PARTS_MAX, average / PARTS_MIN).clamp(1, layout::AREA_REGIONS_MAX);
         let copies = usize::from(self.filesystem(fs)?.copies);
         for left in (1..=disks).rev() {
             let Some(planned) = self.plan_mirror(copies, regions.min((self.room_for(fs) / REGION).div_ceil(left))) else { break };

@@ -5,6 +5,8 @@ use crate::machine::Machine;
 use crate::raft::{decode_machine, encode_machine};
 use crate::testing::Rng;
 
+mod release;
+
 const FS: FsId = FsId(1);
 
 /// Applies a command, and returns whether the configuration accepted it.
@@ -49,11 +51,20 @@ fn shrinkable(disks: &[u64]) -> Config {
     let mut config = pooled(disks, None);
     let nodes = config.nodes.keys().copied().collect();
     assert!(run(&mut config, Command::Pool(PoolCommand::EnableShrinking(nodes))));
+    run(&mut config, Command::FsFormatted { fs: FS });
     config
 }
 
+fn release(config: &mut Config, mirrors: BTreeSet<MirrorId>) -> bool {
+    run(config, Command::Pool(PoolCommand::Release { epoch: config.epoch, mirrors }))
+}
+
+fn clear_waste(config: &mut Config) {
+    config.disks.values_mut().for_each(|disk| disk.waste.clear());
+}
+
 fn extend(config: &mut Config) -> bool {
-    run(config, Command::Pool(PoolCommand::Extend(FS, config.mirrors.len() as u32)))
+    run(config, Command::Pool(PoolCommand::Extend(FS, config.filesystems[&FS].mirrors.len() as u32)))
 }
 
 fn fill(config: &mut Config) -> u64 {
@@ -118,7 +129,7 @@ fn random_commands_keep_all_copies() {
                 9 => drop(run(config, Command::NodeLeave { node, leave: rng.percent(30) })),
                 10 => drop(run(config, Command::NodeRemove { node, accept_loss: false })),
                 11..=13 => drop(run(config, Command::MembersSynced { copies, epoch: config.epoch })),
-                14 => config.disks.values_mut().for_each(|disk| disk.waste.clear()),
+                14 => clear_waste(config),
                 _ => {
                     let current = |config: &Config| -> Vec<usize> {
                         let count = |members: &[crate::config::Member]| {
@@ -166,6 +177,7 @@ fn dropping_copies_needs_no_moves() {
 fn shrinking_needs_all_nodes() {
     let mut config = pooled(&[20; 3], None);
     assert!(!run(&mut config, Command::Pool(PoolCommand::EnableShrinking([NodeId(1), NodeId(2)].into()))));
+    assert!(!release(&mut config, BTreeSet::new()));
     assert!(!config.can_shrink() && shrinkable(&[20; 3]).can_shrink());
 }
 

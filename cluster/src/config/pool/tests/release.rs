@@ -1,0 +1,76 @@
+//! Mirrors that go back to the pool.
+
+use super::*;
+
+const OTHER: FsId = FsId(2);
+
+fn all(config: &Config) -> BTreeSet<MirrorId> {
+    config.mirrors.keys().copied().collect()
+}
+
+fn create_other(config: &mut Config, limit: Option<u64>) {
+    assert!(run(config, Command::Pool(PoolCommand::Create { name: "b".into(), uuid: [3; 16], copies: 2, limit })));
+}
+
+#[test]
+fn released_space_serves_other_file_systems() {
+    let mut config = shrinkable(&[100; 3]);
+    create_other(&mut config, None);
+    fill(&mut config);
+    let (mirrors, size) = (config.releasable(FS), config.size_of(FS));
+    let blocks = config.blocks_in(&mirrors);
+    assert!(release(&mut config, mirrors.clone()));
+    assert!(mirrors.iter().all(|mirror| config.is_released(*mirror)) && !config.is_released(MirrorId(config.next.mirror)));
+    assert_eq!((config.size_of(FS), config.room_for(OTHER), config.room_soon_for(OTHER)), (size - blocks, 0, blocks));
+    clear_waste(&mut config);
+    assert_eq!(config.room_for(OTHER), blocks);
+}
+
+#[test]
+fn releases_count_only_in_their_epoch() {
+    let mut config = shrinkable(&[100; 3]);
+    let late = Command::Pool(PoolCommand::Release { epoch: config.epoch, mirrors: all(&config) });
+    let before = config.clone();
+    release(&mut config, BTreeSet::new());
+    run(&mut config, late);
+    assert_eq!(config, Config { epoch: before.epoch.next(), ..before });
+}
+
+#[test]
+fn first_unsettled_and_reserved_mirrors_stay() {
+    let mut config = shrinkable(&[100; 3]);
+    extend(&mut config);
+    config.apply(&Command::FsCreate { name: "b".into(), uuid: [3; 16], copies: 2, blocks: Some(20 * REGION) });
+    run(&mut config, Command::FsFormatted { fs: OTHER });
+    down(&mut config, NodeId(3));
+    let mut staying = config.mirrors.clone();
+    staying.retain(|id, mirror| id.0 == 1 || mirror.fs == OTHER || mirror.members.iter().any(|copy| copy.disk == DiskId(3)));
+    assert!(staying.len() < config.mirrors.len());
+    let mirrors = all(&config);
+    release(&mut config, mirrors);
+    assert_eq!(config.mirrors, staying);
+}
+
+#[test]
+fn fresh_extensions_are_kept() {
+    let mut config = shrinkable(&[4000; 3]);
+    let mut before = all(&config);
+    while extend(&mut config) {
+        assert_eq!(config.dispensable(FS, &all(&config) - &before), BTreeSet::new());
+        before = all(&config);
+    }
+    let mirrors = config.dispensable(FS, config.releasable(FS));
+    release(&mut config, mirrors);
+    assert_eq!(config.size_of(FS) / REGION, 60, "the first mirror and one extension");
+}
+
+#[test]
+fn needy_file_systems_get_the_reserve() {
+    for (limit, is_needy) in [(None, true), (Some(1), false)] {
+        let mut config = shrinkable(&[100; 3]);
+        create_other(&mut config, limit);
+        fill(&mut config);
+        let empty: BTreeSet<MirrorId> = config.releasable(FS).into_iter().take(1).collect();
+        assert_eq!(config.dispensable(FS, empty.clone()) == empty, is_needy);
+    }
+}
