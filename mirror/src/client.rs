@@ -16,7 +16,7 @@ use crate::api::{MirrorError, Version, WriteGroup};
 use crate::format::{Digest, TAG_BYTES, seal};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, DiskId, Epoch, MirrorId, NodeId};
+use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of bytes in flight per mirror. A single group may exceed it.
@@ -212,6 +212,11 @@ impl ClientCore {
             for queue in std::mem::take(&mut self.queues).into_values() {
                 out.extend(queue.groups.into_iter().map(|g| Output::Done(g.ticket, Err(MirrorError::Fenced))));
             }
+        }
+        // No copy will ever acknowledge the groups of a mirror that no longer exists.
+        for mirror in self.facts.mirrors.keys().filter(|mirror| !facts.mirrors.contains_key(mirror)) {
+            let groups = self.queues.remove(mirror).into_iter().flat_map(|queue| queue.groups);
+            out.extend(groups.map(|g| Output::Done(g.ticket, Err(MirrorError::NoSuchBlock { block: BlockNo::new(*mirror, 0) }))));
         }
         if facts.epoch != self.facts.epoch {
             for queue in self.queues.values_mut() {

@@ -316,6 +316,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn usage(&self) -> impl Future<Output = Result<Usage, DiskError>> + Send;
 
     /// Tags of blocks as they are on the disks, for the collector and the checker. See `mirror::Mirrors::tags`.
+    /// The blocks of a mirror that has gone back to the pool count as free.
     fn tags(&self, first: BlockNo, count: u32) -> impl Future<Output = Result<Vec<Tag>, DiskError>> + Send;
 
     /// Skips blocks from `first` on that are certainly free on the disks, at most to the end of the mirror.

@@ -16,12 +16,13 @@
 //! - A leaving block is not allocated before it has come back, even if it has long been free on the disks. Otherwise
 //!   its late return would take it from its new owner.
 //! - When a region is handed over, the list of its blocks that are not durable yet goes with it (`reserved`).
+//! - No block of a `withheld` mirror is allocated before the allocator has entered a later epoch.
 //!
 //! Excludes: requests for leases (the shell), the freeing of blocks (`writeback`).
 
 use crate::api::{Extent, Mode, Use};
 use crate::tokens::holder::Forgotten;
-use cluster::{BlockNo, MirrorId};
+use cluster::{BlockNo, Epoch, MirrorId};
 use mirror::{REGION_BLOCKS, Space};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -182,6 +183,10 @@ pub struct Allocator {
     shared: bool,
     /// Mirrors that cannot be written to now. The allocator skips their blocks.
     away: BTreeSet<MirrorId>,
+    /// The newest epoch that the allocator has entered.
+    epoch: Epoch,
+    /// Mirrors that may go back to the pool at the end of this epoch. The allocator skips their blocks.
+    withheld: BTreeSet<MirrorId>,
     /// Mirrors with a copy on this node, or all if there is none. New directories and large files rotate between the first
     /// ones (`HOMES_MAX`).
     homes: Vec<MirrorId>,
@@ -333,7 +338,46 @@ impl Allocator {
     }
 
     fn is_usable(&self, id: RegionId, region: &Region) -> bool {
-        !region.closed && region.free > 0 && !self.away.contains(&id.0)
+        !region.closed && region.free > 0 && !self.away.contains(&id.0) && !self.withheld.contains(&id.0)
+    }
+
+    /// Follows a configuration. Ends the leases in mirrors that no longer exist, and returns their regions.
+    pub fn enter(&mut self, epoch: Epoch, exists: impl Fn(MirrorId) -> bool) -> Vec<RegionId> {
+        if epoch <= self.epoch {
+            return Vec::new();
+        }
+        self.epoch = epoch;
+        self.withheld.clear();
+        let released: Vec<RegionId> = self.regions.keys().copied().filter(|id| !exists(id.0)).collect();
+        released.iter().for_each(|id| drop(self.gone(*id)));
+        released
+    }
+
+    /// The newest epoch that the allocator has entered.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
+    /// Promises to allocate nothing in these mirrors until an epoch ends. Returns false if the allocator is in another one.
+    pub fn withhold(&mut self, epoch: Epoch, mirrors: &BTreeSet<MirrorId>) -> bool {
+        if epoch == self.epoch {
+            self.withheld.extend(mirrors);
+        }
+        epoch == self.epoch
+    }
+
+    /// Whether a promise keeps the allocator out of some mirrors.
+    #[must_use]
+    pub fn is_withholding(&self) -> bool {
+        !self.withheld.is_empty()
+    }
+
+    /// Whether a mirror has blocks that this node has allocated or freed, and that the disks may not show yet.
+    #[must_use]
+    pub fn is_changing(&self, mirror: MirrorId) -> bool {
+        let blocks = BlockNo::new(mirror, 0)..=BlockNo::new(mirror, u32::MAX);
+        self.pending.range(blocks.clone()).next().is_some() || self.leaving.range(blocks).next().is_some()
     }
 
     /// Whether any leased region has free blocks that can be allocated, for either use.
@@ -669,8 +713,8 @@ impl Allocator {
 
     /// Forgets everything except the state of the mirrors. Call this when the node has lost its tokens.
     pub fn reset(&mut self) {
-        let (away, homes) = (std::mem::take(&mut self.away), std::mem::take(&mut self.homes));
-        *self = Allocator { next_load: self.next_load, away, homes, ..Allocator::default() };
+        let Allocator { next_load, away, epoch, withheld, homes, .. } = std::mem::take(self);
+        *self = Allocator { next_load, away, epoch, withheld, homes, ..Allocator::default() };
     }
 
     /// Panics if an invariant is broken.
@@ -817,6 +861,28 @@ mod tests {
         assert_eq!(allocator.short(None), Some((Use::Data, None)));
         allocator.set_mirrors(BTreeSet::new(), &[]);
         assert_eq!(allocator.alloc(Use::Meta, Some(near), 1).unwrap().start.mirror, MirrorId(1));
+    }
+
+    #[test]
+    fn promises_last_until_the_next_epoch() {
+        let (mut allocator, mirrors) = (lease_both(), BTreeSet::from([MirrorId(1)]));
+        allocator.enter(Epoch(5), |_| true);
+        assert!(!allocator.withhold(Epoch(4), &mirrors) && !allocator.withhold(Epoch(6), &mirrors));
+        let near = allocator.alloc(Use::Meta, None, 1).unwrap().start;
+        assert!(allocator.withhold(Epoch(5), &mirrors) && allocator.is_changing(MirrorId(1)));
+        allocator.durable(near, &mut Outcome::default());
+        assert!(!allocator.is_changing(MirrorId(1)));
+        allocator.enter(Epoch(5), |_| true);
+        assert_eq!(allocator.alloc(Use::Meta, Some(near), 1), None);
+        allocator.enter(Epoch(6), |_| true);
+        assert!(allocator.alloc(Use::Meta, Some(near), 1).is_some());
+    }
+
+    #[test]
+    fn released_mirrors_lose_their_leases() {
+        let mut allocator = lease_both();
+        assert_eq!(allocator.enter(Epoch(1), |_| false), [(MirrorId(1), 0), (MirrorId(1), 1)]);
+        assert!(!allocator.has_any());
     }
 
     #[test]

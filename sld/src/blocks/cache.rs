@@ -116,6 +116,12 @@ impl<W> Cache<W> {
         }
     }
 
+    /// Whether any block of an object is in memory.
+    #[must_use]
+    pub fn has_object(&self, object: ObjectId) -> bool {
+        self.objects.contains_key(&object)
+    }
+
     /// Drops the blocks of an object whose token is gone. Also drops the callers that wait for fetches of its blocks.
     pub fn drop_object(&mut self, object: ObjectId) {
         for block in self.objects.remove(&object).unwrap_or_default() {

@@ -255,6 +255,12 @@ impl WriteBack {
         self.objects.iter().filter(|(_, o)| !o.all.is_empty()).map(|(object, _)| *object).collect()
     }
 
+    /// Mirrors with writes that are not durable yet.
+    #[must_use]
+    pub fn dirty_mirrors(&self) -> BTreeSet<MirrorId> {
+        self.versions.values().map(|version| version.block.mirror).collect()
+    }
+
     /// Applies an operation in memory, and records the order in which its writes must become durable (their `after` edges).
     /// `first` says whether a block was never written since it was allocated here.
     /// Returns the versions that this call settles: those of blocks that were freed before they were written.

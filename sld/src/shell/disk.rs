@@ -762,8 +762,11 @@ impl Disk for PulsarDisk {
     }
 
     async fn tags(&self, first: BlockNo, count: u32) -> Result<Vec<Tag>, DiskError> {
-        let tags = self.shared.node.mirrors.tags(first, count).await.map_err(super::fetch::disk_error)?;
-        Ok(tags.into_iter().map(|(tag, _)| tag).collect())
+        match self.shared.node.mirrors.tags(first, count).await {
+            Ok(tags) => Ok(tags.into_iter().map(|(tag, _)| tag).collect()),
+            Err(_) if self.shared.is_released(first.mirror) => Ok(vec![Tag::default(); count as usize]),
+            Err(error) => Err(super::fetch::disk_error(error)),
+        }
     }
 
     async fn skip_empty(&self, first: BlockNo) -> BlockNo {
@@ -776,7 +779,9 @@ impl Disk for PulsarDisk {
     }
 
     async fn compare(&self, blocks: Extent) -> Result<bool, DiskError> {
-        self.shared.node.mirrors.compare(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)
+        let agree = self.shared.node.mirrors.compare(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;
+        // All copies of a released mirror agreed that it was empty.
+        Ok(agree || self.shared.is_released(blocks.start.mirror))
     }
 
     fn distrust(&self, object: ObjectId) {

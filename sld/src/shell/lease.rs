@@ -5,7 +5,7 @@ use super::fetch::disk_error;
 use crate::api::{DiskError, Extent, FlushTarget, ObjectId, Usage, Use};
 use crate::blocks::allocator::RegionId;
 use cluster::config::{Applied, MemberState, PoolCommand};
-use cluster::{BlockNo, Command, Config, Layer, MirrorId, ProposeError};
+use cluster::{BlockNo, Command, Config, Epoch, Layer, MirrorId, ProposeError};
 use mirror::Space;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,14 +44,20 @@ fn is_within_reach(config: &Config, mirror: MirrorId) -> bool {
     members.any(|member| member.state == MemberState::InSync && config.serves(member.disk))
 }
 
-fn object(id: RegionId) -> ObjectId {
+pub(super) fn object(id: RegionId) -> ObjectId {
     ObjectId::Region(id.0.0, id.1)
 }
 
 impl DiskShared {
+    pub(super) fn config(&self) -> Arc<Config> {
+        self.node.cluster.view().borrow().config.clone()
+    }
+
     pub(super) fn mirrors(&self) -> Vec<(MirrorId, u32)> {
-        let view = self.node.cluster.view();
-        let config = view.borrow().config.clone();
+        self.mirrors_in(&self.config())
+    }
+
+    fn mirrors_in(&self, config: &Config) -> Vec<(MirrorId, u32)> {
         let mirrors = config.filesystems.get(&self.fs).map(|f| f.mirrors.clone()).unwrap_or_default();
         mirrors.into_iter().filter_map(|m| config.mirrors.get(&m).map(|i| (m, i.blocks))).collect()
     }
@@ -82,6 +88,7 @@ impl DiskShared {
 
     /// Updates which mirrors can be written to, and which this node prefers: those with a copy here, or else all.
     pub(super) fn look_around(&self, config: &Config) {
+        self.forget_released(config);
         let mirrors = config.filesystems.get(&self.fs).into_iter().flat_map(|fs| &fs.mirrors);
         let away: BTreeSet<MirrorId> = mirrors.clone().copied().filter(|mirror| !is_within_reach(config, *mirror)).collect();
         let me = self.node.cluster.local();
@@ -117,7 +124,13 @@ impl DiskShared {
                 return Err(self.node.broken());
             }
             let mirror = near.map(|n| n.mirror);
-            let config = self.node.cluster.view().borrow().config.clone();
+            let (seen, is_withholding) = self.promise_state();
+            if is_withholding {
+                drop(one);
+                self.await_epoch_after(seen).await;
+                continue;
+            }
+            let config = self.config();
             if config.room_for(self.fs) > 0 {
                 match self.lease_one(use_, mirror, &[false], true).await? {
                     Lease::Got => continue,
@@ -155,6 +168,10 @@ impl DiskShared {
                         if let Some(extent) = self.try_alloc(use_, near, count) {
                             return Ok(extent);
                         }
+                        drop(one);
+                        if self.await_room(seen, &config).await {
+                            continue;
+                        }
                         return Err(DiskError::NoSpace);
                     }
                     drop(one);
@@ -163,6 +180,43 @@ impl DiskShared {
                 }
             }
         }
+    }
+
+    /// The allocator's epoch, and whether it withholds mirrors until that epoch ends.
+    fn promise_state(&self) -> (Epoch, bool) {
+        let state = self.state.lock();
+        (state.allocator.epoch(), state.allocator.is_withholding())
+    }
+
+    /// Waits a limited time for a later epoch, and pauses so that the allocator can enter it.
+    async fn await_epoch_after(&self, epoch: Epoch) {
+        let mut views = self.node.cluster.view();
+        let _ = tokio::time::timeout(PATIENCE, views.wait_for(|view| view.epoch() > epoch && view.recovered >= Layer::Sld)).await;
+        if self.promise_state().0 == epoch {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Handles a search for space that has found none, and that began in the allocator's epoch `seen` with the configuration
+    /// `before`. Returns false if the file system is really full. Otherwise it waits until another search makes sense.
+    async fn await_room(&self, seen: Epoch, before: &Config) -> bool {
+        // A promise ends only with its epoch. So in this order no promise during the search stays unnoticed.
+        let (_, is_withholding) = self.promise_state();
+        let mut views = self.node.cluster.view();
+        let config = views.borrow_and_update().config.clone();
+        if config.limit_of(self.fs).is_none() {
+            return false;
+        }
+        let room = config.room_for(self.fs);
+        if is_withholding || config.epoch != seen {
+            self.await_epoch_after(seen).await;
+        } else if room <= before.room_for(self.fs) {
+            if config.room_soon_for(self.fs) <= room {
+                return false;
+            }
+            let _ = tokio::time::timeout(PATIENCE, views.changed()).await;
+        }
+        true
     }
 
     /// Asks the pool for more mirrors than `config` has. Returns false if the pool refuses.
@@ -187,17 +241,16 @@ impl DiskShared {
 
     /// Asks the mirrors for their space in parallel. Returns the replies, and whether all mirrors have replied. Once one
     /// mirror has replied, it does not wait long for the others.
-    async fn spaces(&self) -> Result<(Vec<(MirrorId, Space)>, bool), DiskError> {
-        let config = self.node.cluster.view().borrow().config.clone();
-        let all: Vec<MirrorId> = self.mirrors().into_iter().map(|(mirror, _)| mirror).collect();
-        let mut asked: Vec<MirrorId> = all.iter().copied().filter(|mirror| is_within_reach(&config, *mirror)).collect();
+    pub(super) async fn spaces(&self, config: &Config) -> Result<(Vec<(MirrorId, Space)>, bool), DiskError> {
+        let all = self.mirrors_in(config);
+        let mut asked: Vec<_> = all.iter().copied().filter(|(mirror, _)| is_within_reach(config, *mirror)).collect();
         if asked.is_empty() {
             asked.clone_from(&all);
         }
         let mut asking = JoinSet::new();
-        for mirror in asked {
+        for (mirror, blocks) in asked {
             let space = self.node.mirrors.space(mirror);
-            asking.spawn(async move { (mirror, space.await) });
+            asking.spawn(async move { (mirror, u64::from(blocks), space.await) });
         }
         let mut spaces = Vec::new();
         let patience = tokio::time::sleep(PATIENCE);
@@ -206,8 +259,13 @@ impl DiskShared {
             tokio::select! {
                 biased;
                 answer = asking.join_next() => {
-                    if let Some(Ok((mirror, space))) = answer {
-                        spaces.push((mirror, space.map_err(disk_error)?));
+                    if let Some(Ok((mirror, blocks, space))) = answer {
+                        let space = match space {
+                            // Its blocks are in the pool now, where `config` does not count them.
+                            Err(_) if self.is_released(mirror) => Space { blocks, free: blocks, offers: Vec::new() },
+                            space => space.map_err(disk_error)?,
+                        };
+                        spaces.push((mirror, space));
                     }
                 }
                 () = &mut patience, if !spaces.is_empty() => break,
@@ -227,7 +285,7 @@ impl DiskShared {
         passes: &[bool],
         anew: bool,
     ) -> Result<Lease, DiskError> {
-        let config = self.node.cluster.view().borrow().config.clone();
+        let config = self.config();
         // The wanted mirror usually has room. Then the cost of a lease does not depend on the number of mirrors.
         if let Some(mirror) = near.filter(|mirror| is_within_reach(&config, *mirror))
             && let Ok(Ok(space)) = tokio::time::timeout(PATIENCE, self.node.mirrors.space(mirror)).await
@@ -235,7 +293,7 @@ impl DiskShared {
         {
             return Ok(Lease::Got);
         }
-        let (spaces, is_all) = self.spaces().await?;
+        let (spaces, is_all) = self.spaces(&self.config()).await?;
         match self.lease_among(&spaces, use_, near, passes, anew).await? {
             Lease::Full if !is_all => Ok(Lease::Unheard),
             lease => Ok(lease),
@@ -266,7 +324,7 @@ impl DiskShared {
         for steal in passes {
             let most = if *steal { usize::MAX } else { ASK_MAX };
             for id in candidates.iter().take(most) {
-                if !anew && self.state.lock().allocator.is_leased(*id) {
+                if self.is_released(id.0) || (!anew && self.state.lock().allocator.is_leased(*id)) {
                     continue;
                 }
                 let before = self.state.lock().allocator.free();
@@ -314,6 +372,7 @@ impl DiskShared {
             let blocks = disk.mirrors().into_iter().find(|(m, _)| *m == id.0).map_or(0, |(_, b)| b);
             let loaded = match free {
                 Ok(free) => disk.state.lock().allocator.loaded(id, load, blocks, &free.words),
+                Err(_) if disk.is_released(id.0) => false,
                 Err(error) => {
                     tracing::warn!(region = ?id, %error, "cannot read which blocks of a region are free");
                     false
@@ -347,8 +406,9 @@ impl DiskShared {
                 return Ok(state.usage);
             }
         }
-        let (mirrors, pooled) = (self.mirrors(), self.node.cluster.view().borrow().config.clone().room_for(self.fs));
-        let heard = tokio::time::timeout(2 * PATIENCE, self.spaces()).await;
+        let config = self.config();
+        let (mirrors, pooled) = (self.mirrors_in(&config), config.room_soon_for(self.fs));
+        let heard = tokio::time::timeout(2 * PATIENCE, self.spaces(&config)).await;
         let (spaces, is_all) = heard.unwrap_or_else(|_| Ok((Vec::new(), false)))?;
         let mut state = self.state.lock();
         let state = &mut *state;

@@ -8,8 +8,10 @@ mod losses;
 pub mod meters;
 mod node;
 pub(crate) mod notices;
+mod release;
 
 pub use disk::{PulsarDisk, Status, TokenSet};
 pub use locks::{Bequest, LockUse, Locks, LostLocks};
 pub use node::{Options, Sld, with_last_known};
 pub use notices::{Heed, Notices};
+pub use release::{Promise, ReleaseError};

@@ -174,7 +174,7 @@ impl Node {
                     | Event::Asking { object } => *object,
                     Event::Leased { region, .. } | Event::Denied { region } => *region,
                 };
-                let disk = fs_of(&state.config, object).and_then(|fs| self.disks.lock().get(&fs).cloned());
+                let disk = self.disk_of(&state.config, object);
                 match (event, disk) {
                     (Event::Revoke { object, keep, generation }, Some(disk)) => {
                         actions.push((disk, Action::Revoke { object, keep, generation }));
@@ -200,6 +200,16 @@ impl Node {
                     _ => {}
                 }
             }
+        }
+    }
+
+    /// The open disk that an object belongs to.
+    fn disk_of(&self, config: &Config, object: ObjectId) -> Option<Arc<DiskShared>> {
+        let disks = self.disks.lock();
+        match fs_of(config, object) {
+            Some(fs) => disks.get(&fs).cloned(),
+            // A freed inode of a released mirror can still own blocks elsewhere. Its token must cover their frees.
+            None => disks.values().find(|disk| config.filesystems.contains_key(&disk.fs) && disk.has_blocks_of(object)).cloned(),
         }
     }
 

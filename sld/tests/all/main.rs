@@ -5,6 +5,7 @@ mod disk;
 mod locks;
 mod notices;
 mod random;
+mod release;
 mod runs;
 mod stories;
 mod tokens;

@@ -1,0 +1,203 @@
+//! Proves that mirrors are empty, and gives them back to the pool. `docs/protocol.md` describes the steps.
+//!
+//! Invariants:
+//! - A node that has given a [`Promise`] allocates nothing in its mirrors until its allocator has entered a later epoch.
+//! - The proof holds for one epoch, and the configuration ignores the release in any other. So no node stores anything.
+//! - Every promise ends: if the coordinator does not end the epoch, the node that has promised does.
+//!
+//! Excludes: the messages between the nodes, and the choice of the mirrors (both in `tools`).
+
+use super::disk::{DiskShared, PulsarDisk};
+use super::lease::object;
+use crate::api::{DiskError, ObjectId};
+use cluster::config::PoolCommand;
+use cluster::{BlockNo, Command, Config, Epoch, FsId, Layer, MirrorId, NodeId};
+use mirror::{Kind, REGION_BLOCKS};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The time after which a node ends its promise. Its writers may be waiting for that.
+const PROMISE_MAX: Duration = Duration::from_secs(5);
+/// The pause before a node proposes the end of an epoch again.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The promise to allocate nothing in some mirrors until an epoch ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promise {
+    /// The file system that owns the mirrors.
+    pub fs: FsId,
+    /// The epoch for which the promise holds.
+    pub epoch: Epoch,
+    /// The mirrors that may go back to the pool.
+    pub mirrors: BTreeSet<MirrorId>,
+}
+
+/// Why no mirror went back to the pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReleaseError {
+    /// The configuration does not allow a release now.
+    #[error("not all nodes are up and ready")]
+    NotReady,
+    /// A node gave no promise, or another change ended the epoch first.
+    #[error("the cluster changed meanwhile, or a node did not answer")]
+    Interrupted,
+}
+
+impl PulsarDisk {
+    /// The mirrors that the file system could give back, as far as one copy of each knows.
+    ///
+    /// # Errors
+    /// If the node stops.
+    pub async fn empty_mirrors(&self) -> Result<BTreeSet<MirrorId>, DiskError> {
+        let config = self.shared.config();
+        let (spaces, _) = self.shared.spaces(&config).await?;
+        let empty = spaces.into_iter().filter(|(_, space)| space.free == space.blocks).map(|(mirror, _)| mirror);
+        Ok(&empty.collect() & &config.releasable(self.shared.fs))
+    }
+
+    /// Gives a promise. Returns those of its mirrors in which this node has no unfinished allocation, write or free.
+    /// Returns `None` unless this node has recovered in the promise's epoch.
+    #[must_use]
+    pub fn promise(&self, promise: &Promise) -> Option<BTreeSet<MirrorId>> {
+        let (shared, epoch) = (&self.shared, promise.epoch);
+        let view = shared.node.cluster.view().borrow().clone();
+        let is_ready = view.member && view.epoch() == epoch && view.recovered >= Layer::Sld && view.config.can_shrink();
+        let mut state = shared.state.lock();
+        let is_first = !state.allocator.is_withholding();
+        if !is_ready || promise.fs != shared.fs || !state.allocator.withhold(epoch, &promise.mirrors) {
+            return None;
+        }
+        let mut idle = &promise.mirrors - &state.wb.dirty_mirrors();
+        idle.retain(|mirror| !state.allocator.is_changing(*mirror));
+        drop(state);
+        if is_first {
+            let disk = shared.clone();
+            shared.node.spawn(async move {
+                let _ = tokio::time::timeout(PROMISE_MAX, disk.end_of(epoch)).await;
+                disk.end_epoch(epoch, BTreeSet::new()).await;
+            });
+        }
+        Some(idle)
+    }
+
+    /// Gives those of the mirrors back to the pool that are empty, and returns them. The caller may drop the future at any time.
+    ///
+    /// `ask` must call [`PulsarDisk::promise`] on all nodes, this one included, and return their answers.
+    ///
+    /// # Errors
+    /// If the cluster cannot decide now. The caller can try again.
+    pub async fn release<F>(
+        &self,
+        mirrors: &BTreeSet<MirrorId>,
+        ask: impl Fn(Promise) -> F,
+    ) -> Result<BTreeSet<MirrorId>, ReleaseError>
+    where
+        F: Future<Output = BTreeMap<NodeId, BTreeSet<MirrorId>>>,
+    {
+        let shared = &self.shared;
+        let mirrors = shared.without_tagged(mirrors).await;
+        let mut views = shared.node.cluster.view();
+        let _ = tokio::time::timeout(PROMISE_MAX, views.wait_for(|view| view.recovered == Layer::Fs)).await;
+        let view = views.borrow().clone();
+        let (config, epoch) = (&view.config, view.epoch());
+        if !(view.member && view.recovered == Layer::Fs && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
+            return Err(ReleaseError::NotReady);
+        }
+        let mirrors = &mirrors & &config.releasable(shared.fs);
+        if mirrors.is_empty() {
+            return Ok(mirrors);
+        }
+        let idle_everywhere = |mirrors: BTreeSet<MirrorId>| {
+            let answers = ask(Promise { fs: shared.fs, epoch, mirrors: mirrors.clone() });
+            async move {
+                let answers = answers.await;
+                config.nodes.keys().try_fold(mirrors, |idle, node| Some(&idle & answers.get(node)?))
+            }
+        };
+        let proof = async {
+            let idle = idle_everywhere(mirrors).await?;
+            let empty = shared.empty_on_all_copies(config, idle).await;
+            // A free may have reached all copies while its writer still waits for the acknowledgement.
+            idle_everywhere(empty).await
+        };
+        let proven = tokio::select! {
+            biased;
+            () = shared.end_of(epoch) => None,
+            proven = proof => proven,
+        };
+        shared.end_epoch(epoch, proven.clone().unwrap_or_default()).await;
+        proven.filter(|mirrors| mirrors.iter().all(|mirror| shared.is_released(*mirror))).ok_or(ReleaseError::Interrupted)
+    }
+}
+
+impl DiskShared {
+    pub(super) fn is_released(&self, mirror: MirrorId) -> bool {
+        self.config().is_released(mirror)
+    }
+
+    /// Whether this node has dirty or cached blocks of an object.
+    pub(super) fn has_blocks_of(&self, object: ObjectId) -> bool {
+        let state = self.state.lock();
+        state.wb.is_dirty(object) || state.cache.has_object(object)
+    }
+
+    /// Ends the promises of earlier epochs, and the leases in mirrors that have gone back to the pool.
+    pub(super) fn forget_released(&self, config: &Config) {
+        let regions = {
+            let mut state = self.state.lock();
+            state.last_free.retain(|mirror, _| !config.is_released(*mirror));
+            let denied: Vec<_> = state.leases.keys().copied().filter(|region| config.is_released(region.0)).collect();
+            denied.iter().filter_map(|region| state.leases.remove(region)).for_each(|waiting| _ = waiting.send(false));
+            state.allocator.enter(config.epoch, |mirror| !config.is_released(mirror))
+        };
+        for region in regions {
+            self.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(region), out)));
+        }
+    }
+
+    /// Leaves out mirrors with a single copy whose tags show blocks in use. No second bitmap would reveal a damaged one there.
+    async fn without_tagged(&self, mirrors: &BTreeSet<MirrorId>) -> BTreeSet<MirrorId> {
+        let (config, mut untagged) = (self.config(), mirrors.clone());
+        for (id, mirror) in config.mirrors.iter().filter(|(id, mirror)| mirrors.contains(id) && mirror.members.len() == 1) {
+            for first in (0..mirror.blocks).step_by(REGION_BLOCKS as usize) {
+                let tags = self.node.mirrors.tags(BlockNo::new(*id, first), REGION_BLOCKS).await;
+                if !tags.is_ok_and(|tags| tags.iter().all(|(tag, _)| tag.kind == Kind::Free)) {
+                    untagged.remove(id);
+                    break;
+                }
+            }
+        }
+        untagged
+    }
+
+    async fn empty_on_all_copies(&self, config: &Config, mirrors: BTreeSet<MirrorId>) -> BTreeSet<MirrorId> {
+        let mut empty = BTreeSet::new();
+        for (id, mirror) in config.mirrors.iter().filter(|(id, _)| mirrors.contains(id)) {
+            if self.node.mirrors.skip_empty(BlockNo::new(*id, 0)).await.index == mirror.blocks {
+                empty.insert(*id);
+            }
+        }
+        empty
+    }
+
+    /// Returns when an epoch has ended, or the node stops.
+    async fn end_of(&self, epoch: Epoch) {
+        let _ = self.node.cluster.view().wait_for(|view| view.epoch() > epoch).await;
+    }
+
+    /// Proposes a release until the epoch has ended, for whatever reason.
+    async fn end_epoch(&self, epoch: Epoch, mirrors: BTreeSet<MirrorId>) {
+        let release = Command::Pool(PoolCommand::Release { epoch, mirrors });
+        tokio::select! {
+            biased;
+            () = self.end_of(epoch) => {}
+            _ = async {
+                while !self.node.is_stopped() {
+                    let _ = self.node.cluster.propose(release.clone()).await;
+                    tokio::time::sleep(RETRY).await;
+                }
+            } => {}
+        }
+    }
+}

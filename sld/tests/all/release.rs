@@ -1,0 +1,83 @@
+//! Promises, and mirrors that have gone back to the pool.
+
+use crate::world::{REGION, World, inode, number, one, write};
+use cluster::config::{Applied, Command, PoolCommand};
+use cluster::{BlockNo, FsId, MirrorId};
+use sld::{Disk, Extent, FlushTarget, Mode, Promise, Use};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::timeout;
+
+const FS: FsId = FsId(1);
+
+/// Three nodes with a pooled file system that has all their space.
+async fn pooled() -> World {
+    let world = World::new(3, REGION, 1).await;
+    let nodes = world.group.config().up();
+    let commands = [PoolCommand::Enable(nodes.clone()), PoolCommand::EnableShrinking(nodes), PoolCommand::SetLimit(FS, None)];
+    for command in commands.map(Command::Pool).into_iter().chain([Command::FsFormatted { fs: FS }]) {
+        assert_eq!(world.group.apply(&command), Applied::Ok);
+    }
+    world
+}
+
+fn promise_of_all(world: &World) -> Promise {
+    Promise { fs: FS, epoch: world.group.config().epoch, mirrors: (1..=3).map(MirrorId).collect() }
+}
+
+async fn release_all(world: &World) {
+    let Promise { epoch, mirrors, .. } = promise_of_all(world);
+    world.group.apply(&Command::Pool(PoolCommand::Release { epoch, mirrors }));
+    world.recovered().await;
+    assert_eq!(world.disk(1).mirrors().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn promises_leave_out_unfinished_work() {
+    let world = pooled().await;
+    let (disk, promise) = (world.disk(1), promise_of_all(&world));
+    assert_eq!(disk.promise(&Promise { epoch: promise.epoch.next(), ..promise.clone() }), None);
+    let block = disk.alloc(Use::Meta, None, 1).await.unwrap().start;
+    let others = &promise.mirrors - &BTreeSet::from([block.mirror]);
+    let _tokens = disk.adopt(inode(block));
+    for fill in [1, 2] {
+        disk.commit(one(write(inode(block), block, fill, vec![]))).unwrap();
+        assert_eq!(disk.promise(&promise), Some(others.clone()));
+        disk.flush(&[FlushTarget::All]).await.unwrap();
+        assert_eq!(disk.promise(&promise), Some(promise.mirrors.clone()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_outwait_a_lost_coordinator() {
+    let world = pooled().await;
+    let (disk, promise) = (world.disk(1), promise_of_all(&world));
+    disk.alloc(Use::Data, None, 1).await.unwrap();
+    assert!(disk.promise(&promise).is_some());
+    timeout(Duration::from_secs(10), disk.alloc(Use::Data, None, 1)).await.unwrap().unwrap();
+    assert_eq!(world.group.config().epoch, promise.epoch.next());
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_wait_while_space_is_cleared() {
+    let world = pooled().await;
+    release_all(&world).await;
+    let disk = world.disk(1);
+    assert_eq!(disk.usage().await.unwrap().free, u64::from(3 * REGION));
+    assert_eq!(disk.alloc(Use::Data, None, REGION).await.unwrap().len, REGION);
+    assert!(timeout(Duration::from_secs(60), disk.alloc(Use::Data, None, 1)).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn tokens_of_released_inodes_cover_their_blocks() {
+    let world = pooled().await;
+    release_all(&world).await;
+    let (first, second, gone) = (world.disk(1), world.disk(2), BlockNo::new(MirrorId(2), 7));
+    let block = first.alloc(Use::Data, None, 1).await.unwrap().start;
+    let tokens = first.acquire(&[(inode(gone), Mode::Exclusive)]).await.unwrap();
+    first.commit(one(write(inode(gone), block, 5, vec![]))).unwrap();
+    drop(tokens);
+    let _tokens = second.acquire(&[(inode(gone), Mode::Exclusive)]).await.unwrap();
+    assert_eq!(number(&second.read(inode(gone), block).await.unwrap()), 5);
+    assert_eq!(second.compare(Extent { start: gone, len: 1 }).await, Ok(true));
+}
