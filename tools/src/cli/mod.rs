@@ -131,7 +131,7 @@ enum Command {
     /// List, add, replace, remove or adopt disks
     #[command(subcommand)]
     Disk(DiskCommand),
-    /// List, change, rename or delete file systems
+    /// List, change, trim, rename or delete file systems
     #[command(subcommand)]
     Fs(FsCommand),
     /// Show, stop or continue the moves that even out the nodes' free space
@@ -264,6 +264,14 @@ enum FsCommand {
         #[arg(value_parser = mkfs::setting)]
         setting: FsSetting,
         /// Only show what would move, and what would be at risk
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Give all empty space of a file system back to the pool now, while it is in use
+    Trim {
+        /// Name of the file system
+        name: String,
+        /// Only show how much would go back
         #[arg(long)]
         dry_run: bool,
     },
@@ -420,6 +428,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Fs(FsCommand::Set { name, setting, dry_run }) => {
             leave::watch(place, Request::FsSet { fs: name, setting, dry_run })
         }
+        Command::Fs(FsCommand::Trim { name, dry_run }) => leave::watch(place, Request::FsTrim { fs: name, dry_run }),
         Command::Fs(FsCommand::Rename { name, new }) => {
             leave::watch(place, Request::FsSet { fs: name, setting: FsSetting::Name(new), dry_run: false })
         }

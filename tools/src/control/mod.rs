@@ -151,6 +151,13 @@ pub enum Request {
         /// Only report the consequences.
         dry_run: bool,
     },
+    /// Give the empty mirrors of a file system back to the pool.
+    FsTrim {
+        /// Name of the file system.
+        fs: String,
+        /// Only report how much would go back.
+        dry_run: bool,
+    },
     /// Control the moves that even out the free space of the nodes.
     Balance(TaskAction),
     /// Create a file system.

@@ -27,6 +27,7 @@ mod resyncs;
 pub mod service;
 pub mod setup;
 mod tokens;
+mod trim;
 pub mod unit;
 mod upkeep;
 pub(crate) mod warnings;
@@ -278,6 +279,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     });
     node.spawn(service.clone().follow_leavers());
     node.spawn(node.clone().enable_pool_soon());
+    node.spawn(node.clone().trim_regularly());
     let serving = server.run(service.clone());
     tokio::pin!(serving);
     let mut left = false;

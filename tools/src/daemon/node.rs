@@ -481,7 +481,7 @@ impl Node {
         Ok((id, fs.clone()))
     }
 
-    fn opened(&self) -> Vec<Arc<PulsarFs>> {
+    pub(super) fn opened(&self) -> Vec<Arc<PulsarFs>> {
         self.open.lock().values().filter_map(|fs| fs.get().cloned()).collect()
     }
 
@@ -645,6 +645,7 @@ impl Node {
                 }
                 gc = Some(self.collector.report());
             }
+            Question::Promise(promise) => return NodeFacts { idle: self.promise(promise), ..NodeFacts::default() },
             Question::Scrub(_) | Question::Facts | Question::Locks => {}
         }
         let (status, config) = (self.mirror.status(), self.config());
@@ -682,6 +683,7 @@ impl Node {
             scrub,
             gc,
             locks: (*question == Question::Locks).then(|| self.local_locks()),
+            idle: None,
             mounts,
             waits,
             lost_block: self.lost_blocks.first(),

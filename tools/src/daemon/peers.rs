@@ -9,10 +9,10 @@ use crate::control::{TaskAction, TaskReport};
 use crate::locks::LockReport;
 use crate::status::{DiskFacts, MountInfo, Resync};
 use bytes::Bytes;
-use cluster::{Cluster, Message, NodeId, Peer, Receiver, Service, Transport};
+use cluster::{Cluster, Message, MirrorId, NodeId, Peer, Receiver, Service, Transport};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -33,6 +33,8 @@ pub enum Question {
     Gc(TaskAction),
     /// List the file locks of this node's processes.
     Locks,
+    /// Give this promise, so that empty mirrors can go back to the pool.
+    Promise(sld::Promise),
 }
 
 /// Facts that only the node itself knows.
@@ -68,6 +70,9 @@ pub struct NodeFacts {
     /// The node's file locks, if the question asked for them.
     #[serde(default)]
     pub locks: Option<LockReport>,
+    /// The mirrors in which the node has no unfinished work, if it has given the promise that the question asked for.
+    #[serde(default)]
+    pub idle: Option<BTreeSet<MirrorId>>,
     /// The mounts that the node serves.
     #[serde(default)]
     pub mounts: Vec<MountInfo>,

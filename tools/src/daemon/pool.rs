@@ -67,6 +67,14 @@ impl Service {
     ) -> Outcome<String> {
         self.node.enable_pool().await?;
         let fs = find_fs(&self.node.config(), name)?;
+        if let FsSetting::Limit(Some(bytes)) = setting
+            && let Some(text) = self.node.trim_to(fs, bytes.div_ceil(BLOCK_SIZE as u64), dry_run).await?
+        {
+            let _ = answers.send(Answer::Note { text }).await;
+            if dry_run {
+                return Ok("nothing was changed".into());
+            }
+        }
         let (command, done) = match setting {
             FsSetting::Copies(1) => (PoolCommand::SetCopies(fs, 1), "has only one copy of every block".into()),
             FsSetting::Copies(copies) => (PoolCommand::SetCopies(fs, copies), format!("has {copies} copies of every block")),

@@ -103,6 +103,7 @@ impl Service {
                 self.fs_grow(&fs, size_bytes, dry_run, answers).await.map(Answer::done)
             }
             Request::FsSet { fs, setting, dry_run } => self.fs_set(&fs, setting, dry_run, answers).await.map(Answer::done),
+            Request::FsTrim { fs, dry_run } => self.node.fs_trim(&fs, dry_run).await.map(Answer::done),
             Request::Balance(action) => self.balance(action).await.map(Answer::done),
             Request::Mkfs { name, copies, size_bytes, spare, reserve } => {
                 let space = match (spare, reserve) {

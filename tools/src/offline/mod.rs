@@ -133,6 +133,10 @@ impl Source {
 
     /// Reads neighbouring blocks, each from the copy with its newest version.
     async fn read_run(&self, first: BlockNo, count: u32) -> Result<Vec<(Tag, Bytes)>, DiskError> {
+        // A leftover entry may name a freed inode in a mirror that has gone back to the pool.
+        if self.disks.config.is_released(first.mirror) {
+            return Err(DiskError::NoSuchBlock(first));
+        }
         let mut best: Vec<Option<(Version, Tag, Bytes)>> = vec![None; count as usize];
         let mut damaged = vec![0; count as usize];
         for (reader, base) in self.disks.copies(first.mirror) {

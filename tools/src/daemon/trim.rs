@@ -1,0 +1,153 @@
+//! Gives empty mirrors back to the pool: regularly, for `fs trim`, and for a lower limit.
+//!
+//! Excludes: the proof that a mirror is empty (`sld`), and how many a file system keeps (`cluster`).
+
+use super::node::Node;
+use super::peers::Question;
+use super::pool::find_fs;
+use crate::events::Kind;
+use crate::failure::{Context, Failure, Outcome};
+use crate::size::human;
+use cluster::config::Config;
+use cluster::ids::REGION_BLOCKS;
+use cluster::{BLOCK_SIZE, FsId, MirrorId, NodeId};
+use sld::{Promise, ReleaseError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The interval between two searches. Only mirrors that both find empty go back, because programs often refill them at once.
+const LOOK: Duration = Duration::from_secs(10);
+/// How often a command starts again after another change has ended the epoch.
+const TRIES: u32 = 5;
+
+type Mirrors = BTreeSet<MirrorId>;
+
+fn shown(blocks: u64) -> String {
+    human(blocks * BLOCK_SIZE as u64)
+}
+
+fn name_of(config: &Config, fs: FsId) -> &str {
+    config.filesystems.get(&fs).map_or("?", |info| &info.name)
+}
+
+impl Node {
+    /// Answers [`Question::Promise`].
+    pub(super) fn promise(&self, promise: &Promise) -> Option<Mirrors> {
+        self.config().filesystems.get(&promise.fs)?;
+        // This opens the disk, so the promise also binds a later mount.
+        self.sld().disk(promise.fs).promise(promise)
+    }
+
+    async fn collect_promises(&self, promise: Promise) -> BTreeMap<NodeId, Mirrors> {
+        let config = self.config();
+        let mut answers: BTreeMap<String, _> = self.ask_all(&Question::Promise(promise)).await.into_iter().collect();
+        config.nodes.iter().filter_map(|(id, node)| Some((*id, answers.remove(&node.name)??.idle?))).collect()
+    }
+
+    /// Releases those of the mirrors that are empty. Returns the number of their blocks.
+    async fn release(&self, fs: FsId, mirrors: &Mirrors) -> Result<u64, ReleaseError> {
+        let before = self.config();
+        let blocks = before.blocks_in(&self.sld().disk(fs).release(mirrors, |promise| self.collect_promises(promise)).await?);
+        if blocks > 0 {
+            let text = format!("file system {} gave {} back to the pool", name_of(&before, fs), shown(blocks));
+            self.events().add(Kind::Task, false, text);
+        }
+        Ok(blocks)
+    }
+
+    /// Trims the pooled file systems until the node stops. The node with the lowest id does this for the cluster.
+    pub(super) async fn trim_regularly(self: Arc<Self>) {
+        let mut earlier = Mirrors::new();
+        loop {
+            tokio::time::sleep(LOOK).await;
+            let (config, before) = (self.config(), std::mem::take(&mut earlier));
+            let is_mine = config.nodes.keys().next() == Some(&self.cluster().local());
+            if !(is_mine && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
+                continue;
+            }
+            for fs in config.filesystems.keys().copied().filter(|fs| !config.releasable(*fs).is_empty()) {
+                let Ok(empty) = self.sld().disk(fs).empty_mirrors().await else { continue };
+                let mirrors = self.config().dispensable(fs, &empty & &before);
+                earlier.extend(empty);
+                if !mirrors.is_empty()
+                    && let Err(error) = self.release(fs, &mirrors).await
+                {
+                    tracing::info!("the trim of {} must wait: {error}", name_of(&config, fs));
+                }
+            }
+        }
+    }
+
+    /// Releases all empty mirrors of a pooled file system. Returns the number of their blocks.
+    async fn trim(&self, fs: FsId, dry_run: bool) -> Outcome<u64> {
+        self.enable_shrinking().await?;
+        let config = self.config();
+        let what = format!("cannot trim {}", name_of(&config, fs));
+        if let Some(down) = config.nodes.values().find(|node| !node.up) {
+            return Err(Failure::new(format!("{what}: node {} is down; start it, or remove it", down.name)));
+        }
+        self.finish_removals().await;
+        let mut tries = 1;
+        loop {
+            let empty = self.sld().disk(fs).empty_mirrors().await.context(|| what.clone())?;
+            if dry_run {
+                return Ok(self.config().blocks_in(&empty));
+            }
+            match self.release(fs, &empty).await {
+                Ok(blocks) => return Ok(blocks),
+                Err(ReleaseError::Interrupted) if tries < TRIES => tries += 1,
+                Err(error) => return Err(Failure::new(format!("{what}: {error}; see 'pulsar status', and try again"))),
+            }
+        }
+    }
+
+    /// Frees the files that programs have just removed on this node. Other nodes do that by themselves within seconds.
+    async fn finish_removals(&self) {
+        for fs in self.opened() {
+            fs.free_removed().await;
+        }
+        self.write_back().await;
+    }
+
+    pub(super) async fn fs_trim(&self, name: &str, dry_run: bool) -> Outcome<String> {
+        self.until_member().await?;
+        let fs = find_fs(&self.config(), name)?;
+        if self.config().limit_of(fs).is_none() {
+            return Err(Failure::new(format!(
+                "{name} has reserved its space; 'pulsar fs set {name} limit=none' lets it share the pool"
+            )));
+        }
+        let blocks = self.trim(fs, dry_run).await?;
+        let size = self.config().size_of(fs);
+        Ok(match blocks {
+            0 => format!("file system {name} keeps its {}: each of its mirrors is in use, or has a copy to update", shown(size)),
+            _ if dry_run => format!("file system {name} would give {} of its {} back to the pool", shown(blocks), shown(size)),
+            _ => format!("file system {name} gave {} back to the pool, and keeps {}", shown(blocks), shown(size)),
+        })
+    }
+
+    /// Trims a file system that is larger than a new limit in blocks, and describes the result. Returns `None` if it fits.
+    pub(super) async fn trim_to(&self, fs: FsId, limit: u64, dry_run: bool) -> Outcome<Option<String>> {
+        let config = self.config();
+        let (name, size, limit) = (name_of(&config, fs), config.size_of(fs), limit.next_multiple_of(REGION_BLOCKS.into()));
+        if size <= limit {
+            return Ok(None);
+        }
+        if config.limit_of(fs).is_none() {
+            return Err(Failure::new(format!(
+                "{name} has reserved {}; run 'pulsar fs set {name} limit=none' first, so that it can shrink",
+                shown(size)
+            )));
+        }
+        let blocks = self.trim(fs, dry_run).await?;
+        let kept = self.config().size_of(fs).saturating_sub(if dry_run { blocks } else { 0 });
+        if kept > limit {
+            return Err(Failure::new(format!(
+                "{name} cannot shrink below {}, because files use each of its mirrors; choose at least that, or remove files",
+                shown(kept)
+            )));
+        }
+        Ok(Some(format!("{name} {} {} back to the pool", if dry_run { "would give" } else { "gave" }, shown(blocks))))
+    }
+}
