@@ -3,7 +3,7 @@
 //! Invariants:
 //! - `epoch` grows by exactly one with every applied command that changes membership or an in-sync set.
 //! - A mirror always has at least one in-sync member. The last one is never dropped, even when its node is down.
-//! - The members of a mirror are on different nodes. Only a member on a leaving disk may share its node with another.
+//! - The members of a mirror are on different nodes. Only a member on a leaving or drained disk may share its node with another.
 //! - On one disk, the areas of copies and the areas still to be cleared do not overlap, and lie within the data area.
 //! - A copy is `Syncing` only while its node is up and its disk works. It is `Stale` only while one of these is not true.
 //! - Identifiers are never reused.
@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 mod admission;
 mod balance;
+mod drain;
 mod filesystems;
 mod moves;
 mod pool;
@@ -29,6 +30,7 @@ mod release;
 mod spare;
 pub mod stored;
 
+pub use drain::Drainee;
 pub use pool::{Drains, Pool, PoolCommand};
 
 /// Everything the members agree on. Its encoding is stored on disk, so changing a field needs a new version in [`stored`].
@@ -809,6 +811,9 @@ impl Config {
         if on(new).next().is_some() || to.leaving {
             return Err(refuse(format!("{new} holds data, or is being removed: a disk that replaces another must be empty")));
         }
+        if self.is_drained(new) {
+            return Err(refuse(format!("{new} is drained, so it takes no copies; cancel the drain, or remove {old}")));
+        }
         if !to.waste.is_empty() {
             return Err(refuse(format!("{new} is still being cleared of old data; try again in a minute")));
         }
@@ -926,6 +931,10 @@ impl Config {
         let addrs: BTreeSet<_> = self.nodes.values().map(|n| &n.addr).collect();
         assert!(names.len() == self.nodes.len() && addrs.len() == self.nodes.len(), "duplicate name or address");
         assert!(self.tokens.len() <= TOKENS_MAX);
+        if let Some(Drains { nodes, disks }) = &self.drains {
+            assert!(nodes.iter().all(|node| self.nodes.contains_key(node)), "a drained node has left");
+            assert!(disks.iter().all(|disk| self.disks.contains_key(disk)), "a drained disk has left");
+        }
     }
 
     /// The nodes that count as alive in this epoch.

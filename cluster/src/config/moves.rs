@@ -20,10 +20,16 @@ pub(super) struct Wanted {
 }
 
 impl Config {
-    /// Whether a disk stays in the cluster: neither the disk nor its node is leaving.
+    /// Whether copies may stay on a disk: neither the disk nor its node is leaving or drained.
     #[must_use]
     pub fn stays(&self, disk: DiskId) -> bool {
-        self.disks.get(&disk).is_some_and(|d| !d.leaving && self.nodes.get(&d.node).is_some_and(|n| !n.leaving))
+        !self.leaves(disk) && !self.is_drained(disk)
+    }
+
+    /// Whether a disk or its node is leaving the cluster, or has left it.
+    #[must_use]
+    pub fn leaves(&self, disk: DiskId) -> bool {
+        self.disks.get(&disk).is_none_or(|d| d.leaving || self.nodes.get(&d.node).is_none_or(|n| n.leaving))
     }
 
     /// Whether any disk of a node holds a copy.
@@ -151,6 +157,7 @@ impl Config {
         if let Some(info) = self.disks.remove(&disk) {
             self.retired.insert(info.uuid);
         }
+        self.drains.iter_mut().for_each(|drains| _ = drains.disks.remove(&disk));
     }
 
     /// The copies on the selected disks.
@@ -221,6 +228,7 @@ impl Config {
         disks.into_iter().for_each(|disk| self.retire(disk));
         self.nodes.remove(&id);
         self.returns.remove(&id);
+        self.drains.iter_mut().for_each(|drains| _ = drains.nodes.remove(&id));
         self.epoch = self.epoch.next();
         self.heal(self.epoch);
         self.shed();
@@ -270,7 +278,7 @@ impl Config {
     }
 
     /// Creates copies elsewhere for all copies on leaving disks, or cancels that. Changes nothing if there is no room.
-    fn move_off(&mut self, on: &BTreeSet<DiskId>, leave: bool) -> Result<(), String> {
+    pub(super) fn move_off(&mut self, on: &BTreeSet<DiskId>, leave: bool) -> Result<(), String> {
         let before = self.clone();
         let next = self.epoch.next();
         if leave {

@@ -6,7 +6,7 @@
 //!
 //! Excludes: when to grow (`sld` asks when it finds no free region), moving copies (`balance`), shrinking (`release`).
 
-use super::{Applied, Config, DiskHealth, FsInfo, refuse};
+use super::{Applied, Config, DiskHealth, Drainee, FsInfo, refuse};
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
 use crate::layout::{self, Free, Planned};
 use serde::{Deserialize, Serialize};
@@ -74,6 +74,8 @@ pub enum PoolCommand {
         /// The mirrors. The command skips those that are not [`Config::releasable`].
         mirrors: BTreeSet<MirrorId>,
     },
+    /// Moves all copies off a node or a disk, which stays in the cluster. `false` lets it take copies again.
+    Drain(Drainee, bool),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -197,6 +199,7 @@ impl Config {
             _ if !self.can_shrink() => return Err(refuse("not all nodes have reported a version that can trim and drain yet")),
             PoolCommand::EnableShrinking(_) => {}
             PoolCommand::Release { epoch, mirrors } => self.release(*epoch, mirrors),
+            PoolCommand::Drain(drainee, drain) => self.drain(*drainee, *drain)?,
         }
         Ok(Applied::Ok)
     }

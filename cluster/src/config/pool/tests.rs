@@ -5,6 +5,7 @@ use crate::machine::Machine;
 use crate::raft::{decode_machine, encode_machine};
 use crate::testing::Rng;
 
+mod drain;
 mod release;
 
 const FS: FsId = FsId(1);
@@ -57,6 +58,21 @@ fn shrinkable(disks: &[u64]) -> Config {
 
 fn release(config: &mut Config, mirrors: BTreeSet<MirrorId>) -> bool {
     run(config, Command::Pool(PoolCommand::Release { epoch: config.epoch, mirrors }))
+}
+
+fn drain(config: &mut Config, drainee: Drainee, drain: bool) -> bool {
+    run(config, Command::Pool(PoolCommand::Drain(drainee, drain)))
+}
+
+fn sync_all(config: &mut Config) {
+    let copies = config.mirrors.iter().flat_map(|(id, mirror)| mirror.members.iter().map(|copy| (*id, copy.disk))).collect();
+    run(config, Command::MembersSynced { copies, epoch: config.epoch });
+}
+
+fn add_disk(config: &mut Config, node: NodeId, regions: u64) -> DiskId {
+    let disk = DiskId(config.next.disk);
+    run(config, Command::DiskAdd { node, uuid: [100 + disk.0 as u8; 16], blocks: regions * REGION });
+    disk
 }
 
 fn clear_waste(config: &mut Config) {
@@ -118,8 +134,6 @@ fn random_commands_keep_all_copies() {
         let (mut rng, mut config) = (Rng::new(seed), pooled(&[20, 30, 20], None));
         for _ in 0..150 {
             let (config, node) = (&mut config, NodeId(rng.range(1..7) as u32));
-            let copies =
-                config.mirrors.iter().flat_map(|(id, mirror)| mirror.members.iter().map(|copy| (*id, copy.disk))).collect();
             match rng.below(20) {
                 0 if config.next.node < 7 => join(config, rng.range(10..60)),
                 1 => down(config, node),
@@ -128,7 +142,7 @@ fn random_commands_keep_all_copies() {
                 8 => drop(run(config, Command::Pool(PoolCommand::SetCopies(FS, rng.below(4) as u8)))),
                 9 => drop(run(config, Command::NodeLeave { node, leave: rng.percent(30) })),
                 10 => drop(run(config, Command::NodeRemove { node, accept_loss: false })),
-                11..=13 => drop(run(config, Command::MembersSynced { copies, epoch: config.epoch })),
+                11..=13 => sync_all(config),
                 14 => clear_waste(config),
                 _ => {
                     let current = |config: &Config| -> Vec<usize> {
