@@ -7,7 +7,7 @@
 
 mod outside;
 
-use cluster::config::{Config, DiskHealth, Member, MemberState, MirrorInfo};
+use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
 use cluster::raft::Quorum;
 use cluster::{DiskId, Layer, MirrorId, NodeId, View};
 use mirror::DiskErrors;
@@ -161,6 +161,9 @@ pub struct NodeStatus {
     /// Whether it is leaving the cluster. Its copies move to other nodes first.
     #[serde(default)]
     pub leaving: bool,
+    /// During a drain: `draining` while it has copies, and then `drained`.
+    #[serde(default)]
+    pub drain: Option<String>,
 }
 
 /// The state of one disk.
@@ -181,6 +184,9 @@ pub struct DiskStatus {
     /// Whether it is leaving the cluster. Its copies move to other disks first.
     #[serde(default)]
     pub leaving: bool,
+    /// During a drain of the disk or its node: `draining` while it has copies, and then `drained`.
+    #[serde(default)]
+    pub drain: Option<String>,
     /// Its path and its errors.
     #[serde(flatten)]
     pub facts: DiskFacts,
@@ -494,6 +500,10 @@ fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> Answer {
     answer(Level::Ok, "yes")
 }
 
+fn drain_state(config: &Config, drainee: Drainee) -> String {
+    if config.is_vacant(drainee) { "drained" } else { "draining" }.into()
+}
+
 fn nodes(config: &Config, facts: &Facts) -> Vec<NodeStatus> {
     let one = |(id, n): (&NodeId, &cluster::config::NodeInfo)| NodeStatus {
         id: id.0,
@@ -504,6 +514,7 @@ fn nodes(config: &Config, facts: &Facts) -> Vec<NodeStatus> {
         leader: facts.leader == Some(*id),
         incarnation: n.incarnation.0,
         leaving: n.leaving,
+        drain: config.has_drain(Drainee::Node(*id)).then(|| drain_state(config, Drainee::Node(*id))),
     };
     config.nodes.iter().map(one).collect()
 }
@@ -534,7 +545,8 @@ fn disks(config: &Config, facts: &Facts) -> Vec<DiskStatus> {
             DiskHealth::Good => "offline",
         }
         .into(),
-        leaving: !config.stays(*id),
+        leaving: config.leaves(*id),
+        drain: config.is_drained(*id).then(|| drain_state(config, Drainee::Disk(*id))),
         facts: facts.disks.get(&id.0).cloned().unwrap_or_default(),
     };
     config.disks.iter().map(one).collect()

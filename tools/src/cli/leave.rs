@@ -1,10 +1,10 @@
-//! `node remove`, `disk remove`, `disk adopt`, `fs delete`: commands that remove something from the cluster, or move it.
+//! `node remove`, `disk remove`, `drain`, `disk adopt`, `fs delete`: commands that remove something from the cluster, or move it.
 
 use super::Place;
 use super::cluster::{CHANGE, unexpected};
 use super::progress::Bar;
 use crate::control::client::QUICK;
-use crate::control::{Answer, Request};
+use crate::control::{Answer, DrainTarget, Request};
 use crate::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use crate::size::Size;
 use clap::Args;
@@ -18,6 +18,17 @@ pub(super) struct How {
     #[arg(long)]
     dry_run: bool,
     /// Cancel a removal that has not finished, and keep the node or disk
+    #[arg(long, conflicts_with = "dry_run")]
+    cancel: bool,
+}
+
+/// Options for draining a node or a disk.
+#[derive(Clone, Copy, Debug, Args)]
+pub(super) struct HowToDrain {
+    /// Only show what would move, and what would be at risk
+    #[arg(long)]
+    dry_run: bool,
+    /// End the drain, finished or not. The node or disk then takes copies again
     #[arg(long, conflicts_with = "dry_run")]
     cancel: bool,
 }
@@ -54,6 +65,11 @@ pub(super) fn node(place: &Place, node: String, accept_loss: bool, how: How) -> 
 pub(super) fn disk(place: &Place, disk: u32, how: How) -> Outcome<u8> {
     let How { dry_run, cancel } = how;
     watch(place, Request::DiskRemove { disk, dry_run, cancel })
+}
+
+pub(super) fn drain(place: &Place, target: DrainTarget, how: HowToDrain) -> Outcome<u8> {
+    let HowToDrain { dry_run, cancel } = how;
+    watch(place, Request::Drain { target, dry_run, cancel })
 }
 
 pub(super) fn adopt(place: &Place, path: &Path, dry_run: bool) -> Outcome<u8> {

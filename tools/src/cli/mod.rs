@@ -22,7 +22,7 @@ mod token;
 mod top;
 
 use crate::control::client::Client;
-use crate::control::{FsSetting, Request, TaskAction};
+use crate::control::{DrainTarget, FsSetting, Request, TaskAction};
 use crate::dev;
 use crate::failure::{EXIT_USAGE, Failure, Outcome};
 use crate::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
@@ -125,10 +125,10 @@ enum Command {
     },
     /// Show cluster events: membership, recovery, repairs, lost data
     Events(events::EventsArgs),
-    /// List or remove nodes
+    /// List, drain or remove nodes
     #[command(subcommand)]
     Node(NodeCommand),
-    /// List, add, replace, remove or adopt disks
+    /// List, add, replace, drain, remove or adopt disks
     #[command(subcommand)]
     Disk(DiskCommand),
     /// List, change, trim, rename or delete file systems
@@ -185,6 +185,13 @@ enum NodeCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Move all copies off a node. It stays a member, and keeps its mounts
+    Drain {
+        /// Name of the node, as 'pulsar node list' shows it
+        name: String,
+        #[command(flatten)]
+        how: leave::HowToDrain,
+    },
     /// Remove a node from the cluster: a lost one at once, a running one after its copies have moved to other nodes
     Remove {
         /// Name of the node, as 'pulsar node list' shows it
@@ -223,6 +230,14 @@ enum DiskCommand {
         size: Option<Size>,
         #[command(flatten)]
         options: DiskOptions,
+    },
+    /// Move all copies off a disk. It stays in the cluster, empty and unused
+    Drain {
+        /// The disk, as 'pulsar disk list' shows it (d2)
+        #[arg(value_parser = cluster::disk_number)]
+        disk: u32,
+        #[command(flatten)]
+        how: leave::HowToDrain,
     },
     /// Remove a disk from the cluster, after its copies have moved to other disks
     Remove {
@@ -415,6 +430,8 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Events(args) => events::run(place, &args),
         Command::Node(NodeCommand::List { json }) => status::nodes(place, json),
         Command::Node(NodeCommand::Remove { name, accept_loss, how }) => leave::node(place, name, accept_loss, how),
+        Command::Node(NodeCommand::Drain { name, how }) => leave::drain(place, DrainTarget::Node(name), how),
+        Command::Disk(DiskCommand::Drain { disk, how }) => leave::drain(place, DrainTarget::Disk(disk), how),
         Command::Disk(DiskCommand::Remove { disk, how }) => leave::disk(place, disk, how),
         Command::Disk(DiskCommand::Adopt { path, dry_run }) => leave::adopt(place, &path, dry_run),
         Command::Disk(DiskCommand::Add { path, size, options }) => cluster::disk_add(place, &path, size, options),

@@ -153,6 +153,11 @@ pub(super) fn render(status: &Status, problems_only: bool) -> String {
         status.node,
         duration(status.uptime_s)
     ));
+    let plans = |leaving: bool, drain: Option<&str>| match drain {
+        _ if leaving => colour(Level::Warning, ", leaves once its copies have moved"),
+        Some(drain) => colour(Level::Warning, &format!(", {drain}")),
+        None => String::new(),
+    };
     lines.push("\nnodes".into());
     for n in &status.nodes {
         let state = if n.up { colour(Level::Ok, "up") } else { colour(Level::Bad, "down") };
@@ -161,7 +166,7 @@ pub(super) fn render(status: &Status, problems_only: bool) -> String {
             (false, true) => ", voter",
             (false, false) => "",
         };
-        let leaving = if n.leaving { colour(Level::Warning, ", leaves once its copies have moved") } else { String::new() };
+        let leaving = plans(n.leaving, n.drain.as_deref());
         lines.push(format!("  {:<12} {:<22} {state}{role}{leaving}", n.name, n.addr));
     }
     if !status.disks.is_empty() {
@@ -176,7 +181,7 @@ pub(super) fn render(status: &Status, problems_only: bool) -> String {
             colour(level, &d.state),
             human(d.used_bytes),
             human(d.size_bytes),
-            if d.leaving { colour(Level::Warning, ", leaves once its copies have moved") } else { String::new() }
+            plans(d.leaving, d.drain.as_deref())
         ));
         if let Some(errors) = d.facts.errors.filter(|errors| *errors != DiskErrors::default()) {
             lines.push(format!("    errors: {}", colour(Level::Warning, &errors_text(errors))));
@@ -288,6 +293,11 @@ fn listed<T: Serialize>(
     Ok(0)
 }
 
+/// Appends to the state of a node or a disk that it is leaving, or how far its drain is.
+fn with_plans(state: &str, leaving: bool, drain: Option<&str>) -> String {
+    if leaving { Some("leaving") } else { drain }.map_or_else(|| state.into(), |plan| format!("{state}, {plan}"))
+}
+
 pub(super) fn nodes(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
     listed(&status, &status.nodes, as_json, &["NAME", "ADDRESS", "STATE", "ROLE"], |n| {
@@ -298,12 +308,8 @@ pub(super) fn nodes(place: &Place, as_json: bool) -> Outcome<u8> {
         } else {
             "-"
         };
-        let state = match (n.up, n.leaving) {
-            (true, false) => "up",
-            (true, true) => "up, leaving",
-            (false, _) => "down",
-        };
-        vec![n.name.clone(), n.addr.clone(), state.into(), role.into()]
+        let state = with_plans(if n.up { "up" } else { "down" }, n.up && n.leaving, n.drain.as_deref());
+        vec![n.name.clone(), n.addr.clone(), state, role.into()]
     })
 }
 
@@ -316,7 +322,7 @@ pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
         vec![
             format!("d{}", d.id),
             d.node.clone(),
-            if d.leaving { format!("{}, leaving", d.state) } else { d.state.clone() },
+            with_plans(&d.state, d.leaving, d.drain.as_deref()),
             human(d.size_bytes),
             human(d.used_bytes),
             d.uuid.clone(),

@@ -116,6 +116,15 @@ pub enum Request {
         /// Cancel an earlier request: the disk stays.
         cancel: bool,
     },
+    /// Move all copies off a node or a disk, which stays in the cluster.
+    Drain {
+        /// The node or the disk.
+        target: DrainTarget,
+        /// Only report the consequences.
+        dry_run: bool,
+        /// End the drain: the node or disk takes copies again.
+        cancel: bool,
+    },
     /// Take over a disk of another node, with its contents.
     DiskAdopt {
         /// The device or file.
@@ -228,6 +237,16 @@ pub enum Request {
     Resumed,
     /// Stop the daemon cleanly: it flushes its data, and releases its tokens. Its mounts stay.
     Stop,
+}
+
+/// What a drain empties.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DrainTarget {
+    /// The node with this name or id.
+    Node(String),
+    /// The disk with this id.
+    Disk(u32),
 }
 
 /// A property of a file system.

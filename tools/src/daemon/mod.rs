@@ -6,6 +6,7 @@ mod contents;
 mod damage;
 mod descriptors;
 mod disks;
+mod drain;
 mod grow;
 pub mod hint;
 mod hooks;

@@ -12,7 +12,7 @@ use crate::failure::{Context, Failure, Outcome};
 use crate::settings::{DiskSetting, Settings};
 use crate::size::human;
 use crate::status::node_name;
-use cluster::config::{Applied, Command, Config, MemberState, MirrorInfo};
+use cluster::config::{Applied, Command, Config, MemberState, MirrorInfo, NodeInfo};
 use cluster::{BLOCK_SIZE, DiskId, MirrorId, NodeId};
 use mirror::{FileDevice, MirrorOptions, OpenDisk};
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +47,15 @@ fn size(mirror: &MirrorInfo) -> u64 {
 
 fn copies(config: &Config) -> BTreeSet<Copy> {
     config.mirrors.iter().flat_map(|(id, mirror)| mirror.members.iter().map(|copy| (*id, copy.disk))).collect()
+}
+
+/// Finds a node by its name or its id.
+pub(super) fn find_node<'a>(config: &'a Config, name: &str) -> Outcome<(NodeId, &'a NodeInfo)> {
+    let found = config.nodes.iter().find(|(id, node)| node.name == name || id.to_string() == name);
+    found.map(|(id, node)| (*id, node)).ok_or_else(|| {
+        let names: Vec<&str> = config.nodes.values().map(|node| node.name.as_str()).collect();
+        Failure::new(format!("there is no node {name}; the nodes are: {}", names.join(", ")))
+    })
 }
 
 /// Describes what a change of the configuration means for the data.
@@ -178,11 +187,8 @@ impl Service {
     pub(super) async fn node_remove(&self, name: &str, how: How, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
         self.node.until_member().await?;
         let config = self.node.config();
-        let Some((id, info)) = config.nodes.iter().find(|(id, node)| node.name == name || id.to_string() == name) else {
-            let names: Vec<&str> = config.nodes.values().map(|node| node.name.as_str()).collect();
-            return Err(Failure::new(format!("there is no node {name}; the nodes are: {}", names.join(", "))));
-        };
-        let (id, name) = (*id, info.name.clone());
+        let (id, info) = find_node(&config, name)?;
+        let name = info.name.clone();
         if how.cancel {
             self.change(Command::NodeLeave { node: id, leave: false }, how, answers).await?;
             return Ok(format!("{name} stays in the cluster"));

@@ -91,6 +91,9 @@ impl Service {
                 let how = How { dry_run, cancel, ..How::default() };
                 self.disk_remove(DiskId(disk), how, answers).await.map(Answer::done)
             }
+            Request::Drain { target, dry_run, cancel } => {
+                self.drain(&target, How { dry_run, cancel, ..How::default() }, answers).await.map(Answer::done)
+            }
             Request::DiskAdoptDryRun { path } => self.disk_adopt(&path, true, answers).await.map(Answer::done),
             Request::DiskAdopt { path } => {
                 let (this, answers) = (self.clone(), answers.clone());

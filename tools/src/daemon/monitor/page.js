@@ -75,15 +75,17 @@ function progress(status, tasks) {
   return table(["Task", "Done", "Details"], [...resyncs, ...others]);
 }
 
-function nodeRow({ name, addr, up, leaving, leader, voter }, current) {
-  const text = (up ? "up" : "down") + (leaving ? ", leaving" : "");
+const plans = ({ leaving, drain }) => (leaving ? ", leaving" : drain ? `, ${drain}` : "");
+
+function nodeRow({ name, addr, up, leader, voter, ...node }, current) {
+  const text = (up ? "up" : "down") + plans(node);
   return [name, state(levelOf(up, current), text), addr, leader ? "leader" : voter ? "voter" : ""];
 }
 
 function diskRow(disk, current) {
   const counts = Object.entries(disk.errors ?? {}).map(([kind, count]) => `${count} ${kind}`);
   const errors = hasErrors(disk) ? state("warning", counts.join(", ")) : disk.errors ? "none" : "unknown";
-  const health = state(levelOf(disk.state === "ok", current), disk.state + (disk.leaving ? ", leaving" : ""));
+  const health = state(levelOf(disk.state === "ok", current), disk.state + plans(disk));
   return [`d${disk.id}`, disk.node, health, errors, space(disk.used_bytes, disk.size_bytes), disk.path ?? "unknown"];
 }
 

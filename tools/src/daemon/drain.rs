@@ -1,0 +1,58 @@
+//! The daemon's part of `node drain` and `disk drain`.
+
+use super::moves::{How, find_node};
+use super::service::Service;
+use crate::control::{Answer, DrainTarget};
+use crate::failure::{Failure, Outcome};
+use crate::status::node_name;
+use cluster::DiskId;
+use cluster::config::{Command, Drainee, PoolCommand};
+use tokio::sync::mpsc;
+
+impl Service {
+    pub(super) async fn drain(&self, target: &DrainTarget, how: How, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
+        self.node.enable_shrinking().await?;
+        let config = self.node.config();
+        let (drainee, kind, name) = match target {
+            DrainTarget::Node(name) => {
+                find_node(&config, name).map(|(id, node)| (Drainee::Node(id), "node", node.name.clone()))?
+            }
+            DrainTarget::Disk(disk) => (Drainee::Disk(DiskId(*disk)), "disk", DiskId(*disk).to_string()),
+        };
+        if self.change(Command::Pool(PoolCommand::Drain(drainee, !how.cancel)), how, answers).await?.is_none() {
+            return Ok("nothing was changed".into());
+        }
+        if !how.cancel {
+            self.follow_drain(drainee, &name, answers).await?;
+            return Ok(format!("{name} is empty, and stays in the cluster; 'pulsar {kind} drain {name} --cancel' uses it again"));
+        }
+        let node = if let Drainee::Disk(disk) = drainee { config.node_of(disk) } else { None };
+        Ok(match node.filter(|node| config.has_drain(Drainee::Node(*node))).map(|node| node_name(&config, node)) {
+            Some(node) => format!("{name} stays drained with its node; 'pulsar node drain {node} --cancel' ends that"),
+            None => format!("{name} takes copies again; 'pulsar balance' shows which will move there"),
+        })
+    }
+
+    /// Reports the progress until the drainee is empty or the client disconnects, whichever command has started the drain.
+    async fn follow_drain(&self, drainee: Drainee, name: &str, answers: &mpsc::Sender<Answer>) -> Outcome<()> {
+        let mut views = self.node.cluster().view();
+        while !answers.is_closed() {
+            let config = views.borrow_and_update().config.clone();
+            if !config.has_drain(drainee) {
+                return Err(Failure::new(format!("another command has ended the drain of {name}; see 'pulsar status'")));
+            }
+            if config.is_vacant(drainee) {
+                break;
+            }
+            let awaited = config.awaited_by(drainee);
+            if !awaited.is_empty() {
+                self.follow(&awaited, answers, |_| true).await;
+            } else if !config.can_heal() || views.changed().await.is_err() {
+                return Err(Failure::new(format!(
+                    "the drain of {name} waits, because no other node has room for its last copies; add a node or a disk"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
