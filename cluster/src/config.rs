@@ -3,7 +3,7 @@
 //! Invariants:
 //! - `epoch` grows by exactly one with every applied command that changes membership or an in-sync set.
 //! - A mirror always has at least one in-sync member. The last one is never dropped, even when its node is down.
-//! - The members of a mirror are on different nodes. Only a member on a leaving or drained disk may share its node with another.
+//! - The members of a mirror are on different nodes. Only a member that is moving may share its node with another.
 //! - On one disk, the areas of copies and the areas still to be cleared do not overlap, and lie within the data area.
 //! - A copy is `Syncing` only while its node is up and its disk works. It is `Stale` only while one of these is not true.
 //! - Identifiers are never reused.
@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 mod admission;
 mod balance;
+mod disk_balance;
 mod drain;
 mod filesystems;
 mod moves;
@@ -893,7 +894,7 @@ impl Config {
             let is_out = in_sync.iter().any(|m| self.disks[&m.disk].is_out());
             assert!(!is_out || in_sync.len() == 1, "{id}: writes wait for a disk that is out");
             let nodes: BTreeSet<_> = stay.clone().map(|m| self.node_of(m.disk)).collect();
-            assert_eq!(nodes.len(), stay.count(), "{id}: two copies on one node");
+            assert!(stay.count() <= nodes.len() + usize::from(self.can_shrink()), "{id}: two copies on one node");
             let disks: BTreeSet<_> = mirror.members.iter().map(|m| m.disk).collect();
             assert_eq!(disks.len(), mirror.members.len(), "{id}: two copies on one disk");
             for member in &mirror.members {

@@ -1,10 +1,11 @@
 //! Evens out the free space of the nodes. Otherwise the space of a new node would find no partner for second copies.
 //!
-//! A move has two steps: a mirror gets a further copy, and then drops the one on its fullest node.
+//! A move has two steps: a mirror gets a further copy, and then drops the one on its fullest node. Once the nodes are even,
+//! copies move in the same way between the disks of each node (`disk_balance`).
 //!
 //! Invariants:
 //! - Each step waits until all copies in the cluster are in sync. So no mirror ever has fewer copies than it should.
-//! - Each move narrows the gap between two nodes, so the balancing ends.
+//! - Each move narrows the gap between two nodes, or keeps all these gaps and evens out two disks. So the balancing ends.
 
 use super::moves::Wanted;
 use super::{Config, Member, MemberState, MirrorInfo, Waste};
@@ -83,24 +84,35 @@ impl Config {
         moves
             .into_iter()
             .find_map(|(_, needed, id)| self.place(id).filter(|to| room_at(to.disk) >= Some(needed.0)))
+            .or_else(|| self.move_within_node())
             .map(Step::Add)
     }
 
     /// Whether a mirror has all the copies that it needs, in sync and on disks that stay.
     #[must_use]
     pub fn is_complete(&self, mirror: &MirrorInfo) -> bool {
-        let is_good = |copy: &&Member| copy.state == MemberState::InSync && self.serves(copy.disk) && self.stays(copy.disk);
-        mirror.members.iter().filter(is_good).count() >= self.wanted(mirror)
+        let is_good = |copy: &Member| copy.state == MemberState::InSync && self.serves(copy.disk) && self.stays(copy.disk);
+        self.count_copies(mirror, is_good) >= self.wanted(mirror)
     }
 
     pub(super) fn has_surplus(&self, id: MirrorId) -> bool {
-        self.mirrors
-            .get(&id)
-            .is_some_and(|mirror| mirror.members.iter().filter(|copy| self.stays(copy.disk)).count() > self.wanted(mirror))
+        self.mirrors.get(&id).is_some_and(|mirror| {
+            let stays = |copy: &Member| self.stays(copy.disk);
+            mirror.members.iter().filter(|copy| stays(copy)).count() > self.count_copies(mirror, stays).min(self.wanted(mirror))
+        })
     }
 
-    /// Drops an incomplete copy, or else an unreachable one, or else the one on the fullest node.
+    /// Drops one of two copies on the same node if there are such, so that the mirror keeps all its nodes.
     pub(super) fn drop_worst_copy(&mut self, id: MirrorId) {
+        let worst = self.worse_sibling(id).or_else(|| self.worst_copy(id)).cloned();
+        let (Some(worst), Some(mirror)) = (worst, self.mirrors.get_mut(&id)) else { return };
+        mirror.members.retain(|copy| copy.disk != worst.disk);
+        let area = Waste { mirror: id, base: worst.base, blocks: mirror.blocks };
+        self.note_waste(vec![(worst.disk, area)]);
+    }
+
+    /// An incomplete copy, or else an unreachable one, or else the one on the fullest node.
+    fn worst_copy(&self, id: MirrorId) -> Option<&Member> {
         let mut room = self.room_of_nodes();
         for disk in self.disks.values() {
             *room.entry(disk.node).or_default() +=
@@ -110,10 +122,6 @@ impl Config {
             (copy.state == MemberState::InSync, self.serves(copy.disk), self.node_of(copy.disk).and_then(|node| room.get(&node)))
         };
         let copies = self.mirrors.get(&id).into_iter().flat_map(|mirror| &mirror.members);
-        let worst = copies.filter(|copy| self.stays(copy.disk)).min_by_key(worth).cloned();
-        let (Some(worst), Some(mirror)) = (worst, self.mirrors.get_mut(&id)) else { return };
-        mirror.members.retain(|copy| copy.disk != worst.disk);
-        let area = Waste { mirror: id, base: worst.base, blocks: mirror.blocks };
-        self.note_waste(vec![(worst.disk, area)]);
+        copies.filter(|copy| self.stays(copy.disk)).min_by_key(worth)
     }
 }

@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A copy to create.
 pub(super) struct Wanted {
-    mirror: MirrorId,
+    pub mirror: MirrorId,
     pub disk: DiskId,
-    base: u64,
+    pub base: u64,
 }
 
 impl Config {
@@ -56,7 +56,18 @@ impl Config {
 
     /// The number of copies that a mirror lacks.
     fn lacks(&self, mirror: &MirrorInfo) -> usize {
-        self.wanted(mirror).saturating_sub(mirror.members.iter().filter(|m| self.stays(m.disk)).count())
+        self.wanted(mirror).saturating_sub(self.count_copies(mirror, |m| self.stays(m.disk)))
+    }
+
+    /// Counts the selected copies of a mirror. Two copies on one node count as one, because they fail together.
+    #[must_use]
+    pub fn count_copies(&self, mirror: &MirrorInfo, counts: impl Fn(&Member) -> bool) -> usize {
+        let copies = mirror.members.iter().filter(|copy| counts(copy));
+        // The commands of older logs must keep their effect.
+        if !self.can_shrink() {
+            return copies.count();
+        }
+        copies.map(|copy| self.node_of(copy.disk)).collect::<BTreeSet<_>>().len()
     }
 
     /// Chooses the place for another copy of a mirror, on the node with the most free space.
@@ -123,11 +134,11 @@ impl Config {
         let staying: BTreeSet<DiskId> = self.disks.keys().copied().filter(|disk| self.stays(*disk)).collect();
         let out: BTreeSet<DiskId> = self.disks.iter().filter(|(_, d)| d.is_out()).map(|(id, _)| *id).collect();
         let wanted: BTreeMap<FsId, usize> = self.filesystems.iter().map(|(id, fs)| (*id, usize::from(fs.copies))).collect();
+        let is_good = |m: &Member| m.state == MemberState::InSync && staying.contains(&m.disk);
+        let good: Vec<usize> = self.mirrors.values().map(|mirror| self.count_copies(mirror, is_good)).collect();
         let mut left: Vec<(DiskId, Waste)> = Vec::new();
-        for (id, mirror) in &mut self.mirrors {
+        for ((id, mirror), good) in self.mirrors.iter_mut().zip(good) {
             let wanted = wanted.get(&mirror.fs).copied().unwrap_or(0);
-            let is_good = |m: &Member| m.state == MemberState::InSync && staying.contains(&m.disk);
-            let good = mirror.members.iter().filter(|m| is_good(m)).count();
             // A copy on a disk that is out of service is useless if a current copy stays.
             let goes = |m: &Member| !staying.contains(&m.disk) && (good >= wanted || good > 0 && out.contains(&m.disk));
             let blocks = mirror.blocks;

@@ -227,7 +227,10 @@ impl Config {
     fn plan_mirror(&self, copies: usize, regions: u64) -> Option<Planned> {
         let (room, mut nodes) = (self.room_of_nodes(), BTreeSet::new());
         let mut free: Vec<Free> = layout::free_space_on(self, |disk| self.is_pooled(disk));
-        free.sort_by_key(|piece| Reverse((self.serves(piece.disk), room[&piece.node], piece.regions)));
+        let fills = self.fills();
+        // A copy on the emptiest disk of its node does not have to move later.
+        let emptiness = |piece: &Free| (self.can_shrink() && piece.regions >= regions).then(|| Reverse(fills.of(piece.disk)));
+        free.sort_by_key(|piece| Reverse((self.serves(piece.disk), room[&piece.node], emptiness(piece), piece.regions)));
         free.retain(|piece| piece.regions > 0 && nodes.insert(piece.node));
         let (chosen, others) = free.split_at_checked(copies.min(room.len()))?;
         // A larger mirror would leave the next node with space that has no partner.

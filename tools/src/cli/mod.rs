@@ -134,7 +134,7 @@ enum Command {
     /// List, change, trim, rename or delete file systems
     #[command(subcommand)]
     Fs(FsCommand),
-    /// Show, stop or continue the moves that even out the nodes' free space
+    /// Show, stop or continue the moves that even out the nodes and their disks
     Balance {
         /// What to do
         #[arg(default_value = "status")]

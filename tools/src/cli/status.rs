@@ -197,7 +197,8 @@ pub(super) fn render(status: &Status, problems_only: bool) -> String {
         lines.push(format!("  {:<12} {} {copies}, {used}{}{state}", f.name, f.copies, human(f.size_bytes)));
         let mirrors: Vec<_> = status.mirrors.iter().filter(|m| m.fs == f.name).collect();
         let well = |m: &&&MirrorStatus| {
-            m.copies.len() >= usize::from(f.copies) && m.copies.iter().all(|c| c.state == "in_sync" && c.reachable)
+            let nodes: std::collections::BTreeSet<_> = m.copies.iter().map(|c| &c.node).collect();
+            nodes.len() >= usize::from(f.copies) && m.copies.iter().all(|c| c.state == "in_sync" && c.reachable)
         };
         let good = mirrors.iter().filter(well).count();
         lines.push(format!(

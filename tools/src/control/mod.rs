@@ -167,7 +167,7 @@ pub enum Request {
         /// Only report how much would go back.
         dry_run: bool,
     },
-    /// Control the moves that even out the free space of the nodes.
+    /// Control the moves that even out the nodes and their disks.
     Balance(TaskAction),
     /// Create a file system.
     Mkfs {

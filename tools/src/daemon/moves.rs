@@ -70,8 +70,7 @@ pub(super) fn consequences(before: &Config, after: &Config) -> Vec<String> {
         for copy in mirror.members.iter().filter(|copy| !had.contains(&(*id, copy.disk))) {
             after.node_of(copy.disk).into_iter().for_each(|node| *made.entry(node).or_default() += size(mirror));
         }
-        let staying = mirror.members.iter().filter(|copy| after.stays(copy.disk)).count();
-        if staying < usize::from(fs.copies) {
+        if after.count_copies(mirror, |copy| after.stays(copy.disk)) < usize::from(fs.copies) {
             *lacking.entry(&fs.name).or_default() += size(mirror);
         }
         let was_current = |disk| {
@@ -83,10 +82,9 @@ pub(super) fn consequences(before: &Config, after: &Config) -> Vec<String> {
         if current.iter().any(|disk| had.contains(&(*id, *disk)) && !was_current(*disk)) {
             *older.entry(&fs.name).or_default() += size(mirror);
         }
-        if let [only] = current[..]
-            && fs.copies > 1
-        {
-            after.node_of(only).into_iter().for_each(|node| *single.entry(node).or_default() += size(mirror));
+        let holders: BTreeSet<NodeId> = current.iter().filter_map(|disk| after.node_of(*disk)).collect();
+        if holders.len() == 1 && fs.copies > 1 {
+            holders.into_iter().for_each(|node| *single.entry(node).or_default() += size(mirror));
         }
     }
     let each = |sizes: &BTreeMap<NodeId, u64>| {

@@ -7,8 +7,9 @@ use super::service::Service;
 use crate::control::{Answer, FsSetting, TaskAction};
 use crate::failure::{Failure, Outcome};
 use crate::size::human;
-use cluster::config::{Command, Config, MemberState, PoolCommand};
-use cluster::{BLOCK_SIZE, FsId, NodeId};
+use crate::status::node_name;
+use cluster::config::{Command, Config, DiskInfo, MemberState, PoolCommand};
+use cluster::{BLOCK_SIZE, DiskId, FsId, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -16,6 +17,19 @@ use tokio::sync::mpsc;
 pub(super) fn find_fs(config: &Config, name: &str) -> Outcome<FsId> {
     let found = config.fs_named(name).map(|(fs, _)| fs);
     found.ok_or_else(|| Failure::new(format!("there is no file system {name}; 'pulsar fs list' shows them")))
+}
+
+/// Describes each disk whose load differs between two configurations.
+fn changing_disks(before: &Config, after: &Config) -> Vec<String> {
+    let used = |config: &Config, disk: DiskId| -> u64 {
+        let here = config.mirrors.values().filter(|mirror| mirror.members.iter().any(|copy| copy.disk == disk));
+        here.map(|mirror| u64::from(mirror.blocks) * BLOCK_SIZE as u64).sum()
+    };
+    let line = |(id, disk): (&DiskId, &DiskInfo)| {
+        let (now, then, node) = (used(before, *id), used(after, *id), node_name(before, disk.node));
+        (now != then).then(|| format!("disk {id} on {node} goes from {} to {}", human(now), human(then)))
+    };
+    before.disks.iter().filter_map(line).collect()
 }
 
 impl Node {
@@ -110,9 +124,9 @@ impl Service {
         let state = match &config.pool {
             Some(pool) if pool.is_stopped => "balancing is stopped; 'pulsar balance start' continues it",
             _ if !balanced.is_at_rest() => return Ok("balancing waits for other nodes or moves; see 'pulsar status'".into()),
-            _ if balanced.mirrors == config.mirrors => "the nodes are in balance",
+            _ if balanced.mirrors == config.mirrors => "the nodes and their disks are in balance",
             _ => "balancing runs, and every block keeps all its copies meanwhile",
         };
-        Ok([vec![state.into()], consequences(&config, &balanced)].concat().join("\n"))
+        Ok([vec![state.into()], consequences(&config, &balanced), changing_disks(&config, &balanced)].concat().join("\n"))
     }
 }

@@ -98,11 +98,11 @@ enum Copies {
 
 impl Copies {
     fn of(config: &Config, fs: FsId) -> Copies {
-        let is_good = |copy: &&Member| copy.state == MemberState::InSync && config.serves(copy.disk);
+        let is_good = |copy: &Member| copy.state == MemberState::InSync && config.serves(copy.disk);
         let (mut missing, mut is_moving) = (BTreeSet::new(), false);
         for mirror in config.mirrors.values() {
             let wanted = config.filesystems.get(&mirror.fs).map_or(0, |fs| usize::from(fs.copies));
-            let is_full = mirror.members.iter().filter(is_good).count() >= wanted;
+            let is_full = config.count_copies(mirror, is_good) >= wanted;
             for copy in mirror.members.iter().filter(|copy| !is_good(copy)) {
                 match copy.state {
                     // The target of a move has only what the other copies gave it.

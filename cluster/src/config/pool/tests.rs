@@ -5,6 +5,7 @@ use crate::machine::Machine;
 use crate::raft::{decode_machine, encode_machine};
 use crate::testing::Rng;
 
+mod disk_balance;
 mod drain;
 mod release;
 
