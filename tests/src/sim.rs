@@ -13,6 +13,7 @@ mod moves;
 pub mod registers;
 pub mod stack;
 pub mod sweep;
+mod trim;
 pub mod world;
 
 use clap::ValueEnum;
@@ -75,6 +76,8 @@ pub enum Planted {
     WildClocks,
     /// A node keeps its vote although a backup has replaced its store.
     OldVotes,
+    /// Mirrors go back to the pool although the other nodes have promised nothing.
+    FalsePromises,
 }
 
 impl Planted {
@@ -89,7 +92,7 @@ impl Planted {
     pub fn plan(self, seed: u64, nodes: usize) -> Plan {
         let mode = if seed.is_multiple_of(2) { Mode::Exact } else { Mode::Concurrent };
         let mode = match self {
-            Planted::NoFsync => Mode::Concurrent,
+            Planted::NoFsync | Planted::FalsePromises => Mode::Concurrent,
             Planted::UnseenImages | Planted::WildClocks | Planted::OldVotes => Mode::Exact,
             // Every mode checks copies that have moved, and this one is the fastest.
             Planted::HastyCopies | Planted::UnclearedAreas | Planted::KeptContents => Mode::Exact,
@@ -103,7 +106,7 @@ impl Planted {
             Mode::Exact => 200,
             Mode::Concurrent | Mode::Linear => 60,
         };
-        Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self), pooled: false }
+        Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self), pooled: self == Planted::FalsePromises }
     }
 }
 
@@ -172,6 +175,9 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
     in_virtual_time(async {
         let mut options = WorldOptions::new(plan.seed, plan.nodes);
         (options.planted, options.pooled) = (plan.planted, plan.pooled);
+        if plan.pooled {
+            options.disk_blocks *= world::POOL_FACTOR;
+        }
         let mut world = World::new(&options).await?;
         let result = drive(&mut world, plan).await;
         let (trace, time) = (world.net.trace(), elapsed());

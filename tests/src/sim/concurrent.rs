@@ -4,8 +4,10 @@
 //! Each node writes its own registers in place, except for one that it replaces: it writes a new file, fsyncs it, and renames
 //! it over the old one. It reads the registers of all nodes, and creates and removes files in a shared directory.
 
+use super::Planted;
 use super::registers::{Register, Version};
 use super::stack::StackDisk;
+use super::trim::Trims;
 use super::world::{PATIENCE, World};
 use crate::driver::Driver;
 use crate::driver::node::NodeDriver;
@@ -262,12 +264,37 @@ impl Program {
             made.insert(1, Op::Fallocate { slot: 0, what: Fallocate::Allocate, offset: 0, len: 100_000 });
         }
         if self.all(made).await && self.rng.percent(50) {
-            match self.run(Op::Unlink { path }).await {
-                Ok(_) => {}
-                // The file may have been lost, even while this call was waiting.
-                Err(errno::ENOENT | errno::EIO) if self.doubts() != 0 => {}
-                Err(error) => self.shared.fail(format!("n{}: removing a file fails with errno {error}", self.node + 1)),
+            self.remove(path).await;
+        }
+    }
+
+    async fn remove(&mut self, path: String) {
+        match self.run(Op::Unlink { path }).await {
+            Ok(_) => {}
+            // The file may have been lost, even while this call was waiting.
+            Err(errno::ENOENT | errno::EIO) if self.doubts() != 0 => {}
+            Err(error) => self.shared.fail(format!("n{}: removing a file fails with errno {error}", self.node + 1)),
+        }
+    }
+
+    /// Writes and removes files that are large enough to take turns between the mirrors, including the empty ones.
+    async fn spread(mut self) {
+        loop {
+            let path = format!("shared/n{}-large-{}", self.node + 1, self.rng.below(1 << 40));
+            let how = OpenHow { write: true, create: true, ..OpenHow::default() };
+            let write = Op::Write { slot: 0, offset: 0, len: 280_000, fill: 1 };
+            let began = self.doubts();
+            if self.all(vec![Op::Open { slot: 0, path: path.clone(), how }, write]).await {
+                self.pause(600).await;
+                if let Err(error) = self.run(Op::Fsync { slot: 0 }).await
+                    && !self.is_in_doubt(began)
+                {
+                    self.shared.fail(format!("n{}: fsync of {path} fails with errno {error}", self.node + 1));
+                }
+                let _ = self.run(Op::Close { slot: 0 }).await;
+                self.remove(path).await;
             }
+            self.pause(3000).await;
         }
     }
 
@@ -326,11 +353,13 @@ pub(super) struct Programs {
     tasks: Vec<Vec<JoinHandle<()>>>,
     /// The node that runs the check and the collector beside its programs.
     keeper: Option<usize>,
+    /// Present if the file system is pooled.
+    trims: Option<Arc<Trims>>,
 }
 
 impl Programs {
     pub(super) fn new(shared: Arc<Shared>, nodes: usize) -> Programs {
-        Programs { shared, keeper: None, tasks: (0..nodes).map(|_| Vec::new()).collect() }
+        Programs { shared, keeper: None, trims: None, tasks: (0..nodes).map(|_| Vec::new()).collect() }
     }
 
     /// Starts a short script of each kind on a node, if it is up.
@@ -369,6 +398,11 @@ impl Programs {
                 tokio::spawn(program.work(kind))
             })
             .collect();
+        if let Some(trims) = self.trims.clone() {
+            let (shared, program) = (self.shared.clone(), self.program(world.rng.fork(), node, fs.clone()));
+            let trim = trims.run(world.id(node), fs.clone(), world.rng.fork(), move || shared.count("mirror released"));
+            self.tasks[node].extend([tokio::spawn(trim), tokio::spawn(program.spread())]);
+        }
         if self.keeper == Some(node) {
             self.tasks[node].push(tokio::spawn(check_and_collect(self.shared.clone(), fs)));
         }
@@ -399,6 +433,8 @@ pub async fn run(world: &mut World, steps: usize, faults: bool, no_fsync: bool) 
     let shared = Arc::new(Shared::new(nodes, no_fsync));
     let mut programs = Programs::new(shared.clone(), nodes);
     programs.keeper = Some(world.rng.clone().below(2 * nodes as u64) as usize);
+    programs.trims = world.is_pooled().then(|| Trims::new(world.planted == Some(Planted::FalsePromises)));
+    world.has_moved |= programs.trims.is_some();
     prepare(world, &programs).await?;
     for node in 0..nodes {
         programs.start(world, node)?;
@@ -462,6 +498,9 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
     }
     if cut.is_empty() && down.is_empty() {
         world.reuse_disks().await?;
+        if world.is_pooled() && world.rng.percent(50) {
+            world.extend().await?;
+        }
         if let Some(node) = world.left() {
             programs.stop(node);
             programs.shared.lose(node);
@@ -538,6 +577,7 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
         }
         (16, Some(node)) if cut.is_empty() && down.is_empty() => world.leave(node).await?,
         (17, Some(node)) if cut.is_empty() && down.is_empty() => world.leave_disk(node).await?,
+        (18, Some(node)) if cut.is_empty() && down.is_empty() && world.is_pooled() => world.toggle_drain(node).await?,
         _ => {}
     }
     Ok(())

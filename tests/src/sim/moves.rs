@@ -5,7 +5,7 @@ use super::Planted;
 use super::keeper::{Bay, Device};
 use super::stack::Stack;
 use super::world::{Node, PATIENCE, World};
-use cluster::config::{Applied, Command, Config, PoolCommand};
+use cluster::config::{Applied, Command, Config, Drainee, PoolCommand};
 use cluster::{NodeId, ProposeError};
 use mirror::format::Geometry;
 use mirror::testing::SimDisk;
@@ -150,6 +150,43 @@ impl World {
         Ok(())
     }
 
+    /// Whether the file system draws its space from the pool.
+    #[must_use]
+    pub fn is_pooled(&self) -> bool {
+        self.config().is_some_and(|config| config.pool.is_some())
+    }
+
+    /// Gives the file system empty mirrors. Programs and trims then race for them.
+    ///
+    /// # Errors
+    /// If there is no decision.
+    pub async fn extend(&mut self) -> Result<(), String> {
+        let known = self.config().ok_or("no node is up")?.mirrors.len() as u32;
+        self.order(Command::Pool(PoolCommand::Extend(self.fs, known))).await.map(drop)
+    }
+
+    /// Drains a node, or ends all drains if there are any.
+    ///
+    /// # Errors
+    /// If there is no decision.
+    pub async fn toggle_drain(&mut self, node: usize) -> Result<(), String> {
+        if !self.end_drains().await? {
+            let drains = self.order(Command::Pool(PoolCommand::Drain(Drainee::Node(self.id(node)), true))).await?;
+            self.cover(if drains { "node drains" } else { "node cannot drain" });
+            tracing::info!("fault: n{} drains: {drains}", node + 1);
+        }
+        Ok(())
+    }
+
+    /// Returns whether any node was drained.
+    async fn end_drains(&mut self) -> Result<bool, String> {
+        let drained = self.config().and_then(|config| config.drains.clone()).unwrap_or_default().nodes;
+        for node in &drained {
+            self.order(Command::Pool(PoolCommand::Drain(Drainee::Node(*node), false))).await?;
+        }
+        Ok(!drained.is_empty())
+    }
+
     /// A leaving node that the other nodes no longer depend on.
     #[must_use]
     pub fn left(&self) -> Option<usize> {
@@ -218,9 +255,10 @@ impl World {
     /// # Errors
     /// If there is no decision.
     pub async fn end_leaving(&mut self) -> Result<(), String> {
-        if self.config().is_some_and(|config| config.pool.is_some()) {
+        if self.is_pooled() {
             // The last checks compare copies, which must then stay in place.
             self.order(Command::Pool(PoolCommand::StopBalance(true))).await?;
+            self.end_drains().await?;
         }
         let is_leaving =
             |w: &World| w.config().is_some_and(|c| c.nodes.values().any(|n| n.leaving) || c.disks.values().any(|d| d.leaving));

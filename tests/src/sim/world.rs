@@ -98,13 +98,16 @@ pub struct World {
     /// All messages, writes and flushes pass through this gate.
     pub gate: Gate,
     nodes: Vec<Node>,
-    fs: FsId,
+    pub(super) fs: FsId,
     pub(super) planted: Option<Planted>,
     disk_blocks: u64,
     disk: DiskOptions,
     /// Whether any command could have moved copies.
     pub(super) has_moved: bool,
 }
+
+/// A pooled file system and its disks are this many times as large, so that some mirrors stay empty.
+pub(super) const POOL_FACTOR: u64 = 3;
 
 /// Number of blocks that are compared at a time.
 const RUN: u32 = 4096;
@@ -168,8 +171,10 @@ impl World {
         let blocks = Some((count as u64 + 1) * u64::from(mirror::REGION_BLOCKS));
         let (name, uuid, copies) = ("fs".into(), [9; 16], options.copies);
         let create = if options.pooled {
-            self.propose(Command::Pool(PoolCommand::Enable((0..count).map(|node| self.id(node)).collect()))).await?;
-            Command::Pool(PoolCommand::Create { name, uuid, copies, limit: blocks })
+            for enable in [PoolCommand::Enable, PoolCommand::EnableShrinking] {
+                self.propose(Command::Pool(enable((0..count).map(|node| self.id(node)).collect()))).await?;
+            }
+            Command::Pool(PoolCommand::Create { name, uuid, copies, limit: blocks.map(|blocks| blocks * POOL_FACTOR) })
         } else {
             Command::FsCreate { name, uuid, copies, blocks }
         };
@@ -187,6 +192,9 @@ impl World {
         self.recovered().await?;
         if let Some(stack) = self.stack(0) {
             stack.format(self.fs).await?;
+        }
+        if options.pooled {
+            self.propose(Command::FsFormatted { fs: self.fs }).await?;
         }
         self.settled().await
     }

@@ -76,3 +76,65 @@ fn a_cluster_moves_to_other_machines() {
     assert_eq!(sh(&sixth.mount, "md5sum < old"), sum);
     sixth.run(&["fsck", "dev"]);
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn removed_files_make_room_for_others() {
+    let cluster = RealCluster::up(&Options::pooled());
+    let (first, other) = (cluster.mount(1), cluster.dir().join("other"));
+    pulsar(&cluster, 2, &["mkfs", "other"]);
+    sh(cluster.dir(), "mkdir other");
+    pulsar(&cluster, 2, &["mount", "other", &other.to_string_lossy()]);
+    sh(&first, "echo kept > kept; fallocate -l 1000M big; sync big");
+    sh(&other, "! fallocate -l 700M big");
+    refused(&cluster, 1, &["fs", "set", "dev", "limit=256M"], "cannot shrink");
+    sh(&first, "rm big");
+    assert!(pulsar(&cluster, 1, &["fs", "trim", "dev", "--dry-run"]).contains("would give"));
+    assert!(pulsar(&cluster, 1, &["fs", "set", "dev", "limit=256M"]).contains("back to the pool"));
+    // The nodes may still be clearing the space.
+    cluster.wait_status(2, "df shows the space", SOON, |_| mib(&other) > 1000);
+    sh(&other, "fallocate -l 1000M big; sync big");
+    pulsar(&cluster, 3, &["fsck", "dev"]);
+    assert_eq!(sh(cluster.dir(), "umount other; cat n3/kept").trim(), "kept");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn trims_and_drains_spare_busy_writers() {
+    let cluster = RealCluster::up(&Options { disk_size: "3G", ..Options::pooled() });
+    let loads = [1, 2, 3].map(|node| Load::start(cluster.mount(node).join(format!("load{node}"))));
+    let swell = |node: usize| {
+        let script = "mkdir $d; fallocate -l 200M $d/big; seq 200000 > $d/list; sync $d/list";
+        sh(&cluster.mount(node), &format!("d=swell{node}; {script}; seq 200000 | cmp - $d/list; rm -r $d"));
+        pulsar(&cluster, node, &["fs", "trim", "dev"]).contains("gave")
+    };
+    let trims: usize = std::thread::scope(|scope| {
+        let threads = [1, 2].map(|node| scope.spawn(move || (0..3).filter(|_| swell(node)).count()));
+        threads.into_iter().map(|thread| thread.join().expect("no program gets an error")).sum()
+    });
+    assert!(trims > 0, "no mirror went back");
+    assert!(pulsar(&cluster, 1, &["node", "drain", "n3"]).contains("n3 is empty"));
+    let status = cluster.status(2).expect("a status");
+    assert!(status["nodes"][2]["drain"] == "drained" && !status["mirrors"].to_string().contains("\"n3\""), "{status}");
+    for (node, load) in (1..).zip(loads) {
+        check(cluster.mount(node % 3 + 1).join(format!("load{node}")), load.stop());
+    }
+    pulsar(&cluster, 3, &["fsck", "dev"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn new_disks_get_existing_data() {
+    let cluster = RealCluster::up(&Options::pooled());
+    let sum = sh(&cluster.mount(1), "fallocate -l 700M big; head -c 5M /dev/urandom | tee old | md5sum; sync old");
+    pulsar(&cluster, 1, &["balance", "stop"]);
+    pulsar(&cluster, 1, &["disk", "add", &format!("{}:512M", cluster.dir().join("second.img").display())]);
+    assert!(pulsar(&cluster, 2, &["balance"]).contains("disk d4 on n1 goes from 0"));
+    pulsar(&cluster, 2, &["balance", "start"]);
+    cluster.wait_status(1, "the new disk has copies", SOON, |status| status["disks"][3]["used_bytes"] != 0);
+    pulsar(&cluster, 2, &["disk", "drain", "d1"]);
+    assert!(pulsar(&cluster, 3, &["disk", "list"]).contains("ok, drained"));
+    pulsar(&cluster, 1, &["disk", "remove", "d1"]);
+    assert_eq!(sh(&cluster.mount(2), "md5sum < old"), sum);
+    pulsar(&cluster, 3, &["fsck", "dev"]);
+}
