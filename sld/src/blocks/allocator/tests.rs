@@ -1,0 +1,208 @@
+//! Tests of the allocator.
+
+use super::*;
+
+const REGION: RegionId = (MirrorId(1), 0);
+
+/// Leases a region of 64 blocks. `free` has the blocks that are free on the disks.
+fn lease(allocator: &mut Allocator, free: u64) {
+    let load = allocator.leased(REGION, Use::Meta, &[]);
+    assert!(allocator.loaded(REGION, load, 64, &[free]));
+    allocator.check_invariants();
+}
+
+fn come_back(allocator: &mut Allocator, block: BlockNo) {
+    allocator.freed(block, Forgotten::Absent, &mut Outcome::default());
+    allocator.check_invariants();
+}
+
+#[test]
+fn freed_blocks_wait_until_they_return() {
+    let mut allocator = Allocator::default();
+    lease(&mut allocator, 0);
+    let block = join(REGION, 7);
+    allocator.leaves(block);
+    lease(&mut allocator, 1 << 7);
+    assert_eq!(allocator.alloc(Use::Meta, None, 1), None);
+    come_back(&mut allocator, block);
+    assert_eq!(allocator.alloc(Use::Meta, None, 1), Some(Extent { start: block, len: 1 }));
+}
+
+#[test]
+fn late_blocks_stay_with_the_new_node() {
+    let mut allocator = Allocator::default();
+    lease(&mut allocator, 0);
+    let block = join(REGION, 7);
+    allocator.leaves(block);
+    allocator.gone(REGION);
+    // Another node has allocated the block, and written to it.
+    lease(&mut allocator, 0);
+    come_back(&mut allocator, block);
+    assert_eq!(allocator.alloc(Use::Meta, None, 1), None);
+    // No other node has allocated the block, so the state on the disks decides.
+    lease(&mut allocator, 1 << 7);
+    assert_eq!(allocator.alloc(Use::Meta, None, 1), Some(Extent { start: block, len: 1 }));
+}
+#[test]
+fn reserved_blocks_are_reported_to_returned_regions() {
+    let mut allocator = Allocator::default();
+    lease(&mut allocator, 0b11);
+    let blocks = allocator.alloc(Use::Meta, None, 2).unwrap().start;
+    assert_eq!(allocator.gone(REGION), [0, 1]);
+    lease(&mut allocator, 0b11);
+    let mut outcome = Outcome::default();
+    allocator.durable(blocks, &mut outcome);
+    allocator.freed(join(REGION, 1), Forgotten::Absent, &mut outcome);
+    assert_eq!(outcome.unreserve, [blocks, join(REGION, 1)]);
+}
+
+/// Leases two regions that are completely free, one for each use.
+fn lease_both() -> Allocator {
+    let mut allocator = Allocator::default();
+    for (id, use_) in [((MirrorId(1), 0), Use::Meta), ((MirrorId(1), 1), Use::Data)] {
+        let load = allocator.leased(id, use_, &[]);
+        assert!(allocator.loaded(id, load, 2 * REGION_BLOCKS, &[!0; WORDS]));
+    }
+    allocator
+}
+
+fn after(extent: Extent) -> BlockNo {
+    BlockNo::new(extent.start.mirror, extent.start.index + extent.len)
+}
+
+#[test]
+fn a_run_begins_where_the_last_ended() {
+    let mut allocator = lease_both();
+    let inode = allocator.alloc(Use::Meta, None, 1).unwrap();
+    let mut last = allocator.alloc(Use::Data, Some(inode.start), 256).unwrap();
+    for count in [256, 1, 1, 7] {
+        let next = allocator.alloc(Use::Data, Some(after(last)), count).unwrap();
+        assert_eq!(next, Extent { start: after(last), len: count });
+        last = next;
+    }
+}
+
+#[test]
+fn concurrently_growing_files_avoid_fragmentation() {
+    let mut allocator = lease_both();
+    let inode = allocator.alloc(Use::Meta, None, 1).unwrap();
+    let mut ends = [inode.start; 4];
+    let mut pieces = 0;
+    for _ in 0..1000 {
+        for end in &mut ends {
+            let next = allocator.alloc(Use::Data, Some(*end), 1).unwrap();
+            pieces += usize::from(next.start != *end);
+            *end = after(next);
+        }
+    }
+    assert!(pieces < 40, "{pieces} pieces");
+    // Blocks that are kept for growing files are used when there are no others.
+    while allocator.alloc(Use::Data, None, 256).is_some() {}
+    assert_eq!(allocator.regions[&(MirrorId(1), 1)].free, 0);
+}
+
+#[test]
+fn single_data_blocks_avoid_inode_regions() {
+    let mut allocator = lease_both();
+    let mut last = allocator.alloc(Use::Meta, None, 1).unwrap();
+    for _ in 0..10 {
+        let data = allocator.alloc(Use::Data, Some(last.start), 1).unwrap();
+        assert_eq!(split(data.start).0, (MirrorId(1), 1));
+        let inode = allocator.alloc(Use::Meta, Some(last.start), 1).unwrap();
+        assert_eq!(inode.start, after(last));
+        last = inode;
+    }
+}
+
+#[test]
+fn allocation_skips_unreachable_mirrors() {
+    let mut allocator = lease_both();
+    let near = allocator.alloc(Use::Meta, None, 1).unwrap().start;
+    let other = (MirrorId(2), 0);
+    let load = allocator.leased(other, Use::Meta, &[]);
+    assert!(allocator.loaded(other, load, REGION_BLOCKS, &[!0; WORDS]));
+    allocator.set_mirrors(BTreeSet::from([MirrorId(1)]), &[]);
+    assert_eq!(allocator.alloc(Use::Meta, Some(near), 1).unwrap().start.mirror, MirrorId(2));
+    assert_eq!(allocator.alloc(Use::Data, Some(near), 1), None);
+    assert_eq!(allocator.short(None), Some((Use::Data, None)));
+    allocator.set_mirrors(BTreeSet::new(), &[]);
+    assert_eq!(allocator.alloc(Use::Meta, Some(near), 1).unwrap().start.mirror, MirrorId(1));
+}
+
+#[test]
+fn promises_last_until_the_next_epoch() {
+    let (mut allocator, mirrors) = (lease_both(), BTreeSet::from([MirrorId(1)]));
+    allocator.enter(Epoch(5), |_| true);
+    assert!(!allocator.withhold(Epoch(4), &mirrors) && !allocator.withhold(Epoch(6), &mirrors));
+    let near = allocator.alloc(Use::Meta, None, 1).unwrap().start;
+    assert!(allocator.withhold(Epoch(5), &mirrors) && allocator.is_changing(MirrorId(1)));
+    allocator.durable(near, &mut Outcome::default());
+    assert!(!allocator.is_changing(MirrorId(1)));
+    allocator.enter(Epoch(5), |_| true);
+    assert_eq!(allocator.alloc(Use::Meta, Some(near), 1), None);
+    allocator.enter(Epoch(6), |_| true);
+    assert!(allocator.alloc(Use::Meta, Some(near), 1).is_some());
+}
+
+#[test]
+fn released_mirrors_lose_their_leases() {
+    let mut allocator = lease_both();
+    assert_eq!(allocator.enter(Epoch(1), |_| false), [(MirrorId(1), 0), (MirrorId(1), 1)]);
+    assert!(!allocator.has_any());
+}
+
+#[test]
+fn large_files_rotate_between_homes() {
+    let mut allocator = lease_both();
+    let homes = [MirrorId(1), MirrorId(2)];
+    allocator.set_mirrors(BTreeSet::new(), &homes);
+    assert_eq!(allocator.short(None), Some((Use::Data, Some(MirrorId(2)))));
+    let load = allocator.leased((MirrorId(2), 0), Use::Data, &[]);
+    assert_eq!(allocator.short(None), None, "it is being leased");
+    assert!(allocator.loaded((MirrorId(2), 0), load, REGION_BLOCKS, &[!0; WORDS]));
+    let inode = allocator.alloc(Use::Meta, None, 1).unwrap().start;
+    let mut begin = |count| {
+        let first = allocator.alloc(Use::Data, Some(inode), count).unwrap();
+        let second = allocator.alloc(Use::Data, Some(after(first)), count).unwrap();
+        assert_eq!(second.start, after(first), "the file grows contiguously");
+        first.start.mirror
+    };
+    let large: BTreeSet<MirrorId> = [begin(256), begin(256)].into();
+    assert_eq!(large, BTreeSet::from(homes));
+    assert_eq!([begin(4), begin(4)], [MirrorId(1); 2], "small files stay with their inode");
+}
+
+#[test]
+fn directories_rotate_between_homes() {
+    let mut allocator = lease_both();
+    let homes = [MirrorId(1), MirrorId(2)];
+    allocator.set_mirrors(BTreeSet::new(), &homes);
+    let load = allocator.leased((MirrorId(2), 0), Use::Data, &[]);
+    assert!(allocator.loaded((MirrorId(2), 0), load, REGION_BLOCKS, &[!0; WORDS]));
+    assert_eq!(allocator.short(None), None);
+    let make = |allocator: &mut Allocator| allocator.alloc(Use::Meta, None, 1).unwrap().start;
+    assert_eq!([make(&mut allocator).mirror, make(&mut allocator).mirror], [MirrorId(1); 2]);
+    // It was the second home's turn, so the node leases a region there.
+    assert_eq!(allocator.short(None), Some((Use::Meta, Some(MirrorId(2)))));
+    let load = allocator.leased((MirrorId(2), 1), Use::Meta, &[]);
+    assert!(allocator.loaded((MirrorId(2), 1), load, 2 * REGION_BLOCKS, &[!0; WORDS]));
+    allocator.tried(Use::Meta, Some(MirrorId(2)));
+    assert_eq!(allocator.short(None), None);
+    let dirs = [make(&mut allocator), make(&mut allocator)];
+    assert_eq!(BTreeSet::from(dirs.map(|dir| dir.mirror)), BTreeSet::from(homes));
+    for dir in dirs {
+        assert_eq!(allocator.alloc(Use::Meta, Some(dir), 1).unwrap().start.mirror, dir.mirror, "files stay with their directory");
+    }
+}
+
+#[test]
+fn both_uses_share_the_last_region() {
+    let mut allocator = Allocator::default();
+    lease(&mut allocator, 0b11);
+    assert_eq!(allocator.alloc(Use::Data, None, 1), None);
+    assert!(allocator.has_any());
+    allocator.share();
+    assert!(allocator.alloc(Use::Data, None, 1).is_some());
+    assert!(allocator.alloc(Use::Meta, None, 1).is_some());
+    assert!(!allocator.has_any());
+}
