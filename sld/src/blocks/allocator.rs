@@ -10,6 +10,9 @@
 //! mirror of their directory. Directories and large files go to the *home* mirrors in turn, which have a copy on this node. So
 //! the disks share the work, and this node can read the files without the network.
 //!
+//! One block keeps a whole mirror from going back to the pool. So a pooled file system is *compact*: its directories stay in a few
+//! mirrors, and its large files leave the regions of small ones alone. Otherwise small files would follow large ones everywhere.
+//!
 //! Invariants:
 //! - A block is allocated only if it is free on the disks, its region is leased here, and it is not `busy`.
 //! - A block is `busy` if a node had a token on it as an inode, or had it reserved, when the region was leased.
@@ -36,6 +39,8 @@ const HOMES_MAX: usize = REGIONS_MAX / 2;
 const LOW: u32 = 512;
 /// If a run of data must be shorter than requested, it has at least this many blocks, while any region has such runs.
 const RUN_MIN: u32 = 64;
+/// In a compact file system, a file counts as large from this many blocks on: 1 MiB.
+const LARGE: u32 = 256;
 /// The allocator keeps the next blocks for a growing file: as many as the file got recently, within these limits.
 const AHEAD: (u32, u32) = (16, 1024);
 /// Maximum number of growing files for which blocks are kept. The most recently extended files take priority.
@@ -52,6 +57,13 @@ enum Pending {
     Written,
 }
 
+/// The size of the file that wants blocks. Only the data of a compact file system has one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Size {
+    Small,
+    Large,
+}
+
 #[derive(Clone, Debug)]
 struct Region {
     /// A set bit means that the block may be allocated.
@@ -65,6 +77,8 @@ struct Region {
     loading: Option<(u64, BTreeMap<u32, bool>)>,
     /// The region will be given up, so the allocator skips it.
     closed: bool,
+    /// A small file has got blocks here, so large files keep out.
+    has_small: bool,
 }
 
 impl Region {
@@ -181,6 +195,7 @@ pub struct Allocator {
     growing: VecDeque<Growing>,
     /// Whether each region serves both uses, because one of them can get no region.
     shared: bool,
+    is_compact: bool,
     /// Mirrors that cannot be written to now. The allocator skips their blocks.
     away: BTreeSet<MirrorId>,
     /// The newest epoch that the allocator has entered.
@@ -212,11 +227,15 @@ impl Allocator {
         let count = count.clamp(1, REGION_BLOCKS);
         // If data is allocated after other data, a file grows.
         let end = near.map(split).filter(|(id, _)| use_ == Use::Data && self.use_of(*id) == Some(Use::Data));
-        let begins_somewhere = match use_ {
+        let before = self.growing.iter().position(|g| end == Some((g.region, g.kept.start)));
+        let before = before.and_then(|i| self.growing.remove(i));
+        let size = self.size_of(use_, near, count.saturating_add(before.as_ref().map_or(0, |g| g.len)));
+        let begins_somewhere = match (use_, size) {
             // A large file begins, or has reached the end of its region.
-            Use::Data => end.is_none() && count >= RUN_MIN,
+            (Use::Data, None) => end.is_none() && count >= RUN_MIN,
+            (Use::Data, Some(size)) => size == Size::Large && end.is_none_or(|(id, _)| self.has_small(id)),
             // The caller is creating a directory.
-            Use::Meta => near.is_none(),
+            (Use::Meta, _) => near.is_none(),
         };
         if begins_somewhere && let Some(home) = self.next_home(use_) {
             if self.free_at(use_, home) >= count {
@@ -225,13 +244,14 @@ impl Allocator {
                 self.unready = Some(home);
             }
         }
-        let before = self.growing.iter().position(|g| end == Some((g.region, g.kept.start)));
-        let before = before.and_then(|i| self.growing.remove(i));
-        let mut found = self.choose(use_, near, count, true);
+        let mut found = self.choose(use_, size, near, count, true);
         if found.is_none_or(|(_, _, n)| n < count.min(RUN_MIN)) {
-            found = self.choose(use_, near, count, false);
+            found = self.choose(use_, size, near, count, false);
         }
         let (id, at, n) = found?;
+        if size == Some(Size::Small) {
+            self.regions.entry(id).and_modify(|r| r.has_small = r.use_ == Use::Data);
+        }
         if end.is_some() {
             let len = before.map_or(n, |g| g.len.saturating_add(n));
             // Keep blocks up to the next one that is in use, or kept for another file.
@@ -246,6 +266,39 @@ impl Allocator {
         Some(self.take(id, at, n))
     }
 
+    /// Guesses the size of a file from the place where it continues, and the number of blocks that it has recently asked for.
+    fn size_of(&self, use_: Use, near: Option<BlockNo>, blocks: u32) -> Option<Size> {
+        let follows_large = |(id, i): (RegionId, u32)| match self.regions.get(&id) {
+            Some(r) => r.use_ == Use::Data && !r.has_small,
+            // The file has filled the region before this one.
+            None => i == 0 && blocks > 1,
+        };
+        let is_large = blocks >= LARGE || near.map(split).is_some_and(follows_large);
+        (self.is_compact && use_ == Use::Data).then_some(if is_large { Size::Large } else { Size::Small })
+    }
+
+    fn has_small(&self, id: RegionId) -> bool {
+        self.regions.get(&id).is_some_and(|r| r.has_small)
+    }
+
+    /// Makes the allocator keep structures and small files in few mirrors.
+    pub fn set_compact(&mut self, is_compact: bool) {
+        self.is_compact = is_compact;
+    }
+
+    /// The mirrors that new directories or large files rotate between, followed by their successors.
+    fn homes_for(&self, use_: Use) -> Vec<MirrorId> {
+        if self.is_compact && use_ == Use::Meta {
+            let usable = self.regions.iter().filter(|(id, r)| r.use_ == use_ && self.is_usable(**id, r));
+            let mut used: Vec<MirrorId> = usable.map(|(id, _)| id.0).collect();
+            used.dedup();
+            if used.len() >= HOMES_MAX {
+                return used;
+            }
+        }
+        self.homes.clone()
+    }
+
     /// Chooses homes evenly, but not strictly round-robin. Programs that create directories in groups would otherwise
     /// put the same one of each group into the same mirror.
     fn next_home(&mut self, use_: Use) -> Option<MirrorId> {
@@ -253,8 +306,8 @@ impl Allocator {
         *turn = turn.wrapping_add(1);
         // Multiples of the golden ratio, modulo 1, are spread evenly.
         let place = turn.wrapping_mul(0x9e37_79b9);
-        let homes = self.homes.len().min(HOMES_MAX) as u64;
-        self.homes.get(((u64::from(place) * homes) >> 32) as usize).copied()
+        let homes = self.homes_for(use_);
+        homes.get(((u64::from(place) * homes.len().min(HOMES_MAX) as u64) >> 32) as usize).copied()
     }
 
     fn kept(&self, id: RegionId) -> Vec<Range<u32>> {
@@ -262,10 +315,18 @@ impl Allocator {
     }
 
     /// Chooses where to allocate up to `count` blocks. If `regard` is set, blocks that are kept for growing files are not used.
-    fn choose(&self, use_: Use, near: Option<BlockNo>, count: u32, regard: bool) -> Option<(RegionId, u32, u32)> {
+    fn choose(
+        &self,
+        use_: Use,
+        size: Option<Size>,
+        near: Option<BlockNo>,
+        count: u32,
+        regard: bool,
+    ) -> Option<(RegionId, u32, u32)> {
         let kept = |id| if regard { self.kept(id) } else { Vec::new() };
         let enough = count.min(RUN_MIN);
-        let suits = |id: RegionId, r: &Region| self.is_usable(id, r) && (r.use_ == use_ || self.shared);
+        let is_meant = |r: &Region| r.use_ == use_ && !(r.has_small && size == Some(Size::Large));
+        let suits = |id: RegionId, r: &Region| self.is_usable(id, r) && (is_meant(r) || self.shared);
         if let Some((id, i)) = near.map(split)
             && let Some(r) = self.regions.get(&id).filter(|r| suits(id, r))
         {
@@ -280,7 +341,7 @@ impl Allocator {
         }
         let mirror = near.map(|n| n.mirror);
         let mut order: Vec<_> = self.regions.iter().filter(|(id, r)| suits(**id, r)).collect();
-        order.sort_by_key(|(id, r)| (Some(id.0) != mirror, r.use_ != use_, **id));
+        order.sort_by_key(|(id, r)| (Some(id.0) != mirror, !is_meant(r), !r.has_small, **id));
         let mut longest: Option<(RegionId, u32, u32)> = None;
         for (id, r) in order {
             let Some((at, n)) = r.find(r.cursor, count, &kept(*id)) else { continue };
@@ -315,10 +376,10 @@ impl Allocator {
         }
     }
 
-    /// Number of free blocks that this node knows of in a mirror.
+    /// Number of free blocks for structures or large files that this node knows of in a mirror.
     fn free_at(&self, use_: Use, mirror: MirrorId) -> u32 {
         let regions = self.regions.range((mirror, 0)..=(mirror, u32::MAX));
-        regions.filter(|(id, r)| r.use_ == use_ && self.is_usable(**id, r)).map(|(_, r)| r.free).sum()
+        regions.filter(|(id, r)| r.use_ == use_ && !r.has_small && self.is_usable(**id, r)).map(|(_, r)| r.free).sum()
     }
 
     /// A home mirror in which this node has no region for data.
@@ -560,6 +621,7 @@ impl Allocator {
             use_,
             loading: None,
             closed: false,
+            has_small: false,
         });
         r.closed = false;
         r.busy = busy.iter().filter(|i| **i / REGION_BLOCKS == id.1).map(|i| i % REGION_BLOCKS).collect();
@@ -682,9 +744,9 @@ impl Allocator {
     #[must_use]
     pub fn surplus(&self) -> Vec<RegionId> {
         let mut out = Vec::new();
-        for u in [Use::Meta, Use::Data] {
+        for kind in [(Use::Meta, false), (Use::Data, false), (Use::Data, true)] {
             let of = self.regions.iter().filter(|(id, _)| !self.away.contains(&id.0));
-            let of = of.filter(|(_, r)| r.use_ == u && !r.closed && r.loading.is_none());
+            let of = of.filter(|(_, r)| (r.use_, r.has_small) == kind && !r.closed && r.loading.is_none());
             let mut of: Vec<(u32, RegionId)> = of.map(|(id, r)| (r.free, *id)).collect();
             of.sort();
             let count = of.len();
@@ -713,8 +775,8 @@ impl Allocator {
 
     /// Forgets everything except the state of the mirrors. Call this when the node has lost its tokens.
     pub fn reset(&mut self) {
-        let Allocator { next_load, away, epoch, withheld, homes, .. } = std::mem::take(self);
-        *self = Allocator { next_load, away, epoch, withheld, homes, ..Allocator::default() };
+        let Allocator { next_load, is_compact, away, epoch, withheld, homes, .. } = std::mem::take(self);
+        *self = Allocator { next_load, is_compact, away, epoch, withheld, homes, ..Allocator::default() };
     }
 
     /// Panics if an invariant is broken.

@@ -105,6 +105,7 @@ impl DiskShared {
         let mut state = self.state.lock();
         state.wb.set_away(away.clone());
         state.allocator.set_mirrors(away, &homes);
+        state.allocator.set_compact(config.limit_of(self.fs).is_some());
     }
 
     pub(super) async fn alloc(self: &Arc<Self>, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {

@@ -206,3 +206,38 @@ fn both_uses_share_the_last_region() {
     assert!(allocator.alloc(Use::Meta, None, 1).is_some());
     assert!(!allocator.has_any());
 }
+
+fn lease_empty(allocator: &mut Allocator, mirror: u32, use_: Use) {
+    let load = allocator.leased((MirrorId(mirror), 0), use_, &[]);
+    assert!(allocator.loaded((MirrorId(mirror), 0), load, REGION_BLOCKS, &[!0; WORDS]));
+}
+
+#[test]
+fn small_files_never_follow_large_ones() {
+    let mut allocator = lease_both();
+    allocator.set_compact(true);
+    let inode = allocator.alloc(Use::Meta, None, 1).unwrap().start;
+    let small = |allocator: &mut Allocator| allocator.alloc(Use::Data, Some(inode), 3).unwrap().start.mirror;
+    let mut end = inode;
+    for mirror in 2..6 {
+        assert_eq!(small(&mut allocator), MirrorId(1));
+        lease_empty(&mut allocator, mirror, Use::Data);
+        while let Some(extent) = allocator.alloc(Use::Data, Some(end), 32) {
+            end = after(extent);
+        }
+        assert_eq!(end, BlockNo::new(MirrorId(mirror), REGION_BLOCKS));
+    }
+    allocator.share();
+    assert!(allocator.alloc(Use::Data, Some(end), LARGE).is_some(), "a full file system uses all its space");
+}
+
+#[test]
+fn directories_stay_in_few_mirrors() {
+    let mut allocator = Allocator::default();
+    allocator.set_compact(true);
+    (1..=4).for_each(|mirror| lease_empty(&mut allocator, mirror, Use::Meta));
+    lease_empty(&mut allocator, 9, Use::Data);
+    allocator.set_mirrors(BTreeSet::new(), &[MirrorId(9)]);
+    let used: BTreeSet<u32> = (0..20).map(|_| allocator.alloc(Use::Meta, None, 1).unwrap().start.mirror.0).collect();
+    assert_eq!((used, allocator.short(None)), ((1..=4).collect(), None));
+}
