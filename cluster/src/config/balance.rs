@@ -65,8 +65,7 @@ impl Config {
         if let Some(mirror) = self.mirrors.keys().find(|mirror| self.has_surplus(**mirror)) {
             return Some(Step::Drop(*mirror));
         }
-        let is_clearing = self.disks.iter().any(|(id, disk)| self.serves(*id) && !disk.waste.is_empty());
-        if pool.is_stopped || is_clearing || self.lacking().next().is_some() {
+        if pool.is_stopped || self.is_clearing() || self.lacking().next().is_some() {
             return None;
         }
         let (room, gap) = (self.room_of_nodes(), self.average_disk().1 / GAP_PARTS);

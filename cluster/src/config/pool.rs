@@ -209,7 +209,7 @@ impl Config {
     }
 
     /// Adds as many mirrors as there are disks, so that all disks share the work. This doubles a small file system.
-    fn extend(&mut self, fs: FsId) -> Result<(), Applied> {
+    pub(super) fn extend(&mut self, fs: FsId) -> Result<(), Applied> {
         let (next, before) = (self.epoch.next(), self.size_of(fs));
         let (disks, regions) = self.extension(before);
         self.heal_all(self.neediest_first());

@@ -38,15 +38,27 @@ impl Config {
     /// Like [`Config::room_for`], once the nodes have cleared the areas of former copies.
     #[must_use]
     pub fn room_soon_for(&self, fs: FsId) -> u64 {
-        let clearing = || self.disks.iter().filter(|(id, disk)| self.serves(**id) && !disk.waste.is_empty());
-        if clearing().next().is_none() {
+        if !self.is_clearing() {
             return self.room_for(fs);
         }
         let mut cleared = self.clone();
-        for (id, _) in clearing() {
-            cleared.disks.entry(*id).and_modify(|disk| disk.waste.clear());
-        }
+        cleared.disks.iter_mut().filter(|(id, _)| self.serves(**id)).for_each(|(_, disk)| disk.waste.clear());
         cleared.room_for(fs)
+    }
+
+    /// Whether an extension should wait for the clearing. It would otherwise use up the partners of a node that clears slowly.
+    #[must_use]
+    pub fn is_early_to_extend(&self, fs: FsId) -> bool {
+        let reach = |config: &Config| config.size_of(fs) + config.room_soon_for(fs);
+        self.is_clearing() && {
+            let mut extended = self.clone();
+            extended.extend(fs).is_ok() && reach(&extended) < reach(self)
+        }
+    }
+
+    /// Whether any node is clearing the area of a former copy.
+    pub(super) fn is_clearing(&self) -> bool {
+        self.disks.iter().any(|(id, disk)| self.serves(*id) && !disk.waste.is_empty())
     }
 
     /// Selects the empty mirrors that a file system gives back by itself.

@@ -220,8 +220,12 @@ impl DiskShared {
         true
     }
 
-    /// Asks the pool for more mirrors than `config` has. Returns false if the pool refuses.
+    /// Asks the pool for more mirrors than `config` has, or waits a while for a better moment. Returns false if the pool refuses.
     async fn extend(&self, config: &Config) -> bool {
+        if config.is_early_to_extend(self.fs) {
+            let _ = tokio::time::timeout(PATIENCE, self.node.cluster.view().wait_for(|view| *view.config != *config)).await;
+            return true;
+        }
         let known = config.filesystems.get(&self.fs).map_or(0, |fs| fs.mirrors.len() as u32);
         let answer = self.node.cluster.propose(Command::Pool(PoolCommand::Extend(self.fs, known))).await;
         // Before the tokens have recovered, the new regions would look taken.

@@ -27,6 +27,20 @@ fn released_space_serves_other_file_systems() {
 }
 
 #[test]
+fn slow_clearing_costs_no_space() {
+    let mut config = shrinkable(&[100; 3]);
+    let (all, mirrors) = (fill(&mut config), config.releasable(FS));
+    release(&mut config, mirrors);
+    config.disks.values_mut().take(2).for_each(|disk| disk.waste.clear());
+    while !config.is_early_to_extend(FS) {
+        assert!(extend(&mut config));
+    }
+    assert!(config.size_of(FS) > all * REGION / 5, "writers wait only when the space is at stake");
+    clear_waste(&mut config);
+    assert_eq!(fill(&mut config), all);
+}
+
+#[test]
 fn releases_count_only_in_their_epoch() {
     let mut config = shrinkable(&[100; 3]);
     let late = Command::Pool(PoolCommand::Release { epoch: config.epoch, mirrors: all(&config) });
