@@ -17,6 +17,6 @@ pub use api::{
 pub use mirror::{Kind, Tag};
 pub use shell::meters;
 pub use shell::{
-    Bequest, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, ReleaseError, Sld, Status, TokenSet,
+    Bequest, Claim, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, ReleaseError, Sld, Status, TokenSet,
     with_last_known,
 };

@@ -346,11 +346,16 @@ impl LockClient {
         }
     }
 
+    /// The locks that an owner holds on the target.
+    pub fn locks_of(&self, target: LockTarget, owner: u64) -> impl Iterator<Item = &HeldLock<LockOwner>> {
+        let owner = self.owner(owner);
+        self.held.get(&target).into_iter().flat_map(LockTable::held).filter(move |h| h.owner == owner)
+    }
+
     /// The strongest lock that an owner holds on the target.
     #[must_use]
     pub fn holds(&self, target: LockTarget, owner: u64) -> Option<LockKind> {
-        let owner = self.owner(owner);
-        self.held.get(&target)?.held().iter().filter(|h| h.owner == owner).map(|h| h.kind).max()
+        self.locks_of(target, owner).map(|h| h.kind).max()
     }
 
     /// Panics if an invariant is broken.

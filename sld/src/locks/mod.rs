@@ -8,12 +8,14 @@
 
 pub mod client;
 pub mod deferred;
+pub mod grants;
 pub mod master;
 pub mod message;
 pub mod table;
 
 pub use client::{LockClient, LockOutput};
 pub use deferred::Deferred;
+pub use grants::Grants;
 pub use master::LockMaster;
 pub use message::{Chase, LockAnswer, LockMessage, LockOwner, LockRequest, LockSpace, LockTarget, Wait};
 pub use table::{HeldLock, LockKind, LockRange, LockTable};

@@ -9,14 +9,14 @@
 use crate::api::{DiskError, ObjectId};
 use crate::locks::master::Early;
 use crate::locks::{
-    Deferred, HeldLock, LockAnswer, LockClient, LockKind, LockMaster, LockMessage, LockOutput, LockOwner, LockRange, LockRequest,
-    LockTarget, Wait,
+    Deferred, Grants, HeldLock, LockAnswer, LockClient, LockKind, LockMaster, LockMessage, LockOutput, LockOwner, LockRange,
+    LockRequest, LockSpace, LockTarget, Wait,
 };
 use crate::tokens::message::Membership;
 use cluster::{Cluster, Epoch, Instant, Layer, Message, NodeId, Peer, Receiver, Service, Transport, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, pending};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -42,6 +42,21 @@ impl Bequest {
     pub fn objects(&self) -> impl Iterator<Item = ObjectId> {
         self.locks.iter().map(|(target, _)| target.object)
     }
+}
+
+/// A lock that a process of this node holds, in the form that outlives a crash of its daemon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Claim {
+    /// The locked file.
+    pub target: LockTarget,
+    /// The kernel's number of the owner.
+    pub owner: u64,
+    /// The locked bytes.
+    pub range: LockRange,
+    /// Whether the lock is shared or exclusive.
+    pub kind: LockKind,
+    /// The process that took it.
+    pub pid: u32,
 }
 
 /// A lock that a process of this node holds or waits for.
@@ -81,6 +96,7 @@ struct State {
     /// The epoch that the cores are in.
     epoch: Epoch,
     deferred: Deferred,
+    grants: Grants,
     waiters: BTreeMap<u64, Waiter>,
     /// When each owner got the first of its locks on a target.
     held_since: BTreeMap<(LockTarget, u64), Instant>,
@@ -120,6 +136,7 @@ impl Locks {
                 membership: Membership::default(),
                 epoch: Epoch::default(),
                 deferred: Deferred::new(EARLY_MAX),
+                grants: Grants::default(),
                 waiters: BTreeMap::new(),
                 held_since: BTreeMap::new(),
             }),
@@ -192,6 +209,56 @@ impl Locks {
     #[must_use]
     pub fn has_inherited(&self) -> bool {
         self.node.state.lock().has_inherited
+    }
+
+    /// The epoch in which this node holds its locks.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.node.state.lock().epoch
+    }
+
+    /// The locks that `owner` holds on an object.
+    #[must_use]
+    pub fn claims(&self, object: ObjectId, owner: u64) -> Vec<Claim> {
+        let (state, mut claims) = (self.node.state.lock(), Vec::new());
+        for target in [LockSpace::Flock, LockSpace::Record].map(|space| LockTarget { object, space }) {
+            let claim = |&HeldLock { range, kind, pid, .. }| Claim { target, owner, range, kind, pid };
+            claims.extend(state.client.locks_of(target, owner).map(claim));
+        }
+        claims
+    }
+
+    /// The locks that this node has got after an epoch. `None` if it does not remember all of them.
+    #[must_use]
+    pub fn grants_after(&self, epoch: Epoch) -> Option<Vec<(LockTarget, LockKind)>> {
+        self.node.state.lock().grants.after(epoch)
+    }
+
+    /// Takes the locks of a crashed daemon again. Returns the objects on which another node may have held a conflicting lock
+    /// meanwhile, and leaves these unlocked. `others` returns the other nodes' `grants_after` an epoch before the crash.
+    pub async fn reclaim(
+        &self,
+        claims: Vec<Claim>,
+        others: impl Future<Output = Option<Vec<(LockTarget, LockKind)>>>,
+    ) -> BTreeSet<ObjectId> {
+        let mut lost = BTreeSet::new();
+        if claims.is_empty() {
+            return lost;
+        }
+        for &Claim { target, owner, range, kind, pid } in &claims {
+            if self.lock(target, owner, range, kind, pid, Wait::No, pending()).await != Ok(LockAnswer::Done) {
+                lost.insert(target.object);
+            }
+        }
+        // The question follows the locks, so that no grant can fall between the two.
+        let granted: Option<BTreeSet<_>> = others.await.map(BTreeSet::from_iter);
+        let has = |target, kind| granted.as_ref().is_none_or(|granted| granted.contains(&(target, kind)));
+        let is_broken = |c: &&Claim| has(c.target, LockKind::Write) || c.kind == LockKind::Write && has(c.target, LockKind::Read);
+        lost.extend(claims.iter().filter(is_broken).map(|claim| claim.target.object));
+        for claim in claims.iter().filter(|claim| lost.contains(&claim.target.object)) {
+            let _ = self.unlock(claim.target, claim.owner, LockRange::ALL).await;
+        }
+        lost
     }
 
     /// The strongest lock that `owner` holds on the target.
@@ -311,6 +378,10 @@ impl Node {
                     LockOutput::Send(to, message) => self.send(to, &message),
                     LockOutput::Answered(ticket, answer) => {
                         if let Some(w) = state.waiters.remove(&ticket) {
+                            if let (LockRequest::Lock { kind, .. }, LockAnswer::Done) = (w.request, &answer) {
+                                let epoch = state.epoch;
+                                state.grants.add(w.target, kind, epoch);
+                            }
                             if state.client.holds(w.target, w.owner).is_some() {
                                 state.held_since.entry((w.target, w.owner)).or_insert_with(|| self.cluster.now());
                             } else {
@@ -375,6 +446,7 @@ impl Node {
                 s.has_inherited = true;
             }
             s.epoch = view.epoch();
+            s.grants.begin_epoch(view.epoch());
             s.master.begin_epoch(view.epoch(), members.clone());
             s.client.begin_epoch(view.epoch(), life, members.into_keys().collect(), &|o| master_of(&membership, o), out);
             s.membership = membership;

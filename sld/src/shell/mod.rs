@@ -11,7 +11,7 @@ pub(crate) mod notices;
 mod release;
 
 pub use disk::{PulsarDisk, Status, TokenSet};
-pub use locks::{Bequest, LockUse, Locks, LostLocks};
+pub use locks::{Bequest, Claim, LockUse, Locks, LostLocks};
 pub use node::{Options, Sld, with_last_known};
 pub use notices::{Heed, Notices};
 pub use release::{Promise, ReleaseError};
