@@ -223,6 +223,9 @@ pub trait Upcalls: Send + Sync + 'static {
     /// Data of these objects that was written behind is lost. This call is for callers that must know at once. The disk
     /// also remembers the loss until [`Disk::flush`] or [`Disk::take_loss`] has reported it, once per object.
     fn lost(&self, objects: &[ObjectId]);
+
+    /// An object has changes that a crash would lose, or no longer has any. The disk holds its lock during this call.
+    fn unsaved(&self, _object: ObjectId, _is_unsaved: bool) {}
 }
 
 /// The purpose of allocated blocks. The two kinds are kept apart, so that neither fragments the other's space.
@@ -289,6 +292,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// is stopping, and then applies nothing.
     fn commit(&self, operation: Operation) -> Result<(), DiskError>;
 
+    /// Like `commit`, for a change that no program would miss after a crash. It causes no [`Upcalls::unsaved`].
+    fn commit_expendable(&self, operation: Operation) -> Result<(), DiskError> {
+        self.commit(operation)
+    }
+
     /// Makes targets durable on every in-sync copy, with everything that must come before them. Returns `Lost` if data of
     /// the targets was lost since the last report.
     fn flush(&self, targets: &[FlushTarget]) -> impl Future<Output = Result<(), DiskError>> + Send;
@@ -301,6 +309,12 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Returns whether data of an object was lost since the last report. This counts as a report. It is for `close`,
     /// which flushes nothing.
     fn take_loss(&self, object: ObjectId) -> bool;
+
+    /// Undoes `take_loss`, because no program has got the report.
+    fn return_loss(&self, _object: ObjectId) {}
+
+    /// Reports the inodes whose changes a crashed daemon has lost, as if this one had lost them.
+    fn inherit_losses(&self, _objects: &[ObjectId]) {}
 
     /// Declares whether this node has the object open. The master learns this when the token is given up, so that
     /// `open_elsewhere` is correct on the node that gets the token. The declaration holds until it is withdrawn.

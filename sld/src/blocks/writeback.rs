@@ -153,6 +153,8 @@ pub struct Settled {
     pub durable: Vec<BlockNo>,
     /// Blocks that are free and may be allocated again, each with the object that owned it.
     pub freed: Vec<(BlockNo, ObjectId)>,
+    /// Objects whose last version has settled. A commit may have given them a new one since.
+    pub saved: Vec<ObjectId>,
     /// Flushes that are complete.
     pub flushed: Vec<FlushId>,
 }
@@ -546,6 +548,7 @@ impl WriteBack {
         }
         if let Some(o) = self.objects.get_mut(&v.object) {
             o.all.remove(&id);
+            settled.saved.extend(o.all.is_empty().then_some(v.object));
             settled.freed.extend(o.freed.take_if(|_| o.all.is_empty()).map(|block| (block, v.object)));
             if v.is_data() {
                 if let Some(set) = o.data.get_mut(&v.block.mirror) {

@@ -149,6 +149,7 @@ impl DiskShared {
                     let mut state = self.state.lock();
                     state.moved = self.node.cluster.now();
                     let settled = state.wb.acked(ticket);
+                    self.tell_unsaved(&state, &settled.saved, false);
                     state.settled(settled, &mut outcome)
                 };
                 // Freed blocks come first. Once a flush ends, tokens may go, and with them the knowledge that the
@@ -167,6 +168,7 @@ impl DiskShared {
                 let mut outcome = Outcome::default();
                 let mut state = self.state.lock();
                 let (lost, settled) = state.wb.failed(ticket);
+                self.tell_unsaved(&state, &settled.saved, false);
                 lost.iter().for_each(|(block, _)| state.allocator.stays(*block));
                 let objects: BTreeSet<ObjectId> = lost.iter().map(|(_, o)| *o).collect();
                 state.losses.add(lost);
@@ -180,6 +182,14 @@ impl DiskShared {
                 drop(waiting);
                 self.room.notify_waiters();
             }
+        }
+    }
+
+    /// Tells the file system which of these objects are now in the given state. The lock keeps these calls in order.
+    fn tell_unsaved(&self, state: &State, objects: &[ObjectId], is_unsaved: bool) {
+        let Some(upcalls) = self.upcalls.get() else { return };
+        for object in objects.iter().filter(|object| state.wb.is_dirty(**object) == is_unsaved) {
+            upcalls.unsaved(*object, is_unsaved);
         }
     }
 
@@ -409,7 +419,9 @@ impl DiskShared {
         let objects: BTreeSet<ObjectId> = lost.iter().map(|(_, o)| *o).collect();
         state.losses.add(lost);
         state.untold += 1;
-        objects.into_iter().collect()
+        let objects = Vec::from_iter(objects);
+        self.tell_unsaved(&state, &objects, false);
+        objects
     }
 
     pub(super) fn tell_reset(&self, lost: &[ObjectId]) {
@@ -549,6 +561,73 @@ impl PulsarDisk {
         state.allocator.check_invariants();
     }
 
+    fn apply(&self, operation: Operation, is_expendable: bool) -> Result<(), DiskError> {
+        let shared = &self.shared;
+        if shared.node.is_stopped() {
+            return Err(DiskError::Shutdown);
+        }
+        let (generation, held) = shared.node.look(|t| {
+            let mut last = None;
+            let held = operation.writes.iter().all(|w| {
+                let same = last == Some(w.object);
+                last = Some(w.object);
+                same || t.holder.writing(w.object)
+            });
+            (t.holder.generation(), held)
+        });
+        let now = shared.node.cluster.now();
+        let mut outcome = Outcome::default();
+        let (settled, kick) = {
+            let mut state = shared.state.lock();
+            let state = &mut *state;
+            state.moved = now;
+            // An operation without its tokens began before the node was cut off.
+            if !held || state.generation != generation {
+                return Err(DiskError::Lost);
+            }
+            for w in &operation.writes {
+                for block in w.blocks() {
+                    state.cache.written(block);
+                    if state.allocator.is_pending(block) && state.wb.newest(block).is_none() {
+                        state.losses.renewed(block);
+                    }
+                    if w.content == Content::Free { state.allocator.leaves(block) } else { state.allocator.stays(block) }
+                }
+            }
+            let bytes = operation.writes.iter().map(|w| WriteGroup::weight_of(w.len)).sum::<usize>() * BLOCK_SIZE;
+            let blocks: Vec<BlockNo> = operation.writes.iter().flat_map(Write::blocks).collect();
+            let has_runs = blocks.len() > operation.writes.len();
+            let mut changed: Vec<ObjectId> = operation.writes.iter().filter(|_| !is_expendable).map(|w| w.object).collect();
+            changed.dedup();
+            let allocator = &state.allocator;
+            let settled = state.wb.commit(now, operation, |b| allocator.is_pending(b));
+            shared.tell_unsaved(state, &changed, true);
+            shared.tell_unsaved(state, &settled.saved, false);
+            for b in blocks {
+                state.allocator.wrote(b, &mut outcome);
+            }
+            // Each commit asks for a little, so that it holds the lock only briefly. That is more than the commit adds,
+            // so it is enough.
+            let max = shared.node.options.dirty_bytes;
+            let unwanted = state.wb.unwanted_bytes();
+            let kick = unwanted > max / 4;
+            if kick {
+                state.wb.want_old(cluster::Instant(0), 0, (max / 8).max(unwanted.saturating_sub((4 * bytes).max(PORTION_BYTES))));
+            }
+            let wakes: Vec<_> = settled.flushed.iter().filter_map(|f| state.flushes.remove(f)).collect();
+            for wake in wakes {
+                let _ = wake.send(());
+            }
+            (settled, kick || (has_runs && state.wb.has_queued()))
+        };
+        if kick {
+            shared.kick.notify_one();
+        }
+        shared.outcome(outcome);
+        shared.cancelled(settled);
+        Ok(())
+    }
+
     fn try_tokens(&self, wants: &[Want]) -> Option<TokenSet> {
         if !self.shared.node.serving() {
             return None;
@@ -675,66 +754,11 @@ impl Disk for PulsarDisk {
     }
 
     fn commit(&self, operation: Operation) -> Result<(), DiskError> {
-        let shared = &self.shared;
-        if shared.node.is_stopped() {
-            return Err(DiskError::Shutdown);
-        }
-        let (generation, held) = shared.node.look(|t| {
-            let mut last = None;
-            let held = operation.writes.iter().all(|w| {
-                let same = last == Some(w.object);
-                last = Some(w.object);
-                same || t.holder.writing(w.object)
-            });
-            (t.holder.generation(), held)
-        });
-        let now = shared.node.cluster.now();
-        let mut outcome = Outcome::default();
-        let (settled, kick) = {
-            let mut state = shared.state.lock();
-            let state = &mut *state;
-            state.moved = now;
-            // An operation without its tokens began before the node was cut off.
-            if !held || state.generation != generation {
-                return Err(DiskError::Lost);
-            }
-            for w in &operation.writes {
-                for block in w.blocks() {
-                    state.cache.written(block);
-                    if state.allocator.is_pending(block) && state.wb.newest(block).is_none() {
-                        state.losses.renewed(block);
-                    }
-                    if w.content == Content::Free { state.allocator.leaves(block) } else { state.allocator.stays(block) }
-                }
-            }
-            let bytes = operation.writes.iter().map(|w| WriteGroup::weight_of(w.len)).sum::<usize>() * BLOCK_SIZE;
-            let blocks: Vec<BlockNo> = operation.writes.iter().flat_map(Write::blocks).collect();
-            let has_runs = blocks.len() > operation.writes.len();
-            let allocator = &state.allocator;
-            let settled = state.wb.commit(now, operation, |b| allocator.is_pending(b));
-            for b in blocks {
-                state.allocator.wrote(b, &mut outcome);
-            }
-            // Each commit asks for a little, so that it holds the lock only briefly. That is more than the commit adds,
-            // so it is enough.
-            let max = shared.node.options.dirty_bytes;
-            let unwanted = state.wb.unwanted_bytes();
-            let kick = unwanted > max / 4;
-            if kick {
-                state.wb.want_old(cluster::Instant(0), 0, (max / 8).max(unwanted.saturating_sub((4 * bytes).max(PORTION_BYTES))));
-            }
-            let wakes: Vec<_> = settled.flushed.iter().filter_map(|f| state.flushes.remove(f)).collect();
-            for wake in wakes {
-                let _ = wake.send(());
-            }
-            (settled, kick || (has_runs && state.wb.has_queued()))
-        };
-        if kick {
-            shared.kick.notify_one();
-        }
-        shared.outcome(outcome);
-        shared.cancelled(settled);
-        Ok(())
+        self.apply(operation, false)
+    }
+
+    fn commit_expendable(&self, operation: Operation) -> Result<(), DiskError> {
+        self.apply(operation, true)
     }
 
     async fn flush(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
@@ -747,6 +771,18 @@ impl Disk for PulsarDisk {
 
     fn take_loss(&self, object: ObjectId) -> bool {
         self.shared.state.lock().losses.report(&FlushTarget::Object(object))
+    }
+
+    fn return_loss(&self, object: ObjectId) {
+        self.shared.state.lock().losses.add_inodes(&[object]);
+    }
+
+    fn inherit_losses(&self, objects: &[ObjectId]) {
+        let mut state = self.shared.state.lock();
+        state.losses.add_inodes(objects);
+        state.untold += 1;
+        drop(state);
+        self.shared.tell_lost(objects);
     }
 
     fn set_open(&self, object: ObjectId, open: bool) {

@@ -34,6 +34,12 @@ impl Losses {
         self.bound(OBJECTS_MAX);
     }
 
+    /// Records losses of inodes, without knowing which of their blocks are lost.
+    pub(super) fn add_inodes(&mut self, objects: &[ObjectId]) {
+        let own_block = |o: &ObjectId| if let ObjectId::Inode(ino) = o { Some((BlockNo::unpack(*ino), *o)) } else { None };
+        self.add(objects.iter().filter_map(own_block));
+    }
+
     /// Forgets the oldest losses, so that at most `max` objects stay.
     fn bound(&mut self, max: usize) {
         let excess = self.objects.len().saturating_sub(max);
