@@ -266,12 +266,21 @@ impl<'a, D: Disk> Transaction<'a, D> {
     ///
     /// # Errors
     /// Those of the disk. Nothing is applied in that case.
-    pub fn commit(mut self) -> Result<()> {
+    pub fn commit(self) -> Result<()> {
+        self.commit_by(D::commit)
+    }
+
+    /// Like `commit`, for changes that no program would miss after a crash.
+    pub(crate) fn commit_expendable(self) -> Result<()> {
+        self.commit_by(D::commit_expendable)
+    }
+
+    fn commit_by(mut self, commit: fn(&D, Operation) -> std::result::Result<(), sld::DiskError>) -> Result<()> {
         let op = std::mem::take(&mut self.op);
         if op.writes.is_empty() {
             return Ok(());
         }
-        self.disk.commit(op)?;
+        commit(self.disk, op)?;
         self.allocated.clear();
         Ok(())
     }

@@ -129,7 +129,7 @@ pub fn in_namespace<T: Send>(namespace: Option<&Path>, body: impl FnOnce() -> Ou
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mounted {
     /// Its id, and the id of the mount on which it is mounted.
-    ids: (u32, u32),
+    pub ids: (u32, u32),
     /// `major:minor` of the mounted device.
     pub device: String,
     /// The directory on which it is mounted.

@@ -92,6 +92,9 @@ pub struct Settings {
     /// Seconds from the last death or start of a node until the collector starts by itself; 0 for never.
     #[serde(default = "default_gc_after_s", skip_serializing_if = "is_default_gc_after")]
     pub gc_after_s: u32,
+    /// Seconds that programs wait for the next daemon after a crash; 0 for none. They then lose their open files.
+    #[serde(default = "default_hold_s", skip_serializing_if = "is_default_hold")]
+    pub hold_s: u32,
     /// The address of the status page and the metrics; `None` for [`HTTP_PORTS`].
     pub http: Option<Http>,
     /// Accepted from files of older versions, without effect. The timing belongs to the cluster, and is fixed when the cluster
@@ -135,6 +138,16 @@ fn is_default_gc_after(seconds: &u32) -> bool {
     *seconds == GC_AFTER_S
 }
 
+fn default_hold_s() -> u32 {
+    HOLD_S
+}
+
+fn is_default_hold(seconds: &u32) -> bool {
+    *seconds == HOLD_S
+}
+
+/// The default of `hold_s`.
+pub const HOLD_S: u32 = 60;
 /// The default of `gc_after_s`. A restart of all nodes, one after the other, then causes only one sweep.
 pub const GC_AFTER_S: u32 = 600;
 
@@ -241,6 +254,7 @@ mod tests {
             disk_timeout_s: 5,
             scrub_days: 7,
             gc_after_s: 9,
+            hold_s: 5,
             http: Some("::1".to_owned().try_into().unwrap()),
             timings: None,
             disks: vec![DiskSetting { path: "/dev/sdb".into() }],

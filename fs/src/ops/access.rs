@@ -187,7 +187,7 @@ impl<D: Disk> FileSystem<D> {
         inode.atime = access.due;
         let mut tx = self.transaction();
         inode.write(&mut tx, &[]);
-        tx.commit()?;
+        tx.commit_expendable()?;
         Ok(true)
     }
 }

@@ -30,6 +30,16 @@ pub struct Opens {
 }
 
 impl Opens {
+    /// Counts opens, each with whether it is for writing. Any file that is open for writing may have been made without a name.
+    pub(crate) fn of(opens: impl Iterator<Item = (Ino, bool)>) -> Opens {
+        let mut all = Opens::default();
+        for (ino, writes) in opens {
+            *all.counts.entry(ino.0).or_default() += 1;
+            all.nameless.extend(writes.then_some(ino.0));
+        }
+        all
+    }
+
     /// The open inodes.
     pub fn objects(&self) -> impl Iterator<Item = ObjectId> {
         self.counts.keys().copied().map(ObjectId::Inode)

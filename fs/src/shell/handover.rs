@@ -1,7 +1,7 @@
 //! Passes a mount to another process, with its open files. Programs notice only a pause.
 //!
 //! 1. The old process shuts the mount's `gate`, invalidates cached attributes, makes all writes durable, and saves its tables.
-//! 2. The new process inherits every descriptor of /dev/fuse, and calls [`requeue`] before it closes any.
+//! 2. The new process inherits the descriptor of /dev/fuse, and calls [`requeue`].
 //! 3. It restores the tables, and serves the requests that have waited.
 //!
 //! Excludes: how descriptors and tables travel (the daemon), and the locks themselves (`sld::Bequest`).
@@ -13,10 +13,9 @@ use super::requests::context::Context;
 use super::requests::gate::Gate;
 use super::requests::handles::SavedHandles;
 use super::serve::Peer;
-use crate::Ino;
 use crate::ops::data::Twin;
 use serde::{Deserialize, Serialize};
-use sld::{Disk, ObjectId};
+use sld::Disk;
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -58,10 +57,7 @@ impl<D: Disk> Pausable for Context<D> {
 impl<D: Disk> Context<D> {
     /// The kernel's numbers of the inodes that this node has locked.
     fn locked(&self) -> BTreeSet<u64> {
-        let node = |object| match object {
-            ObjectId::Inode(ino) => Some(self.identity.node(Ino(ino))),
-            _ => None,
-        };
+        let node = |object| self.identity.node_of(object);
         self.locks.as_ref().map(|locks| locks.bequeath()).unwrap_or_default().objects().filter_map(node).collect()
     }
 
@@ -73,6 +69,7 @@ impl<D: Disk> Context<D> {
         if !self.locks.as_ref().is_some_and(|locks| locks.has_inherited()) {
             self.handles.lose_locks(saved.locked.into_iter());
         }
+        self.note_all_locks();
         // Other nodes may have changed anything meanwhile.
         self.reset();
         saved.greeting

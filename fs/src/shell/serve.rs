@@ -7,6 +7,8 @@
 //!   kernel may cache nothing. (A bind mount of the first is better: the kernel then has one view.)
 
 use super::caller::loss_reports::Reports;
+use super::crash::ledger::Fact;
+use super::crash::{Ledger, Remains};
 use super::handover::{Pausable, Paused, SavedMount};
 use super::kernel::cached::KernelCache;
 use super::kernel::invalidate::Invalidator;
@@ -33,7 +35,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-/// Maximum number of threads that take requests from the kernel. Each has its own descriptor and buffer.
+/// Maximum number of threads that take requests from the kernel. Each has its own buffer.
 const THREADS_MAX: usize = 8;
 /// How often `tend` does its work.
 const TEND: Duration = Duration::from_millis(500);
@@ -57,6 +59,16 @@ pub struct ServeOptions {
     pub stuck: Lifetime,
     /// When reads change access times. The last mount decides for the whole file system on this node.
     pub access_times: AccessTimes,
+    /// Keeps what the next daemon needs after a crash.
+    pub ledger: Arc<Ledger>,
+}
+
+/// What the process that served a mount before has left.
+pub enum Predecessor {
+    /// It has paused the mount, and saved its tables.
+    Paused(Box<SavedMount>),
+    /// It has crashed. The options must have the same ledger.
+    Crashed(Remains),
 }
 
 impl Default for ServeOptions {
@@ -69,6 +81,7 @@ impl Default for ServeOptions {
             lifetime: Arc::new(|| LIFETIME),
             stuck: Arc::new(|| Duration::ZERO),
             access_times: AccessTimes::default(),
+            ledger: Arc::default(),
         }
     }
 }
@@ -119,14 +132,14 @@ impl<D: Disk> Server<D> {
         self.resume(fuse, options, None)
     }
 
-    /// Like `serve`. With `saved`, it continues a mount that another process has paused.
+    /// Like `serve`. With a predecessor, it continues a mount that another process has served.
     ///
     /// # Errors
     /// Those of `serve`.
-    pub fn resume(&self, fuse: OwnedFd, options: ServeOptions, saved: Option<SavedMount>) -> io::Result<MountHandle> {
+    pub fn resume(&self, fuse: OwnedFd, options: ServeOptions, predecessor: Option<Predecessor>) -> io::Result<MountHandle> {
         let runtime = Handle::current();
         self.keep_access_times(options.access_times);
-        let (cache, gate) = (Arc::new(KernelCache::new()), Arc::default());
+        let (cache, gate) = (Arc::new(KernelCache::new(options.ledger.clone())), Arc::default());
         let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &gate, options.directory.clone(), runtime.clone())?;
         let (stop, stopped) = watch::channel(false);
         let (state, states) = watch::channel(State::Starting);
@@ -136,7 +149,7 @@ impl<D: Disk> Server<D> {
         let mut cached = Duration::ZERO;
         self.mounts.each(|peer| cached = cached.max(peer.distrust()));
         let not_before = tokio::time::Instant::now() + cached;
-        let handles = Arc::new(Handles::default());
+        let handles = Arc::new(Handles::new(options.ledger.clone()));
         if let Some((locks, _)) = &options.locks {
             *self.mounts.locks.lock() = Arc::downgrade(locks);
             let handles = Arc::downgrade(&handles);
@@ -146,17 +159,16 @@ impl<D: Disk> Server<D> {
                 if objects.is_empty() {
                     return true;
                 }
-                handles.lose_locks(objects.iter().filter_map(|object| match object {
-                    ObjectId::Inode(ino) => Some(identity.node(crate::Ino(*ino))),
-                    _ => None,
-                }));
+                handles.lose_locks(objects.iter().filter_map(|object| identity.node_of(*object)));
                 true
             }));
         }
         if let Some(notices) = &options.notices {
             self.mounts.handle_notices(notices, &self.fs);
         }
+        self.mounts.add_ledger(&options.ledger);
         let cx = Arc::new(Context {
+            ledger: options.ledger,
             handles,
             twins: Twins::new(),
             maps_direct: AtomicBool::new(false),
@@ -181,10 +193,13 @@ impl<D: Disk> Server<D> {
         let peer: Arc<dyn Peer> = cx.clone();
         self.mounts.peers.lock().push(Arc::downgrade(&peer));
         drop(peer);
-        let greeting = saved.map(|saved| {
+        let greeting = predecessor.map(|predecessor| {
             // The requests that have waited may need probes at once.
             options.directory.as_deref().and_then(mount::device).into_iter().for_each(|found| cx.invalidator.found(found));
-            cx.restore(saved)
+            match predecessor {
+                Predecessor::Paused(saved) => cx.restore(*saved),
+                Predecessor::Crashed(remains) => cx.revive(remains),
+            }
         });
         let mount = Arc::downgrade(&cx);
 
@@ -195,7 +210,8 @@ impl<D: Disk> Server<D> {
         config.acl = SessionACL::All;
         let processors = std::thread::available_parallelism().map_or(2, usize::from);
         config.n_threads = Some(if options.threads == 0 { processors.clamp(2, THREADS_MAX) } else { options.threads });
-        config.clone_fd = true;
+        // All threads read one descriptor. The kernel would fail the requests of a clone as soon as this process ends.
+        config.clone_fd = false;
 
         let directory = options.directory.clone();
         let mounted_on = directory.clone();
@@ -258,6 +274,7 @@ async fn tend<D: Disk>(fs: Weak<FileSystem<D>>, mounts: Weak<Mounts>, mut stop: 
         let changed = fs.set_access_times().await;
         if let Some(mounts) = mounts.upgrade() {
             changed.into_iter().for_each(|ino| mounts.each(|peer| peer.changed(ino.0)));
+            mounts.each(|peer| peer.note_epoch());
         }
     }
 }
@@ -401,6 +418,8 @@ pub(super) trait Peer: Send + Sync {
     /// From now on other mounts may change things without moving a token. Returns how long the kernel may still use what it has
     /// cached.
     fn distrust(&self) -> Duration;
+    /// Notes in the ledger that this node still holds its locks.
+    fn note_epoch(&self);
 }
 
 impl<D: Disk> Peer for Context<D> {
@@ -487,6 +506,13 @@ impl<D: Disk> Peer for Context<D> {
         }
         wait
     }
+
+    fn note_epoch(&self) {
+        // Until the session starts, the ledger may have locks that are lost.
+        if let Some(locks) = self.locks.as_ref().filter(|_| self.greeting.get().is_some()) {
+            self.ledger.note_epoch(locks.epoch());
+        }
+    }
 }
 
 /// Counts a mount among those of its file system on this node, for as long as the mount exists.
@@ -514,6 +540,7 @@ impl Drop for SiblingMounts {
 #[derive(Default)]
 struct Mounts {
     peers: Mutex<Vec<Weak<dyn Peer>>>,
+    ledgers: Mutex<Vec<Weak<Ledger>>>,
     live: Arc<AtomicUsize>,
     locks: Mutex<Weak<Locks>>,
     losses: OnceLock<Box<OnLoss>>,
@@ -547,6 +574,12 @@ impl Mounts {
         }));
     }
 
+    fn add_ledger(&self, ledger: &Arc<Ledger>) {
+        let mut ledgers = self.ledgers.lock();
+        ledgers.retain(|ledger| ledger.strong_count() > 0);
+        ledgers.push(Arc::downgrade(ledger));
+    }
+
     fn peers(&self) -> Vec<Arc<dyn Peer>> {
         let mut peers = self.peers.lock();
         peers.retain(|peer| peer.strong_count() > 0);
@@ -574,6 +607,13 @@ impl Upcalls for Mounts {
             locks.lose();
         }
         self.each(|peer| peer.reset());
+    }
+
+    fn unsaved(&self, object: ObjectId, is_unsaved: bool) {
+        let ObjectId::Inode(ino) = object else { return };
+        for ledger in self.ledgers.lock().iter().filter_map(Weak::upgrade) {
+            if is_unsaved { ledger.note(Fact::Unsaved { ino }) } else { ledger.erase(Fact::Unsaved { ino }) }
+        }
     }
 
     fn lost(&self, objects: &[ObjectId]) {

@@ -151,6 +151,7 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
         disk_timeout_s: crate::settings::DISK_TIMEOUT_S,
         scrub_days: crate::settings::SCRUB_DAYS,
         gc_after_s: crate::settings::GC_AFTER_S,
+        hold_s: crate::settings::HOLD_S,
         http: None,
         timings: None,
         disks: Vec::new(),

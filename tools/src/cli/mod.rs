@@ -23,6 +23,7 @@ mod top;
 
 use crate::control::client::Client;
 use crate::control::{DrainTarget, FsSetting, Request, TaskAction};
+use crate::daemon::holder;
 use crate::dev;
 use crate::failure::{EXIT_USAGE, Failure, Outcome};
 use crate::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
@@ -380,6 +381,11 @@ pub fn main_by_name() -> ExitCode {
 #[must_use]
 pub fn main_as(name: &str) -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
+    if args.first().is_some_and(|own| own == holder::NAME) {
+        return holder::main()
+            .inspect_err(|e| eprintln!("{}: {e}", holder::NAME))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     match name {
         "pulsard" => run::<DaemonCli>(args, EXIT_USAGE, |c| daemon(&c.place, &c.args)),
         "mkfs.pulsarfs" => run::<MkfsCli>(args, EXIT_USAGE, |c| mkfs::run(&c.place, &c.args)),

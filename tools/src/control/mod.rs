@@ -9,7 +9,7 @@
 
 pub mod client;
 pub mod server;
-mod shell;
+pub(crate) mod shell;
 
 use crate::events::Event;
 use crate::locks::LockReport;

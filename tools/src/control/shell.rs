@@ -34,7 +34,7 @@ const SOCKET_PATH_MAX: usize = 107;
 
 /// Returns a path of a socket that fits into a socket address. It is the path itself, or one through an open descriptor of its
 /// directory. That descriptor must stay open until the address has been used.
-pub(super) fn short_path(path: &Path) -> std::io::Result<(PathBuf, Option<File>)> {
+pub(crate) fn short_path(path: &Path) -> std::io::Result<(PathBuf, Option<File>)> {
     if path.as_os_str().len() <= SOCKET_PATH_MAX {
         return Ok((path.to_path_buf(), None));
     }

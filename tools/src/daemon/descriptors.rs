@@ -1,7 +1,6 @@
 //! Passes named descriptors to the next daemon: across `exec`, or through systemd's descriptor store.
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
-use nix::libc;
 use sd_notify::NotifyState;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -14,16 +13,21 @@ const VARIABLE: &str = "PULSAR_INHERITED";
 
 pub(super) type Named = Vec<(String, OwnedFd)>;
 
-/// Duplicates all descriptors of /dev/fuse in this process. `fuser` does not reveal its own.
-pub(super) fn of_fuse() -> io::Result<Vec<OwnedFd>> {
-    let entries = std::fs::read_dir("/proc/self/fd")?.flatten();
-    let of_fuse = entries.filter(|entry| entry.path().read_link().is_ok_and(|to| to == Path::new("/dev/fuse")));
-    let numbers: Vec<RawFd> = of_fuse.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    let duplicate = |number| {
-        // SAFETY: the call fails if the number is no longer open. Otherwise it returns a descriptor that nothing else owns.
-        unsafe { Ok(OwnedFd::from_raw_fd(nix::errno::Errno::result(libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0))?)) }
+/// Closes the files of Pulsar's mounts that this process has inherited by accident, such as those of a shell. They would keep the
+/// mounts busy, and each later `close` of a copy would wait for this daemon.
+pub(super) fn close_strays() {
+    let mounts: Vec<String> =
+        crate::mount::mounted().unwrap_or_default().iter().map(|m| format!("mnt_id:\t{}", m.ids.0)).collect();
+    let is_stray = |number: &RawFd| {
+        let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{number}")).unwrap_or_default();
+        *number > 2 && info.lines().any(|line| mounts.iter().any(|mount| mount == line))
     };
-    numbers.into_iter().map(duplicate).collect()
+    let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let strays: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_stray).collect();
+    for number in strays {
+        // SAFETY: the descriptor is open, and the daemon has opened no file of a mount yet. So nothing here owns it.
+        drop(unsafe { OwnedFd::from_raw_fd(number) });
+    }
 }
 
 /// Replaces this process's program, with the same arguments.

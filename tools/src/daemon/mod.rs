@@ -9,6 +9,7 @@ mod disks;
 mod drain;
 mod grow;
 pub mod hint;
+pub mod holder;
 mod hooks;
 pub(crate) mod labels;
 mod locks;
@@ -42,7 +43,8 @@ use cluster::Cluster;
 use cluster::raft::Quorum;
 use cluster::shell::driver::ClusterNode;
 use cluster::shell::{launch, state};
-use mounts::Mounts;
+use holder::Holders;
+use mounts::{Held, Mounts};
 use node::{Node, Parts};
 use service::Service;
 use std::net::SocketAddr;
@@ -57,6 +59,8 @@ use tracing_subscriber::EnvFilter;
 const FOR_COMMANDS: Duration = Duration::from_secs(5);
 /// The polling interval.
 const POLL: Duration = Duration::from_millis(250);
+/// The exit code after a panic, as usual in Rust.
+const EXIT_PANIC: i32 = 101;
 /// The same score as in the systemd unit.
 const OOM_SCORE: &str = "-900";
 /// The timeout for a clean shutdown. Acknowledged data is safe in any case.
@@ -69,6 +73,7 @@ const FAREWELL_MAX: Duration = Duration::from_secs(3);
 /// # Errors
 /// If it cannot start, or the cluster's state on this machine can no longer be written.
 pub fn run(config: &Path, netns: Option<&Path>, detached: bool) -> Outcome<()> {
+    descriptors::close_strays();
     prepare_for_pressure();
     if detached {
         // This fails only if the process leads a group already. Then it is detached anyway.
@@ -78,12 +83,12 @@ pub fn run(config: &Path, netns: Option<&Path>, detached: bool) -> Outcome<()> {
         // This must happen before any thread starts.
         crate::dev::netns::enter(netns)?;
     }
-    // After a broken invariant, the daemon must not continue with half-changed state. It aborts, and the other nodes continue.
-    // When it restarts, it recovers from its disks.
+    // After a broken invariant, the daemon must not continue with half-changed state. It exits, and the other nodes continue.
+    // An abort could hang, because a core dump waits for threads that wait for this process's own mounts.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
-        std::process::abort();
+        std::process::exit(EXIT_PANIC);
     }));
     let settings = Settings::load(config)?;
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
@@ -190,6 +195,9 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
             Err(e) => tracing::warn!("cannot write the process ID to {}: {e}", file.display()),
         }
     }
+    let holders = Holders::of(&settings);
+    let held = tokio::task::block_in_place(|| Held::find(&holders));
+    let open_files = opens.values().flat_map(fs::ops::Opens::objects).chain(held.iter().flat_map(Held::open_files)).collect();
     let cluster_id = state.identity.cluster;
     let listen = settings.address()?;
 
@@ -198,7 +206,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
         opened = async {
-            let opened = disks::open_all(&settings, cluster_id, !handed.is_empty()).await;
+            let opened = disks::open_all(&settings, cluster_id, !handed.is_empty() || !held.is_empty()).await;
             wait_for_address(listen).await.map(|()| opened)
         } => opened?,
     };
@@ -221,7 +229,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         cache_bytes: usize::try_from(settings.cache_mib).unwrap_or(usize::MAX).saturating_mul(1 << 20),
         wall_ns: Arc::new(wall_ns),
         random: Arc::new(|| cluster::shell::identity::random().unwrap_or_default()),
-        inherited: (locks, opens.values().flat_map(fs::ops::Opens::objects).collect()),
+        inherited: (locks, open_files),
     })
     .await?;
     for (path, why) in opened.unusable {
@@ -248,7 +256,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     });
     let lacks_room = running.lacks_room.clone();
     node.spawn(follow_room(Arc::downgrade(&node), lacks_room));
-    let mounts = Mounts::new(node.clone(), &settings.state_dir);
+    let mounts = Mounts::new(node.clone(), &settings.state_dir, holders);
     let (stop, mut stopped) = watch::channel(false);
     let tokens = {
         let running = running.clone();
@@ -276,7 +284,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     failed_handover.into_iter().for_each(|text| mounts.note_failed_handover(text));
     let restore = tokio::spawn({
         let mounts = mounts.clone();
-        async move { mounts.restore(handed, opens, had_locks).await }
+        async move { mounts.restore(handed, opens, had_locks, held).await }
     });
     node.spawn(service.clone().follow_leavers());
     node.spawn(node.clone().enable_pool_soon());

@@ -3,13 +3,18 @@
 //! Invariants:
 //! - The daemon never unmounts. However it exits, its mounts stay and return errors (`ENOTCONN`) until the next daemon replaces
 //!   them. Otherwise programs would write into the directories below. Users unmount, with `umount` or [`take_away`].
-//!   Only a `restart` hands the mounts over alive.
+//!   A `restart` hands the mounts over alive, and after a `crash` their holders keep them alive.
 //! - The record names every mount that is served or must be served again, so that the next daemon finds the dead mounts.
 //! - A dead mount stays until its file system can be reached. If a user unmounts it or mounts something there, the daemon
 //!   leaves that place alone. It recognizes a dead mount by its device number. A newer mount of the same file system may have
 //!   the same number, so a mount request removes the old entry.
 //! - A record from before the last boot is stale, because fstab mounts again at boot.
 
+mod crash;
+
+pub(super) use crash::Held;
+
+use super::holder::{Holder, Holders};
 use super::losses;
 use super::node::Node;
 use crate::events::{EventLog, Kind};
@@ -20,7 +25,7 @@ use crate::status::MountInfo;
 use cluster::config::Config;
 use cluster::{BoxFuture, FsId, Layer};
 use fs::ops::Opens;
-use fs::shell::{MountHandle, Paused, SavedMount, ServeOptions, Server, Unmount};
+use fs::shell::{Ledger, MountHandle, Paused, Predecessor, SavedMount, ServeOptions, Server, Unmount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -64,10 +69,24 @@ pub(super) struct Handed {
     pub saved: SavedMount,
 }
 
+/// A connection to the kernel that the daemon is about to serve.
+struct Session {
+    fuse: OwnedFd,
+    predecessor: Option<Predecessor>,
+    ledger: Arc<Ledger>,
+    /// Only a mount that has survived a crash has a holder already.
+    holder: Option<Holder>,
+}
+
 impl Remembered {
     /// Whether this is the mount that the last daemon left.
     fn is(&self, there: &Mounted) -> bool {
         there.source == self.fs && (self.device.is_empty() || self.device == there.device)
+    }
+
+    /// Whether both entries describe one mount, whatever its options.
+    fn is_same(&self, other: &Remembered) -> bool {
+        (&self.dir, &self.device) == (&other.dir, &other.device)
     }
 
     /// Whether this is the dead mount that was below it.
@@ -135,6 +154,7 @@ pub fn take_away(state_dir: &Path) -> Outcome<Vec<PathBuf>> {
 /// The mounts of this daemon.
 pub struct Mounts {
     node: Arc<Node>,
+    pub(super) holders: Holders,
     file: PathBuf,
     /// Held while the daemon writes `file`.
     writing: Mutex<()>,
@@ -187,9 +207,10 @@ fn boot_id() -> String {
 impl Mounts {
     /// Starts without mounts. The record is kept in the state directory.
     #[must_use]
-    pub fn new(node: Arc<Node>, state_dir: &Path) -> Arc<Mounts> {
+    pub fn new(node: Arc<Node>, state_dir: &Path, holders: Holders) -> Arc<Mounts> {
         Arc::new(Mounts {
             node,
+            holders,
             file: file(state_dir),
             writing: Mutex::new(()),
             state: Mutex::default(),
@@ -247,24 +268,23 @@ impl Mounts {
         }
         // An earlier mount in this place must not come back, unless this one fails.
         let before: Vec<Remembered> = self.state.lock().missing.extract_if(.., |missing| missing.dir == dir).collect();
-        let served = self.serve(fs, dir, options, fuse, None).await;
+        let served = self.serve(fs, dir, options, self.session(fuse, None)).await;
         if served.is_err() {
             self.state.lock().missing.extend(before);
         }
         served
     }
 
-    async fn serve(
-        self: &Arc<Self>,
-        fs: &str,
-        dir: &Path,
-        options: Vec<String>,
-        fuse: OwnedFd,
-        saved: Option<SavedMount>,
-    ) -> Outcome<()> {
+    fn session(&self, fuse: OwnedFd, saved: Option<SavedMount>) -> Session {
+        let predecessor = saved.map(|saved| Predecessor::Paused(Box::new(saved)));
+        Session { fuse, predecessor, ledger: self.new_ledger(), holder: None }
+    }
+
+    async fn serve(self: &Arc<Self>, fs: &str, dir: &Path, options: Vec<String>, session: Session) -> Outcome<()> {
+        let Session { fuse, predecessor, ledger, holder } = session;
         let server = self.server(fs).await?;
         // That may have taken long, and the user may have unmounted it meanwhile.
-        if saved.is_none() && is_unmounted(&fuse) {
+        if predecessor.is_none() && is_unmounted(&fuse) {
             return Err(Failure::new(format!("{} was unmounted before {fs} could be reached", dir.display())));
         }
         let disk = self.node.filesystem(fs).await?.1.disk().clone();
@@ -275,9 +295,11 @@ impl Mounts {
             stuck: Arc::new(move || disk.is_stuck_for()),
             locks: Some(self.node.locks()),
             notices: Some(self.node.notices()),
+            ledger: ledger.clone(),
             ..ServeOptions::default()
         };
-        let handle = Arc::new(Served(Some(server.resume(fuse, serve, saved).context(|| format!("cannot serve {fs}"))?)));
+        let for_holder = fuse.try_clone().context(|| format!("cannot serve {fs}"))?;
+        let handle = Arc::new(Served(Some(server.resume(fuse, serve, predecessor).context(|| format!("cannot serve {fs}"))?)));
         let greeted = match tokio::time::timeout(GREETING, handle.ready()).await {
             Ok(greeted) => greeted.context(|| format!("cannot serve {fs}")),
             Err(_) => Err(Failure::new(format!("the kernel did not start the mount within {} s", GREETING.as_secs()))),
@@ -291,6 +313,7 @@ impl Mounts {
         let device = mount::mounted_at(dir)?.map_or_else(|| ELSEWHERE.into(), |m| m.device);
         here.retain(|other| *other != device);
         let mounted = Remembered { fs: fs.into(), dir: dir.to_path_buf(), options, device, below: here.pop() };
+        let holder = holder.or_else(|| self.hold(&mounted, for_holder, &ledger));
         let id = {
             let mut state = self.state.lock();
             let id = state.next;
@@ -304,6 +327,8 @@ impl Mounts {
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
             let failure = handle.ended().await;
+            // The holder finds that the mount is gone, and exits.
+            drop(holder);
             let Some(this) = this.upgrade() else { return };
             let gone = {
                 let mut state = this.state.lock();
@@ -393,15 +418,26 @@ impl Mounts {
         self.state.lock().handover_failures.push(text);
     }
 
-    async fn resume(self: &Arc<Self>, Handed { mounted, fuse, saved }: Handed, opens: Option<Opens>) -> Outcome<()> {
+    async fn until_recovered(&self) -> Outcome<()> {
         let mut views = self.node.cluster().view();
-        views.wait_for(|view| view.member && view.recovered == Layer::Fs).await.context(|| "the daemon is stopping".into())?;
-        self.node.filesystem(&mounted.fs).await?.1.restore_opens(opens.unwrap_or_default());
-        self.serve(&mounted.fs, &mounted.dir, mounted.options, fuse, Some(saved)).await
+        let recovered = views.wait_for(|view| view.member && view.recovered == Layer::Fs).await;
+        recovered.map(drop).context(|| "the daemon is stopping".into())
     }
 
-    /// Continues the mounts that the previous daemon has handed over, and replaces its other ones.
-    pub(super) async fn restore(self: &Arc<Self>, handed: Vec<Handed>, mut opens: BTreeMap<String, Opens>, had_locks: bool) {
+    async fn resume(self: &Arc<Self>, Handed { mounted, fuse, saved }: Handed, opens: Option<Opens>) -> Outcome<()> {
+        self.until_recovered().await?;
+        self.node.filesystem(&mounted.fs).await?.1.restore_opens(opens.unwrap_or_default());
+        self.serve(&mounted.fs, &mounted.dir, mounted.options, self.session(fuse, Some(saved))).await
+    }
+
+    /// Continues the mounts that the previous daemon has handed over or left to holders, and replaces its other ones.
+    pub(super) async fn restore(
+        self: &Arc<Self>,
+        handed: Vec<Handed>,
+        mut opens: BTreeMap<String, Opens>,
+        had_locks: bool,
+        held: Vec<Held>,
+    ) {
         let record = Record::read(&self.file).unwrap_or_default();
         self.state.lock().missing = record.mounts;
         for mount in handed {
@@ -415,11 +451,15 @@ impl Mounts {
             self.note_failed_handover(text.into());
         }
         self.state.lock().has_resumed.send_replace(true);
-        let missing = self.state.lock().missing.clone();
+        let mut missing = self.state.lock().missing.clone();
+        missing.retain(|missing| held.iter().all(|held| !held.mounted.is_same(missing)));
         // Restore them concurrently, so that an unreachable file system does not delay the others.
         let mut restoring = tokio::task::JoinSet::new();
         for mounted in missing {
             restoring.spawn(self.restore_or_tell(mounted, record.stay));
+        }
+        for held in held {
+            restoring.spawn(self.clone().revive_or_replace(held));
         }
         while restoring.join_next().await.is_some() {}
     }
@@ -475,11 +515,12 @@ impl Mounts {
             None => mount::mount_kernel(&fs, &dir, &options),
         });
         let fuse = mounting.await.context(|| "the daemon is stopping".into())??;
-        self.serve(&mounted.fs, &mounted.dir, mounted.options, fuse, None).await
+        self.serve(&mounted.fs, &mounted.dir, mounted.options, self.session(fuse, None)).await
     }
 
     /// Stops serving all mounts, and leaves them in place.
     pub async fn stop(&self) {
+        self.holders.dismiss();
         let live: Vec<_> = {
             let mut state = self.state.lock();
             state.stopping = true;

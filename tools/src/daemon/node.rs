@@ -646,7 +646,7 @@ impl Node {
                 gc = Some(self.collector.report());
             }
             Question::Promise(promise) => return NodeFacts { idle: self.promise(promise), ..NodeFacts::default() },
-            Question::Scrub(_) | Question::Facts | Question::Locks => {}
+            Question::Scrub(_) | Question::Facts | Question::Locks | Question::GrantsAfter(_) => {}
         }
         let (status, config) = (self.mirror.status(), self.config());
         let mut resync = Vec::new();
@@ -684,6 +684,7 @@ impl Node {
             gc,
             locks: (*question == Question::Locks).then(|| self.local_locks()),
             idle: None,
+            grants: if let Question::GrantsAfter(epoch) = question { self.locks.grants_after(*epoch) } else { None },
             mounts,
             waits,
             lost_block: self.lost_blocks.first(),

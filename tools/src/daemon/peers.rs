@@ -35,6 +35,8 @@ pub enum Question {
     Locks,
     /// Give this promise, so that empty mirrors can go back to the pool.
     Promise(sld::Promise),
+    /// List the file locks that this node has got after an epoch.
+    GrantsAfter(cluster::Epoch),
 }
 
 /// Facts that only the node itself knows.
@@ -73,6 +75,9 @@ pub struct NodeFacts {
     /// The mirrors in which the node has no unfinished work, if it has given the promise that the question asked for.
     #[serde(default)]
     pub idle: Option<BTreeSet<MirrorId>>,
+    /// The answer to `GrantsAfter`, if the node remembers all of them.
+    #[serde(default)]
+    pub grants: Option<Vec<(sld::locks::LockTarget, sld::locks::LockKind)>>,
     /// The mounts that the node serves.
     #[serde(default)]
     pub mounts: Vec<MountInfo>,

@@ -154,8 +154,8 @@ impl Service {
         let mut file = File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
         file.write_all(&postcard::to_extend(&saved, vec![VERSION]).context(what)?).context(what)?;
         fds.push(("state".into(), file.into()));
-        // The kernel fails a request when the descriptor closes through which a thread has read it.
-        fds.extend(descriptors::of_fuse().context(what)?.into_iter().map(|fd| ("reader".into(), fd)));
+        // The holders would take the restart for a crash. The next daemon starts its own.
+        self.mounts.holders.dismiss();
         tracing::info!("pulsard is restarting, and keeps its mounts");
         Ok(Handover { fds, _paused: paused })
     }

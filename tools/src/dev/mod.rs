@@ -10,6 +10,7 @@ pub mod process;
 
 use crate::control::client::{Client, QUICK};
 use crate::control::{Answer, Request};
+use crate::daemon::holder::Holders;
 use crate::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use crate::mount;
 use crate::settings::{Settings, write_atomically};
@@ -55,8 +56,10 @@ enum DevVerb {
         #[arg(long)]
         json: bool,
     },
-    /// Kill the named daemons simultaneously (SIGKILL)
+    /// Kill all processes of the named nodes simultaneously (SIGKILL), as if their machines had failed
     Kill(Nodes),
+    /// Kill only the daemons (SIGKILL); programs wait, and keep their open files if 'start' follows within a minute
+    Crash(Nodes),
     /// Stop daemons cleanly; their mounts return errors until they are started again
     Stop(Nodes),
     /// Start daemons, and mount again [default: all that are down]
@@ -431,6 +434,7 @@ impl Dev {
             _ => {}
         }
         let (DevVerb::Kill(Nodes { nodes })
+        | DevVerb::Crash(Nodes { nodes })
         | DevVerb::Stop(Nodes { nodes })
         | DevVerb::Pause(Nodes { nodes })
         | DevVerb::Resume(Nodes { nodes })
@@ -441,7 +445,10 @@ impl Dev {
         };
         self.known(nodes)?;
         match verb {
-            DevVerb::Kill(_) => {
+            DevVerb::Kill(_) | DevVerb::Crash(_) => {
+                if matches!(verb, DevVerb::Kill(_)) {
+                    nodes.iter().try_for_each(|node| self.settings(*node).map(|settings| Holders::of(&settings).dismiss()))?;
+                }
                 self.signal(nodes, Signal::SIGKILL)?;
                 for node in nodes {
                     if let Ok(settings) = self.settings(*node)

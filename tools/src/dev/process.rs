@@ -3,6 +3,7 @@
 
 use crate::control::Request;
 use crate::control::client::{Client, NoAnswer, QUICK};
+use crate::daemon::holder::Holders;
 use crate::failure::{Context, Failure, Outcome};
 use crate::settings::{Settings, write_atomically};
 use nix::sys::signal::{Signal, kill};
@@ -44,6 +45,12 @@ impl Process {
     pub fn this() -> Process {
         let pid = std::process::id().cast_signed();
         Process { pid, started: look(pid).map_or(0, |(_, s)| s) }
+    }
+
+    /// The process that has this ID now.
+    #[must_use]
+    pub fn with_pid(pid: i32) -> Option<Process> {
+        look(pid).map(|(_, started)| Process { pid, started })
     }
 
     /// Reads `pid start-time` from a file.
@@ -238,11 +245,12 @@ pub fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> Outcome<
     }
 }
 
-/// Stops a daemon cleanly, or kills it after a timeout. Returns false if none was running.
+/// Stops a daemon cleanly, or kills it after a timeout. Also ends the holders of its mounts. Returns false if none was running.
 ///
 /// # Errors
 /// If the daemon cannot be killed.
 pub fn stop_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
+    Holders::of(settings).dismiss();
     let Some(process) = daemon_of(settings) else { return Ok(false) };
     process.signal(Signal::SIGTERM)?;
     process.signal(Signal::SIGCONT)?;

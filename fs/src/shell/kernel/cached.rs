@@ -38,8 +38,10 @@ use super::name_leases::{self, Found, Names};
 pub(crate) use super::replies::{Data, Reach};
 use super::replies::{Kind, RepliesInFlight};
 use crate::Attributes;
+use crate::shell::crash::ledger::{Ledger, Slot};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -120,6 +122,7 @@ struct Inode {
     found: Found,
     /// The count saturates at its maximum, and the table then keeps the inode forever.
     lookups: u32,
+    slot: Option<Slot>,
     revoked_at: Stamp,
     asked_at: Stamp,
     /// When the kernel may last have received a name that leads to the inode.
@@ -422,11 +425,13 @@ pub(crate) struct KernelCache {
     asking: AtomicUsize,
     /// Signals the end of a probe.
     answered: Notify,
+    ledger: Arc<Ledger>,
 }
 
 impl KernelCache {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
         KernelCache {
+            ledger,
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             since: Instant::now(),
             moments: AtomicU64::new(1),
@@ -521,6 +526,7 @@ impl KernelCache {
             // and others go with the next FORGET. A stray entry costs some bytes.
             inode.lookups = 1;
         }
+        self.note(ino, inode);
         lifetime
     }
 
@@ -758,6 +764,7 @@ impl KernelCache {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             inode.processed(thread);
             inode.set_pages(Some(inode.pages().map_or(version, |old| old.min(version))));
+            self.note(ino, inode);
         }
     }
 
@@ -809,7 +816,10 @@ impl KernelCache {
                 inode.lookups = inode.lookups.saturating_sub(u32::try_from(lookups).unwrap_or(u32::MAX));
             }
             if inode.lookups == 0 {
+                self.ledger.vacate(inode.slot);
                 shard.remove(&ino);
+            } else {
+                self.note(ino, inode);
             }
         }
     }

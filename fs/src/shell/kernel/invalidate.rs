@@ -22,10 +22,11 @@ use super::probe::{self, Device as Number, Probe, ProbeError};
 use crate::shell::caller::Thread;
 use crate::shell::requests::gate::Gate;
 use fuser::{FileAttr, INodeNo};
+use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::gettid;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -80,13 +81,27 @@ impl Device {
         Device(File::from(fd))
     }
 
+    /// Reads one request.
+    pub(crate) fn receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
+        (&self.0).read(buffer).map(|length| &buffer[..length])
+    }
+
+    /// Answers a request without data.
+    pub(crate) fn answer(&self, request: u64, error: Option<Errno>) -> io::Result<()> {
+        self.reply(request, error.map_or(0, |error| -(error as i32)), &[])
+    }
+
     /// A notification is a reply to request 0, with its code in place of the error.
     fn send(&self, code: i32, body: &[u64]) -> io::Result<()> {
+        self.reply(0, code, body)
+    }
+
+    fn reply(&self, request: u64, code: i32, body: &[u64]) -> io::Result<()> {
         let mut message = Vec::with_capacity(16 + body.len() * 8);
         let length = u32::try_from(16 + body.len() * 8).unwrap_or(u32::MAX);
         message.extend_from_slice(&length.to_ne_bytes());
         message.extend_from_slice(&code.to_ne_bytes());
-        message.extend_from_slice(&0u64.to_ne_bytes());
+        message.extend_from_slice(&request.to_ne_bytes());
         for word in body {
             message.extend_from_slice(&word.to_ne_bytes());
         }
@@ -107,9 +122,10 @@ impl Device {
         self.0.as_fd().try_clone_to_owned()
     }
 
-    /// Whether requests wait in the kernel's queue.
-    fn has_requests(&self) -> bool {
-        poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
+    /// Whether requests wait in the kernel's queue, or arrive within this time.
+    pub(crate) fn has_requests_within(&self, time: Duration) -> bool {
+        let time = PollTimeout::try_from(time).unwrap_or(PollTimeout::MAX);
+        poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], time).is_ok_and(|ready| ready > 0)
     }
 
     /// Makes the kernel forget inodes, if no program uses them or anything in them. Never waits. Returns whether the kernel still
@@ -430,7 +446,7 @@ impl Lane {
                     let _ = done.send(self.probe.ask(INodeNo::ROOT.0, 0).map(drop));
                 }
                 Job::Refresh(ino, revocation, answer) => {
-                    let what = self.cache.refresh(ino, revocation, || !self.device.has_requests());
+                    let what = self.cache.refresh(ino, revocation, || !self.device.has_requests_within(Duration::ZERO));
                     if what == Refresh::Now {
                         self.purge(ino);
                     }

@@ -7,9 +7,8 @@
 //! is ever read (`FUSE_DEV_IOC_CLONE`).
 //!
 //! Invariants:
-//! - The thread keeps no other device and no socket open, so what its process closes is really closed.
-//! - All other descriptors are copies: files that were open when the thread began stay open. No owned descriptor may be sent to
-//!   the thread or from it.
+//! - The thread keeps no other device, no file and no socket open, so what its process closes is really closed.
+//! - All other descriptors are copies. No owned descriptor may be sent to the thread or from it.
 //! - The thread handles no signals, because the runtime needs a socket for them.
 
 use nix::fcntl::{OFlag, open};
@@ -27,6 +26,15 @@ mod ioctl {
     nix::ioctl_read!(clone, 229, 0, u32);
 }
 
+/// Opens a new descriptor of the mount that `device` belongs to.
+pub(crate) fn clone_device(device: RawFd, flags: OFlag) -> io::Result<OwnedFd> {
+    let own = open(FUSE, OFlag::O_RDWR | OFlag::O_CLOEXEC | flags, Mode::empty())?;
+    let mut of = u32::try_from(device).map_err(io::Error::other)?;
+    // SAFETY: the kernel only reads the number, and checks that it is a descriptor of /dev/fuse.
+    unsafe { ioctl::clone(own.as_raw_fd(), &raw mut of) }?;
+    Ok(own)
+}
+
 /// Gives the calling thread its own descriptor table. Returns a new descriptor of the mount that `device` belongs to.
 ///
 /// # Errors
@@ -34,13 +42,10 @@ mod ioctl {
 pub(crate) fn use_own_fds(device: RawFd) -> io::Result<OwnedFd> {
     SigSet::all().thread_block()?;
     unshare(CloneFlags::CLONE_FILES)?;
-    let own = open(FUSE, OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())?;
-    let mut of = u32::try_from(device).map_err(io::Error::other)?;
-    // SAFETY: both descriptors are open, and the kernel only reads the number.
-    unsafe { ioctl::clone(own.as_raw_fd(), &raw mut of) }?;
+    let own = clone_device(device, OFlag::empty())?;
     let is_others = |fd: RawFd| {
         let to = std::fs::read_link(format!("/proc/thread-self/fd/{fd}")).unwrap_or_default();
-        fd > 2 && fd != own.as_raw_fd() && (to.starts_with("/dev") || to.as_os_str().as_bytes().starts_with(b"socket:"))
+        fd > 2 && fd != own.as_raw_fd() && (to.is_absolute() || to.as_os_str().as_bytes().starts_with(b"socket:"))
     };
     let numbers =
         std::fs::read_dir("/proc/thread-self/fd")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());

@@ -14,10 +14,10 @@ use std::os::unix::net::UnixDatagram;
 const FUSE_INIT: u32 = 26;
 
 /// The version and the features from the kernel's `INIT`.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Greeting {
-    version: (u32, u32),
-    flags: u64,
+    pub(crate) version: (u32, u32),
+    pub(crate) flags: u64,
 }
 
 impl Greeting {

@@ -13,6 +13,7 @@ use super::translate::{self, Identity, errno};
 use super::vanished::Vanished;
 use crate::acl;
 use crate::shell::caller::loss_reports::Reports;
+use crate::shell::crash::Ledger;
 use crate::shell::kernel::cached::{Answer, Append, Changing, Data, KernelCache, Moment, ReplyKind};
 use crate::shell::kernel::invalidate::Invalidator;
 use crate::shell::kernel::name_leases::Found;
@@ -41,6 +42,7 @@ pub(crate) struct Context<D: Disk> {
     pub(crate) cache: Arc<KernelCache>,
     pub(crate) invalidator: Invalidator,
     pub(crate) gate: Arc<Gate>,
+    pub(crate) ledger: Arc<Ledger>,
     pub(crate) greeting: OnceLock<Greeting>,
     pub(crate) lifetime: Lifetime,
     /// How long this node has been unable to make anything durable.

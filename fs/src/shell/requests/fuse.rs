@@ -21,6 +21,7 @@ use crate::ops::data::{Allocate, At, Payload, Seek, Terms};
 use crate::ops::expected_generation;
 use crate::ops::xattr::SetMode;
 use crate::shell::caller::{Thread, permissions};
+use crate::shell::crash::ledger::Fact;
 use crate::shell::kernel::cached::{Reach, ReplyKind};
 use crate::shell::kernel::resume::Greeting;
 use crate::shell::meters;
@@ -54,8 +55,10 @@ const COPY_MAX: u64 = 16 * 1024 * 1024;
 /// The handle of directories that the file system does not know to be open: `probe` has opened them, or they had been removed
 /// before.
 const ASIDE: FileHandle = FileHandle(1);
-/// The handle of directories whose reads do not count as accesses (O_NOATIME).
-const UNNOTICED: FileHandle = FileHandle(2);
+/// The bit in the handles of directories whose reads do not count as accesses (O_NOATIME).
+const UNNOTICED: u64 = 2;
+/// The higher bits count the mount's crashes. The ledger omits directories, so a crash closes them for the file system.
+const CRASHES: u32 = 2;
 
 /// The file system as `fuser` sees it.
 pub(crate) struct Fuse<D: Disk>(pub(crate) Arc<Context<D>>);
@@ -152,7 +155,7 @@ macro_rules! operation {
 
 impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        let _ = self.0.greeting.set(Greeting::of(config));
+        self.0.ledger.note(Fact::Greeted(*self.0.greeting.get_or_init(|| Greeting::of(config))));
         // Not `FUSE_ATOMIC_O_TRUNC`: some time after the reply the kernel would set the size to 0 once more.
         let required = InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_MAX_PAGES
@@ -620,6 +623,10 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         reply: ReplyEmpty,
     ) {
         operation!(self, request, RELEASE, to_the_end, |cx, start, caller| {
+            if cx.handles.report_loss(handle) {
+                // The program had closed the file before the loss was known, so the next `fsync` must report it.
+                cx.fs.disk().return_loss(cx.identity.ino(ino).object());
+            }
             let closing = cx.clone();
             let closed = cx.close_with(async move {
                 closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)).await;
@@ -691,8 +698,10 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             let Some(reply) = cx.serve_sync_command(caller.pid, flags, reply).await else { return };
             // After an open directory was removed, it still has attributes, and is empty.
             match cx.fs.open(cx.identity.ino(ino), translate::open_flags(flags)).await {
-                Ok(_) if flags.0 & nix::libc::O_NOATIME != 0 => reply.opened(UNNOTICED, FopenFlags::empty()),
-                Ok(_) => reply.opened(FileHandle(0), FopenFlags::empty()),
+                Ok(_) => {
+                    let unnoticed = if flags.0 & nix::libc::O_NOATIME != 0 { UNNOTICED } else { 0 };
+                    reply.opened(FileHandle(cx.handles.crashes() << CRASHES | unnoticed), FopenFlags::empty());
+                }
                 // A working directory that was removed can be opened, but the kernel lets no program list it.
                 Err(FsError::Stale) if cx.cache.remains(ino.0).is_some() => reply.opened(ASIDE, FopenFlags::empty()),
                 Err(error) => reply.error(errno(&cx.vanished.note(caller.pid, error))),
@@ -701,7 +710,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn releasedir(&self, request: &Request, ino: INodeNo, handle: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
-        if handle == ASIDE {
+        if handle == ASIDE || handle.0 >> CRASHES != self.0.handles.crashes() {
             return reply.ok();
         }
         operation!(self, request, RELEASE, to_the_end, |cx, start, caller| {
@@ -718,7 +727,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 let node = INodeNo(identity.node(entry.ino));
                 !reply.add(node, entry.next_cookie, translate::kind(entry.kind), OsStr::from_bytes(&entry.name))
             };
-            match cx.list(ino, handle == UNNOTICED, offset, &mut list, false).await {
+            match cx.list(ino, handle.0 & UNNOTICED != 0, offset, &mut list, false).await {
                 Ok(()) => reply.ok(),
                 Err(error) => reply.error(errno(&error)),
             }
@@ -727,7 +736,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn readdirplus(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
         operation!(self, request, READDIR, |cx, start, caller| {
-            cx.list_with_attributes(start, caller.pid, ino, handle == UNNOTICED, offset, reply).await;
+            cx.list_with_attributes(start, caller.pid, ino, handle.0 & UNNOTICED != 0, offset, reply).await;
         });
     }
 

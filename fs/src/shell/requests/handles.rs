@@ -20,13 +20,17 @@
 //! Invariants:
 //! - A loss does not affect handles that are opened later.
 //! - No two open files of a mount have the same handle.
+//! - The ledger mirrors these tables.
 //!
 //! Excludes: the locks themselves (`sld::Locks`).
 
+use crate::shell::crash::ledger::{Fact, Ledger};
 use fuser::{FileHandle, LockOwner};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeSet, HashMap};
+use sld::Claim;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bits of a handle. `DIRECT`: it was opened for writing. `SYNCHRONOUS`: changes through it are durable before they are
@@ -37,10 +41,17 @@ const SYNCHRONOUS: u64 = 2;
 const UNNOTICED: u64 = 4;
 const MAPPABLE: u64 = 8;
 const BITS: u32 = 4;
+/// The numbers of handles begin at a new multiple of this after each crash.
+const PER_CRASH: u64 = 1 << 40;
 
 /// Whether a handle was opened for writing. Such handles normally bypass the page cache.
 pub(crate) fn is_direct(handle: FileHandle) -> bool {
     handle.0 & DIRECT != 0
+}
+
+/// Whether a handle was opened for reading and writing.
+pub(crate) fn reads_and_writes(handle: FileHandle) -> bool {
+    handle.0 & MAPPABLE != 0
 }
 
 /// Whether changes through a handle must be durable before they are acknowledged.
@@ -69,6 +80,9 @@ pub(crate) struct Handles {
     owners: Mutex<HashMap<u64, BTreeSet<u64>>>,
     /// Handles through which a write has failed.
     failed: Mutex<BTreeSet<u64>>,
+    /// By the kernel's inode number and the owner: the locks that the ledger has.
+    noted_locks: Mutex<HashMap<(u64, u64), HashSet<Claim>>>,
+    ledger: Arc<Ledger>,
 }
 
 /// A write through a handle. It counts as failed unless `done` is called.
@@ -89,6 +103,7 @@ impl Drop for Writing<'_> {
     fn drop(&mut self) {
         if !self.done {
             self.handles.failed.lock().insert(self.handle.0);
+            self.handles.ledger.note(Fact::Failed { handle: self.handle.0 });
         }
     }
 }
@@ -103,7 +118,7 @@ struct Writers {
 }
 
 /// The fields of [`Handles`], for the next daemon.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct SavedHandles {
     opened: u64,
     files: HashMap<u64, u64>,
@@ -113,7 +128,48 @@ pub(crate) struct SavedHandles {
     failed: BTreeSet<u64>,
 }
 
+impl SavedHandles {
+    /// The tables that the facts of a ledger describe, after the mount's crash with this number.
+    pub(crate) fn after_crash(crashes: u64, facts: &[Fact]) -> SavedHandles {
+        let mut saved = SavedHandles { opened: crashes * PER_CRASH, ..SavedHandles::default() };
+        for fact in facts {
+            match *fact {
+                Fact::Open { handle, node } => {
+                    saved.files.insert(handle, node);
+                    if is_direct(FileHandle(handle)) {
+                        saved.writers.open.entry(node).or_default().insert(handle);
+                    }
+                }
+                Fact::Owner { handle, owner } => _ = saved.owners.entry(handle).or_default().insert(owner),
+                Fact::Owes { handle } => _ = saved.writers.owed.insert(handle),
+                Fact::Failed { handle } => _ = saved.failed.insert(handle),
+                Fact::LostLocks { node, last } => _ = saved.losses.entry(node).and_modify(|l| *l = last.max(*l)).or_insert(last),
+                Fact::Greeted(_) | Fact::Lock(_) | Fact::Unsaved { .. } => {}
+            }
+        }
+        saved
+    }
+
+    fn facts(&self) -> impl Iterator<Item = Fact> {
+        let files = self.files.iter().map(|(&handle, &node)| Fact::Open { handle, node });
+        let owners = self.owners.iter().flat_map(|(&handle, all)| all.iter().map(move |&owner| Fact::Owner { handle, owner }));
+        let owed = self.writers.owed.iter().map(|&handle| Fact::Owes { handle });
+        let failed = self.failed.iter().map(|&handle| Fact::Failed { handle });
+        let losses = self.losses.iter().map(|(&node, &last)| Fact::LostLocks { node, last });
+        files.chain(owners).chain(owed).chain(failed).chain(losses)
+    }
+}
+
 impl Handles {
+    pub(crate) fn new(ledger: Arc<Ledger>) -> Handles {
+        Handles { ledger, ..Handles::default() }
+    }
+
+    /// The number of crashes that the mount has survived.
+    pub(crate) fn crashes(&self) -> u64 {
+        self.opened.load(Ordering::SeqCst) / PER_CRASH
+    }
+
     pub(crate) fn save(&self) -> SavedHandles {
         SavedHandles {
             opened: self.opened.load(Ordering::SeqCst),
@@ -127,6 +183,8 @@ impl Handles {
 
     pub(crate) fn restore(&self, saved: SavedHandles) {
         self.opened.store(saved.opened, Ordering::SeqCst);
+        self.ledger.note_crashes(self.crashes());
+        saved.facts().for_each(|fact| self.ledger.note(fact));
         self.newest.store(saved.losses.values().copied().max().unwrap_or(0), Ordering::SeqCst);
         *self.files.lock() = saved.files;
         *self.losses.lock() = saved.losses;
@@ -143,6 +201,7 @@ impl Handles {
         let mappable = if flags & nix::libc::O_ACCMODE == nix::libc::O_RDWR { MAPPABLE } else { 0 };
         let handle = FileHandle(number << BITS | synchronous | unnoticed | mappable | if direct { DIRECT } else { 0 });
         self.files.lock().insert(handle.0, ino);
+        self.ledger.note(Fact::Open { handle: handle.0, node: ino });
         if direct {
             self.writers.lock().open.entry(ino).or_default().insert(handle.0);
         }
@@ -160,12 +219,17 @@ impl Handles {
         let writers = &mut *self.writers.lock();
         let Some(open) = writers.open.get(&ino) else { return false };
         writers.owed.extend(open);
+        open.iter().for_each(|&handle| self.ledger.note(Fact::Owes { handle }));
         true
     }
 
     /// Whether a handle still has to report a loss. The caller must report it now.
     pub(crate) fn report_loss(&self, handle: FileHandle) -> bool {
-        is_direct(handle) && self.writers.lock().owed.remove(&handle.0)
+        let owes = is_direct(handle) && self.writers.lock().owed.remove(&handle.0);
+        if owes {
+            self.ledger.erase(Fact::Owes { handle: handle.0 });
+        }
+        owes
     }
 
     /// Hold this guard while something is written through a handle.
@@ -182,8 +246,35 @@ impl Handles {
     pub(crate) fn lose_locks(&self, inodes: impl Iterator<Item = u64>) {
         let mut losses = self.losses.lock();
         let last = self.opened.load(Ordering::SeqCst);
-        losses.extend(inodes.map(|ino| (ino, last)));
+        let inodes: HashSet<u64> = inodes.collect();
+        for &node in &inodes {
+            self.ledger.note(Fact::LostLocks { node, last });
+            if let Some(last) = losses.insert(node, last).filter(|before| *before != last) {
+                self.ledger.erase(Fact::LostLocks { node, last });
+            }
+        }
         self.newest.store(last, Ordering::SeqCst);
+        let mut noted = self.noted_locks.lock();
+        let lost = noted.extract_if(|(node, _), _| inodes.contains(node)).flat_map(|(_, claims)| claims);
+        lost.for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
+    }
+
+    /// Makes the ledger show the locks that an owner holds on a file now.
+    pub(crate) fn note_locks(&self, ino: u64, owner: LockOwner, held: impl FnOnce() -> Vec<Claim>) {
+        let mut noted = self.noted_locks.lock();
+        let (before, now) = (noted.remove(&(ino, owner.0)).unwrap_or_default(), HashSet::from_iter(held()));
+        now.difference(&before).for_each(|claim| self.ledger.note(Fact::Lock(*claim)));
+        before.difference(&now).for_each(|claim| self.ledger.erase(Fact::Lock(*claim)));
+        if !now.is_empty() {
+            noted.insert((ino, owner.0), now);
+        }
+    }
+
+    /// All owners that may hold locks, each with the kernel's number of the file.
+    pub(crate) fn lock_owners(&self) -> Vec<(u64, LockOwner)> {
+        let (files, owners) = (self.files.lock(), self.owners.lock());
+        let by_file = owners.iter().filter_map(|(handle, owners)| Some((*files.get(handle)?, owners)));
+        by_file.flat_map(|(ino, owners)| owners.iter().map(move |owner| (ino, LockOwner(*owner)))).collect()
     }
 
     /// Whether a handle was open when locks on its file were lost.
@@ -200,26 +291,31 @@ impl Handles {
 
     /// The kernel has forgotten an inode, so no handle of it is open.
     pub(crate) fn forget(&self, ino: u64) {
-        if self.newest.load(Ordering::SeqCst) > 0 {
-            self.losses.lock().remove(&ino);
+        if self.newest.load(Ordering::SeqCst) > 0
+            && let Some(last) = self.losses.lock().remove(&ino)
+        {
+            self.ledger.erase(Fact::LostLocks { node: ino, last });
         }
     }
 
     /// Records that an owner took a lock through a handle.
     pub(crate) fn locked(&self, handle: FileHandle, owner: LockOwner) {
         self.owners.lock().entry(handle.0).or_default().insert(owner.0);
+        self.ledger.note(Fact::Owner { handle: handle.0, owner: owner.0 });
     }
 
     /// A process closed a descriptor of the handle, which releases its locks on the file.
     pub(crate) fn flushed(&self, handle: FileHandle, owner: LockOwner) {
         if let Some(owners) = self.owners.lock().get_mut(&handle.0) {
             owners.remove(&owner.0);
+            self.ledger.erase(Fact::Owner { handle: handle.0, owner: owner.0 });
         }
     }
 
     /// Claims the duty to close a handle's file. Returns false if the end of the mount has claimed it.
     pub(crate) fn claim(&self, handle: FileHandle) -> bool {
-        self.files.lock().remove(&handle.0).is_some()
+        let node = self.files.lock().remove(&handle.0);
+        node.inspect(|&node| self.ledger.erase(Fact::Open { handle: handle.0, node })).is_some()
     }
 
     /// Claims all files that are still open, with the kernel's inode numbers.
@@ -230,9 +326,13 @@ impl Handles {
     /// Releases a handle. Returns the owners whose locks end with it.
     pub(crate) fn released(&self, ino: u64, handle: FileHandle) -> impl Iterator<Item = LockOwner> + use<> {
         if is_direct(handle) {
-            self.failed.lock().remove(&handle.0);
+            if self.failed.lock().remove(&handle.0) {
+                self.ledger.erase(Fact::Failed { handle: handle.0 });
+            }
             let writers = &mut *self.writers.lock();
-            writers.owed.remove(&handle.0);
+            if writers.owed.remove(&handle.0) {
+                self.ledger.erase(Fact::Owes { handle: handle.0 });
+            }
             if let Some(open) = writers.open.get_mut(&ino) {
                 open.remove(&handle.0);
                 if open.is_empty() {
@@ -240,7 +340,9 @@ impl Handles {
                 }
             }
         }
-        self.owners.lock().remove(&handle.0).unwrap_or_default().into_iter().map(LockOwner)
+        let owners = self.owners.lock().remove(&handle.0).unwrap_or_default();
+        owners.iter().for_each(|&owner| self.ledger.erase(Fact::Owner { handle: handle.0, owner }));
+        owners.into_iter().map(LockOwner)
     }
 }
 

@@ -98,6 +98,7 @@ impl<D: Disk> Context<D> {
                     return reply.error(Errno::EIO);
                 }
             }
+            self.note_locks(node, owner);
             return reply.ok();
         };
         if spaces.len() > 1 {
@@ -117,6 +118,7 @@ impl<D: Disk> Context<D> {
             // upgrades at the same time do not wait for each other. See flock(2).
             if *space == LockSpace::Flock && kind == LockKind::Write && locks.holds(target, owner.0) == Some(LockKind::Read) {
                 let _ = locks.unlock(target, owner.0, range).await;
+                self.note_locks(node, owner);
             }
             let asking = locks.lock(target, owner.0, range, kind, pid, wait, Thread(thread).interrupted());
             let answer = if wait == Wait::No { asking.await } else { self.gate.wait_outside(asking).await };
@@ -134,8 +136,21 @@ impl<D: Disk> Context<D> {
             return reply.error(error);
         }
         self.handles.locked(handle, owner);
+        self.note_locks(node, owner);
         self.refresh_mappings(thread, node).await;
         reply.ok();
+    }
+
+    /// Notes an owner's locks on a file in the ledger.
+    fn note_locks(&self, node: INodeNo, owner: LockOwner) {
+        let Some(locks) = &self.locks else { return };
+        self.handles.note_locks(node.0, owner, || locks.claims(ObjectId::Inode(node.0), owner.0));
+        self.ledger.note_epoch(locks.epoch());
+    }
+
+    /// Notes the locks that this daemon has taken over from the previous one.
+    pub(crate) fn note_all_locks(&self) {
+        self.handles.lock_owners().into_iter().for_each(|(node, owner)| self.note_locks(INodeNo(node), owner));
     }
 
     /// Drops outdated pages after a thread acquires a lock, because it will read the previous holder's writes. Loads from a
@@ -158,11 +173,13 @@ impl<D: Disk> Context<D> {
         O: IntoIterator<Item = LockOwner>,
     {
         let (locks, targets) = (self.locks.clone(), [LockSpace::Flock, LockSpace::Record].map(|space| self.target(node, space)));
+        let handles = self.handles.clone();
         async move {
             let Some(locks) = locks else { return };
+            let owners = owners.into_iter().inspect(|owner| handles.note_locks(node.0, *owner, Vec::new));
             let each = |owner: LockOwner| targets.map(|target| Box::pin(locks.unlock(target, owner.0, LockRange::ALL)));
             // Send all requests before waiting for the first reply: an owner's number may soon be reused, or take a new lock.
-            let mut asked: Vec<_> = owners.into_iter().flat_map(each).collect();
+            let mut asked: Vec<_> = owners.flat_map(each).collect();
             poll_fn(|context| {
                 asked.retain_mut(|unlocked| unlocked.as_mut().poll(context).is_pending());
                 if asked.is_empty() { Poll::Ready(()) } else { Poll::Pending }

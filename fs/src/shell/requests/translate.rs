@@ -7,6 +7,7 @@ use crate::{Attributes, FileKind, FsError, Ino, NewNode, SetTime, Time};
 use cluster::BLOCK_SIZE;
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
 use nix::libc;
+use sld::ObjectId;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -38,6 +39,11 @@ impl Identity {
     /// Converts the file system's inode number to the kernel's, which is also `st_ino`.
     pub(crate) fn node(&self, ino: Ino) -> u64 {
         if ino == self.root { INodeNo::ROOT.0 } else { ino.0 }
+    }
+
+    /// The kernel's number of an object, if that is an inode.
+    pub(crate) fn node_of(&self, object: ObjectId) -> Option<u64> {
+        if let ObjectId::Inode(ino) = object { Some(self.node(Ino(ino))) } else { None }
     }
 
     pub(crate) fn attributes(&self, a: &Attributes) -> FileAttr {

@@ -2,6 +2,7 @@
 
 use super::{Inode, KernelCache};
 use crate::Attributes;
+use crate::shell::crash::ledger::Known;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
@@ -33,7 +34,24 @@ impl KernelCache {
             if remains.is_some() {
                 inode.rest().remains = remains;
             }
+            self.note(ino, &mut inode);
             self.shard(ino).lock().insert(ino, Box::new(inode));
+        }
+    }
+
+    /// Keeps an inode's slot in the ledger up to date.
+    pub(super) fn note(&self, node: u64, inode: &mut Inode) {
+        let Inode { generation, lookups, is_file, .. } = *inode;
+        let has_pages = inode.has_pages || inode.purging > 0;
+        self.ledger.know(&mut inode.slot, Known { node, generation, lookups, is_file, has_pages });
+    }
+
+    /// Takes over the inodes in the ledger of a crashed daemon. The kernel may have cached attributes of any of them.
+    pub(crate) fn revive(&self) {
+        for (slot, Known { node, generation, lookups, is_file, has_pages }) in self.ledger.known() {
+            let slot = Some(slot);
+            let inode = Inode { generation, lookups, is_file, has_pages, slot, attributes: true, ..Inode::default() };
+            self.shard(node).lock().insert(node, Box::new(inode));
         }
     }
 }

@@ -21,7 +21,7 @@ fn a_cached_inode_takes_little_memory() {
 
 #[test]
 fn overtaken_replies_are_not_cached() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     let directory = |thread| Answer { version: None, ..answer(thread, 0) };
     let ask = |thread| cache.record(cache.begin(), 7, directory(thread), TTL);
     assert_eq!(cache.record(cache.begin(), 7, Answer { looked_up: true, ..directory(0) }, TTL), TTL);
@@ -52,7 +52,7 @@ fn ask(cache: &KernelCache, version: u64, whole: bool) -> NextStep {
 
 #[test]
 fn only_a_probe_settles_a_revoked_file() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     let sent = || cache.record(cache.begin(), 7, answer(1, 1), TTL);
     let doubt = || cache.doubt(7, 1, data(1));
     assert_eq!(cache.record(cache.begin(), 7, look_up(1, 1), TTL), TTL);
@@ -69,7 +69,7 @@ fn only_a_probe_settles_a_revoked_file() {
 
 #[test]
 fn a_forced_reply_keeps_newer_attributes_doubtful() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record(cache.begin(), 7, Answer { how: ReplyKind::Forced, ..answer(3, 2) }, Duration::ZERO);
     assert!(cache.is_behind(7, data(2)), "the kernel may not have applied the reply");
@@ -95,7 +95,7 @@ fn a_forced_reply_keeps_newer_attributes_doubtful() {
 
 #[tokio::test(start_paused = true)]
 async fn revoked_pages_are_purged_when_idle() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     let now = |forgotten: Forgotten| cache.refresh(7, forgotten.revocation, || true);
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record_pages(7, 1, 1);
@@ -119,7 +119,7 @@ async fn revoked_pages_are_purged_when_idle() {
 
 #[test]
 fn cached_access_lists_are_always_invalidated() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), Duration::ZERO);
     assert!(!cache.revoke(7).attributes);
     let start = cache.begin();
@@ -131,7 +131,7 @@ fn cached_access_lists_are_always_invalidated() {
 
 #[test]
 fn a_read_waits_for_the_current_pages() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     let doubtful = |thread, version| cache.doubt(7, thread, data(version));
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record_pages(7, 1, 1);
@@ -152,7 +152,7 @@ fn a_read_waits_for_the_current_pages() {
 
 #[test]
 fn only_a_probe_ends_doubt() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     assert!(cache.changed(7).attributes);
     assert!(!cache.doubt(7, 1, data(1)), "the requested reply carries the new time");
@@ -164,7 +164,7 @@ fn only_a_probe_ends_doubt() {
 
 #[tokio::test]
 async fn changes_wait_for_a_running_probe() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     let mut changing = cache.change(7, 2, None).0.expect("it is known");
     assert!(!cache.doubt(7, 1, data(1)), "the change may follow this reply");
@@ -188,7 +188,7 @@ async fn changes_wait_for_a_running_probe() {
 
 #[test]
 fn a_read_waits_after_a_remote_truncation() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     let append = |alone| cache.change(7, 2, Some(Append { end: 15, alone })).0.expect("it is known");
     let doubtful = || cache.doubt(7, 1, data(1));
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
@@ -206,7 +206,7 @@ fn a_read_waits_after_a_remote_truncation() {
 
 #[test]
 fn kernel_zeroing_can_hide_remote_writes() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     let mut changing = cache.change(7, 2, None).0.expect("it is known");
     changing.reach(Reach { end: 0, zeros: true });
@@ -228,7 +228,7 @@ fn poll(future: &mut (impl Future<Output = ()> + Unpin)) -> std::task::Poll<()> 
 
 #[test]
 fn forgotten_inodes_are_doubtful_again() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record(cache.begin(), 7, look_up(2, 1), TTL);
     cache.take_back(7, 1);
@@ -240,7 +240,7 @@ fn forgotten_inodes_are_doubtful_again() {
 
 #[test]
 fn old_pages_prevent_attribute_caching() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     let sent = |version| cache.record(cache.begin(), 7, answer(1, version), TTL);
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record_pages(7, 1, 1);
@@ -253,7 +253,7 @@ fn old_pages_prevent_attribute_caching() {
 
 #[test]
 fn without_probes_one_reply_is_enough() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record_pages(7, 1, 1);
     cache.revoke(7);
@@ -265,7 +265,7 @@ fn without_probes_one_reply_is_enough() {
 
 #[test]
 fn lost_tokens_invalidate_all_versions() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 3), TTL);
     cache.record_pages(7, 1, 3);
     assert!(!cache.is_behind(7, data(3)));
@@ -275,7 +275,7 @@ fn lost_tokens_invalidate_all_versions() {
 
 #[test]
 fn processed_replies_clear_pending_changes() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(2, 1), TTL);
     let ask = |version| cache.record(cache.begin(), 7, answer(1, version), TTL);
     let (changing, cached) = cache.change(7, 2, None);
@@ -293,7 +293,7 @@ fn processed_replies_clear_pending_changes() {
 
 #[test]
 fn a_lookup_marks_its_directory() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 1, Answer { version: None, ..look_up(0, 0) }, TTL);
     assert!(cache.look_in(2).is_none());
     let (one, other) = (cache.look_in(1), cache.look_in(1));
@@ -307,7 +307,7 @@ fn a_lookup_marks_its_directory() {
 
 #[test]
 fn revoked_unknown_inodes_are_not_cached() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     let start = cache.begin();
     cache.revoke(7);
     assert_eq!(cache.record(start, 7, look_up(0, 1), TTL), Duration::ZERO);
@@ -315,7 +315,7 @@ fn revoked_unknown_inodes_are_not_cached() {
 
 #[test]
 fn only_current_pages_are_kept() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(0, 1), TTL);
     assert!(cache.keeps_pages(7, 1, 1));
     cache.record_pages(7, 0, 1);
@@ -325,7 +325,7 @@ fn only_current_pages_are_kept() {
 
 #[test]
 fn a_new_generation_starts_fresh() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(0, 1), TTL);
     cache.record_pages(7, 0, 1);
     cache.record(cache.begin(), 7, Answer { generation: 2, ..look_up(0, 9) }, TTL);
@@ -338,7 +338,7 @@ fn a_new_generation_starts_fresh() {
 
 #[tokio::test(start_paused = true)]
 async fn names_expire_in_shared_directories() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     let send = || cache.record_name(cache.begin(), 1, TTL);
     cache.record(cache.begin(), 1, Answer { version: None, ..look_up(0, 0) }, TTL);
     assert_eq!(send(), name_leases::LIFETIME);
@@ -363,7 +363,7 @@ async fn names_expire_in_shared_directories() {
 
 #[tokio::test(start_paused = true)]
 async fn shared_directories_disable_name_caching() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     for directory in [1, 2, 3] {
         cache.record(cache.begin(), directory, Answer { version: None, ..look_up(0, 0) }, TTL);
     }
@@ -380,7 +380,7 @@ async fn shared_directories_disable_name_caching() {
 
 #[tokio::test(start_paused = true)]
 async fn cached_names_follow_renames() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     for directory in [1, 2, 3] {
         cache.record(cache.begin(), directory, Answer { version: None, ..look_up(0, 0) }, TTL);
     }
@@ -415,7 +415,7 @@ async fn cached_names_follow_renames() {
 
 #[test]
 fn directory_changes_overtake_other_replies() {
-    let cache = KernelCache::new();
+    let cache = KernelCache::new(Arc::default());
     let answer = |thread| Answer { version: None, ..look_up(thread, 0) };
     let send = |thread| cache.record(cache.begin(), 7, answer(thread), TTL);
     assert!(!cache.overtake(7, 1), "the kernel does not know it");

@@ -1,0 +1,83 @@
+//! Numbered slots of five words, in memory that outlives this process.
+//!
+//! Invariant: a slot's first word says whether it is in use. A writer stores that word last, so a crash leaves no half-made slot.
+//!
+//! Excludes: what the words mean, and which slots are free (`ledger`).
+
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::sys::mman::{MapFlags, MmapAdvise, ProtFlags, madvise, mmap, munmap};
+use std::fs::File;
+use std::io;
+use std::num::NonZeroUsize;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::ptr::NonNull;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+pub(super) type Words = [u64; 5];
+type Slot = [AtomicU64; 5];
+
+/// A slot takes memory only after its first use.
+pub(super) const COUNT: u32 = if cfg!(target_pointer_width = "64") { 1 << 26 } else { 1 << 22 };
+const BYTES: NonZeroUsize = NonZeroUsize::new(COUNT as usize * size_of::<Slot>()).unwrap();
+
+#[derive(Debug)]
+pub(super) struct Slots {
+    file: File,
+    start: NonNull<Slot>,
+}
+
+// SAFETY: the mapping belongs to no thread, and holds only atomic words.
+unsafe impl Send for Slots {}
+// SAFETY: as for `Send`.
+unsafe impl Sync for Slots {}
+
+impl Slots {
+    pub(super) fn create() -> io::Result<Slots> {
+        let file = File::from(memfd_create("pulsar-ledger", MFdFlags::MFD_CLOEXEC)?);
+        file.set_len(BYTES.get() as u64)?;
+        Slots::open(file.into())
+    }
+
+    pub(super) fn open(fd: OwnedFd) -> io::Result<Slots> {
+        let file = File::from(fd);
+        if file.metadata()?.len() != BYTES.get() as u64 {
+            return Err(io::Error::other("the ledger has another size than this version expects"));
+        }
+        // SAFETY: the kernel chooses an unused address. The file has the size of the mapping, and no process truncates it.
+        let start = unsafe { mmap(None, BYTES, ProtFlags::PROT_READ | ProtFlags::PROT_WRITE, MapFlags::MAP_SHARED, &file, 0) }?;
+        // SAFETY: the advice changes no contents. It keeps gigabytes of zeros out of core dumps.
+        let _ = unsafe { madvise(start, BYTES.get(), MmapAdvise::MADV_DONTDUMP) };
+        Ok(Slots { file, start: start.cast() })
+    }
+
+    pub(super) fn slot(&self, number: u32) -> &Slot {
+        // SAFETY: the mapping has `COUNT` aligned slots until `drop`. All bits are valid, and all processes use atomic accesses.
+        let all = unsafe { std::slice::from_raw_parts(self.start.as_ptr(), COUNT as usize) };
+        &all[number as usize]
+    }
+
+    pub(super) fn read(&self, number: u32) -> Words {
+        self.slot(number).each_ref().map(|word| word.load(Ordering::Acquire))
+    }
+
+    pub(super) fn write(&self, number: u32, words: Words) {
+        self.slot(number).iter().zip(words).rev().for_each(|(word, value)| word.store(value, Ordering::Release));
+    }
+
+    pub(super) fn clear(&self, number: u32) {
+        self.slot(number)[0].store(0, Ordering::Release);
+    }
+}
+
+impl AsFd for Slots {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
+
+impl Drop for Slots {
+    fn drop(&mut self) {
+        // SAFETY: every reference into the mapping borrows from `self`.
+        let _ = unsafe { munmap(self.start.cast(), BYTES.get()) };
+    }
+}

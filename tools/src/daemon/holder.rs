@@ -1,0 +1,246 @@
+//! `pulsar-holder`: a small process for each mount, which keeps the kernel's connection open if the daemon crashes.
+//!
+//! The holder gets a *parcel* from the daemon: the descriptor of /dev/fuse, the mount's ledger, and a label. It then sleeps until the
+//! daemon's end of their socket closes. The next daemon connects to the holder's socket in the directory of holders, and gets the
+//! same parcel. It sends `TAKE` when it can serve the mount, and the holder sleeps again.
+//!
+//! systemd's descriptor store cannot replace the holder. Threads of a crashed daemon may wait for their own mount, and the process
+//! ends only when they get an answer.
+//!
+//! Invariants:
+//! - Either the holder or a daemon reads the mount's requests, never both.
+//! - Without a daemon, programs wait for a limited time. The holder then exits, and their calls return `ENOTCONN`.
+//! - A holder may be older than the daemon, so these messages never change.
+//!
+//! Excludes: the ledger, and which requests wait (`fs::shell`).
+
+use crate::control::shell::short_path;
+use crate::dev::process::Process;
+use crate::settings::Settings;
+use cluster::shell::clock::{BootClock, Clock};
+use fs::shell::{WaitingRoom, receive_descriptor, send_descriptor};
+use nix::sys::signal::Signal;
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// The name of the process. It must not contain "pulsard", or `pkill pulsard` would end the holders as well.
+pub const NAME: &str = "pulsar-holder";
+
+const TAKE: u8 = b'T';
+const DONE: u8 = b'D';
+/// How often the holder looks at its sockets and at the waiting threads while the mount has no daemon.
+const TICK: Duration = Duration::from_millis(20);
+/// How long a crashed daemon may take to end before the holder fails the requests that may keep it alive.
+const EXIT_MAX: Duration = Duration::from_secs(5);
+/// How long a daemon waits for a holder's answer.
+const ANSWER_MAX: Duration = Duration::from_secs(20);
+
+/// Everything that the next daemon needs of a mount.
+pub(super) struct Parcel {
+    pub fuse: OwnedFd,
+    pub ledger: OwnedFd,
+    /// Describes the mount. The holder does not interpret it.
+    pub label: Vec<u8>,
+}
+
+impl Parcel {
+    fn send(&self, mut socket: &UnixStream) -> io::Result<()> {
+        send_descriptor(socket, b"F", &self.fuse)?;
+        send_descriptor(socket, b"L", &self.ledger)?;
+        socket.write_all(&[&(self.label.len() as u32).to_le_bytes(), &self.label[..]].concat())
+    }
+
+    fn receive(mut socket: &UnixStream) -> io::Result<Parcel> {
+        let descriptor = || receive_descriptor(socket, &mut [0])?.1.ok_or(io::Error::from(ErrorKind::UnexpectedEof));
+        let (fuse, ledger, mut length) = (descriptor()?, descriptor()?, [0; 4]);
+        socket.read_exact(&mut length)?;
+        let mut label = vec![0; u32::from_le_bytes(length) as usize];
+        socket.read_exact(&mut label)?;
+        Ok(Parcel { fuse, ledger, label })
+    }
+}
+
+/// The holders of one node. The name of each socket identifies its process.
+#[derive(Clone, Debug)]
+pub struct Holders {
+    directory: PathBuf,
+    patience_s: u32,
+}
+
+/// A daemon's connection to a holder. The holder takes its end for a crash.
+pub(super) struct Holder {
+    socket: UnixStream,
+    process: Option<Process>,
+}
+
+fn process_of(socket: &UnixStream) -> Option<Process> {
+    Process::with_pid(nix::sys::socket::getsockopt(socket, nix::sys::socket::sockopt::PeerCredentials).ok()?.pid())
+}
+
+impl Holders {
+    /// The holders of the node with these settings.
+    #[must_use]
+    pub fn of(settings: &Settings) -> Holders {
+        Holders { directory: settings.control.with_extension("holders"), patience_s: settings.hold_s }
+    }
+
+    pub(super) fn are_wanted(&self) -> bool {
+        self.patience_s > 0
+    }
+
+    /// Starts a holder for a mount that this process serves. Blocks until the holder is ready.
+    pub(super) fn start(&self, parcel: &Parcel) -> io::Result<Holder> {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        let (socket, theirs) = UnixStream::pair()?;
+        // This path leads to the running program, even if an upgrade has replaced its file.
+        Command::new("/proc/self/exe")
+            .arg0(NAME)
+            .arg(std::path::absolute(&self.directory)?)
+            .arg(self.patience_s.to_string())
+            .stdin(OwnedFd::from(theirs))
+            .stdout(Stdio::null())
+            .status()?;
+        parcel.send(&socket)?;
+        let holder = Holder { socket, process: None };
+        holder.expect_done().map(|()| holder)
+    }
+
+    fn sockets(&self) -> impl Iterator<Item = (PathBuf, Process)> {
+        let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        entries.filter_map(|entry| {
+            let name = entry.file_name();
+            let (pid, started) = name.to_str()?.split_once('-')?;
+            Some((entry.path(), Process { pid: pid.parse().ok()?, started: started.parse().ok()? }))
+        })
+    }
+
+    /// Connects to the holders that a crashed daemon has left. Their mounts wait until this process takes them, or ends.
+    pub(super) fn find(&self) -> Vec<(Holder, Parcel)> {
+        let connect = |path: &Path, process| {
+            let (short, _directory) = short_path(path)?;
+            let socket = UnixStream::connect(short)?;
+            socket.set_read_timeout(Some(ANSWER_MAX))?;
+            Parcel::receive(&socket).map(|parcel| (Holder { socket, process: Some(process) }, parcel))
+        };
+        let found = self.sockets().filter_map(|(path, process)| connect(&path, process).map_err(|_| end(&path, process)).ok());
+        found.collect()
+    }
+
+    /// Ends all holders. Mounts without a daemon then return errors.
+    pub fn dismiss(&self) {
+        self.sockets().for_each(|(path, process)| end(&path, process));
+        let _ = std::fs::remove_dir(&self.directory);
+    }
+}
+
+fn end(socket: &Path, process: Process) {
+    let _ = process.signal(Signal::SIGKILL);
+    let _ = std::fs::remove_file(socket);
+}
+
+impl Holder {
+    fn expect_done(&self) -> io::Result<()> {
+        self.socket.set_read_timeout(Some(ANSWER_MAX))?;
+        (&self.socket).read_exact(&mut [0]).map_err(|error| io::Error::other(format!("{NAME} does not answer: {error}")))
+    }
+
+    /// Blocks until the holder has stopped reading the mount's requests and writing its ledger.
+    pub(super) fn take(&self) -> io::Result<()> {
+        (&self.socket).write_all(&[TAKE])?;
+        self.expect_done()
+    }
+
+    /// The process of a holder that `find` has returned.
+    pub(super) fn process(&self) -> Option<Process> {
+        self.process
+    }
+}
+
+/// The program `pulsar-holder DIRECTORY SECONDS`. Its standard input is the socket to the daemon.
+///
+/// # Errors
+/// If it cannot hold the mount.
+pub fn main() -> io::Result<()> {
+    let mut args = std::env::args_os().skip(1);
+    let (Some(directory), Some(seconds)) = (args.next(), args.next().and_then(|text| text.to_str()?.parse().ok())) else {
+        return Err(io::Error::other("only pulsard starts this program"));
+    };
+    // The daemon then has no child to wait for, and signals to its process group miss the holder.
+    nix::unistd::daemon(false, true)?;
+    nix::sys::prctl::set_name(&std::ffi::CString::new(NAME)?)?;
+    let daemon = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let parcel = Parcel::receive(&daemon)?;
+    let Process { pid, started } = Process::this();
+    let path = Path::new(&directory).join(format!("{pid}-{started}"));
+    let listener = short_path(&path).and_then(|(short, _directory)| UnixListener::bind(short))?;
+    listener.set_nonblocking(true)?;
+    let held = Holding { parcel, listener, path: &path, patience: Duration::from_secs(seconds) }.run(daemon);
+    let _ = std::fs::remove_file(&path);
+    match held {
+        // The mount is gone.
+        Err(error) if error.raw_os_error() == Some(nix::libc::ENODEV) => Ok(()),
+        held => held,
+    }
+}
+
+/// The state of the holder's process.
+struct Holding<'a> {
+    parcel: Parcel,
+    listener: UnixListener,
+    path: &'a Path,
+    patience: Duration,
+}
+
+impl Holding<'_> {
+    fn run(&self, mut daemon: UnixStream) -> io::Result<()> {
+        let mut suspects = BTreeSet::new();
+        loop {
+            let process = process_of(&daemon);
+            // A daemon that is gone already shows as the end of the socket.
+            let _ = daemon.write_all(&[DONE]);
+            let _ = io::copy(&mut daemon, &mut io::sink());
+            let mut room = WaitingRoom::open(&self.parcel.fuse, &self.parcel.ledger, &suspects)?;
+            daemon = self.wait(&mut room, process)?;
+            suspects = room.close()?;
+        }
+    }
+
+    /// Tends the requests until a daemon takes the mount. Time does not count while a daemon is connected.
+    fn wait(&self, room: &mut WaitingRoom, mut crashed: Option<Process>) -> io::Result<UnixStream> {
+        let clock = BootClock::default();
+        let (mut next, mut waited) = (None::<UnixStream>, Duration::ZERO);
+        // Without its socket, no daemon could find this holder.
+        while waited < self.patience && self.path.exists() {
+            room.release_killed();
+            let began = clock.now();
+            while clock.now().since(began) < TICK {
+                room.listen(TICK)?;
+            }
+            match next.take().or_else(|| self.greet()) {
+                Some(mut daemon) => match daemon.read(&mut [0]) {
+                    Ok(1) => return daemon.set_nonblocking(false).map(|()| daemon),
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => next = Some(daemon),
+                    _ => {}
+                },
+                None => waited += clock.now().since(began),
+            }
+            if crashed.take_if(|_| waited >= EXIT_MAX).is_some_and(Process::alive) {
+                room.clear();
+            }
+        }
+        Err(io::Error::other("pulsard has not come back, so its mount returns errors from now on"))
+    }
+
+    /// Sends the parcel to a daemon that has connected.
+    fn greet(&self) -> Option<UnixStream> {
+        let (daemon, _) = self.listener.accept().ok()?;
+        self.parcel.send(&daemon).and_then(|()| daemon.set_nonblocking(true)).ok().map(|()| daemon)
+    }
+}

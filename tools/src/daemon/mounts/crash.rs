@@ -1,0 +1,110 @@
+//! Continues the mounts of a daemon that has crashed, and gives every other mount a holder.
+//!
+//! Invariant: if a mount cannot continue, its holder ends. The daemon then replaces the dead mount, as after a stop.
+
+use super::{Mounts, Remembered, Session};
+use crate::daemon::holder::{Holder, Holders, Parcel};
+use crate::daemon::peers::Question;
+use crate::events::Kind;
+use crate::failure::{Context, Outcome};
+use cluster::Epoch;
+use fs::shell::{Ledger, Predecessor, Remains};
+use nix::sys::signal::Signal;
+use sld::ObjectId;
+use sld::locks::{LockKind, LockTarget};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use tokio::task::block_in_place;
+
+/// A mount that waits in its holder.
+pub(in crate::daemon) struct Held {
+    pub(super) mounted: Remembered,
+    holder: Holder,
+    parcel: Parcel,
+}
+
+impl Held {
+    /// The mounts that a crashed daemon has left.
+    pub(in crate::daemon) fn find(holders: &Holders) -> Vec<Held> {
+        let held = |(holder, parcel): (Holder, Parcel)| {
+            serde_json::from_slice(&parcel.label).ok().map(|mounted| Held { mounted, holder, parcel })
+        };
+        holders.find().into_iter().filter_map(held).collect()
+    }
+
+    /// The files that programs have open.
+    pub(in crate::daemon) fn open_files(&self) -> Vec<ObjectId> {
+        let remains = Ledger::open(self.parcel.ledger.as_fd()).and_then(|ledger| Remains::read(&ledger));
+        remains.map(|remains| remains.opens().objects().collect()).unwrap_or_default()
+    }
+}
+
+impl Mounts {
+    /// An empty ledger, if the mount is to have a holder.
+    pub(super) fn new_ledger(&self) -> Arc<Ledger> {
+        let created = self.holders.are_wanted().then(Ledger::create).transpose();
+        Arc::new(
+            created.inspect_err(|e| tracing::warn!("a mount will not survive a crash: {e}")).ok().flatten().unwrap_or_default(),
+        )
+    }
+
+    /// Starts the holder of a mount that is served. The mount also works without one.
+    pub(super) fn hold(&self, mounted: &Remembered, fuse: OwnedFd, ledger: &Ledger) -> Option<Holder> {
+        let parcel = Parcel { fuse, ledger: ledger.share()?, label: serde_json::to_vec(mounted).ok()? };
+        let warn = |e: &std::io::Error| {
+            let dir = mounted.dir.display();
+            let text = format!("open files in {dir} will not survive a crash of pulsard: {e}; 'pulsar restart' tries again");
+            self.events().add(Kind::Mount, true, text);
+        };
+        block_in_place(|| self.holders.start(&parcel)).inspect_err(warn).ok()
+    }
+
+    /// Continues a mount, or else replaces it.
+    pub(super) async fn revive_or_replace(self: Arc<Self>, held: Held) {
+        let process = held.holder.process();
+        // Only the record has the options of a later remount.
+        let mounted =
+            self.state.lock().missing.iter().find(|missing| missing.is_same(&held.mounted)).unwrap_or(&held.mounted).clone();
+        let (fs, dir) = (&mounted.fs, mounted.dir.display());
+        match self.revive(Held { mounted: mounted.clone(), ..held }).await {
+            Ok(0) => self.events().add(Kind::Mount, false, format!("{fs} on {dir} has kept its open files across a crash")),
+            Ok(files) => {
+                let text = format!("{files} open file(s) in {dir} lost data or locks in a crash, and return EIO until reopened");
+                self.events().add(Kind::Lost, true, text);
+            }
+            Err(e) => {
+                self.events().add(Kind::Mount, true, format!("cannot continue the mount on {dir} after a crash: {e}"));
+                process.into_iter().for_each(|process| drop(process.signal(Signal::SIGKILL)));
+                self.restore_or_tell(mounted, true).await;
+            }
+        }
+    }
+
+    /// Returns the number of files that programs must open again.
+    async fn revive(self: &Arc<Self>, Held { mounted, holder, parcel }: Held) -> Outcome<usize> {
+        let what = || "cannot take it from its holder".to_owned();
+        // These can wait for long. Meanwhile the holder lets users kill programs and unmount.
+        self.until_recovered().await?;
+        self.server(&mounted.fs).await?;
+        block_in_place(|| holder.take()).context(what)?;
+        let ledger = Arc::new(Ledger::open(parcel.ledger.as_fd()).context(what)?);
+        let remains = Remains::read(&ledger).context(what)?;
+        let (claims, epoch) = remains.claims();
+        let lost = self.node.locks().0.reclaim(claims, self.grants_after(epoch)).await.len() + remains.spoiled();
+        let session =
+            Session { fuse: parcel.fuse, predecessor: Some(Predecessor::Crashed(remains)), ledger, holder: Some(holder) };
+        self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await.map(|()| lost)
+    }
+
+    /// The locks that other nodes have got after an epoch. `None` if a node cannot tell.
+    async fn grants_after(&self, epoch: Epoch) -> Option<Vec<(LockTarget, LockKind)>> {
+        let (config, me) = (self.node.config(), self.node.cluster().local());
+        let mut answers = self.node.ask_all(&Question::GrantsAfter(epoch)).await;
+        let mut grants = Vec::new();
+        for (_, node) in config.nodes.iter().filter(|(id, node)| **id != me && (node.up || node.changed > epoch)) {
+            let (_, facts) = answers.iter_mut().find(|(name, _)| *name == node.name)?;
+            grants.extend(facts.take()?.grants?);
+        }
+        Some(grants)
+    }
+}
