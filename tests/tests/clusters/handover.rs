@@ -9,23 +9,23 @@ use std::path::Path;
 use std::time::Duration;
 use tests::cluster::{Options, RealCluster, clock, sh};
 
-fn open(path: &Path) -> File {
+pub(crate) fn open(path: &Path) -> File {
     File::options().read(true).append(true).create(true).open(path).expect("a file")
 }
 
-fn locked(path: &Path) -> File {
+pub(crate) fn locked(path: &Path) -> File {
     let file = open(path);
     flock(&file, FlockOperation::LockExclusive).expect("a lock");
     file
 }
 
-fn contents(file: &File) -> std::io::Result<Vec<u8>> {
+pub(crate) fn contents(file: &File) -> std::io::Result<Vec<u8>> {
     let mut bytes = vec![0; file.metadata()?.len() as usize];
     file.read_exact_at(&mut bytes, 0).map(|()| bytes)
 }
 
 /// A cluster, unless the kernel is too old for these tests.
-fn cluster() -> Option<RealCluster> {
+pub(crate) fn cluster() -> Option<RealCluster> {
     let cluster = RealCluster::up(&Options::pooled());
     let first = cluster.pulsar(3, &["restart"]).expect("a restart");
     assert!(first.code == 0 || first.errors.contains("needs Linux 6.9"), "{}\n{}", first.errors, cluster.logs());

@@ -5,6 +5,7 @@ mod backup;
 mod cluster;
 mod collector;
 mod common;
+mod crashes;
 mod devices;
 mod faults;
 mod formats;

@@ -1,0 +1,179 @@
+//! Daemons that crash while programs use their mounts. `PULSAR_CRASHES` sets the number of crashes under load.
+
+use crate::common::*;
+use crate::handover::{cluster, contents, locked, open};
+use nix::libc;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tests::cluster::{RealCluster, clock, sh, within};
+
+fn crash(cluster: &RealCluster, meanwhile: impl FnOnce()) {
+    cluster.verb("crash", &[1]);
+    meanwhile();
+    cluster.start(&[1]);
+}
+
+/// Starts a shell that crashes and starts the first node when the caller says so. A process that started later would close its
+/// copies of the caller's files, and so take their reports of lost data.
+fn prepare_crash(cluster: &RealCluster) -> impl FnOnce() + use<> {
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", r#"read go; "$0" dev crash 1 --dir "$1"; "$0" dev start 1 --dir "$1""#]);
+    let mut shell = shell.args([cluster.program(), cluster.dir()]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
+    move || {
+        let shell = shell.as_mut().expect("a shell");
+        shell.stdin.take().expect("a pipe").write_all(b"go\n").expect("a write");
+        assert!(shell.wait().expect("its end").success());
+    }
+}
+
+fn errno<T>(result: io::Result<T>) -> Option<i32> {
+    result.err().and_then(|error| error.raw_os_error())
+}
+
+fn append_only(path: &Path, flags: i32) -> File {
+    File::options().append(true).create(true).custom_flags(flags).open(path).expect("a file")
+}
+
+/// semantics.md: "Descriptors and working directories survive `pulsar restart` and a crash of `pulsard`."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn files_and_locks_survive_a_crash() {
+    let Some(cluster) = cluster() else { return };
+    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    sh(&mount, "mkdir d; touch d/a d/b; echo old | tee read > reread; echo kept > removed");
+    let [read, mut removed] = ["read", "removed"].map(|name| open(&mount.join(name)));
+    let [mut kept, mut visited] = ["kept", "visited"].map(|name| locked(&mount.join(name)));
+    let listing = fs::read_dir(mount.join("d")).expect("a directory");
+    sh(&mount, "rm removed");
+    // The new daemon must give its holder all that it has inherited.
+    pulsar(&cluster, 1, &["restart"]);
+    for text in ["new", "two"] {
+        removed.write_all(text.as_bytes()).and_then(|()| removed.sync_all()).expect("a write");
+        // These reads fill the kernel's cache, and change access times.
+        contents(&removed).expect("a read");
+        sh(&mount, "cat reread");
+        crash(&cluster, || drop(sh(&other, &format!("echo {text} | tee read > reread; flock visited true"))));
+        assert_eq!(contents(&read).expect("a read"), format!("{text}\n").as_bytes());
+        assert_eq!(sh(&mount, "cat reread"), format!("{text}\n"));
+    }
+    pulsar(&cluster, 2, &["gc", "start"]);
+    assert_eq!(contents(&removed).expect("the removed file"), b"kept\nnewtwo");
+    assert_eq!(listing.flatten().count(), 2);
+    assert_eq!(errno(visited.write(b"unprotected")), Some(libc::EIO), "another node has held this lock");
+    kept.write_all(b"still locked").expect("a write");
+    sh(&other, "! flock -n kept true");
+    drop(kept);
+    sh(&other, "flock -w 60 kept true; flock -n visited true");
+
+    // The daemon inherits this shell's file, and must not keep it.
+    let node = format!("{} --config {}", cluster.program().display(), cluster.config(1).display());
+    let kill = format!("kill -9 $(cut -d' ' -f1 {}/state/n1/data/pulsard.pid)", cluster.dir().display());
+    assert_eq!(sh(&mount.join("d"), &format!("exec 7<../read; {kill}; {node} start >/dev/null; ls; cat <&7")), "a\nb\ntwo\n");
+    drop((read, removed, visited));
+    sh(cluster.dir(), "umount n1");
+    cluster.fsck(2);
+}
+
+/// semantics.md: "A descriptor that is open for reading and writing returns `EIO` until you close it."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_crash_reports_what_it_loses() {
+    let Some(cluster) = cluster() else { return };
+    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    sh(&mount, "mkdir names; echo old | tee log both > closed");
+    pulsar(&cluster, 1, &["sync"]);
+    let [first, second] = [(); 2].map(|()| prepare_crash(&cluster));
+    let [mut log, mut closed, mut new] = ["log", "closed", "names/new"].map(|name| append_only(&mount.join(name), 0));
+    let mut both = open(&mount.join("both"));
+    [&mut log, &mut closed, &mut both].into_iter().for_each(|file| file.write_all(b"lost").expect("a write"));
+    drop(closed);
+    first();
+    let sync = |name: &str| errno(File::open(mount.join(name)).and_then(|file| file.sync_all()));
+    assert_eq!(["closed", "closed", "names", "names"].map(sync), [Some(libc::EIO), None, Some(libc::EIO), None]);
+
+    second();
+    log.write_all(b"more").expect("a write");
+    assert_eq!([errno(log.sync_all()), errno(log.sync_all())], [Some(libc::EIO), None]);
+    assert_eq!([errno(contents(&both)), errno(both.write(b"more"))], [Some(libc::EIO); 2]);
+    assert_eq!(sh(&other, "cat both log"), "old\nold\nmore");
+    sh(cluster.dir(), "grep 'data of /closed .* is lost' state/n1/data/pulsard.log");
+
+    // The lost file's descriptor must never reach the file that gets its number.
+    sh(&mount, "cd names; seq 300 | xargs touch");
+    assert_eq!(errno(new.write(b"astray")), Some(libc::ESTALE));
+    cluster.fsck(2);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn programs_outlive_crashes() {
+    let Some(cluster) = cluster() else { return };
+    let crashes = std::env::var("PULSAR_CRASHES").map_or(6, |count| count.parse().expect("a number"));
+    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    sh(&mount, "mkdir many; cd many; for n in $(seq 0 999); do echo $n > $n; done; touch ../log; head -c 8 /dev/zero > ../count");
+    pulsar(&cluster, 1, &["sync"]);
+    let files: Vec<File> = (0..1000).map(|n| open(&mount.join(format!("many/{n}")))).collect();
+    let (done, mut log) = (AtomicBool::new(false), append_only(&mount.join("log"), libc::O_DSYNC));
+    let rounds = || (1u64..).take_while(|_| !done.load(Ordering::Relaxed));
+    let (acknowledged, longest) = std::thread::scope(|scope| {
+        let appending = scope.spawn(|| rounds().filter(|n| log.write(format!("{n}\n").as_bytes()).is_ok()).collect::<Vec<_>>());
+        // Reads of a file that another node changes make the daemon's own threads wait in the kernel.
+        scope.spawn(|| {
+            let theirs = File::options().write(true).open(other.join("count")).expect("a file");
+            let ours = File::open(mount.join("count")).expect("a file");
+            for n in rounds() {
+                theirs.write_all_at(&n.to_le_bytes(), 0).expect("a write");
+                assert_eq!(contents(&ours).expect("a read"), n.to_le_bytes());
+            }
+        });
+        let reading = scope.spawn(|| {
+            let timed_read = |n: u64| {
+                let (began, n) = (clock(), n as usize % files.len());
+                assert_eq!(contents(&files[n]).expect("a read"), format!("{n}\n").as_bytes());
+                clock() - began
+            };
+            rounds().map(timed_read).max().unwrap_or(Duration::ZERO)
+        });
+        let crashing = scope.spawn(|| (0..crashes).for_each(|_| crash(&cluster, || ()))).join();
+        done.store(true, Ordering::Relaxed);
+        crashing.expect("all crashes end");
+        (appending.join().expect("its end"), reading.join().unwrap_or_else(|_| panic!("{}", cluster.logs())))
+    });
+    let found: Vec<u64> = sh(&other, "cat log").lines().map(|line| line.parse().expect("a whole record")).collect();
+    assert!(found.is_sorted_by(|a, b| a < b), "a record was written twice");
+    let found = BTreeSet::from_iter(found);
+    assert!(!acknowledged.is_empty() && acknowledged.iter().all(|record| found.contains(record)), "a record is lost");
+    println!("{crashes} crashes, {} records; the longest pause was {longest:?}", acknowledged.len());
+    cluster.fsck(2);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_program_waits_forever() {
+    let Some(cluster) = cluster() else { return };
+    let set_hold = |node: usize, seconds: u32| {
+        sh(cluster.dir(), &format!("sed -i '1i hold_s = {seconds}' state/n{node}/pulsar.toml"));
+        pulsar(&cluster, node, &["restart"]);
+    };
+    set_hold(1, 3600);
+    sh(cluster.dir(), "echo here > n1/file; sync n1/file");
+    crash(&cluster, || {
+        sh(cluster.dir(), "timeout 1 mkdir n1/killed || status=$?; [ $status = 124 ]");
+        sh(cluster.dir(), "umount n1");
+    });
+    assert_eq!(sh(cluster.dir(), "ls n1"), "file\n");
+
+    set_hold(2, 1);
+    cluster.verb("crash", &[2]);
+    let path = cluster.mount(2).join("other");
+    let failed = within(SOON, "the holder's end", move || errno(File::create(path)));
+    assert!(matches!(failed, Some(libc::ENOTCONN | libc::ECONNABORTED)), "{failed:?}");
+    cluster.start(&[2]);
+    assert_eq!(sh(cluster.dir(), "cat n2/file"), "here\n");
+}
