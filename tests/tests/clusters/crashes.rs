@@ -5,7 +5,7 @@ use crate::handover::{cluster, contents, locked, open};
 use nix::libc;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -70,6 +70,15 @@ fn files_and_locks_survive_a_crash() {
     sh(&other, "! flock -n kept true");
     drop(kept);
     sh(&other, "flock -w 60 kept true; flock -n visited true");
+
+    // This process dies while the daemon is down, and its parent collects it only later.
+    let mut doomed = Command::new("sh");
+    let doomed = doomed.args(["-ec", "exec 9<kept; flock 9; echo; exec sleep 600"]).current_dir(&mount).stdout(Stdio::piped());
+    let mut doomed = doomed.spawn().expect("a shell");
+    doomed.stdout.take().expect("a pipe").read_exact(&mut [0]).expect("it has the lock");
+    crash(&cluster, || doomed.kill().expect("it can be killed"));
+    sh(&other, "flock -w 60 kept true");
+    doomed.wait().expect("its end");
 
     // The daemon inherits this shell's file, and must not keep it.
     let node = format!("{} --config {}", cluster.program().display(), cluster.config(1).display());

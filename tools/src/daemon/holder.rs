@@ -74,7 +74,7 @@ pub struct Holders {
     patience_s: u32,
 }
 
-/// A daemon's connection to a holder. The holder takes its end for a crash.
+/// A daemon's connection to a holder. When it closes, the holder assumes a crash.
 pub(super) struct Holder {
     socket: UnixStream,
     process: Option<Process>,
@@ -218,7 +218,7 @@ impl Holding<'_> {
         let (mut next, mut waited) = (None::<UnixStream>, Duration::ZERO);
         // Without its socket, no daemon could find this holder.
         while waited < self.patience && self.path.exists() {
-            room.release_killed();
+            room.release_signalled();
             let began = clock.now();
             while clock.now().since(began) < TICK {
                 room.listen(TICK)?;

@@ -82,6 +82,11 @@ impl Thread {
         watch(self.0, LOCK_POLL, |s| s.handled).await;
     }
 
+    /// Whether the thread has a signal to handle.
+    pub(crate) fn is_interrupted(self) -> bool {
+        Signals::of(self.0).is_some_and(|signals| signals.handled)
+    }
+
     /// Whether the thread is being killed.
     pub(crate) fn is_killed(self) -> bool {
         Signals::of(self.0).is_some_and(|signals| signals.killed)

@@ -39,6 +39,8 @@ enum Kind {
     Repeatable,
     /// It is repeatable, and often in flight for hours.
     LockWait,
+    /// It is repeatable, and no thread waits for it. Without it, the file and its locks would stay forever.
+    Release,
     Flush {
         handle: u64,
         owner: u64,
@@ -68,9 +70,12 @@ impl Request {
             2 | 36 | 42 => return None,
             // LOOKUP, GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, ACCESS, IOCTL, POLL, LSEEK, STATX
             1 | 3 | 5 | 15 | 17 | 22 | 23 | 34 | 39 | 40 | 46 | 52 => Kind::Repeatable,
-            // OPEN, RELEASE, FSYNC, OPENDIR, READDIR, RELEASEDIR, FSYNCDIR, GETLK, SETLK, READDIRPLUS, SYNCFS
-            14 | 18 | 20 | 27 | 28 | 29 | 30 | 31 | 32 | 44 | 50 => Kind::Repeatable,
+            // OPEN, FSYNC, OPENDIR, READDIR, RELEASEDIR, FSYNCDIR, GETLK, SETLK, READDIRPLUS, SYNCFS
+            14 | 20 | 27 | 28 | 29 | 30 | 31 | 32 | 44 | 50 => Kind::Repeatable,
+            // The kernel writes back a mapped page (`FUSE_WRITE_CACHE`).
+            16 if word(60)? & 1 != 0 => Kind::Repeatable,
             16 => Kind::Write { handle: long(40)? },
+            18 => Kind::Release,
             25 => Kind::Flush { handle: long(40)?, owner: long(56)? },
             33 => Kind::LockWait,
             38 => Kind::Destroy,
@@ -93,6 +98,7 @@ pub struct WaitingRoom {
     /// The locks in the ledger, by file and owner.
     locks: HashMap<(ObjectId, u64), Vec<Fact>>,
     buffer: Vec<u8>,
+    /// The requests that the room may have to refuse.
     waiting: Vec<Request>,
     /// The requests that were in flight in the crash.
     suspects: BTreeSet<u64>,
@@ -121,7 +127,7 @@ impl WaitingRoom {
             let is_risky = match request.kind {
                 Kind::Write { .. } | Kind::Change => true,
                 Kind::Repeatable => suspects.contains(&request.identity()),
-                Kind::Flush { .. } | Kind::LockWait | Kind::Destroy => false,
+                Kind::Flush { .. } | Kind::Release | Kind::LockWait | Kind::Destroy => false,
             };
             if was_received && is_risky {
                 room.refuse(request, Errno::EIO);
@@ -153,6 +159,7 @@ impl WaitingRoom {
                 let has_lost = self.ledger.has(Fact::Owes { handle }) || self.ledger.has(Fact::Unsaved { ino: request.node });
                 self.answer(request, (has_lost && handles::is_direct(FileHandle(handle))).then_some(Errno::EIO));
             }
+            Kind::Release => {}
             kind if kind == Kind::Destroy || Thread(request.thread).is_umount() => self.refuse(request, Errno::ENOTCONN),
             _ => self.waiting.push(request),
         }
@@ -179,10 +186,14 @@ impl WaitingRoom {
         self.receive().map(|arrived| arrived.into_iter().for_each(|request| self.admit(request)))
     }
 
-    /// Lets the threads go that are being killed. Call this regularly.
-    pub fn release_killed(&mut self) {
-        let killed: Vec<Request> = self.waiting.extract_if(.., |request| Thread(request.thread).is_killed()).collect();
-        killed.into_iter().for_each(|request| self.refuse(request, Errno::EINTR));
+    /// Lets the threads go that are being killed, or that wait for a lock and have got a signal. Call this regularly.
+    pub fn release_signalled(&mut self) {
+        let goes = |request: &mut Request| match request.kind {
+            Kind::LockWait => Thread(request.thread).is_interrupted(),
+            _ => Thread(request.thread).is_killed(),
+        };
+        let signalled: Vec<Request> = self.waiting.extract_if(.., goes).collect();
+        signalled.into_iter().for_each(|request| self.refuse(request, Errno::EINTR));
     }
 
     /// Fails all waiting requests. A thread of the crashed daemon may wait for a page that one of them has locked.
