@@ -269,6 +269,20 @@ impl<D: Disk> FileSystem<D> {
         Ok(())
     }
 
+    /// Whether an inode has a name that may not be durable yet.
+    pub(crate) fn has_new_name(&self, ino: Ino) -> bool {
+        self.names.lock().blocks.get(&ino.0).is_some_and(|blocks| !blocks.is_empty())
+    }
+
+    /// Makes an inode durable with its names. Leaves the report of any loss to the next `fsync`.
+    pub(crate) async fn secure_names(&self, ino: Ino) {
+        let names = self.name_blocks(ino);
+        let targets: Vec<_> = names.iter().copied().map(FlushTarget::Block).chain([FlushTarget::Object(ino.object())]).collect();
+        if self.disk.flush_quietly(&targets).await.is_ok() {
+            self.names.lock().durable(&[(ino.0, names)]);
+        }
+    }
+
     /// Whether each of an inode's parent records has an entry.
     async fn has_its_names(&self, ino: Ino) -> Result<bool> {
         let records = match self.records(ino).await {

@@ -99,7 +99,7 @@ fn a_crash_reports_what_it_loses() {
     pulsar(&cluster, 1, &["sync"]);
     let [first, second] = [(); 2].map(|()| prepare_crash(&cluster));
     let [mut log, mut closed, mut new] = ["log", "closed", "names/new"].map(|name| append_only(&mount.join(name), 0));
-    let mut both = open(&mount.join("both"));
+    let mut both = locked(&mount.join("both"));
     [&mut log, &mut closed, &mut both].into_iter().for_each(|file| file.write_all(b"lost").expect("a write"));
     drop(closed);
     first();
@@ -110,7 +110,7 @@ fn a_crash_reports_what_it_loses() {
     log.write_all(b"more").expect("a write");
     assert_eq!([errno(log.sync_all()), errno(log.sync_all())], [Some(libc::EIO), None]);
     assert_eq!([errno(contents(&both)), errno(both.write(b"more"))], [Some(libc::EIO); 2]);
-    assert_eq!(sh(&other, "cat both log"), "old\nold\nmore");
+    assert_eq!(sh(&other, "flock -n both echo unlocked || cat both log"), "old\nold\nmore");
     sh(cluster.dir(), "grep 'data of /closed .* is lost' state/n1/data/pulsard.log");
 
     // The lost file's descriptor must never reach the file that gets its number.

@@ -6,13 +6,13 @@
 //!
 //! Invariant: the ledger stays true after each step, because the new daemon can crash as well.
 
-use super::ledger::{Fact, Ledger};
-use crate::Ino;
+use super::ledger::{Fact, Known, Ledger};
 use crate::ops::Opens;
 use crate::shell::kernel::resume::Greeting;
 use crate::shell::requests::context::Context;
 use crate::shell::requests::handles::{self, SavedHandles};
 use crate::shell::serve::Peer;
+use crate::{FileSystem, Ino};
 use cluster::Epoch;
 use fuser::FileHandle;
 use sld::{Claim, Disk, ObjectId};
@@ -54,17 +54,29 @@ impl Remains {
         Opens::of(files(&self.facts).map(|(handle, node)| (Ino(node), handles::is_direct(handle))))
     }
 
-    /// The locks that this node should take again, and an epoch in which it held them.
+    /// An epoch in which this node held its locks.
     #[must_use]
-    pub fn claims(&self) -> (Vec<Claim>, Epoch) {
-        let is_spoiled = |claim: &Claim| matches!(claim.target.object, ObjectId::Inode(ino) if self.spoiled.contains(&ino));
-        (self.locks().filter(|claim| !is_spoiled(claim)).collect(), self.epoch)
+    pub fn epoch(&self) -> Epoch {
+        self.epoch
     }
 
-    /// The number of open files whose descriptors return errors from now on, because they have lost data.
-    #[must_use]
-    pub fn spoiled(&self) -> usize {
-        self.spoiled.len()
+    /// The locks that this node should take again: those on files that still exist. Spoiled files keep theirs, because a
+    /// program may never use its lock file again, and so get no error.
+    pub async fn claims<D: Disk>(&self, fs: &FileSystem<D>, ledger: &Ledger) -> Vec<Claim> {
+        let mut locked: BTreeSet<ObjectId> = self.locks().map(|claim| claim.target.object).collect();
+        let known: Vec<Known> =
+            ledger.known().map(|(_, inode)| inode).filter(|i| locked.contains(&Ino(i.node).object())).collect();
+        for Known { node, generation, .. } in known {
+            if !fs.attributes(Ino(node)).await.is_ok_and(|found| found.generation == generation) {
+                locked.remove(&Ino(node).object());
+            }
+        }
+        self.locks().filter(|claim| locked.contains(&claim.target.object)).collect()
+    }
+
+    /// The open files whose descriptors return errors from now on, because they have lost data.
+    pub fn spoiled(&self) -> impl Iterator<Item = ObjectId> {
+        self.spoiled.iter().copied().map(ObjectId::Inode)
     }
 
     fn locks(&self) -> impl Iterator<Item = Claim> {

@@ -8,6 +8,7 @@
 //! FUSE has no reply that makes the kernel do so.
 
 use super::context::Context;
+use crate::Ino;
 use crate::shell::caller::{LockCall, Thread};
 use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
@@ -137,6 +138,11 @@ impl<D: Disk> Context<D> {
         }
         self.handles.locked(handle, owner);
         self.note_locks(node, owner);
+        if self.fs.has_new_name(Ino(node.0)) {
+            // If a crash lost the new file, the next program would create another one and lock that.
+            let fs = self.fs.clone();
+            self.runtime.spawn(async move { fs.secure_names(Ino(node.0)).await });
+        }
         self.refresh_mappings(thread, node).await;
         reply.ok();
     }

@@ -69,7 +69,9 @@ impl Mounts {
         match self.revive(Held { mounted: mounted.clone(), ..held }).await {
             Ok(0) => self.events().add(Kind::Mount, false, format!("{fs} on {dir} has kept its open files across a crash")),
             Ok(files) => {
-                let text = format!("{files} open file(s) in {dir} lost data or locks in a crash, and return EIO until reopened");
+                let text = format!(
+                    "{files} open file(s) in {dir} lost data or locks in a crash, and return EIO (in mappings: SIGBUS) until reopened"
+                );
                 self.events().add(Kind::Lost, true, text);
             }
             Err(e) => {
@@ -86,14 +88,16 @@ impl Mounts {
         // These can wait for long. Meanwhile the holder lets users kill programs and unmount.
         self.until_recovered().await?;
         self.server(&mounted.fs).await?;
+        let (_, fs) = self.node.filesystem(&mounted.fs).await?;
         block_in_place(|| holder.take()).context(what)?;
         let ledger = Arc::new(Ledger::open(parcel.ledger.as_fd()).context(what)?);
         let remains = Remains::read(&ledger).context(what)?;
-        let (claims, epoch) = remains.claims();
-        let lost = self.node.locks().0.reclaim(claims, self.grants_after(epoch)).await.len() + remains.spoiled();
+        let claims = remains.claims(&fs, &ledger).await;
+        let mut lost = self.node.locks().0.reclaim(claims, self.grants_after(remains.epoch())).await;
+        lost.extend(remains.spoiled());
         let session =
             Session { fuse: parcel.fuse, predecessor: Some(Predecessor::Crashed(remains)), ledger, holder: Some(holder) };
-        self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await.map(|()| lost)
+        self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await.map(|()| lost.len())
     }
 
     /// The locks that other nodes have got after an epoch. `None` if a node cannot tell.
