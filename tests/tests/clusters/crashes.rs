@@ -95,9 +95,10 @@ fn files_and_locks_survive_a_crash() {
 fn a_crash_reports_what_it_loses() {
     let Some(cluster) = cluster() else { return };
     let (mount, other) = (cluster.mount(1), cluster.mount(2));
-    sh(&mount, "mkdir names; echo old | tee log both > closed");
+    sh(&mount, "mkdir names; echo old | tee log both draft > closed");
     pulsar(&cluster, 1, &["sync"]);
     let [first, second] = [(); 2].map(|()| prepare_crash(&cluster));
+    fs::write(mount.join("draft"), "lost").expect("a write");
     let [mut log, mut closed, mut new] = ["log", "closed", "names/new"].map(|name| append_only(&mount.join(name), 0));
     let mut both = locked(&mount.join("both"));
     [&mut log, &mut closed, &mut both].into_iter().for_each(|file| file.write_all(b"lost").expect("a write"));
@@ -105,6 +106,7 @@ fn a_crash_reports_what_it_loses() {
     first();
     let sync = |name: &str| errno(File::open(mount.join(name)).and_then(|file| file.sync_all()));
     assert_eq!(["closed", "closed", "names", "names"].map(sync), [Some(libc::EIO), None, Some(libc::EIO), None]);
+    assert_eq!(errno(fs::rename(mount.join("draft"), mount.join("published"))), Some(libc::EIO));
 
     second();
     log.write_all(b"more").expect("a write");

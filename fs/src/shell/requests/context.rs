@@ -347,6 +347,14 @@ impl<D: Disk> Context<D> {
         if is_lost { Err(FsError::Disk(sld::DiskError::Lost)) } else { Ok(()) }
     }
 
+    /// Reports that a crash has lost changes of the file with this name. A program that saves by rename would otherwise
+    /// publish the file without them.
+    pub(crate) async fn report_loss_by_name(&self, dir: Ino, name: &[u8]) -> Result<(), FsError> {
+        let is_lost = self.handles.crashes() > 0
+            && self.fs.lookup(dir, name).await.is_ok_and(|found| self.fs.disk().take_loss(found.ino.object()));
+        if is_lost { Err(FsError::Disk(sld::DiskError::Lost)) } else { Ok(()) }
+    }
+
     /// Makes a file durable. Also reports an earlier loss.
     pub(crate) async fn sync(&self, ino: Ino, handle: FileHandle, data_only: bool) -> Result<(), FsError> {
         let began = self.twins.begin();

@@ -412,6 +412,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         operation!(self, request, RENAME, |cx, start, caller| {
             let Some(flags) = translate::rename_flags(flags) else { return reply.error(Errno::EINVAL) };
             let (from, to) = (cx.identity.ino(parent), cx.identity.ino(new_parent));
+            if let Err(error) = cx.report_loss_by_name(from, &name).await {
+                return reply.error(errno(&error));
+            }
             let _moving = cx.cache.move_name(parent.0, new_parent.0);
             let is_exchange = flags == crate::RenameFlags::Exchange;
             let _back = is_exchange.then(|| cx.cache.move_name(new_parent.0, parent.0));
