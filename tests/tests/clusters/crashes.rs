@@ -118,6 +118,12 @@ fn a_crash_reports_what_it_loses() {
     // The lost file's descriptor must never reach the file that gets its number.
     sh(&mount, "cd names; seq 300 | xargs touch");
     assert_eq!(errno(new.write(b"astray")), Some(libc::ESTALE));
+
+    // An unreported loss must not prevent a restart.
+    let third = prepare_crash(&cluster);
+    log.write_all(b"lost").expect("a write");
+    third();
+    pulsar(&cluster, 1, &["restart"]);
     cluster.fsck(2);
 }
 

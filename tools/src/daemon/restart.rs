@@ -139,7 +139,7 @@ impl Service {
         for Remembered { fs, .. } in &mounted {
             opens.insert(fs.clone(), self.node.filesystem(fs).await?.1.save_opens().await);
         }
-        self.node.sync().await?;
+        self.node.write_back().await;
         self.node.notices().tell(ObjectId::Task(RESTARTING, cluster.local().0)).await;
         cluster.view().wait_for(|view| view.recovered == Layer::Fs).await.context(what)?;
         let (mut saved, mut fds) = (Saved { locks: self.node.locks().0.bequeath(), opens, mounts: Vec::new() }, Named::new());
