@@ -11,6 +11,9 @@ use super::{Config, MemberState};
 use crate::ids::{Epoch, FsId, MirrorId};
 use std::collections::BTreeSet;
 
+/// With room for this many extensions, the next one can choose its places freely.
+const AMPLE: u64 = 2;
+
 impl Config {
     /// The mirrors that a file system can give back if they are empty. Every copy must be able to confirm that.
     #[must_use]
@@ -46,14 +49,18 @@ impl Config {
         cleared.room_for(fs)
     }
 
-    /// Whether an extension should wait for the clearing. It would otherwise use up the partners of a node that clears slowly.
+    /// Whether an extension should wait for the clearing. It would otherwise make tiny mirrors from the first cleared areas, or
+    /// use up the partners of a node that clears slowly.
     #[must_use]
     pub fn is_early_to_extend(&self, fs: FsId) -> bool {
         let reach = |config: &Config| config.size_of(fs) + config.room_soon_for(fs);
-        self.is_clearing() && {
-            let mut extended = self.clone();
-            extended.extend(fs).is_ok() && reach(&extended) < reach(self)
+        if !self.is_clearing() {
+            return false;
         }
+        let (mirrors, regions) = self.extension(self.size_of(fs));
+        let is_scarce = self.room_for(fs) < self.room_soon_for(fs).min(AMPLE * mirrors * regions * REGION);
+        let mut extended = self.clone();
+        is_scarce || (extended.extend(fs).is_ok() && reach(&extended) < reach(self))
     }
 
     /// Whether any node is clearing the area of a former copy.

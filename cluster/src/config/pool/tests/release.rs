@@ -31,6 +31,8 @@ fn slow_clearing_costs_no_space() {
     let mut config = shrinkable(&[100; 3]);
     let (all, mirrors) = (fill(&mut config), config.releasable(FS));
     release(&mut config, mirrors);
+    config.disks.values_mut().for_each(|disk| _ = disk.waste.remove(0));
+    assert!(config.room_for(FS) > 0 && config.is_early_to_extend(FS));
     config.disks.values_mut().take(2).for_each(|disk| disk.waste.clear());
     while !config.is_early_to_extend(FS) {
         assert!(extend(&mut config));
