@@ -111,8 +111,8 @@ fn summary(name: &str, count: usize) -> String {
 
 fn named(name: &str, ino: Ino, path: Option<&[u8]>) -> String {
     match path {
-        Some(path) => format!("{name}: data of {} (inode {}) is lost", show_path(path), ino.0),
-        None => format!("{name}: data of inode {} is lost (path unknown)", ino.0),
+        Some(path) => format!("{name}: the newest data of {} (inode {}) is lost", show_path(path), ino.0),
+        None => format!("{name}: the newest data of inode {} is lost (path unknown)", ino.0),
     }
 }
 
@@ -146,9 +146,9 @@ mod tests {
 
     #[test]
     fn printed_paths_are_unambiguous() {
-        assert_eq!(named("data", Ino(7), Some(b"a/\xc3\xa4")), "data: data of /a/ä (inode 7) is lost");
-        assert_eq!(named("data", Ino(7), Some(b"a\nb\\\xff")), "data: data of /a\\nb\\\\\\xff (inode 7) is lost");
-        assert_eq!(named("data", Ino(7), None), "data: data of inode 7 is lost (path unknown)");
+        assert_eq!(named("data", Ino(7), Some(b"a/\xc3\xa4")), "data: the newest data of /a/ä (inode 7) is lost");
+        assert_eq!(named("data", Ino(7), Some(b"a\nb\\\xff")), "data: the newest data of /a\\nb\\\\\\xff (inode 7) is lost");
+        assert_eq!(named("data", Ino(7), None), "data: the newest data of inode 7 is lost (path unknown)");
         assert!(summary("data", 12).starts_with("data: data written on this node to 12 file(s)"));
     }
 }
