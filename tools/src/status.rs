@@ -746,7 +746,7 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
         add(
             "no_tie_breaker",
             Level::Warning,
-            "with two nodes, the cluster stops when either fails".into(),
+            "with two nodes, only one votes, and the cluster stops when that one fails".into(),
             "add a third node; it needs no disk".into(),
         );
     } else if config.nodes.len() >= 3 && voters < 3 {
