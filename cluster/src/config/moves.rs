@@ -309,7 +309,7 @@ impl Config {
                 let blocks: u64 = stuck.iter().filter_map(|(m, _)| self.mirrors.get(m)).map(|m| u64::from(m.blocks)).sum();
                 *self = before;
                 return Err(format!(
-                    "there is no room for {} MiB of its copies on nodes that do not have them already; add a node, or a disk to such a node{}",
+                    "there is no room for {} MiB of its copies on nodes that do not have them already; add a node, or a disk to such a node, or run 'pulsar fs trim'{}",
                     blocks / 256,
                     layout::clearing(self)
                 ));

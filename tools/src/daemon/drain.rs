@@ -3,6 +3,7 @@
 use super::moves::{How, find_node};
 use super::service::Service;
 use crate::control::{Answer, DrainTarget};
+use crate::events::Kind;
 use crate::failure::{Failure, Outcome};
 use crate::status::node_name;
 use cluster::DiskId;
@@ -22,6 +23,8 @@ impl Service {
         if self.change(Command::Pool(PoolCommand::Drain(drainee, !how.cancel)), how, answers).await?.is_none() {
             return Ok("nothing was changed".into());
         }
+        let event = if how.cancel { "no longer drains" } else { "drains" };
+        self.node.events().add(Kind::Task, false, format!("the cluster {event} {kind} {name}"));
         if !how.cancel {
             self.follow_drain(drainee, &name, answers).await?;
             return Ok(format!("{name} is empty, and stays in the cluster; 'pulsar {kind} drain {name} --cancel' uses it again"));
@@ -29,7 +32,7 @@ impl Service {
         let node = if let Drainee::Disk(disk) = drainee { config.node_of(disk) } else { None };
         Ok(match node.filter(|node| config.has_drain(Drainee::Node(*node))).map(|node| node_name(&config, node)) {
             Some(node) => format!("{name} stays drained with its node; 'pulsar node drain {node} --cancel' ends that"),
-            None => format!("{name} takes copies again; 'pulsar balance' shows which will move there"),
+            None => format!("{name} takes copies again; copies move there if other disks are much fuller ('pulsar balance')"),
         })
     }
 

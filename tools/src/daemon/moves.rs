@@ -108,7 +108,10 @@ pub(super) fn consequences(before: &Config, after: &Config) -> Vec<String> {
         let minutes = |rate: u64| Duration::from_secs(made.values().sum::<u64>().div_ceil(60 * rate) * 60);
         let [fast, slow] = RATES.map(|rate| humantime::format_duration(minutes(rate)).to_string());
         let time = if fast == slow { format!("up to {slow}") } else { format!("{fast} to {slow}") };
-        lines.push(format!("the cluster makes new copies on {}; expect {time} if that space is full", each(&made)));
+        lines.push(format!(
+            "the cluster makes new copies on {}; this takes {time}, and less where that space is unused",
+            each(&made)
+        ));
     }
     lines.extend(lacking.iter().map(|(fs, size)| {
         format!("file system {fs}: {} of its space lacks a copy until the cluster has room; add a node or a disk", human(*size))

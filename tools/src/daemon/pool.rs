@@ -14,6 +14,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
+/// The pool rounds limits up to a multiple of this.
+const REGION_BYTES: u64 = cluster::ids::REGION_BLOCKS as u64 * BLOCK_SIZE as u64;
+
 pub(super) fn find_fs(config: &Config, name: &str) -> Outcome<FsId> {
     let found = config.fs_named(name).map(|(fs, _)| fs);
     found.ok_or_else(|| Failure::new(format!("there is no file system {name}; 'pulsar fs list' shows them")))
@@ -96,7 +99,9 @@ impl Service {
                 PoolCommand::SetLimit(fs, bytes.map(|bytes| bytes.div_ceil(BLOCK_SIZE as u64))),
                 bytes.map_or_else(
                     || "can use the whole pool".into(),
-                    |bytes| format!("can use up to {} of the pool", human(bytes)),
+                    |bytes| {
+                        format!("can use up to {} of the pool", human(bytes.div_ceil(REGION_BYTES).saturating_mul(REGION_BYTES)))
+                    },
                 ),
             ),
             FsSetting::Name(new) => {

@@ -123,7 +123,11 @@ impl Node {
         Ok(match blocks {
             0 => format!("file system {name} keeps its {}: each of its mirrors is in use, or has a copy to update", shown(size)),
             _ if dry_run => format!("file system {name} would give {} of its {} back to the pool", shown(blocks), shown(size)),
-            _ => format!("file system {name} gave {} back to the pool, and keeps {}", shown(blocks), shown(size)),
+            _ => format!(
+                "file system {name} gave {} back to the pool, and keeps {}; recent removals can free more",
+                shown(blocks),
+                shown(size)
+            ),
         })
     }
 
