@@ -215,6 +215,11 @@ impl Dev {
         1..=self.record.nodes
     }
 
+    /// The nodes that do not run. Leaves out those that `node remove` has taken out of the cluster.
+    fn stopped(&self) -> Vec<usize> {
+        self.all().filter(|n| self.config(*n).exists() && self.process(*n).is_none()).collect()
+    }
+
     fn known(&self, nodes: &[usize]) -> Outcome<()> {
         match nodes.iter().find(|n| !self.all().contains(n)) {
             Some(n) => {
@@ -351,7 +356,7 @@ impl Dev {
         if let Some(network) = self.network() {
             network.up(self.record.nodes)?;
         }
-        let down: Vec<usize> = self.all().filter(|n| self.process(*n).is_none()).collect();
+        let down = self.stopped();
         if down.is_empty() {
             say!("the cluster is already up");
         }
@@ -428,7 +433,7 @@ impl Dev {
             DevVerb::Status { json } => return self.status(*json),
             DevVerb::Start { nodes } => {
                 self.known(nodes)?;
-                let down: Vec<usize> = self.all().filter(|n| self.process(*n).is_none()).collect();
+                let down = self.stopped();
                 return self.start(if nodes.is_empty() { &down } else { nodes });
             }
             _ => {}
