@@ -5,7 +5,7 @@ use crate::ids::{DiskId, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What a drain empties.
+/// The node or disk that a drain empties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Drainee {
     /// All disks of a node.

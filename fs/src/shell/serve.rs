@@ -63,7 +63,7 @@ pub struct ServeOptions {
     pub ledger: Arc<Ledger>,
 }
 
-/// What the process that served a mount before has left.
+/// The state that the previous process of a mount has left.
 pub enum Predecessor {
     /// It has paused the mount, and saved its tables.
     Paused(Box<SavedMount>),

@@ -239,7 +239,7 @@ pub enum Request {
     Stop,
 }
 
-/// What a drain empties.
+/// The node or disk that a drain empties.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DrainTarget {

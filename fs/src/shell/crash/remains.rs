@@ -19,7 +19,7 @@ use sld::{Claim, Disk, ObjectId};
 use std::collections::BTreeSet;
 use std::io;
 
-/// What a crash has left of a mount.
+/// The state of a mount after a crash of its daemon.
 #[derive(Debug)]
 pub struct Remains {
     greeting: Greeting,
