@@ -115,7 +115,7 @@ fn a_crash_reports_what_it_loses() {
     assert_eq!(sh(&other, "flock -n both echo unlocked || cat both log"), "old\nold\nmore");
     sh(cluster.dir(), "grep 'data of /closed .* is lost' state/n1/data/pulsard.log");
 
-    // The lost file's descriptor must never reach the file that gets its number.
+    // The lost file's descriptor stays stale, whether or not one of these files gets its number.
     sh(&mount, "cd names; seq 300 | xargs touch");
     assert_eq!(errno(new.write(b"astray")), Some(libc::ESTALE));
 
