@@ -34,6 +34,13 @@ groups:
           summary: Programs cannot read or write some data of cluster {{ $labels.cluster }}.
           description: Run 'pulsar status'. It names the cause and the remedy.
 
+      - alert: PulsarDataLost
+        expr: max by (cluster) (pulsar_problem{code="data_lost"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has lost data that programs had written.
+          description: Run 'pulsar losses', and check the files. 'pulsar losses ack' then ends this alert.
+
       - alert: PulsarNodeDown
         expr: min by (cluster, node) (pulsar_node_up) == 0
         for: 2m
@@ -51,7 +58,7 @@ groups:
           description: Run 'pulsar status'. It names the cause and the remedy.
 
       - alert: PulsarProblem
-        expr: max by (cluster, code) (pulsar_problem{code!~"node_down|resync"}) == 1
+        expr: max by (cluster, code) (pulsar_problem{code!~"data_lost|node_down|resync"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:

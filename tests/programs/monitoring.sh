@@ -56,7 +56,7 @@ chmod 755 . "$dir"
 user() { setpriv --reuid 65534 --regid 65534 --clear-groups ./pulsar --config "$dir/state/n1/pulsar.toml" "$@"; }
 soon says 'all is well' user status -x
 soon says 'n3/disk.img +none' user disk list
-for command in locks events token; do says 'only root' user $command; done
+for command in locks losses events token; do says 'only root' user $command; done
 
 echo "A dead node raises alerts, and shows on the page"
 soon finds 'sum(pulsar_node_up) == 9 unless on () ALERTS{alertname="PulsarNodeDown"}'

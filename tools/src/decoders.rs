@@ -20,6 +20,7 @@ pub fn all() -> Vec<Decoder> {
         Decoder::new("control-request", json::<RequestLine>, variants().map(RequestLine::new).map(to_json)),
         Decoder::new("control-answer", json::<AnswerLine>, answers.map(to_json)),
         Decoder::new("mounts", json::<mounts::Record>, [to_json(ones::<mounts::Record>())]),
+        Decoder::new("losses", json::<crate::losses::Record>, [to_json(ones::<crate::losses::Record>())]),
         Decoder::new("settings", settings, [include_str!("../../packaging/pulsar.toml")]),
     ]
 }

@@ -28,6 +28,7 @@ pub mod dev;
 pub mod events;
 pub mod failure;
 pub mod locks;
+pub mod losses;
 pub mod mount;
 pub mod offline;
 mod rates;

@@ -5,6 +5,7 @@
 //! problems, each with what to do. If the node is not in the majority, the report says so, and that the rest is the node's last
 //! known state.
 
+mod lost;
 mod outside;
 
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
@@ -46,6 +47,8 @@ pub struct Facts {
     pub silent: BTreeSet<u32>,
     /// A block for which some node has found no good copy.
     pub lost_block: Option<cluster::BlockNo>,
+    /// The last loss of each node, unless it is acknowledged.
+    pub losses: Vec<crate::losses::Loss>,
     /// The locations that are out of space: node, location, error.
     pub no_room: Vec<(NodeId, String, String)>,
     /// Seconds since the daemon started.
@@ -398,6 +401,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         outside::describe(&mut status, facts.is_starting);
     }
     problems(view, facts, &lost, &mut status.problems);
+    status.problems.extend(facts.losses.iter().map(lost::problem));
     status.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
     status
 }

@@ -81,4 +81,6 @@ create a2 127.0.1.1 join "$(on c token)"
 create b2 127.0.1.2 join "$(on c token)"
 for node in a b; do cp $node.img ${node}2/disk && on ${node}2 disk adopt ${node}2/disk; done
 for node in a b; do on c node remove $node; done
+on a2 losses | grep -F accept-loss
+on a2 losses ack
 verify a2 data "the cluster at other addresses"

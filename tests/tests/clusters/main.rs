@@ -13,6 +13,7 @@ mod handover;
 mod identity;
 mod install;
 mod leaving;
+mod losses;
 mod mappings;
 mod nodes;
 mod pool;

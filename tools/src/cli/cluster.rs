@@ -252,6 +252,8 @@ pub(super) fn warn_of_setup(place: &Place) {
 
 pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
     let settings = Settings::load(&place.config_file())?;
+    let losses = || crate::daemon::losses::files::stored(&settings.state_dir, &settings.name);
+    let earlier: Vec<u64> = losses().iter().map(|loss| loss.time_ms).collect();
     let stopped = process::stop_daemon(&settings, Duration::from_secs(30))?;
     say!("{}", if stopped { "pulsard has stopped" } else { "pulsard was not running" });
     if !unmount && mounts::are_left(&settings.state_dir) {
@@ -259,6 +261,11 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
     }
     if unmount {
         mounts::take_away(&settings.state_dir)?.iter().for_each(|dir| say!("{} is unmounted", dir.display()));
+    }
+    let lost: Vec<String> =
+        losses().iter().filter(|loss| !earlier.contains(&loss.time_ms)).map(super::losses::describe).collect();
+    if !lost.is_empty() {
+        return Err(Failure::new(format!("{}\nAfter the next start, 'pulsar losses' lists this loss", lost.join("\n"))));
     }
     Ok(0)
 }

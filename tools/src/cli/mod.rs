@@ -10,6 +10,7 @@ mod fsck;
 mod install;
 mod leave;
 mod locks;
+mod losses;
 mod mkfs;
 mod mount;
 mod progress;
@@ -108,7 +109,7 @@ enum Command {
     Start,
     /// Restart this node's daemon with the installed program and settings. Programs keep their open files and locks
     Restart,
-    /// Stop this node's daemon cleanly. Its mounts remain, and return errors until it runs again
+    /// Stop this node's daemon cleanly. Its mounts remain, and return errors until it runs again. Fails if data is lost
     Stop {
         /// Also unmount its file systems. Programs then see the directories underneath
         #[arg(long)]
@@ -124,6 +125,8 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// List the files that have lost data and the programs that are barred, on all nodes; or acknowledge these losses
+    Losses(losses::LossesArgs),
     /// Show cluster events: membership, recovery, repairs, lost data
     Events(events::EventsArgs),
     /// List, drain or remove nodes
@@ -433,6 +436,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Status(args) => status::run(place, &args),
         Command::Top(args) => top::run(place, &args),
         Command::Locks { json } => locks::run(place, json),
+        Command::Losses(args) => losses::run(place, &args),
         Command::Events(args) => events::run(place, &args),
         Command::Node(NodeCommand::List { json }) => status::nodes(place, json),
         Command::Node(NodeCommand::Remove { name, accept_loss, how }) => leave::node(place, name, accept_loss, how),

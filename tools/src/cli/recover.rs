@@ -2,8 +2,10 @@
 
 use super::Place;
 use crate::daemon::hint;
+use crate::daemon::losses::files::Note;
 use crate::daemon::setup::small_runtime;
 use crate::failure::{Context, Failure, Outcome};
+use crate::losses::Cause;
 use crate::settings::Settings;
 use crate::size::human;
 use crate::status::node_name;
@@ -105,6 +107,8 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         );
         return Ok(0);
     }
+    let noted = Note::unbounded(Cause::Accepted).leave(&settings.state_dir);
+    noted.context(|| format!("cannot write to {}; nothing was changed", settings.state_dir.display()))?;
     let kept = node.go_on_alone().context(|| "cannot continue with this node alone; nothing was changed".into())?;
     say!("This node is now the only voter. Its previous state is in {}.", kept.display());
     say!(

@@ -13,6 +13,7 @@ pub(crate) mod shell;
 
 use crate::events::Event;
 use crate::locks::LockReport;
+use crate::losses::LossReport;
 use crate::status::{SCHEMA_VERSION, Status};
 use cluster::shell::meter::Reading;
 use serde::{Deserialize, Serialize};
@@ -229,6 +230,10 @@ pub enum Request {
     Work,
     /// List the file locks of all nodes.
     Locks,
+    /// List the losses of all nodes.
+    Losses,
+    /// Acknowledge the losses of all nodes.
+    AcknowledgeLosses,
     /// Flush all data that programs on this node have written.
     Sync,
     /// Restart the daemon, and keep its mounts alive. On success the connection closes without an answer.
@@ -318,6 +323,8 @@ pub enum Answer {
     Work(Work),
     /// The file locks of all nodes.
     Locks(LockReport),
+    /// The losses of all nodes.
+    Losses(LossReport),
     /// The request failed.
     Error {
         /// What happened, to what, and what to do.

@@ -10,10 +10,12 @@
 //! Invariants:
 //! - Either the holder or a daemon reads the mount's requests, never both.
 //! - Without a daemon, programs wait for a limited time. The holder then exits, and their calls return `ENOTCONN`.
+//! - A holder that ends without a daemon leaves a note of the changes that the crash has lost.
 //! - A holder may be older than the daemon, so these messages never change.
 //!
 //! Excludes: the ledger, and which requests wait (`fs::shell`).
 
+use super::losses::files::Note;
 use crate::control::shell::short_path;
 use crate::dev::process::Process;
 use crate::settings::Settings;
@@ -35,6 +37,8 @@ pub const NAME: &str = "pulsar-holder";
 
 const TAKE: u8 = b'T';
 const DONE: u8 = b'D';
+/// The daemon needs the holder no more. An older holder ignores this, and finds that its mount is gone.
+const RELEASE: u8 = b'R';
 /// How often the holder looks at its sockets and at the waiting threads while the mount has no daemon.
 const TICK: Duration = Duration::from_millis(20);
 /// How long a crashed daemon may take to end before the holder fails the requests that may keep it alive.
@@ -72,6 +76,7 @@ impl Parcel {
 pub struct Holders {
     directory: PathBuf,
     patience_s: u32,
+    state_dir: PathBuf,
 }
 
 /// A daemon's connection to a holder. When it closes, the holder assumes a crash.
@@ -88,7 +93,8 @@ impl Holders {
     /// The holders of the node with these settings.
     #[must_use]
     pub fn of(settings: &Settings) -> Holders {
-        Holders { directory: settings.control.with_extension("holders"), patience_s: settings.hold_s }
+        let directory = settings.control.with_extension("holders");
+        Holders { directory, patience_s: settings.hold_s, state_dir: settings.state_dir.clone() }
     }
 
     pub(super) fn are_wanted(&self) -> bool {
@@ -104,6 +110,7 @@ impl Holders {
             .arg0(NAME)
             .arg(std::path::absolute(&self.directory)?)
             .arg(self.patience_s.to_string())
+            .arg(std::path::absolute(&self.state_dir)?)
             .stdin(OwnedFd::from(theirs))
             .stdout(Stdio::null())
             .status()?;
@@ -133,6 +140,17 @@ impl Holders {
         found.collect()
     }
 
+    /// Like `dismiss`, while no daemon runs. Leaves a note of each loss that their ledgers show.
+    ///
+    /// # Errors
+    /// If a note cannot be written. The holders end nevertheless.
+    pub fn give_up(&self) -> io::Result<()> {
+        let noted =
+            self.find().iter().filter_map(|(_, parcel)| Note::of(parcel)).try_for_each(|note| note.leave(&self.state_dir));
+        self.dismiss();
+        noted
+    }
+
     /// Ends all holders. Mounts without a daemon then return errors.
     pub fn dismiss(&self) {
         self.sockets().for_each(|(path, process)| end(&path, process));
@@ -157,13 +175,18 @@ impl Holder {
         self.expect_done()
     }
 
+    /// Tells the holder that its mount is gone, and has lost nothing.
+    pub(super) fn release(self) {
+        let _ = (&self.socket).write_all(&[RELEASE]);
+    }
+
     /// The process of a holder that `find` has returned.
     pub(super) fn process(&self) -> Option<Process> {
         self.process
     }
 }
 
-/// The program `pulsar-holder DIRECTORY SECONDS`. Its standard input is the socket to the daemon.
+/// The program `pulsar-holder DIRECTORY SECONDS STATE_DIR`. Its standard input is the socket to the daemon.
 ///
 /// # Errors
 /// If it cannot hold the mount.
@@ -181,7 +204,15 @@ pub fn main() -> io::Result<()> {
     let path = Path::new(&directory).join(format!("{pid}-{started}"));
     let listener = short_path(&path).and_then(|(short, _directory)| UnixListener::bind(short))?;
     listener.set_nonblocking(true)?;
-    let held = Holding { parcel, listener, path: &path, patience: Duration::from_secs(seconds) }.run(daemon);
+    let holding = Holding { parcel, listener, path: &path, patience: Duration::from_secs(seconds) };
+    let held = holding.run(daemon);
+    // The socket stays until the note exists, so a daemon that starts now finds one of them.
+    if held.is_err()
+        && let Some((note, state_dir)) = Note::of(&holding.parcel).zip(args.next())
+        && let Err(error) = note.leave(Path::new(&state_dir))
+    {
+        eprintln!("{NAME}: a crash of pulsard has lost data, and the state directory takes no note of it: {error}");
+    }
     let _ = std::fs::remove_file(&path);
     match held {
         // The mount is gone.
@@ -205,7 +236,11 @@ impl Holding<'_> {
             let process = process_of(&daemon);
             // A daemon that is gone already shows as the end of the socket.
             let _ = daemon.write_all(&[DONE]);
-            let _ = io::copy(&mut daemon, &mut io::sink());
+            let mut heard = Vec::new();
+            let _ = daemon.read_to_end(&mut heard);
+            if heard.ends_with(&[RELEASE]) {
+                return Ok(());
+            }
             let mut room = WaitingRoom::open(&self.parcel.fuse, &self.parcel.ledger, &suspects)?;
             daemon = self.wait(&mut room, process)?;
             suspects = room.close()?;

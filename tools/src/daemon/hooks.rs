@@ -29,12 +29,17 @@ pub(super) async fn follow(log: &EventLog, directory: &Path, cluster: &str, node
     while newest.wait_for(|newest| *newest > seen).await.is_ok() {
         let news = log.since(seen);
         seen = news.last().map_or(seen, |event| event.seq);
-        let found = directory.to_path_buf();
-        let programs = tokio::task::spawn_blocking(move || programs(&found)).await.unwrap_or_default();
-        for event in &news {
-            for program in &programs {
-                run(program, event, cluster, node).await;
-            }
+        tell(&news, directory, cluster, node).await;
+    }
+}
+
+/// Runs the programs for these events.
+pub(super) async fn tell(news: &[Event], directory: &Path, cluster: &str, node: &str) {
+    let found = directory.to_path_buf();
+    let programs = tokio::task::spawn_blocking(move || programs(&found)).await.unwrap_or_default();
+    for event in news {
+        for program in &programs {
+            run(program, event, cluster, node).await;
         }
     }
 }

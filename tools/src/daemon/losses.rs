@@ -1,20 +1,27 @@
-//! Reports files that lost write-behind data, with their paths if they have any, so that administrators can check them.
+//! Records lost write-behind data, with the paths of its files, so that administrators can check them.
 //!
 //! Programs get `EIO`, which `sld` keeps track of. These reports are for administrators. They are bounded: only some of many
 //! files are named, but all are counted.
 
+pub(crate) mod files;
+mod keeper;
+
+pub(super) use keeper::Keeper;
+
 use super::node::{Node, PulsarFs};
-use crate::events::{EventLog, Kind};
-use cluster::Cluster;
+use crate::events::Kind;
+use crate::losses::{Cause, Loss, LostFile};
+use cluster::{Cluster, Layer};
 use fs::Ino;
 use sld::ObjectId;
+use std::collections::BTreeSet;
 use std::fmt::Write;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum number of files listed for one loss.
+/// The maximum number of files of one loss that get an event.
 const NAMED_MAX: usize = 100;
-/// The timeout for resolving a path. The cluster must readmit the node first.
+/// The timeout for resolving a path.
 const PATH_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The same timeout during shutdown, when the daemon can read only cached data.
@@ -26,16 +33,48 @@ const STUCK_WITH_CHANGES: Duration = Duration::from_secs(5);
 /// How often the daemon checks whether it can flush.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Reports a loss and returns at once. The names of the files follow as they are found.
-pub(super) fn tell(node: &Weak<Node>, fs: &Weak<PulsarFs>, name: &str, files: Vec<Ino>) {
-    let (Some(node), Some(fs)) = (node.upgrade(), fs.upgrade()) else { return };
-    if files.is_empty() {
+/// Records a loss that a mount reports, and returns at once. The names of the files follow as they are found.
+pub(super) fn tell(node: &Arc<Node>, fs: &str, files: &[Ino]) {
+    let reported = (fs.to_owned(), files.iter().map(|ino| ino.0).collect());
+    if files.is_empty() || node.losses.inherited.lock().contains(&reported) {
         return;
     }
-    let events = node.events().clone();
-    events.add(Kind::Lost, true, summary(name, files.len()));
-    let name = name.to_owned();
-    node.spawn(async move { tell_names(&events, &fs, &name, &files, PATH_TIME_MAX).await });
+    if let Some(loss) = node.add_loss(loss_now(node, Cause::CutOff, fs, files)) {
+        node.spawn(find_paths(node.clone(), loss));
+    }
+}
+
+/// A loss that happens at this moment.
+pub(super) fn loss_now(node: &Node, cause: Cause, fs: &str, files: &[Ino]) -> Loss {
+    let files = files.iter().map(|ino| LostFile { inode: ino.0, ..LostFile::default() });
+    Loss::of((node.wall_ns)() / 1_000_000, cause, fs, files.collect())
+}
+
+/// A loss of a crashed daemon. The record has had it since this daemon started, and ignores the report of the continuing mount.
+pub(super) struct Inherited<'a> {
+    keeper: &'a Keeper,
+    loss: (String, BTreeSet<u64>),
+}
+
+impl<'a> Inherited<'a> {
+    /// Hold this while the mount takes over these unsaved inodes.
+    pub(super) fn new(node: &'a Node, fs: &str, inodes: BTreeSet<u64>) -> Self {
+        let loss = (fs.to_owned(), inodes);
+        node.losses.inherited.lock().push(loss.clone());
+        Inherited { keeper: &node.losses, loss }
+    }
+}
+
+impl Drop for Inherited<'_> {
+    fn drop(&mut self) {
+        let mut inherited = self.keeper.inherited.lock();
+        if let Some(at) = inherited.iter().position(|loss| *loss == self.loss) {
+            inherited.remove(at);
+        }
+        drop(inherited);
+        // An administrator may have acknowledged the loss before the mount continued.
+        self.keeper.lift_bars();
+    }
 }
 
 /// The data that programs have written to the open file systems of this node. Used during shutdown.
@@ -65,8 +104,9 @@ impl Written {
         }
     }
 
-    /// Reports data that is not durable, and never will be.
-    pub(super) async fn tell_lost(&self, events: &EventLog) {
+    /// Records the data that is not durable, and never will be. Returns whether there is any.
+    pub(super) async fn tell_lost(&self, node: &Node) -> bool {
+        let mut losses = Vec::new();
         for (name, fs) in &self.filesystems {
             let files = fs.disk().dirty_objects().into_iter().filter_map(|object| match object {
                 ObjectId::Inode(ino) => Some(Ino(ino)),
@@ -74,39 +114,55 @@ impl Written {
             });
             let files: Vec<Ino> = files.collect();
             if !files.is_empty() {
-                let count = files.len();
-                let text = format!(
-                    "{name}: data written on this node to {count} file(s) and not yet fsync'd is lost: pulsard could not flush it before it stopped"
-                );
-                events.add(Kind::Lost, true, text);
-                sld::with_last_known(tell_names(events, fs, name, &files, LAST_WORDS)).await;
+                losses.extend(node.add_loss(loss_now(node, Cause::Stop, name, &files)).map(|loss| (fs, loss)));
             }
         }
+        for (fs, loss) in &losses {
+            sld::with_last_known(name_files(node, fs, loss, LAST_WORDS)).await;
+        }
+        !losses.is_empty()
     }
 }
 
-async fn tell_names(events: &EventLog, fs: &Arc<PulsarFs>, name: &str, files: &[Ino], mut patience: Duration) {
-    for ino in files.iter().take(NAMED_MAX) {
-        let path = match tokio::time::timeout(patience, fs.path_of(*ino)).await {
-            Ok(Ok(path)) => path,
-            Ok(Err(_)) => None,
-            Err(_) => {
-                // The next lookup would block for the same reason.
-                patience = Duration::ZERO;
-                None
-            }
-        };
-        events.add(Kind::Lost, true, named(name, *ino, path.as_deref()));
-    }
-    if let Some(more) = files.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
-        events.add(Kind::Lost, true, format!("{name}: {more} more files lost data; they are not listed"));
+/// Names the files of a loss once the cluster has admitted this node.
+async fn find_paths(node: Arc<Node>, loss: Loss) {
+    let is_recovered = node.cluster().view().wait_for(|view| view.member && view.recovered == Layer::Fs).await.is_ok();
+    if let Some(name) = loss.fs.as_ref().filter(|_| is_recovered)
+        && let Ok((_, fs)) = node.filesystem(name).await
+    {
+        name_files(&node, &fs, &loss, PATH_TIME_MAX).await;
     }
 }
 
-fn summary(name: &str, count: usize) -> String {
-    format!(
-        "{name}: data written on this node to {count} file(s) and not yet fsync'd is lost; each file reports EIO once, at fsync or close"
-    )
+async fn path_of(fs: &PulsarFs, file: &LostFile) -> Option<Vec<u8>> {
+    let ino = Ino(file.inode);
+    // Another file may have got the number of a file whose creation was lost.
+    if let Some(generation) = file.generation
+        && fs.attributes(ino).await.ok()?.generation != generation
+    {
+        return None;
+    }
+    fs.path_of(ino).await.ok()?
+}
+
+/// Finds the paths of a loss, for the record and for the events.
+async fn name_files(node: &Node, fs: &PulsarFs, loss: &Loss, mut patience: Duration) {
+    let (name, mut paths) = (loss.fs.as_deref().unwrap_or_default(), Vec::new());
+    for file in &loss.files {
+        let path = tokio::time::timeout(patience, path_of(fs, file)).await.unwrap_or_else(|_| {
+            // The next lookup would block for the same reason.
+            patience = Duration::ZERO;
+            None
+        });
+        if paths.len() < NAMED_MAX {
+            node.events().add(Kind::Lost, true, named(name, Ino(file.inode), path.as_deref()));
+        }
+        paths.push(path.as_deref().map(show_path));
+    }
+    if let Some(more) = loss.file_count.and_then(|count| count.checked_sub(NAMED_MAX)).filter(|more| *more > 0) {
+        node.events().add(Kind::Lost, true, format!("{name}: {more} more files lost data; see 'pulsar losses'"));
+    }
+    node.losses.change(|record| record.name(loss.time_ms, paths));
 }
 
 fn named(name: &str, ino: Ino, path: Option<&[u8]>) -> String {
@@ -149,6 +205,5 @@ mod tests {
         assert_eq!(named("data", Ino(7), Some(b"a/\xc3\xa4")), "data: the newest data of /a/ä (inode 7) is lost");
         assert_eq!(named("data", Ino(7), Some(b"a\nb\\\xff")), "data: the newest data of /a\\nb\\\\\\xff (inode 7) is lost");
         assert_eq!(named("data", Ino(7), None), "data: the newest data of inode 7 is lost (path unknown)");
-        assert!(summary("data", 12).starts_with("data: data written on this node to 12 file(s)"));
     }
 }

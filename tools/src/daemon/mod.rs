@@ -65,6 +65,8 @@ const EXIT_PANIC: i32 = 101;
 const OOM_SCORE: &str = "-900";
 /// The timeout for a clean shutdown. Acknowledged data is safe in any case.
 const END_TIME_MAX: Duration = Duration::from_secs(16);
+/// How long hooks and other nodes get to hear of a loss before the daemon exits.
+const LAST_NEWS_MAX: Duration = Duration::from_secs(4);
 /// How long closing the connections may take.
 const FAREWELL_MAX: Duration = Duration::from_secs(3);
 
@@ -232,6 +234,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         inherited: (locks, open_files),
     })
     .await?;
+    node.keep_losses(&settings.state_dir, &running.identity.name, held.iter().filter_map(Held::loss).collect()).await;
     for (path, why) in opened.unusable {
         node.disk_failed(path, why);
     }
@@ -344,7 +347,19 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     if tokio::time::timeout(END_TIME_MAX, end).await.is_err() {
         tracing::warn!("the clean shutdown took too long, and pulsard stops without finishing it; acknowledged data is safe");
     }
-    written.tell_lost(node.events()).await;
+    let told = *node.events().newest().borrow();
+    let has_lost = written.tell_lost(&node).await;
+    if !node.losses.marks().is_empty() {
+        let _ = node.losses.save().await;
+    }
+    // Until here, the holders would have told of a crash during the last flush.
+    mounts.holders.dismiss();
+    if has_lost {
+        let (news, directory, identity) = (node.events().since(told), hooks::directory(config), &running.identity);
+        let hooks = hooks::tell(&news, &directory, &identity.cluster_name, &identity.name);
+        let others = async { running.cluster.lease_valid() && node.share_losses().await };
+        let _ = tokio::time::timeout(LAST_NEWS_MAX, async { tokio::join!(hooks, others) }).await;
+    }
     if left {
         // The connections close after this, and only then does the cluster consider this node gone.
         put_aside(config, &settings)?;
@@ -361,6 +376,8 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
 /// Moves the settings and the state of this node aside. It has left its cluster, and must not start again.
 fn put_aside(config: &Path, settings: &Settings) -> Outcome<()> {
     let state = state::put_aside(&settings.state_dir).context(|| "cannot move this node's state aside".into())?;
+    // The machine may join another cluster, where these node ids mean other nodes.
+    let _ = std::fs::rename(settings.state_dir.join(losses::files::RECORD), state.join(losses::files::RECORD));
     let mut name = config.as_os_str().to_owned();
     name.push(".removed");
     std::fs::rename(config, &name).context(|| format!("cannot rename {}", config.display()))?;

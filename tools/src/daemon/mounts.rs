@@ -242,12 +242,12 @@ impl Mounts {
         if let Some(server) = servers.get(&id) {
             return Ok(server.clone());
         }
-        let (node, weak, runtime) = (Arc::downgrade(&self.node), Arc::downgrade(&fs), Handle::current());
+        let (node, runtime) = (Arc::downgrade(&self.node), Handle::current());
         let server = Arc::new(Server::new(fs));
         server.on_loss(Box::new(move |files| {
             // Any thread may report a loss.
             let _runtime = runtime.enter();
-            losses::tell(&node, &weak, &name, files);
+            node.upgrade().iter().for_each(|node| losses::tell(node, &name, &files));
         }));
         servers.insert(id, server.clone());
         Ok(server)
@@ -287,7 +287,8 @@ impl Mounts {
         if predecessor.is_none() && is_unmounted(&fuse) {
             return Err(Failure::new(format!("{} was unmounted before {fs} could be reached", dir.display())));
         }
-        let disk = self.node.filesystem(fs).await?.1.disk().clone();
+        let opened = self.node.filesystem(fs).await?.1;
+        let disk = opened.disk().clone();
         let serve = ServeOptions {
             directory: Some(dir.to_path_buf()),
             access_times: mount::MountOptions::parse(&options, true)?.parsed.access_times(),
@@ -327,8 +328,7 @@ impl Mounts {
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
             let failure = handle.ended().await;
-            // The holder finds that the mount is gone, and exits.
-            drop(holder);
+            tokio::spawn(crash::release_when_saved(holder, opened, ledger));
             let Some(this) = this.upgrade() else { return };
             let gone = {
                 let mut state = this.state.lock();
@@ -520,7 +520,6 @@ impl Mounts {
 
     /// Stops serving all mounts, and leaves them in place.
     pub async fn stop(&self) {
-        self.holders.dismiss();
         let live: Vec<_> = {
             let mut state = self.state.lock();
             state.stopping = true;

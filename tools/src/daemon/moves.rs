@@ -2,6 +2,7 @@
 //! the configuration. That shows what it will move and what is at risk, and a refused command changes nothing.
 
 use super::labels::{self, Labels};
+use super::losses::loss_now;
 use super::node::{Device, propose};
 use super::peers::Question;
 use super::pool::find_fs;
@@ -9,6 +10,7 @@ use super::service::{Service, in_full};
 use crate::control::{Answer, FsSetting};
 use crate::events::Kind;
 use crate::failure::{Context, Failure, Outcome};
+use crate::losses::Cause;
 use crate::settings::{DiskSetting, Settings};
 use crate::size::human;
 use crate::status::node_name;
@@ -58,12 +60,27 @@ pub(super) fn find_node<'a>(config: &'a Config, name: &str) -> Outcome<(NodeId, 
     })
 }
 
+/// The space of each file system in which a change makes outdated copies the current ones.
+fn reverted(before: &Config, after: &Config) -> BTreeMap<String, u64> {
+    let mut older = BTreeMap::new();
+    for (id, mirror) in &after.mirrors {
+        let copies = before.mirrors.get(id).map_or(&[][..], |mirror| &mirror.members);
+        let was_outdated = |disk| copies.iter().any(|copy| copy.disk == disk && copy.state != MemberState::InSync);
+        if mirror.members.iter().any(|copy| copy.state == MemberState::InSync && was_outdated(copy.disk))
+            && let Some(fs) = after.filesystems.get(&mirror.fs)
+        {
+            *older.entry(fs.name.clone()).or_default() += size(mirror);
+        }
+    }
+    older
+}
+
 /// Describes what a change of the configuration means for the data.
 pub(super) fn consequences(before: &Config, after: &Config) -> Vec<String> {
     let mut lines = Vec::new();
     let had = copies(before);
     let mut made: BTreeMap<NodeId, u64> = BTreeMap::new();
-    let (mut lacking, mut older) = (BTreeMap::<&str, u64>::new(), BTreeMap::<&str, u64>::new());
+    let mut lacking = BTreeMap::<&str, u64>::new();
     let mut single: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (id, mirror) in &after.mirrors {
         let Some(fs) = after.filesystems.get(&mirror.fs) else { continue };
@@ -73,15 +90,8 @@ pub(super) fn consequences(before: &Config, after: &Config) -> Vec<String> {
         if after.count_copies(mirror, |copy| after.stays(copy.disk)) < usize::from(fs.copies) {
             *lacking.entry(&fs.name).or_default() += size(mirror);
         }
-        let was_current = |disk| {
-            let copies = before.mirrors.get(id).map_or(&[][..], |mirror| &mirror.members);
-            copies.iter().any(|copy| copy.disk == disk && copy.state == MemberState::InSync)
-        };
         let current: Vec<DiskId> =
             mirror.members.iter().filter(|copy| copy.state == MemberState::InSync).map(|copy| copy.disk).collect();
-        if current.iter().any(|disk| had.contains(&(*id, *disk)) && !was_current(*disk)) {
-            *older.entry(&fs.name).or_default() += size(mirror);
-        }
         let holders: BTreeSet<NodeId> = current.iter().filter_map(|disk| after.node_of(*disk)).collect();
         if holders.len() == 1 && fs.copies > 1 {
             holders.into_iter().for_each(|node| *single.entry(node).or_default() += size(mirror));
@@ -101,7 +111,7 @@ pub(super) fn consequences(before: &Config, after: &Config) -> Vec<String> {
     lines.extend(
         unsafe_now.map(|(_, fs)| format!("with one copy, file system {} loses data when any of its disks fails", fs.name)),
     );
-    lines.extend(older.iter().map(|(fs, size)| {
+    lines.extend(reverted(before, after).iter().map(|(fs, size)| {
         format!("file system {fs}: {} of its space reverts to an older state; check it with 'pulsar fsck {fs}'", human(*size))
     }));
     if !made.is_empty() {
@@ -145,8 +155,15 @@ impl Service {
         if how.dry_run {
             return Ok(None);
         }
-        let cluster = self.node.cluster().clone();
-        in_full(async move { propose(&*cluster, command).await }).await?;
+        let (node, reverted) = (self.node.clone(), reverted(&before, &after));
+        in_full(async move {
+            propose(&**node.cluster(), command).await?;
+            for fs in reverted.keys() {
+                node.add_loss(loss_now(&node, Cause::Accepted, fs, &[]));
+            }
+            Ok(())
+        })
+        .await?;
         Ok(Some(copies(&after).difference(&copies(&before)).copied().collect()))
     }
 

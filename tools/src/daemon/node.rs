@@ -8,7 +8,7 @@
 use super::collector::Collector;
 use super::damage;
 use super::hint;
-use super::losses::Written;
+use super::losses::{Keeper, Written};
 use super::lost_blocks::LostBlocks;
 use super::peers::{NodeFacts, Peers, Question, ScrubFacts};
 use super::resyncs;
@@ -96,6 +96,7 @@ pub struct Node {
     open: Mutex<BTreeMap<FsId, Arc<OnceCell<Arc<PulsarFs>>>>>,
     collector: Arc<Collector>,
     pub(super) lost_blocks: Arc<LostBlocks>,
+    pub(super) losses: Keeper,
     /// The address of the status page, once the daemon serves it.
     pub(super) page: OnceLock<String>,
     /// The disks that this node has, by their identities. `None` for a disk that is about to be opened.
@@ -171,6 +172,7 @@ impl Node {
             open: Mutex::default(),
             collector: Arc::default(),
             lost_blocks: Arc::default(),
+            losses: Keeper::default(),
             page: OnceLock::new(),
             own: Mutex::new(own),
             paths: Mutex::new(paths),
@@ -611,10 +613,12 @@ impl Node {
             facts.resync.extend(known.resync);
             facts.disk_errors.extend(known.disk_errors.into_iter().map(|(name, why)| (node, name, why)));
             facts.lost_block = facts.lost_block.or(known.lost_block);
+            known.loss_marks.iter().for_each(|marks| self.hear_of_losses(marks));
             facts.disks.extend(known.disks);
             facts.silent.extend(known.silent);
             facts.no_room.extend(known.no_room.into_iter().map(|(what, why)| (node, what, why)));
         }
+        facts.losses = self.losses.marks().open().map(|(_, loss)| loss.clone()).collect();
         Status { page: self.page.get().cloned(), ..status::assess(&view, &facts) }
     }
 
@@ -646,6 +650,8 @@ impl Node {
                 gc = Some(self.collector.report());
             }
             Question::Promise(promise) => return NodeFacts { idle: self.promise(promise), ..NodeFacts::default() },
+            Question::Losses => return NodeFacts { losses: self.local_losses(), ..NodeFacts::default() },
+            Question::HearOfLosses(marks) => self.hear_of_losses(marks),
             Question::Scrub(_) | Question::Facts | Question::Locks | Question::GrantsAfter(_) => {}
         }
         let (status, config) = (self.mirror.status(), self.config());
@@ -683,6 +689,8 @@ impl Node {
             scrub,
             gc,
             locks: (*question == Question::Locks).then(|| self.local_locks()),
+            loss_marks: Some(self.losses.marks()),
+            losses: Vec::new(),
             idle: None,
             grants: if let Question::GrantsAfter(epoch) = question { self.locks.grants_after(*epoch) } else { None },
             mounts,
@@ -734,11 +742,16 @@ impl Node {
     pub(super) async fn ask_all(&self, question: &Question) -> Vec<(String, Option<NodeFacts>)> {
         let config = self.config();
         let nodes: Vec<NodeId> = config.up().into_iter().collect();
-        let mut answers = match self.peers.get() {
-            Some(peers) => peers.ask(&nodes, question, NEWS_TIME_MAX).await,
-            None => BTreeMap::new(),
-        };
+        let mut answers = self.ask(&nodes, question).await;
         nodes.iter().map(|node| (status::node_name(&config, *node), answers.remove(node))).collect()
+    }
+
+    /// Asks some nodes. Omits those that do not answer.
+    pub(super) async fn ask(&self, nodes: &[NodeId], question: &Question) -> BTreeMap<NodeId, NodeFacts> {
+        match self.peers.get() {
+            Some(peers) => peers.ask(nodes, question, NEWS_TIME_MAX).await,
+            None => BTreeMap::new(),
+        }
     }
 
     /// The collector.

@@ -7,6 +7,7 @@
 
 use crate::control::{TaskAction, TaskReport};
 use crate::locks::LockReport;
+use crate::losses::{Loss, Marks};
 use crate::status::{DiskFacts, MountInfo, Resync};
 use bytes::Bytes;
 use cluster::{Cluster, Message, MirrorId, NodeId, Peer, Receiver, Service, Transport};
@@ -33,6 +34,10 @@ pub enum Question {
     Gc(TaskAction),
     /// List the file locks of this node's processes.
     Locks,
+    /// List this node's losses with their files.
+    Losses,
+    /// Add these marks to this node's record of losses.
+    HearOfLosses(Marks),
     /// Give this promise, so that empty mirrors can go back to the pool.
     Promise(sld::Promise),
     /// List the file locks that this node has got after an epoch.
@@ -64,6 +69,12 @@ pub struct NodeFacts {
     /// A block for which the node has found no good copy.
     #[serde(default)]
     pub lost_block: Option<cluster::BlockNo>,
+    /// What the node knows of the losses of all nodes; `None` if its version keeps no record.
+    #[serde(default)]
+    pub loss_marks: Option<Marks>,
+    /// The node's own losses, if the question asked for them.
+    #[serde(default)]
+    pub losses: Vec<Loss>,
     /// The progress of the node's scrub.
     pub scrub: ScrubFacts,
     /// The state of the node's collector, if the question asked for it.

@@ -151,6 +151,8 @@ impl Service {
             }
             Request::Work => Ok(Answer::Work(self.node.work().await)),
             Request::Locks => Ok(Answer::Locks(self.node.all_locks().await)),
+            Request::Losses => Ok(Answer::Losses(self.node.all_losses().await)),
+            Request::AcknowledgeLosses => self.node.acknowledge_losses().await.map(Answer::done),
             Request::Sync => {
                 self.node.sync().await?;
                 Ok(Answer::done(""))

@@ -248,9 +248,15 @@ pub fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> Outcome<
 /// Stops a daemon cleanly, or kills it after a timeout. Also ends the holders of its mounts. Returns false if none was running.
 ///
 /// # Errors
-/// If the daemon cannot be killed.
+/// If the daemon cannot be killed, or the state directory takes no note of a loss.
 pub fn stop_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
-    Holders::of(settings).dismiss();
+    let stopped = end_daemon(settings, limit);
+    let noted = Holders::of(settings).give_up();
+    let stopped = stopped?;
+    noted.map(|()| stopped).context(|| format!("a crash has lost data, and {} takes no note of it", settings.state_dir.display()))
+}
+
+fn end_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
     let Some(process) = daemon_of(settings) else { return Ok(false) };
     process.signal(Signal::SIGTERM)?;
     process.signal(Signal::SIGCONT)?;

@@ -13,8 +13,8 @@ use cluster::Epoch;
 use parking_lot::Mutex;
 use sld::locks::{LockKind, LockRange, LockSpace, LockTarget};
 use sld::{Claim, ObjectId};
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::num::NonZeroU32;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -236,7 +236,20 @@ impl Ledger {
         }
     }
 
-    pub(super) fn epoch(&self) -> Epoch {
+    /// The inodes with changes that are not durable. Each has its generation, if the kernel knows the inode.
+    #[must_use]
+    pub fn unsaved(&self) -> BTreeMap<u64, Option<u64>> {
+        let unsaved = |fact| if let Fact::Unsaved { ino } = fact { Some((ino, None)) } else { None };
+        let mut inodes: BTreeMap<u64, Option<u64>> = self.facts().into_iter().filter_map(unsaved).collect();
+        for (_, known) in self.known() {
+            inodes.entry(known.node).and_modify(|generation| *generation = Some(known.generation));
+        }
+        inodes
+    }
+
+    /// An epoch in which this node held the noted locks.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
         Epoch(self.get(Head::Epoch))
     }
 
@@ -245,7 +258,9 @@ impl Ledger {
         self.raise(Head::Epoch, epoch.0);
     }
 
-    pub(super) fn crashes(&self) -> u64 {
+    /// The number of crashes that the mount has survived.
+    #[must_use]
+    pub fn crashes(&self) -> u64 {
         self.get(Head::Crashes)
     }
 

@@ -4,6 +4,9 @@
 
 use super::{Mounts, Remembered, Session};
 use crate::daemon::holder::{Holder, Holders, Parcel};
+use crate::daemon::losses::Inherited;
+use crate::daemon::losses::files::Note;
+use crate::daemon::node::PulsarFs;
 use crate::daemon::peers::Question;
 use crate::events::Kind;
 use crate::failure::{Context, Outcome};
@@ -32,11 +35,25 @@ impl Held {
         holders.find().into_iter().filter_map(held).collect()
     }
 
+    /// The changes that the crashed daemon has lost.
+    pub(in crate::daemon) fn loss(&self) -> Option<Note> {
+        Note::of(&self.parcel)
+    }
+
     /// The files that programs have open.
     pub(in crate::daemon) fn open_files(&self) -> Vec<ObjectId> {
         let remains = Ledger::open(self.parcel.ledger.as_fd()).and_then(|ledger| Remains::read(&ledger));
         remains.map(|remains| remains.opens().objects().collect()).unwrap_or_default()
     }
+}
+
+/// Ends the holder of a mount that is gone, once the changes in its ledger are durable. It would tell of their loss in a crash.
+pub(super) async fn release_when_saved(holder: Option<Holder>, fs: Arc<PulsarFs>, _ledger: Arc<Ledger>) {
+    if matches!(fs.sync().await, Err(fs::FsError::Disk(sld::DiskError::Shutdown))) {
+        // The daemon records the loss itself, and then ends all holders.
+        std::future::pending::<()>().await;
+    }
+    holder.into_iter().for_each(Holder::release);
 }
 
 impl Mounts {
@@ -95,6 +112,7 @@ impl Mounts {
         let claims = remains.claims(&fs, &ledger).await;
         let mut lost = self.node.locks().0.reclaim(claims, self.grants_after(remains.epoch())).await;
         lost.extend(remains.spoiled());
+        let _recorded = Inherited::new(&self.node, &mounted.fs, ledger.unsaved().into_keys().collect());
         let session =
             Session { fuse: parcel.fuse, predecessor: Some(Predecessor::Crashed(remains)), ledger, holder: Some(holder) };
         self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await.map(|()| lost.len())

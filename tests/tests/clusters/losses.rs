@@ -1,0 +1,83 @@
+//! The record of losses: `pulsar losses`, the problem `data_lost`, and the exit code of `pulsar stop`.
+
+use crate::common::*;
+use serde_json::Value;
+use tests::cluster::{Options, RealCluster, sh};
+
+fn has_lost(status: &Value) -> bool {
+    status["problems"].as_array().is_some_and(|problems| problems.iter().any(|problem| problem["code"] == "data_lost"))
+}
+
+/// The causes of the losses that a node lists.
+fn causes(cluster: &RealCluster, node: usize) -> Vec<String> {
+    let report: Value = serde_json::from_str(&pulsar(cluster, node, &["losses", "--json"])).expect("JSON");
+    assert_eq!(report["schema_version"], 1);
+    report["items"].as_array().expect("items").iter().filter_map(|loss| Some(loss["cause"].as_str()?.to_owned())).collect()
+}
+
+/// Appends to a file on the first node, and kills daemons before the data starts for the disks. Their holders stay.
+fn write_and_kill(cluster: &RealCluster, nodes: &str) {
+    let victims = format!("victims=$(cut -d' ' -f1 state/n[{nodes}]/data/pulsard.pid)");
+    let write = "echo old > n1/secret; sync n1/secret; exec 3>>n1/secret; echo new >&3";
+    sh(cluster.dir(), &format!("{victims}; {write}; kill -9 $victims"));
+}
+
+fn wait_for_path(cluster: &RealCluster, node: usize) {
+    cluster.wait_status(node, "the lost file has a path", SOON, |_| pulsar(cluster, node, &["losses"]).contains("  /secret\n"));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn losses_stay_until_they_are_acknowledged() {
+    let Some(cluster) = crate::handover::cluster() else { return };
+    write_and_kill(&cluster, "1");
+    cluster.start(&[1]);
+    assert!(has_lost(&cluster.status(1).expect("a status")));
+    wait_for_path(&cluster, 2);
+    pulsar(&cluster, 1, &["restart"]);
+    cluster.wait_healthy();
+    let problems = cluster.pulsar(3, &["status", "-x"]).expect("a status");
+    assert!(problems.code == 1 && problems.text.contains("data_lost") && !problems.text.contains("secret"), "{problems:?}");
+    assert_eq!(causes(&cluster, 1), ["crash"]);
+    wait_for_path(&cluster, 1);
+
+    // The other nodes remember the loss, and the first one hears of the acknowledgement when it returns.
+    pulsar(&cluster, 1, &["stop"]);
+    pulsar(&cluster, 2, &["restart"]);
+    assert_eq!(causes(&cluster, 2), ["crash"]);
+    cluster.wait_status(2, "it is a member", SOON, |status| status["current"] == true);
+    pulsar(&cluster, 2, &["losses", "ack"]);
+    assert!(!has_lost(&cluster.status(3).expect("a status")));
+    cluster.start(&[1]);
+    cluster.wait_status(1, "no loss", SOON, |status| !has_lost(status));
+    assert_eq!(pulsar(&cluster, 1, &["losses"]), "no losses\n");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn holders_tell_of_losses_when_they_end() {
+    let Some(cluster) = crate::handover::cluster() else { return };
+    write_and_kill(&cluster, "1");
+    refused(&cluster, 1, &["stop"], "is lost: pulsard crashed");
+    sh(cluster.dir(), "sed -i '1i hold_s = 1' state/n1/pulsar.toml");
+    cluster.start(&[1]);
+    write_and_kill(&cluster, "1");
+    // This call ends with the holder.
+    sh(cluster.dir(), "! mkdir n1/late");
+    cluster.start(&[1]);
+    assert_eq!(causes(&cluster, 2), ["crash", "crash"]);
+    wait_for_path(&cluster, 2);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_stop_that_loses_data_fails() {
+    let cluster = RealCluster::up(&Options::default());
+    let hook = "#!/bin/sh\n[ $PULSAR_KIND != lost ] || echo \"$PULSAR_TEXT\" >> $(dirname $0)/../heard";
+    sh(&cluster.dir().join("state/n1"), &format!("mkdir -m 755 hooks.d; echo '{hook}' > hooks.d/tell; chmod 755 hooks.d/tell"));
+    write_and_kill(&cluster, "23");
+    refused(&cluster, 1, &["stop"], "  /secret\n");
+    sh(cluster.dir(), "grep 'data of /secret .* is lost' state/n1/heard");
+    cluster.start(&[1, 2, 3]);
+    assert_eq!(causes(&cluster, 3), ["stop"]);
+}

@@ -1,0 +1,61 @@
+//! `pulsar losses`.
+
+use super::cluster::unexpected;
+use super::{Place, json};
+use crate::control::{Answer, Request};
+use crate::failure::Outcome;
+use crate::losses::Loss;
+use clap::{Args, Subcommand};
+use std::time::Duration;
+
+/// The daemon waits for its admission to the cluster, and for the other nodes.
+const TIME_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct LossesArgs {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(subcommand)]
+    verb: Option<LossesVerb>,
+}
+
+#[derive(Debug, Subcommand)]
+enum LossesVerb {
+    /// Acknowledge all losses: clear the problem on all nodes, and let the barred programs continue
+    Ack,
+}
+
+pub(super) fn run(place: &Place, args: &LossesArgs) -> Outcome<u8> {
+    let request = match args.verb {
+        Some(LossesVerb::Ack) => Request::AcknowledgeLosses,
+        None => Request::Losses,
+    };
+    match place.client()?.call(request, TIME_MAX)? {
+        Answer::Done { text } => say!("{text}"),
+        Answer::Losses(report) if args.json => json(&report)?,
+        Answer::Losses(report) if report.items.is_empty() => say!("no losses"),
+        Answer::Losses(report) => {
+            report.items.iter().for_each(|loss| say!("{}", describe(loss)));
+            for node in &report.silent {
+                eprintln!("the list lacks the files and the earlier losses of node {node}: it does not answer");
+            }
+        }
+        other => return Err(unexpected(&other)),
+    }
+    Ok(0)
+}
+
+/// A loss with its files and programs, one on each line.
+pub(super) fn describe(loss: &Loss) -> String {
+    let mut lines = vec![loss.to_string()];
+    lines.extend(loss.files.iter().map(|file| match &file.path {
+        Some(path) => format!("  {path}"),
+        None => format!("  inode {} (path unknown)", file.inode),
+    }));
+    let more = loss.file_count.unwrap_or(0).saturating_sub(loss.files.len());
+    lines.extend((more > 0).then(|| format!("  {more} file(s) are not listed")));
+    lines.extend(loss.barred.iter().map(|p| format!("  barred: process {} ({}) of session {}", p.pid, p.command, p.session)));
+    lines.join("\n")
+}

@@ -1,0 +1,98 @@
+//! The losses in the state directory: the daemon's record, and the notes of other processes.
+//!
+//! Only the daemon writes the record. While none runs, a holder or a command that learns of a loss leaves a *note*. The next
+//! daemon moves the notes into its record.
+
+use crate::daemon::holder::Parcel;
+use crate::daemon::mounts::Remembered;
+use crate::daemon::wall_ns;
+use crate::losses::{Cause, Loss, LostFile, Record};
+use crate::settings::write_atomically;
+use fs::shell::Ledger;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+pub(in crate::daemon) const RECORD: &str = "losses.json";
+const NOTES: &str = "losses.d";
+
+/// A loss that the record may not have yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Note {
+    /// All processes that find this loss compute the same key.
+    pub(super) key: String,
+    pub(super) loss: Loss,
+}
+
+fn now_ms() -> u64 {
+    wall_ns() / 1_000_000
+}
+
+impl Note {
+    fn new(identity: &str, loss: Loss) -> Note {
+        Note { key: crate::status::hex(&blake3::hash(identity.as_bytes()).as_bytes()[..8]), loss }
+    }
+
+    /// A loss whose extent nobody knows.
+    pub(crate) fn unbounded(cause: Cause) -> Note {
+        Note::new(&wall_ns().to_string(), Loss { time_ms: now_ms(), cause, ..Loss::default() })
+    }
+
+    /// The loss that the ledger of a crashed daemon shows, if any.
+    pub(in crate::daemon) fn of(parcel: &Parcel) -> Option<Note> {
+        let mounted = serde_json::from_slice::<Remembered>(&parcel.label);
+        let (Ok(mounted), Ok(ledger)) = (mounted, Ledger::open(parcel.ledger.as_fd())) else {
+            return Some(Note::unbounded(Cause::Crash));
+        };
+        let unsaved = ledger.unsaved();
+        let file = |(ino, generation): (&u64, &Option<u64>)| LostFile { inode: *ino, generation: *generation, path: None };
+        let loss = Loss::of(now_ms(), Cause::Crash, &mounted.fs, unsaved.iter().map(file).collect());
+        // Each daemon runs in epochs of its own, and all ledgers of a file system have the same inodes.
+        let identity = format!("{} {:?} {:?}", mounted.fs, (ledger.epoch(), ledger.crashes()), unsaved.keys());
+        (!unsaved.is_empty()).then(|| Note::new(&identity, loss))
+    }
+
+    /// Leaves this note for the next daemon.
+    pub(crate) fn leave(&self, state_dir: &Path) -> io::Result<()> {
+        let directory = state_dir.join(NOTES);
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        write_atomically(&directory.join(&self.key).with_extension("json"), &serde_json::to_vec(self)?, 0o600)?;
+        std::fs::File::open(state_dir)?.sync_all()
+    }
+}
+
+fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
+    Ok(serde_json::from_slice(&std::fs::read(file)?)?)
+}
+
+/// Reads the record. A node that has never heard of a loss has none.
+pub(super) fn read_record(state_dir: &Path) -> io::Result<Record> {
+    match read(&state_dir.join(RECORD)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Record::default()),
+        record => record,
+    }
+}
+
+/// The notes with their files, oldest first. A damaged note still tells of a loss.
+pub(super) fn read_notes(state_dir: &Path) -> Vec<(PathBuf, Note)> {
+    let files = std::fs::read_dir(state_dir.join(NOTES)).into_iter().flatten().flatten().map(|entry| entry.path());
+    let note = |file: PathBuf| {
+        let damaged = |_| Note::new(&file.to_string_lossy(), Loss::default());
+        (file.clone(), read(&file).unwrap_or_else(damaged))
+    };
+    let mut notes: Vec<_> = files.filter(|file| file.extension().is_some_and(|end| end == "json")).map(note).collect();
+    notes.sort_by_key(|(_, note)| note.loss.time_ms);
+    notes
+}
+
+/// The losses of a node that are not acknowledged, as its state directory has them.
+pub(crate) fn stored(state_dir: &Path, name: &str) -> Vec<Loss> {
+    let mut record = read_record(state_dir).unwrap_or_default();
+    for (_, Note { key, loss }) in read_notes(state_dir) {
+        record.add(cluster::NodeId(0), name, loss, Some(key));
+    }
+    record.own().cloned().collect()
+}

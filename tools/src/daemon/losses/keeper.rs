@@ -1,0 +1,230 @@
+//! Keeps this node's record of losses: in memory, in the state directory, and in step with the other nodes.
+//!
+//! Invariants:
+//! - The record has the losses of earlier daemons before this one answers a command.
+//! - A note disappears only after the record with its loss is durable.
+//! - A node that is away during a loss or an acknowledgement hears of it when it returns.
+
+use super::files::{self, Note};
+use crate::daemon::node::Node;
+use crate::daemon::peers::Question;
+use crate::events::Kind;
+use crate::failure::{Context, Outcome};
+use crate::losses::{Bars, Cause, Loss, LossReport, Marks, Record};
+use crate::settings::write_atomically;
+use crate::status::SCHEMA_VERSION;
+use cluster::NodeId;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// The delay before the daemon tries again to write the record, or to reach a node.
+const RETRY: Duration = Duration::from_secs(3);
+/// How long a caller waits for the state directory.
+const SAVE_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// The record, and what follows from its changes.
+#[derive(Default)]
+pub(in crate::daemon) struct Keeper {
+    record: Mutex<Record>,
+    changed: watch::Sender<()>,
+    /// The simulator has no file.
+    file: OnceLock<PathBuf>,
+    /// The notes that the file does not contain yet. The writer of the file holds this lock.
+    absorbed: Arc<tokio::sync::Mutex<Vec<PathBuf>>>,
+    bars: OnceLock<Weak<dyn Bars>>,
+    /// The file systems and inodes of recorded losses that mounts are about to report again.
+    pub(super) inherited: Mutex<Vec<(String, BTreeSet<u64>)>>,
+}
+
+impl Keeper {
+    pub(in crate::daemon) fn marks(&self) -> Marks {
+        self.record.lock().marks().clone()
+    }
+
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
+        let result = change(&mut self.record.lock());
+        self.changed.send_replace(());
+        result
+    }
+
+    /// Lets the barred programs continue, unless this node has a loss that is not acknowledged.
+    pub(super) fn lift_bars(&self) {
+        let is_clear = self.record.lock().own().next().is_none();
+        if let Some(bars) = self.bars.get().and_then(Weak::upgrade).filter(|_| is_clear) {
+            bars.lift();
+        }
+    }
+
+    /// Makes the record durable.
+    async fn write(&self) -> io::Result<()> {
+        let Some(file) = self.file.get().cloned() else { return Ok(()) };
+        let mut absorbed = self.absorbed.clone().lock_owned().await;
+        let text = serde_json::to_vec(&*self.record.lock())?;
+        let writing = tokio::task::spawn_blocking(move || {
+            write_atomically(&file, &text, 0o600)?;
+            absorbed.drain(..).for_each(|note| drop(std::fs::remove_file(note)));
+            Ok(())
+        });
+        writing.await?
+    }
+
+    /// Like `write`, with a time limit. The daemon keeps trying after a failure.
+    pub(in crate::daemon) async fn save(&self) -> Outcome<()> {
+        let written = timeout(SAVE_TIME_MAX, self.write()).await.unwrap_or_else(|late| Err(late.into()));
+        let saved = written.context(|| format!("cannot write {} in the state directory", files::RECORD));
+        saved.inspect_err(|failure| tracing::warn!("{failure}"))
+    }
+}
+
+impl Node {
+    /// Connects the record to the mounts that bar programs.
+    pub fn set_bars(&self, bars: Weak<dyn Bars>) {
+        let _ = self.losses.bars.set(bars);
+    }
+
+    /// Loads the record, adds the losses that it lacks, and keeps it from now on. `found` come from the holders' ledgers.
+    pub(in crate::daemon) async fn keep_losses(self: &Arc<Self>, state_dir: &Path, name: &str, mut found: Vec<Note>) {
+        let mut record = files::read_record(state_dir).unwrap_or_else(|error| {
+            tracing::warn!("cannot read {} in {}: {error}", files::RECORD, state_dir.display());
+            found.push(Note::unbounded(Cause::Unknown));
+            Record::default()
+        });
+        self.losses.change(|heard| {
+            record.merge(self.cluster().local(), heard.marks());
+            *heard = record;
+        });
+        let (notes, left): (Vec<_>, Vec<_>) = files::read_notes(state_dir).into_iter().unzip();
+        let is_new = !left.is_empty() || !found.is_empty();
+        for Note { key, loss } in left.into_iter().chain(found) {
+            self.add_loss_as(name, loss, Some(key));
+        }
+        *self.losses.absorbed.lock().await = notes;
+        let _ = self.losses.file.set(state_dir.join(files::RECORD));
+        if is_new {
+            // A mount erases the loss from its ledger when it continues.
+            let _ = self.losses.save().await;
+        }
+        let unnamed: Vec<Loss> = self.losses.record.lock().unnamed().cloned().collect();
+        unnamed.into_iter().for_each(|loss| self.spawn(super::find_paths(self.clone(), loss)));
+        self.spawn(self.clone().write_losses());
+        self.spawn(self.clone().spread_losses());
+    }
+
+    /// Records a loss of this node, and reports it as an event. Returns it as recorded.
+    pub(in crate::daemon) fn add_loss(&self, loss: Loss) -> Option<Loss> {
+        self.add_loss_as(&crate::status::node_name(&self.config(), self.cluster().local()), loss, None)
+    }
+
+    fn add_loss_as(&self, name: &str, loss: Loss, key: Option<String>) -> Option<Loss> {
+        let loss = self.losses.change(|record| record.add(self.cluster().local(), name, loss, key))?;
+        self.events().add(Kind::Lost, true, loss.what());
+        Some(loss)
+    }
+
+    /// Adds what another node knows of losses and acknowledgements.
+    pub(in crate::daemon) fn hear_of_losses(&self, theirs: &Marks) {
+        let mut record = self.losses.record.lock();
+        let (before, own) = (record.marks().clone(), record.own().count());
+        record.merge(self.cluster().local(), theirs);
+        let (is_news, is_acknowledged) = (*record.marks() != before, record.own().count() < own);
+        drop(record);
+        if is_acknowledged {
+            self.losses.lift_bars();
+        }
+        if is_news {
+            self.losses.changed.send_replace(());
+        }
+    }
+
+    async fn write_losses(self: Arc<Self>) {
+        let mut changes = self.losses.changed.subscribe();
+        loop {
+            while !self.losses.marks().is_empty() && self.losses.save().await.is_err() {
+                sleep(RETRY).await;
+            }
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Tells the other nodes after each change of the record, and in each new epoch.
+    async fn spread_losses(self: Arc<Self>) {
+        let (mut changes, mut views) = (self.losses.changed.subscribe(), self.cluster().view());
+        while views.wait_for(|view| view.member).await.is_ok() {
+            let epoch = self.config().epoch;
+            let has_reached_all = self.losses.marks().is_empty() || self.share_losses().await;
+            tokio::select! {
+                biased;
+                _ = changes.changed() => {}
+                _ = views.wait_for(|view| view.config.epoch != epoch) => {}
+                () = sleep(RETRY), if !has_reached_all => {}
+            }
+        }
+    }
+
+    /// Exchanges marks with the nodes that are up. Returns whether all have answered.
+    pub(in crate::daemon) async fn share_losses(&self) -> bool {
+        let up: Vec<NodeId> = self.config().up().into_iter().collect();
+        let answers = self.ask(&up, &Question::Facts).await;
+        // An older daemon has no marks, and would not understand the next question.
+        let heard = || answers.iter().filter_map(|(node, facts)| Some((*node, facts.loss_marks.as_ref()?)));
+        heard().for_each(|(_, theirs)| self.hear_of_losses(theirs));
+        let marks = self.losses.marks();
+        let behind: Vec<NodeId> = heard().filter(|(_, theirs)| **theirs != marks).map(|(node, _)| node).collect();
+        self.ask(&behind, &Question::HearOfLosses(marks)).await.len() == behind.len() && answers.len() == up.len()
+    }
+
+    /// This node's losses. The last one of each file system lists the barred programs.
+    pub(in crate::daemon) fn local_losses(&self) -> Vec<Loss> {
+        let mut losses: Vec<Loss> = self.losses.record.lock().own().cloned().collect();
+        if let Some(bars) = self.losses.bars.get().and_then(Weak::upgrade) {
+            let mut listed = BTreeSet::new();
+            for loss in losses.iter_mut().rev().filter(|loss| loss.cause != Cause::Accepted) {
+                loss.barred = loss.fs.as_ref().filter(|fs| listed.insert((*fs).clone())).map_or(Vec::new(), |fs| bars.barred(fs));
+            }
+        }
+        losses
+    }
+
+    /// The losses of all nodes.
+    pub(in crate::daemon) async fn all_losses(&self) -> LossReport {
+        let (me, mut up) = (self.cluster().local(), BTreeSet::new());
+        if self.cluster().lease_valid() {
+            self.share_losses().await;
+            up = self.config().up();
+        }
+        let marks = self.losses.marks();
+        let others: Vec<NodeId> = marks.open().map(|(node, _)| node).filter(|node| *node != me && up.contains(node)).collect();
+        let mut answers = self.ask(&others, &Question::Losses).await;
+        let mut report = LossReport { schema_version: SCHEMA_VERSION, ..LossReport::default() };
+        for (node, last) in marks.open() {
+            let listed = if node == me { Some(self.local_losses()) } else { answers.remove(&node).map(|facts| facts.losses) };
+            report.silent.extend(listed.is_none().then(|| last.node.clone()));
+            // A node that has lost its record knows only its mark, from the others.
+            report.items.extend(listed.filter(|losses| !losses.is_empty()).unwrap_or_else(|| vec![last.clone()]));
+        }
+        report.items.sort();
+        report
+    }
+
+    /// Acknowledges all losses that the reachable nodes know. Returns the text for the administrator.
+    pub(in crate::daemon) async fn acknowledge_losses(&self) -> Outcome<String> {
+        self.until_member().await?;
+        self.share_losses().await;
+        let acknowledged = self.losses.change(Record::acknowledge);
+        self.losses.lift_bars();
+        if acknowledged.is_empty() {
+            return Ok("there are no losses to acknowledge".into());
+        }
+        self.events().add(Kind::Daemon, false, "an administrator has acknowledged all losses");
+        self.share_losses().await;
+        self.losses.save().await?;
+        let lines = acknowledged.iter().map(|loss| format!("acknowledged, with all earlier losses of that node: {loss}"));
+        Ok(lines.collect::<Vec<_>>().join("\n"))
+    }
+}

@@ -1,0 +1,212 @@
+//! What a node knows of the losses in its cluster.
+//!
+//! A node lists its own losses with their files. Of every node it keeps a *mark*: the last loss, and the time up to which an
+//! administrator has acknowledged the losses. Nodes exchange only marks. A node can lose data while it has no majority, so the
+//! replicated configuration cannot hold them.
+//!
+//! Invariants:
+//! - Marks only grow, so nodes agree whatever the order of their exchanges.
+//! - An acknowledgement covers only the losses that its node knew, and the earlier ones of the same nodes.
+//! - The bounds drop details, but never the alarm.
+
+use super::Loss;
+use cluster::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+
+/// The maximum number of a node's own losses in its record.
+const LOSSES_MAX: usize = 64;
+/// The maximum number of files in all these losses.
+const FILES_MAX: usize = 2000;
+/// The maximum length of a path in bytes. A longer one loses its beginning.
+const PATH_BYTES_MAX: usize = 512;
+/// The maximum number of marks.
+const MARKS_MAX: usize = 256;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Mark {
+    /// The node's last loss, without files.
+    last: Loss,
+    /// The time of the last loss that is acknowledged.
+    acknowledged_ms: u64,
+}
+
+impl Mark {
+    fn is_open(&self) -> bool {
+        self.last.time_ms > self.acknowledged_ms
+    }
+}
+
+/// The marks of the nodes that have ever lost data. They name no file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Marks(BTreeMap<NodeId, Mark>);
+
+impl Marks {
+    /// Whether no node has ever lost data.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The last loss of each node, unless it is acknowledged.
+    pub fn open(&self) -> impl Iterator<Item = (NodeId, &Loss)> {
+        self.0.iter().filter(|(_, mark)| mark.is_open()).map(|(node, mark)| (*node, &mark.last))
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Entry {
+    loss: Loss,
+    /// Whether the node has looked for the paths of the files.
+    is_named: bool,
+}
+
+/// The record of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    marks: Marks,
+    /// This node's losses that are not acknowledged, oldest first.
+    own: VecDeque<Entry>,
+    /// The keys of the last losses, acknowledged or not.
+    keys: VecDeque<String>,
+}
+
+impl Record {
+    /// The marks of all nodes.
+    #[must_use]
+    pub fn marks(&self) -> &Marks {
+        &self.marks
+    }
+
+    /// This node's losses that are not acknowledged, oldest first.
+    pub fn own(&self) -> impl Iterator<Item = &Loss> {
+        self.own.iter().map(|entry| &entry.loss)
+    }
+
+    /// Those of them whose paths the node has yet to find.
+    pub fn unnamed(&self) -> impl Iterator<Item = &Loss> {
+        self.own.iter().filter(|entry| !entry.is_named).map(|entry| &entry.loss)
+    }
+
+    /// Adds a loss of this node, and returns it as recorded. Several processes can find the same loss, and then give it the same
+    /// key. Returns `None` if the record has had that key.
+    pub fn add(&mut self, me: NodeId, name: &str, mut loss: Loss, key: Option<String>) -> Option<Loss> {
+        if key.as_ref().is_some_and(|key| self.keys.contains(key)) {
+            return None;
+        }
+        self.keys.extend(key);
+        self.keys.drain(..self.keys.len().saturating_sub(LOSSES_MAX));
+        let mark = self.marks.0.entry(me).or_default();
+        // A clock that has gone back must not make the loss look acknowledged.
+        loss.time_ms = loss.time_ms.max(mark.last.time_ms.saturating_add(1));
+        loss.node = name.into();
+        mark.last = Loss { files: Vec::new(), ..loss.clone() };
+        self.own.push_back(Entry { loss: loss.clone(), is_named: loss.files.is_empty() });
+        self.own.drain(..self.own.len().saturating_sub(LOSSES_MAX));
+        let mut room = FILES_MAX;
+        for Entry { loss, .. } in self.own.iter_mut().rev() {
+            loss.files.truncate(room);
+            room -= loss.files.len();
+        }
+        Some(loss)
+    }
+
+    /// Gives the files of a loss their paths, in their order.
+    pub fn name(&mut self, time_ms: u64, paths: Vec<Option<String>>) {
+        let Some(entry) = self.own.iter_mut().find(|entry| entry.loss.time_ms == time_ms) else { return };
+        entry.is_named = true;
+        for (file, path) in entry.loss.files.iter_mut().zip(paths) {
+            file.path = path.map(shorten);
+        }
+    }
+
+    /// Adds what another node knows.
+    pub fn merge(&mut self, me: NodeId, theirs: &Marks) {
+        for (node, their) in &theirs.0 {
+            let mark = self.marks.0.entry(*node).or_default();
+            mark.acknowledged_ms = mark.acknowledged_ms.max(their.acknowledged_ms);
+            if their.last > mark.last {
+                mark.last = their.last.clone();
+            }
+        }
+        while self.marks.0.len() > MARKS_MAX {
+            let least = self.marks.0.iter().min_by_key(|(_, mark)| (mark.is_open(), mark.last.time_ms)).map(|(node, _)| *node);
+            self.marks.0.retain(|node, _| Some(*node) != least);
+        }
+        let acknowledged_ms = self.marks.0.get(&me).map_or(0, |mark| mark.acknowledged_ms);
+        self.own.retain(|entry| entry.loss.time_ms > acknowledged_ms);
+    }
+
+    /// Acknowledges all losses that this node knows. Returns the last one of each node.
+    pub fn acknowledge(&mut self) -> Vec<Loss> {
+        let open = self.marks.open().map(|(_, loss)| loss.clone()).collect();
+        self.marks.0.values_mut().for_each(|mark| mark.acknowledged_ms = mark.acknowledged_ms.max(mark.last.time_ms));
+        self.own.clear();
+        open
+    }
+}
+
+fn shorten(path: String) -> String {
+    if path.len() <= PATH_BYTES_MAX {
+        return path;
+    }
+    let tail = (path.len() - PATH_BYTES_MAX..).find_map(|start| path.get(start..));
+    format!("...{}", tail.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::losses::{Cause, LostFile};
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+
+    fn loss(time_ms: u64, files: usize) -> Loss {
+        Loss::of(time_ms, Cause::Crash, "data", vec![LostFile::default(); files])
+    }
+
+    fn open(record: &Record) -> Vec<u64> {
+        record.marks().open().map(|(_, loss)| loss.time_ms).collect()
+    }
+
+    #[test]
+    fn acknowledgements_spare_unknown_losses() {
+        let (mut a, mut b) = (Record::default(), Record::default());
+        a.add(A, "a", loss(10, 1), None);
+        b.merge(B, a.marks());
+        assert!(b.marks().open().all(|(_, loss)| loss.files.is_empty()), "only the node itself has the names");
+        // The clock of this node has gone back.
+        a.add(A, "a", loss(5, 1), None);
+        assert_eq!((b.acknowledge().len(), open(&b)), (1, vec![]));
+        a.merge(A, b.marks());
+        b.merge(B, a.marks());
+        assert_eq!((open(&a), open(&b), a.own().count()), (vec![11], vec![11], 1));
+    }
+
+    #[test]
+    fn absent_nodes_revive_no_acknowledged_loss() {
+        let (mut a, mut b) = (Record::default(), Record::default());
+        a.add(A, "a", loss(10, 1), Some("key".into()));
+        b.merge(B, a.marks());
+        b.acknowledge();
+        b.merge(B, a.marks());
+        a.merge(A, b.marks());
+        assert_eq!(a.add(A, "a", loss(20, 1), Some("key".into())), None);
+        assert_eq!((open(&a), open(&b), a.own().count()), (vec![], vec![], 0));
+    }
+
+    #[test]
+    fn the_record_fits_into_one_message() {
+        let mut record = Record::default();
+        for n in 0..3 * LOSSES_MAX as u64 {
+            let added = record.add(A, "a", loss(n, 1500), Some(n.to_string())).unwrap();
+            if n >= 3 * LOSSES_MAX as u64 - 2 {
+                record.name(added.time_ms, vec![Some("\"ä".repeat(2000)); added.files.len()]);
+            }
+        }
+        assert_eq!((record.own().count(), record.keys.len()), (LOSSES_MAX, LOSSES_MAX));
+        assert_eq!(record.own().last().map(|loss| (loss.file_count, loss.files.len())), Some((Some(1500), 1000)));
+        assert!(serde_json::to_vec(&record).unwrap().len() < cluster::transport::MESSAGE_BYTES_MAX / 2);
+    }
+}

@@ -1,0 +1,31 @@
+//! The problem `data_lost`.
+
+use super::{Level, Problem};
+use crate::losses::Loss;
+
+/// The problem that stands for a node's last loss. All users can read it, so it names no file.
+pub(super) fn problem(loss: &Loss) -> Problem {
+    Problem {
+        code: "data_lost".into(),
+        level: Level::Warning,
+        what: loss.to_string(),
+        action: "'pulsar losses' lists the files and the barred programs; check them, and then run 'pulsar losses ack'".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::losses::{Cause, LostFile};
+    use crate::status::tests::{facts, three, view};
+    use crate::status::{Facts, assess};
+
+    #[test]
+    fn a_loss_warns_without_file_names() {
+        let file = LostFile { path: Some("/secret".into()), ..LostFile::default() };
+        let loss = Loss { node: "n2".into(), ..Loss::of(u64::MAX, Cause::CutOff, "data", vec![file]) };
+        let status = assess(&view(three()), &Facts { losses: vec![loss], ..facts() });
+        assert_eq!((status.worst(), &*status.problems[0].code), (Level::Warning, "data_lost"));
+        assert!(status.problems[0].what.contains("node n2") && !format!("{status:?}").contains("secret"), "{status:?}");
+    }
+}
