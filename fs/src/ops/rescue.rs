@@ -4,12 +4,14 @@
 //! in an older version. Later nothing distinguishes the two cases, and the second can affect years of work. So an inode with a
 //! record is never freed, but gets a new name.
 //!
+//! Invariant: only root can enter the directory that gets such an inode, because it may come from anybody's private directory.
+//!
 //! Excludes: finding such inodes (`gc`, `check`).
 
 use super::{FileSystem, Locks, NewNode};
 use crate::error::{FsError, Result};
 use crate::format::NAME_MAX;
-use crate::inode::{FileKind, Ino, Parent};
+use crate::inode::{Attributes, FileKind, Ino, Parent};
 use crate::ops::Caller;
 use crate::parents;
 use bytes::Bytes;
@@ -17,13 +19,20 @@ use sld::{Disk, Mode, Want};
 
 /// Name of the directory in the root where the collector puts such inodes.
 pub const LOST_AND_FOUND: &[u8] = b"lost+found";
+/// The number of names that the collector tries: `lost+found`, `lost+found.1` and so on.
+const HOMES_MAX: u32 = 100;
+
+/// Whether an inode is a directory for root alone. The bits of the group also limit the entries of an access list.
+fn is_private(found: &Attributes) -> bool {
+    found.kind == FileKind::Directory && found.uid == 0 && found.mode & 0o077 == 0
+}
 
 impl<D: Disk> FileSystem<D> {
     /// Gives an inode a name in `lost+found`: its old one, and its number after a `#` if that name is taken or unknown. `records`
     /// are its parent records, which have no readable entries. Returns false if the inode has a name after all, or is gone.
     ///
     /// # Errors
-    /// `Exists` if the name is taken; `NotDirectory` if `lost+found` is something else; `NoSpace`, `Corrupt`, those of the disk.
+    /// `Exists` if the name is taken; `NotDirectory` if no private directory can be made; `NoSpace`, `Corrupt`, those of the disk.
     pub(crate) async fn rescue(&self, ino: Ino, records: &[Parent]) -> Result<bool> {
         let home = self.lost_and_found().await?;
         let mut is_taken = false;
@@ -33,6 +42,10 @@ impl<D: Disk> FileSystem<D> {
         loop {
             let mut work = self.begin(&mut locks).await?;
             work.load_dir(home).await?;
+            // A user who may change the root directory can have replaced it meanwhile.
+            if !is_private(&work.inode(home)?.attributes()) {
+                return Err(FsError::NotDirectory);
+            }
             match work.load(ino).await {
                 Ok(_) => {}
                 Err(FsError::Stale) => return Ok(false),
@@ -109,21 +122,27 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
+    /// Finds or makes the directory. It leaves alone whatever users have put in its place, and takes the next name.
     async fn lost_and_found(&self) -> Result<Ino> {
-        loop {
-            match self.lookup(self.root(), LOST_AND_FOUND).await {
-                Ok(found) if found.kind == FileKind::Directory => return Ok(found.ino),
-                Ok(_) => return Err(FsError::NotDirectory),
-                Err(FsError::NotFound) => {}
-                Err(error) => return Err(error),
-            }
-            match self.make(&Caller::default(), self.root(), LOST_AND_FOUND, NewNode::Directory, 0o700).await {
-                Ok(made) => return Ok(made.ino),
-                // Another node has just created it.
-                Err(FsError::Exists) => {}
-                Err(error) => return Err(error),
+        for number in 0..HOMES_MAX {
+            let suffix = if number == 0 { String::new() } else { format!(".{number}") };
+            let name = [LOST_AND_FOUND, suffix.as_bytes()].concat();
+            let found = loop {
+                match self.lookup(self.root(), &name).await {
+                    Err(FsError::NotFound) => {}
+                    found => break found?,
+                }
+                match self.make(&Caller::default(), self.root(), &name, NewNode::Directory, 0o700).await {
+                    // Another node has just created it.
+                    Err(FsError::Exists) => {}
+                    made => break made?,
+                }
+            };
+            if is_private(&found) {
+                return Ok(found.ino);
             }
         }
+        Err(FsError::NotDirectory)
     }
 }
 
@@ -133,4 +152,25 @@ fn numbered(name: &[u8], ino: Ino) -> Vec<u8> {
     let mut name = name[..name.len().min(NAME_MAX - number.len())].to_vec();
     name.extend_from_slice(number.as_bytes());
     name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::fixture::fixture;
+
+    #[tokio::test]
+    async fn only_root_can_enter_the_directory() {
+        let fs = fixture(&[4096]).await.fs;
+        let (root, user) = (Caller::default(), Caller { uid: 1001, gid: 1001, ..Caller::default() });
+        let squatters = [(&user, "lost+found", 0o700), (&root, "lost+found.1", 0o750)];
+        for (owner, name, mode) in squatters {
+            fs.make(owner, fs.root(), name.as_bytes(), NewNode::Directory, mode).await.unwrap();
+        }
+        fs.make(&root, fs.root(), b"lost+found.2", NewNode::File, 0o600).await.unwrap();
+        let home = fs.lost_and_found().await.unwrap();
+        let found = fs.lookup(fs.root(), b"lost+found.3").await.unwrap();
+        assert_eq!((found.ino, found.uid, found.mode & 0o777), (home, 0, 0o700));
+        assert_eq!(fs.lost_and_found().await, Ok(home));
+    }
 }
