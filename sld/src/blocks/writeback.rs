@@ -683,8 +683,22 @@ impl WriteBack {
                 self.fresh.insert(block, id);
             } else {
                 self.queue.entry(block.mirror).or_default().entry(level).or_default().insert(id);
+                let dependents = self.versions.get(&id).into_iter().flat_map(|v| &v.dependents);
+                stack.extend(dependents.filter(|dependent| self.follows_at_once(**dependent)));
             }
         }
+    }
+
+    /// Whether a version frees an inode, and needs only versions that are wanted. It then follows them at once. Otherwise a crash
+    /// would keep the inodes of many removed names, and the collector would bring these files back.
+    fn follows_at_once(&self, id: VersionId) -> bool {
+        self.versions.get(&id).is_some_and(|v| {
+            v.content == Content::Free
+                && v.object == ObjectId::Inode(v.block.pack())
+                && v.data_of.is_empty()
+                && self.chains.get(&v.block).is_some_and(|chain| chain.front() == Some(&id))
+                && v.deps.iter().filter_map(|d| self.versions.get(d)).all(|d| d.wanted)
+        })
     }
 
     /// Asks for targets to be written. Returns `None` if all of them are durable. Otherwise `Settled::flushed` will

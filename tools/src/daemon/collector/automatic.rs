@@ -30,8 +30,8 @@ const LOOK: Duration = Duration::from_secs(1);
 const PAUSE_FACTOR: u32 = 9;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 const SAVE_EVERY: Duration = Duration::from_secs(60);
-/// A crash leaves only the files without a name that programs were just creating or removing. More mean damage.
-const UNNAMED_MAX: u64 = 1000;
+/// With more skipped objects, the damage needs a person. Files without a name prove none: a crash during `rm` leaves many.
+const SKIPPED_MAX: u64 = 1000;
 
 /// The incarnations of the nodes that are up.
 type Lives = BTreeMap<NodeId, Incarnation>;
@@ -49,12 +49,12 @@ struct Sweep {
 }
 
 impl Sweep {
-    /// Adds a batch. Ends the sweep if a crash cannot explain the findings.
+    /// Adds a batch. Ends the sweep if it finds much damage.
     fn add(&mut self, batch: &GcReport) {
         self.freed += batch.leaked + batch.orphans + batch.truncations;
         self.rescued += batch.rescued;
         self.skipped += batch.skipped;
-        self.position = batch.next.filter(|_| self.rescued <= UNNAMED_MAX);
+        self.position = batch.next.filter(|_| self.skipped <= SKIPPED_MAX);
     }
 
     /// Begins again if the sweep has ended, and nodes have come or gone since it began.
@@ -68,7 +68,7 @@ impl Sweep {
         let Sweep { freed, rescued, skipped, .. } = self;
         let state = match self.position {
             Some(block) => format!("is at block {block}"),
-            None if *rescued > UNNAMED_MAX => "has stopped, because a crash cannot explain so many files without a name".into(),
+            None if *skipped > SKIPPED_MAX => "has stopped, because it has found much damage".into(),
             None => "has ended".into(),
         };
         let advice = if self.needs_attention() { format!("; run 'pulsar fsck {name}'") } else { String::new() };
@@ -78,7 +78,7 @@ impl Sweep {
     }
 
     fn needs_attention(&self) -> bool {
-        self.rescued > UNNAMED_MAX || self.skipped > 0
+        self.skipped > 0
     }
 }
 
@@ -200,9 +200,11 @@ mod tests {
     }
 
     #[test]
-    fn too_many_unnamed_files_stop_it() {
-        let mut sweep = Sweep::default();
-        sweep.add(&GcReport { rescued: UNNAMED_MAX + 1, next: Some(BlockNo::default()), ..GcReport::default() });
+    fn only_damage_stops_it() {
+        let (mut sweep, next) = (Sweep::default(), Some(BlockNo::default()));
+        sweep.add(&GcReport { rescued: 100_000, next, ..GcReport::default() });
+        assert!(sweep.position.is_some() && !sweep.needs_attention());
+        sweep.add(&GcReport { skipped: SKIPPED_MAX + 1, next, ..GcReport::default() });
         assert!(sweep.position.is_none() && sweep.needs_attention());
     }
 }
