@@ -287,12 +287,16 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Waits until there is room for more dirty data. Call this before `acquire`, never while holding tokens.
     fn admit(&self) -> impl Future<Output = Result<(), DiskError>> + Send;
 
+    /// Starts all changes so far for the disks within a second, and returns at once.
+    fn hasten(&self) {}
+
     /// Applies an operation: from now on `read` returns its versions. This is atomic with respect to `flush` and
     /// revocation. The caller must hold the tokens of all its objects exclusively. Fails only if the node was cut off or
     /// is stopping, and then applies nothing.
     fn commit(&self, operation: Operation) -> Result<(), DiskError>;
 
-    /// Like `commit`, for a change that no program would miss after a crash. It causes no [`Upcalls::unsaved`].
+    /// Like `commit`, for a change that no program would miss after a crash. It causes no [`Upcalls::unsaved`], and no report
+    /// of a loss.
     fn commit_expendable(&self, operation: Operation) -> Result<(), DiskError> {
         self.commit(operation)
     }

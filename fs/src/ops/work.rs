@@ -122,6 +122,8 @@ pub(crate) struct Work<'a, D: Disk> {
     pub(crate) inodes: BTreeMap<Ino, Inode>,
     /// Missing tokens, for the next attempt.
     pub(crate) needs: Vec<Want>,
+    /// Whether the transaction changes an entry of a directory.
+    changes_names: bool,
 }
 
 impl<D: Disk> FileSystem<D> {
@@ -151,7 +153,7 @@ impl<D: Disk> FileSystem<D> {
             }
         }
         let held = Held { tokens: vec![tokens], modes };
-        Ok(Work { fs: self, held, tx: self.transaction(), inodes: BTreeMap::new(), needs: Vec::new() })
+        Ok(Work { fs: self, held, tx: self.transaction(), inodes: BTreeMap::new(), needs: Vec::new(), changes_names: false })
     }
 }
 
@@ -332,6 +334,7 @@ impl<'a, D: Disk> Work<'a, D> {
     /// Writes a bucket of a loaded directory. Returns the write that makes it durable.
     pub(crate) async fn put(&mut self, dir: Ino, hash: u64, bucket: &Bucket, counter: u64, after: &[After]) -> Result<WriteId> {
         let inode = self.inodes.get_mut(&dir).ok_or(FsError::Stale)?;
+        self.changes_names = true;
         directory::put(&mut self.tx, inode, hash, bucket, counter, after).await
     }
 
@@ -375,6 +378,9 @@ impl<'a, D: Disk> Work<'a, D> {
     /// Commits the transaction. The tokens stay held until the caller drops the result.
     pub(crate) fn commit(self) -> Result<Held<D>> {
         self.tx.commit()?;
+        if self.changes_names {
+            self.fs.disk.hasten();
+        }
         if let Some(tell) = self.fs.on_removal.get() {
             self.inodes.values().filter(|inode| inode.is_orphan()).for_each(|inode| tell(&inode.attributes()));
         }

@@ -25,6 +25,8 @@ use tokio::task::JoinSet;
 
 /// Interval between checks of the age of dirty blocks.
 const AGE_TICK: Duration = Duration::from_millis(250);
+/// Age at which hastened changes are written. With one more tick, they start within a second, and still in large groups.
+const AGE_HASTENED: Duration = Duration::from_millis(700);
 /// Maximum number of bytes older than `age_start` that each check asks to write.
 const AGE_BYTES: usize = 4 << 20;
 /// Minimum number of bytes that a commit asks to write when too many are dirty. Each batch costs the disks a flush.
@@ -56,6 +58,10 @@ pub(super) struct State {
     pub(super) last_free: BTreeMap<MirrorId, u64>,
     /// When something was last written, here or to the disks.
     moved: cluster::Instant,
+    /// The time of the last call of `hasten`.
+    hastened: cluster::Instant,
+    /// Objects whose only changes are expendable. Their loss is none. Some of them may be clean by now.
+    expendable: BTreeSet<ObjectId>,
 }
 
 /// The state of a disk that all its clones share.
@@ -93,6 +99,8 @@ impl DiskShared {
                 usage_until: cluster::Instant(0),
                 last_free: BTreeMap::new(),
                 moved: node.cluster.now(),
+                hastened: cluster::Instant(0),
+                expendable: BTreeSet::new(),
             }),
             upcalls: OnceLock::new(),
             kick: Notify::new(),
@@ -137,6 +145,9 @@ impl DiskShared {
         let now = self.node.cluster.now();
         let o = &self.node.options;
         let mut state = self.state.lock();
+        let State { wb, expendable, hastened, .. } = &mut *state;
+        expendable.retain(|object| wb.is_dirty(*object));
+        wb.want_old((now - AGE_HASTENED).min(*hastened), usize::MAX, o.dirty_bytes / 4);
         state.wb.want_old(now - o.age_start, AGE_BYTES, o.dirty_bytes / 4);
         state.wb.want_old(now - o.age_max, usize::MAX, o.dirty_bytes / 4);
     }
@@ -410,7 +421,8 @@ impl DiskShared {
     pub(super) fn reset(&self, generation: u64) -> Vec<ObjectId> {
         let mut state = self.state.lock();
         state.generation = generation;
-        let (lost, _) = state.wb.reset();
+        let (mut lost, _) = state.wb.reset();
+        lost.retain(|(_, object)| !state.expendable.contains(object));
         state.cache.clear();
         state.allocator.reset();
         let waiting = std::mem::take(&mut state.flushes).into_values();
@@ -548,10 +560,11 @@ impl PulsarDisk {
         if waits { alone.max(now.since(state.moved)) } else { alone }
     }
 
-    /// Objects with data that is not durable yet.
+    /// Objects with changes that are not durable yet, and not expendable.
     #[must_use]
     pub fn dirty_objects(&self) -> Vec<ObjectId> {
-        self.shared.state.lock().wb.dirty_objects()
+        let state = self.shared.state.lock();
+        state.wb.dirty_objects().into_iter().filter(|object| !state.expendable.contains(object)).collect()
     }
 
     /// Panics if an invariant of the disk's cores is broken.
@@ -586,6 +599,11 @@ impl PulsarDisk {
                 return Err(DiskError::Lost);
             }
             for w in &operation.writes {
+                if !is_expendable {
+                    state.expendable.remove(&w.object);
+                } else if !state.wb.is_dirty(w.object) {
+                    state.expendable.insert(w.object);
+                }
                 for block in w.blocks() {
                     state.cache.written(block);
                     if state.allocator.is_pending(block) && state.wb.newest(block).is_none() {
@@ -759,6 +777,10 @@ impl Disk for PulsarDisk {
 
     fn commit_expendable(&self, operation: Operation) -> Result<(), DiskError> {
         self.apply(operation, true)
+    }
+
+    fn hasten(&self) {
+        self.shared.state.lock().hastened = self.shared.node.cluster.now();
     }
 
     async fn flush(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {

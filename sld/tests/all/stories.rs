@@ -479,3 +479,52 @@ async fn freed_inodes_keep_tokens_while_dirty() {
         assert!(!world.store.allocated().contains(&data), "written: {is_written}");
     }
 }
+
+/// The changes exceed what ordinary write-behind takes in one tick.
+#[tokio::test(start_paused = true)]
+async fn hastened_changes_start_within_a_second() {
+    let (_cluster, _store, _mirrors, _sld, disk, _) = alone(Options::default());
+    for phase in 0..5 {
+        tokio::time::sleep(Duration::from_millis(60)).await;
+        for _ in 0..if phase == 0 { 1500 } else { 1 } {
+            create(&disk, 1).await;
+        }
+        disk.hasten();
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        assert_ne!(disk.status().dirty_bytes, 0, "later changes can still join the group");
+        tokio::time::sleep(Duration::from_millis(400)).await;
+        assert_eq!(disk.status().dirty_bytes, 0, "phase {phase}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn freed_inodes_follow_their_entries() {
+    let (_cluster, store, _mirrors, _sld, disk, _) = alone(Options::default());
+    let (dir, file) = (create(&disk, 1).await, create(&disk, 2).await);
+    soon(disk.flush(&[FlushTarget::All])).await.unwrap();
+    let _tokens = disk.acquire(&[(inode(dir), Mode::Exclusive), (inode(file), Mode::Exclusive)]).await.unwrap();
+    let free = Write { content: Content::Free, ..write(inode(file), file, 0, vec![After::Write(sld::WriteId(0))]) };
+    disk.commit(Operation { writes: vec![write(inode(dir), dir, 3, vec![]), free] }).unwrap();
+    soon(disk.flush(&[FlushTarget::Object(inode(dir))])).await.unwrap();
+    assert!(!store.allocated().contains(&file));
+    disk.check_invariants();
+}
+
+#[tokio::test(start_paused = true)]
+async fn expendable_changes_are_no_loss() {
+    let (cluster, _store, _mirrors, _sld, disk, told) = alone(Options::default());
+    let [read, written, both] = [create(&disk, 1).await, create(&disk, 2).await, create(&disk, 3).await];
+    soon(disk.flush(&[FlushTarget::All])).await.unwrap();
+    change(&disk, written, 4).await;
+    for block in [read, written, both] {
+        let _tokens = disk.acquire(&[(inode(block), Mode::Exclusive)]).await.unwrap();
+        disk.commit_expendable(one(write(inode(block), block, 5, vec![]))).unwrap();
+    }
+    change(&disk, both, 6).await;
+    let mut lost = vec![inode(written), inode(both)];
+    lost.sort();
+    assert_eq!(disk.dirty_objects(), lost);
+    cluster.show(|c| c.nodes.get_mut(&NodeId(1)).unwrap().up = false, false);
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    assert_eq!(*told.lost.lock(), lost);
+}

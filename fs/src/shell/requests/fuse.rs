@@ -609,6 +609,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         operation!(self, request, CLOSE, to_the_end, |cx, start, caller| {
             cx.cache.processed(ino.0, caller.pid);
             cx.handles.flushed(handle, owner);
+            if super::handles::is_direct(handle) {
+                cx.fs.disk().hasten();
+            }
             let closing = cx.clone();
             cx.close_with(async move { closing.close_locks(ino, [owner]).await }).await;
             empty(cx.report_loss(cx.identity.ino(ino), handle), reply);
