@@ -81,3 +81,22 @@ fn a_stop_that_loses_data_fails() {
     cluster.start(&[1, 2, 3]);
     assert_eq!(causes(&cluster, 3), ["stop"]);
 }
+
+/// The daemon dies right after each form of the command. The second form reaches the daemon only through the helper.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn umount_makes_changes_durable() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(cluster.dir(), &format!("ln -s {} umount.fuse.pulsarfs", cluster.program().display()));
+    for (node, command) in [(1, "umount $PWD/n1"), (2, "PULSAR_CONFIG=state/n2/pulsar.toml ./umount.fuse.pulsarfs $PWD/n2")] {
+        let daemon = format!("daemon=$(cut -d' ' -f1 state/n{node}/data/pulsard.pid)");
+        sh(
+            cluster.dir(),
+            &format!("{daemon}; seq 500000 > n{node}/file{node}; {command}; kill -9 $daemon; [ ! -e n{node}/file1 ]"),
+        );
+        cluster.start(&[node]);
+        sh(cluster.dir(), &format!("seq 500000 | cmp - n3/file{node}"));
+        cluster.wait_healthy();
+    }
+    assert_eq!(pulsar(&cluster, 3, &["losses"]), "no losses\n");
+}

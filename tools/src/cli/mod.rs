@@ -21,6 +21,7 @@ mod status;
 mod tasks;
 mod token;
 mod top;
+mod umount;
 
 use crate::control::client::Client;
 use crate::control::{DrainTarget, FsSetting, Request, TaskAction};
@@ -394,6 +395,7 @@ pub fn main_as(name: &str) -> ExitCode {
         "mkfs.pulsarfs" => run::<MkfsCli>(args, EXIT_USAGE, |c| mkfs::run(&c.place, &c.args)),
         "mount.pulsarfs" => run::<MountCli>(args, EXIT_USAGE, |c| mount::run(&c.place, &c.args)),
         "fsck.pulsarfs" => run::<FsckCli>(args, exit::USAGE, |c| fsck::run(&c.place, &c.args)),
+        _ if umount::NAMES.contains(&name) => umount::run(args.get(1..).unwrap_or_default()),
         _ => run::<Cli>(args, EXIT_USAGE, pulsar),
     }
 }

@@ -236,6 +236,8 @@ pub enum Request {
     AcknowledgeLosses,
     /// Flush all data that programs on this node have written.
     Sync,
+    /// Like `Sync`, but give up if the cluster cannot write, and leave the reports of losses to the programs.
+    FlushIfPossible,
     /// Restart the daemon, and keep its mounts alive. On success the connection closes without an answer.
     Restart,
     /// Wait until the daemon serves the mounts that it has inherited.

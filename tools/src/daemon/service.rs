@@ -157,6 +157,14 @@ impl Service {
                 self.node.sync().await?;
                 Ok(Answer::done(""))
             }
+            Request::FlushIfPossible => {
+                let written = self.node.written();
+                tokio::select! {
+                    biased;
+                    () = self.node.write_back() => Ok(Answer::done("")),
+                    () = written.is_stuck() => Err(Failure::new("the cluster cannot write now; pulsard keeps the data")),
+                }
+            }
             Request::Restart => {
                 static ONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
                 let _one = ONE.lock().await;

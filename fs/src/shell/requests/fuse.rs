@@ -761,6 +761,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn statfs(&self, request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
         operation!(self, request, STATFS, |cx, start, caller| {
+            cx.serve_umount_command(caller.pid).await;
             match cx.fs.stat_fs().await {
                 Ok(s) => reply.statfs(s.blocks, s.free, s.available, s.blocks, s.free, s.block_size, s.name_max, s.block_size),
                 Err(error) => reply.error(errno(&error)),

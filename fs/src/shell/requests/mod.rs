@@ -11,4 +11,5 @@ pub(super) mod readdirplus;
 pub(super) mod rename_race;
 pub(super) mod sync_command;
 pub(super) mod translate;
+mod umount_command;
 pub(super) mod vanished;

@@ -39,6 +39,7 @@ pub(super) fn all(packaged: bool) -> Vec<(String, Contents)> {
         ("usr/share/zsh/vendor-completions/_pulsar".into(), Contents::Completions(Shell::Zsh)),
         ("usr/share/fish/vendor_completions.d/pulsar.fish".into(), Contents::Completions(Shell::Fish)),
     ]);
+    files.extend(crate::cli::umount::NAMES.map(|name| (format!("usr/sbin/{name}"), Contents::Link)));
     let mut commands = Vec::from(others);
     commands.push(Cli::command());
     while let Some(mut command) = commands.pop() {
