@@ -45,7 +45,7 @@ impl BadDisk {
     pub fn below(cluster: &RealCluster, node: usize) -> BadDisk {
         let path = cluster.disk(node);
         // The cluster removes its own directory, so the image goes beside it.
-        let image = cluster.dir().with_extension(format!("disk-{node}.img"));
+        let image = PathBuf::from(format!("{}-disk-{node}.img", cluster.dir().display()));
         fs::rename(&path, &image).expect("the disk can be moved");
         let mut disk = BadDisk::serve(&image);
         std::os::unix::fs::symlink(disk.image(), &path).expect("a link in the disk's place");
