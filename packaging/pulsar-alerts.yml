@@ -41,6 +41,13 @@ groups:
           summary: Cluster {{ $labels.cluster }} has lost data that programs had written.
           description: Run 'pulsar losses', and check the files. 'pulsar losses ack' then ends this alert.
 
+      - alert: PulsarStalled
+        expr: pulsar_stalled_seconds > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Work on node {{ $labels.node }} has stalled.
+          description: Run 'pulsar status'. It names what waits for whom.
+
       - alert: PulsarNodeDown
         expr: min by (cluster, node) (pulsar_node_up) == 0
         for: 2m

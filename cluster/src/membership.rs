@@ -462,6 +462,12 @@ impl Membership {
     }
 
     /// The last layer that this node has recovered, with all layers below it.
+    /// The last layer that this node has recovered in the current epoch.
+    #[must_use]
+    pub fn finished(&self) -> Layer {
+        if self.finished.0 == self.config.epoch { self.report().1 } else { Layer::None }
+    }
+
     fn report(&self) -> (Epoch, Layer) {
         let (epoch, done) = self.finished;
         let layer = LAYERS.iter().take_while(|l| done & (1 << **l as u8) != 0).last().copied().unwrap_or(Layer::None);

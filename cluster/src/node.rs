@@ -87,6 +87,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// Reports that a layer of this node has recovered in an epoch. Outdated reports are ignored.
     fn finish(&self, epoch: Epoch, layer: Layer);
 
+    /// The last layer that this node itself has recovered in the current epoch.
+    fn finished(&self) -> Layer {
+        self.view().borrow().recovered
+    }
+
     /// Delays the declaration of another node's death, because its daemon restarts at once.
     fn expect_restart(&self, _node: NodeId) {}
 

@@ -269,6 +269,17 @@ impl ClientCore {
         self.facts.writer = None;
     }
 
+    /// For each mirror with groups, the copies that its oldest group waits for. `None` if the mirror cannot be used.
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = (MirrorId, Option<Vec<DiskId>>)> + '_ {
+        self.queues.iter().filter(|_| self.facts.ready).filter_map(|(mirror, queue)| {
+            let (oldest, me) = (queue.groups.front()?, self.facts.writer?.node);
+            // A group that is not sent yet waits for room in the links.
+            let is_awaited = |t: &&Target| if queue.sent > 0 { oldest.waiting.contains(&t.disk) } else { t.node != me };
+            let targets = self.facts.mirrors.get(mirror).filter(|targets| !targets.is_empty());
+            Some((*mirror, targets.map(|targets| targets.iter().filter(is_awaited).map(|t| t.disk).collect())))
+        })
+    }
+
     /// Number of incomplete groups.
     pub(crate) fn waiting(&self) -> usize {
         self.queues.values().map(|q| q.groups.len()).sum()

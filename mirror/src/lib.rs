@@ -27,6 +27,7 @@ pub use api::{
 };
 pub use events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport};
 pub use format::{OpenError, format_disk};
+pub use shell::backlog::Backlog;
 pub use shell::device::FileDevice;
 pub use shell::meters;
 pub use shell::mirror::{Mirror, MirrorOptions, OpenDisk, StartError};

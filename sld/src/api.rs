@@ -357,6 +357,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// The file system's mirrors, with their sizes in blocks. Block 0 of the first one is the superblock.
     fn mirrors(&self) -> Vec<(cluster::MirrorId, u32)>;
 
+    /// The node's table of calls that wait, if it has one.
+    fn calls(&self) -> Option<&Arc<crate::calls::Calls>> {
+        None
+    }
+
     /// Sets the receiver of the upcalls. Call this once per disk.
     fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>);
 }

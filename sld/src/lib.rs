@@ -15,8 +15,8 @@ pub use api::{
     WriteClass, WriteId, ZEROS,
 };
 pub use mirror::{Kind, Tag};
-pub use shell::meters;
 pub use shell::{
     Bequest, Claim, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, ReleaseError, Sld, Status, TokenSet,
     with_last_known,
 };
+pub use shell::{calls, meters};

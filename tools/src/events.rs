@@ -52,6 +52,8 @@ pub enum Kind {
     Lost,
     /// The collector or the scrubber began, ended or found something.
     Task,
+    /// Work on this node has stalled, or advances again.
+    Stall,
     /// The daemon started or is stopping.
     Daemon,
 }

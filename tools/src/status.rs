@@ -7,6 +7,7 @@
 
 mod lost;
 mod outside;
+pub mod stalls;
 
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
 use cluster::raft::Quorum;
@@ -51,6 +52,10 @@ pub struct Facts {
     pub losses: Vec<crate::losses::Loss>,
     /// The locations that are out of space: node, location, error.
     pub no_room: Vec<(NodeId, String, String)>,
+    /// The stalls of all nodes.
+    pub stalls: Vec<Problem>,
+    /// The length of this node's longest stall.
+    pub stalled_s: u64,
     /// Seconds since the daemon started.
     pub uptime_s: u64,
 }
@@ -283,6 +288,9 @@ pub struct Status {
     pub mounts: Vec<MountInfo>,
     /// Seconds since the daemon started.
     pub uptime_s: u64,
+    /// For how many seconds some work of this node has made no progress; 0 without a stall.
+    #[serde(default)]
+    pub stalled_s: u64,
     /// The address of this node's status page, if it serves one.
     pub page: Option<String>,
 }
@@ -384,6 +392,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         cached_bytes: facts.cached_bytes,
         mounts: facts.mounts.clone(),
         uptime_s: facts.uptime_s,
+        stalled_s: facts.stalled_s,
         page: None,
     };
     status.raw_bytes = status.disks.iter().map(|d| d.size_bytes).sum();
@@ -402,6 +411,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     }
     problems(view, facts, &lost, &mut status.problems);
     status.problems.extend(facts.losses.iter().map(lost::problem));
+    stalls::report(&mut status, &facts.stalls);
     status.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
     status
 }

@@ -244,6 +244,10 @@ impl Cluster for ClusterNode {
         self.shared.clock.now()
     }
 
+    fn finished(&self) -> Layer {
+        self.shared.membership.lock().finished()
+    }
+
     fn expect_restart(&self, node: NodeId) {
         self.shared.step(Input::Restarting(node));
     }

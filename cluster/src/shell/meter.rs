@@ -48,6 +48,12 @@ impl Meter {
         }
     }
 
+    /// The name of the kind of work.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
+
     /// Starts to time an operation. The measurement ends when the result is dropped.
     pub fn begin(&'static self) -> Running {
         let since = clock();

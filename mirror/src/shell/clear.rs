@@ -63,6 +63,7 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
                 tokio::time::sleep(GIVE_WAY).await;
             }
         }
+        client.advanced.lock().cleared += 1;
         let rest = area.base + u64::from(first + count)..area.base + u64::from(area.blocks);
         first = (disk.with(|core| core.zones.skip_unwritten(rest)) - area.base) as u32;
     }

@@ -12,6 +12,7 @@ use crate::events::{MirrorEvent, show};
 use crate::format::{Checksum, block_checksum, digest};
 use crate::message::{Damage, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode, Writer};
 use crate::replica::counter;
+use crate::shell::backlog::Backlog;
 use crate::shell::meters;
 use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
@@ -70,6 +71,8 @@ pub(crate) struct Client {
     wake: Notify,
     closed: watch::Sender<bool>,
     pub events: broadcast::Sender<MirrorEvent>,
+    /// The counters of the backlog.
+    pub advanced: Mutex<Backlog>,
     pub repaired: AtomicU64,
     pub corrupt: AtomicU64,
 }
@@ -94,6 +97,7 @@ impl Client {
             wake: Notify::new(),
             closed: watch::Sender::new(false),
             events,
+            advanced: Mutex::default(),
             repaired: AtomicU64::new(0),
             corrupt: AtomicU64::new(0),
         });
@@ -201,6 +205,7 @@ impl Client {
             let Some(client) = weak.upgrade() else { return };
             match reply {
                 Some(Reply::Written) => {
+                    *client.advanced.lock().written.entry(disk).or_default() += 1;
                     client.step(|core, out| core.written(mirror, wseq, disk, epoch, out));
                     client.pump(mirror);
                 }
@@ -265,11 +270,15 @@ impl Client {
         }
         let mut views = self.cluster.view();
         let newer = views.wait_for(|v| v.epoch() > epoch);
-        tokio::select! {
+        let reply = tokio::select! {
             biased;
             reply = self.rpc.call(node, epoch, disk, request) => reply,
             _ = newer => None,
+        };
+        if reply.as_ref().is_some_and(|(_, blocks)| !blocks.is_empty()) && views.borrow().recovered < Layer::Mirror {
+            self.advanced.lock().compared += 1;
         }
+        reply
     }
 
     /// In-sync copies of a mirror that can be reached, the best one first.
@@ -543,6 +552,17 @@ impl Client {
     #[cfg(test)]
     pub(crate) fn show(&self) -> String {
         self.core.lock().show()
+    }
+
+    pub(crate) fn backlog(&self) -> Backlog {
+        let mut backlog = self.advanced.lock().clone();
+        for (mirror, disks) in self.core.lock().awaited() {
+            match disks {
+                Some(disks) => backlog.awaited.extend(disks),
+                None => drop(backlog.unreachable.insert(mirror)),
+            }
+        }
+        backlog
     }
 
     /// Number of groups that were submitted and are not complete.

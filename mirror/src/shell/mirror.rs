@@ -352,6 +352,12 @@ impl Mirror {
         self.server.events.subscribe()
     }
 
+    /// What this node's unfinished work waits for.
+    #[must_use]
+    pub fn backlog(&self) -> crate::Backlog {
+        self.client.backlog()
+    }
+
     /// The current state of the layer.
     #[must_use]
     pub fn status(&self) -> MirrorStatus {

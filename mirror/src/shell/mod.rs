@@ -1,6 +1,7 @@
 //! Shells: they run the cores on tokio, over devices and the cluster's messaging. Only `device` touches the operating
 //! system.
 
+pub(crate) mod backlog;
 pub(crate) mod clear;
 pub(crate) mod client;
 pub(crate) mod device;

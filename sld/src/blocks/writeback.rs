@@ -867,6 +867,12 @@ impl WriteBack {
         }
     }
 
+    /// When the oldest version of a submitted group was committed.
+    #[must_use]
+    pub fn born(&self, ticket: Ticket) -> Option<Instant> {
+        Some(self.versions.get(self.tickets.get(&ticket)?.iter().min()?)?.born)
+    }
+
     /// The mirror to which a group was submitted.
     fn mirror_of(&self, ticket: Ticket) -> Option<MirrorId> {
         let first = self.tickets.get(&ticket)?.first()?;

@@ -3,6 +3,7 @@
 //! One mutex guards write-behind, cache and allocator together, and a commit is one short section under it. One driver
 //! task hands groups to the mirrors, because their order matters.
 
+use super::calls::{self, Calls, Cause, waiting_for};
 use super::losses::Losses;
 use super::meters;
 use super::node::Node;
@@ -18,6 +19,7 @@ use mirror::{MirrorError, Tag, Version, WriteGroup};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -159,6 +161,7 @@ impl DiskShared {
                 let (freed, wakes) = {
                     let mut state = self.state.lock();
                     state.moved = self.node.cluster.now();
+                    state.wb.born(ticket).into_iter().for_each(|born| self.node.calls.done(born));
                     let settled = state.wb.acked(ticket);
                     self.tell_unsaved(&state, &settled.saved, false);
                     state.settled(settled, &mut outcome)
@@ -294,10 +297,10 @@ impl DiskShared {
             return self.give_up(object, keep, generation);
         }
         let (disk, until) = (self.clone(), tokio::time::Instant::now() + wait);
-        self.node.spawn(async move {
+        let revoking = Box::pin(async move {
             let _running = running;
             let durable = match flush {
-                Some(done) => done.await.is_ok(),
+                Some(done) => flushed(done).await,
                 None => true,
             };
             if durable {
@@ -307,6 +310,7 @@ impl DiskShared {
                 disk.give_up(object, keep, generation);
             }
         });
+        self.node.spawn(self.node.calls.watch("revoke", revoking));
     }
 
     fn give_up(self: &Arc<Self>, object: ObjectId, keep: Option<Mode>, generation: u64) {
@@ -380,7 +384,7 @@ impl DiskShared {
         let done = done.await;
         let running = done.is_some().then(|| meters::cache::FLUSH.begin());
         if let Some(done) = done
-            && done.await.is_err()
+            && !flushed(done).await
         {
             if self.node.is_stopped() {
                 return Err(DiskError::Shutdown);
@@ -403,7 +407,7 @@ impl DiskShared {
             }
             let done = self.when_told(|state| self.begin_flush(state, targets)).await;
             let is_broken = match done {
-                Some(done) => done.await.is_err(),
+                Some(done) => !flushed(done).await,
                 None => false,
             };
             if !is_broken {
@@ -481,6 +485,11 @@ impl DiskShared {
             });
         });
     }
+}
+
+/// Waits for a flush. Returns false if it broke.
+async fn flushed(done: oneshot::Receiver<()>) -> bool {
+    waiting_for(Cause::Writes, done).await.inspect(|()| calls::step()).is_ok()
 }
 
 /// Tokens in use by one operation. Dropping the set ends that use.
@@ -643,6 +652,7 @@ impl PulsarDisk {
         }
         shared.outcome(outcome);
         shared.cancelled(settled);
+        calls::step();
         Ok(())
     }
 
@@ -737,7 +747,7 @@ impl Disk for PulsarDisk {
     }
 
     async fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
-        self.shared.alloc(use_, near, count).await
+        waiting_for(Cause::Space, pin!(self.shared.alloc(use_, near, count))).await
     }
 
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
@@ -767,7 +777,7 @@ impl Disk for PulsarDisk {
                 state.wb.want_old(cluster::Instant(0), 0, max / 8);
             }
             self.shared.kick.notify_one();
-            room.await;
+            waiting_for(Cause::Writes, room).await;
         }
     }
 
@@ -848,6 +858,10 @@ impl Disk for PulsarDisk {
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
         self.shared.mirrors()
+    }
+
+    fn calls(&self) -> Option<&Arc<Calls>> {
+        Some(&self.shared.node.calls)
     }
 
     fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {

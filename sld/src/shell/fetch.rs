@@ -1,5 +1,6 @@
 //! Fetches blocks that are not in memory.
 
+use super::calls::{self, Cause, waiting_for};
 use super::disk::{DiskShared, Fetched};
 use super::meters::cache as meters;
 use crate::api::{Block, DiskError, ObjectId};
@@ -37,7 +38,7 @@ fn owned(object: ObjectId, block: BlockNo, read: BlockRead) -> Result<Block, Dis
 impl DiskShared {
     /// Starts to fetch blocks in one request. Each has an id from the cache.
     fn fetch(self: &Arc<Self>, object: ObjectId, wanted: Vec<(BlockNo, FetchId)>) {
-        let disk = self.clone();
+        let (disk, began) = (self.clone(), self.node.cluster.now());
         self.node.spawn(async move {
             let _running = meters::FETCH.begin();
             meters::FETCH.moved(wanted.len() * BLOCK_SIZE);
@@ -58,6 +59,7 @@ impl DiskShared {
                     }
                 }
             }
+            disk.node.calls.done(began);
             let mut told: Vec<(Vec<Fetched>, Result<Block, DiskError>)> = Vec::with_capacity(wanted.len());
             {
                 let mut state = disk.state.lock();
@@ -108,7 +110,7 @@ impl DiskShared {
             }
             let mut again = false;
             for (i, rx) in waits {
-                match rx.await {
+                match waiting_for(Cause::Read(blocks[i].mirror), rx).await.inspect(|_| calls::step()) {
                     Ok(result) => found[i] = Some(result?),
                     Err(_) => again = true, // the fetch was dropped: the block was written, or all tokens were lost
                 }

@@ -3,6 +3,7 @@
 //! Lock order: `tokens` → `disks` → a disk's `state`. No lock is held over an await. Regions are handled under `tokens`,
 //! so that replies to a master always agree with the allocator.
 
+use super::calls::{Calls, Cause, waiting_for};
 use super::disk::{DiskShared, PulsarDisk};
 use super::meters;
 use crate::api::{DiskError, Mode, ObjectId};
@@ -15,6 +16,7 @@ use mirror::Mirrors;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::Weak;
 use std::time::Duration;
@@ -82,6 +84,7 @@ pub(super) struct Node {
     pub(super) cluster: Arc<dyn Cluster>,
     pub(super) mirrors: Arc<dyn Mirrors>,
     pub(super) options: Options,
+    pub(super) calls: Arc<Calls>,
     transport: Arc<dyn Transport>,
     handle: Handle,
     tokens: Mutex<TokenState>,
@@ -264,7 +267,7 @@ impl Node {
             Some(waiter)
         })?;
         let mut waiting = Waiting { node: self, object, mode, generation, waiter, admitted, over: false };
-        let admitted = (&mut waiting.admitted).await.is_ok();
+        let admitted = waiting_for(Cause::Token(object), &mut waiting.admitted).await.is_ok();
         waiting.over = true;
         admitted.then_some(())
     }
@@ -303,7 +306,7 @@ impl Node {
             {
                 return Ok(generation);
             }
-            tokio::time::sleep(LEASE_POLL).await;
+            waiting_for(Cause::Cluster, pin!(tokio::time::sleep(LEASE_POLL))).await;
         }
     }
 
@@ -393,6 +396,7 @@ impl Sld {
             cluster,
             mirrors,
             options,
+            calls: Arc::default(),
             handle: Handle::current(),
             disks: Mutex::new(BTreeMap::new()),
             tasks: Mutex::new(Some(JoinSet::new())),
@@ -459,6 +463,18 @@ impl Sld {
     #[must_use]
     pub fn waits(&self) -> Vec<(NodeId, NodeId, u64)> {
         self.node.look(|t| t.waits().iter().map(|((waits, held), times)| (*waits, *held, *times)).collect())
+    }
+
+    /// The calls that wait on this node.
+    #[must_use]
+    pub fn calls(&self) -> &Calls {
+        &self.node.calls
+    }
+
+    /// The nodes that hold an object's token, if this node is its master.
+    #[must_use]
+    pub fn holders(&self, object: ObjectId) -> Vec<NodeId> {
+        self.node.look(|t| t.holders(object))
     }
 
     /// Number of objects that this node's token master knows.

@@ -12,6 +12,7 @@
 //!
 //! Excludes: notice handlers (the file system's mounts), tokens. The caller of `tell` must hold none.
 
+use super::calls::{Cause, waiting_for};
 use crate::api::ObjectId;
 use cluster::{BoxFuture, Cluster, Incarnation, Message, NodeId, Peer, Receiver, Service, Transport, View};
 use parking_lot::Mutex;
@@ -109,7 +110,7 @@ impl Notices {
                 }
                 tokio::select! {
                     biased;
-                    () = heeded => {}
+                    () = waiting_for(Cause::Notice, heeded) => {}
                     () = &mut again => break,
                     changed = view.changed() => {
                         let Some(up) = others(&view.borrow_and_update()).filter(|_| changed.is_ok()) else { return };

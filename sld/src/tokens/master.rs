@@ -452,6 +452,12 @@ impl Master {
         &self.waits
     }
 
+    /// The nodes that hold an object's token.
+    #[must_use]
+    pub fn holders(&self, object: ObjectId) -> Vec<NodeId> {
+        self.objects.get(&object).into_iter().flat_map(|entry| &entry.holders.0).map(|(node, _)| *node).collect()
+    }
+
     /// Number of objects that the master knows.
     #[must_use]
     pub fn len(&self) -> usize {

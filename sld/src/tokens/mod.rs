@@ -292,6 +292,12 @@ impl Tokens {
         self.master.waits()
     }
 
+    /// See [`Master::holders`](master::Master::holders).
+    #[must_use]
+    pub fn holders(&self, object: crate::api::ObjectId) -> Vec<NodeId> {
+        self.master.holders(object)
+    }
+
     /// Number of objects that this node's master knows.
     #[must_use]
     pub fn mastered(&self) -> usize {

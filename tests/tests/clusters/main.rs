@@ -24,6 +24,7 @@ mod restarts;
 mod rounds;
 mod salvage;
 mod sectors;
+mod stalls;
 mod support;
 mod sync_command;
 mod upgrades;

@@ -28,6 +28,7 @@ pub mod restart;
 mod resyncs;
 pub mod service;
 pub mod setup;
+pub mod stalls;
 mod tokens;
 mod trim;
 pub mod unit;

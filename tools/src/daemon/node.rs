@@ -12,6 +12,7 @@ use super::losses::{Keeper, Written};
 use super::lost_blocks::LostBlocks;
 use super::peers::{NodeFacts, Peers, Question, ScrubFacts};
 use super::resyncs;
+use super::stalls::{self, Stalls};
 use crate::control::{TaskAction, TaskReport, Waits, Work};
 use crate::events::{EventLog, Kind};
 use crate::failure::{Context, Failure, Outcome};
@@ -97,6 +98,7 @@ pub struct Node {
     collector: Arc<Collector>,
     pub(super) lost_blocks: Arc<LostBlocks>,
     pub(super) losses: Keeper,
+    pub(super) stalls: Stalls,
     /// The address of the status page, once the daemon serves it.
     pub(super) page: OnceLock<String>,
     /// The disks that this node has, by their identities. `None` for a disk that is about to be opened.
@@ -173,6 +175,7 @@ impl Node {
             collector: Arc::default(),
             lost_blocks: Arc::default(),
             losses: Keeper::default(),
+            stalls: Stalls::default(),
             page: OnceLock::new(),
             own: Mutex::new(own),
             paths: Mutex::new(paths),
@@ -206,6 +209,8 @@ impl Node {
         let (cluster, served) = (node.cluster.clone(), node.served.clone());
         node.spawn(async move { hint::keep_current(&*cluster, &served).await });
         node.spawn(node.lost_blocks.clone().watch(node.cluster.clone(), node.mirror.mirrors()));
+        node.spawn(stalls::sample(Arc::downgrade(&node)));
+        node.spawn(stalls::ask_others(Arc::downgrade(&node)));
         node.spawn(damage::follow(Arc::downgrade(&node), node.mirror.events()));
         let (weak, mut views) = (Arc::downgrade(&node), node.cluster.view());
         node.spawn(async move {
@@ -609,8 +614,14 @@ impl Node {
         let space = async { if view.member && lease_valid { self.space(config).await } else { BTreeMap::new() } };
         let (peers, space) = tokio::join!(peers, space);
         facts.space = space;
+        let unheard = others.iter().filter(|node| !peers.contains_key(node));
+        facts.stalls.extend(unheard.filter_map(|node| self.stalls.heard(*node, self.cluster.now())).flat_map(|last| last.stalls));
         for (node, known) in peers.into_iter().chain([(me, self.answer(&Question::Facts))]) {
             facts.resync.extend(known.resync);
+            facts.stalls.extend(known.progress.stalls);
+            if node == me {
+                facts.stalled_s = known.progress.stalled_s;
+            }
             facts.disk_errors.extend(known.disk_errors.into_iter().map(|(name, why)| (node, name, why)));
             facts.lost_block = facts.lost_block.or(known.lost_block);
             known.loss_marks.iter().for_each(|marks| self.hear_of_losses(marks));
@@ -652,6 +663,7 @@ impl Node {
             Question::Promise(promise) => return NodeFacts { idle: self.promise(promise), ..NodeFacts::default() },
             Question::Losses => return NodeFacts { losses: self.local_losses(), ..NodeFacts::default() },
             Question::HearOfLosses(marks) => self.hear_of_losses(marks),
+            Question::Holders(objects) => return NodeFacts { holders: self.holders(objects), ..NodeFacts::default() },
             Question::Scrub(_) | Question::Facts | Question::Locks | Question::GrantsAfter(_) => {}
         }
         let (status, config) = (self.mirror.status(), self.config());
@@ -696,6 +708,8 @@ impl Node {
             mounts,
             waits,
             lost_block: self.lost_blocks.first(),
+            progress: self.progress(),
+            holders: Vec::new(),
         }
     }
 

@@ -42,6 +42,8 @@ pub enum Question {
     Promise(sld::Promise),
     /// List the file locks that this node has got after an epoch.
     GrantsAfter(cluster::Epoch),
+    /// List the holders of those among these tokens that this node manages.
+    Holders(Vec<sld::ObjectId>),
 }
 
 /// Facts that only the node itself knows.
@@ -89,6 +91,12 @@ pub struct NodeFacts {
     /// The answer to `GrantsAfter`, if the node remembers all of them.
     #[serde(default)]
     pub grants: Option<Vec<(sld::locks::LockTarget, sld::locks::LockKind)>>,
+    /// Its stalls, and its slow work.
+    #[serde(default)]
+    pub progress: super::stalls::Progress,
+    /// The answer to `Holders`.
+    #[serde(default)]
+    pub holders: Vec<(sld::ObjectId, NodeId)>,
     /// The mounts that the node serves.
     #[serde(default)]
     pub mounts: Vec<MountInfo>,

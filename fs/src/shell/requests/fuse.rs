@@ -66,7 +66,7 @@ pub(crate) struct Fuse<D: Disk>(pub(crate) Arc<Context<D>>);
 impl<D: Disk> Fuse<D> {
     /// Runs an operation: here if it can complete at once, otherwise on the runtime. If its caller (`thread`) is killed while it
     /// waits, the operation stops between two steps: committed steps stay, and the rest never runs.
-    fn drive<F>(&self, thread: u32, operation: F)
+    fn drive<F>(&self, name: &'static str, thread: u32, operation: F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -82,6 +82,10 @@ impl<D: Disk> Fuse<D> {
             Ok(Poll::Ready(())) => {}
             Ok(Poll::Pending) => {
                 let mut stop = self.0.stop.clone();
+                let operation: cluster::BoxFuture<'static, ()> = match self.0.fs.disk().calls() {
+                    Some(calls) => Box::pin(calls.watch(name, operation as cluster::BoxFuture<'static, ()>)),
+                    None => operation,
+                };
                 runtime.spawn(async move {
                     tokio::select! {
                         biased;
@@ -137,11 +141,13 @@ macro_rules! operation {
         operation!($self, $request, $meter, 0, |$cx, $start, $caller| $body)
     };
     ($self:ident, $request:ident, $meter:ident, $thread:expr, |$cx:ident, $start:ident, $caller:ident| $body:block) => {{
+        let _on_thread = $self.0.fs.disk().calls().map(|calls| calls.on_thread());
         let $cx = $self.0.clone();
         let $caller = caller($request);
         let $start = $cx.cache.begin();
         let running = meters::$meter.begin();
         $self.drive(
+            meters::$meter.name(),
             $thread,
             expected_generation::scope(async move {
                 let _running = running;
@@ -226,6 +232,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn forget(&self, _request: &Request, ino: INodeNo, lookups: u64) {
+        let _on_thread = self.0.fs.disk().calls().map(|calls| calls.on_thread());
         if ino != INodeNo::ROOT {
             self.0.cache.forget(ino.0, lookups);
             if !self.0.cache.contains(ino.0) {

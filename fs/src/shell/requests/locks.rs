@@ -12,6 +12,7 @@ use crate::Ino;
 use crate::shell::caller::{LockCall, Thread};
 use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
+use sld::calls::{Cause, waiting_for};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
 use sld::{Disk, Locks, ObjectId};
 use std::future::poll_fn;
@@ -122,7 +123,10 @@ impl<D: Disk> Context<D> {
                 self.note_locks(node, owner);
             }
             let asking = locks.lock(target, owner.0, range, kind, pid, wait, Thread(thread).interrupted());
-            let answer = if wait == Wait::No { asking.await } else { self.gate.wait_outside(asking).await };
+            let answer = match wait {
+                Wait::No => asking.await,
+                _ => self.gate.wait_outside(waiting_for(Cause::Lock, std::pin::pin!(asking))).await,
+            };
             let error = match answer {
                 Ok(LockAnswer::Done) => continue,
                 Ok(LockAnswer::Cancelled) => Errno::EINTR,

@@ -96,6 +96,7 @@ fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
     out.gauge("build_info", "The daemon's version.", &[cluster, node, ("version", env!("CARGO_PKG_VERSION"))], true);
     out.gauge("in_majority", "Whether this node reaches the majority.", &me, status.current);
     out.gauge("uptime_seconds", "The time since the daemon started.", &me, status.uptime_s);
+    out.gauge("stalled_seconds", "How long some work has made no progress; 0 below 10 s.", &me, status.stalled_s);
     out.gauge("dirty_bytes", "Written data that is not yet on the disks.", &me, status.dirty_bytes);
     out.gauge("cached_bytes", "Data in the block cache.", &me, status.cached_bytes);
     for disk in status.disks.iter().filter(|disk| disk.node == status.node) {

@@ -1,0 +1,164 @@
+//! Samples this node's unfinished work, and keeps its stalls ready for reports. `status::stalls` has the rule.
+//!
+//! Invariant: a report that the sampler has not renewed for 10 s is itself a stall.
+
+use super::node::Node;
+use super::peers::{NodeFacts, Question};
+use crate::events::Kind;
+use crate::status::Problem;
+use crate::status::stalls::{Awaited, Names, STALL, Sample, Stall, Wait, Waiter, Watch};
+use cluster::{Instant, Layer, NodeId, View};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use sld::ObjectId;
+use std::collections::BTreeMap;
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const SAMPLE_EVERY: Duration = Duration::from_millis(500);
+/// The pause between two questions to the other nodes.
+const ASK_EVERY: Duration = Duration::from_secs(2);
+
+/// A node's report about the progress of its work.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// Its stalls.
+    pub stalls: Vec<Problem>,
+    /// The length of its longest stall.
+    pub stalled_s: u64,
+    /// The age of its oldest long wait that advances.
+    pub slow_for: Option<Duration>,
+}
+
+/// What the sampler knows of this node and the others.
+#[derive(Default)]
+pub(super) struct Stalls(Mutex<Known>);
+
+#[derive(Default)]
+struct Known {
+    own: Option<(Instant, Progress)>,
+    missed_tokens: Vec<ObjectId>,
+    holders: Vec<(ObjectId, NodeId)>,
+    /// The last answer of each node that is up, with its time.
+    others: BTreeMap<NodeId, (Instant, Progress)>,
+}
+
+impl Stalls {
+    /// The last report of another node, unless it is outdated.
+    pub(super) fn heard(&self, node: NodeId, now: Instant) -> Option<Progress> {
+        self.0.lock().others.get(&node).filter(|(at, _)| now.since(*at) < STALL).map(|(_, progress)| progress.clone())
+    }
+}
+
+/// Takes samples until the node stops.
+pub(super) async fn sample(node: Weak<Node>) {
+    let mut watch = Watch::default();
+    while let Some(node) = node.upgrade() {
+        node.look_for_stalls(&mut watch);
+        drop(node);
+        sleep(SAMPLE_EVERY).await;
+    }
+}
+
+/// Asks the other nodes for their progress until this node stops. So it also notices a daemon that only sends heartbeats.
+pub(super) async fn ask_others(node: Weak<Node>) {
+    while let Some(node) = node.upgrade() {
+        let (up, missed) = (Vec::from_iter(node.config().up()), node.stalls.0.lock().missed_tokens.clone());
+        let holders = async { if missed.is_empty() { BTreeMap::new() } else { node.ask(&up, &Question::Holders(missed)).await } };
+        let (facts, holders) = tokio::join!(node.ask(&up, &Question::Facts), holders);
+        let now = node.cluster().now();
+        {
+            let mut known = node.stalls.0.lock();
+            known.holders = holders.into_values().flat_map(|facts| facts.holders).collect();
+            known.others.extend(facts.into_iter().map(|(other, NodeFacts { progress, .. })| (other, (now, progress))));
+            known.others.retain(|other, _| *other != node.cluster().local() && up.contains(other));
+        }
+        drop(node);
+        sleep(ASK_EVERY).await;
+    }
+}
+
+impl Node {
+    /// This node's report about its progress.
+    pub(super) fn progress(&self) -> Progress {
+        let Some((at, progress)) = self.stalls.0.lock().own.clone() else { return Progress::default() };
+        let idle = self.cluster().now().since(at);
+        if idle < STALL {
+            return progress;
+        }
+        self.describe(&[Stall { waiter: Waiter::Threads, on: Awaited::Itself, idle }], &[])
+    }
+
+    /// The holders of those tokens that this node manages.
+    pub(super) fn holders(&self, objects: &[ObjectId]) -> Vec<(ObjectId, NodeId)> {
+        objects.iter().flat_map(|object| self.sld().holders(*object).into_iter().map(|node| (*object, node))).collect()
+    }
+
+    fn describe(&self, stalls: &[Stall], holders: &[(ObjectId, NodeId)]) -> Progress {
+        Progress {
+            stalls: Names { config: &self.config(), me: self.cluster().local(), holders }.problems(stalls),
+            stalled_s: stalls.iter().map(|stall| stall.idle.as_secs()).max().unwrap_or(0),
+            slow_for: None,
+        }
+    }
+
+    fn look_for_stalls(&self, watch: &mut Watch) {
+        let now = self.cluster().now();
+        watch.observe(now, self.sample());
+        let mut known = self.stalls.0.lock();
+        let current = known.others.values().filter(|(at, _)| now.since(*at) < STALL);
+        let stalls = watch.stalls(now, current.filter_map(|(_, progress)| progress.slow_for).max());
+        let progress = Progress { slow_for: watch.slow_for(now), ..self.describe(&stalls, &known.holders) };
+        let was_stalled = known.own.as_ref().is_some_and(|(_, before)| !before.stalls.is_empty());
+        match progress.stalls.first() {
+            Some(first) if !was_stalled => self.events().add(Kind::Stall, true, first.what.clone()),
+            None if was_stalled => self.events().add(Kind::Stall, false, "the work of this node advances again"),
+            _ => {}
+        }
+        known.missed_tokens = watch.missed_tokens(now);
+        known.own = Some((now, progress));
+    }
+
+    fn sample(&self) -> Sample {
+        let (calls, backlog) = (self.sld().calls().sample(), self.mirror().backlog());
+        let view = self.cluster().view().borrow().clone();
+        let mut waits = BTreeMap::new();
+        let mut add = |waiter, on, steps| waits.insert(waiter, Wait { on, steps });
+        add(Waiter::Threads, Awaited::Itself, calls.thread_steps);
+        for (number, (name, trace)) in calls.waiting {
+            add(Waiter::Call(number, name), Awaited::Cause(trace.cause), trace.steps);
+        }
+        // Outside the majority, the other work waits for the majority alone, and the status says so.
+        if view.member && self.cluster().lease_valid() {
+            for disk in backlog.awaited {
+                add(Waiter::DiskWrites(disk), Awaited::Itself, backlog.written.get(&disk).copied().unwrap_or(0));
+            }
+            for mirror in backlog.unreachable {
+                add(Waiter::MirrorWrites(mirror), Awaited::Itself, 0);
+            }
+            if let Some(on) = self.recovery_awaits(&view) {
+                add(Waiter::Recovery, on, backlog.compared);
+            }
+            let disks = self.mirror().status().disks;
+            let resyncs = || disks.iter().flat_map(|disk| &disk.copies).filter_map(|copy| Some((copy.mirror, copy.resync?)));
+            if let Some((mirror, _)) = resyncs().max_by_key(|(_, resync)| resync.scanned) {
+                add(Waiter::Resync, Awaited::Copies(mirror), resyncs().map(|(_, resync)| resync.scanned + resync.copied).sum());
+            }
+            let has_waste = |disk| view.config.serves(disk) && view.config.disks.get(&disk).is_some_and(|d| !d.waste.is_empty());
+            if disks.iter().any(|disk| has_waste(disk.disk)) {
+                add(Waiter::Clearing, Awaited::Itself, backlog.cleared);
+            }
+            let known = self.stalls.0.lock();
+            for other in view.config.up().into_iter().filter(|other| *other != view.me) {
+                add(Waiter::Question(other), Awaited::Itself, known.others.get(&other).map_or(0, |(at, _)| at.0));
+            }
+        }
+        Sample { waits, oldest_done: calls.oldest_done }
+    }
+
+    fn recovery_awaits(&self, view: &View) -> Option<Awaited> {
+        let next = [Layer::Cluster, Layer::Mirror, Layer::Sld, Layer::Fs].into_iter().find(|layer| *layer > view.recovered)?;
+        Some(if self.cluster().finished() >= next { Awaited::Others(next) } else { Awaited::Layer(next) })
+    }
+}

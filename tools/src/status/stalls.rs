@@ -1,0 +1,350 @@
+//! Finds stalls in samples of a node's unfinished work. A stall is a wait that has made no progress for 10 s.
+//!
+//! A wait makes progress in three ways:
+//! - It takes a step of its own.
+//! - It waits for disks, and older work on its node ends. That work was ahead of it. Newer work does not count, so a busy
+//!   node hides no hang.
+//! - It waits for other work, and some node has a long wait that advances. It may be waiting for that one.
+//!
+//! Excludes: taking the samples (`daemon::stalls`).
+
+use super::{Level, Problem, Status, answer, layer_name, list, node_name};
+use cluster::config::{Config, MemberState};
+use cluster::{DiskId, Instant, Layer, MirrorId, NodeId};
+use sld::ObjectId;
+use sld::calls::Cause;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A wait without progress for this long is a stall.
+pub const STALL: Duration = Duration::from_secs(10);
+/// Only a wait that is this old counts as slow work. In a cluster that keeps up, calls end sooner.
+const LONG: Duration = Duration::from_secs(2);
+/// How long slow work still counts after its end. The next wait in a chain must become `LONG`, and other nodes must hear of it.
+const LINGER: Duration = Duration::from_secs(6);
+/// Slow work that begins this much later than a wait is not its cause. So endless congestion hides no hang.
+const CHAIN_MAX: Duration = Duration::from_secs(60);
+/// The maximum number of stalls that a node reports.
+const STALLS_MAX: usize = 6;
+
+/// Work that can wait. Causes come before their effects in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Waiter {
+    /// The threads that take the kernel's requests.
+    Threads,
+    /// The question for another node's state.
+    Question(NodeId),
+    /// The recovery of epochs.
+    Recovery,
+    /// The writes to a disk.
+    DiskWrites(DiskId),
+    /// The writes to a mirror that has no current copy within reach.
+    MirrorWrites(MirrorId),
+    /// A request of a program, or a revoke, with its number and its name.
+    Call(u64, &'static str),
+    /// The node's resyncs, which take turns.
+    Resync,
+    /// The clearing of areas that copies have vacated.
+    Clearing,
+}
+
+/// What a waiter waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Awaited {
+    /// The waiter's own name says it.
+    Itself,
+    /// The cause of a call.
+    Cause(Cause),
+    /// A layer of this node.
+    Layer(Layer),
+    /// A layer of the other nodes.
+    Others(Layer),
+    /// The copies of a mirror that are in sync.
+    Copies(MirrorId),
+}
+
+/// One wait in a sample.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// What it waits for at the moment.
+    pub on: Awaited,
+    /// Changes with each step of its own.
+    pub steps: u64,
+}
+
+/// The unfinished work of a node at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct Sample {
+    /// Every wait.
+    pub waits: BTreeMap<Waiter, Wait>,
+    /// When the oldest write or fetch began that has ended since the last sample.
+    pub oldest_done: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Record {
+    wait: Wait,
+    began: Instant,
+    stepped: Instant,
+    /// The last step, or the last end of work that was ahead.
+    advanced: Instant,
+}
+
+/// A wait without progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stall {
+    /// The work that waits.
+    pub waiter: Waiter,
+    /// What it waits for.
+    pub on: Awaited,
+    /// The time since its last progress.
+    pub idle: Duration,
+}
+
+/// Follows the waits of one node.
+#[derive(Debug, Default)]
+pub struct Watch {
+    records: BTreeMap<Waiter, Record>,
+    /// The start of the oldest slow work, and when it last counted.
+    slow: Option<(Instant, Instant)>,
+}
+
+fn waits_for_disks(on: Awaited) -> bool {
+    matches!(on, Awaited::Cause(Cause::Writes | Cause::Read(_)))
+}
+
+impl Watch {
+    /// Takes the next sample.
+    pub fn observe(&mut self, now: Instant, sample: Sample) {
+        let before = std::mem::take(&mut self.records);
+        for (waiter, wait) in sample.waits.into_iter().filter(|(_, wait)| wait.on != Awaited::Cause(Cause::Lock)) {
+            let mut record = before.get(&waiter).copied().unwrap_or(Record { wait, began: now, stepped: now, advanced: now });
+            if wait.steps != record.wait.steps {
+                (record.stepped, record.advanced) = (now, now);
+            } else if waits_for_disks(wait.on) && sample.oldest_done.is_some_and(|began| began <= record.stepped) {
+                record.advanced = now;
+            }
+            self.records.insert(waiter, Record { wait, ..record });
+        }
+        // A call can wait for these. The other waiters never end on a busy node, although nothing is slow.
+        let may_hold_up = |waiter: &Waiter| matches!(waiter, Waiter::Call(..) | Waiter::Recovery | Waiter::Clearing);
+        let is_slow =
+            |record: &Record| record.advanced.since(record.began) >= LONG && now.since(record.advanced) < STALL - LINGER;
+        let slow = self.records.iter().filter(|(waiter, record)| may_hold_up(waiter) && is_slow(record));
+        let lingering = self.slow.filter(|(_, counted)| now.since(*counted) < LINGER);
+        self.slow = match (slow.map(|(_, record)| record.began).min(), lingering) {
+            (Some(began), Some((earlier, _))) if earlier < began => lingering,
+            (Some(began), _) => Some((began, now)),
+            (None, _) => lingering,
+        };
+    }
+
+    /// The age of this node's oldest long wait that advances.
+    #[must_use]
+    pub fn slow_for(&self, now: Instant) -> Option<Duration> {
+        self.slow.map(|(began, _)| now.since(began))
+    }
+
+    /// The tokens that calls have waited for so long that the node should ask who holds them.
+    #[must_use]
+    pub fn missed_tokens(&self, now: Instant) -> Vec<ObjectId> {
+        let late = self.records.values().filter(|record| now.since(record.advanced) >= STALL / 2);
+        let token = |record: &Record| if let Awaited::Cause(Cause::Token(object)) = record.wait.on { Some(object) } else { None };
+        BTreeSet::from_iter(late.filter_map(token)).into_iter().take(STALLS_MAX * 10).collect()
+    }
+
+    /// Lists the stalls. `slow_elsewhere` is the greatest `slow_for` of the other nodes.
+    #[must_use]
+    pub fn stalls(&self, now: Instant, slow_elsewhere: Option<Duration>) -> Vec<Stall> {
+        let slow = self.slow_for(now).max(slow_elsewhere);
+        let is_recovering = self.records.contains_key(&Waiter::Recovery);
+        let waits_for_work = |waiter, on| match waiter {
+            Waiter::Threads | Waiter::Question(_) => false,
+            _ if is_recovering => true,
+            Waiter::Call(..) => !waits_for_disks(on),
+            _ => false,
+        };
+        let stall = |(waiter, record): (&Waiter, &Record)| {
+            let (waiter, on, idle) = (*waiter, record.wait.on, now.since(record.advanced));
+            let is_held_up = waits_for_work(waiter, on) && slow.is_some_and(|slow| idle <= slow + CHAIN_MAX);
+            (idle >= STALL && !is_held_up).then_some(Stall { waiter, on, idle })
+        };
+        self.records.iter().filter_map(stall).collect()
+    }
+}
+
+/// Adds the stalls of all nodes to a report. The answer about writes cannot stay "yes" beside a call that hangs.
+pub(super) fn report(status: &mut Status, stalls: &[Problem]) {
+    if status.writes_accepted.level < Level::Bad && stalls.iter().any(|stall| stall.level == Level::Bad) {
+        status.writes_accepted = answer(Level::Bad, "not all: some work has stalled");
+    }
+    status.problems.extend_from_slice(stalls);
+}
+
+/// What a description of stalls needs to know.
+pub struct Names<'a> {
+    /// The current configuration.
+    pub config: &'a Config,
+    /// The node that has the stalls.
+    pub me: NodeId,
+    /// The nodes that hold tokens, as far as their masters have answered.
+    pub holders: &'a [(ObjectId, NodeId)],
+}
+
+const CHECK_PATH: &str = "check the network between these nodes, and the disk ('pulsar top' and the kernel log there)";
+const FOLLOW_CHAIN: &str = "mend the other problems first; if there is none, save the report of 'pulsar doctor', and restart pulsard on the nodes named here";
+
+impl Names<'_> {
+    /// Describes the stalls, causes first. Calls that wait for the same thing share a problem.
+    #[must_use]
+    pub fn problems(&self, stalls: &[Stall]) -> Vec<Problem> {
+        let mut groups: Vec<(String, Stall, usize)> = Vec::new();
+        for stall in stalls {
+            let awaited = self.awaited(stall);
+            let is_call = |stall: &Stall| matches!(stall.waiter, Waiter::Call(..));
+            match groups.iter().position(|(known, first, _)| *known == awaited && is_call(first) == is_call(stall)) {
+                Some(at) => groups[at].2 += usize::from(is_call(stall)),
+                None if groups.len() < STALLS_MAX => groups.push((awaited, *stall, 0)),
+                None => {}
+            }
+        }
+        groups.into_iter().map(|(awaited, stall, more)| self.problem(&stall, &awaited, more)).collect()
+    }
+
+    fn problem(&self, stall: &Stall, awaited: &str, more: usize) -> Problem {
+        let (subject, level, action) = match stall.waiter {
+            Waiter::Threads => ("a request of the kernel".into(), Level::Bad, FOLLOW_CHAIN),
+            Waiter::Question(_) => ("the status".into(), Level::Warning, "run 'pulsar status' there, and check the network"),
+            Waiter::Recovery => (format!("the recovery of epoch {}", self.config.epoch.0), Level::Bad, FOLLOW_CHAIN),
+            Waiter::DiskWrites(_) => ("a write".into(), Level::Bad, CHECK_PATH),
+            Waiter::MirrorWrites(_) => ("a write".into(), Level::Bad, FOLLOW_CHAIN),
+            Waiter::Call(_, name) => (format!("the call '{name}'"), Level::Bad, FOLLOW_CHAIN),
+            Waiter::Resync => ("the resync".into(), Level::Warning, CHECK_PATH),
+            Waiter::Clearing => ("the clearing of vacated space".into(), Level::Warning, FOLLOW_CHAIN),
+        };
+        let (node, seconds) = (node_name(self.config, self.me), stall.idle.as_secs());
+        let more = if more > 0 { format!(" (and {more} more)") } else { String::new() };
+        let what = format!("on node {node}, {subject}{more} has made no progress for {seconds} s: it waits for {awaited}");
+        Problem { code: "stalled".into(), level, what, action: action.into() }
+    }
+
+    fn awaited(&self, stall: &Stall) -> String {
+        match (stall.waiter, stall.on) {
+            (Waiter::Question(node), _) => format!("an answer of node {}", node_name(self.config, node)),
+            (Waiter::DiskWrites(disk), _) => self.disk(disk),
+            (Waiter::MirrorWrites(mirror), _) | (_, Awaited::Copies(mirror) | Awaited::Cause(Cause::Read(mirror))) => {
+                let copies = self.config.mirrors.get(&mirror).into_iter().flat_map(|info| &info.members);
+                list(copies.filter(|copy| copy.state == MemberState::InSync).map(|copy| self.disk(copy.disk)))
+            }
+            (Waiter::Clearing, _) => "a disk of this node".into(),
+            (_, Awaited::Layer(layer)) => format!("the layer '{}' of this node", layer_name(layer)),
+            (_, Awaited::Others(layer)) => format!("the layer '{}' of other nodes", layer_name(layer)),
+            (_, Awaited::Cause(Cause::Cluster)) => "the majority, or the recovery of the epoch".into(),
+            (_, Awaited::Cause(Cause::Token(object))) => self.token(object),
+            (_, Awaited::Cause(Cause::Writes)) => "the writes of this node".into(),
+            (_, Awaited::Cause(Cause::Space)) => "the allocation of free blocks".into(),
+            (_, Awaited::Cause(Cause::Notice)) => "the other nodes' answers".into(),
+            (_, Awaited::Cause(Cause::Unnamed | Cause::Lock) | Awaited::Itself) => "other work of this node's daemon".into(),
+        }
+    }
+
+    fn disk(&self, disk: DiskId) -> String {
+        let node = self.config.node_of(disk).map_or_else(|| "?".into(), |node| node_name(self.config, node));
+        format!("disk {disk} on node {node}")
+    }
+
+    fn token(&self, object: ObjectId) -> String {
+        let what = match object {
+            ObjectId::Inode(number) => format!("inode {number}"),
+            ObjectId::Region(mirror, region) => format!("region {region} of mirror {}", MirrorId(mirror)),
+            ObjectId::Rename(_) => "the right to move directories".into(),
+            ObjectId::Task(..) => "the right to run a task".into(),
+        };
+        let holders = self.holders.iter().filter(|(held, _)| *held == object);
+        match list(holders.map(|(_, node)| node_name(self.config, *node))) {
+            names if names.is_empty() => format!("the token of {what}"),
+            names => format!("the token of {what}, which node {names} holds"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::tests::three;
+
+    const FILE: ObjectId = ObjectId::Inode(77);
+
+    fn at(second: u64) -> Instant {
+        Instant(0) + Duration::from_secs(second)
+    }
+
+    fn call(number: u64, cause: Cause, steps: u64) -> (Waiter, Wait) {
+        (Waiter::Call(number, "fsync"), Wait { on: Awaited::Cause(cause), steps })
+    }
+
+    /// Takes a sample each second for five minutes. Returns the second of the first stall.
+    fn first_stall(sample: impl Fn(u64) -> (Vec<(Waiter, Wait)>, Option<u64>)) -> Option<u64> {
+        let mut watch = Watch::default();
+        (0..300).find(|second| {
+            let (waits, oldest_done) = sample(*second);
+            watch.observe(at(*second), Sample { waits: waits.into_iter().collect(), oldest_done: oldest_done.map(at) });
+            !watch.stalls(at(*second), None).is_empty()
+        })
+    }
+
+    #[test]
+    fn every_wait_but_a_lock_stalls() {
+        for cause in [Cause::Unnamed, Cause::Cluster, Cause::Token(FILE), Cause::Read(MirrorId(1)), Cause::Writes, Cause::Space] {
+            assert_eq!(first_stall(|_| (vec![call(1, cause, 0)], None)), Some(10), "{cause:?}");
+        }
+        assert_eq!(first_stall(|_| (vec![call(1, Cause::Lock, 0)], None)), None);
+    }
+
+    #[test]
+    fn slow_progress_is_no_stall() {
+        assert_eq!(first_stall(|second| (vec![call(1, Cause::Unnamed, second / 9)], None)), None);
+        let behind_a_flush = vec![call(1, Cause::Writes, 0), call(2, Cause::Token(FILE), 0)];
+        assert_eq!(first_stall(|second| (behind_a_flush.clone(), (second % 8 == 0).then_some(0))), None);
+    }
+
+    #[test]
+    fn a_busy_node_hides_no_hang() {
+        for cause in [Cause::Writes, Cause::Token(FILE)] {
+            let writes = |steps| (Waiter::DiskWrites(DiskId(1)), Wait { on: Awaited::Itself, steps });
+            let busy = |second| (vec![call(0, cause, 0), call(1 + second, Cause::Writes, 0), writes(second)], Some(second));
+            assert_eq!(first_stall(busy), Some(10), "{cause:?}");
+        }
+    }
+
+    #[test]
+    fn endless_congestion_hides_no_hang() {
+        let congested = |second| (vec![call(0, Cause::Token(FILE), 0), call(1 + second / 5, Cause::Writes, 0)], Some(0));
+        assert!(first_stall(congested).is_some_and(|second| (60..80).contains(&second)), "{:?}", first_stall(congested));
+    }
+
+    #[test]
+    fn slow_work_elsewhere_excuses_no_disk() {
+        let mut watch = Watch::default();
+        let writes = (Waiter::DiskWrites(DiskId(2)), Wait { on: Awaited::Itself, steps: 0 });
+        watch.observe(at(0), Sample { waits: [writes, call(1, Cause::Token(FILE), 0)].into(), oldest_done: None });
+        let stalls = watch.stalls(at(20), Some(Duration::from_secs(20)));
+        assert_eq!(stalls.iter().map(|stall| stall.waiter).collect::<Vec<_>>(), [writes.0]);
+    }
+
+    #[test]
+    fn problems_name_what_waits_for_whom() {
+        let mut watch = Watch::default();
+        let writes = (Waiter::DiskWrites(DiskId(2)), Wait { on: Awaited::Itself, steps: 0 });
+        let waits = [call(1, Cause::Token(FILE), 0), call(2, Cause::Token(FILE), 0), writes];
+        watch.observe(at(0), Sample { waits: waits.into(), oldest_done: None });
+        let names = Names { config: &three(), me: NodeId(1), holders: &[(FILE, NodeId(3))] };
+        assert_eq!(
+            names.problems(&watch.stalls(at(12), None)).into_iter().map(|problem| problem.what).collect::<Vec<_>>(),
+            [
+                "on node n1, a write has made no progress for 12 s: it waits for disk d2 on node n2",
+                "on node n1, the call 'fsync' (and 1 more) has made no progress for 12 s: it waits for the token of inode 77, which node n3 holds"
+            ]
+        );
+    }
+}
