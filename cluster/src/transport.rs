@@ -4,7 +4,8 @@
 //! - Within one *session*, the messages with one sender, receiver and service arrive in order, each at most once. A lost
 //!   message ends the session, and both sides are notified.
 //! - A message is delivered only from a node that has proved its identity.
-//! - Memory is bounded: if a peer does not keep up, its session ends.
+//! - Memory is bounded. A sender of bulk data counts the bytes that wait, and holds further ones back. A queue that overflows
+//!   all the same ends its session.
 //!
 //! Excludes: the meaning of messages.
 
@@ -87,6 +88,9 @@ impl Message {
 /// The largest message that a transport carries, head and parts together.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 
+/// A value that the transport keeps while a message waits at this node. Its `drop` must neither block nor call the transport.
+pub type Receipt = Box<dyn Send>;
+
 /// Where a message came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer {
@@ -117,6 +121,13 @@ pub trait Transport: Send + Sync + 'static {
     /// queue is full, the message is dropped and `session_ended` is called on this side. A message to this node itself is
     /// delivered directly, by another task and never from within this call.
     fn send(&self, to: NodeId, service: Service, message: Message);
+
+    /// Like `send`, but drops `receipt` once the message has left this node or is lost. That never waits for the peer's service.
+    /// A sender of bulk data counts its receipts, so that it never fills the queue.
+    fn send_counted(&self, to: NodeId, service: Service, message: Message, receipt: Receipt) {
+        self.send(to, service, message);
+        drop(receipt);
+    }
 
     /// Sets the receiver of a service's messages. They wait until there is one.
     fn register(&self, service: Service, receiver: Arc<dyn Receiver>);

@@ -8,9 +8,12 @@
 //! - In a new epoch, every incomplete group is sent again, to the copies of that epoch.
 //! - After a lost message, nothing more goes to that copy until the groups that it lacks have been sent again, in order. The
 //!   copy's server refuses groups that were already in flight on the next session.
-//! - The number of bytes in flight per mirror is limited. Further groups wait here, unsent.
+//! - A group is in flight to a copy at most once in an epoch at any time, so resends cannot pile up.
+//! - A group starts for all copies at once, and only when all their links have room. So a fast copy is never far ahead of a slow
+//!   one, and a recovery has little to exchange.
+//! - The number of bytes in flight per mirror is limited, which bounds the queues of the disks. Further groups wait here, unsent.
 //!
-//! Excludes: reads, transport.
+//! Excludes: reads, transport, the room in the links (`window`).
 
 use crate::api::{MirrorError, Version, WriteGroup};
 use crate::format::{Digest, TAG_BYTES, seal};
@@ -33,6 +36,9 @@ pub(crate) struct Target {
     pub node: NodeId,
 }
 
+/// Takes room for a number of bytes in the links to all the given copies. Returns false if one of the links has none.
+pub(crate) type TakeRoom<'a> = &'a mut dyn FnMut(&[Target], usize) -> bool;
+
 /// The parts of a view that the client needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Facts {
@@ -48,12 +54,19 @@ pub(crate) struct Facts {
 /// Instructions for the shell, which performs them in order.
 #[derive(Debug)]
 pub(crate) enum Output {
-    /// Send a group to a copy, then call `written` or `lost`.
-    Send { target: Target, epoch: Epoch, head: WriteHead, data: Vec<Bytes> },
+    /// Send a group to a copy, then call `written` or `lost`. The group has got room for `bytes` in the link.
+    Send { target: Target, epoch: Epoch, head: WriteHead, data: Vec<Bytes>, bytes: usize },
     /// Notify a copy that groups are complete.
     Completed { target: Target, epoch: Epoch, mirror: MirrorId, writer: Writer, upto: u64 },
     /// Report the result of a group to its caller.
     Done(u64, Result<Version, MirrorError>),
+}
+
+/// The last attempt to write a group to a copy that lacks it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Attempt {
+    InFlight,
+    Lost,
 }
 
 #[derive(Clone, Debug)]
@@ -64,8 +77,8 @@ struct Group {
     wseq: u64,
     /// 0 if the group was not sent yet.
     counter: u64,
-    /// Copies that have not replied in this epoch.
-    waiting: BTreeSet<DiskId>,
+    /// Copies that have not acknowledged the group in this epoch.
+    waiting: BTreeMap<DiskId, Attempt>,
 }
 
 impl Group {
@@ -114,8 +127,15 @@ struct Queue {
     completed: u64,
     /// The last complete group that the copies know of.
     announced: u64,
-    /// Copies that lack a group that was sent. Nothing more goes to them until `tick` resends it.
+    /// Copies that have just lost a group. Nothing goes to them until the next `tick`.
     broken: BTreeSet<DiskId>,
+}
+
+impl Queue {
+    /// The positions of the groups in flight whose last attempt for a copy is in the given state.
+    fn attempts(&self, disk: DiskId, state: Attempt) -> impl Iterator<Item = usize> + '_ {
+        (0..self.sent).filter(move |at| self.groups[*at].waiting.get(&disk) == Some(&state))
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -143,34 +163,63 @@ impl ClientCore {
         let queue = self.queues.entry(mirror).or_default();
         queue.last_wseq += 1;
         let wseq = queue.last_wseq;
-        queue.groups.push_back(Group { ticket, writes, digests, wseq, counter: 0, waiting: BTreeSet::new() });
+        queue.groups.push_back(Group { ticket, writes, digests, wseq, counter: 0, waiting: BTreeMap::new() });
     }
 
     /// Sends the groups that may be sent. `clock` returns a new, higher counter. `lease` says whether the node lease is valid.
-    pub(crate) fn pump(&mut self, mirror: MirrorId, lease: bool, clock: &mut dyn FnMut() -> u64, out: &mut Vec<Output>) {
+    pub(crate) fn pump(
+        &mut self,
+        mirror: MirrorId,
+        lease: bool,
+        clock: &mut dyn FnMut() -> u64,
+        take_room: TakeRoom<'_>,
+        out: &mut Vec<Output>,
+    ) {
         let Some(writer) = self.facts.writer else { return };
         let Some(targets) = self.facts.mirrors.get(&mirror).filter(|t| !t.is_empty()) else { return };
         let Some(queue) = self.queues.get_mut(&mirror) else { return };
         if !self.facts.ready || !lease {
             return;
         }
+        let (epoch, mut is_behind) = (self.facts.epoch, false);
+        for target in targets {
+            let lost: Vec<usize> = queue.attempts(target.disk, Attempt::Lost).collect();
+            for at in lost {
+                // The copy refuses the groups behind a lost one. The resend waits for these replies, to keep the order.
+                let is_due = !queue.broken.contains(&target.disk)
+                    && queue.attempts(target.disk, Attempt::InFlight).all(|other| other < at);
+                let group = &mut queue.groups[at];
+                let bytes = group.bytes();
+                if !is_due || !take_room(&[*target], bytes) {
+                    is_behind = true;
+                    break;
+                }
+                group.waiting.insert(target.disk, Attempt::InFlight);
+                let head = group.head(mirror, writer, epoch, queue.completed, self.last_counter);
+                out.push(Output::Send { target: *target, epoch, head, data: group.data(), bytes });
+            }
+        }
+        if is_behind {
+            return;
+        }
         while let Some(group) = queue.groups.get_mut(queue.sent) {
             let bytes = group.bytes();
-            if queue.sent > 0 && (queue.in_flight + bytes > WINDOW_BYTES || queue.sent >= WINDOW_GROUPS) {
+            let is_full = queue.sent > 0 && (queue.in_flight + bytes > WINDOW_BYTES || queue.sent >= WINDOW_GROUPS);
+            if is_full || !take_room(targets, bytes) {
                 break;
             }
             if group.counter == 0 {
                 group.counter = clock();
                 self.last_counter = self.last_counter.max(group.counter);
             }
-            group.waiting = targets.iter().map(|t| t.disk).collect();
+            group.waiting = targets.iter().map(|t| (t.disk, Attempt::InFlight)).collect();
             queue.sent += 1;
             queue.in_flight += bytes;
             queue.announced = queue.completed;
             let group = &queue.groups[queue.sent - 1];
-            for target in targets.iter().filter(|t| !queue.broken.contains(&t.disk)) {
-                let head = group.head(mirror, writer, self.facts.epoch, queue.completed, self.last_counter);
-                out.push(Output::Send { target: *target, epoch: self.facts.epoch, head, data: group.data() });
+            for target in targets {
+                let head = group.head(mirror, writer, epoch, queue.completed, self.last_counter);
+                out.push(Output::Send { target: *target, epoch, head, data: group.data(), bytes });
             }
         }
     }
@@ -200,8 +249,10 @@ impl ClientCore {
             return;
         }
         if let Some(queue) = self.queues.get_mut(&mirror)
-            && queue.groups.iter().take(queue.sent).any(|g| g.wseq == wseq && g.waiting.contains(&disk))
+            && let Some(group) = queue.groups.iter_mut().take(queue.sent).find(|g| g.wseq == wseq)
+            && let Some(attempt) = group.waiting.get_mut(&disk)
         {
+            *attempt = Attempt::Lost;
             queue.broken.insert(disk);
         }
     }
@@ -234,25 +285,27 @@ impl ClientCore {
         self.queues.iter().filter(|(_, q)| !q.groups.is_empty()).map(|(m, _)| *m).collect()
     }
 
-    /// Whether `tick` has something to do.
-    pub(crate) fn needs_tick(&self) -> bool {
-        self.queues.values().any(|q| !q.broken.is_empty() || q.sent < q.groups.len() || q.announced < q.completed)
+    /// Whether a mirror has groups, and copies that take them.
+    pub(crate) fn has_work(&self, mirror: MirrorId) -> bool {
+        self.queues.get(&mirror).is_some_and(|queue| !queue.groups.is_empty())
+            && self.facts.mirrors.get(&mirror).is_some_and(|targets| !targets.is_empty())
     }
 
-    /// Resends lost groups. Also notifies the copies of completed groups, unless a later group has done so. The shell
-    /// calls this after a pause.
+    /// Whether `tick` has something to do.
+    pub(crate) fn needs_tick(&self) -> bool {
+        // A resend may have found the lease expired, and nothing else would try it again.
+        let has_lost = |q: &Queue| q.groups.iter().take(q.sent).any(|g| g.waiting.values().any(|last| *last == Attempt::Lost));
+        self.queues.values().any(|q| q.sent < q.groups.len() || q.announced < q.completed || has_lost(q))
+    }
+
+    /// Lets `pump` resend lost groups. Also notifies the copies of completed groups, unless a later group has done so. The
+    /// shell calls this after a pause.
     pub(crate) fn tick(&mut self, lease: bool, out: &mut Vec<Output>) {
         let (Some(writer), true, true) = (self.facts.writer, self.facts.ready, lease) else { return };
         let epoch = self.facts.epoch;
         for (mirror, queue) in &mut self.queues {
             let Some(targets) = self.facts.mirrors.get(mirror) else { continue };
-            for disk in std::mem::take(&mut queue.broken) {
-                let Some(target) = targets.iter().find(|t| t.disk == disk) else { continue };
-                for group in queue.groups.iter().take(queue.sent).filter(|g| g.waiting.contains(&disk)) {
-                    let head = group.head(*mirror, writer, epoch, queue.completed, self.last_counter);
-                    out.push(Output::Send { target: *target, epoch, head, data: group.data() });
-                }
-            }
+            queue.broken.clear();
             if queue.sent == 0 && queue.announced < queue.completed {
                 queue.announced = queue.completed;
                 let upto = queue.completed;

@@ -20,6 +20,7 @@ mod shell;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod window;
 mod zones;
 
 pub use api::{

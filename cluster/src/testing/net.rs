@@ -3,7 +3,7 @@
 use super::{Gate, Rng};
 use crate::ids::{Incarnation, NodeId};
 use crate::roll::Roll;
-use crate::transport::{MESSAGE_BYTES_MAX, Message, Peer, PeerWatcher, Receiver, Service, Transport};
+use crate::transport::{MESSAGE_BYTES_MAX, Message, Peer, PeerWatcher, Receipt, Receiver, Service, Transport};
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -29,6 +29,8 @@ pub struct NetOptions {
     pub break_one_in: u64,
     /// The maximum number of bytes that are in flight or held back in one direction. Beyond it, the session ends.
     pub queue_bytes: usize,
+    /// The bytes per second that each service can send to each peer. 0: any number.
+    pub bytes_per_s: u64,
     /// Decides which messages are delivered. It counts only those of `Mirror`, `Token` and `Lock`, but stops all others with
     /// them.
     pub gate: Gate,
@@ -44,6 +46,7 @@ impl Default for NetOptions {
             death_ms: 1..20,
             break_one_in: 0,
             queue_bytes: 64 << 20,
+            bytes_per_s: 0,
             gate: Gate::default(),
         }
     }
@@ -121,6 +124,7 @@ struct Flight {
     service: Service,
     session: u64,
     message: Message,
+    _receipt: Receipt,
 }
 
 enum What {
@@ -456,7 +460,8 @@ impl NetState {
         let key = (flight.from, flight.to, flight.service);
         let delay = if flight.from == flight.to { 0 } else { self.delay() };
         let last = self.last.entry(key).or_default();
-        let time = (now + delay).max(*last);
+        let sending = (flight.message.len() as u64 * 1_000_000_000).checked_div(self.options.bytes_per_s).unwrap_or(0);
+        let time = (now + delay).max(*last) + sending;
         *last = time;
         self.at(time, What::Deliver(flight));
     }
@@ -588,7 +593,7 @@ impl NetState {
 
     fn deliver(&mut self, flight: Flight, time: u64) -> Vec<Call> {
         self.landed(&flight);
-        let Flight { from, incarnation, to, service, session, message } = flight;
+        let Flight { from, incarnation, to, service, session, message, .. } = flight;
         let mut calls = Vec::new();
         let Some(pair) = self.pairs.get_mut(&ordered(from, to)) else { return calls };
         if pair.live != Some(session) {
@@ -647,12 +652,16 @@ impl Transport for SimEndpoint {
     }
 
     fn send(&self, to: NodeId, service: Service, message: Message) {
+        self.send_counted(to, service, message, Box::new(()));
+    }
+
+    fn send_counted(&self, to: NodeId, service: Service, message: Message, receipt: Receipt) {
         assert!(message.len() <= MESSAGE_BYTES_MAX, "message of {} bytes for {service:?} is too long", message.len());
         let mut state = self.net.state.lock();
         let Some(incarnation) = self.own(&mut state).map(|n| n.incarnation) else { return };
         let now = self.net.now();
         let session = state.session(self.node, to, now);
-        let flight = Flight { from: self.node, incarnation, to, service, session, message };
+        let flight = Flight { from: self.node, incarnation, to, service, session, message, _receipt: receipt };
         state.send(flight, now);
         drop(state);
         self.net.wake.notify_one();

@@ -17,6 +17,7 @@ use crate::shell::meters;
 use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
 use crate::shell::tasks::{Tasks, parallel};
+use crate::window::Window;
 use bytes::Bytes;
 use cluster::config::MemberState;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Layer, MirrorId, NodeId, View, watch};
@@ -48,6 +49,30 @@ struct Tickets {
     waiting: BTreeMap<u64, oneshot::Sender<Result<Version, MirrorError>>>,
 }
 
+/// The room in the links to the peers.
+#[derive(Default)]
+struct Links {
+    /// Locked after the core, and never during a call to the transport.
+    window: Mutex<Window>,
+    /// Signalled when mirrors wait, and a link has room again.
+    has_room: Notify,
+}
+
+/// The room that a group takes in the link to a peer, until the transport drops it.
+struct Room {
+    links: Arc<Links>,
+    peer: NodeId,
+    bytes: usize,
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        if self.links.window.lock().give_back(self.peer, self.bytes) {
+            self.links.has_room.notify_one();
+        }
+    }
+}
+
 /// Blocks of a piece of a read, with their positions in the read.
 type Piece = Result<Vec<(usize, BlockRead)>, MirrorError>;
 
@@ -66,6 +91,7 @@ pub(crate) struct Client {
     pub server: Arc<Server>,
     pub rpc: Arc<Rpc>,
     core: Mutex<ClientCore>,
+    links: Arc<Links>,
     outbox: Mutex<Outbox>,
     tickets: Mutex<Tickets>,
     wake: Notify,
@@ -92,6 +118,7 @@ impl Client {
             server,
             rpc,
             core: Mutex::default(),
+            links: Arc::default(),
             outbox: Mutex::default(),
             tickets: Mutex::default(),
             wake: Notify::new(),
@@ -116,13 +143,31 @@ impl Client {
                 }
             }
         });
+        let (sender, links) = (Arc::downgrade(&client), Arc::clone(&client.links));
+        tasks.spawn(async move {
+            loop {
+                links.has_room.notified().await;
+                let Some(client) = sender.upgrade() else { return };
+                let lease = client.cluster.lease_valid();
+                client.step(|core, out| {
+                    let line = links.window.lock().turn();
+                    line.into_iter().for_each(|mirror| client.pump_in(core, mirror, lease, out));
+                });
+                if !lease {
+                    client.wake.notify_one();
+                }
+            }
+        });
         client
     }
 
     /// Handles a new view of the cluster.
     pub(crate) fn view_changed(&self, view: &View) {
         let facts = facts(view);
-        self.step(|core, out| core.view(facts, out));
+        self.step(|core, out| {
+            core.view(facts, out);
+            self.links.window.lock().retain(|mirror| core.has_work(mirror));
+        });
         let busy = self.core.lock().busy();
         for mirror in busy {
             self.pump(mirror);
@@ -141,8 +186,15 @@ impl Client {
 
     fn pump(&self, mirror: MirrorId) {
         let lease = self.cluster.lease_valid();
-        let clock = &self.server.clock;
-        self.step(|core, out| core.pump(mirror, lease, &mut || clock.fetch_add(1, Ordering::AcqRel) + 1, out));
+        self.step(|core, out| self.pump_in(core, mirror, lease, out));
+    }
+
+    fn pump_in(&self, core: &mut ClientCore, mirror: MirrorId, lease: bool, out: &mut Vec<Output>) {
+        let mut take_room = |targets: &[Target], bytes| {
+            let peers: Vec<NodeId> = targets.iter().map(|target| target.node).filter(|node| *node != self.me).collect();
+            self.links.window.lock().take(mirror, &peers, bytes)
+        };
+        core.pump(mirror, lease, &mut || self.server.clock.fetch_add(1, Ordering::AcqRel) + 1, &mut take_room, out);
     }
 
     /// Steps the core and performs its outputs. Outputs keep the order of the steps.
@@ -181,7 +233,7 @@ impl Client {
 
     fn perform(&self, output: Output) {
         match output {
-            Output::Send { target, epoch, head, data } => self.send(target, epoch, head, data),
+            Output::Send { target, epoch, head, data, bytes } => self.send(target, epoch, head, data, bytes),
             Output::Completed { target, epoch, mirror, writer, upto } => {
                 if target.node == self.me {
                     self.server.completed(epoch, target.disk, mirror, writer, upto);
@@ -198,7 +250,7 @@ impl Client {
         }
     }
 
-    fn send(&self, target: Target, epoch: Epoch, head: WriteHead, data: Vec<Bytes>) {
+    fn send(&self, target: Target, epoch: Epoch, head: WriteHead, data: Vec<Bytes>, bytes: usize) {
         let (mirror, wseq, disk) = (head.mirror, head.wseq, target.disk);
         let weak = self.weak.clone();
         let answered = move |reply: Option<Reply>| {
@@ -222,7 +274,8 @@ impl Client {
             self.server.write(epoch, disk, head, data, Box::new(move |reply| answered(Some(reply))));
         } else {
             let on_reply = Box::new(move |reply: Option<(Reply, Vec<Bytes>)>| answered(reply.map(|(r, _)| r)));
-            self.rpc.ask(target.node, epoch, disk, Request::Write(head), data, on_reply);
+            let room = Box::new(Room { links: Arc::clone(&self.links), peer: target.node, bytes });
+            self.rpc.write(target, epoch, head, data, room, on_reply);
         }
     }
 
@@ -677,10 +730,9 @@ impl Mirrors for Client {
             ticket
         };
         let lease = self.cluster.lease_valid();
-        let clock = &self.server.clock;
         self.step(|core, out| {
             core.submit(mirror, group, digests, ticket, out);
-            core.pump(mirror, lease, &mut || clock.fetch_add(1, Ordering::AcqRel) + 1, out);
+            self.pump_in(core, mirror, lease, out);
         });
         if !lease {
             self.wake.notify_one();

@@ -12,6 +12,7 @@ use crate::shell::disk::{Disk, Got, News};
 use crate::shell::open::Expected;
 use crate::shell::patient::{Condition, PatientDevice};
 use crate::shell::progress::{Job, Progress};
+use crate::shell::replies::{Question, Replies};
 use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
 use crate::shell::tasks::Tasks;
@@ -92,6 +93,7 @@ pub struct Mirror {
     server: Arc<Server>,
     client: Arc<Client>,
     rpc: Arc<Rpc>,
+    replies: Arc<Replies>,
     options: MirrorOptions,
     progress: Arc<Progress>,
     scrub: Arc<Mutex<ScrubReport>>,
@@ -138,6 +140,7 @@ impl Mirror {
         let rpc = Arc::new(Rpc::new(cluster.transport()));
         let client = Client::new(Arc::clone(&cluster), Arc::clone(&server), Arc::clone(&rpc), events, &tasks);
         let mirror = Arc::new(Mirror {
+            replies: Arc::new(Replies::new(Arc::clone(&cluster))),
             cluster,
             server,
             client,
@@ -156,6 +159,7 @@ impl Mirror {
             server: Arc::downgrade(&mirror.server),
             rpc: Arc::downgrade(&mirror.rpc),
             tasks: Arc::downgrade(&mirror.tasks),
+            replies: Arc::downgrade(&mirror.replies),
             places: Arc::new(Semaphore::new(QUESTIONS_WAITING_MAX)),
         };
         mirror.cluster.transport().register(Service::Mirror, Arc::new(receiver));
@@ -479,6 +483,7 @@ struct Ear {
     server: Weak<Server>,
     rpc: Weak<Rpc>,
     tasks: Weak<Tasks>,
+    replies: Weak<Replies>,
     /// One permit for each request that waits or is being served.
     places: Arc<Semaphore>,
 }
@@ -505,9 +510,9 @@ impl Receiver for Ear {
                 // No node may write on behalf of another: order and completeness are tracked by writer.
                 if !may_write(from, &head) {
                     tracing::error!("a write of {} in the name of {} is refused", from.node, head.writer.node);
-                    return rpc.answer(from.node, id, epoch, Reply::Refused, Vec::new());
+                    return rpc.answer(from.node, id, epoch, Reply::Refused);
                 }
-                let respond = Box::new(move |reply| rpc.answer(from.node, id, epoch, reply, Vec::new()));
+                let respond = Box::new(move |reply| rpc.answer(from.node, id, epoch, reply));
                 server.write(epoch, disk, head, message.parts, respond);
             }
             Wire::Request { epoch, disk, request: Request::Completed { mirror, writer, upto }, .. } => {
@@ -518,12 +523,12 @@ impl Receiver for Ear {
             Wire::Request { id, epoch, disk, request } => {
                 let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
                     // The sender retries after a pause.
-                    return rpc.answer(from.node, id, epoch, Reply::Refused, Vec::new());
+                    return rpc.answer(from.node, id, epoch, Reply::Refused);
                 };
+                let Some(replies) = self.replies.upgrade() else { return };
                 tasks.spawn(async move {
                     let _place = place;
-                    let (reply, parts) = server.serve(epoch, disk, request).await;
-                    rpc.answer(from.node, id, epoch, reply, parts);
+                    replies.answer(&server, Question { from: from.node, id, epoch, disk, request }).await;
                 });
             }
         }

@@ -14,6 +14,7 @@ pub(crate) mod patient;
 pub(crate) mod progress;
 pub(crate) mod reader;
 pub(crate) mod recovery;
+pub(crate) mod replies;
 pub(crate) mod resync;
 pub(crate) mod rpc;
 pub(crate) mod scrub;

@@ -4,8 +4,10 @@
 //!
 //! Excludes: retries of lost requests.
 
-use crate::message::{Reply, Request, Wire};
+use crate::client::Target;
+use crate::message::{Reply, Request, Wire, WriteHead};
 use bytes::Bytes;
+use cluster::transport::Receipt;
 use cluster::{DiskId, Epoch, Message, NodeId, Service, Transport};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -54,14 +56,24 @@ impl Rpc {
         parts: Vec<Bytes>,
         on_reply: OnReply,
     ) -> u64 {
-        let id = {
-            let mut pending = self.pending.lock();
-            pending.last += 1;
-            let id = pending.last;
-            pending.waiting.insert(id, (node, epoch, on_reply));
-            id
-        };
+        let id = self.expect(node, epoch, on_reply);
         self.transport.send(node, Service::Mirror, Wire::Request { id, epoch, disk, request }.encode(parts));
+        id
+    }
+
+    /// Like `ask`, for a group that has room in the peer's window until `room` is dropped.
+    pub(crate) fn write(&self, to: Target, epoch: Epoch, head: WriteHead, parts: Vec<Bytes>, room: Receipt, on_reply: OnReply) {
+        let id = self.expect(to.node, epoch, on_reply);
+        let message = Wire::Request { id, epoch, disk: to.disk, request: Request::Write(head) }.encode(parts);
+        self.transport.send_counted(to.node, Service::Mirror, message, room);
+    }
+
+    /// Returns the number of a new request.
+    fn expect(&self, node: NodeId, epoch: Epoch, on_reply: OnReply) -> u64 {
+        let mut pending = self.pending.lock();
+        pending.last += 1;
+        let id = pending.last;
+        pending.waiting.insert(id, (node, epoch, on_reply));
         id
     }
 
@@ -81,8 +93,9 @@ impl Rpc {
         rx.await.ok().flatten()
     }
 
-    pub(crate) fn answer(&self, node: NodeId, id: u64, epoch: Epoch, reply: Reply, parts: Vec<Bytes>) {
-        let message: Message = Wire::Reply { id, epoch, reply }.encode(parts);
+    /// Sends a reply that is too small to need room in the peer's window.
+    pub(crate) fn answer(&self, node: NodeId, id: u64, epoch: Epoch, reply: Reply) {
+        let message: Message = Wire::Reply { id, epoch, reply }.encode(Vec::new());
         self.transport.send(node, Service::Mirror, message);
     }
 

@@ -83,7 +83,7 @@ impl Writer {
             *clock += 1;
             *clock
         };
-        self.core.pump(M, true, &mut next, &mut out);
+        self.core.pump(M, true, &mut next, &mut |_, _| true, &mut out);
         self.acknowledged += out.iter().filter(|o| matches!(o, Output::Done(_, Ok(_)))).count() as u32;
         let message = |output| match output {
             Output::Send { target, epoch, head, .. } => Some(Message { copy: target.disk.0, epoch, head }),

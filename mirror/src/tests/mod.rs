@@ -14,6 +14,7 @@ use std::time::Duration;
 
 mod disk;
 mod faults;
+mod flow;
 mod held_up;
 mod pace;
 mod partial;

@@ -19,9 +19,9 @@ fn sends(world: &World, node: u32, groups: &[(u32, u64)]) -> Vec<Send> {
     for (index, byte) in groups {
         core.submit(M, group(vec![write(*index, *byte)]), vec![Some(digest(&block(*byte)))], 0, &mut out);
     }
-    core.pump(M, true, &mut || client.server.clock.fetch_add(1, Ordering::AcqRel) + 1, &mut out);
+    core.pump(M, true, &mut || client.server.clock.fetch_add(1, Ordering::AcqRel) + 1, &mut |_, _| true, &mut out);
     let send = |output| match output {
-        Output::Send { target, epoch, head, data } => (target, epoch, head, data),
+        Output::Send { target, epoch, head, data, .. } => (target, epoch, head, data),
         other => panic!("{other:?}"),
     };
     out.into_iter().map(send).collect()

@@ -24,6 +24,8 @@ use tokio_rustls::{TlsAcceptor, client, rustls};
 
 /// The maximum amount of encrypted data that one connection buffers for the kernel.
 const BUFFER_BYTES: usize = 256 << 10;
+/// The maximum amount of data that waits in the kernel. More would only delay the next small message on a slow network.
+const UNSENT_BYTES: u32 = 256 << 10;
 
 /// The sending end of a connection.
 pub(super) struct Bulk(Box<client::TlsStream<TcpStream>>);
@@ -48,6 +50,7 @@ impl Bulk {
         let stream = in_time(TcpStream::connect(addr)).await?;
         tether::keep_alive(&stream);
         stream.set_nodelay(true)?;
+        socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES)?;
         // Closing the socket discards any data that the kernel has not sent.
         socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
         let name = ServerName::try_from(node_name(node, &shared.cluster)).map_err(io::Error::other)?;

@@ -13,7 +13,7 @@ use super::frame::{Hello, encode};
 use super::{Shared, service_index, started};
 use crate::ids::NodeId;
 use crate::shell::meters;
-use crate::transport::{Message, Peer, Service};
+use crate::transport::{Message, Peer, Receipt, Service};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Weak;
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The maximum number of bytes that can wait in one link.
+/// The maximum number of bytes that can wait in one link. The window of the mirror layer keeps bulk data far below it.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of messages that can wait in one link.
 const QUEUE_MESSAGES_MAX: usize = 65_536;
@@ -33,7 +33,7 @@ const TELL_AFTER_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Queue {
-    messages: VecDeque<Message>,
+    messages: VecDeque<(Message, Receipt)>,
     bytes: usize,
 }
 
@@ -52,14 +52,14 @@ impl Link {
     }
 
     /// Queues a message, or marks the session as broken if the peer does not keep up.
-    pub(super) fn push(&self, message: Message) {
+    pub(super) fn push(&self, message: Message, receipt: Receipt) {
         {
             let mut q = self.queue.lock();
             if q.bytes + message.len() > QUEUE_BYTES_MAX || q.messages.len() >= QUEUE_MESSAGES_MAX {
                 self.overflowed.store(true, Ordering::Release);
             } else {
                 q.bytes += message.len();
-                q.messages.push_back(message);
+                q.messages.push_back((message, receipt));
             }
         }
         self.wake.notify_one();
@@ -76,25 +76,26 @@ impl Link {
         self.queue.lock().messages.is_empty() && !self.overflowed.load(Ordering::Acquire)
     }
 
-    /// Takes the chunks of the next messages from the queue.
-    fn take(&self) -> io::Result<Vec<bytes::Bytes>> {
-        let mut chunks = Vec::new();
+    /// Takes the chunks of the next messages from the queue, with their receipts.
+    fn take(&self) -> io::Result<(Vec<bytes::Bytes>, Vec<Receipt>)> {
+        let (mut chunks, mut receipts) = (Vec::new(), Vec::new());
         let mut bytes = 0;
         let mut q = self.queue.lock();
         while bytes < BATCH_BYTES {
-            let Some(m) = q.messages.pop_front() else { break };
+            let Some((m, receipt)) = q.messages.pop_front() else { break };
             bytes += m.len();
             q.bytes -= m.len();
             chunks.extend(encode(m)?);
+            receipts.push(receipt);
         }
-        Ok(chunks)
+        Ok((chunks, receipts))
     }
 }
 
 impl Link {
     /// Waits for messages of this node to itself, and returns all of them. Returns `None` if there were too many and they are
     /// lost.
-    async fn next(&self) -> Option<VecDeque<Message>> {
+    async fn next(&self) -> Option<VecDeque<(Message, Receipt)>> {
         loop {
             if self.overflowed.load(Ordering::Acquire) {
                 self.clear();
@@ -125,7 +126,7 @@ pub(super) async fn deliver_locally(shared: Weak<Shared>, service: Service, link
         let from = Peer { node: shared.me, incarnation: *shared.incarnation.borrow(), session: 0 };
         let mut receivers = shared.receivers.subscribe();
         drop(shared);
-        for message in messages {
+        for (message, _receipt) in messages {
             let Some(receiver) = started(&mut receivers, service).await else { return };
             receiver.receive(from, message);
         }
@@ -257,7 +258,7 @@ async fn session(
             stream.reset();
             return io::Error::other("the peer is not keeping up");
         }
-        let mut chunks = match link.take() {
+        let (mut chunks, _receipts) = match link.take() {
             Ok(c) => c,
             Err(e) => return e,
         };

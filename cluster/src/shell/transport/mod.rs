@@ -27,7 +27,7 @@ pub use tls::{ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_
 use crate::BoxFuture;
 use crate::ids::{Incarnation, NodeId};
 use crate::roll::{PeerAddr, Roll};
-use crate::transport::{Message, Peer, PeerWatcher, Receiver, Service, Transport};
+use crate::transport::{Message, Peer, PeerWatcher, Receipt, Receiver, Service, Transport};
 use crate::watch;
 use frame::Hello;
 use link::{Link, Links};
@@ -242,12 +242,16 @@ impl Transport for QuicTransport {
     }
 
     fn send(&self, to: NodeId, service: Service, message: Message) {
+        self.send_counted(to, service, message, Box::new(()));
+    }
+
+    fn send_counted(&self, to: NodeId, service: Service, message: Message, receipt: Receipt) {
         if to == self.shared.me {
-            link::of(&self.shared.local, service).push(message);
+            link::of(&self.shared.local, service).push(message, receipt);
             return;
         }
         if let Some(peer) = self.shared.peers.read().get(&to) {
-            link::of(&peer.links, service).push(message);
+            link::of(&peer.links, service).push(message, receipt);
         } else {
             tracing::debug!(peer = %to, ?service, "dropped a message for a node with no known address");
         }

@@ -176,7 +176,8 @@ pub(super) fn transport_config(idle: Duration) -> io::Result<quinn::TransportCon
     let mut t = quinn::TransportConfig::default();
     t.max_idle_timeout(Some(idle.try_into().map_err(io::Error::other)?));
     t.keep_alive_interval(Some(idle / 4));
-    t.stream_receive_window((16u32 << 20).into());
+    // A stream buffers this much at its sender, and the next message waits behind it.
+    t.stream_receive_window((2u32 << 20).into());
     t.receive_window((64u32 << 20).into());
     t.send_window(64 << 20);
     t.max_concurrent_uni_streams(64u32.into());

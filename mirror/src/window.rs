@@ -1,0 +1,174 @@
+//! Flow control: how many bytes may wait in the link to each peer, and which mirror sends next.
+//!
+//! A link carries this node's writes and its replies to the peer. Each has a share of the peer's window for large messages, and
+//! one for small messages. So a stream holds up an `fsync` or a read only for as long as the link needs to send the window.
+//!
+//! Invariants:
+//! - Bytes count until they have left this node, not until the peer answers. A peer always reads its links. So no sender waits
+//!   for a disk of the peer, or for the peer's own window.
+//! - Writes exceed their share by at most two groups for each copy on the peer.
+//! - Mirrors that wait take turns, also if their groups need several links. A full link holds up only its own mirrors.
+//!
+//! Excludes: the queue of replies (`shell::replies`), the order of a mirror's groups (`client`).
+
+use cluster::{MirrorId, NodeId};
+use std::collections::BTreeMap;
+
+/// The class of a message, which selects its share of the window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Size {
+    Small,
+    Large,
+}
+
+impl Size {
+    pub(crate) fn of(bytes: usize) -> Size {
+        if bytes <= Size::Small.share() { Size::Small } else { Size::Large }
+    }
+
+    /// The bytes of this class that may wait in a link. Streams have messages of about 1 MiB. The link sends one while the next
+    /// one waits, so a fast network never idles.
+    pub(crate) fn share(self) -> usize {
+        match self {
+            Size::Small => 256 << 10,
+            Size::Large => 2 << 20,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Share {
+    used: usize,
+    /// Bytes that have left while mirrors waited. They count as used until the next `turn`, so that no newcomer takes them.
+    freed: usize,
+    /// A mirror that found room here, but not in another link. It may send here even if others have taken the room since.
+    promised: Option<MirrorId>,
+}
+
+/// The writes of this node that wait in its links.
+#[derive(Debug, Default)]
+pub(crate) struct Window {
+    shares: BTreeMap<(NodeId, Size), Share>,
+    /// The mirrors that wait for room, each with its place in the line.
+    line: BTreeMap<MirrorId, u64>,
+    last_place: u64,
+}
+
+impl Window {
+    /// Takes room for a group in the links to all `peers`, or in none. If it returns false, a later `turn` names the mirror.
+    pub(crate) fn take(&mut self, mirror: MirrorId, peers: &[NodeId], bytes: usize) -> bool {
+        let (size, mut fits) = (Size::of(bytes), true);
+        for peer in peers {
+            let share = self.shares.entry((*peer, size)).or_default();
+            if share.used < size.share() {
+                share.promised.get_or_insert(mirror);
+            } else {
+                fits &= share.promised == Some(mirror);
+            }
+        }
+        if !fits {
+            self.last_place += 1;
+            self.line.entry(mirror).or_insert(self.last_place);
+            return false;
+        }
+        self.line.remove(&mirror);
+        for ((peer, of), share) in &mut self.shares {
+            share.promised.take_if(|promised| *promised == mirror);
+            if *of == size {
+                // A peer has two copies while one of them moves between its disks.
+                share.used += bytes * peers.iter().filter(|other| *other == peer).count();
+            }
+        }
+        true
+    }
+
+    /// Records that a group has left the link to a peer, or was lost there. Returns whether the caller must call `turn`.
+    pub(crate) fn give_back(&mut self, peer: NodeId, bytes: usize) -> bool {
+        let share = self.shares.entry((peer, Size::of(bytes))).or_default();
+        if self.line.is_empty() {
+            share.used -= bytes;
+        } else {
+            share.freed += bytes;
+        }
+        !self.line.is_empty()
+    }
+
+    /// Returns the mirrors that wait, in the order in which they must try again.
+    pub(crate) fn turn(&mut self) -> Vec<MirrorId> {
+        self.shares.values_mut().for_each(|share| share.used -= std::mem::take(&mut share.freed));
+        let mut line: Vec<MirrorId> = self.line.keys().copied().collect();
+        line.sort_by_key(|mirror| self.line[mirror]);
+        line
+    }
+
+    /// Forgets the mirrors that no longer have a group for the links.
+    pub(crate) fn retain(&mut self, waits: impl Fn(MirrorId) -> bool) {
+        self.line.retain(|mirror, _| waits(*mirror));
+        self.shares.retain(|_, share| {
+            share.promised.take_if(|mirror| !waits(*mirror));
+            share.used > 0 || share.promised.is_some()
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+
+    /// Lets one group leave, and returns the mirrors that then send. Each mirror always has another group.
+    fn leave(window: &mut Window, peer: NodeId, peers: &[&[NodeId]]) -> Vec<u32> {
+        assert!(window.give_back(peer, MIB));
+        let mut sent = Vec::new();
+        for mirror in window.turn() {
+            while window.take(mirror, peers[mirror.0 as usize], MIB) {
+                sent.push(mirror.0);
+            }
+        }
+        sent
+    }
+
+    fn filled(peers: &[&[NodeId]]) -> Window {
+        let mut window = Window::default();
+        for (mirror, peers) in (0..).zip(peers) {
+            while window.take(MirrorId(mirror), peers, MIB) {}
+        }
+        window
+    }
+
+    #[test]
+    fn mirrors_take_turns_in_a_link() {
+        let peers: [&[NodeId]; 3] = [&[A], &[A], &[A]];
+        let mut window = filled(&peers);
+        let sent: Vec<u32> = (0..6).flat_map(|_| leave(&mut window, A, &peers)).collect();
+        assert_eq!(sent, [0, 1, 2, 0, 1, 2]);
+        window.give_back(A, MIB);
+        assert!(!window.take(MirrorId(3), &[A], MIB), "a newcomer waits for its turn");
+        assert!(window.take(MirrorId(4), &[A], 4096), "a small group passes the line");
+        assert!(window.take(MirrorId(5), &[B], MIB), "another link has room");
+    }
+
+    /// The two links never have room at the same time.
+    #[test]
+    fn a_group_for_two_links_never_starves() {
+        let peers: [&[NodeId]; 3] = [&[A], &[B], &[A, B]];
+        let mut window = filled(&peers);
+        let sent: Vec<u32> = [A, B].repeat(30).into_iter().flat_map(|peer| leave(&mut window, peer, &peers)).collect();
+        for mirror in 0..3 {
+            assert!(sent.iter().filter(|sent| **sent == mirror).count() >= 10, "{sent:?}");
+        }
+        assert!(window.shares.values().all(|share| share.used <= 4 * MIB));
+    }
+
+    #[test]
+    fn a_stuck_link_holds_up_no_other() {
+        let peers: [&[NodeId]; 3] = [&[A], &[B], &[A, B]];
+        let mut window = filled(&peers);
+        for _ in 0..5 {
+            assert_eq!(leave(&mut window, A, &peers), [0]);
+        }
+    }
+}
