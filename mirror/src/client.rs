@@ -18,6 +18,7 @@
 use crate::api::{MirrorError, Version, WriteGroup};
 use crate::format::{Digest, TAG_BYTES, seal};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
+use crate::window::Size;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -74,6 +75,8 @@ struct Group {
     ticket: u64,
     writes: WriteGroup,
     digests: Vec<Option<Digest>>,
+    /// The approximate size of its message.
+    bytes: usize,
     wseq: u64,
     /// 0 if the group was not sent yet.
     counter: u64,
@@ -81,12 +84,12 @@ struct Group {
     waiting: BTreeMap<DiskId, Attempt>,
 }
 
-impl Group {
-    fn bytes(&self) -> usize {
-        let tags = |len: u32| (len as usize * TAG_BYTES).max(BLOCK_SIZE / 8);
-        self.writes.writes.iter().map(|w| tags(w.len) + w.data.as_ref().map_or(0, Bytes::len)).sum()
-    }
+fn bytes_of(group: &WriteGroup) -> usize {
+    let tags = |len: u32| (len as usize * TAG_BYTES).max(BLOCK_SIZE / 8);
+    group.writes.iter().map(|w| tags(w.len) + w.data.as_ref().map_or(0, Bytes::len)).sum()
+}
 
+impl Group {
     fn head(&self, mirror: MirrorId, writer: Writer, epoch: Epoch, completed_upto: u64, clock: u64) -> WriteHead {
         let version = Version::new(epoch, self.counter);
         let slots = self.writes.writes.iter().zip(&self.digests);
@@ -162,8 +165,8 @@ impl ClientCore {
         }
         let queue = self.queues.entry(mirror).or_default();
         queue.last_wseq += 1;
-        let wseq = queue.last_wseq;
-        queue.groups.push_back(Group { ticket, writes, digests, wseq, counter: 0, waiting: BTreeMap::new() });
+        let (wseq, bytes) = (queue.last_wseq, bytes_of(&writes));
+        queue.groups.push_back(Group { ticket, writes, digests, bytes, wseq, counter: 0, waiting: BTreeMap::new() });
     }
 
     /// Sends the groups that may be sent. `clock` returns a new, higher counter. `lease` says whether the node lease is valid.
@@ -189,7 +192,7 @@ impl ClientCore {
                 let is_due = !queue.broken.contains(&target.disk)
                     && queue.attempts(target.disk, Attempt::InFlight).all(|other| other < at);
                 let group = &mut queue.groups[at];
-                let bytes = group.bytes();
+                let bytes = group.bytes;
                 if !is_due || !take_room(&[*target], bytes) {
                     is_behind = true;
                     break;
@@ -203,7 +206,7 @@ impl ClientCore {
             return;
         }
         while let Some(group) = queue.groups.get_mut(queue.sent) {
-            let bytes = group.bytes();
+            let bytes = group.bytes;
             let is_full = queue.sent > 0 && (queue.in_flight + bytes > WINDOW_BYTES || queue.sent >= WINDOW_GROUPS);
             if is_full || !take_room(targets, bytes) {
                 break;
@@ -237,7 +240,7 @@ impl ClientCore {
         while queue.sent > 0 && queue.groups.front().is_some_and(|g| g.waiting.is_empty()) {
             let Some(group) = queue.groups.pop_front() else { break };
             queue.sent -= 1;
-            queue.in_flight -= group.bytes();
+            queue.in_flight -= group.bytes;
             queue.completed = group.wseq;
             out.push(Output::Done(group.ticket, Ok(Version::new(epoch, group.counter))));
         }
@@ -289,6 +292,14 @@ impl ClientCore {
     pub(crate) fn has_work(&self, mirror: MirrorId) -> bool {
         self.queues.get(&mirror).is_some_and(|queue| !queue.groups.is_empty())
             && self.facts.mirrors.get(&mirror).is_some_and(|targets| !targets.is_empty())
+    }
+
+    /// The bytes that a mirror must send before its next small group. `None` if no small group waits.
+    pub(crate) fn bytes_before_small(&self, mirror: MirrorId) -> Option<usize> {
+        let queue = self.queues.get(&mirror)?;
+        let unsent = queue.groups.range(queue.sent..).map(|group| group.bytes);
+        let small = unsent.clone().position(|bytes| Size::of(bytes) == Size::Small)?;
+        Some(unsent.take(small).sum())
     }
 
     /// Whether `tick` has something to do.
@@ -352,7 +363,7 @@ impl ClientCore {
     pub(crate) fn check_invariants(&self) {
         for queue in self.queues.values() {
             assert!(queue.sent <= queue.groups.len());
-            assert_eq!(queue.in_flight, queue.groups.iter().take(queue.sent).map(Group::bytes).sum::<usize>());
+            assert_eq!(queue.in_flight, queue.groups.iter().take(queue.sent).map(|group| group.bytes).sum::<usize>());
             let mut last = (queue.completed, 0);
             for (i, group) in queue.groups.iter().enumerate() {
                 assert_eq!(group.wseq, last.0 + 1, "groups are queued in order");

@@ -117,7 +117,8 @@ pub struct ScrubReport {
 /// Progress of a resync.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ResyncProgress {
-    /// Number of blocks that were compared, and copied if they differed. A new epoch does not lower it.
+    /// Number of blocks that were compared, and copied if they differed. It goes back to 0 only if the copy may have
+    /// missed writes, or if all its sources were away.
     pub scanned: u64,
     /// Total number of blocks in the copy.
     pub blocks: u64,

@@ -52,6 +52,7 @@ pub(crate) struct Window {
     /// The mirrors that wait for room, each with its place in the line.
     line: BTreeMap<MirrorId, u64>,
     last_place: u64,
+    turns: u64,
 }
 
 impl Window {
@@ -93,11 +94,15 @@ impl Window {
         !self.line.is_empty()
     }
 
-    /// Returns the mirrors that wait, in the order in which they must try again.
-    pub(crate) fn turn(&mut self) -> Vec<MirrorId> {
+    /// Returns the mirrors that wait, in the order in which they must try again. `ahead` gives the bytes that a mirror must
+    /// send before its next small group, if it has one. An `fsync` may wait for that group, so half of the turns favour it.
+    pub(crate) fn turn(&mut self, ahead: impl Fn(MirrorId) -> Option<usize>) -> Vec<MirrorId> {
         self.shares.values_mut().for_each(|share| share.used -= std::mem::take(&mut share.freed));
         let mut line: Vec<MirrorId> = self.line.keys().copied().collect();
-        line.sort_by_key(|mirror| self.line[mirror]);
+        self.turns += 1;
+        // Plain alternation could fall into step with two links, and give all turns of one link to small groups.
+        let favours = self.turns.count_ones() % 2 == 1;
+        line.sort_by_cached_key(|mirror| (favours.then(|| ahead(*mirror)).flatten().unwrap_or(usize::MAX), self.line[mirror]));
         line
     }
 
@@ -123,7 +128,7 @@ mod tests {
     fn leave(window: &mut Window, peer: NodeId, peers: &[&[NodeId]]) -> Vec<u32> {
         assert!(window.give_back(peer, MIB));
         let mut sent = Vec::new();
-        for mirror in window.turn() {
+        for mirror in window.turn(|_| None) {
             while window.take(mirror, peers[mirror.0 as usize], MIB) {
                 sent.push(mirror.0);
             }

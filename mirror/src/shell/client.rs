@@ -150,7 +150,7 @@ impl Client {
                 let Some(client) = sender.upgrade() else { return };
                 let lease = client.cluster.lease_valid();
                 client.step(|core, out| {
-                    let line = links.window.lock().turn();
+                    let line = links.window.lock().turn(|mirror| core.bytes_before_small(mirror));
                     line.into_iter().for_each(|mirror| client.pump_in(core, mirror, lease, out));
                 });
                 if !lease {

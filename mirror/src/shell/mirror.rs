@@ -11,7 +11,7 @@ use crate::shell::client::Client;
 use crate::shell::disk::{Disk, Got, News};
 use crate::shell::open::Expected;
 use crate::shell::patient::{Condition, PatientDevice};
-use crate::shell::progress::{Job, Progress};
+use crate::shell::progress::Job;
 use crate::shell::replies::{Question, Replies};
 use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
@@ -95,7 +95,6 @@ pub struct Mirror {
     rpc: Arc<Rpc>,
     replies: Arc<Replies>,
     options: MirrorOptions,
-    progress: Arc<Progress>,
     scrub: Arc<Mutex<ScrubReport>>,
     /// Disks that could not be opened because they are damaged.
     broken: Mutex<Vec<DiskId>>,
@@ -146,7 +145,6 @@ impl Mirror {
             client,
             rpc,
             options,
-            progress: Arc::default(),
             scrub: Arc::default(),
             broken: Mutex::default(),
             disk_tasks: Mutex::default(),
@@ -207,13 +205,13 @@ impl Mirror {
                 }
             }
         });
-        let (client, progress) = (Arc::clone(&self.client), Arc::clone(&self.progress));
+        let client = Arc::clone(&self.client);
         let mut views = self.cluster.view();
         self.tasks.spawn(async move {
             loop {
                 let Ok(view) = client.ready().await else { return };
                 let epoch = view.epoch();
-                let work = async { tokio::join!(resync::resync(&client, &view, &progress), clear::clear(&client, &view)) };
+                let work = async { tokio::join!(resync::resync(&client, &view), clear::clear(&client, &view)) };
                 if until_newer(&mut views, epoch, work).await.is_some() && views.wait_for(|v| v.epoch() > epoch).await.is_err() {
                     return;
                 }
@@ -377,7 +375,7 @@ impl Mirror {
                         MemberState::Stale { .. } => "stale",
                         MemberState::Syncing { .. } => "syncing",
                     },
-                    resync: Job::of(&config, mirror, disk).map(|job| self.progress.of(job)),
+                    resync: Job::of(&config, mirror, disk).map(|job| self.server.progress.of(job)),
                 })
                 .collect()
         };

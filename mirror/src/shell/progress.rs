@@ -1,14 +1,19 @@
-//! The progress of this node's resyncs.
+//! The place and the progress of this node's resyncs. Both outlast epochs.
 //!
-//! Each epoch starts the comparison of a copy again, and each finished copy starts an epoch. Copied blocks stay, though.
+//! A copy that is being synced gets every write, and takes part in every recovery. So a block that agrees with the copies in sync
+//! keeps agreeing, and a resync can continue where the last epoch has stopped it. It starts again in two cases:
+//! - The copy may have missed a write, or lost one. It was not `Syncing` in some epoch, or its `Job` has changed, or its disk was
+//!   opened again. The place is kept only in memory, so that includes a restart.
+//! - The copies in sync may have gone back to older contents: a source was rolled back while it was away, or an older copy has
+//!   replaced it. One source that has served all the time proves that neither has happened.
 //!
-//! Invariant: the counts of a copy never go back while it keeps getting all writes.
+//! Invariant: `follow` sees each epoch that recovers while this node is a member. No other epoch has writes.
 
 use crate::events::ResyncProgress;
 use cluster::config::{Config, MemberState};
-use cluster::{DiskId, Epoch, Incarnation, MirrorId};
+use cluster::{DiskId, Epoch, Incarnation, Layer, MirrorId, View};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// One resync. If any of the fields changes, the copy may have missed further writes.
@@ -28,14 +33,35 @@ impl Job {
         let info = config.mirrors.get(&mirror)?;
         let copy = info.members.iter().find(|copy| copy.disk == disk)?;
         let MemberState::Syncing { since } = copy.state else { return None };
-        let incarnation = config.nodes.get(&config.node_of(disk)?)?.incarnation;
-        Some(Job { mirror, disk, base: copy.base, blocks: info.blocks, since, incarnation })
+        Some(Job { mirror, disk, base: copy.base, blocks: info.blocks, since, incarnation: incarnation_at(config, disk)? })
     }
 }
 
-#[derive(Clone, Copy, Default)]
-struct Counts {
-    scanned: u64,
+fn incarnation_at(config: &Config, disk: DiskId) -> Option<Incarnation> {
+    Some(config.nodes.get(&config.node_of(disk)?)?.incarnation)
+}
+
+/// The copies of a mirror that are in sync and in service, each with the incarnation of its node.
+fn sources(config: &Config, mirror: MirrorId) -> BTreeSet<(DiskId, Incarnation)> {
+    let copies = config.mirrors.get(&mirror).into_iter().flat_map(|info| &info.members);
+    let serving = copies.filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
+    serving.filter_map(|copy| Some((copy.disk, incarnation_at(config, copy.disk)?))).collect()
+}
+
+/// How far a resync has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Place {
+    /// The blocks below this one agree with the copies in sync.
+    pub agreed: u32,
+    /// The blocks below this one have the contents that their tags describe. This does not depend on the sources.
+    pub intact: u32,
+}
+
+#[derive(Default)]
+struct Run {
+    place: Place,
+    /// The sources that have served without a break since the last recovery.
+    witnesses: BTreeSet<(DiskId, Incarnation)>,
     copied: u64,
     /// The part of `copied` that `Attempt::finish` has returned.
     announced: u64,
@@ -45,56 +71,173 @@ struct Counts {
 }
 
 #[derive(Default)]
-pub(crate) struct Progress(Mutex<BTreeMap<Job, Counts>>);
+struct Runs {
+    epoch: Epoch,
+    all: BTreeMap<Job, Run>,
+}
+
+#[derive(Default)]
+pub(crate) struct Progress(Mutex<Runs>);
 
 impl Progress {
     pub(crate) fn of(&self, job: Job) -> ResyncProgress {
-        let Counts { scanned, copied, pending, rate, .. } = self.0.lock().get(&job).copied().unwrap_or_default();
-        ResyncProgress { scanned, blocks: job.blocks.into(), found: copied + pending, copied, rate }
+        let blocks = job.blocks.into();
+        self.0.lock().all.get(&job).map_or(ResyncProgress { blocks, ..ResyncProgress::default() }, |run| ResyncProgress {
+            scanned: run.place.agreed.into(),
+            blocks,
+            found: run.copied + run.pending,
+            copied: run.copied,
+            rate: run.rate,
+        })
     }
 
-    /// Forgets the resyncs that have ended.
-    pub(crate) fn prune(&self, config: &Config) {
-        self.0.lock().retain(|job, _| Job::of(config, job.mirror, job.disk) == Some(*job));
+    /// Follows a view that the server adopts. Forgets the places that no longer hold.
+    pub(crate) fn follow(&self, view: &View) {
+        let (config, mut runs) = (&view.config, self.0.lock());
+        runs.epoch = view.epoch();
+        runs.all.retain(|job, _| view.member && Job::of(config, job.mirror, job.disk) == Some(*job));
+        for (job, run) in &mut runs.all {
+            let sources = sources(config, job.mirror);
+            run.witnesses.retain(|witness| sources.contains(witness));
+            if run.witnesses.is_empty() {
+                run.place.agreed = 0;
+            }
+            // Only its recovery shows whether a source that has come back was rolled back.
+            if view.recovered >= Layer::Mirror {
+                run.witnesses = sources;
+            }
+        }
     }
 
-    pub(crate) fn attempt(&self, job: Job) -> Attempt<'_> {
-        Attempt { progress: self, job, copied: 0 }
+    /// Forgets the resyncs of a disk that was opened again.
+    pub(crate) fn forget(&self, disk: DiskId) {
+        self.0.lock().all.retain(|job, _| job.disk != disk);
+    }
+
+    /// Starts or continues the resync of a copy, in a view whose mirrors have recovered. `None` if the copy is not syncing, or if
+    /// the server has adopted another epoch.
+    pub(crate) fn attempt(&self, view: &View, mirror: MirrorId, disk: DiskId) -> Option<Attempt<'_>> {
+        let (job, mut runs) = (Job::of(&view.config, mirror, disk)?, self.0.lock());
+        if runs.epoch != view.epoch() {
+            return None;
+        }
+        let run = runs.all.entry(job).or_insert_with(|| Run { witnesses: sources(&view.config, mirror), ..Run::default() });
+        Some(Attempt { progress: self, job, epoch: view.epoch(), start: run.place, copied_before: run.copied })
     }
 }
 
-/// One pass over a copy, from its first block on.
+/// The work on a copy within one epoch.
 pub(crate) struct Attempt<'a> {
     progress: &'a Progress,
     job: Job,
-    copied: u64,
+    epoch: Epoch,
+    pub start: Place,
+    copied_before: u64,
 }
 
 impl Attempt<'_> {
-    fn change<T>(&self, change: impl FnOnce(&mut Counts) -> T) -> T {
-        change(self.progress.0.lock().entry(self.job).or_default())
+    fn change<T>(&self, change: impl FnOnce(&mut Run) -> T) -> Option<T> {
+        self.progress.0.lock().all.get_mut(&self.job).map(change)
     }
 
-    /// Records that all blocks below `end` are done, after the attempt has copied `copied` more and has run for `time`.
-    pub(crate) fn advance(&mut self, end: u32, copied: u64, pending: usize, time: Duration) -> ResyncProgress {
-        self.copied += copied;
-        self.change(|counts| {
-            counts.scanned = counts.scanned.max(end.into());
-            counts.copied += copied;
-            counts.pending = pending as u64;
-            counts.rate = self.copied.saturating_mul(1000) / time.as_millis().max(1) as u64;
+    /// Records that all blocks below `end` are done. The attempt may not have noticed yet that its epoch is over.
+    pub(crate) fn advance(&self, end: u32) {
+        let mut runs = self.progress.0.lock();
+        if runs.epoch == self.epoch
+            && let Some(run) = runs.all.get_mut(&self.job)
+        {
+            run.place = Place { agreed: end, intact: run.place.intact.max(end) };
+        }
+    }
+
+    /// Records that further blocks differ.
+    pub(crate) fn found(&self, blocks: usize) {
+        self.change(|run| run.pending += blocks as u64);
+    }
+
+    /// Records that `settled` blocks no longer differ, of which the attempt has copied `copied`. It has run for `time`.
+    pub(crate) fn copied(&self, settled: usize, copied: u64, time: Duration) {
+        self.change(|run| {
+            run.pending = run.pending.saturating_sub(settled as u64);
+            run.copied += copied;
+            run.rate = run.copied.saturating_sub(self.copied_before).saturating_mul(1000) / time.as_millis().max(1) as u64;
         });
+    }
+
+    pub(crate) fn progress(&self) -> ResyncProgress {
         self.progress.of(self.job)
     }
 
     /// The blocks that all attempts have copied. Each block counts once, even if a new epoch makes the copy finish again.
-    pub(crate) fn finish(self) -> u64 {
-        self.change(|counts| counts.copied - std::mem::replace(&mut counts.announced, counts.copied))
+    pub(crate) fn finish(&self) -> Option<u64> {
+        self.change(|run| run.copied - std::mem::replace(&mut run.announced, run.copied))
     }
 }
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        self.change(|counts| (counts.pending, counts.rate) = (0, 0));
+        self.change(|run| (run.pending, run.rate) = (0, 0));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::testing::test_config;
+    use cluster::{Command, NodeId};
+    use std::sync::Arc;
+
+    const M: MirrorId = MirrorId(1);
+    const TARGET: DiskId = DiskId(1);
+
+    /// Returns the place of a new copy with `sources` sources, after epochs that begin with the given changes.
+    fn place_after(sources: u32, changes: &[&dyn Fn(&mut Config)]) -> Place {
+        let mut config = test_config(3, sources + 1, 1024);
+        config.mirrors.get_mut(&M).unwrap().members[0].state = MemberState::Syncing { since: Epoch(0) };
+        let view = |config: &Config, recovered| View { me: NodeId(1), config: Arc::new(config.clone()), recovered, member: true };
+        let progress = Progress::default();
+        progress.follow(&view(&config, Layer::Mirror));
+        let first = progress.attempt(&view(&config, Layer::Mirror), M, TARGET).unwrap();
+        first.advance(500);
+        for change in changes {
+            config.epoch = config.epoch.next();
+            change(&mut config);
+            progress.follow(&view(&config, Layer::None));
+        }
+        first.advance(900);
+        progress.follow(&view(&config, Layer::Mirror));
+        progress.attempt(&view(&config, Layer::Mirror), M, TARGET).unwrap().start
+    }
+
+    fn apply(command: Command) -> impl Fn(&mut Config) {
+        move |config| drop(config.apply(&command))
+    }
+
+    fn restart(node: u32) -> impl Fn(&mut Config) {
+        apply(Command::NodeUp { node: NodeId(node), incarnation: Incarnation(2), addr: format!("sim:{node}") })
+    }
+
+    #[test]
+    fn a_place_lasts_while_a_source_serves() {
+        let kept = Place { agreed: 500, intact: 500 };
+        assert_eq!(place_after(1, &[&|_| {}, &restart(3)]), kept);
+        assert_eq!(place_after(2, &[&restart(2)]), kept);
+        assert_eq!(place_after(2, &[&apply(Command::DiskFault { disk: DiskId(3) })]), kept);
+    }
+
+    #[test]
+    fn doubtful_sources_restart_only_the_comparison() {
+        let again = Place { agreed: 0, intact: 500 };
+        let (missing, found) = (Command::DiskMissing { disk: DiskId(2) }, Command::DiskFound { disk: DiskId(2) });
+        assert_eq!(place_after(1, &[&restart(2)]), again);
+        assert_eq!(place_after(1, &[&apply(missing), &apply(found)]), again);
+        assert_eq!(place_after(2, &[&restart(2), &apply(Command::DiskFault { disk: DiskId(3) })]), again);
+    }
+
+    #[test]
+    fn a_copy_that_missed_writes_starts_again() {
+        let (missing, found) = (Command::DiskMissing { disk: TARGET }, Command::DiskFound { disk: TARGET });
+        assert_eq!(place_after(1, &[&apply(missing), &apply(found)]), Place::default());
+        assert_eq!(place_after(1, &[&restart(1)]), Place::default());
     }
 }

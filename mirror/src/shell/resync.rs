@@ -8,7 +8,8 @@
 //! - Resync never overwrites a block that was written since the copy came back with a source's older contents.
 //! - A copy is reported as in sync only after everything that was found is durable here.
 //! - Resync copies no version that is still uncertain. The copy gets such a version from its writer, like all others.
-//! - The work can be interrupted at any time: blocks that were copied no longer differ. A new epoch starts the comparison again.
+//! - The work can be interrupted at any time: blocks that were copied no longer differ. The next epoch continues at the same
+//!   place, as long as that is safe (`progress`).
 
 use crate::api::Version;
 use crate::events::MirrorEvent;
@@ -19,15 +20,17 @@ use crate::replica::{Incoming, counter};
 use crate::shell::client::{Client, check_found, sources};
 use crate::shell::disk::{Got, Outcome};
 use crate::shell::pace::Pace;
-use crate::shell::progress::{Job, Progress};
+use crate::shell::progress::{Attempt, Job};
 use crate::shell::server::Copy;
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
 use cluster::config::MemberState;
 use cluster::{BlockNo, BoxFuture, Command, DiskId, Epoch, Layer, MirrorId, View};
-use std::collections::BTreeMap;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Number of pieces in flight at the same time, so that both disks and the network work at once.
 const PIECES: usize = 4;
@@ -44,15 +47,22 @@ const OTHERS_FIRST: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(50);
 /// Interval between checks for writes that are in flight.
 const ARRIVAL_POLL: Duration = Duration::from_millis(5);
-/// Number of checks after which a resync no longer waits for writes that are in flight. It then starts again.
+/// Number of checks after which a resync no longer waits for writes that are in flight. It then compares them again.
 const ARRIVAL_TRIES: u32 = 2_000;
 
+/// A block that the comparison of tags has not settled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Finding {
+    Differs,
+    /// The tags agree. But a disk that has failed before may have a block's tag without its contents.
+    Doubtful,
+}
+
 /// Resyncs all copies here that need it, one after the other. The caller drops this future when a newer epoch begins.
-pub(crate) async fn resync(client: &Client, view: &Arc<View>, progress: &Progress) {
-    let copies = client.server.copies();
-    progress.prune(&view.config);
-    let mut left: Vec<_> =
-        copies.into_iter().filter(|(_, _, c)| matches!(c.state, MemberState::Syncing { .. }) && !c.disk.is_faulted()).collect();
+pub(crate) async fn resync(client: &Client, view: &Arc<View>) {
+    client.server.adopt();
+    let mut left = client.server.copies();
+    left.retain(|(_, _, copy)| copy.is_syncing() && !copy.disk.is_faulted());
     for (mirror, disk, copy) in &left {
         let MemberState::Syncing { since } = copy.state else { continue };
         let _ = client.events.send(MirrorEvent::ResyncStarted { mirror: *mirror, disk: *disk, since });
@@ -62,26 +72,34 @@ pub(crate) async fn resync(client: &Client, view: &Arc<View>, progress: &Progres
         let recovered = views.wait_for(|now| now.epoch() > view.epoch() || now.recovered >= Layer::Fs);
         let _ = tokio::time::timeout(OTHERS_FIRST, recovered).await;
     }
-    // Each report starts a new epoch, in which all this begins again. So finished copies are reported together.
-    let mut done: Vec<(MirrorId, DiskId)> = Vec::new();
+    // Each report starts a new epoch. So finished copies are reported together. Those that an earlier epoch has finished wait for
+    // no others, or frequent epochs would delay them for good.
+    let is_finished = |mirror, disk| {
+        Job::of(&view.config, mirror, disk).map(|job| client.server.progress.of(job)).is_some_and(|p| p.scanned == p.blocks)
+    };
+    left.sort_by_key(|(mirror, disk, _)| !is_finished(*mirror, *disk));
+    let (mut done, mut due) = (Vec::new(), Instant::now());
     while !left.is_empty() || !done.is_empty() {
         let mut again = Vec::new();
         for (mirror, disk, copy) in left {
-            let work = one(client, view, mirror, disk, &copy, progress);
+            let was_finished = is_finished(mirror, disk);
             let result = tokio::select! {
                 biased;
-                result = work => result,
-                // A long resync must not delay the report of finished copies. It starts again later, and skips the blocks
-                // that it has copied.
-                () = tokio::time::sleep(REPORT_AFTER), if !done.is_empty() => {
+                // A long resync must not delay the report of finished copies. It continues later.
+                () = tokio::time::sleep_until(due), if !done.is_empty() && !was_finished => {
                     report(client, view, &mut done).await;
+                    due = Instant::now() + REPORT_AFTER;
                     None
                 }
+                result = one(client, view, mirror, disk, &copy) => result,
             };
             match result {
                 Some(copied) => {
                     tracing::info!("{mirror} on {disk} is up to date: {copied} blocks copied");
                     let _ = client.events.send(MirrorEvent::ResyncFinished { mirror, disk, copied });
+                    if done.is_empty() && !was_finished {
+                        due = Instant::now() + REPORT_AFTER;
+                    }
                     done.push((mirror, disk));
                 }
                 None if copy.disk.is_faulted() => {}
@@ -107,37 +125,81 @@ async fn report(client: &Client, view: &View, done: &mut Vec<(MirrorId, DiskId)>
     }
 }
 
-/// Resyncs one copy, and returns the number of blocks copied. Returns `None` if the caller must try again.
-async fn one(client: &Client, view: &View, mirror: MirrorId, disk: DiskId, copy: &Copy, progress: &Progress) -> Option<u64> {
+/// Resyncs the rest of one copy, and returns the number of blocks copied. Returns `None` if the caller must try again.
+async fn one(client: &Client, view: &View, mirror: MirrorId, disk: DiskId, copy: &Copy) -> Option<u64> {
     let MemberState::Syncing { since } = copy.state else { return None };
-    let (mut attempt, started) = (progress.attempt(Job::of(&view.config, mirror, disk)?), client.cluster.now());
-    let (mut told, mut pace) = (started, Pace::new(client, mirror, PAUSES_MAX));
-    let mut advance = |end, copied, pending| {
-        let now = client.cluster.now();
-        let progress = attempt.advance(end, copied, pending, now.since(started));
-        if now.since(told) >= TELL_EVERY {
-            told = now;
-            let _ = client.events.send(MirrorEvent::ResyncProgress { mirror, disk, progress });
+    let attempt = client.server.progress.attempt(view, mirror, disk)?;
+    let work = Work { client, view, mirror, copy, attempt: &attempt, started: Instant::now() };
+    let (mut told, mut pace) = (work.started, Pace::new(client, mirror, PAUSES_MAX));
+    let mut tell = || {
+        if told.elapsed() >= TELL_EVERY {
+            told = Instant::now();
+            let _ = client.events.send(MirrorEvent::ResyncProgress { mirror, disk, progress: attempt.progress() });
         }
     };
-    for first in (0..copy.blocks).step_by(TAGS_MAX as usize) {
-        let count = TAGS_MAX.min(copy.blocks - first);
-        let differ = compare(client, view, mirror, copy, first, count, since).await?;
-        if !copy.is_unchanged(first, count, since) {
+    let mut first = attempt.start.agreed;
+    while first < copy.blocks {
+        let end = first + (TAGS_MAX - first % TAGS_MAX).min(copy.blocks - first);
+        let mut findings = compare(client, view, mirror, copy, first, end - first, since).await?;
+        findings.retain(|(index, finding)| *finding == Finding::Differs || *index >= attempt.start.intact);
+        attempt.found(findings.iter().filter(|(_, finding)| *finding == Finding::Differs).count());
+        attempt.advance(findings.first().map_or(end, |(index, _)| *index));
+        if !copy.is_unchanged(first, end - first, since) {
             pace.give_way().await;
         }
-        let mut pending = &differ[..];
-        for pieces in differ.chunks(PIECES * READ_BLOCKS_MAX) {
-            let start = |piece| -> BoxFuture<'_, _> { Box::pin(fetch(client, view, mirror, copy, piece)) };
-            let fetches = pieces.chunks(READ_BLOCKS_MAX).map(start).collect();
-            let copied = parallel(PIECES, fetches).await.into_iter().sum::<Option<u64>>()?;
-            pending = &pending[pieces.len()..];
-            advance(pending.first().copied().unwrap_or(first + count), copied, pending.len());
+        let mut rest = &findings[..];
+        for some in findings.chunks(PIECES * READ_BLOCKS_MAX) {
+            rest = &rest[some.len()..];
+            work.settle(some, rest.first().map_or(end, |(index, _)| *index)).await?;
+            tell();
             pace.give_way().await;
         }
-        advance(first + count, 0, 0);
+        tell();
+        first = end;
     }
-    copy.disk.barrier().await.then(|| attempt.finish())
+    copy.disk.barrier().await.then(|| attempt.finish())?
+}
+
+/// An attempt on one copy.
+struct Work<'a> {
+    client: &'a Client,
+    view: &'a View,
+    mirror: MirrorId,
+    copy: &'a Copy,
+    attempt: &'a Attempt<'a>,
+    started: Instant,
+}
+
+impl Work<'_> {
+    /// Settles all findings below `end`. The place moves with each piece, because a slow disk or link may finish only one in an
+    /// epoch. Returns `None` if the caller must try again.
+    async fn settle(&self, findings: &[(u32, Finding)], end: u32) -> Option<()> {
+        let pieces = findings.chunks(READ_BLOCKS_MAX);
+        let unsettled = &Mutex::new(pieces.clone().map(|piece| piece[0].0).collect::<BTreeSet<u32>>());
+        let mut work: Vec<BoxFuture<'_, Option<()>>> = Vec::new();
+        for piece in pieces {
+            work.push(Box::pin(async move {
+                self.settle_piece(piece).await?;
+                let mut unsettled = unsettled.lock();
+                unsettled.remove(&piece[0].0);
+                self.attempt.advance(unsettled.first().copied().unwrap_or(end));
+                Some(())
+            }));
+        }
+        parallel(PIECES, work).await.into_iter().collect()
+    }
+
+    async fn settle_piece(&self, piece: &[(u32, Finding)]) -> Option<()> {
+        let with =
+            |wanted| -> Vec<u32> { piece.iter().filter(|(_, finding)| *finding == wanted).map(|(index, _)| *index).collect() };
+        let mut blocks = damaged(self.mirror, self.copy, &with(Finding::Doubtful)).await?;
+        self.attempt.found(blocks.len());
+        blocks.extend(with(Finding::Differs));
+        blocks.sort_unstable();
+        let copied = fetch(self.client, self.view, self.mirror, self.copy, &blocks).await?;
+        self.attempt.copied(blocks.len(), copied, self.started.elapsed());
+        Some(())
+    }
 }
 
 /// Finds the blocks of a range that may differ from those of a source, in ascending order.
@@ -149,7 +211,7 @@ async fn compare(
     first: u32,
     count: u32,
     since: Epoch,
-) -> Option<Vec<u32>> {
+) -> Option<Vec<(u32, Finding)>> {
     let mut theirs: Option<Vec<Change>> = None;
     for source in sources(view, mirror).into_iter().filter(|s| s.state == MemberState::InSync) {
         let request = Request::Changed { mirror, first, count, since };
@@ -163,7 +225,7 @@ async fn compare(
         return Some(Vec::new());
     }
     let ours = copy.disk.tags(copy.addr(first), count).await.ok()?;
-    let (mut differ, mut equal) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
     for (ours, index) in ours.into_iter().zip(first..) {
         let theirs = theirs.remove(&index);
         let differs = match (ours, theirs) {
@@ -172,17 +234,12 @@ async fn compare(
             (Some(o), None) => o.version > Version(0) && o.version.epoch() >= since,
         };
         if differs {
-            differ.push(index);
+            findings.push((index, Finding::Differs));
         } else if since == Epoch(0) && ours.is_some_and(|o| o.has_data) {
-            equal.push(index);
+            findings.push((index, Finding::Doubtful));
         }
     }
-    // A disk that has failed before may have a block's tag without its contents.
-    for some in equal.chunks(READ_BLOCKS_MAX) {
-        differ.extend(damaged(mirror, copy, some).await?);
-    }
-    differ.sort_unstable();
-    Some(differ)
+    Some(findings)
 }
 
 /// Finds the blocks of the copy whose contents do not match their tags.

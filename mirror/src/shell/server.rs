@@ -16,6 +16,7 @@ use crate::message::{
 use crate::replica::{Incoming, counter};
 use crate::shell::disk::{Disk, Faulted, Got, Outcome};
 use crate::shell::patient::Condition;
+use crate::shell::progress::Progress;
 use bytes::Bytes;
 use cluster::config::{Config, DiskHealth, MemberState, Waste};
 use cluster::{Cluster, Command, DiskId, Epoch, Incarnation, Layer, MirrorId, View};
@@ -50,6 +51,8 @@ pub(crate) struct Server {
     pub events: broadcast::Sender<MirrorEvent>,
     /// Grows with foreground reads and writes. Background work pauses while it does.
     pub activity: AtomicU64,
+    /// The resyncs of the copies here.
+    pub progress: Progress,
 }
 
 /// A copy on a disk here, according to the adopted epoch.
@@ -108,7 +111,15 @@ impl Server {
         // Nothing is adopted before the first call of `adopt`, so that the first view is treated like any other.
         let none = View { me: view.me, config: Arc::new(Config::default()), recovered: Layer::None, member: false };
         let state = State { view: Arc::new(none), disks: BTreeMap::new(), syncing: BTreeMap::new() };
-        Server { cluster, state: Mutex::new(state), opened: Notify::new(), clock, events, activity: AtomicU64::new(0) }
+        Server {
+            cluster,
+            state: Mutex::new(state),
+            opened: Notify::new(),
+            clock,
+            events,
+            activity: AtomicU64::new(0),
+            progress: Progress::default(),
+        }
     }
 
     /// Adds an open disk.
@@ -116,6 +127,7 @@ impl Server {
         self.clock.fetch_max(disk.with(|c| c.clock()), Ordering::AcqRel);
         let mut state = self.state.lock();
         state.disks.insert(id, Arc::clone(&disk));
+        self.progress.forget(id);
         // The disk's copies are treated as at the start of an epoch.
         let view = Arc::clone(&state.view);
         write_notes(state.note_syncing(&view, Some(id)));
@@ -182,6 +194,7 @@ impl Server {
             }
             let new_epoch = new.epoch() > old.epoch();
             state.view = Arc::clone(&new);
+            self.progress.follow(&new);
             let mut notes = if new_epoch { state.note_syncing(&new, None) } else { Vec::new() };
             // A node that is not a member also sees the end of the recovery, but its disks took no part in it.
             if new.member && new.recovered >= Layer::Mirror && (new_epoch || old.recovered < Layer::Mirror) {

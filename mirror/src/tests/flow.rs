@@ -68,7 +68,6 @@ async fn full_windows_in_both_directions_drain() {
         let (mirror, node) = (MirrorId(node), world.at(node));
         (0..12).map(|_| node.submit(mirror, group((0..256).map(|at| write_to(mirror, at, 7)).collect()))).collect()
     };
-    within(60, read_all(world.at(3), 7)).await;
     let (one, two, three) = (stream(1), stream(2), stream(3));
     tokio::join!(ended(one), ended(two), ended(three), within(120, read_all(world.at(3), 7)));
 }
@@ -91,6 +90,16 @@ async fn small_calls_overtake_a_stream() {
     sleep(Duration::from_secs(1)).await;
     assert_eq!(within(3, read(&world.at(3), 9)).await, 7);
     assert!(!reads.is_finished());
+}
+
+/// The group must wait for the stream's groups in its own mirror. With equal turns, these would end last.
+#[tokio::test(start_paused = true)]
+async fn a_small_group_speeds_up_its_mirror() {
+    let world = world().await;
+    let (node, last) = (world.at(1), MirrorId(MIRRORS));
+    let stream = fill(&node, MIRRORS, 7);
+    within(ALL / RATE / 2, node.submit(last, group(vec![write_to(last, 0, 8)]))).await.unwrap();
+    ended(stream).await;
 }
 
 #[tokio::test(start_paused = true)]

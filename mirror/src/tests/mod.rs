@@ -18,6 +18,7 @@ mod flow;
 mod held_up;
 mod pace;
 mod partial;
+mod place;
 mod random;
 mod stories;
 

@@ -8,6 +8,7 @@ mod common;
 mod crashes;
 mod devices;
 mod faults;
+mod flow;
 mod formats;
 mod handover;
 mod identity;
