@@ -338,7 +338,7 @@ impl ClientCore {
         self.queues.iter().filter(|_| self.facts.ready).filter_map(|(mirror, queue)| {
             let (oldest, me) = (queue.groups.front()?, self.facts.writer?.node);
             // A group that is not sent yet waits for room in the links.
-            let is_awaited = |t: &&Target| if queue.sent > 0 { oldest.waiting.contains(&t.disk) } else { t.node != me };
+            let is_awaited = |t: &&Target| if queue.sent > 0 { oldest.waiting.contains_key(&t.disk) } else { t.node != me };
             let targets = self.facts.mirrors.get(mirror).filter(|targets| !targets.is_empty());
             Some((*mirror, targets.map(|targets| targets.iter().filter(is_awaited).map(|t| t.disk).collect())))
         })
