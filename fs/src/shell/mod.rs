@@ -16,4 +16,4 @@ pub use mount::{
     send_descriptor, split_options, unmount,
 };
 pub use requests::context::Lifetime;
-pub use serve::{MountHandle, OnLoss, Predecessor, ServeOptions, Server, serve};
+pub use serve::{Delay, MountHandle, OnLoss, Predecessor, ServeOptions, Server, serve};

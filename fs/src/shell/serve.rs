@@ -129,14 +129,20 @@ impl<D: Disk> Server<D> {
     /// # Errors
     /// No threads or descriptors are left, or this process cannot open /dev/fuse.
     pub fn serve(&self, fuse: OwnedFd, options: ServeOptions) -> io::Result<MountHandle> {
-        self.resume(fuse, options, None)
+        self.resume(fuse, options, None).map(|(handle, _)| handle)
     }
 
-    /// Like `serve`. With a predecessor, it continues a mount that another process has served.
+    /// Like `serve`. With a predecessor, it continues a mount that another process has served. The mount becomes ready, but
+    /// takes no request until the caller drops the [`Delay`].
     ///
     /// # Errors
     /// Those of `serve`.
-    pub fn resume(&self, fuse: OwnedFd, options: ServeOptions, predecessor: Option<Predecessor>) -> io::Result<MountHandle> {
+    pub fn resume(
+        &self,
+        fuse: OwnedFd,
+        options: ServeOptions,
+        predecessor: Option<Predecessor>,
+    ) -> io::Result<(MountHandle, Delay)> {
         let runtime = Handle::current();
         self.keep_access_times(options.access_times);
         let (cache, gate) = (Arc::new(KernelCache::new(options.ledger.clone())), Arc::default());
@@ -216,6 +222,7 @@ impl<D: Disk> Server<D> {
         let directory = options.directory.clone();
         let mounted_on = directory.clone();
         let device = Arc::new(OnceLock::new());
+        let (delay, delayed) = std::sync::mpsc::channel();
         let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
             let session = match greeting {
                 Some(greeting) => greeting.resume(Fuse(cx.clone()), fuse, config),
@@ -233,6 +240,7 @@ impl<D: Disk> Server<D> {
                         let _ = device.set(found);
                     })?;
                 }
+                let _ = delayed.recv();
                 session.run()
             });
             if let Err(error) = &result {
@@ -252,7 +260,7 @@ impl<D: Disk> Server<D> {
             }
             result
         })?;
-        Ok(MountHandle { mount, directory: options.directory, states, not_before, thread: Some(thread) })
+        Ok((MountHandle { mount, directory: options.directory, states, not_before, thread: Some(thread) }, Delay { _end: delay }))
     }
 }
 
@@ -304,6 +312,12 @@ enum State {
     Starting,
     Ready,
     Ended(Option<String>),
+}
+
+/// Leaves a mount's requests in the kernel's queue until it is dropped.
+#[derive(Debug)]
+pub struct Delay {
+    _end: std::sync::mpsc::Sender<()>,
 }
 
 /// A served mount. Dropping it disconnects the kernel.

@@ -11,6 +11,7 @@ mod faults;
 mod flow;
 mod formats;
 mod handover;
+mod holders;
 mod identity;
 mod install;
 mod leaving;

@@ -478,7 +478,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
 
 fn daemon(place: &Place, args: &DaemonArgs) -> Outcome<u8> {
     if let Some(version) = args.can_inherit {
-        say!("{}", version == crate::daemon::restart::VERSION);
+        say!("{}", crate::daemon::restart::can_inherit(version));
         return Ok(0);
     }
     crate::daemon::run(&place.config_file(), place.in_netns.as_deref(), args.detached)?;

@@ -4,7 +4,9 @@ use super::Place;
 use super::cluster::{CHANGE, start, unexpected, warn_of_setup};
 use crate::control::client::{NoAnswer, QUICK};
 use crate::control::{Answer, Request};
+use crate::dev::process::log_file;
 use crate::failure::{Failure, Outcome};
+use crate::settings::Settings;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(20);
@@ -24,8 +26,12 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
         }
         Ok(other) => return Err(unexpected(&other)),
     }
-    while matches!(client.try_call(Request::Ping, QUICK), Err(NoAnswer::Starting | NoAnswer::Broken(_))) {
-        std::thread::sleep(POLL);
+    loop {
+        match client.try_call(Request::Ping, QUICK) {
+            Err(NoAnswer::Starting | NoAnswer::Broken(_)) => std::thread::sleep(POLL),
+            Err(NoAnswer::NotRunning(..)) => return Err(failed_start(place)),
+            _ => break,
+        }
     }
     match client.call(Request::Resumed, CHANGE)? {
         Answer::Done { text } => say!("{text}"),
@@ -33,4 +39,15 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
     }
     warn_of_setup(place);
     Ok(0)
+}
+
+fn failed_start(place: &Place) -> Failure {
+    match Settings::load(&place.config_file()) {
+        Ok(settings) => Failure::new(format!(
+            "the new pulsard has failed to start; 'journalctl -u pulsard' or {} says why\nPrograms wait for at most {} s (hold_s), as after a crash. Correct the cause, and run 'pulsar start'",
+            log_file(&settings).display(),
+            settings.hold_s
+        )),
+        Err(e) => e,
+    }
 }

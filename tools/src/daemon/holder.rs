@@ -4,6 +4,9 @@
 //! daemon's end of their socket closes. The next daemon connects to the holder's socket in the directory of holders, and gets the
 //! same parcel. It sends `TAKE` when it can serve the mount, and the holder sleeps again.
 //!
+//! In a planned restart the next daemon inherits the daemon's end of the socket, so the holder keeps sleeping. If that daemon fails to
+//! start, the socket closes as in a crash. Otherwise the daemon replaces the holder before it takes the mount's first request.
+//!
 //! systemd's descriptor store cannot replace the holder. Threads of a crashed daemon may wait for their own mount, and the process
 //! ends only when they get an answer.
 //!
@@ -11,7 +14,7 @@
 //! - Either the holder or a daemon reads the mount's requests, never both.
 //! - Without a daemon, programs wait for a limited time. The holder then exits, and their calls return `ENOTCONN`.
 //! - A holder that ends without a daemon leaves a note of the changes that the crash has lost.
-//! - A holder may be older than the daemon, so these messages never change.
+//! - A holder may be older than the daemon, so the messages between it and the next daemon never change.
 //!
 //! Excludes: the ledger, and which requests wait (`fs::shell`).
 
@@ -82,7 +85,17 @@ pub struct Holders {
 /// A daemon's connection to a holder. When it closes, the holder assumes a crash.
 pub(super) struct Holder {
     socket: UnixStream,
-    process: Option<Process>,
+    process: Process,
+}
+
+/// The name of a holder's socket.
+fn name_of(Process { pid, started }: Process) -> String {
+    format!("{pid}-{started}")
+}
+
+fn named(name: &str) -> Option<Process> {
+    let (pid, started) = name.split_once('-')?;
+    Some(Process { pid: pid.parse().ok()?, started: started.parse().ok()? })
 }
 
 fn process_of(socket: &UnixStream) -> Option<Process> {
@@ -101,8 +114,8 @@ impl Holders {
         self.patience_s > 0
     }
 
-    /// Starts a holder for a mount that this process serves. Blocks until the holder is ready.
-    pub(super) fn start(&self, parcel: &Parcel) -> io::Result<Holder> {
+    /// Starts a holder, which has no mount until [`Holder::give`].
+    pub(super) fn start(&self) -> io::Result<Holder> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         let (socket, theirs) = UnixStream::pair()?;
         // This path leads to the running program, even if an upgrade has replaced its file.
@@ -114,30 +127,39 @@ impl Holders {
             .stdin(OwnedFd::from(theirs))
             .stdout(Stdio::null())
             .status()?;
-        parcel.send(&socket)?;
-        let holder = Holder { socket, process: None };
-        holder.expect_done().map(|()| holder)
+        let mut pid = [0; 4];
+        socket.set_read_timeout(Some(ANSWER_MAX))?;
+        (&socket).read_exact(&mut pid).map_err(silent)?;
+        let process = Process::with_pid(i32::from_ne_bytes(pid)).ok_or_else(|| silent(ErrorKind::NotFound.into()))?;
+        Ok(Holder { socket, process })
     }
 
     fn sockets(&self) -> impl Iterator<Item = (PathBuf, Process)> {
         let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        entries.filter_map(|entry| {
-            let name = entry.file_name();
-            let (pid, started) = name.to_str()?.split_once('-')?;
-            Some((entry.path(), Process { pid: pid.parse().ok()?, started: started.parse().ok()? }))
-        })
+        entries.filter_map(|entry| Some((entry.path(), named(entry.file_name().to_str()?)?)))
     }
 
     /// Connects to the holders that a crashed daemon has left. Their mounts wait until this process takes them, or ends.
-    pub(super) fn find(&self) -> Vec<(Holder, Parcel)> {
+    /// This process is connected to the `inherited` ones already.
+    pub(super) fn find(&self, inherited: &[Process]) -> Vec<(Holder, Parcel)> {
         let connect = |path: &Path, process| {
             let (short, _directory) = short_path(path)?;
             let socket = UnixStream::connect(short)?;
             socket.set_read_timeout(Some(ANSWER_MAX))?;
-            Parcel::receive(&socket).map(|parcel| (Holder { socket, process: Some(process) }, parcel))
+            Parcel::receive(&socket).map(|parcel| (Holder { socket, process }, parcel))
         };
-        let found = self.sockets().filter_map(|(path, process)| connect(&path, process).map_err(|_| end(&path, process)).ok());
-        found.collect()
+        let left = self.sockets().filter(|(_, process)| !inherited.contains(process));
+        left.filter_map(|(path, process)| connect(&path, process).map_err(|_| end(&path, process)).ok()).collect()
+    }
+
+    /// Whether the next daemon would find this holder.
+    pub(super) fn has(&self, holder: &Holder) -> bool {
+        holder.process.alive() && self.directory.join(name_of(holder.process)).exists()
+    }
+
+    /// Ends one holder. Call this before its socket closes, or it would begin to read the mount's requests.
+    pub(super) fn retire(&self, holder: Process) {
+        end(&self.directory.join(name_of(holder)), holder);
     }
 
     /// Like `dismiss`, while no daemon runs. Leaves a note of each loss that their ledgers show.
@@ -146,7 +168,7 @@ impl Holders {
     /// If a note cannot be written. The holders end nevertheless.
     pub fn give_up(&self) -> io::Result<()> {
         let noted =
-            self.find().iter().filter_map(|(_, parcel)| Note::of(parcel)).try_for_each(|note| note.leave(&self.state_dir));
+            self.find(&[]).iter().filter_map(|(_, parcel)| Note::of(parcel)).try_for_each(|note| note.leave(&self.state_dir));
         self.dismiss();
         noted
     }
@@ -163,10 +185,30 @@ fn end(socket: &Path, process: Process) {
     let _ = std::fs::remove_file(socket);
 }
 
+fn silent(error: io::Error) -> io::Error {
+    io::Error::other(format!("{NAME} does not answer: {error}"))
+}
+
 impl Holder {
+    /// The holder's name and a copy of the connection, for the next daemon.
+    pub(super) fn share(&self) -> io::Result<(String, OwnedFd)> {
+        Ok((name_of(self.process), self.socket.try_clone()?.into()))
+    }
+
+    /// The holder that the previous daemon has shared.
+    pub(super) fn inherit(name: &str, socket: OwnedFd) -> Option<Holder> {
+        Some(Holder { socket: socket.into(), process: named(name)? })
+    }
+
+    /// Gives a new holder a mount that this process serves. Blocks until the holder is ready.
+    pub(super) fn give(&self, parcel: &Parcel) -> io::Result<()> {
+        parcel.send(&self.socket)?;
+        self.expect_done()
+    }
+
     fn expect_done(&self) -> io::Result<()> {
         self.socket.set_read_timeout(Some(ANSWER_MAX))?;
-        (&self.socket).read_exact(&mut [0]).map_err(|error| io::Error::other(format!("{NAME} does not answer: {error}")))
+        (&self.socket).read_exact(&mut [0]).map_err(silent)
     }
 
     /// Blocks until the holder has stopped reading the mount's requests and writing its ledger.
@@ -180,8 +222,7 @@ impl Holder {
         let _ = (&self.socket).write_all(&[RELEASE]);
     }
 
-    /// The process of a holder that `find` has returned.
-    pub(super) fn process(&self) -> Option<Process> {
+    pub(super) fn process(&self) -> Process {
         self.process
     }
 }
@@ -199,9 +240,10 @@ pub fn main() -> io::Result<()> {
     nix::unistd::daemon(false, true)?;
     nix::sys::prctl::set_name(&std::ffi::CString::new(NAME)?)?;
     let daemon = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let process = Process::this();
+    (&daemon).write_all(&process.pid.to_ne_bytes())?;
     let parcel = Parcel::receive(&daemon)?;
-    let Process { pid, started } = Process::this();
-    let path = Path::new(&directory).join(format!("{pid}-{started}"));
+    let path = Path::new(&directory).join(name_of(process));
     let listener = short_path(&path).and_then(|(short, _directory)| UnixListener::bind(short))?;
     listener.set_nonblocking(true)?;
     let holding = Holding { parcel, listener, path: &path, patience: Duration::from_secs(seconds) };

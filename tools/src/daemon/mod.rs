@@ -77,6 +77,7 @@ const FAREWELL_MAX: Duration = Duration::from_secs(3);
 /// If it cannot start, or the cluster's state on this machine can no longer be written.
 pub fn run(config: &Path, netns: Option<&Path>, detached: bool) -> Outcome<()> {
     descriptors::close_strays();
+    let inherited = restart::inherit();
     prepare_for_pressure();
     if detached {
         // This fails only if the process leads a group already. Then it is detached anyway.
@@ -103,7 +104,7 @@ pub fn run(config: &Path, netns: Option<&Path>, detached: bool) -> Outcome<()> {
         .thread_name("pulsard")
         .build()
         .context(|| "cannot start".into())?;
-    let ended = runtime.block_on(live(config, settings));
+    let ended = runtime.block_on(live(config, settings, inherited));
     // Threads that hang in a system call must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_secs(2));
     ended
@@ -131,9 +132,10 @@ pub(crate) fn wall_ns() -> u64 {
 }
 
 /// Waits until this machine has the address to listen on. After a power failure, machines start before the network switches
-/// between them, and have no address until the switches run.
-async fn wait_for_address(listen: SocketAddr) -> Outcome<()> {
-    let patience = if is_started_by_systemd() { None } else { Some(FOR_COMMANDS) };
+/// between them, and have no address until the switches run. With `has_holders`, the daemon gives up in any case. The holders then
+/// limit the time that programs wait, and systemd starts the next daemon.
+async fn wait_for_address(listen: SocketAddr, has_holders: bool) -> Outcome<()> {
+    let patience = if is_started_by_systemd() && !has_holders { None } else { Some(FOR_COMMANDS) };
     let mut waited = Duration::ZERO;
     while !setup::has_address(listen.ip()) {
         if waited.is_zero() {
@@ -178,13 +180,12 @@ async fn follow_room(node: Weak<Node>, mut lacks_room: cluster::watch::Receiver<
     }
 }
 
-async fn live(config: &Path, settings: Settings) -> Outcome<()> {
+async fn live(config: &Path, settings: Settings, inherited: std::io::Result<restart::Inherited>) -> Outcome<()> {
     let mut terminate = signal(SignalKind::terminate()).context(|| "cannot set up signal handling".into())?;
     let mut interrupt = signal(SignalKind::interrupt()).context(|| "cannot set up signal handling".into())?;
     // Closing the terminal must not stop the daemon.
     let mut hangup = signal(SignalKind::hangup()).context(|| "cannot set up signal handling".into())?;
 
-    let inherited = restart::inherit();
     let failed_handover = inherited.as_ref().err().map(|e| format!("cannot take over the previous daemon's mounts: {e}"));
     let restart::Inherited { locks, opens, mounts: handed } = inherited.unwrap_or_default();
     let had_locks = locks.objects().next().is_some();
@@ -199,20 +200,22 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
         }
     }
     let holders = Holders::of(&settings);
-    let held = tokio::task::block_in_place(|| Held::find(&holders));
-    let open_files = opens.values().flat_map(fs::ops::Opens::objects).chain(held.iter().flat_map(Held::open_files)).collect();
     let cluster_id = state.identity.cluster;
     let listen = settings.address()?;
 
-    let opened = tokio::select! {
+    let (held, opened) = tokio::select! {
         biased;
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
         opened = async {
+            // This wait can be endless, and `hold_s` counts only until the daemon has found the holders.
+            wait_for_address(listen, handed.iter().any(|mount| mount.holder.is_some())).await?;
+            let held = tokio::task::block_in_place(|| Held::find(&holders, &handed));
             let opened = disks::open_all(&settings, cluster_id, !handed.is_empty() || !held.is_empty()).await;
-            wait_for_address(listen).await.map(|()| opened)
+            Outcome::Ok((held, opened))
         } => opened?,
     };
+    let open_files = opens.values().flat_map(fs::ops::Opens::objects).chain(held.iter().flat_map(Held::open_files)).collect();
     let seen = opened.devices.iter().map(|device| device.disk.epoch()).max().unwrap_or_default();
     let state = state
         .check_memory(&settings.state_dir, seen, opened.config.as_ref())
@@ -288,7 +291,7 @@ async fn live(config: &Path, settings: Settings) -> Outcome<()> {
     failed_handover.into_iter().for_each(|text| mounts.note_failed_handover(text));
     let restore = tokio::spawn({
         let mounts = mounts.clone();
-        async move { mounts.restore(handed, opens, had_locks, held).await }
+        async move { tokio::join!(mounts.restore(handed, opens, had_locks, held), mounts.replace_holders()) }
     });
     node.spawn(service.clone().follow_leavers());
     node.spawn(node.clone().enable_pool_soon());

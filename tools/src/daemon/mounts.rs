@@ -11,8 +11,10 @@
 //! - A record from before the last boot is stale, because fstab mounts again at boot.
 
 mod crash;
+mod holds;
 
 pub(super) use crash::Held;
+pub(super) use holds::Holds;
 
 use super::holder::{Holder, Holders};
 use super::losses;
@@ -67,6 +69,16 @@ pub(super) struct Handed {
     pub mounted: Remembered,
     pub fuse: OwnedFd,
     pub saved: SavedMount,
+    /// It has the previous daemon's ledger, and keeps the mount if this daemon fails to start.
+    pub holder: Option<Holder>,
+}
+
+/// A mount that waits for the next daemon.
+pub(super) struct Passing {
+    pub mounted: Remembered,
+    pub paused: Paused,
+    /// The name of its holder, and the connection to it.
+    pub holder: Option<(String, OwnedFd)>,
 }
 
 /// A connection to the kernel that the daemon is about to serve.
@@ -74,7 +86,7 @@ struct Session {
     fuse: OwnedFd,
     predecessor: Option<Predecessor>,
     ledger: Arc<Ledger>,
-    /// Only a mount that has survived a crash has a holder already.
+    /// The holder that a previous daemon has started.
     holder: Option<Holder>,
 }
 
@@ -159,6 +171,7 @@ pub struct Mounts {
     /// Held while the daemon writes `file`.
     writing: Mutex<()>,
     state: Mutex<State>,
+    holds: Arc<tokio::sync::Mutex<BTreeMap<u64, holds::Hold>>>,
     servers: tokio::sync::Mutex<BTreeMap<FsId, Arc<Server<PulsarDisk>>>>,
 }
 
@@ -170,6 +183,8 @@ struct State {
     missing: Vec<Remembered>,
     has_resumed: tokio::sync::watch::Sender<bool>,
     handover_failures: Vec<String>,
+    /// Whether the previous daemon has left live mounts, and each of them has a holder.
+    came_with_holders: bool,
     stopping: bool,
 }
 
@@ -214,6 +229,7 @@ impl Mounts {
             file: file(state_dir),
             writing: Mutex::new(()),
             state: Mutex::default(),
+            holds: Arc::default(),
             servers: tokio::sync::Mutex::default(),
         })
     }
@@ -300,21 +316,25 @@ impl Mounts {
             ..ServeOptions::default()
         };
         let for_holder = fuse.try_clone().context(|| format!("cannot serve {fs}"))?;
-        let handle = Arc::new(Served(Some(server.resume(fuse, serve, predecessor).context(|| format!("cannot serve {fs}"))?)));
+        let has_crashed = matches!(predecessor, Some(Predecessor::Crashed(_)));
+        let (handle, delay) = server.resume(fuse, serve, predecessor).context(|| format!("cannot serve {fs}"))?;
+        let handle = Arc::new(Served(Some(handle)));
         let greeted = match tokio::time::timeout(GREETING, handle.ready()).await {
             Ok(greeted) => greeted.context(|| format!("cannot serve {fs}")),
             Err(_) => Err(Failure::new(format!("the kernel did not start the mount within {} s", GREETING.as_secs()))),
         };
         if greeted.is_err() {
-            end(dir, None, false, handle.clone()).await;
+            drop(delay);
+            end(dir, None, false, handle).await;
+            return greeted;
         }
-        greeted?;
         let mut here: Vec<_> =
             mount::mounted()?.into_iter().filter(|m| m.dir == dir && m.source == fs).map(|m| m.device).collect();
         let device = mount::mounted_at(dir)?.map_or_else(|| ELSEWHERE.into(), |m| m.device);
         here.retain(|other| *other != device);
         let mounted = Remembered { fs: fs.into(), dir: dir.to_path_buf(), options, device, below: here.pop() };
-        let holder = holder.or_else(|| self.hold(&mounted, for_holder, &ledger));
+        let mut holds = self.holds().await;
+        let hold = self.hold(&mounted, for_holder, ledger.clone(), holder, has_crashed);
         let id = {
             let mut state = self.state.lock();
             let id = state.next;
@@ -323,13 +343,16 @@ impl Mounts {
             state.live.insert(id, (mounted, handle.clone()));
             id
         };
+        holds.insert(id, hold);
+        drop((delay, holds));
         self.remember();
         self.events().add(Kind::Mount, false, format!("{fs} is mounted on {}", dir.display()));
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
             let failure = handle.ended().await;
-            tokio::spawn(crash::release_when_saved(holder, opened, ledger));
             let Some(this) = this.upgrade() else { return };
+            let holder = this.holds().await.remove(&id).and_then(|hold| hold.holder);
+            tokio::spawn(crash::release_when_saved(holder, opened, ledger));
             let gone = {
                 let mut state = this.state.lock();
                 let gone = if state.stopping { None } else { state.live.remove(&id) };
@@ -394,16 +417,19 @@ impl Mounts {
     }
 
     /// Pauses all mounts for a restart.
-    pub(super) async fn pause(&self) -> Outcome<Vec<(Remembered, Paused)>> {
+    pub(super) async fn pause(&self) -> Outcome<(Vec<Passing>, Holds)> {
         self.resumed().await;
-        let live: Vec<_> = self.state.lock().live.values().cloned().collect();
-        let mut paused = Vec::new();
+        let holds = self.holds().await;
+        let live = self.state.lock().live.clone();
+        let mut passing = Vec::new();
         // The daemon reaches an inner mount through the outer one, so the newest pauses first.
-        for (mounted, handle) in live.into_iter().rev() {
-            let pause = handle.pause().await.context(|| format!("cannot hand over {}", mounted.dir.display()))?;
-            paused.insert(0, (mounted, pause));
+        for (id, (mounted, handle)) in live.into_iter().rev() {
+            let what = || format!("cannot hand over {}", mounted.dir.display());
+            let holder = holds.get(&id).and_then(|hold| hold.holder.as_ref()).filter(|holder| self.holders.has(holder));
+            let (holder, paused) = (holder.map(Holder::share).transpose().context(what)?, handle.pause().await.context(what)?);
+            passing.insert(0, Passing { mounted, paused, holder });
         }
-        Ok(paused)
+        Ok((passing, holds))
     }
 
     /// Waits until the daemon has dealt with all inherited mounts. Returns what programs have lost in the restart.
@@ -424,10 +450,10 @@ impl Mounts {
         recovered.map(drop).context(|| "the daemon is stopping".into())
     }
 
-    async fn resume(self: &Arc<Self>, Handed { mounted, fuse, saved }: Handed, opens: Option<Opens>) -> Outcome<()> {
+    async fn resume(self: &Arc<Self>, Handed { mounted, fuse, saved, holder }: Handed, opens: Option<Opens>) -> Outcome<()> {
         self.until_recovered().await?;
         self.node.filesystem(&mounted.fs).await?.1.restore_opens(opens.unwrap_or_default());
-        self.serve(&mounted.fs, &mounted.dir, mounted.options, self.session(fuse, Some(saved))).await
+        self.serve(&mounted.fs, &mounted.dir, mounted.options, Session { holder, ..self.session(fuse, Some(saved)) }).await
     }
 
     /// Continues the mounts that the previous daemon has handed over or left to holders, and replaces its other ones.
@@ -440,9 +466,12 @@ impl Mounts {
     ) {
         let record = Record::read(&self.file).unwrap_or_default();
         self.state.lock().missing = record.mounts;
+        self.state.lock().came_with_holders = handed.len() + held.len() > 0 && handed.iter().all(|mount| mount.holder.is_some());
         for mount in handed {
             let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(&mount.mounted.fs));
+            let holder = mount.holder.as_ref().map(Holder::process);
             if let Err(e) = self.resume(mount, opens).await {
+                holder.into_iter().for_each(|holder| self.holders.retire(holder));
                 self.note_failed_handover(format!("cannot take over the mount on {}: {e}", dir.display()));
             }
         }
@@ -520,6 +549,8 @@ impl Mounts {
 
     /// Stops serving all mounts, and leaves them in place.
     pub async fn stop(&self) {
+        // A holder that is starting just now must exist before the daemon ends them all.
+        drop(self.holds().await);
         let live: Vec<_> = {
             let mut state = self.state.lock();
             state.stopping = true;

@@ -3,13 +3,16 @@
 //! Invariants:
 //! - Until the last step, any failure lets the mounts continue under this daemon.
 //! - The next daemon gets the mounts only if everything that programs have written is durable.
+//! - The holders stay until the next daemon serves the mounts. So a start that fails acts like a crash that loses nothing.
 //!
 //! Excludes: pausing one mount (`fs::shell`), passing descriptors (`descriptors`).
 
 use super::descriptors::{self, Named};
+use super::holder::Holder;
 use super::labels::Labels;
-use super::mounts::{Handed, Remembered};
+use super::mounts::{Handed, Holds, Passing, Remembered};
 use super::service::Service;
+use super::setup;
 use crate::failure::{Context, Failure, Outcome};
 use crate::settings::Settings;
 use cluster::{Layer, NodeId};
@@ -25,12 +28,18 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The version of the saved state, with everything in it.
-pub const VERSION: u8 = 1;
+/// The version of the hand-over, with everything in it. Version 1 passes no holders.
+const VERSION: u8 = 2;
 /// How long programs may wait before the daemon gives up.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// A notice about the task (`RESTARTING`, node) announces the node's restart.
 const RESTARTING: u32 = u32::MAX - 1;
+
+/// Whether this program understands a version of the hand-over.
+#[must_use]
+pub fn can_inherit(version: u8) -> bool {
+    (1..=VERSION).contains(&version)
+}
 
 /// The node whose restart a notice announces.
 pub(super) fn announced(notice: ObjectId) -> Option<NodeId> {
@@ -48,7 +57,10 @@ struct Saved {
 /// Everything that the next daemon needs. The mounts wait until this is dropped.
 pub(super) struct Handover {
     fds: Named,
+    /// Whether the mounts survive without these descriptors.
+    has_holders: bool,
     _paused: Vec<Paused>,
+    _holds: Holds,
 }
 
 /// The locks, open files and mounts of the previous daemon.
@@ -59,21 +71,27 @@ pub(super) struct Inherited {
     pub mounts: Vec<Handed>,
 }
 
-/// Takes what the previous daemon has left. Call this only once, before the process starts any other.
+/// Takes what the previous daemon has left. Call this only once, before anything that can fail or start a process.
 pub(super) fn inherit() -> io::Result<Inherited> {
     let mut fds = descriptors::take_inherited();
-    let mut take = |name: &str| fds.iter().position(|(of, _)| of == name).map(|at| fds.remove(at).1);
-    let Some(mut file) = take("state").map(File::from) else { return Ok(Inherited::default()) };
+    for (_, fuse) in fds.iter().filter(|(name, _)| name.starts_with("mount-")) {
+        // Whatever fails later, the holder then knows that no daemon has begun these requests. A mount that is gone still needs
+        // its session, which releases its files and locks.
+        let _ = fs::shell::requeue(fuse);
+    }
+    let mut take = |is_wanted: &dyn Fn(&str) -> bool| fds.iter().position(|(name, _)| is_wanted(name)).map(|at| fds.remove(at));
+    let Some(mut file) = take(&|name| name == "state").map(|(_, fd)| File::from(fd)) else { return Ok(Inherited::default()) };
     let mut bytes = Vec::new();
     file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
-    let body = bytes.strip_prefix(&[VERSION]).ok_or_else(|| io::Error::other("its version is too different"))?;
+    let known = bytes.split_first().filter(|(version, _)| can_inherit(**version));
+    let (_, body) = known.ok_or_else(|| io::Error::other("its version is too different"))?;
     let Saved { locks, opens, mounts: saved } = postcard::from_bytes(body).map_err(io::Error::other)?;
     let mut mounts = Vec::new();
     for (number, (mounted, saved)) in saved.into_iter().enumerate() {
-        let fuse = take(&format!("mount-{number}")).ok_or_else(|| io::Error::other("a descriptor is missing"))?;
-        // A mount that is gone still needs its session, which releases its files and locks.
-        let _ = fs::shell::requeue(&fuse);
-        mounts.push(Handed { mounted, fuse, saved });
+        let (mount, holder) = (format!("mount-{number}"), format!("holder-{number}-"));
+        let (_, fuse) = take(&|name| name == mount).ok_or_else(|| io::Error::other("a descriptor is missing"))?;
+        let holder = take(&|name| name.starts_with(&holder)).and_then(|(name, fd)| Holder::inherit(&name[holder.len()..], fd));
+        mounts.push(Handed { mounted, fuse, saved, holder });
     }
     Ok(Inherited { locks, opens, mounts })
 }
@@ -85,44 +103,63 @@ fn program() -> io::Result<PathBuf> {
     Ok(replaced.map_or_else(|| path.clone(), |path| std::ffi::OsStr::from_bytes(path).into()))
 }
 
+/// Checks that the installed program can take over. Returns its path.
+async fn successor() -> Outcome<PathBuf> {
+    let program = program().context(|| "cannot find this program".into())?;
+    let what = || format!("cannot run {}", program.display());
+    let mut trial = tokio::process::Command::new(&program);
+    let trial = trial.arg0("pulsard").arg(format!("--can-inherit={VERSION}")).output().await.context(what)?;
+    if trial.stdout != b"true\n" {
+        return Err(Failure::new(format!("{} cannot take over mounts from this version", program.display())));
+    }
+    Ok(program)
+}
+
 impl Service {
-    /// Checks that the next daemon can start and take over. Returns its program.
-    async fn successor(&self) -> Outcome<PathBuf> {
+    /// Checks that the next daemon can start with the settings.
+    fn check_settings(&self) -> Outcome<()> {
         let settings = Settings::load(&self.config)?;
+        let refuse = |what: String| Err(Failure::new(format!("{} names {what}", self.config.display())));
         let mut absent = settings.disks.iter().map(|disk| &disk.path).filter(|path| !path.exists());
         if let Some(path) = absent.find(|path| Labels::load(&settings.state_dir).of(path).is_none()) {
-            return Err(Failure::new(format!(
-                "{} names the disk {}, which does not exist",
-                self.config.display(),
-                path.display()
-            )));
+            return refuse(format!("the disk {}, which does not exist", path.display()));
         }
-        let program = program().context(|| "cannot find this program".into())?;
-        let what = || format!("cannot run {}", program.display());
-        let mut trial = tokio::process::Command::new(&program);
-        let trial = trial.arg0("pulsard").arg(format!("--can-inherit={VERSION}")).output().await.context(what)?;
-        if trial.stdout != b"true\n" {
-            return Err(Failure::new(format!("{} cannot take over mounts from this version", program.display())));
+        // A name server may take its time.
+        let listen = tokio::task::block_in_place(|| settings.address())?;
+        if !setup::has_address(listen.ip()) {
+            return refuse(format!("the address {}, which this machine does not have", listen.ip()));
         }
-        Ok(program)
+        Ok(())
     }
 
     /// Replaces this process's program with the installed one. Returns only if that fails.
     pub(super) async fn restart(&self) -> Outcome<std::convert::Infallible> {
-        let program = self.successor().await?;
+        self.check_settings()?;
+        let program = successor().await?;
         let handover = self.hand_over().await?;
         Err(descriptors::exec(&program, &handover.fds)).context(|| format!("cannot run {}", program.display()))
     }
 
-    /// Leaves the mounts to systemd, and ends this process. Returns only if that fails.
+    /// Leaves the mounts to systemd, and ends this process. Returns only if that fails. This restart cannot be refused, so the
+    /// holders get the mounts if the next daemon cannot take them.
     pub(super) async fn leave_to_systemd(&self) -> Outcome<std::convert::Infallible> {
-        self.successor().await?;
+        let successor = successor().await;
         let handover = self.hand_over().await?;
-        descriptors::store(&handover.fds).context(|| "cannot pass the mounts to systemd".into())?;
+        match successor {
+            Ok(_) => descriptors::store(&handover.fds).context(|| "cannot pass the mounts to systemd".into())?,
+            // In systemd's store, nothing would limit the time that programs wait.
+            Err(e) if handover.has_holders => tracing::warn!("the mounts stay with their holders, as after a crash: {e}"),
+            Err(e) => return Err(e),
+        }
         std::process::exit(0)
     }
 
     async fn hand_over(&self) -> Outcome<Handover> {
+        // Wrong settings may be what keeps this daemon out of its cluster, so this restart needs no majority.
+        if let Some(holds) = self.mounts.leave_untouched().await {
+            tracing::info!("pulsard is restarting, and leaves its mounts with their holders");
+            return Ok(Handover { fds: Named::new(), has_holders: true, _paused: Vec::new(), _holds: holds });
+        }
         let late = || Failure::new("this node cannot finish its programs' requests now; see 'pulsar status'");
         // Programs keep running while most of their data reaches the disks.
         tokio::time::timeout(PAUSE_MAX, self.node.write_back()).await.map_err(|_| late())?;
@@ -135,18 +172,21 @@ impl Service {
         let (cluster, what) = (self.node.cluster(), || "cannot save the mounts".to_owned());
         let life = || self.node.config().nodes.get(&cluster.local()).filter(|node| node.up).map(|node| node.incarnation);
         let (before, mut opens) = (life(), BTreeMap::new());
-        let (mounted, paused): (Vec<_>, Vec<_>) = self.mounts.pause().await?.into_iter().unzip();
-        for Remembered { fs, .. } in &mounted {
+        let (passing, holds) = self.mounts.pause().await?;
+        for Passing { mounted: Remembered { fs, .. }, .. } in &passing {
             opens.insert(fs.clone(), self.node.filesystem(fs).await?.1.save_opens().await);
         }
         self.node.write_back().await;
         self.node.notices().tell(ObjectId::Task(RESTARTING, cluster.local().0)).await;
         cluster.view().wait_for(|view| view.recovered == Layer::Fs).await.context(what)?;
         let (mut saved, mut fds) = (Saved { locks: self.node.locks().0.bequeath(), opens, mounts: Vec::new() }, Named::new());
-        for (number, (mounted, paused)) in mounted.into_iter().zip(&paused).enumerate() {
+        let (has_holders, mut all_paused) = (passing.iter().all(|mount| mount.holder.is_some()), Vec::new());
+        for (number, Passing { mounted, paused, holder }) in passing.into_iter().enumerate() {
             let (fuse, tables) = paused.save().context(what)?;
             fds.push((format!("mount-{number}"), fuse));
+            fds.extend(holder.map(|(name, socket)| (format!("holder-{number}-{name}"), socket)));
             saved.mounts.push((mounted, tables));
+            all_paused.push(paused);
         }
         if before.is_none() || before != life() {
             return Err(Failure::new("this node was cut off from its cluster; try again"));
@@ -154,9 +194,7 @@ impl Service {
         let mut file = File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
         file.write_all(&postcard::to_extend(&saved, vec![VERSION]).context(what)?).context(what)?;
         fds.push(("state".into(), file.into()));
-        // The holders would take the restart for a crash. The next daemon starts its own.
-        self.mounts.holders.dismiss();
         tracing::info!("pulsard is restarting, and keeps its mounts");
-        Ok(Handover { fds, _paused: paused })
+        Ok(Handover { fds, has_holders, _paused: all_paused, _holds: holds })
     }
 }

@@ -1,8 +1,8 @@
-//! Continues the mounts of a daemon that has crashed, and gives every other mount a holder.
+//! Continues the mounts of a daemon that has crashed.
 //!
 //! Invariant: if a mount cannot continue, its holder ends. The daemon then replaces the dead mount, as after a stop.
 
-use super::{Mounts, Remembered, Session};
+use super::{Handed, Mounts, Remembered, Session};
 use crate::daemon::holder::{Holder, Holders, Parcel};
 use crate::daemon::losses::Inherited;
 use crate::daemon::losses::files::Note;
@@ -12,10 +12,9 @@ use crate::events::Kind;
 use crate::failure::{Context, Outcome};
 use cluster::Epoch;
 use fs::shell::{Ledger, Predecessor, Remains};
-use nix::sys::signal::Signal;
 use sld::ObjectId;
 use sld::locks::{LockKind, LockTarget};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use tokio::task::block_in_place;
 
@@ -28,11 +27,12 @@ pub(in crate::daemon) struct Held {
 
 impl Held {
     /// The mounts that a crashed daemon has left.
-    pub(in crate::daemon) fn find(holders: &Holders) -> Vec<Held> {
+    pub(in crate::daemon) fn find(holders: &Holders, handed: &[Handed]) -> Vec<Held> {
+        let inherited: Vec<_> = handed.iter().flat_map(|mount| &mount.holder).map(Holder::process).collect();
         let held = |(holder, parcel): (Holder, Parcel)| {
             serde_json::from_slice(&parcel.label).ok().map(|mounted| Held { mounted, holder, parcel })
         };
-        holders.find().into_iter().filter_map(held).collect()
+        holders.find(&inherited).into_iter().filter_map(held).collect()
     }
 
     /// The changes that the crashed daemon has lost.
@@ -57,25 +57,6 @@ pub(super) async fn release_when_saved(holder: Option<Holder>, fs: Arc<PulsarFs>
 }
 
 impl Mounts {
-    /// An empty ledger, if the mount is to have a holder.
-    pub(super) fn new_ledger(&self) -> Arc<Ledger> {
-        let created = self.holders.are_wanted().then(Ledger::create).transpose();
-        Arc::new(
-            created.inspect_err(|e| tracing::warn!("a mount will not survive a crash: {e}")).ok().flatten().unwrap_or_default(),
-        )
-    }
-
-    /// Starts the holder of a mount that is served. The mount also works without one.
-    pub(super) fn hold(&self, mounted: &Remembered, fuse: OwnedFd, ledger: &Ledger) -> Option<Holder> {
-        let parcel = Parcel { fuse, ledger: ledger.share()?, label: serde_json::to_vec(mounted).ok()? };
-        let warn = |e: &std::io::Error| {
-            let dir = mounted.dir.display();
-            let text = format!("open files in {dir} will not survive a crash of pulsard: {e}; 'pulsar restart' tries again");
-            self.events().add(Kind::Mount, true, text);
-        };
-        block_in_place(|| self.holders.start(&parcel)).inspect_err(warn).ok()
-    }
-
     /// Continues a mount, or else replaces it.
     pub(super) async fn revive_or_replace(self: Arc<Self>, held: Held) {
         let process = held.holder.process();
@@ -93,7 +74,7 @@ impl Mounts {
             }
             Err(e) => {
                 self.events().add(Kind::Mount, true, format!("cannot continue the mount on {dir} after a crash: {e}"));
-                process.into_iter().for_each(|process| drop(process.signal(Signal::SIGKILL)));
+                self.holders.retire(process);
                 self.restore_or_tell(mounted, true).await;
             }
         }

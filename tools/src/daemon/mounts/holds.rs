@@ -1,0 +1,113 @@
+//! Gives each served mount a holder, and replaces a holder that has ended.
+//!
+//! Invariant: a mount never has two holders, and never one with an outdated ledger while the daemon takes its requests.
+
+use super::{Mounts, Remembered};
+use crate::daemon::holder::{Holder, NAME, Parcel};
+use crate::events::Kind;
+use fs::shell::Ledger;
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::OwnedMutexGuard;
+use tokio::task::block_in_place;
+
+/// How often the daemon looks at its holders.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// The holder of a served mount, and all that another one would need.
+pub(in crate::daemon) struct Hold {
+    mounted: Remembered,
+    fuse: OwnedFd,
+    ledger: Arc<Ledger>,
+    pub(super) holder: Option<Holder>,
+    /// Whether the last look has missed the holder.
+    is_missed: bool,
+}
+
+/// While this exists, no mount begins to take requests, and no holder starts. The key is the mount's number.
+pub(in crate::daemon) type Holds = OwnedMutexGuard<BTreeMap<u64, Hold>>;
+
+impl Mounts {
+    pub(super) async fn holds(&self) -> Holds {
+        self.holds.clone().lock_owned().await
+    }
+
+    /// An empty ledger, if the mount is to have a holder.
+    pub(super) fn new_ledger(&self) -> Arc<Ledger> {
+        let created = self.holders.are_wanted().then(Ledger::create).transpose();
+        Arc::new(
+            created.inspect_err(|e| tracing::warn!("a mount will not survive a crash: {e}")).ok().flatten().unwrap_or_default(),
+        )
+    }
+
+    /// Keeps a mount's holder if it has this ledger, and otherwise starts another one. The mount also works without one.
+    pub(super) fn hold(
+        &self,
+        mounted: &Remembered,
+        fuse: OwnedFd,
+        ledger: Arc<Ledger>,
+        holder: Option<Holder>,
+        has_ledger: bool,
+    ) -> Hold {
+        let mut hold = Hold { mounted: mounted.clone(), fuse, ledger, holder, is_missed: false };
+        if !has_ledger && let Err(e) = self.renew(&mut hold) {
+            self.report_unheld(&hold, &e);
+        }
+        hold
+    }
+
+    fn renew(&self, hold: &mut Hold) -> io::Result<()> {
+        // The slow step comes first, so that the mount is without a holder only for a moment.
+        let started = hold.ledger.share().map(|ledger| (block_in_place(|| self.holders.start()), ledger));
+        if let Some(previous) = hold.holder.take() {
+            self.holders.retire(previous.process());
+        }
+        let Some((holder, ledger)) = started else { return Ok(()) };
+        let (holder, parcel) =
+            (holder?, Parcel { fuse: hold.fuse.try_clone()?, ledger, label: serde_json::to_vec(&hold.mounted)? });
+        block_in_place(|| holder.give(&parcel)).inspect_err(|_| self.holders.retire(holder.process()))?;
+        hold.holder = Some(holder);
+        Ok(())
+    }
+
+    fn report_unheld(&self, hold: &Hold, error: &io::Error) {
+        let dir = hold.mounted.dir.display();
+        let text = format!("open files in {dir} will not survive a crash of pulsard until it can start a {NAME}: {error}");
+        self.events().add(Kind::Mount, true, text);
+    }
+
+    /// Replaces the holders that end. Never returns.
+    pub(in crate::daemon) async fn replace_holders(&self) {
+        loop {
+            tokio::time::sleep(LOOK).await;
+            for hold in self.holds().await.values_mut() {
+                let is_missing = hold.holder.as_ref().is_none_or(|holder| !self.holders.has(holder));
+                // Commands end the holders just before the daemon, so it takes two looks to miss one.
+                let was_missed = std::mem::replace(&mut hold.is_missed, is_missing);
+                if !(is_missing && was_missed) {
+                    continue;
+                }
+                let had_one = hold.holder.is_some();
+                match self.renew(hold) {
+                    Ok(()) if hold.holder.is_some() => {
+                        hold.is_missed = false;
+                        let text = format!("{} had lost its {NAME}, and has a new one", hold.mounted.dir.display());
+                        self.events().add(Kind::Mount, false, text);
+                    }
+                    Err(e) if had_one => self.report_unheld(hold, &e),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// Keeps all mounts with their holders, if this daemon has served none yet. It can then end without any loss.
+    pub(in crate::daemon) async fn leave_untouched(&self) -> Option<Holds> {
+        let holds = self.holds().await;
+        let state = self.state.lock();
+        (state.came_with_holders && state.next == 0).then_some(holds)
+    }
+}
