@@ -73,7 +73,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let identity = identity([7; 16], NodeId(n))?;
         let key = key_of(&identity.certificate);
         let listen = "127.0.0.1:0".parse()?;
-        let node = QuicTransport::start(QuicOptions { me: NodeId(n), incarnation: Incarnation(1), listen, identity, join: None });
+        let node = QuicTransport::start(QuicOptions {
+            me: NodeId(n),
+            incarnation: Incarnation(1),
+            listen,
+            identity,
+            join: None,
+            timing: cluster::membership::Timing::default(),
+        });
         let node = node.await?;
         peers.insert(node.local(), PeerAddr { addr: node.local_addr()?.to_string(), incarnation: Incarnation(1), key });
         nodes.push(node);

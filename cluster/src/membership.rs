@@ -17,6 +17,7 @@
 //!     may still be in flight. It grants none to a node that it has begun to declare dead.
 //! - A node whose process has definitely exited holds no lease. The leader declares it dead at once, but only that incarnation.
 //!   Only an announced restart delays this.
+//! - A node that leaves because of a partial network is declared dead more than `lease` after its last grant (`exclusion`).
 //! - A node holds a lease only for the incarnation that is up in the configuration.
 //! - A layer is reported as recovered only when every node that is up in the epoch has reported it, in that epoch and
 //!   incarnation.
@@ -25,110 +26,26 @@
 //!
 //! Excludes: how members agree on commands (`raft`), and what the layers do to recover.
 
+mod exclusion;
+mod paths;
+mod timing;
+
+pub use paths::PathReport;
+pub use timing::Timing;
+
 use crate::config::{Command, Config, MemberState, NodeInfo, PoolCommand};
 use crate::ids::{Epoch, Incarnation, NodeId};
-use crate::node::Layer;
+use crate::node::{Layer, Reach};
 use crate::raft::{Quorum, RaftStatus};
 use crate::time::Instant;
+use crate::transport::PathFault;
+use exclusion::Exclusion;
+use paths::Paths;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The cluster's timeouts and intervals. They are chosen when the cluster is created, and are the same on all nodes. If one
-/// node's `lease` were longer than another's `dead`, a node could use its lease after it was declared dead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Timing {
-    /// The interval between a node's heartbeats.
-    pub heartbeat: Duration,
-    /// The duration of a lease.
-    pub lease: Duration,
-    /// The silence after which a node is declared dead. Must be longer than `lease`.
-    pub dead: Duration,
-    /// How long an in-sync copy can block its mirror while its node is down and another node has the data. After all nodes
-    /// were down, the first ones wait this long for the others.
-    pub absent: Duration,
-    /// The interval between the ticks of Raft's core.
-    pub raft_tick: Duration,
-    /// Ticks without a leader after which a node starts an election. Chosen at random up to twice this number.
-    pub election_ticks: u64,
-    /// How long a command is retried while there is no leader.
-    pub propose: Duration,
-    /// The interval at which a command without a reply is sent again.
-    pub retry: Duration,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        Timing {
-            heartbeat: Duration::from_millis(200),
-            lease: Duration::from_secs(2),
-            dead: Duration::from_secs(3),
-            absent: Duration::from_secs(10),
-            raft_tick: Duration::from_millis(100),
-            election_ticks: 10,
-            propose: Duration::from_secs(10),
-            retry: Duration::from_millis(500),
-        }
-    }
-}
-
-impl Timing {
-    /// For tests and clusters on one machine. The cluster detects a silent node after 1.2 s.
-    #[must_use]
-    pub fn quick() -> Self {
-        Timing {
-            heartbeat: Duration::from_millis(80),
-            lease: Duration::from_millis(800),
-            dead: Duration::from_millis(1200),
-            absent: Duration::from_secs(4),
-            raft_tick: Duration::from_millis(50),
-            election_ticks: 8,
-            propose: Duration::from_secs(10),
-            retry: Duration::from_millis(250),
-        }
-    }
-
-    /// For networks with high latency. The cluster detects a silent node after 10 s.
-    #[must_use]
-    pub fn patient() -> Self {
-        Timing {
-            heartbeat: Duration::from_millis(600),
-            lease: Duration::from_secs(7),
-            dead: Duration::from_secs(10),
-            absent: Duration::from_secs(30),
-            raft_tick: Duration::from_millis(300),
-            election_ticks: 10,
-            propose: Duration::from_secs(20),
-            retry: Duration::from_millis(1000),
-        }
-    }
-
-    /// The silence after which a node's lease has definitely expired. A leader that declares one node dead includes all others
-    /// that have been silent for this long. It also declares a node dead after this time if it never got a heartbeat from it.
-    /// Between `lease` and `dead`.
-    fn surely_expired(&self) -> Duration {
-        self.lease + (self.dead.saturating_sub(self.lease)) / 2
-    }
-
-    /// Checks that the timeouts are consistent.
-    ///
-    /// # Errors
-    /// If the times contradict each other.
-    pub fn check(&self) -> Result<(), String> {
-        if self.dead <= self.lease.saturating_add(self.heartbeat) {
-            return Err(format!("`dead` ({:?}) must be longer than `lease` and `heartbeat` together", self.dead));
-        }
-        if self.lease < self.heartbeat.saturating_mul(4) {
-            return Err(format!("`lease` ({:?}) must be at least four times `heartbeat` ({:?})", self.lease, self.heartbeat));
-        }
-        if self.heartbeat.is_zero() || self.raft_tick.is_zero() || self.election_ticks < 3 {
-            return Err("`heartbeat` and `raft_tick` must not be zero, and `election_ticks` at least 3".into());
-        }
-        Ok(())
-    }
-}
 
 /// Messages of this service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,6 +64,14 @@ pub enum Wire {
 }
 
 impl Wire {
+    /// Decodes a message. The heartbeat of an earlier release ends before `paths`, and a zero there stands for `None`.
+    ///
+    /// # Errors
+    /// If the bytes are not a message.
+    pub fn decode(bytes: &[u8]) -> postcard::Result<Wire> {
+        postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&[bytes, &[0]].concat()))
+    }
+
     /// The epoch that the message names.
     fn epoch(&self) -> Epoch {
         match self {
@@ -176,6 +101,8 @@ pub struct Heartbeat {
     pub layer: Layer,
     /// Nodes whose processes have exited, with the last incarnation of each.
     pub gone: Vec<(NodeId, Incarnation)>,
+    /// The peers that the node cannot reach. Earlier releases neither send nor read this, so it must stay behind their fields.
+    pub paths: Option<PathReport>,
 }
 
 /// The leader's reply to a heartbeat.
@@ -220,6 +147,8 @@ pub enum Input {
         /// Its last incarnation that has ended. All earlier ones have ended as well.
         upto: Incarnation,
     },
+    /// The transport's findings about the paths to the peers have changed.
+    Paths(BTreeMap<NodeId, PathFault>),
     /// Another node announces that its daemon restarts at once.
     Restarting(NodeId),
     /// A layer of this node has recovered.
@@ -248,6 +177,8 @@ pub enum Output {
     Recovered(Epoch, Layer),
     /// The process of Raft's leader has exited.
     LeaderGone(NodeId),
+    /// Ask this voter to become Raft's leader.
+    HandOver(NodeId),
 }
 
 /// The membership core of one node.
@@ -268,6 +199,7 @@ pub struct Membership {
     gone: BTreeMap<NodeId, Incarnation>,
     /// Incarnations that have announced a restart, and until when the leader waits for their successors.
     restarting: BTreeMap<NodeId, (Incarnation, Instant)>,
+    paths: Paths,
     stamp: Option<(u64, Instant)>,
     support: Support,
     /// The voters, and when this node learned of them.
@@ -312,6 +244,7 @@ struct Lead {
     peers: BTreeMap<NodeId, Followed>,
     /// Nodes that the leader is declaring dead, with the time of the last proposal.
     declaring: BTreeMap<NodeId, (Incarnation, Instant)>,
+    exclusion: Exclusion,
     absent: BTreeMap<NodeId, Instant>,
     /// Voters that are down, and when this leader noticed.
     voters_down: BTreeMap<NodeId, Instant>,
@@ -336,13 +269,23 @@ struct Followed {
     /// The node has supported no earlier leader since this time.
     unbound: Option<Instant>,
     report: (Epoch, Layer),
+    paths: Option<PathReport>,
 }
 
 impl Followed {
     fn new(up_since: Instant) -> Self {
         let first_heard = Instant(0);
         let report = (Epoch(0), Layer::None);
-        Followed { incarnation: Incarnation(0), first_heard, up_since, heard: None, stamp: None, unbound: None, report }
+        Followed {
+            incarnation: Incarnation(0),
+            first_heard,
+            up_since,
+            heard: None,
+            stamp: None,
+            unbound: None,
+            report,
+            paths: None,
+        }
     }
 }
 
@@ -370,6 +313,7 @@ impl Membership {
             newest: Epoch(0),
             gone: BTreeMap::new(),
             restarting: BTreeMap::new(),
+            paths: Paths::new(me, timing),
             stamp: None,
             support: Support::default(),
             voters: (Vec::new(), Instant(0)),
@@ -416,6 +360,18 @@ impl Membership {
         self.lease_until
     }
 
+    /// The last findings of the transport that the core was given.
+    #[must_use]
+    pub fn path_faults(&self) -> &BTreeMap<NodeId, PathFault> {
+        self.paths.faults()
+    }
+
+    /// Which peers this node reaches.
+    #[must_use]
+    pub fn reach(&self, now: Instant) -> Reach {
+        self.paths.reach(now, &self.config)
+    }
+
     /// Processes one input.
     pub fn step(&mut self, now: Instant, input: Input, out: &mut Vec<Output>) {
         match input {
@@ -441,6 +397,7 @@ impl Membership {
                 }
                 self.beat(now, out);
             }
+            Input::Paths(faults) => self.paths.on_faults(now, faults),
             Input::Restarting(node) => {
                 self.restarting.extend(self.config.nodes.get(&node).map(|info| (node, (info.incarnation, now + RESTART_MAX))));
             }
@@ -503,6 +460,7 @@ impl Membership {
         let config = Arc::clone(&self.config);
         let up_as = |node: &NodeId, incarnation| config.nodes.get(node).is_some_and(|n| n.up && n.incarnation == incarnation);
         self.gone.retain(|node, upto| config.nodes.get(node).is_some_and(|n| n.up && n.incarnation <= *upto));
+        self.paths.on_config(now, &old, &config);
         if was && !self.member() {
             tracing::warn!("the cluster declared this node dead (epoch {}); the node will ask to rejoin", config.epoch);
             self.set_lease(Instant(0), out);
@@ -544,6 +502,7 @@ impl Membership {
                 since: now,
                 peers: BTreeMap::new(),
                 declaring: BTreeMap::new(),
+                exclusion: Exclusion::default(),
                 absent: BTreeMap::new(),
                 voters_down: BTreeMap::new(),
                 quorum: None,
@@ -565,6 +524,7 @@ impl Membership {
             // This process or the whole machine stalled, so the leader cannot know which nodes were silent.
             lead.since = now;
         }
+        self.paths.tick(now, still, &self.config);
         self.beat(now, out);
         self.come_up(now, out);
     }
@@ -587,6 +547,7 @@ impl Membership {
             epoch,
             layer,
             gone: self.gone.iter().map(|(n, i)| (*n, *i)).collect(),
+            paths: Some(self.paths.report(now, &self.config)),
         };
         out.push(Output::Send(leader, Wire::Heartbeat(heartbeat)));
     }
@@ -597,12 +558,17 @@ impl Membership {
         if self.member() || now < self.next_up {
             return;
         }
-        self.next_up = now + self.timing.retry;
         if info.incarnation >= self.incarnation {
+            self.next_up = now + self.timing.retry;
             out.push(Output::NewIncarnation(info.incarnation));
             return;
         }
         let addr = self.addr.clone().unwrap_or_else(|| info.addr.clone());
+        // The others already wait for a node that is up. A node that has moved cannot learn which nodes are up.
+        if !info.up && addr == info.addr && !self.paths.may_enter(now, &self.config) {
+            return;
+        }
+        self.next_up = now + self.timing.retry;
         out.push(Output::Propose(Command::NodeUp { node: self.me, incarnation: self.incarnation, addr }));
     }
 
@@ -652,6 +618,7 @@ impl Membership {
             peer.incarnation = heartbeat.incarnation;
             peer.heard = Some(now);
             peer.report = (heartbeat.epoch, heartbeat.layer);
+            peer.paths = heartbeat.paths;
         }
         let alive = info.up && info.incarnation == heartbeat.incarnation;
         for (node, upto) in gone {
@@ -661,7 +628,8 @@ impl Membership {
         }
         self.count_quorum(now);
         let Some(lead) = &self.lead else { return };
-        let may = alive && self.raft.ready && !lead.declaring.contains_key(&from) && !self.gone.contains_key(&from);
+        let leaves = lead.declaring.contains_key(&from) || lead.exclusion.barred.contains_key(&from);
+        let may = alive && self.raft.ready && !leaves && !self.gone.contains_key(&from);
         let lease = match lead.quorum {
             // The lease counts from `sent`, which is earlier than now. So it ends at most `lease` after `quorum`.
             Some(quorum) if may => timing.lease.saturating_sub(now.since(quorum)),
@@ -700,6 +668,7 @@ impl Membership {
         self.count_quorum(now);
         self.own_lease(out);
         self.barrier(out);
+        self.exclude(now, out);
         self.declare(now, out);
         let timing = self.timing;
         let Some(lead) = &mut self.lead else { return };
@@ -767,11 +736,16 @@ impl Membership {
         }
     }
 
+    /// Whether the leader still waits for the announced restart of a node.
+    fn restarts(&self, now: Instant, node: NodeId, info: &NodeInfo) -> bool {
+        self.restarting.get(&node).is_some_and(|(of, until)| *of == info.incarnation && now < *until)
+    }
+
     /// Declares a node dead once its lease has definitely expired or its process has exited. One command covers all such nodes.
     fn declare(&mut self, now: Instant, out: &mut Vec<Output>) {
         let timing = self.timing;
-        let Some(unbound) = self.lead.as_ref().map(|lead| self.unbound(lead)) else { return };
-        let Some(lead) = &mut self.lead else { return };
+        let Some(lead) = &self.lead else { return };
+        let unbound = self.unbound(lead);
         // Without a majority the command would get stuck, and would be out of date later.
         let supported = lead.quorum.is_some_and(|q| now.since(q) < timing.lease);
         if !self.raft.ready || !supported {
@@ -797,12 +771,16 @@ impl Membership {
                 }
             }
         };
+        let is_excluded = |id: &NodeId| {
+            let base = lead.peers.get(id).map_or(lead.since, |p| p.up_since.max(lead.since));
+            lead.exclusion.barred.get(id).is_some_and(|since| now.since(base.max(*since)) >= timing.surely_expired())
+        };
         let too_long = |id: &NodeId, incarnation: Incarnation| {
             let (silent, limit) = silence(id, incarnation);
-            silent >= limit
+            silent >= limit || is_excluded(id)
         };
-        let restarts = |id, n: &NodeInfo| self.restarting.get(id).is_some_and(|(of, until)| *of == n.incarnation && now < *until);
-        let up = || self.config.nodes.iter().filter(|(id, n)| n.up && **id != self.me && !restarts(*id, n));
+        let waits_for = |id: &NodeId, n: &NodeInfo| self.restarts(now, *id, n) || lead.exclusion.spared.contains(id);
+        let up = || self.config.nodes.iter().filter(|(id, n)| n.up && **id != self.me && !waits_for(id, n));
         let is_gone = |id: &NodeId, incarnation: Incarnation| {
             let later = lead.peers.get(id).is_some_and(|p| p.incarnation > incarnation);
             !later && self.gone.get(id).is_some_and(|upto| incarnation <= *upto)
@@ -821,16 +799,20 @@ impl Membership {
             .filter(|(id, n)| {
                 let (silent, limit) = silence(id, n.incarnation);
                 let expired = silent >= limit.min(timing.surely_expired());
-                lead.declaring.contains_key(id) || is_gone(id, n.incarnation) || expired
+                lead.declaring.contains_key(id) || is_gone(id, n.incarnation) || expired || is_excluded(id)
             })
             .map(|(id, n)| (*id, n.incarnation))
             .collect();
-        for (id, incarnation) in &nodes {
-            let gone = is_gone(id, *incarnation);
-            if lead.declaring.insert(*id, (*incarnation, now)).is_none() {
-                let why = if gone { "its process is gone" } else { "it is silent" };
-                tracing::warn!("declaring {id} dead ({incarnation}): {why}");
-            }
+        for (id, incarnation) in nodes.iter().filter(|(id, _)| !lead.declaring.contains_key(id)) {
+            let why = match (is_gone(id, *incarnation), lead.exclusion.barred.contains_key(id)) {
+                (true, _) => "its process is gone",
+                (_, true) => "it cannot reach all nodes",
+                _ => "it is silent",
+            };
+            tracing::warn!("declaring {id} dead ({incarnation}): {why}");
+        }
+        if let Some(lead) = &mut self.lead {
+            lead.declaring.extend(nodes.iter().map(|(id, incarnation)| (*id, (*incarnation, now))));
         }
         out.push(Output::Propose(Command::NodesDown { nodes }));
     }

@@ -7,6 +7,7 @@ use crate::time::Instant;
 use crate::transport::Transport;
 use crate::watch;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The layers, in the order in which they recover at the start of an epoch.
@@ -45,6 +46,37 @@ impl View {
     pub fn epoch(&self) -> Epoch {
         self.config.epoch
     }
+}
+
+/// The lasting state of a node's paths. A peer whose state has just changed is in none of the sets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reach {
+    /// The peers that answer.
+    pub reached: BTreeSet<NodeId>,
+    /// The peers that do not answer.
+    pub lost: BTreeSet<NodeId>,
+    /// The peers that answer, but not over TCP.
+    pub without_tcp: BTreeSet<NodeId>,
+}
+
+/// A hash of a node's configuration. Two hashes with the same `format` and `index` must be equal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digest {
+    /// The version of the encoding that was hashed.
+    pub format: u8,
+    /// The last entry of Raft's log that the node has applied.
+    pub index: u64,
+    /// The start of the encoding's blake3.
+    pub hash: [u8; 16],
+}
+
+/// What only this node knows about the cluster. Faults show when the findings of several nodes are compared.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Findings {
+    /// Which peers the node reaches.
+    pub reach: Reach,
+    /// The digest of its configuration, if it has one.
+    pub digest: Option<Digest>,
 }
 
 /// Why a configuration change did not happen.
@@ -94,6 +126,11 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Delays the declaration of another node's death, because its daemon restarts at once.
     fn expect_restart(&self, _node: NodeId) {}
+
+    /// This node's findings about its paths and its configuration.
+    fn findings(&self) -> Findings {
+        Findings::default()
+    }
 
     /// Changes the configuration. Resolves when the change is committed and applied here.
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>>;

@@ -21,6 +21,7 @@ mod voters;
 use crate::config::{Applied, Command, Config};
 use crate::ids::{Incarnation, NodeId};
 use crate::machine::{Machine, Request};
+use crate::node::Digest;
 use crate::prng::Prng;
 use crate::store::{Batch, Hard, Saved, SnapshotData, Voters};
 use bytes::Bytes;
@@ -194,6 +195,12 @@ impl RaftCore {
         &self.machine
     }
 
+    /// The index of the last applied entry.
+    #[must_use]
+    pub fn applied(&self) -> u64 {
+        self.raw.raft.raft_log.applied
+    }
+
     /// The command that makes this node a new voter, if the configuration lists an earlier Raft state of it.
     #[must_use]
     pub fn reintroduction(&self) -> Option<Command> {
@@ -336,6 +343,13 @@ impl RaftCore {
         }
         if let Err(e) = self.raw.propose_conf_change(Vec::new(), change) {
             tracing::debug!("cannot propose a voter change: {e}");
+        }
+    }
+
+    /// On the leader, asks another voter to take over.
+    pub fn hand_over(&mut self, heir: NodeId) {
+        if let Some(info) = self.machine.config.nodes.get(&heir).filter(|_| self.raw.raft.state == StateRole::Leader) {
+            self.raw.transfer_leader(voter(heir, info.memory));
         }
     }
 
@@ -565,6 +579,12 @@ pub(crate) fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
     bytes.extend_from_slice(&(pool | shrinking).to_le_bytes());
     let encoded = postcard::to_extend(machine, bytes).and_then(|bytes| machine.config.append_pool(bytes));
     encoded.map_err(|e| tracing::error!("cannot encode the cluster state: {e}")).ok()
+}
+
+/// The digest of the configuration that follows from the entries up to `index`.
+pub(crate) fn digest(config: &Config, index: u64) -> Option<Digest> {
+    let bytes = encode_machine(&Machine::new(config.clone()))?;
+    Some(Digest { format: MACHINE_VERSION, index, hash: *blake3::hash(&bytes).as_bytes().first_chunk()? })
 }
 
 pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {

@@ -12,6 +12,7 @@
 use crate::ids::{Incarnation, NodeId};
 use crate::roll::Roll;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The protocol that a message belongs to. Each service has its own ordered stream, so that no service waits for another.
@@ -143,6 +144,20 @@ pub trait Transport: Send + Sync + 'static {
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {
         let _ = watcher;
     }
+
+    /// The peers whose paths have a fault now. A transport that does not probe its peers knows of none.
+    fn path_faults(&self) -> BTreeMap<NodeId, PathFault> {
+        BTreeMap::new()
+    }
+}
+
+/// What is wrong with the path to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PathFault {
+    /// The peer has not returned a probe lately. It is down, or the path drops packets in at least one direction.
+    Silent,
+    /// The peer answers, but not over TCP. All messages still arrive.
+    NoTcp,
 }
 
 /// Is notified when the processes of peers have exited.

@@ -519,6 +519,130 @@ async fn a_leaders_minority_loses_its_leases() {
     }
 }
 
+impl World {
+    /// Creates a cluster whose leader has led for a while. Returns it with its nodes, the leader first.
+    async fn with_roles<const N: usize>(seed: u64) -> (World, [u32; N]) {
+        let world = World::of(seed, N as u32).await;
+        world.pass(Duration::from_secs(3)).await;
+        let mut nodes = std::array::from_fn(|at| at as u32 + 1);
+        nodes.sort_by_key(|node| Some(*node) != world.leader());
+        (world, nodes)
+    }
+
+    async fn pass(&self, time: Duration) {
+        let end = tokio::time::Instant::now() + time;
+        self.until("time passes", |_| tokio::time::Instant::now() >= end).await;
+    }
+
+    /// Gives a node the only copy of some data.
+    async fn store_only_on(&self, node: u32) {
+        let disk = Command::DiskAdd { node: NodeId(node), uuid: [1; 16], blocks: 1 << 20 };
+        for command in [disk, Command::FsCreate { name: "fs".into(), uuid: [1; 16], copies: 1, blocks: None }] {
+            self.nodes[&node].propose(command).await.unwrap();
+        }
+        self.settled(self.nodes.len()).await;
+    }
+
+    /// Checks that exactly this node leaves within 10 s, stays outside, and returns when the network heals. Returns how long its
+    /// return took.
+    async fn loses_only(&self, victim: u32) -> Duration {
+        let others: BTreeSet<NodeId> = self.nodes.keys().filter(|node| **node != victim).map(|node| NodeId(*node)).collect();
+        let lives = || others.iter().map(|node| self.nodes[&node.0].incarnation()).collect::<Vec<_>>();
+        let serves = |node: &NodeId| {
+            let view = self.view(node.0).unwrap();
+            view.config.up() == others && view.recovered == Layer::Fs && self.nodes[&node.0].lease_valid()
+        };
+        let before = lives();
+        let took = self.until("the others continue", |_| others.iter().all(serves)).await;
+        assert!(took < Duration::from_secs(8), "{took:?}");
+        let epoch = || self.view(others.first().unwrap().0).unwrap().epoch();
+        let first = epoch();
+        self.pass(Duration::from_secs(25)).await;
+        assert_eq!(epoch(), first, "the node stays outside");
+        self.net.heal_all();
+        let back = self.settled(self.nodes.len()).await;
+        assert_eq!(lives(), before, "no other node was declared dead");
+        back
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_two_parted_followers_leaves() {
+    let (world, [_, a, b]) = World::with_roles(40).await;
+    world.net.cut(NodeId(a), NodeId(b));
+    let first = world.loses_only(b).await;
+    world.net.cut_one_way(NodeId(b), NodeId(a));
+    let second = world.loses_only(b).await;
+    assert!(second > first + Duration::from_secs(2), "a path that breaks again must work for longer: {first:?}, {second:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_parted_from_the_leader_leaves() {
+    let (world, [leader, a, _]) = World::with_roles(41).await;
+    world.net.cut_one_way(NodeId(leader), NodeId(a));
+    world.loses_only(a).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_node_with_the_only_copy_stays() {
+    let (world, [leader, a, b]) = World::with_roles(42).await;
+    world.store_only_on(b).await;
+    for other in [a, leader] {
+        world.net.cut(NodeId(other), NodeId(b));
+        world.loses_only(other).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_node_leaves_instead_of_two() {
+    let (world, [leader, a, b, c, _]) = World::with_roles(43).await;
+    for odd in [a, leader] {
+        world.net.isolate(NodeId(odd), [b, c].map(NodeId));
+        world.loses_only(odd).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_break_excludes_no_node() {
+    let (world, [leader, a, b]) = World::with_roles(44).await;
+    let epoch = world.view(leader).unwrap().epoch();
+    world.net.cut(NodeId(a), NodeId(b));
+    world.pass(Duration::from_millis(4500)).await;
+    world.net.heal_all();
+    world.pass(Duration::from_secs(10)).await;
+    world.settled(3).await;
+    assert_eq!(world.view(leader).unwrap().epoch(), epoch);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_brings_no_excluded_node_back() {
+    let (mut world, [leader, a, b]) = World::with_roles(45).await;
+    world.net.cut(NodeId(a), NodeId(b));
+    world.pass(Duration::from_secs(10)).await;
+    let epoch = world.view(leader).unwrap().epoch();
+    world.kill(b, true);
+    world.start(b);
+    world.loses_only(b).await;
+    assert_eq!(world.view(leader).unwrap().epoch(), epoch.next(), "only its return begins an epoch");
+}
+
+#[tokio::test(start_paused = true)]
+async fn digests_reveal_a_changed_configuration() {
+    let mut world = World::of(46, 3).await;
+    let digests = |w: &World| [1, 2, 3].map(|node| w.nodes[&node].findings().digest.unwrap());
+    assert_eq!(digests(&world), [digests(&world)[0]; 3]);
+    world.kill(3, true);
+    let mut saved = world.stores[&3].load().unwrap();
+    let name = saved.snapshot.machine.windows(4).position(|bytes| bytes == b"test").unwrap();
+    saved.snapshot.machine[name] ^= 1;
+    world.stores.insert(3, Arc::new(MemoryStore::with(saved)));
+    world.start(3);
+    world.settled(3).await;
+    world.pass(Duration::from_secs(2)).await;
+    let [one, two, three] = digests(&world);
+    assert!(one == two && one.index == three.index && one.hash != three.hash, "{one:?} {two:?} {three:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_barrier_awaits_all_nodes_and_layers() {
     let mut world = World::new(13).await;

@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 
+use cluster::membership::Timing;
 use cluster::shell::transport::{QuicOptions, QuicTransport, TlsIdentity, key_of};
 use cluster::testing::certificates::{self, Authority};
-use cluster::transport::PeerWatcher;
+use cluster::transport::{PathFault, PeerWatcher};
 use cluster::{Epoch, Incarnation, Message, NodeId, Peer, Receiver, Service, Transport};
 use cluster::{PeerAddr, Roll};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -59,6 +61,7 @@ async fn start_as(node: u32, identity: TlsIdentity) -> Node {
         listen: "127.0.0.1:0".parse().unwrap(),
         identity,
         join: None,
+        timing: Timing::default(),
     })
     .await
     .unwrap();
@@ -272,6 +275,7 @@ async fn messages_wait_for_their_service() {
         listen: "127.0.0.1:0".parse().unwrap(),
         identity: own,
         join: None,
+        timing: Timing::default(),
     })
     .await
     .unwrap();
@@ -373,18 +377,62 @@ async fn removed_nodes_learn_of_their_removal() {
 async fn bulk_data_falls_back_to_quic() {
     let (a, mut b) = (start(1).await, start(2).await);
     // Node 2 is behind a firewall that forwards UDP, and never answers over TCP.
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let firewall = tokio::net::UdpSocket::bind(silent.local_addr().unwrap()).await.unwrap();
-    let [outside, inside] = [&a, &b].map(|node| node.transport.local_addr().unwrap());
-    b.addr.addr = silent.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
-        let mut packet = vec![0; 1 << 16];
-        while let Ok((len, from)) = firewall.recv_from(&mut packet).await {
-            firewall.send_to(&packet[..len], if from == inside { outside } else { inside }).await.unwrap();
-        }
-    });
+    let _silent = behind_firewall(&a, &mut b, Arc::new(AtomicUsize::new(usize::MAX))).await;
     introduce(&[&a, &b]);
     let message = Message { head: Bytes::from("blocks"), parts: vec![Bytes::from(vec![7; 4096]); 256] };
     a.transport.send(NodeId(2), Service::Mirror, message.clone());
     all_of(&mut b, [Event::Message(NodeId(1), Incarnation(1), message)]).await;
+}
+
+async fn until_fault(node: &Node, peer: u32, fault: Option<PathFault>) {
+    let found = async {
+        while node.transport.path_faults().get(&NodeId(peer)).copied() != fault {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), found).await.unwrap_or_else(|_| panic!("the fault never became {fault:?}"));
+}
+
+/// Puts a relay before `inside` that forwards UDP packets up to the size in `limit`. Returns its TCP socket.
+async fn behind_firewall(outside: &Node, inside: &mut Node, limit: Arc<AtomicUsize>) -> tokio::net::TcpListener {
+    let tcp = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let udp = tokio::net::UdpSocket::bind(tcp.local_addr().unwrap()).await.unwrap();
+    inside.addr.addr = tcp.local_addr().unwrap().to_string();
+    let [outside, inside] = [outside, inside].map(|node| node.transport.local_addr().unwrap());
+    tokio::spawn(async move {
+        let mut packet = vec![0; 1 << 16];
+        while let Ok((len, from)) = udp.recv_from(&mut packet).await {
+            if len <= limit.load(Ordering::Relaxed) {
+                udp.send_to(&packet[..len], if from == inside { outside } else { inside }).await.unwrap();
+            }
+        }
+    });
+    tcp
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn probes_notice_dropped_large_packets() {
+    let (a, mut b, limit) = (start(1).await, start(2).await, Arc::new(AtomicUsize::new(usize::MAX)));
+    let _tcp = behind_firewall(&a, &mut b, limit.clone()).await;
+    introduce(&[&a, &b]);
+    until_fault(&a, 2, None).await;
+    limit.store(1000, Ordering::Relaxed);
+    until_fault(&a, 2, Some(PathFault::Silent)).await;
+    limit.store(usize::MAX, Ordering::Relaxed);
+    until_fault(&a, 2, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rejecting_firewall_proves_no_death() {
+    let (mut a, mut b) = (start(1).await, start(2).await);
+    let tcp = behind_firewall(&a, &mut b, Arc::new(AtomicUsize::new(usize::MAX))).await;
+    introduce(&[&a, &b]);
+    let (tether, _) = tcp.accept().await.unwrap();
+    until_fault(&a, 2, None).await;
+    // The firewall resets the tether, and refuses new ones.
+    socket2::SockRef::from(&tether).set_linger(Some(Duration::ZERO)).unwrap();
+    drop((tcp, tether));
+    until_fault(&a, 2, Some(PathFault::NoTcp)).await;
+    b.transport.send(NodeId(1), Service::Token, Message::new("alive"));
+    assert_eq!(next(&mut a).await, Event::Message(NodeId(2), Incarnation(1), Message::new("alive")));
 }

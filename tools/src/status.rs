@@ -5,6 +5,7 @@
 //! problems, each with what to do. If the node is not in the majority, the report says so, and that the rest is the node's last
 //! known state.
 
+mod agreement;
 mod lost;
 mod outside;
 pub mod stalls;
@@ -56,6 +57,8 @@ pub struct Facts {
     pub stalls: Vec<Problem>,
     /// The length of this node's longest stall.
     pub stalled_s: u64,
+    /// What each node has found out about its paths and its configuration.
+    pub findings: BTreeMap<NodeId, cluster::node::Findings>,
     /// Seconds since the daemon started.
     pub uptime_s: u64,
 }
@@ -409,6 +412,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     if !current {
         outside::describe(&mut status, facts.is_starting);
     }
+    agreement::describe(&mut status, view, facts);
     problems(view, facts, &lost, &mut status.problems);
     status.problems.extend(facts.losses.iter().map(lost::problem));
     stalls::report(&mut status, &facts.stalls);

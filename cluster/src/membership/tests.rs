@@ -74,7 +74,8 @@ impl Leader {
         let sent = Instant(u64::from(from) * 1_000_000_007);
         let (epoch, layer) = (self.config.epoch, Layer::Fs);
         let (stamp, unbound) = (stamp.map(ms), Duration::ZERO);
-        let heartbeat = Heartbeat { incarnation: Incarnation(1), term, sent, stamp, unbound, epoch, layer, gone: Vec::new() };
+        let heartbeat =
+            Heartbeat { incarnation: Incarnation(1), term, sent, stamp, unbound, epoch, layer, gone: Vec::new(), paths: None };
         self.out.clear();
         self.step(at, Input::Message { from: NodeId(from), wire: Wire::Heartbeat(heartbeat) });
         let grant = self.out.iter().find_map(|o| match o {
@@ -209,6 +210,7 @@ fn after_silence(voters_change: bool, unbound: u64) -> u64 {
             epoch,
             layer: Layer::Fs,
             gone: Vec::new(),
+            paths: None,
         };
         leader.out.clear();
         leader.step(now, Input::Message { from: NodeId(3), wire: Wire::Heartbeat(heartbeat) });
@@ -374,4 +376,17 @@ fn voter_count_is_one_three_or_five() {
 fn the_check_refuses_timings_that_overflow() {
     assert!(Timing { lease: Duration::MAX, ..TIMING }.check().is_err());
     assert!(Timing { heartbeat: Duration::MAX / 2, dead: Duration::MAX, ..TIMING }.check().is_err());
+}
+
+#[test]
+fn heartbeats_cross_between_releases() {
+    type Earlier = (u8, Incarnation, u64, Instant, Option<Instant>, Duration, Epoch, Layer, Vec<(NodeId, Incarnation)>);
+    let earlier: Earlier =
+        (0, Incarnation(2), 5, ms(1), None, Duration::ZERO, Epoch(3), Layer::Fs, vec![(NodeId(3), Incarnation(1))]);
+    let Ok(Wire::Heartbeat(heartbeat)) = Wire::decode(&postcard::to_allocvec(&earlier).unwrap()) else { panic!("no heartbeat") };
+    assert_eq!((&heartbeat.gone, &heartbeat.paths), (&earlier.8, &None));
+    let paths = Some(PathReport { silent: [NodeId(4)].into(), ..PathReport::default() });
+    let wire = Wire::Heartbeat(Heartbeat { paths, ..heartbeat });
+    let bytes = postcard::to_allocvec(&wire).unwrap();
+    assert_eq!((postcard::from_bytes(&bytes), Wire::decode(&bytes)), (Ok(earlier), Ok(wire)));
 }

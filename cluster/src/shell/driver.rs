@@ -18,15 +18,15 @@ use crate::config::{Applied, Command, Config};
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::machine::{Machine, REQUESTS_MAX, Request};
 use crate::membership::{Input, Membership, Output, Timing, Wire, voters_wanted};
-use crate::node::{Cluster, Layer, ProposeError, View};
-use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work};
+use crate::node::{Cluster, Findings, Layer, ProposeError, View};
+use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work, digest};
 use crate::roll::{PeerAddr, Roll};
 use crate::store::{Batch, Store, StoreError};
 use crate::time::Instant;
 use crate::transport::{Message, Peer, PeerWatcher, Receiver, Service, Transport};
 use crate::watch;
 use parking_lot::Mutex;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -92,6 +92,8 @@ struct Shared {
     peers: BTreeMap<NodeId, PeerAddr>,
     membership: Mutex<Membership>,
     view: watch::Sender<Arc<View>>,
+    /// The index of the last applied entry, with the configuration after it.
+    applied: Mutex<Option<(u64, Arc<Config>)>>,
     leader: watch::Sender<Option<NodeId>>,
     failed: watch::Sender<Option<String>>,
     lease_until: AtomicU64,
@@ -116,6 +118,7 @@ enum ToRaft {
     Propose(Request),
     SessionEnded(NodeId),
     LeaderGone(NodeId),
+    HandOver(NodeId),
     NewIncarnation(Incarnation),
 }
 
@@ -144,6 +147,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         peers,
         membership: Mutex::new(membership),
         view: watch::Sender::new(Arc::new(view)),
+        applied: Mutex::new(None),
         leader: watch::Sender::new(None),
         failed: watch::Sender::new(None),
         lease_until: AtomicU64::new(0),
@@ -256,6 +260,12 @@ impl Cluster for ClusterNode {
         self.shared.step(Input::Finish { epoch, layer });
     }
 
+    fn findings(&self) -> Findings {
+        let reach = self.shared.membership.lock().reach(self.now());
+        let applied = self.shared.applied.lock().clone();
+        Findings { reach, digest: applied.and_then(|(index, config)| digest(&config, index)) }
+    }
+
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>> {
         Box::pin(self.shared.propose(command))
     }
@@ -292,6 +302,7 @@ impl Shared {
                 Output::Propose(command) => self.propose_unanswered(command),
                 Output::NewIncarnation(above) => self.to_raft(ToRaft::NewIncarnation(above)),
                 Output::LeaderGone(node) => self.to_raft(ToRaft::LeaderGone(node)),
+                Output::HandOver(heir) => self.to_raft(ToRaft::HandOver(heir)),
                 Output::Lease(_) | Output::Recovered(..) => {}
             }
         }
@@ -340,6 +351,14 @@ impl Shared {
         self.leader.send_if_modified(|old| std::mem::replace(old, leader) != leader);
     }
 
+    /// Passes the transport's findings about the paths to membership.
+    fn show_paths(&self) {
+        let faults = self.transport.path_faults();
+        if *self.membership.lock().path_faults() != faults {
+            self.step(Input::Paths(faults));
+        }
+    }
+
     /// Publishes a configuration to the layers, then passes it to membership.
     fn show_config(&self, config: &Arc<Config>) {
         // The transport comes first, because the layers send messages to every node that they see.
@@ -365,6 +384,8 @@ impl Shared {
         let roll = if config.nodes.is_empty() { Roll::from(self.peers.clone()) } else { Roll::from(config) };
         let incarnation = self.membership.lock().incarnation();
         self.transport.configure(incarnation, &roll);
+        // New peers have not answered yet. Membership must know that before it asks to enter.
+        self.show_paths();
     }
 
     fn request(&self, command: Command, waiting: Option<oneshot::Sender<Applied>>) -> Request {
@@ -460,8 +481,8 @@ struct Incoming {
     shared: Weak<Shared>,
 }
 
-fn decode<T: DeserializeOwned>(from: Peer, message: &Message) -> Option<T> {
-    match postcard::from_bytes(&message.head) {
+fn well_formed<T>(from: Peer, decoded: postcard::Result<T>) -> Option<T> {
+    match decoded {
         Ok(wire) => Some(wire),
         Err(e) => {
             tracing::warn!("{} sent a malformed message: {e}", from.node);
@@ -475,12 +496,12 @@ impl Receiver for Incoming {
         let Some(shared) = self.shared.upgrade() else { return };
         match self.service {
             Service::Membership => {
-                if let Some(wire) = decode::<Wire>(from, &message) {
+                if let Some(wire) = well_formed(from, Wire::decode(&message.head)) {
                     shared.step(Input::Message { from: from.node, wire });
                 }
             }
             Service::Raft => {
-                if let Some(wire) = decode::<RaftWire>(from, &message) {
+                if let Some(wire) = well_formed(from, postcard::from_bytes(&message.head)) {
                     shared.to_raft(ToRaft::Message(from.node, wire));
                 }
             }
@@ -656,6 +677,7 @@ impl RaftTask {
             }
             ToRaft::SessionEnded(node) => self.core.unreachable(node),
             ToRaft::LeaderGone(node) => self.core.process_gone(node),
+            ToRaft::HandOver(heir) => self.core.hand_over(heir),
             ToRaft::NewIncarnation(above) => {
                 let now = self.shared.membership.lock().incarnation();
                 let new = Incarnation(now.0.max(above.0) + 1);
@@ -672,6 +694,8 @@ impl RaftTask {
                 self.shared.show_status(&self.core);
                 self.perform(work);
             }
+            let config = Arc::clone(&self.shared.view.borrow().config);
+            *self.shared.applied.lock() = Some((self.core.applied(), config));
             if self.saving.is_some() {
                 return;
             }
@@ -750,6 +774,7 @@ async fn tick_membership(shared: Weak<Shared>, every: std::time::Duration) {
     loop {
         ticks.tick().await;
         let Some(shared) = shared.upgrade() else { return };
+        shared.show_paths();
         shared.step(Input::Tick);
     }
 }

@@ -64,6 +64,7 @@ pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -
         listen,
         identity: identity.tls(),
         join: Some(Arc::new(Handler(Arc::clone(&join))) as Arc<dyn JoinHandler>),
+        timing: identity.timing,
     })
     .await
     .map_err(|source| LaunchError::Listen { addr: listen, source })?;

@@ -3,7 +3,7 @@
 use super::{Gate, Rng};
 use crate::ids::{Incarnation, NodeId};
 use crate::roll::Roll;
-use crate::transport::{MESSAGE_BYTES_MAX, Message, Peer, PeerWatcher, Receipt, Receiver, Service, Transport};
+use crate::transport::{MESSAGE_BYTES_MAX, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Service, Transport};
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -11,6 +11,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
+
+/// How long a peer's answer to a probe counts, in nanoseconds. The probes themselves are not simulated.
+const ANSWER_NS: u64 = 1_100_000_000;
 
 /// The behaviour of the simulated network.
 #[derive(Clone, Debug)]
@@ -101,6 +104,8 @@ struct NodeState {
     receivers: BTreeMap<Service, Arc<dyn Receiver>>,
     /// Messages for services that have not started yet.
     early: Vec<Flight>,
+    /// The node's peers, and until when each one's last answer counts.
+    answers: BTreeMap<NodeId, u64>,
 }
 
 /// The connection of two nodes: the live session, and the session that each side knows.
@@ -248,7 +253,14 @@ impl SimNet {
             state.silent.remove(&node);
             state.sequence += 1;
             let process = state.sequence;
-            let new = NodeState { process, incarnation, watcher: None, receivers: BTreeMap::new(), early: Vec::new() };
+            let new = NodeState {
+                process,
+                incarnation,
+                watcher: None,
+                receivers: BTreeMap::new(),
+                early: Vec::new(),
+                answers: BTreeMap::new(),
+            };
             let old = state.nodes.insert(node, new);
             state.break_all(node, now, false);
             (old, process)
@@ -679,16 +691,33 @@ impl Transport for SimEndpoint {
         self.net.wake.notify_one();
     }
 
-    fn configure(&self, incarnation: Incarnation, _roll: &Roll) {
+    fn configure(&self, incarnation: Incarnation, roll: &Roll) {
         let mut state = self.net.state.lock();
         let now = self.net.now();
         let Some(own) = self.own(&mut state) else { return };
+        roll.nodes.keys().filter(|node| **node != self.node).for_each(|node| _ = own.answers.entry(*node).or_default());
         if std::mem::replace(&mut own.incarnation, incarnation) != incarnation {
             let pairs: Vec<_> = state.pairs.keys().filter(|(a, b)| *a == self.node || *b == self.node).copied().collect();
             pairs.into_iter().for_each(|pair| state.break_pair(pair, now, false));
         }
         drop(state);
         self.net.wake.notify_one();
+    }
+
+    fn path_faults(&self) -> BTreeMap<NodeId, PathFault> {
+        let mut state = self.net.state.lock();
+        let (now, me) = (self.net.now(), self.node);
+        let Some(mut answers) = self.own(&mut state).map(|own| std::mem::take(&mut own.answers)) else { return BTreeMap::new() };
+        for (peer, until) in &mut answers {
+            if state.nodes.contains_key(peer) && !state.cuts.contains(&(me, *peer)) && !state.cuts.contains(&(*peer, me)) {
+                *until = now + ANSWER_NS;
+            }
+        }
+        let silent = answers.iter().filter(|(_, until)| **until <= now).map(|(peer, _)| (*peer, PathFault::Silent)).collect();
+        if let Some(own) = self.own(&mut state) {
+            own.answers = answers;
+        }
+        silent
     }
 
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {

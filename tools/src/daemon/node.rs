@@ -627,6 +627,7 @@ impl Node {
             known.loss_marks.iter().for_each(|marks| self.hear_of_losses(marks));
             facts.disks.extend(known.disks);
             facts.silent.extend(known.silent);
+            facts.findings.insert(node, known.findings);
             facts.no_room.extend(known.no_room.into_iter().map(|(what, why)| (node, what, why)));
         }
         facts.losses = self.losses.marks().open().map(|(_, loss)| loss.clone()).collect();
@@ -698,6 +699,7 @@ impl Node {
             disk_errors: self.disk_errors.lock().clone(),
             silent,
             no_room,
+            findings: self.cluster.findings(),
             scrub,
             gc,
             locks: (*question == Question::Locks).then(|| self.local_locks()),

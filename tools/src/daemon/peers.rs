@@ -77,6 +77,9 @@ pub struct NodeFacts {
     /// The node's own losses, if the question asked for them.
     #[serde(default)]
     pub losses: Vec<Loss>,
+    /// Its paths to the other nodes, and the digest of its configuration.
+    #[serde(default)]
+    pub findings: cluster::node::Findings,
     /// The progress of the node's scrub.
     pub scrub: ScrubFacts,
     /// The state of the node's collector, if the question asked for it.

@@ -48,7 +48,7 @@ impl Bulk {
     /// Connects to a peer.
     pub(super) async fn connect(shared: &Shared, node: NodeId, addr: SocketAddr) -> io::Result<Bulk> {
         let stream = in_time(TcpStream::connect(addr)).await?;
-        tether::keep_alive(&stream);
+        tether::keep_alive(&stream, shared.idle);
         stream.set_nodelay(true)?;
         socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES)?;
         // Closing the socket discards any data that the kernel has not sent.

@@ -9,7 +9,7 @@
 //! - Nodes that joined with an earlier release register their keys when they start. Until then, other nodes accept them only with
 //!   a certificate from the old authority.
 
-use super::{Shared, tls};
+use super::{Shared, probe, tls};
 use crate::ids::NodeId;
 use crate::roll::{Roll, Standing};
 use crate::transport::Service;
@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// The maximum size of a roll from a peer.
-const ROLL_BYTES_MAX: usize = 1 << 20;
+pub(super) const ROLL_BYTES_MAX: usize = 1 << 20;
 /// How long a peer may take to send its roll.
 const ASK_MAX: Duration = Duration::from_secs(2);
 /// Closes the connection of a peer whose certificate does not belong to the node that it claims to be.
@@ -157,7 +157,7 @@ impl Shared {
     }
 }
 
-/// Sends the roll to a member that asks for it.
+/// Sends the roll to a member that asks for it, or returns its probe.
 pub(super) async fn answer(
     shared: Weak<Shared>,
     connection: quinn::Connection,
@@ -173,8 +173,10 @@ pub(super) async fn answer(
     if !Shared::admit(&shared, node, &certificate, Some(&connection)).await {
         return;
     }
-    let bytes = postcard::to_allocvec(&*shared.roll.read()).unwrap_or_default();
+    let Ok(padding) = recv.read_to_end(probe::PADDING_BYTES).await else { return };
+    let bytes = if padding.is_empty() { postcard::to_allocvec(&*shared.roll.read()).unwrap_or_default() } else { padding };
     drop(shared);
+    let _ = send.set_priority(probe::PRIORITY);
     if send.write_all(&bytes).await.is_ok() {
         let _ = send.finish();
     }

@@ -16,6 +16,7 @@ mod bulk;
 pub(crate) mod frame;
 mod link;
 mod members;
+mod probe;
 mod sessions;
 mod socket;
 #[doc(hidden)]
@@ -26,8 +27,9 @@ pub use tls::{ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_
 
 use crate::BoxFuture;
 use crate::ids::{Incarnation, NodeId};
+use crate::membership::Timing;
 use crate::roll::{PeerAddr, Roll};
-use crate::transport::{Message, Peer, PeerWatcher, Receipt, Receiver, Service, Transport};
+use crate::transport::{Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Service, Transport};
 use crate::watch;
 use frame::Hello;
 use link::{Link, Links};
@@ -48,8 +50,8 @@ use tokio_rustls::TlsConnector;
 
 /// The requested size of the UDP socket's buffers.
 const SOCKET_BYTES: usize = 8 << 20;
-/// The idle time after which the connection to a peer is closed.
-const IDLE_MAX: Duration = Duration::from_secs(3);
+/// A connection that is silent for the cluster's time `dead` is closed, but never sooner than this.
+const IDLE_MIN: Duration = Duration::from_secs(3);
 /// The maximum duration of a handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 /// The maximum number of connections that are served at the same time, including those of unknown origin.
@@ -79,6 +81,8 @@ pub struct QuicOptions {
     pub identity: TlsIdentity,
     /// Serves joining nodes. Only on members that can admit nodes.
     pub join: Option<Arc<dyn JoinHandler>>,
+    /// The cluster's timing, which says how long a peer may be silent.
+    pub timing: Timing,
 }
 
 struct PeerState {
@@ -88,6 +92,7 @@ struct PeerState {
     /// The newest incarnation from a hello alone.
     greeted: Option<Incarnation>,
     links: Links,
+    path: Arc<probe::Path>,
     /// Signalled when the peer has just responded or has a new address. Pending connection attempts then start again.
     redial: Arc<tokio::sync::Notify>,
     /// Two connections: one for most services, and one for `Membership` alone.
@@ -109,6 +114,9 @@ type Receivers = [Option<Arc<dyn Receiver>>; Service::ALL.len()];
 pub(crate) struct Shared {
     me: NodeId,
     cluster: [u8; 16],
+    timing: Timing,
+    /// The silence after which the connection to a peer is closed.
+    idle: Duration,
     /// The authority of a cluster from an earlier release.
     authority: Option<CertificateDer<'static>>,
     incarnation: watch::Sender<Incarnation>,
@@ -154,7 +162,8 @@ impl QuicTransport {
     /// # Errors
     /// If the address is in use, or the identity is not usable.
     pub async fn start(options: QuicOptions) -> io::Result<Arc<Self>> {
-        let transport = Arc::new(tls::transport_config(IDLE_MAX)?);
+        let idle = options.timing.dead.max(IDLE_MIN);
+        let transport = Arc::new(tls::transport_config(idle)?);
         let (server, client) = (tls::server_tls(&options.identity)?, tls::client_tls(&options.identity)?);
         let (acceptor, connector) = (Arc::new(server.clone()).into(), Arc::new(client.clone()).into());
         let (server, client) = (tls::server_config(server, transport.clone())?, tls::client_config(client, transport)?);
@@ -170,6 +179,8 @@ impl QuicTransport {
         let shared = Arc::new(Shared {
             me: options.me,
             cluster: options.identity.cluster,
+            timing: options.timing,
+            idle,
             authority: options.identity.authority,
             incarnation: watch::Sender::new(options.incarnation),
             endpoint: endpoint.clone(),
@@ -191,7 +202,7 @@ impl QuicTransport {
             join: options.join,
         });
         let mut tasks = JoinSet::new();
-        tasks.spawn(tether::accept(Arc::downgrade(&shared), listener, acceptor));
+        tasks.spawn(tether::accept(Arc::downgrade(&shared), listener, acceptor, idle));
         tasks.spawn(accept(Arc::downgrade(&shared), endpoint));
         for service in Service::ALL {
             let link = link::of(&shared.local, service).clone();
@@ -270,6 +281,10 @@ impl Transport for QuicTransport {
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {
         *self.shared.watcher.write() = Some(watcher);
     }
+
+    fn path_faults(&self) -> BTreeMap<NodeId, PathFault> {
+        self.shared.peers.read().iter().filter_map(|(node, peer)| Some((*node, peer.path.fault()?))).collect()
+    }
 }
 
 impl Shared {
@@ -301,7 +316,9 @@ impl Shared {
             let link = link::of(&links, service).clone();
             tasks.spawn_on(link::run(Arc::downgrade(shared), node, service, link), &shared.runtime);
         }
-        tasks.spawn_on(tether::watch(Arc::downgrade(shared), node), &shared.runtime);
+        let path = Arc::<probe::Path>::default();
+        tasks.spawn_on(probe::run(Arc::downgrade(shared), node, path.clone(), shared.timing.dead), &shared.runtime);
+        tasks.spawn_on(tether::watch(Arc::downgrade(shared), node, path.clone(), shared.idle), &shared.runtime);
         let connections = std::array::from_fn(|_| Arc::default());
         peers.insert(
             node,
@@ -310,6 +327,7 @@ impl Shared {
                 life: peer.incarnation,
                 greeted: None,
                 links,
+                path,
                 redial: Arc::default(),
                 connections,
             },

@@ -1,8 +1,10 @@
 //! The tether: an idle TCP connection to each peer, which shows at once when the peer's process has died.
 //!
-//! When a process exits for any reason, its kernel closes its connections and refuses new ones. So if a tether breaks and a new
-//! one is refused, the peer's process has definitely exited. If only the network were down, nothing would be refused. Nodes never
-//! send data over a tether. If data arrives on a connection, `bulk` serves it.
+//! When a process exits for any reason, its kernel closes its connections and refuses new ones. So if the peer closes a tether
+//! and then refuses a new one, its process has definitely exited. A refusal alone proves nothing: a firewall also refuses
+//! connections and resets them, but it never closes one in the orderly way.
+//!
+//! Nodes never send data over a tether. If data arrives on a connection, `bulk` serves it.
 //!
 //! Invariants:
 //! - If the other machine disappears silently, its tether ends after a few seconds on both sides ([`keep_alive`]).
@@ -10,12 +12,14 @@
 //!
 //! Excludes: the reaction to a dead process (`membership`), and conclusions from silence (heartbeats).
 
+use super::probe::Path;
 use super::{Shared, bulk};
-use crate::ids::NodeId;
+use crate::ids::{Incarnation, NodeId};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
 /// The maximum number of tethers that are accepted at the same time.
@@ -25,22 +29,20 @@ const RETRY: Duration = Duration::from_millis(200);
 /// The maximum duration of an attempt.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// The idle time after which the kernel probes the other machine, and the interval between probes.
-const PROBE: Duration = Duration::from_secs(2);
-/// The time without a reply after which the connection is closed.
-const SILENCE_MAX: Duration = Duration::from_secs(8);
+const PROBE: Duration = Duration::from_secs(1);
 
 /// Makes the kernel probe an idle connection. Otherwise the connection would stay open forever after the other machine loses
-/// power, and firewalls along the path would forget it.
-pub(super) fn keep_alive(stream: &TcpStream) {
+/// power, and firewalls along the path would forget it. If the whole path is down, QUIC notices first, after `idle`.
+pub(super) fn keep_alive(stream: &TcpStream, idle: Duration) {
     let socket = socket2::SockRef::from(stream);
     let probes = socket2::TcpKeepalive::new().with_time(PROBE).with_interval(PROBE);
-    if let Err(e) = socket.set_tcp_keepalive(&probes).and_then(|()| socket.set_tcp_user_timeout(Some(SILENCE_MAX))) {
+    if let Err(e) = socket.set_tcp_keepalive(&probes).and_then(|()| socket.set_tcp_user_timeout(Some(idle + PROBE))) {
         tracing::debug!("cannot enable keep-alive on a connection: {e}");
     }
 }
 
 /// Accepts tethers and holds each until the other end closes it. Connections that carry data go to `bulk`.
-pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor: TlsAcceptor) {
+pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor: TlsAcceptor, idle: Duration) {
     let held = Arc::new(tokio::sync::Semaphore::new(TETHERS_MAX));
     // Dropped with this task, so the tethers end together with the other tasks of the process.
     let mut tasks = tokio::task::JoinSet::new();
@@ -49,7 +51,7 @@ pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor
             tokio::time::sleep(RETRY).await;
             continue;
         };
-        keep_alive(&stream);
+        keep_alive(&stream, idle);
         while tasks.try_join_next().is_some() {}
         if let Ok(permit) = held.clone().try_acquire_owned() {
             let (shared, acceptor) = (shared.clone(), acceptor.clone());
@@ -66,18 +68,22 @@ pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor
 }
 
 /// Keeps a tether to a peer, and reports when the peer's process has exited.
-pub(super) async fn watch(shared: Weak<Shared>, node: NodeId) {
-    let mut was_tied = false;
+pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, idle: Duration) {
+    // The incarnation that last closed a tether, and when. An exiting process may still accept one more, and reset that.
+    let mut closed: Option<(Incarnation, Instant)> = None;
     loop {
         let Some((addr, life)) = shared.upgrade().and_then(|s| s.address_and_life(node)) else { return };
         // Read the incarnation before the attempt. A process listens before any node can learn of it, so a refusal then
         // proves that this incarnation has ended.
-        match tokio::time::timeout(CONNECT_MAX, TcpStream::connect(addr.as_str())).await {
+        let has_closed = closed.is_some_and(|(of, at)| of == life && at.elapsed() < CONNECT_MAX);
+        let answers = path.answers();
+        let made = tokio::time::timeout(CONNECT_MAX, TcpStream::connect(addr.as_str())).await;
+        path.set_lacks_tcp(answers && !matches!(made, Ok(Ok(_))));
+        match made {
             Ok(Ok(mut stream)) => {
-                was_tied = true;
-                keep_alive(&stream);
+                keep_alive(&stream, idle);
                 let Some(news) = shared.upgrade().and_then(|shared| shared.redial(node)) else { return };
-                let since = tokio::time::Instant::now();
+                let since = Instant::now();
                 let mut byte = [0u8; 1];
                 loop {
                     let heard = news.notified();
@@ -88,7 +94,12 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId) {
                     }
                     tokio::select! {
                         biased;
-                        _ = stream.read(&mut byte) => break,
+                        read = stream.read(&mut byte) => {
+                            if matches!(read, Ok(0)) {
+                                closed = Some((life, Instant::now()));
+                            }
+                            break;
+                        }
                         () = heard => {}
                     }
                 }
@@ -98,8 +109,8 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId) {
                     continue;
                 }
             }
-            Ok(Err(e)) if was_tied && e.kind() == std::io::ErrorKind::ConnectionRefused => {
-                was_tied = false;
+            Ok(Err(e)) if has_closed && e.kind() == std::io::ErrorKind::ConnectionRefused => {
+                closed = None;
                 if let Some(shared) = shared.upgrade() {
                     shared.process_gone(node, life);
                 }

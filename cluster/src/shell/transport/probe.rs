@@ -1,0 +1,86 @@
+//! Finds out which peers this node can really exchange messages with.
+//!
+//! Heartbeats go only to the leader, and are small. So each node also sends a probe to each peer, which returns it. A probe fills
+//! more than a packet, and travels on the connection that the layers use. It overtakes their data, so a full link does not delay it.
+//!
+//! A probe is a request for the roll (see `members`) with padding behind it. Earlier releases answer it with their roll.
+//!
+//! Excludes: the reaction to a broken path (`membership`).
+
+use super::{RETRY, Shared};
+use crate::ids::NodeId;
+use crate::transport::{PathFault, Service};
+use parking_lot::Mutex;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The size of a probe's padding. QUIC needs a path that carries packets of 1,200 bytes.
+pub(super) const PADDING_BYTES: usize = 1500;
+/// Probes go before all messages.
+pub(super) const PRIORITY: i32 = 2;
+
+/// The state of the path to one peer.
+#[derive(Default)]
+pub(super) struct Path {
+    /// Until when the last answer counts.
+    good_until: Mutex<Option<Instant>>,
+    lacks_tcp: AtomicBool,
+}
+
+impl Path {
+    pub(super) fn answers(&self) -> bool {
+        self.good_until.lock().is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Records whether a TCP connection has failed although the peer answered over UDP.
+    pub(super) fn set_lacks_tcp(&self, lacks: bool) {
+        self.lacks_tcp.store(lacks, Ordering::Relaxed);
+    }
+
+    pub(super) fn fault(&self) -> Option<PathFault> {
+        if self.answers() { self.lacks_tcp.load(Ordering::Relaxed).then_some(PathFault::NoTcp) } else { Some(PathFault::Silent) }
+    }
+}
+
+/// Probes a peer until the transport is gone or the peer was removed. `dead` is that of the cluster's timing.
+pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, dead: Duration) {
+    loop {
+        let Some(strong) = shared.upgrade().filter(|shared| shared.has_peer(node)) else { return };
+        let (me, patience) = (strong.me, strong.idle * 2);
+        let connection = strong.connect(node, Service::Token).await;
+        drop(strong);
+        let Ok(connection) = connection else {
+            tokio::time::sleep(RETRY).await;
+            continue;
+        };
+        let pause = match tokio::time::timeout(patience, exchange(&connection, me)).await {
+            Ok(Ok(())) => {
+                *path.good_until.lock() = Some(Instant::now() + dead / 2);
+                dead / 4
+            }
+            // The connection of a peer that has restarted ends once. A peer that refuses this node ends each one.
+            Ok(Err(_)) if path.answers() => RETRY,
+            Ok(Err(_)) => dead / 4,
+            Err(_) => {
+                // Small packets can keep such a connection alive. It would resend ever more rarely, and miss the repair.
+                connection.close(9u32.into(), b"large packets do not arrive");
+                RETRY
+            }
+        };
+        shared.upgrade().inspect(|shared| shared.note_end(&connection));
+        tokio::time::sleep(pause).await;
+    }
+}
+
+async fn exchange(connection: &quinn::Connection, me: NodeId) -> io::Result<()> {
+    let (mut send, mut recv) = connection.open_bi().await?;
+    let _ = send.set_priority(PRIORITY);
+    // An earlier release stops reading after the number, so only the answer counts.
+    let _ = send.write_all(&[&me.0.to_le_bytes()[..], &[0; PADDING_BYTES]].concat()).await;
+    let _ = send.finish();
+    let answer = recv.read_to_end(super::members::ROLL_BYTES_MAX).await.map_err(io::Error::other)?;
+    if answer.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+}

@@ -1,0 +1,135 @@
+//! Problems that show only when the nodes compare their findings: broken paths, and configurations that differ.
+
+use super::{Facts, Level, Problem, Status, list, node_name};
+use cluster::node::Findings;
+use cluster::{Config, NodeId, View};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Adds these problems to a report.
+pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
+    let config = &*view.config;
+    let broken = broken_pairs(view.me, status.current, config, &facts.findings);
+    if facts.leader.is_some() && broken.iter().any(|(a, b)| view.me == *a || view.me == *b) {
+        for problem in status.problems.iter_mut().filter(|problem| problem.code == "cut_off") {
+            problem.what = format!("node {} stays outside the cluster, because it cannot reach all other nodes", status.node);
+            problem.action = "repair the broken path; this node then rejoins by itself".into();
+        }
+    }
+    status.problems.extend(broken.iter().map(|pair| path_broken(config, *pair)));
+    let without_tcp = facts.findings.iter().flat_map(|(from, found)| found.reach.without_tcp.iter().map(move |to| (*to, *from)));
+    let mut callers: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
+    without_tcp.for_each(|(to, from)| callers.entry(to).or_default().push(node_name(config, from)));
+    status.problems.extend(callers.into_iter().map(|(to, from)| Problem {
+        code: "tcp_blocked".into(),
+        level: Level::Warning,
+        what: format!("{} can reach {} over UDP, but not over TCP, so data moves more slowly", list(from), place(config, to)),
+        action: "let the firewalls between these nodes pass TCP to that port".into(),
+    }));
+    status.problems.extend(config_differs(config, &facts.findings));
+}
+
+fn place(config: &Config, node: NodeId) -> String {
+    config.nodes.get(&node).map_or_else(|| node.to_string(), |info| format!("{} ({})", info.name, info.addr))
+}
+
+fn is_up(config: &Config, node: NodeId) -> bool {
+    config.nodes.get(&node).is_some_and(|info| info.up)
+}
+
+/// The pairs of running nodes that cannot reach each other. A node that no other one reaches is simply down.
+fn broken_pairs(me: NodeId, current: bool, config: &Config, findings: &BTreeMap<NodeId, Findings>) -> BTreeSet<(NodeId, NodeId)> {
+    // A node outside the majority asks no others. If it reaches any node, it must trust the configuration about the rest.
+    let trusts = !current && findings.get(&me).is_some_and(|own| !own.reach.reached.is_empty());
+    let runs =
+        |node: &&NodeId| findings.values().any(|found| found.reach.reached.contains(node)) || trusts && is_up(config, **node);
+    let lost = findings.iter().flat_map(|(from, found)| found.reach.lost.iter().filter(runs).map(move |to| (*from, *to)));
+    lost.map(|(from, to)| (from.min(to), from.max(to))).collect()
+}
+
+fn path_broken(config: &Config, (a, b): (NodeId, NodeId)) -> Problem {
+    let out: Vec<String> = [a, b].into_iter().filter(|node| !is_up(config, *node)).map(|node| node_name(config, node)).collect();
+    let effect = if out.is_empty() { String::new() } else { format!("; the cluster continues without {}", list(&out)) };
+    Problem {
+        code: "path_broken".into(),
+        level: if out.is_empty() { Level::Bad } else { Level::Warning },
+        what: format!("nodes {} and {} cannot reach each other{effect}", place(config, a), place(config, b)),
+        action: "check the firewalls, routes and MTU between these two nodes, for UDP and TCP in both directions; the cluster then takes both back by itself".into(),
+    }
+}
+
+/// Compares the nodes that have applied the same number of changes.
+fn config_differs(config: &Config, findings: &BTreeMap<NodeId, Findings>) -> Option<Problem> {
+    let mut states: BTreeMap<_, BTreeMap<_, Vec<String>>> = BTreeMap::new();
+    for (node, digest) in findings.iter().filter_map(|(node, found)| Some((node, found.digest?))) {
+        states.entry((digest.format, digest.index)).or_default().entry(digest.hash).or_default().push(node_name(config, *node));
+    }
+    let mut sides: Vec<Vec<String>> = states.into_values().find(|sides| sides.len() > 1)?.into_values().collect();
+    sides.sort_by_key(|side| (side.len(), side.clone()));
+    let (most, rest) = sides.split_last()?;
+    let odd = if rest.iter().all(|side| side.len() < most.len()) {
+        list(rest.concat())
+    } else {
+        "the node whose 'pulsar status' shows wrong facts".into()
+    };
+    Some(Problem {
+        code: "config_differs".into(),
+        level: Level::Bad,
+        what: format!("the configuration on {} differs from that on {}", list(rest.concat()), list(most)),
+        action: format!(
+            "on {odd}: stop pulsard, delete raft.redb in its state directory, check its memory and disk, and start it"
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::assess;
+    use crate::status::tests::{facts, three, view};
+    use cluster::node::{Digest, Reach};
+
+    fn reach(reached: &[u32], lost: &[u32]) -> Findings {
+        let set = |nodes: &[u32]| nodes.iter().copied().map(NodeId).collect();
+        Findings { reach: Reach { reached: set(reached), lost: set(lost), ..Reach::default() }, digest: None }
+    }
+
+    fn problem(view: &View, findings: impl IntoIterator<Item = Findings>, code: &str) -> Option<Problem> {
+        let findings = (1..).map(NodeId).zip(findings).collect();
+        assess(view, &Facts { findings, ..facts() }).problems.into_iter().find(|problem| problem.code == code)
+    }
+
+    #[test]
+    fn status_names_a_broken_pair() {
+        let findings = [reach(&[2, 3], &[]), reach(&[1], &[3])];
+        let found = problem(&view(three()), findings.clone(), "path_broken").unwrap();
+        assert_eq!(found.what, "nodes n2 (10.0.0.2:7440) and n3 (10.0.0.3:7440) cannot reach each other");
+        assert_eq!(found.level, Level::Bad);
+        let mut config = three();
+        config.nodes.get_mut(&NodeId(3)).unwrap().up = false;
+        let found = problem(&view(config.clone()), findings, "path_broken").unwrap();
+        assert!(found.what.ends_with("continues without n3") && found.level == Level::Warning, "{found:?}");
+        assert_eq!(problem(&view(config), [reach(&[2], &[3]), reach(&[1], &[3])], "path_broken"), None, "n3 is simply down");
+    }
+
+    #[test]
+    fn an_excluded_node_names_its_pair() {
+        let outside = View { member: false, ..view(three()) };
+        assert!(problem(&outside, [reach(&[2], &[3])], "path_broken").unwrap().what.contains("n3"));
+        assert!(problem(&outside, [reach(&[2], &[3])], "cut_off").unwrap().what.contains("stays outside"));
+        assert_eq!(problem(&outside, [reach(&[], &[2, 3])], "path_broken"), None, "n1 is simply cut off");
+    }
+
+    #[test]
+    fn status_names_a_deviating_configuration() {
+        let differs = |states: [(u64, u8); 3]| {
+            let found =
+                |(index, hash)| Findings { digest: Some(Digest { format: 3, index, hash: [hash; 16] }), ..reach(&[], &[]) };
+            problem(&view(three()), states.map(found), "config_differs")
+        };
+        assert_eq!(differs([(7, 1), (7, 1), (8, 2)]), None, "n3 is one change ahead");
+        let found = differs([(7, 1), (7, 2), (7, 1)]).unwrap();
+        assert_eq!(found.what, "the configuration on n2 differs from that on n1, n3");
+        assert!(found.action.starts_with("on n2: stop"), "{found:?}");
+        assert!(differs([(7, 1), (7, 2), (8, 1)]).unwrap().action.starts_with("on the node whose"));
+    }
+}
