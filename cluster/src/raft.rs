@@ -16,6 +16,7 @@
 
 mod log;
 pub mod refound;
+pub(crate) mod shape;
 mod voters;
 
 use crate::config::{Applied, Command, Config};
@@ -279,7 +280,7 @@ impl RaftCore {
 
     /// Handles a message from another node's core.
     pub fn step(&mut self, from: NodeId, bytes: &[u8]) {
-        let message = match Message::parse_from_bytes(bytes) {
+        let message = match shape::parse(bytes) {
             Ok(message) => message,
             Err(e) => return tracing::warn!("{from} sent a malformed raft message: {e}"),
         };

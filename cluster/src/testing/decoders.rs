@@ -87,9 +87,13 @@ fn raft_sample() -> RaftWire {
 
 fn raft_message(bytes: &[u8]) -> Option<()> {
     if let RaftWire::Raft(bytes) = decode(bytes)? {
-        let message = eraftpb::Message::parse_from_bytes(&bytes).ok()?;
-        for eraftpb::Entry { data, .. } in &message.entries {
-            let _ = (eraftpb::ConfChange::parse_from_bytes(data), eraftpb::ConfChangeV2::parse_from_bytes(data));
+        let message = crate::raft::shape::parse(&bytes).ok()?;
+        for eraftpb::Entry { entry_type, data, .. } in &message.entries {
+            match entry_type {
+                eraftpb::EntryType::EntryNormal => {}
+                eraftpb::EntryType::EntryConfChange => drop(eraftpb::ConfChange::parse_from_bytes(data)),
+                eraftpb::EntryType::EntryConfChangeV2 => drop(eraftpb::ConfChangeV2::parse_from_bytes(data)),
+            }
         }
         message.write_to_bytes().expect("protobuf encodes every message");
     }
