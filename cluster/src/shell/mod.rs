@@ -8,6 +8,7 @@
 pub mod clock;
 pub mod driver;
 pub mod identity;
+pub mod integrity;
 pub mod join;
 pub mod launch;
 pub mod meter;

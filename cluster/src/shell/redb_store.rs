@@ -1,20 +1,22 @@
 //! The store on disk: one `redb` file in the state directory.
 //!
 //! Tables: `log` (index → entry, `postcard`) and `meta` (name → value, `postcard`): `version`, `memory`, `incarnation`,
-//! `hard`, `snapshot`. A batch is one transaction. `redb` checks the integrity of its pages itself.
+//! `hard`, `snapshot`. A batch is one transaction.
+//!
+//! Excludes: the search for damage (`integrity`).
 
 use super::room::{PatientFile, Room};
 use crate::BoxFuture;
 use crate::ids::Incarnation;
 use crate::store::{Batch, Hard, LogEntry, Saved, SnapshotData, Store, StoreError};
 use crate::watch;
-use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Serialize, de::DeserializeOwned};
 use std::path::Path;
 use std::sync::Arc;
 
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Version of the tables' contents.
 const VERSION: u32 = 4;
 
@@ -54,8 +56,10 @@ impl RedbStore {
         let file = options.read(true).write(true).create(true).truncate(false).open(path).map_err(|e| at(e.into()))?;
         let room = Room::new();
         let file = PatientFile::new(file, Arc::clone(&room)).map_err(at)?;
-        let database = Database::builder().create_with_backend(file).map_err(at)?;
-        let write = database.begin_write().map_err(failed)?;
+        let mut database = Database::builder().create_with_backend(file).map_err(at)?;
+        // This also mends the record of free pages, which is no damage to the contents.
+        database.check_integrity().map_err(at)?;
+        let write = begin(&database)?;
         {
             write.open_table(LOG).map_err(failed)?;
             let mut meta = write.open_table(META).map_err(failed)?;
@@ -95,9 +99,17 @@ impl RedbStore {
     }
 }
 
+/// Begins a transaction that commits in two phases. After a crash, `redb` would otherwise take a damaged commit for an unfinished
+/// one, and silently drop it with the vote that it holds.
+fn begin(database: &Database) -> Result<WriteTransaction, StoreError> {
+    let mut write = database.begin_write().map_err(failed)?;
+    write.set_two_phase_commit(true);
+    Ok(write)
+}
+
 fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
     let Batch { memory, incarnation, snapshot, reset_log, compact_to, entries, hard, lazy } = batch;
-    let mut write = database.begin_write().map_err(failed)?;
+    let mut write = begin(database)?;
     if lazy {
         write.set_durability(Durability::None).map_err(failed)?;
     }

@@ -5,6 +5,7 @@
 //! | `identity` | the node's identity, with its keys; mode 0600; written once |
 //! | `raft.redb` | the replicated configuration, and the promises that the node has made as a voter |
 //! | `raft.redb.old` | the previous store, after it was found to be outdated |
+//! | `raft.redb.damaged` | the previous store, after it failed its check |
 //! | `state.lock` | locked while a daemon uses the directory |
 //!
 //! `identity` holds the magic `PLSRNODE`, the version (u16 little-endian), blake3 of the rest (32 bytes), and the rest in
@@ -12,6 +13,7 @@
 //! used again.
 
 use super::identity::{Contact, Identity, IdentityError, NodeKey, Token, random};
+use super::integrity;
 use super::redb_store::RedbStore;
 use crate::config::{Applied, Command, Config};
 use crate::ids::{Epoch, Incarnation, NodeId};
@@ -33,6 +35,8 @@ const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 8 + 2 + 32;
 /// The largest `identity` file that is read.
 const IDENTITY_BYTES_MAX: u64 = 1 << 20;
+/// The name under which a damaged store stays in the state directory.
+pub const DAMAGED_STORE: &str = "raft.redb.damaged";
 /// How long a join token is valid by default.
 pub const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
@@ -55,14 +59,14 @@ pub enum StateError {
     Empty(PathBuf),
     /// The store is gone, and no other node has its contents.
     #[error(
-        "raft.redb, which held the cluster's configuration, is missing from {0}, and no other node has a copy: restore that \
-         file from a backup, or run 'pulsar recover', which takes the copy from this node's disks"
+        "raft.redb, which held the cluster's configuration, is missing from {0} or was damaged, and no other node has a \
+         copy: restore that file from a backup, or run 'pulsar recover', which takes the copy from this node's disks"
     )]
     Forgotten(PathBuf),
     /// The store is gone, and this node knows no other one that could let it back in.
     #[error(
-        "raft.redb is missing from {0}, and this node knows no other member; run 'pulsar node remove' for it on another node, then \
-         move {0} away and join again"
+        "raft.redb is missing from {0} or was damaged, and this node knows no other member; run 'pulsar node remove' for it on \
+         another node, then move {0} away and join again"
     )]
     Alone(PathBuf),
     /// Another daemon uses the directory.
@@ -158,7 +162,7 @@ fn lock(dir: &Path) -> Result<StateLock, StateError> {
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map(StateLock).map_err(|_| StateError::InUse(dir.to_owned()))
 }
 
-/// Opens a node's state directory.
+/// Opens a node's state directory. An empty store replaces a lost or damaged one.
 ///
 /// # Errors
 /// If there is none, it is in use, or it has another version.
@@ -170,6 +174,12 @@ pub fn open(dir: &Path) -> Result<StateDir, StateError> {
     let lock = lock(dir)?;
     let identity = read_identity(&path)?;
     let file = dir.join("raft.redb");
+    if file.exists()
+        && let Some(why) = integrity::damage(&file).map_err(io(&file))?
+    {
+        tracing::error!("{} is damaged ({why}): this node keeps it as {DAMAGED_STORE}, and continues without it", file.display());
+        std::fs::rename(&file, dir.join(DAMAGED_STORE)).map_err(io(&file))?;
+    }
     let store = if file.exists() { RedbStore::open(&file)? } else { begin_memory(dir)? };
     let peers = identity.members.clone();
     Ok(StateDir { identity, store, peers, lock })
@@ -351,6 +361,7 @@ pub fn init(dir: &Path, name: &str, addr: &str, cluster_name: &str, timing: Timi
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::{Hard, Saved};
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
@@ -367,6 +378,60 @@ mod tests {
         assert_eq!(std::fs::metadata(dir.join("identity")).unwrap().permissions().mode() & 0o777, 0o600);
         drop(state);
         assert!(open(&dir).is_ok());
+    }
+
+    /// Makes a store whose last commit holds a vote. Returns its contents, and its file after a crash and after a clean stop.
+    fn store_with_a_vote(dir: &Path) -> (Saved, [Vec<u8>; 2]) {
+        init(dir, "n1", "127.0.0.1:7440", "archive", Timing::default()).unwrap();
+        let state = open(dir).unwrap();
+        state.store.save_blocking(Batch { hard: Some(Hard { term: 0x55, vote: 0x66, commit: 1 }), ..Batch::default() }).unwrap();
+        let (saved, crashed) = (state.store.load().unwrap(), std::fs::read(dir.join("raft.redb")).unwrap());
+        drop(state);
+        (saved, [crashed, std::fs::read(dir.join("raft.redb")).unwrap()])
+    }
+
+    /// Opens a store with these bytes. Returns its contents, or `None` if it was put aside.
+    fn reopen(dir: &Path, bytes: &[u8]) -> Option<Saved> {
+        std::fs::write(dir.join("raft.redb"), bytes).unwrap();
+        let saved = open(dir).unwrap().store.load().unwrap();
+        let Ok(kept) = std::fs::read(dir.join(DAMAGED_STORE)) else { return Some(saved) };
+        assert!(kept == bytes && saved.memory != 0 && saved.hard == Hard::default(), "{saved:?}");
+        std::fs::remove_file(dir.join(DAMAGED_STORE)).unwrap();
+        None
+    }
+
+    #[test]
+    fn a_damaged_store_is_put_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let (saved, files) = store_with_a_vote(dir.path());
+        for good in files {
+            assert_eq!(reopen(dir.path(), &good).as_ref(), Some(&saved));
+            for part in [&b"archive"[..], &[0x55, 0x66, 1], b"redb"] {
+                let mut bad = good.clone();
+                good.windows(part.len()).enumerate().filter(|(_, bytes)| *bytes == part).for_each(|(at, _)| bad[at] ^= 1);
+                assert_eq!(reopen(dir.path(), &bad), None, "{part:?}");
+            }
+            for length in [0, 100, good.len() / 2] {
+                assert_eq!(reopen(dir.path(), &good[..length]), None, "cut to {length} bytes");
+            }
+        }
+        let lost = open(dir.path()).unwrap().check_memory(dir.path(), Epoch(0), newest(&saved).ok().as_ref());
+        assert!(matches!(lost, Err(StateError::Forgotten(_))), "no other node can let the only voter back in");
+    }
+
+    #[test]
+    fn no_flipped_bit_changes_the_store() {
+        let dir = tempfile::tempdir().unwrap();
+        let (saved, files) = store_with_a_vote(dir.path());
+        let mut rng = crate::prng::Prng::new(1);
+        for good in files {
+            let used: Vec<usize> = (0..good.len()).filter(|at| good[*at] != 0 && good[*at] != 0xff).collect();
+            for _ in 0..25 {
+                let (mut bad, at, bit) = (good.clone(), used[rng.below(used.len() as u64) as usize], rng.below(8));
+                bad[at] ^= 1 << bit;
+                assert!(reopen(dir.path(), &bad).is_none_or(|found| found == saved), "bit {bit} of byte {at}");
+            }
+        }
     }
 
     #[test]

@@ -91,6 +91,9 @@ pub fn run(config: &Path, netns: Option<&Path>, detached: bool) -> Outcome<()> {
     // An abort could hang, because a core dump waits for threads that wait for this process's own mounts.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        if cluster::shell::integrity::is_checking() {
+            return;
+        }
         report(panic);
         std::process::exit(EXIT_PANIC);
     }));

@@ -20,6 +20,13 @@ pub(crate) fn find(config: &Path, settings: &Settings) -> Vec<String> {
         let (cache, memory) = (settings.cache_mib, human(memory));
         found.push(format!("cache_mib = {cache} exceeds this machine's memory of {memory}; lower it in {}", config.display()));
     }
+    let damaged = settings.state_dir.join(state::DAMAGED_STORE);
+    if damaged.exists() {
+        found.push(format!(
+            "this node has replaced its damaged raft.redb; check its disk and memory, then delete {}",
+            damaged.display()
+        ));
+    }
     let key = settings.state_dir.join("identity");
     let disks = settings.disks.iter().map(|disk| (disk.path.as_path(), 0o006, "o-rw"));
     let own = [(config, 0o022, "go-w"), (&settings.state_dir, 0o022, "go-w"), (&key, 0o066, "go-rw")];
