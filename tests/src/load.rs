@@ -1,16 +1,23 @@
 //! A load that verifies all acknowledged data while faults hit the nodes of a cluster (see the program `rounds`).
 //!
-//! Three threads work on each mount:
+//! For the small files, three threads work on each mount:
 //! - One writes small files. It makes each file durable, renames it into place, and makes the name durable.
 //! - One reads the files that other nodes have just finished.
 //! - One reads and writes *registers*: files with one growing number, which must never be smaller in a later read.
 //!
+//! The module `bulk` has the other kinds.
+//!
 //! The load measures the duration of each call. An error is a failure, unless a fault on the node excuses it.
+
+mod bulk;
+pub mod watch;
 
 use crate::cluster::clock;
 use crate::op::pattern;
+use bulk::{Large, Pool};
+use cluster::prng::Prng;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
@@ -18,18 +25,28 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::JoinHandle;
+use std::thread::{JoinHandle, ThreadId};
 use std::time::Duration;
 
 /// Number of file slots per node. A later file replaces an earlier one in the same slot.
 const SLOTS: u64 = 2000;
-const THREADS: usize = 3;
 /// The pause between the steps of a thread. The machine must have enough idle time to show which calls are held up.
 const PACE: Duration = Duration::from_millis(20);
 /// The number of problems that are printed. Further ones are only counted.
 const SHOWN_MAX: u64 = 40;
 
-/// A call that has ended.
+/// A kind of load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Kind {
+    /// Small files and registers, with many `fsync`s.
+    Small,
+    /// Scattered overwrites of one large file on each node.
+    Scatter,
+    /// Files that fill the pool, and then go.
+    Pool,
+}
+
+/// A call into a mount.
 #[derive(Clone, Copy, Debug)]
 pub struct Call {
     /// The number of the node, starting at 1.
@@ -38,7 +55,7 @@ pub struct Call {
     pub what: &'static str,
     /// When the call began.
     pub begun: Duration,
-    /// When the call ended.
+    /// When the call ended, or the present time if it is still open.
     pub ended: Duration,
 }
 
@@ -64,8 +81,6 @@ struct Node {
     files: Mutex<BTreeMap<u64, u64>>,
     /// The number of the newest acknowledged file.
     newest: AtomicU64,
-    /// The beginning of each thread's last successful step.
-    alive: [AtomicU64; THREADS],
 }
 
 #[derive(Default)]
@@ -79,12 +94,18 @@ struct Register {
 struct Shared {
     nodes: Vec<Node>,
     registers: Vec<Register>,
-    /// The next number for a register. All later numbers are greater.
+    large: Vec<Mutex<Large>>,
+    pool: Mutex<Pool>,
+    /// The beginning of each thread's last successful step, by the thread's name.
+    alive: Mutex<BTreeMap<String, Duration>>,
+    /// The next number for a register or a large write. All later numbers are greater.
     next: AtomicU64,
     end: AtomicBool,
     /// Whether all writers pause.
     rests: AtomicBool,
     calls: Mutex<Vec<Call>>,
+    /// The call in which each thread is.
+    open: Mutex<HashMap<ThreadId, Call>>,
     /// Number of acknowledged files and registers that were lost or had wrong contents.
     losses: AtomicU64,
     /// Number of errors without an excuse.
@@ -95,7 +116,7 @@ struct Shared {
 pub struct Load {
     shared: Arc<Shared>,
     /// For each node, the newest of its files that another node has read back.
-    checked: Vec<u64>,
+    checked: Mutex<Vec<u64>>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -130,11 +151,11 @@ fn stay_apart() {
 }
 
 impl Load {
-    /// Starts the load on all mounts of a file system.
+    /// Starts the load on all mounts of a file system. `mib` is the size of each large file, and of all files in the pool.
     ///
     /// # Errors
     /// If its directories cannot be created.
-    pub fn start(mounts: Vec<PathBuf>) -> io::Result<Load> {
+    pub fn start(mounts: Vec<PathBuf>, kinds: &[Kind], mib: u64) -> io::Result<Load> {
         let count = mounts.len();
         let first = mounts.first().cloned().unwrap_or_default();
         for node in 1..=count {
@@ -145,34 +166,47 @@ impl Load {
         }
         File::open(first.join("load"))?.sync_all()?;
         File::open(&first)?.sync_all()?;
-        let node = |mount| Node {
-            mount,
-            excused: AtomicU64::new(0),
-            files: Mutex::default(),
-            newest: AtomicU64::new(0),
-            alive: Default::default(),
-        };
+        let scattering = (1..).zip(&mounts).filter(|_| kinds.contains(&Kind::Scatter));
+        let large = scattering.map(|(node, mount)| Large::create(mount, node, mib).map(Mutex::new)).collect::<io::Result<_>>()?;
+        let node = |mount| Node { mount, excused: AtomicU64::new(0), files: Mutex::default(), newest: AtomicU64::new(0) };
         let shared = Arc::new(Shared {
             nodes: mounts.into_iter().map(node).collect(),
             registers: (0..count).map(|_| Register::default()).collect(),
+            large,
+            pool: Mutex::default(),
+            alive: Mutex::default(),
             next: AtomicU64::new(1),
             end: AtomicBool::new(false),
             rests: AtomicBool::new(false),
             calls: Mutex::default(),
+            open: Mutex::default(),
             losses: AtomicU64::new(0),
             failures: AtomicU64::new(0),
         });
-        let threads =
-            (1..=count).flat_map(|node| [Shared::write_files, Shared::read_files, Shared::use_registers].map(|f| (node, f)));
-        let threads = threads.map(|(node, work)| {
-            let shared = Arc::clone(&shared);
-            std::thread::spawn(move || {
-                stay_apart();
-                work(&shared, node);
-            })
-        });
-        let threads = threads.collect();
-        Ok(Load { shared, checked: vec![0; count], threads })
+        let mut load = Load { shared, checked: Mutex::new(vec![0; count]), threads: Vec::new() };
+        for node in 1..=count {
+            if kinds.contains(&Kind::Small) {
+                load.spawn(format!("the writer on n{node}"), move |shared, name| shared.write_files(name, node));
+                load.spawn(format!("the reader on n{node}"), move |shared, name| shared.read_files(name, node));
+                load.spawn(format!("the user of registers on n{node}"), move |shared, name| shared.use_registers(name, node));
+            }
+            if kinds.contains(&Kind::Scatter) {
+                load.spawn(format!("the overwriter on n{node}"), move |shared, name| shared.overwrite(name, node));
+            }
+        }
+        if kinds.contains(&Kind::Pool) {
+            load.spawn("the filler of the pool".into(), move |shared, name| shared.repeat_writing(name, |_| shared.breathe(mib)));
+        }
+        Ok(load)
+    }
+
+    fn spawn(&mut self, name: String, work: impl FnOnce(&Shared, &str) + Send + 'static) {
+        let shared = Arc::clone(&self.shared);
+        shared.alive.lock().insert(name.clone(), Duration::ZERO);
+        self.threads.push(std::thread::spawn(move || {
+            stay_apart();
+            work(&shared, &name);
+        }));
     }
 
     /// From now on, errors on a node are excused.
@@ -186,15 +220,14 @@ impl Load {
     /// If a thread does not succeed within `time`. Names the thread.
     pub fn settle(&self, time: Duration) -> Result<(), String> {
         let begun = clock();
-        for (at, node) in self.shared.nodes.iter().enumerate() {
-            for (thread, alive) in node.alive.iter().enumerate() {
-                while alive.load(Ordering::SeqCst) < nanos(begun) {
-                    if clock() > begun + time {
-                        return Err(format!("thread {thread} of the load on n{} makes no progress for {time:?}", at + 1));
-                    }
-                    std::thread::sleep(Duration::from_millis(5));
-                }
+        let late = || self.shared.alive.lock().iter().find(|(_, alive)| **alive < begun).map(|(name, _)| name.clone());
+        while let Some(name) = late() {
+            if clock() > begun + time || self.shared.end.load(Ordering::SeqCst) {
+                return Err(format!("{name} makes no progress for {:.0?}", clock() - begun));
             }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        for node in &self.shared.nodes {
             node.excused.fetch_min(nanos(clock()), Ordering::SeqCst);
         }
         Ok(())
@@ -206,20 +239,31 @@ impl Load {
         std::mem::take(&mut self.shared.calls.lock())
     }
 
+    /// The calls that have not ended yet.
+    #[must_use]
+    pub fn open_calls(&self) -> Vec<Call> {
+        self.shared.open.lock().values().map(|call| Call { ended: clock(), ..*call }).collect()
+    }
+
+    /// Lets all threads end after their present steps. Further errors do not count.
+    pub fn give_up(&self) {
+        self.shared.end.store(true, Ordering::SeqCst);
+    }
+
     /// Reads each file that was acknowledged since the last time, on one node each. Returns the number of files.
-    pub fn check_new(&mut self) -> u64 {
-        let nodes = self.shared.nodes.len();
-        let files: Vec<(usize, u64)> =
-            self.files().into_iter().filter(|(node, number)| *number > self.checked[node - 1]).collect();
+    pub fn check_new(&self) -> u64 {
+        let (nodes, mut checked) = (self.shared.nodes.len(), self.checked.lock());
+        let files: Vec<(usize, u64)> = self.files().into_iter().filter(|(node, number)| *number > checked[node - 1]).collect();
         for (node, number) in &files {
-            self.checked[node - 1] = self.checked[node - 1].max(*number);
+            checked[node - 1] = checked[node - 1].max(*number);
         }
         self.check(&files, |reader, writer, number| (writer + number as usize) % nodes == reader % nodes)
     }
 
-    /// Reads all acknowledged files on every node. Returns the number of files.
+    /// Reads all acknowledged files: the small ones on every node, and the large ones on one. Returns the number of files.
     pub fn check_all(&self) -> u64 {
-        self.check(&self.files(), |_, _, _| true)
+        self.shared.rests.store(true, Ordering::SeqCst);
+        self.shared.check_bulk() + self.check(&self.files(), |_, _, _| true)
     }
 
     fn files(&self) -> Vec<(usize, u64)> {
@@ -264,7 +308,7 @@ impl Load {
 
     /// Ends the load.
     pub fn stop(mut self) {
-        self.shared.end.store(true, Ordering::SeqCst);
+        self.give_up();
         for thread in std::mem::take(&mut self.threads) {
             if let Err(panic) = thread.join() {
                 std::panic::resume_unwind(panic);
@@ -275,7 +319,7 @@ impl Load {
 
 impl Drop for Load {
     fn drop(&mut self) {
-        self.shared.end.store(true, Ordering::SeqCst);
+        self.give_up();
     }
 }
 
@@ -289,8 +333,10 @@ impl Shared {
 
     /// Runs a call, records its duration, and reports an error that has no excuse.
     fn call<T>(&self, node: usize, what: &'static str, body: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let begun = clock();
+        let (begun, thread) = (clock(), std::thread::current().id());
+        self.open.lock().insert(thread, Call { node, what, begun, ended: begun });
         let result = body();
+        self.open.lock().remove(&thread);
         let ended = clock();
         self.calls.lock().push(Call { node, what, begun, ended });
         if let Err(error) = &result
@@ -302,26 +348,38 @@ impl Shared {
     }
 
     /// Repeats a step until the load ends.
-    fn repeat(&self, node: usize, thread: usize, mut step: impl FnMut(u64) -> io::Result<()>) {
+    fn repeat(&self, name: &str, mut step: impl FnMut(u64) -> io::Result<()>) {
         for count in 1.. {
             if self.end.load(Ordering::SeqCst) {
                 return;
             }
             let begun = clock();
             if step(count).is_ok() {
-                self.nodes[node - 1].alive[thread].store(nanos(begun), Ordering::SeqCst);
+                self.alive.lock().insert(name.to_owned(), begun);
             }
             std::thread::sleep(PACE);
         }
     }
 
-    fn write_files(&self, node: usize) {
+    /// Repeats a step that writes, except while the writers pause.
+    fn repeat_writing(&self, name: &str, mut step: impl FnMut(u64) -> io::Result<()>) {
+        self.repeat(name, |count| if self.rests.load(Ordering::SeqCst) { Ok(()) } else { step(count) });
+    }
+
+    /// A number for a large write that no other one has.
+    fn next_write(&self) -> u32 {
+        self.next.fetch_add(1, Ordering::SeqCst) as u32
+    }
+
+    fn overwrite(&self, name: &str, node: usize) {
+        let mut rng = Prng::new(node as u64);
+        self.repeat_writing(name, |_| self.scatter(node, &mut rng));
+    }
+
+    fn write_files(&self, name: &str, node: usize) {
         let own = &self.nodes[node - 1];
         let dir = dir(&own.mount, node);
-        self.repeat(node, 0, |number| {
-            if self.rests.load(Ordering::SeqCst) {
-                return Ok(());
-            }
+        self.repeat_writing(name, |number| {
             let new = dir.join("new");
             let file = self.call(node, "create", || File::create(&new))?;
             self.call(node, "write", || file.write_all_at(&content(node, number), 0))?;
@@ -334,9 +392,9 @@ impl Shared {
         });
     }
 
-    fn read_files(&self, node: usize) {
+    fn read_files(&self, name: &str, node: usize) {
         let others: Vec<usize> = (1..=self.nodes.len()).filter(|other| *other != node || self.nodes.len() == 1).collect();
-        self.repeat(node, 1, |count| {
+        self.repeat(name, |count| {
             let writer = others[count as usize % others.len()];
             match self.nodes[writer - 1].newest.load(Ordering::SeqCst) {
                 0 => Ok(()),
@@ -383,9 +441,9 @@ impl Shared {
         read.ok_or_else(|| ErrorKind::NotConnected.into())
     }
 
-    fn use_registers(&self, node: usize) {
+    fn use_registers(&self, name: &str, node: usize) {
         let mut held: BTreeMap<usize, File> = BTreeMap::new();
-        self.repeat(node, 2, |count| {
+        self.repeat(name, |count| {
             let at = count as usize % self.registers.len();
             let (register, path) = (&self.registers[at], self.nodes[node - 1].mount.join(format!("load/register-{}", at + 1)));
             // This descriptor stays open, so that the kernel can answer reads from its cached pages.

@@ -8,24 +8,40 @@
 //! | `kill` | the daemon gets `kill -9`, and restarts: at once, or in every other round after the others have declared it dead |
 //! | `freeze` | the daemon gets SIGSTOP, and SIGCONT after `--silence` seconds |
 //! | `cut` | the node's network is cut, and restored after `--silence` seconds |
+//! | `pair` | the node and the next one lose each other for `--silence` seconds: both ways, or in every other round one way |
+//! | `slow` | the networks of all nodes carry 100 Mbit/s for `--silence` seconds. No call may fail |
+//! | `crash` | only the daemon gets `kill -9`, and restarts as after `kill`. The load keeps its open files |
+//! | `restart` | the daemon hands its mounts to a new one. No call may fail |
 //! | `power` | all daemons are killed, and their disks lose a part of the data that was not flushed |
 //!
 //! After each round, another node reads back all data that was acknowledged. At the end, every node does. The program
 //! measures how long calls on the *other* nodes took, and for how long none of them ended after the start of each epoch. It
 //! needs root and /dev/fuse.
+//!
+//! Every call must end, and `status` must not be content beside a call that has made no progress for 15 s. A fault may undo calls
+//! that no `fsync` has followed. The program acknowledges such losses, so that the load can write again.
 
 use clap::{Parser, ValueEnum};
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tests::FOUND;
 use tests::baddisk::BadDisk;
 use tests::cluster::{Options, RealCluster, clock};
-use tests::load::{Call, Load, standstill};
+use tests::load::watch::Watch;
+use tests::load::{Call, Kind, Load, standstill};
 
 /// How long the load may take to continue after the cluster is healthy again.
-const SETTLE_TIME: Duration = Duration::from_secs(60);
+const SETTLE_TIME: Duration = Duration::from_secs(120);
+/// A call that outlasts the fault by this time counts as one that never ends.
+const CALL_TIME: Duration = Duration::from_secs(100);
+/// From this age of a call on, the program reads the status of its node.
+const SUSPECT_TIME: Duration = Duration::from_secs(5);
+/// The pause of the threads that work beside the rounds.
+const PAUSE: Duration = Duration::from_secs(1);
 /// The epoch reaches all nodes within this time, so a later stall has another cause.
 const EPOCH_TIME: Duration = Duration::from_millis(100);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -40,10 +56,19 @@ struct Args {
     /// Total number of rounds.
     #[arg(long, default_value_t = 20)]
     rounds: usize,
+    /// Begin rounds for this many seconds, instead of counting them.
+    #[arg(long, conflicts_with = "rounds")]
+    seconds: Option<u64>,
+    /// The kinds of load, which run together.
+    #[arg(long, value_delimiter = ',', default_value = "small")]
+    load: Vec<Kind>,
+    /// The size of each large file, and of all files that fill the pool, in MiB.
+    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u64).range(1..=2048))]
+    mib: u64,
     /// Number of nodes.
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// Seconds for which a frozen or cut node stays silent.
+    /// Seconds for which a freeze or a fault of the network lasts.
     #[arg(long, default_value_t = 30)]
     silence: u64,
     /// Where to keep the daemons' logs.
@@ -56,6 +81,10 @@ enum Fault {
     Kill,
     Freeze,
     Cut,
+    Pair,
+    Slow,
+    Crash,
+    Restart,
     Power,
 }
 
@@ -78,12 +107,16 @@ struct Rounds {
     disks: Vec<BadDisk>,
     nodes: Vec<usize>,
     silence: Duration,
+    /// Whether a fault that may undo calls has just ended.
+    forgives: AtomicBool,
+    is_over: AtomicBool,
 }
 
 impl Rounds {
     fn start(args: &Args) -> Result<Rounds, String> {
-        let netns = args.faults.contains(&Fault::Cut);
-        let cluster = RealCluster::up(&Options { nodes: args.nodes, netns, copies: 2, ..Options::pooled() });
+        let netns = args.faults.iter().any(|fault| matches!(fault, Fault::Cut | Fault::Pair | Fault::Slow));
+        let disk_size = if args.load == [Kind::Small] { "1G" } else { "8G" };
+        let cluster = RealCluster::up(&Options { nodes: args.nodes, netns, disk_size, copies: 2, ..Options::pooled() });
         let nodes: Vec<usize> = (1..=args.nodes).collect();
         let mut disks = Vec::new();
         if args.faults.contains(&Fault::Power) {
@@ -92,17 +125,80 @@ impl Rounds {
             cluster.start(&nodes);
         }
         cluster.wait_healthy();
-        let load = Load::start(cluster.mounts()).map_err(|e| format!("the load does not start: {e}"))?;
-        load.settle(SETTLE_TIME)?;
-        Ok(Rounds { load, cluster, disks, nodes, silence: Duration::from_secs(args.silence) })
+        let load = Load::start(cluster.mounts(), &args.load, args.mib).map_err(|e| format!("the load does not start: {e}"))?;
+        let (forgives, is_over) = Default::default();
+        Ok(Rounds { load, cluster, disks, nodes, silence: Duration::from_secs(args.silence), forgives, is_over })
+    }
+
+    /// The nodes whose calls may fail.
+    fn victims(&self, fault: Fault, victim: usize) -> Vec<usize> {
+        match fault {
+            Fault::Power => self.nodes.clone(),
+            Fault::Pair => vec![victim, victim % self.nodes.len() + 1],
+            Fault::Slow | Fault::Restart => Vec::new(),
+            Fault::Kill | Fault::Crash | Fault::Freeze | Fault::Cut => vec![victim],
+        }
+    }
+
+    /// Repeats a chore beside the rounds.
+    fn meanwhile(&self, mut chore: impl FnMut()) {
+        while !self.is_over.load(Ordering::SeqCst) {
+            chore();
+            std::thread::sleep(PAUSE);
+        }
+    }
+
+    /// Acknowledges the losses of all nodes. That fails while a node is still away, so the caller repeats it.
+    fn forgive(&self) {
+        drop(self.cluster.pulsar(1, &["losses", "ack"]));
+    }
+
+    /// Watches the calls that take long. Returns how many of them broke a rule.
+    fn watch(&self) -> u64 {
+        let (mut watch, mut found) = (Watch::default(), 0);
+        self.meanwhile(|| {
+            let older_than = |age| self.load.open_calls().into_iter().filter(move |call| call.ended - call.begun >= age);
+            for node in self.nodes.iter().filter(|node| older_than(SUSPECT_TIME).any(|call| call.node == **node)) {
+                if let Some(what) = watch.judge(*node, self.cluster.status(*node).as_ref(), &self.load.open_calls()) {
+                    eprintln!("{what}");
+                    found += 1;
+                }
+            }
+            if let Some(Call { node, what, .. }) = older_than(self.silence + CALL_TIME).next() {
+                let status = self.cluster.pulsar(node, &["status", "-x"]).map(|output| output.text).unwrap_or_default();
+                eprintln!("n{node}: {what} never ends, and status says:\n{status}");
+                found += 1;
+                self.is_over.store(true, Ordering::SeqCst);
+                self.load.give_up();
+                // Only the end of its daemon frees the call.
+                self.cluster.kill(&self.nodes);
+            }
+        });
+        found
+    }
+
+    /// Gives the empty space back to the pool, again and again. Prints how often the file system has grown and shrunk.
+    fn trim(&self) {
+        let (mut last, mut grown, mut shrunk) = (None, 0, 0);
+        self.meanwhile(|| {
+            // A trim fails while a node is away.
+            drop(self.cluster.pulsar(1, &["fs", "trim", "dev"]));
+            if let Some(mirrors) = self.cluster.status(1).and_then(|status| Some(status["mirrors"].as_array()?.len())) {
+                let before = last.replace(mirrors).unwrap_or(mirrors);
+                grown += u32::from(mirrors > before);
+                shrunk += u32::from(mirrors < before);
+            }
+            std::thread::sleep(PAUSE * 2);
+        });
+        println!("the file system grew {grown} times, and shrank {shrunk} times");
     }
 
     /// Applies a fault, and waits until the cluster is healthy and the load continues.
     fn fault(&self, fault: Fault, victim: usize, turn: usize) -> Result<(), String> {
         let cluster = &self.cluster;
         match fault {
-            Fault::Kill => {
-                cluster.kill(&[victim]);
+            Fault::Kill | Fault::Crash => {
+                cluster.verb(if fault == Fault::Kill { "kill" } else { "crash" }, &[victim]);
                 if let Some(other) = self.nodes.iter().find(|node| **node != victim && turn % 2 == 1) {
                     cluster.wait_status(*other, "the node is down", SETTLE_TIME, |status| {
                         status["nodes"][victim - 1]["up"] == false
@@ -116,19 +212,46 @@ impl Rounds {
                 std::thread::sleep(self.silence);
                 cluster.verb(end, &[victim]);
             }
+            Fault::Pair => {
+                let (one, other) = (victim.to_string(), (victim % self.nodes.len() + 1).to_string());
+                let cut = ["cut", &one, "--from", &other];
+                cluster.dev(&cut.into_iter().chain((turn % 2 == 1).then_some("--one-way")).collect::<Vec<_>>());
+                std::thread::sleep(self.silence);
+                cluster.verb("heal", &[victim]);
+            }
+            Fault::Slow => {
+                cluster.verb("slow", &self.nodes);
+                std::thread::sleep(self.silence);
+                cluster.verb("heal", &self.nodes);
+            }
+            Fault::Restart => {
+                let output = cluster.pulsar(victim, &["restart"]).map_err(|e| e.to_string())?;
+                if output.code != 0 {
+                    return Err(format!("n{victim} does not restart: {}", output.errors));
+                }
+            }
             Fault::Power => {
                 cluster.kill(&self.nodes);
                 self.disks.iter().zip(1..).for_each(|(disk, at)| disk.order(&format!("lose {}", turn * 16 + at)));
                 cluster.start(&self.nodes);
             }
         }
+        self.forgives.store(!self.victims(fault, victim).is_empty(), Ordering::SeqCst);
         cluster.wait_healthy();
-        self.load.settle(SETTLE_TIME)
+        self.load.settle(SETTLE_TIME)?;
+        if self.forgives.swap(false, Ordering::SeqCst) {
+            self.forgive();
+        }
+        // From now on, a content status means something again.
+        cluster.wait_status(victim, "no loss", SETTLE_TIME, |status| {
+            status["problems"].as_array().is_some_and(|problems| problems.iter().all(|problem| problem["code"] != "data_lost"))
+        });
+        Ok(())
     }
 
-    fn round(&mut self, fault: Fault, turn: usize, tally: &mut Tally) -> Result<(), String> {
+    fn round(&self, fault: Fault, turn: usize, tally: &mut Tally) -> Result<(), String> {
         let victim = turn % self.nodes.len() + 1;
-        let victims = if fault == Fault::Power { self.nodes.clone() } else { vec![victim] };
+        let victims = self.victims(fault, victim);
         let leader = self.cluster.status(victim).and_then(|status| Some(status["leader"].as_str()? == format!("n{victim}")));
         let lost = self.load.complaints().0;
         victims.iter().for_each(|node| self.load.excuse(*node));
@@ -137,7 +260,7 @@ impl Rounds {
         self.fault(fault, victim, turn)?;
         let mut calls = self.load.take_calls();
         calls.retain(|call| !victims.contains(&call.node));
-        let whom = if fault == Fault::Power { "all".into() } else { format!("n{victim}") };
+        let whom = if matches!(fault, Fault::Power | Fault::Slow) { "all".into() } else { format!("n{victim}") };
         let led = if leader == Some(true) { " (led)" } else { "" };
         println!("{fault:?} {whom}{led}: healthy again after {:.1?}", clock() - begun);
         if fault != Fault::Power {
@@ -168,6 +291,19 @@ impl Rounds {
         tally.files += files;
         tally.losses += self.load.complaints().0 - lost;
         Ok(())
+    }
+
+    /// Runs all rounds, and then reads all acknowledged data.
+    fn play(&self, args: &Args, tallies: &mut BTreeMap<Fault, Tally>) -> Result<(), String> {
+        self.load.settle(SETTLE_TIME)?;
+        let end = args.seconds.map(|seconds| clock() + Duration::from_secs(seconds));
+        let mut rounds = (0..).take_while(|round| end.map_or(*round < args.rounds, |end| clock() < end));
+        let result = rounds.try_for_each(|round| {
+            let fault = args.faults[round % args.faults.len()];
+            self.round(fault, round / args.faults.len(), tallies.entry(fault).or_default())
+        });
+        println!("{} acknowledged files read at the end", self.load.check_all());
+        result
     }
 
     /// Finds in the daemons' logs when each epoch started on the first node that adopted it.
@@ -212,18 +348,19 @@ fn summary(mut times: Vec<Duration>) -> String {
 }
 
 fn run(args: &Args) -> Result<u64, String> {
-    let mut rounds = Rounds::start(args)?;
+    let rounds = Rounds::start(args)?;
     let mut tallies: BTreeMap<Fault, Tally> = BTreeMap::new();
-    let mut result = Ok(());
-    for round in 0..args.rounds {
-        let fault = args.faults[round % args.faults.len()];
-        result = rounds.round(fault, round / args.faults.len(), tallies.entry(fault).or_default());
-        if result.is_err() {
-            break;
+    let (mut result, stuck) = std::thread::scope(|scope| {
+        let watch = scope.spawn(|| rounds.watch());
+        scope.spawn(|| rounds.meanwhile(|| _ = rounds.forgives.load(Ordering::SeqCst).then(|| rounds.forgive())));
+        if args.load.contains(&Kind::Pool) {
+            scope.spawn(|| rounds.trim());
         }
-    }
-    let files = rounds.load.check_all();
-    println!("{files} acknowledged files read at the end on every node");
+        // The harness panics if the cluster does not recover. The logs matter most then.
+        let result = std::panic::catch_unwind(AssertUnwindSafe(|| rounds.play(args, &mut tallies)));
+        rounds.is_over.store(true, Ordering::SeqCst);
+        (result.unwrap_or_else(|_| Err("the cluster does not recover".into())), watch.join().unwrap_or(1))
+    });
     println!(
         "{:8} {:>6} {:>8} {:>6} {:>20} {:>7} {:>20}",
         "fault", "rounds", "files", "lost", "stall (median/max)", "epochs", "held up by epoch"
@@ -240,15 +377,17 @@ fn run(args: &Args) -> Result<u64, String> {
         }
     }
     let (losses, failures) = rounds.load.complaints();
-    rounds.load.stop();
+    if result.is_ok() {
+        rounds.load.stop();
+    }
     if failures > 0 {
         result = result.and(Err(format!("{failures} calls failed on nodes that had no fault")));
     }
     match result {
-        Err(why) if losses == 0 => Err(why),
+        Err(why) if losses + stuck == 0 => Err(why),
         result => {
             result.err().iter().for_each(|why| eprintln!("rounds: {why}"));
-            Ok(losses)
+            Ok(losses + stuck)
         }
     }
 }
@@ -257,8 +396,8 @@ fn main() -> ExitCode {
     let args = Args::parse();
     match run(&args) {
         Ok(0) => ExitCode::SUCCESS,
-        Ok(losses) => {
-            println!("{losses} cases of lost or wrong acknowledged data");
+        Ok(found) => {
+            println!("{found} cases of lost or wrong acknowledged data, or of stuck calls");
             ExitCode::from(FOUND)
         }
         Err(why) => {

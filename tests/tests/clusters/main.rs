@@ -18,6 +18,7 @@ mod leaving;
 mod losses;
 mod mappings;
 mod nodes;
+mod paths;
 mod pool;
 mod posix;
 mod programs;

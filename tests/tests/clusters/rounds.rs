@@ -14,3 +14,14 @@ fn acknowledged_data_survives_all_faults() {
     println!("{}", output.text);
     assert_eq!(output.code, 0, "{}", output.errors);
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn heavy_loads_survive_slow_and_partial_networks() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_rounds"));
+    command.args(["--load", "small,scatter,pool", "--mib", "32", "--faults", "slow,restart,crash,pair", "--rounds", "4"]);
+    command.args(["--silence", "5"]);
+    let output = run(command, Duration::from_secs(300)).expect("it ends");
+    println!("{}", output.text);
+    assert_eq!(output.code, 0, "{}", output.errors);
+}

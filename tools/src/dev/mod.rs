@@ -72,8 +72,25 @@ enum DevVerb {
     /// Resume frozen daemons (SIGCONT)
     Resume(Nodes),
     /// Cut nodes off the network (needs 'up --netns')
-    Cut(Nodes),
-    /// Reconnect nodes to the network
+    Cut {
+        #[command(flatten)]
+        nodes: Nodes,
+        /// Cut only their paths to this node
+        #[arg(long, value_name = "NODE")]
+        from: Option<usize>,
+        /// Drop only the packets that they send to that node
+        #[arg(long, requires = "from")]
+        one_way: bool,
+    },
+    /// Slow down the network of nodes (needs 'up --netns')
+    Slow {
+        #[command(flatten)]
+        nodes: Nodes,
+        /// The speed of each direction, in Mbit/s
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+        mbit: u32,
+    },
+    /// Reconnect nodes to the network, at its full speed
     Heal(Nodes),
 }
 
@@ -443,7 +460,8 @@ impl Dev {
         | DevVerb::Stop(Nodes { nodes })
         | DevVerb::Pause(Nodes { nodes })
         | DevVerb::Resume(Nodes { nodes })
-        | DevVerb::Cut(Nodes { nodes })
+        | DevVerb::Cut { nodes: Nodes { nodes }, .. }
+        | DevVerb::Slow { nodes: Nodes { nodes }, .. }
         | DevVerb::Heal(Nodes { nodes })) = verb
         else {
             return Ok(());
@@ -478,17 +496,43 @@ impl Dev {
                     say!("n{node} {}", if pause { "frozen" } else { "resumed" });
                 }
             }
-            DevVerb::Cut(_) | DevVerb::Heal(_) => {
-                let network = self.network().ok_or_else(|| {
-                    Failure::new("this cluster has no network of its own; make it with 'pulsar dev up --netns'").code(EXIT_USAGE)
-                })?;
-                let heal = matches!(verb, DevVerb::Heal(_));
-                for node in nodes {
-                    network.set_link(*node, heal)?;
-                    say!("n{node} {}", if heal { "connected" } else { "cut off" });
-                }
+            DevVerb::Cut { .. } | DevVerb::Slow { .. } | DevVerb::Heal(_) => {
+                nodes.iter().try_for_each(|node| self.rewire(*node, verb))?
             }
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// Cuts, slows down or heals the network of a node.
+    fn rewire(&self, node: usize, verb: &DevVerb) -> Outcome<()> {
+        let network = self.network().ok_or_else(|| {
+            Failure::new("this cluster has no network of its own; make it with 'pulsar dev up --netns'").code(EXIT_USAGE)
+        })?;
+        match *verb {
+            DevVerb::Cut { from: Some(other), one_way, .. } => {
+                self.known(&[other])?;
+                if other == node {
+                    return Err(Failure::new(format!("--from must name another node than {node}")).code(EXIT_USAGE));
+                }
+                network.drop_packets(node, other)?;
+                if !one_way {
+                    network.drop_packets(other, node)?;
+                }
+                say!("n{node} cut off from n{other}");
+            }
+            DevVerb::Cut { .. } => {
+                network.set_link(node, false)?;
+                say!("n{node} cut off");
+            }
+            DevVerb::Slow { mbit, .. } => {
+                network.limit(node, mbit)?;
+                say!("n{node} limited to {mbit} Mbit/s");
+            }
+            _ => {
+                network.heal(node, self.record.nodes)?;
+                say!("n{node} connected");
+            }
         }
         Ok(())
     }

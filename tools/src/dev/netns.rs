@@ -6,6 +6,9 @@ use crate::failure::{Context, Failure, Outcome};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// An Ethernet address that no node has.
+const NOBODY: &str = "02:00:00:00:00:00";
+
 /// The network of one local cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Network {
@@ -102,6 +105,47 @@ impl Network {
         ip(&["-n", &self.switch(), "link", "set", &format!("n{node}"), if connected { "up" } else { "down" }])
     }
 
+    /// Makes all packets from one node to another vanish, without an error for their sender.
+    ///
+    /// # Errors
+    /// If `ip` fails.
+    pub fn drop_packets(&self, from: usize, to: usize) -> Outcome<()> {
+        ip(&["-n", &self.node(from), "neigh", "replace", &self.address(to), "lladdr", NOBODY, "dev", "eth0", "nud", "permanent"])
+    }
+
+    /// Limits both directions of a node's cable to this many Mbit/s.
+    ///
+    /// # Errors
+    /// If `tc` fails.
+    pub fn limit(&self, node: usize, mbit: u32) -> Outcome<()> {
+        let bucket = ["root", "tbf", "rate", &format!("{mbit}mbit"), "burst", "256k", "latency", "50ms"];
+        self.ends(node).iter().try_for_each(|(netns, device)| {
+            run("tc", &[&["-n", netns, "qdisc", "replace", "dev", device], &bucket[..]].concat()).map(drop)
+        })
+    }
+
+    /// Ends all faults of a node's network. `nodes` is the size of the cluster.
+    ///
+    /// # Errors
+    /// If `ip` or `tc` fails.
+    pub fn heal(&self, node: usize, nodes: usize) -> Outcome<()> {
+        self.set_link(node, true)?;
+        for (from, to) in (1..=nodes).filter(|other| *other != node).flat_map(|other| [(node, other), (other, node)]) {
+            ip(&["-n", &self.node(from), "neigh", "flush", "to", &self.address(to), "nud", "permanent"])?;
+        }
+        for (netns, device) in &self.ends(node) {
+            if run("ip", &["-n", netns, "link", "show", device])?.contains("qdisc tbf") {
+                run("tc", &["-n", netns, "qdisc", "del", "dev", device, "root"])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The namespace and the device at each end of a node's cable.
+    fn ends(&self, node: usize) -> [(String, String); 2] {
+        [(self.node(node), "eth0".into()), (self.switch(), format!("n{node}"))]
+    }
+
     /// Whether a node's cable is plugged in; `None` if there is no cable.
     #[must_use]
     pub fn linked(&self, node: usize) -> Option<bool> {
@@ -139,11 +183,16 @@ pub fn enter(path: &Path) -> Outcome<()> {
 }
 
 fn ip(args: &[&str]) -> Outcome<()> {
-    let output = Command::new("ip").args(args).output().context(|| "cannot run 'ip'".into())?;
+    run("ip", args).map(drop)
+}
+
+/// Runs a program of iproute2, and returns its output.
+fn run(program: &str, args: &[&str]) -> Outcome<String> {
+    let output = Command::new(program).args(args).output().context(|| format!("cannot run '{program}'"))?;
     if output.status.success() {
-        return Ok(());
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    Err(Failure::new(format!("'ip {}' failed: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim())))
+    Err(Failure::new(format!("'{program} {}' failed: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim())))
 }
 
 #[cfg(test)]
