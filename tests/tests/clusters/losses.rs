@@ -100,3 +100,15 @@ fn umount_makes_changes_durable() {
     }
     assert_eq!(pulsar(&cluster, 3, &["losses"]), "no losses\n");
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_frozen_node_records_its_loss() {
+    let cluster = RealCluster::up(&Options::default());
+    let daemon = "daemon=$(cut -d' ' -f1 state/n1/data/pulsard.pid)";
+    sh(cluster.dir(), &format!("{daemon}; echo old > n1/secret; sync n1/secret; echo new >> n1/secret; kill -STOP $daemon"));
+    cluster.wait_status(2, "the first node is down", SOON, |status| status["nodes"][0]["up"] == false);
+    cluster.verb("resume", &[1]);
+    wait_for_path(&cluster, 3);
+    assert_eq!(causes(&cluster, 2), ["cut_off"]);
+}
