@@ -3,9 +3,11 @@
 use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+use tests::baddisk::BadDisk;
 use tests::cluster::{Options, Output, RealCluster, run, sh};
 
 const BLOCK: usize = 4096;
@@ -91,6 +93,82 @@ fn salvage_recovers_all_files_from_one_disk() {
     sh(&mount, "touch -d 2002-03-04 many");
     assert_same(&before, &described(&mount));
     cluster.fsck(2);
+}
+
+/// Runs `salvage` and `fsck -n` on disks. Both must exit with `code`, and print `text`. Returns the copy of the file `f`.
+#[track_caller]
+fn both_say(cluster: &RealCluster, disks: &[&Path], code: i32, text: &str) -> String {
+    let to = tempfile::tempdir_in(cluster.dir()).expect("a directory");
+    let (mut salvage, mut fsck) = (Command::new(cluster.program()), Command::new(cluster.program()));
+    salvage.arg("salvage").args(disks).arg("--to").arg(to.path());
+    fsck.arg0("fsck.pulsarfs").arg("-n").args(disks);
+    for command in [salvage, fsck] {
+        let output = run(command, Duration::from_secs(120)).expect("the command runs");
+        let said = output.text + &output.errors;
+        assert!(output.code == code && said.contains(text), "exit code {}:\n{said}", output.code);
+    }
+    fs::read_to_string(to.path().join("dev/f")).unwrap_or_default()
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn old_disks_never_pass_for_complete() {
+    // With three copies, one disk has all files.
+    let cluster = RealCluster::up(&Options { copies: 3, disk_size: "256M", ..Options::default() });
+    let [first, second, third] = [1, 2, 3].map(|node| cluster.disk(node));
+    sh(&cluster.mount(1), "echo old > f; sync f .");
+    both_say(&cluster, &[&third], 8, "in use");
+    cluster.stop(&[3]);
+    sh(&cluster.mount(1), "echo new > f; sync f");
+    cluster.stop(&[1, 2]);
+    assert_eq!(both_say(&cluster, &[&third], 4, "also name disk d1 of n1, disk d2 of n2"), "old\n");
+    assert_eq!(both_say(&cluster, &[&third, &second], 0, "disk d1 of n1: not given"), "new\n");
+    sh(cluster.dir(), "dd if=/dev/zero of=state/n1/disk.img bs=4K count=2 conv=notrunc");
+    assert_eq!(both_say(&cluster, &[&first, &second, &third], 4, "no label found"), "new\n");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn protected_and_damaged_disks_are_read() {
+    let cluster = RealCluster::up(&Options { nodes: 1, disk_size: "256M", ..Options::default() });
+    let (disk, mount) = (cluster.disk(1), cluster.mount(1));
+    // After a restart, both copies of the configuration know the file system, and the log is empty.
+    sh(&mount, "touch f; sync f .");
+    cluster.stop(&[1]);
+    cluster.start(&[1]);
+    sh(&mount, "echo 'in the log' > f; sync f .; for name in a b c; do echo > $name; sync $name; done");
+    lsetxattr(mount.join("a"), "user.\x1b[2J\n", b"", XattrFlags::empty()).expect("an attribute");
+    sh(&mount, "sync a");
+    cluster.kill(&[1]);
+
+    // The target stores no attributes. The mounts vanish with their namespace.
+    let script = r#"mkdir ram; mount -t ramfs none ram; mount --bind -o ro state state
+        "$0" salvage state/n1/disk.img --to ram || echo "exit code $?"; cat ram/dev/f"#;
+    let said = sh(cluster.dir(), &format!("unshare -m sh -ec '{script}' '{}'", cluster.program().display()));
+    assert!(said.ends_with("exit code 4\nin the log\n") && said.contains(r"attribute user.\u{1b}[2J\n could"), "{said}");
+    assert!(said.contains("the newest change in these files was made at 2"), "{said}");
+
+    let bad = BadDisk::serve(&disk);
+    bad.order("read EIO 2");
+    assert_eq!(both_say(&cluster, &[&bad.image()], 4, "configuration"), "in the log\n");
+    drop(bad);
+
+    let file = File::options().read(true).write(true).open(&disk).expect("the disk");
+    let block = |at: &u64| {
+        let mut data = vec![0; BLOCK];
+        file.read_exact_at(&mut data, *at).expect("a block");
+        data
+    };
+    let text = (0..).step_by(BLOCK).find(|at| block(at).windows(10).any(|text| text == b"in the log")).expect("the text");
+    let head =
+        (0..text / BLOCK as u64).rev().map(|at| at * BLOCK as u64).find(|at| block(at).starts_with(b"PLOG")).expect("its record");
+    let intact = block(&head);
+    file.write_all_at(&[0; BLOCK], head).expect("a write");
+    both_say(&cluster, &[&disk], 4, "the log of disk d1 of n1 is damaged");
+
+    file.write_all_at(&intact, head).expect("a write");
+    file.set_len(255 << 20).expect("a shorter image");
+    assert_eq!(both_say(&cluster, &[&disk], 4, "cut off"), "in the log\n");
 }
 
 /// Destroys the blocks with the names of a large directory.

@@ -19,6 +19,7 @@ use cluster::{BLOCK_SIZE, Cluster};
 use mirror::BlockDevice;
 use mirror::format::{LOG_START, read_label};
 use parking_lot::Mutex;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,20 +80,37 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
 /// Reads the newest configuration that a disk carries, with its number. Returns `None` if there is none.
 ///
 /// # Errors
-/// If the disk cannot be read.
-pub async fn read(device: &dyn BlockDevice) -> std::io::Result<Option<(u64, Config)>> {
-    let mut newest = None;
-    let room = room(device).await;
-    for place in [FIRST, FIRST + room] {
-        let head = device.read(place, 1).await?;
-        let length = head.get(12..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_le_bytes(*bytes));
-        let blocks = (HEADER_BYTES + length as usize).div_ceil(BLOCK_SIZE).min(room as usize);
-        let found = decode(&if blocks > 1 { device.read(place, blocks).await? } else { head });
-        if found.as_ref().map(|(n, _)| *n) > newest.as_ref().map(|(n, _): &(u64, Config)| *n) {
-            newest = found;
+/// If a copy cannot be read, and the disk has no other one.
+pub async fn read(device: &dyn BlockDevice) -> io::Result<Option<(u64, Config)>> {
+    let (mut found, mut unreadable) = (Vec::new(), None);
+    for copy in read_both(device).await {
+        match copy {
+            Ok(copy) => found.extend(copy),
+            Err(e) if e.kind() == io::ErrorKind::InvalidData => {}
+            Err(e) => unreadable = Some(e),
         }
     }
-    Ok(newest)
+    match (found.into_iter().max_by_key(|(number, _)| *number), unreadable) {
+        (None, Some(e)) => Err(e),
+        (newest, _) => Ok(newest),
+    }
+}
+
+/// Reads both copies. A copy that was never written is `None`, and a damaged one is the error `InvalidData`.
+pub(crate) async fn read_both(device: &dyn BlockDevice) -> [io::Result<Option<(u64, Config)>>; 2] {
+    let room = room(device).await;
+    [read_copy(device, FIRST, room).await, read_copy(device, FIRST + room, room).await]
+}
+
+async fn read_copy(device: &dyn BlockDevice, place: u64, room: u64) -> io::Result<Option<(u64, Config)>> {
+    let head = device.read(place, 1).await?;
+    if head.iter().all(|byte| *byte == 0) {
+        return Ok(None);
+    }
+    let length = head.get(12..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_le_bytes(*bytes));
+    let blocks = (HEADER_BYTES + length as usize).div_ceil(BLOCK_SIZE).min(room as usize);
+    let found = decode(&if blocks > 1 { device.read(place, blocks).await? } else { head });
+    found.map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// Whether a disk has room for a copy of this configuration.
@@ -104,7 +122,7 @@ pub async fn has_room(device: &dyn BlockDevice, config: &Config) -> bool {
 ///
 /// # Errors
 /// If the disk cannot be read or written.
-pub async fn write(device: &dyn BlockDevice, config: &Config) -> std::io::Result<()> {
+pub async fn write(device: &dyn BlockDevice, config: &Config) -> io::Result<()> {
     let number = read(device).await?.map_or(0, |(n, _)| n) + 1;
     let room = room(device).await;
     let Some(bytes) = encode(config, number, room) else {

@@ -179,7 +179,7 @@ pub(crate) fn show_path(path: &[u8]) -> String {
 }
 
 /// Escapes the unprintable bytes of a name that a user has chosen.
-pub(super) fn show_name(name: &[u8]) -> String {
+pub(crate) fn show_name(name: &[u8]) -> String {
     let mut shown = String::new();
     for chunk in name.utf8_chunks() {
         for c in chunk.valid().chars() {

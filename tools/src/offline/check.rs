@@ -3,7 +3,7 @@
 //! With `-p` or `-y` it then calls `repair`, which needs all copies.
 
 use super::repair::{Depth, Workshop};
-use super::{Disks, Source, failed, open, run};
+use super::{Disks, Source, age, open, run};
 use crate::cli::{Bar, FsckArgs, exit};
 use crate::control::TaskReport;
 use crate::daemon::losses::show_path;
@@ -34,6 +34,13 @@ pub fn check(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
 
 async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
     let disks = Arc::new(open(disks).await?);
+    if args.yes || args.preen {
+        disks.require_usable()?;
+    }
+    // JSON readers expect only reports on the standard output.
+    for line in age::describe(&disks.config, &disks.given) {
+        if args.json { eprintln!("{line}") } else { say!("{line}") }
+    }
     let mut code = exit::CLEAN;
     let mut any = false;
     for (id, info) in disks.config.filesystems.iter().filter(|(_, f)| args.fs.as_ref().is_none_or(|name| *name == f.name)) {
@@ -41,21 +48,31 @@ async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
         code |= check_one(&disks, *id, info, args).await?;
     }
     match (&args.fs, any) {
-        (Some(name), false) => Err(failed(format!("there is no file system {name} on these disks"))),
+        (Some(name), false) => Err(disks.lack(format!("there is no file system {name} on these disks"))),
+        (None, false) if is_doubtful(&disks, args) => Err(disks.lack("there is no file system on these disks".into())),
         _ => Ok(code),
     }
+}
+
+/// Whether a check that finds nothing to do must fail, because the configuration may be old.
+fn is_doubtful(disks: &Disks, args: &FsckArgs) -> bool {
+    !args.yes && !args.preen && disks.common_doubts().next().is_some()
 }
 
 async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs) -> Outcome<u8> {
     let name = &info.name;
     if !info.formatted {
+        if is_doubtful(disks, args) {
+            return Err(disks.lack(format!("{name}: these disks do not show the end of its mkfs")));
+        }
         say!("{name}: its mkfs did not finish; there is nothing to check");
         return Ok(exit::CLEAN);
     }
     let missing = disks.missing(info);
     if !missing.is_empty() {
         let nodes = missing.into_iter().collect::<Vec<_>>().join(", ");
-        return Err(failed(format!("{name}: the given disks have no current copy of some mirrors; add the disks of {nodes}")));
+        let lack = format!("{name}: the given disks have no current copy of some mirrors; add the disks of {nodes}");
+        return Err(disks.lack(lack));
     }
     let disk = Frozen::new(Source::new(disks, info));
     let fs = FileSystem::open_damaged(disk, Arc::new(fs::Time::default)).await;
@@ -88,6 +105,16 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
         }
     }
     bar.clear();
+    let doubts = disks.doubts(info);
+    if !doubts.is_empty() {
+        // The exit code of a repair says only what it has repaired.
+        if depth.is_none() {
+            report.found += doubts.len() as u64;
+        }
+        report.lines.retain(|line| *line != format!("{name}: clean"));
+        report.lines.extend(doubts);
+        report.lines.push(format!("{name}: this state may be OLD or INCOMPLETE"));
+    }
     if args.json {
         crate::cli::print_json(&report)?;
     } else {

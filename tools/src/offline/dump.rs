@@ -28,6 +28,7 @@ pub fn parse_block(text: &str) -> Result<BlockNo, String> {
 pub fn dump(disks: &[PathBuf], blocks: &[BlockNo], with_log: bool) -> Outcome<()> {
     let work = async {
         let disks = open(disks).await?;
+        disks.require_usable()?;
         if blocks.is_empty() {
             overview(&disks, with_log).await;
         }

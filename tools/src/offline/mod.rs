@@ -1,16 +1,17 @@
 //! Reads the disks of a stopped or lost cluster, without its daemons. Each disk carries the configuration (see
-//! [`hint`]). If there are several copies of a block, the newest one wins, as it will when the cluster
+//! [`crate::daemon::hint`]). If there are several copies of a block, the newest one wins, as it will when the cluster
 //! starts again.
 //!
 //! This module exposes the disks as a source of blocks for `check` and `salvage`. Only `repair` writes.
 
+mod age;
 pub mod check;
 pub mod dump;
+mod open;
 mod repair;
 pub mod salvage;
 
 use crate::cli::exit;
-use crate::daemon::hint;
 use crate::daemon::setup::small_runtime;
 use crate::failure::{Context, Failure, Outcome};
 use crate::status::node_name;
@@ -18,10 +19,10 @@ use bytes::Bytes;
 use cluster::config::{Config, FsInfo, MemberState};
 use cluster::{BlockNo, DiskId, MirrorId};
 use fs::frozen::BlockSource;
-use mirror::{BlockDevice, DiskReader, FileDevice, OfflineBlock, Tag, Version};
+use mirror::{DiskReader, OfflineBlock, Tag, Version};
+use open::open;
 use sld::DiskError;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
@@ -33,7 +34,11 @@ const REPAIRABLE_MAX: usize = 1_000_000;
 struct Disks {
     config: Config,
     readers: BTreeMap<DiskId, Mutex<DiskReader>>,
-    paths: BTreeMap<DiskId, PathBuf>,
+    given: BTreeMap<DiskId, age::Given>,
+    /// What is wrong with each disk that is unusable, wholly or in part.
+    unusable: Vec<String>,
+    /// Why the cluster may have had a later configuration.
+    config_doubt: Option<String>,
 }
 
 /// A file system on these disks.
@@ -62,47 +67,28 @@ fn run<T>(work: impl Future<Output = Outcome<T>>, cancelled: &str) -> Outcome<T>
     })
 }
 
-async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
-    let mut newest: Option<Config> = None;
-    let mut opened = Vec::new();
-    for path in paths {
-        let what = || format!("disk {}", path.display());
-        // Opening the disk for writing fails while a daemon uses it, so this detects that.
-        drop(FileDevice::open(path).context(what).map_err(|e| e.code(exit::OPERATIONAL))?);
-        let device: Arc<dyn BlockDevice> =
-            Arc::new(FileDevice::open_read_only(path).context(what).map_err(|e| e.code(exit::OPERATIONAL))?);
-        let reader = DiskReader::open(device.clone(), None).await.context(what).map_err(|e| e.code(exit::OPERATIONAL))?;
-        let found = hint::read(&*device).await.context(what).map_err(|e| e.code(exit::OPERATIONAL))?;
-        if let Some((_, config)) = found {
-            if let Some(other) = newest.as_ref().filter(|c| c.cluster != config.cluster) {
-                return Err(failed(format!(
-                    "{} belongs to cluster {}, the others to {}; name only disks of one cluster",
-                    what(),
-                    config.name,
-                    other.name
-                )));
-            }
-            if newest.as_ref().is_none_or(|c| (c.epoch, c.filesystems.len()) <= (config.epoch, config.filesystems.len())) {
-                newest = Some(config);
-            }
-        }
-        opened.push((path.clone(), reader));
-    }
-    let config = newest.ok_or_else(|| failed("none of these disks holds the cluster's configuration yet"))?;
-    let (mut readers, mut paths) = (BTreeMap::new(), BTreeMap::new());
-    for (path, reader) in opened {
-        match config.disks.iter().find(|(_, d)| d.uuid == reader.label().uuid) {
-            Some((id, _)) => {
-                readers.insert(*id, Mutex::new(reader));
-                paths.insert(*id, path);
-            }
-            None => eprintln!("{} is not (yet) a disk of cluster {}; skipped", path.display(), config.name),
-        }
-    }
-    Ok(Disks { config, readers, paths })
-}
-
 impl Disks {
+    /// Fails if a given disk is unusable, wholly or in part.
+    fn require_usable(&self) -> Outcome<()> {
+        if self.unusable.is_empty() { Ok(()) } else { Err(failed(self.unusable.join("\n"))) }
+    }
+
+    /// The failure for something that these disks lack. It also names the damage that may be the cause.
+    fn lack(&self, what: String) -> Failure {
+        failed(self.common_doubts().chain([what]).collect::<Vec<_>>().join("\n"))
+    }
+
+    /// The doubts that concern all file systems, also those that the configuration does not show.
+    fn common_doubts(&self) -> impl Iterator<Item = String> {
+        self.unusable.iter().chain(&self.config_doubt).cloned()
+    }
+
+    /// The reasons why these disks may not show the last state of a file system, as lines of a report.
+    fn doubts(&self, info: &FsInfo) -> Vec<String> {
+        let doubts = self.common_doubts().chain(age::doubts(&self.config, &self.given, info));
+        doubts.map(|doubt| format!("{}: {doubt}", info.name)).collect()
+    }
+
     /// The copies of a mirror on the given disks, each with its first block there. Copies that are out of date count only if
     /// there is no current one.
     fn copies(&self, mirror: MirrorId) -> Vec<(&Mutex<DiskReader>, u64)> {

@@ -5,6 +5,7 @@
 //! Invariant: it writes only if it has all copies, and no daemon can hold any block of them in its cache.
 
 use super::Disks;
+use super::age::Given;
 use super::check::report_of;
 use crate::control::TaskReport;
 use crate::daemon::{node::time, prepare, wall_ns};
@@ -80,7 +81,7 @@ impl Workshop {
         require_all(config, id, &epochs)?;
         let (options, mut open) = (MirrorOptions { is_offline: true, ..MirrorOptions::default() }, Vec::new());
         let copies = config.mirrors.values().filter(|mirror| mirror.fs == id).flat_map(|mirror| &mirror.members);
-        for (disk, path) in disks.paths.iter().filter(|(disk, _)| copies.clone().any(|copy| copy.disk == **disk)) {
+        for (disk, Given { path, .. }) in disks.given.iter().filter(|(disk, _)| copies.clone().any(|copy| copy.disk == **disk)) {
             let what = || format!("disk {}", path.display());
             let opened = OpenDisk::open(Arc::new(prepare::open(path).await?), config.cluster, options).await.context(what)?;
             epochs.insert(*disk, opened.epoch());

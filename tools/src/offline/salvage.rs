@@ -4,10 +4,12 @@
 //! First it copies everything reachable from the root. Then it looks for inodes that a damaged directory has made unreachable.
 //! These inodes still record their parent directories, and usually their names.
 //!
-//! Invariant: it writes only below a directory that it has created, and never to the disks.
+//! Invariants:
+//! - It writes only below a directory that it has created, and never to the disks.
+//! - It reports success only if it has no doubt, and the copies are durable. People erase the old disks after that.
 
-use super::{Disks, Source, failed, open, run};
-use crate::daemon::losses::show_path;
+use super::{Disks, Source, age, failed, open, run};
+use crate::daemon::losses::{show_name, show_path};
 use crate::failure::{Context, Outcome};
 use crate::size::human;
 use bytes::Bytes;
@@ -17,6 +19,7 @@ use fs::frozen::Frozen;
 use fs::ops::data::Seek;
 use fs::{Attributes, DirEntry, FileKind, FileSystem, FsError, Ino, Time};
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
+use nix::sys::statfs::{FUSE_SUPER_MAGIC, fstatfs};
 use nix::sys::time::TimeSpec;
 use rustix::fs::XattrFlags;
 use sld::{Disk, Kind};
@@ -28,6 +31,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// What to salvage.
 #[derive(Clone, Debug)]
@@ -51,6 +55,8 @@ const UNKNOWN_MAX: u64 = 1 << 40;
 const BATCH: usize = 1000;
 /// Tags that are read at a time.
 const TAGS: u32 = 8192;
+/// The beginning of the year 10000, in seconds since 1970.
+const YEAR_10000: u64 = 253_402_300_800;
 /// Files whose directories are gone.
 const LOST: &str = "lost+found";
 
@@ -64,10 +70,11 @@ pub fn salvage(what: &What, tell: &Tell) -> Outcome<bool> {
 
 async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
     let disks = Arc::new(open(&what.disks).await?);
+    age::describe(&disks.config, &disks.given).iter().for_each(|line| say!("{line}"));
     let wanted = |info: &&FsInfo| info.formatted && what.fs.as_ref().is_none_or(|name| *name == info.name);
     let systems: Vec<&FsInfo> = disks.config.filesystems.values().filter(wanted).collect();
     if systems.is_empty() {
-        return Err(failed(match &what.fs {
+        return Err(disks.lack(match &what.fs {
             Some(name) => format!("there is no file system {name} on these disks"),
             None => "there is no file system on these disks".into(),
         }));
@@ -97,12 +104,18 @@ async fn salvage_one(disks: &Arc<Disks>, info: &FsInfo, top: PathBuf, tell: &Tel
             "{name}: some data has no current copy on these disks; older copies are used if there are any. {nodes} had current ones"
         );
     }
+    let doubts = disks.doubts(info);
+    doubts.iter().for_each(|doubt| say!("{doubt}"));
+    // A flush reports only the errors that occur after its descriptor was opened.
+    let target = File::open(&top).context(|| format!("cannot open {}", top.display()))?;
     let fs = FileSystem::open_damaged(Frozen::new(Source::new(disks, info)), Arc::new(Time::default)).await;
     let mut work = Salvage {
         fs,
         name: name.clone(),
         top,
         is_root: nix::unistd::geteuid().is_root(),
+        flushes_each: fstatfs(&target).is_ok_and(|target| target.filesystem_type() == FUSE_SUPER_MAGIC),
+        newest: Time::default(),
         places: BTreeMap::new(),
         directories: Vec::new(),
         linked: BTreeMap::new(),
@@ -111,7 +124,7 @@ async fn salvage_one(disks: &Arc<Disks>, info: &FsInfo, top: PathBuf, tell: &Tel
         lost: None,
         files: 0,
         bytes: 0,
-        problems: u64::from(!missing.is_empty()),
+        problems: u64::from(!missing.is_empty()) + doubts.len() as u64,
         done: 0,
         total: 0,
         tell,
@@ -124,11 +137,21 @@ async fn salvage_one(disks: &Arc<Disks>, info: &FsInfo, top: PathBuf, tell: &Tel
     work.copy_unreached(inodes).await?;
     let directories = work.directories.len();
     work.finish_directories().await?;
+    nix::unistd::syncfs(&target).context(|| format!("cannot flush {}; the copies are incomplete", work.top.display()))?;
     say!("{name}: {} files and {directories} directories copied to {}, {}", work.files, work.top.display(), human(work.bytes));
+    if let Some(time) = show_time(work.newest) {
+        say!("{name}: the newest change in these files was made at {time}");
+    }
     if work.problems > 0 {
         say!("{name}: {} problems, as listed above", work.problems);
     }
     Ok(work.problems == 0)
+}
+
+/// A time as a date. Returns `None` outside the years 1970 to 9999.
+fn show_time(time: Time) -> Option<String> {
+    let seconds = u64::try_from(time.seconds).ok().filter(|seconds| (1..YEAR_10000).contains(seconds))?;
+    Some(humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string())
 }
 
 struct Salvage<'a> {
@@ -136,6 +159,10 @@ struct Salvage<'a> {
     name: String,
     top: PathBuf,
     is_root: bool,
+    /// Whether each copy needs its own flush. The kernel passes `syncfs` to few FUSE file systems.
+    flushes_each: bool,
+    /// The time of the last change among the copied inodes.
+    newest: Time,
     /// Where each directory was copied to.
     places: BTreeMap<Ino, PathBuf>,
     /// The copied directories, whose owners and times are set last.
@@ -460,6 +487,10 @@ impl Salvage<'_> {
     /// Sets owner, extended attributes, permissions and times, in this order: a new owner clears some of the others, and a file
     /// may allow no changes afterwards.
     async fn dress(&mut self, attributes: &Attributes, to: &Path) -> Outcome<()> {
+        self.newest = self.newest.max(attributes.ctime);
+        // The final permissions may forbid opening the copy.
+        let needs_flush = self.flushes_each && matches!(attributes.kind, FileKind::File | FileKind::Directory);
+        let opened = needs_flush.then(|| File::open(to));
         if self.is_root
             && let Err(e) = lchown(to, Some(attributes.uid), Some(attributes.gid))
         {
@@ -468,11 +499,14 @@ impl Salvage<'_> {
         match self.fs.list_xattr(attributes.ino, true).await {
             Ok(names) => {
                 for name in names.split(|b| *b == 0).filter(|name| !name.is_empty()) {
-                    let Ok(value) = self.fs.get_xattr(attributes.ino, name).await else { continue };
-                    if let Err(e) = rustix::fs::lsetxattr(to, name, &value, XattrFlags::empty()) {
-                        let name = String::from_utf8_lossy(name).into_owned();
-                        self.problem(to, &format!("the attribute {name} could not be set: {}", io::Error::from(e)));
-                    }
+                    let fault = match self.fs.get_xattr(attributes.ino, name).await {
+                        Ok(value) => match rustix::fs::lsetxattr(to, name, &value, XattrFlags::empty()) {
+                            Ok(()) => continue,
+                            Err(e) => format!("could not be set: {}", io::Error::from(e)),
+                        },
+                        Err(error) => format!("is lost: {error}"),
+                    };
+                    self.problem(to, &format!("the attribute {} {fault}", show_name(name)));
                 }
             }
             Err(error) => self.problem(to, &format!("its extended attributes are lost: {error}")),
@@ -488,6 +522,9 @@ impl Salvage<'_> {
         let (atime, mtime) = (time(attributes.atime), time(attributes.mtime));
         if let Err(e) = utimensat(nix::fcntl::AT_FDCWD, to, &atime, &mtime, UtimensatFlags::NoFollowSymlink) {
             self.failed(to, e.into())?;
+        }
+        if let Some(Err(e)) = opened.map(|file| file?.sync_all()) {
+            self.failed(to, e)?;
         }
         Ok(())
     }

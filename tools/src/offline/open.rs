@@ -1,0 +1,158 @@
+//! Opens the given disks for reading, and finds the newest configuration on them.
+//!
+//! Invariant: damage on one disk never hides the others. Only the user's mistakes end the command: a wrong path, a disk in
+//! use, or disks of two clusters.
+
+use super::age::Given;
+use super::{Disks, failed};
+use crate::daemon::hint;
+use crate::failure::Outcome;
+use bytes::Bytes;
+use cluster::config::Config;
+use cluster::{BoxFuture, Epoch};
+use mirror::format::{OpenError, read_label};
+use mirror::{BlockDevice, DiskReader, FileDevice};
+use nix::fcntl::{Flock, FlockArg};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::Mutex;
+
+/// A configuration that a disk carries.
+struct Carried {
+    config: Config,
+    /// Whether the disk's other copy is intact. If not, that one may have been newer.
+    is_certain: bool,
+}
+
+impl Carried {
+    /// A later configuration ranks higher. File systems and mirrors also appear within an epoch.
+    fn rank(&self) -> impl Ord + use<> {
+        let Config { epoch, next, filesystems, .. } = &self.config;
+        (*epoch, next.fs, next.mirror, filesystems.values().filter(|fs| fs.formatted).count(), self.is_certain)
+    }
+}
+
+pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
+    let (mut opened, mut unusable, mut newest) = (Vec::new(), Vec::new(), None::<Carried>);
+    for path in paths {
+        let about = |why: &dyn std::fmt::Display| format!("disk {}: {why}", path.display());
+        let mut device: Arc<dyn BlockDevice> = match open_unused(path) {
+            Ok(device) => Arc::new(device),
+            Err(e) if is_mistake(&e) => return Err(failed(about(&e))),
+            Err(e) => {
+                unusable.push(about(&e));
+                continue;
+            }
+        };
+        if let Err(e @ OpenError::Shrunk { expected, .. }) = read_label(&*device).await {
+            unusable.push(about(&e));
+            device = Arc::new(CutOff { device, blocks: expected });
+        }
+        let reader = match DiskReader::open(device.clone(), None).await {
+            Ok(reader) => reader,
+            Err(e) => {
+                // The usual advice for a disk without a label would erase it.
+                unusable.push(if matches!(e, OpenError::NotPulsar) {
+                    about(&"not a Pulsar disk (no label found)")
+                } else {
+                    about(&e)
+                });
+                continue;
+            }
+        };
+        let copies = hint::read_both(&*device).await;
+        let is_certain = copies.iter().all(Result::is_ok);
+        if let Some((_, config)) = copies.into_iter().flatten().flatten().max_by_key(|(number, _)| *number) {
+            if let Some(other) = newest.as_ref().filter(|other| other.config.cluster != config.cluster) {
+                return Err(failed(format!(
+                    "disk {} belongs to cluster {}, the others to {}; name only disks of one cluster",
+                    path.display(),
+                    config.name,
+                    other.config.name
+                )));
+            }
+            newest = newest.into_iter().chain([Carried { config, is_certain }]).max_by_key(Carried::rank);
+        }
+        opened.push((path.clone(), reader));
+    }
+    match newest {
+        Some(newest) => Ok(assemble(newest, opened, unusable)),
+        None if opened.is_empty() => Err(failed(unusable.join("\n"))),
+        None => {
+            unusable.push("none of these disks holds a readable copy of the cluster's configuration; name further disks".into());
+            Err(failed(unusable.join("\n")))
+        }
+    }
+}
+
+/// Gives each disk its place in the configuration.
+fn assemble(Carried { config, is_certain }: Carried, mut opened: Vec<(PathBuf, DiskReader)>, unusable: Vec<String>) -> Disks {
+    let own = opened.iter().map(|(_, reader)| reader.label()).filter(|label| label.cluster == config.cluster);
+    let config_doubt = match own.map(|label| label.epoch).max().filter(|epoch| *epoch > config.epoch) {
+        Some(epoch) => Some(format!("a disk was used in epoch {}, but no disk has the configuration of that epoch", epoch.0)),
+        None => (!is_certain).then(|| "a copy of the configuration is damaged, and it may have been the newest one".into()),
+    };
+    // Of two images of one disk, the later one counts.
+    opened.sort_by_key(|(_, reader)| std::cmp::Reverse(reader.label().generation));
+    let (mut readers, mut given) = (BTreeMap::new(), BTreeMap::new());
+    for (path, reader) in opened {
+        match config.disks.iter().find(|(_, disk)| disk.uuid == reader.label().uuid) {
+            Some((id, _)) if given.contains_key(id) => eprintln!("{} is disk {id} again, and no newer; skipped", path.display()),
+            Some((id, _)) => {
+                let epoch = Some(reader.label().epoch).filter(|epoch| *epoch != Epoch(0));
+                given.insert(*id, Given { path, epoch, has_damaged_log: reader.is_doubtful() });
+                readers.insert(*id, Mutex::new(reader));
+            }
+            None => eprintln!("{} is not (yet) a disk of cluster {}; skipped", path.display(), config.name),
+        }
+    }
+    Disks { config, readers, given, unusable, config_doubt }
+}
+
+fn is_mistake(error: &io::Error) -> bool {
+    use ErrorKind::{InvalidInput, NotADirectory, NotFound, PermissionDenied, ResourceBusy};
+    matches!(error.kind(), InvalidInput | NotADirectory | NotFound | PermissionDenied | ResourceBusy)
+}
+
+/// Opens a disk that no daemon uses. This needs no write access.
+fn open_unused(path: &Path) -> io::Result<FileDevice> {
+    let device = FileDevice::open_read_only(path)?;
+    // A daemon locks a file, and opens a block device exclusively.
+    let is_busy = if path.is_file() {
+        matches!(Flock::lock(File::open(path)?, FlockArg::LockSharedNonblock), Err((_, nix::errno::Errno::EWOULDBLOCK)))
+    } else {
+        File::options().read(true).custom_flags(nix::libc::O_EXCL).open(path).is_err_and(|e| e.kind() == ErrorKind::ResourceBusy)
+    };
+    if is_busy {
+        return Err(io::Error::new(ErrorKind::ResourceBusy, "it is in use (mounted, or opened by another program)"));
+    }
+    Ok(device)
+}
+
+/// An image that lacks its end. The blocks there count as unreadable.
+struct CutOff {
+    device: Arc<dyn BlockDevice>,
+    blocks: u64,
+}
+
+impl BlockDevice for CutOff {
+    fn blocks(&self) -> u64 {
+        self.blocks
+    }
+
+    fn read(&self, at: u64, count: usize) -> BoxFuture<'_, io::Result<Bytes>> {
+        self.device.read(at, count)
+    }
+
+    fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
+        self.device.write(at, parts)
+    }
+
+    fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
+        self.device.flush()
+    }
+}
