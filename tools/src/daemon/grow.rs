@@ -1,5 +1,6 @@
 //! The daemon's part of `disk add` and `disk replace`. The daemon runs all checks before it changes anything.
 
+use super::backing;
 use super::labels::{self, Labels};
 use super::node::Device;
 use super::prepare::{self, Tell, Verdict, Wanted};
@@ -48,6 +49,7 @@ fn ask(config: &Config, add: &Command, old: Option<DiskId>) -> Outcome<()> {
 
 impl Service {
     pub(super) async fn disk_add(&self, wanted: &Wanted, tell: &Tell) -> Outcome<String> {
+        backing::refuse_pulsar(&wanted.path).await?;
         let (label, config) = (labels::read(&wanted.path).await, self.node.cluster().view().borrow().config.clone());
         if let Some(id) = label.and_then(|label| in_use(&config, self.node.cluster().local(), &label.uuid)) {
             return Err(Failure::new(format!("{} is already disk {id} of this node", wanted.path.display())));
@@ -60,6 +62,7 @@ impl Service {
     }
 
     pub(super) async fn disk_replace(&self, old: DiskId, wanted: &Wanted, tell: &Tell) -> Outcome<String> {
+        backing::refuse_pulsar(&wanted.path).await?;
         let failed = self.node.replaceable(old)?;
         let old_path = self.path_of(&failed).await?;
         let (label, config) = (labels::read(&wanted.path).await, self.node.cluster().view().borrow().config.clone());

@@ -1,6 +1,7 @@
 //! `pulsard`: one process per node with all layers in it. This module handles the process: settings, log, signals, and the
 //! outer parts (sockets, files, FUSE). [`node::Node`] composes the layers.
 
+mod backing;
 pub mod collector;
 mod contents;
 mod damage;

@@ -1,6 +1,7 @@
 //! The daemon's part of `node remove`, `disk remove`, `disk adopt` and `fs delete`. Each command is first tried on a copy of
 //! the configuration. That shows what it will move and what is at risk, and a refused command changes nothing.
 
+use super::backing;
 use super::labels::{self, Labels};
 use super::losses::loss_now;
 use super::node::{Device, propose};
@@ -246,6 +247,7 @@ impl Service {
     /// Takes over a disk that another node had.
     pub(super) async fn disk_adopt(&self, path: &Path, dry_run: bool, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
         let what = || format!("disk {}", path.display());
+        backing::refuse_pulsar(path).await?;
         self.node.until_member().await?;
         let (config, me) = (self.node.config(), self.node.cluster().local());
         let label =

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the node exists only after the last step. If an earlier step fails, the user can rerun the same command.
 
+use super::backing;
 use super::contents::is_same;
 use super::labels::Labels;
 use super::prepare::{self, Candidate, Tell, Verdict, Wanted};
@@ -102,6 +103,7 @@ impl<'a> Making<'a> {
         if self.disks.iter().any(|disk| is_same(&disk.path, &wanted.path)) {
             return Err(Failure::new(format!("disk {} is named twice", wanted.path.display())).code(EXIT_USAGE));
         }
+        backing::refuse_pulsar(&wanted.path).await?;
         let judge = |label: &mirror::format::Label| match self.labels.has(&label.uuid) {
             true => Verdict::Unfinished,
             false => Verdict::Ask,

@@ -1,0 +1,55 @@
+//! Keeps disks off Pulsar's own mounts. A mount waits for the recovery of each epoch, and that recovery waits for all disks. So a
+//! disk on a mount would stall the whole cluster.
+//!
+//! Excludes: the contents of a disk (`contents`).
+
+use crate::failure::{Context, Failure, Outcome};
+use crate::mount;
+use nix::sys::stat::{major, minor};
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+
+/// Refuses a disk whose blocks are stored on a Pulsar mount. The path may name a file that does not exist yet.
+pub(super) async fn refuse_pulsar(path: &Path) -> Outcome<()> {
+    let own = path.to_owned();
+    // The daemon itself may have to answer these calls.
+    let devices =
+        tokio::task::spawn_blocking(move || devices_below(&own)).await.context(|| format!("disk {}", path.display()))?;
+    match mount::mounted().unwrap_or_default().into_iter().find(|mount| devices.contains(&mount.device)) {
+        Some(mount) => Err(Failure::new(format!(
+            "disk {}: it is stored on the Pulsar mount {}, so the cluster would wait for itself; use a local device or file",
+            path.display(),
+            mount.dir.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// All devices that a path depends on, as `major:minor`. Follows partitions, volumes, RAIDs and loop devices.
+fn devices_below(path: &Path) -> BTreeSet<String> {
+    let (mut found, mut pending) = (BTreeSet::new(), Vec::from_iter(device_of(path)));
+    while let Some(device) = pending.pop() {
+        let dir = Path::new("/sys/dev/block").join(&device);
+        if !found.insert(device) {
+            continue;
+        }
+        let parts = std::fs::read_dir(dir.join("slaves")).into_iter().flatten().flatten().map(|entry| entry.path());
+        let whole = dir.join("partition").exists().then(|| dir.join(".."));
+        let numbers = parts.chain(whole).filter_map(|lower| std::fs::read_to_string(lower.join("dev")).ok());
+        pending.extend(numbers.map(|number| number.trim_end().to_owned()));
+        if let Ok(file) = std::fs::read(dir.join("loop/backing_file")) {
+            pending.extend(device_of(Path::new(OsStr::from_bytes(file.strip_suffix(b"\n").unwrap_or(&file)))));
+        }
+    }
+    found
+}
+
+/// The block device at a path, or else the device of its file system. A missing or removed file counts as its directory.
+fn device_of(path: &Path) -> Option<String> {
+    let file = path.ancestors().find_map(|path| path.metadata().ok())?;
+    let device = if file.file_type().is_block_device() { file.rdev() } else { file.dev() };
+    Some(format!("{}:{}", major(device), minor(device)))
+}
