@@ -1,6 +1,10 @@
 //! The configuration file of a node, `/etc/pulsar/pulsar.toml`. It holds the settings of this machine alone. What the cluster
 //! shares (members, disks in use, mirrors, file systems) is in the replicated configuration, never here.
 
+mod disks;
+
+pub(crate) use disks::{add_disk, remove_disk};
+
 use crate::failure::{Context, Failure, Outcome};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
@@ -195,7 +199,7 @@ impl Settings {
         toml::from_str(&text).map_err(|e| in_plain_words(&e)).context(|| format!("invalid configuration file {}", path.display()))
     }
 
-    /// Replaces the file atomically.
+    /// Writes the file of a new node. Later changes edit its text, which keeps the comments.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -217,6 +221,7 @@ fn in_plain_words(error: &toml::de::Error) -> String {
         .to_string()
         .replace("expected u32", "expected a whole number such as 1024, without quotes or unit")
         .replace("invalid type: map, expected a sequence", "write this heading with double brackets, such as [[disk]]")
+        .replace("expected `path`", "a section [[disk]] takes only `path`; put other settings above the first [[disk]]")
 }
 
 /// Replaces a file's contents atomically. After a crash the file has the old or the new ones.
@@ -279,7 +284,7 @@ mod tests {
         let path = dir.path().join("p.toml");
         std::fs::write(&path, "name = \"a\"\nlisten = \"x:1\"\ncash_mib = 3\n").unwrap();
         assert!(Settings::load(&path).unwrap_err().message.contains("cash_mib"));
-        for (line, advice) in [("cache_mib = '1G'", "whole number"), ("[disk]", "[[disk]]")] {
+        for (line, advice) in [("cache_mib = '1G'", "whole number"), ("[disk]", "[[disk]]"), ("[[disk]]\nhold_s = 1", "above")] {
             std::fs::write(&path, line).unwrap();
             assert!(Settings::load(&path).unwrap_err().message.contains(advice), "{line}");
         }

@@ -6,7 +6,7 @@ use super::node::Device;
 use super::prepare::{self, Tell, Verdict, Wanted};
 use super::service::Service;
 use crate::failure::{Context, Failure, Outcome};
-use crate::settings::{DiskSetting, Settings};
+use crate::settings::{DiskSetting, Settings, add_disk, remove_disk};
 use cluster::config::{Applied, Command, Config};
 use cluster::shell::identity;
 use cluster::{DiskId, NodeId};
@@ -90,15 +90,11 @@ impl Service {
         ask(&config, &Command::DiskAdd { node, uuid, blocks: disk.data_blocks() }, old)?;
         disk.label(config.cluster, uuid, tell).await?;
 
-        let mut settings = Settings::load(&self.config)?;
+        let settings = Settings::load(&self.config)?;
         let mut labels = Labels::load(&settings.state_dir);
         labels.set(&disk.path, uuid);
         labels.save(&settings.state_dir)?;
-        // A new disk may have the same path as the one that it replaces.
-        if !settings.disks.iter().any(|known| known.path == disk.path) {
-            settings.disks.push(DiskSetting { path: disk.path.clone() });
-            settings.save(&self.config)?;
-        }
+        add_disk(&self.config, &disk.path)?;
         let (path, blocks, size) = (disk.path.clone(), disk.data_blocks(), disk.size());
         let name = path.display().to_string();
         self.node.disk_forgotten(&name);
@@ -108,8 +104,7 @@ impl Service {
             self.node.add_device(Device { name, uuid, blocks, disk }).await
         };
         if let Err(e) = added.await {
-            settings.disks.retain(|known| known.path != path);
-            settings.save(&self.config)?;
+            remove_disk(&self.config, &path)?;
             return Err(e);
         }
         Ok((uuid, size))
@@ -144,7 +139,7 @@ impl Service {
         }
         self.node.disk_forgotten(&path.display().to_string());
         settings.disks.retain(|disk| disk.path != path);
-        settings.save(&self.config)?;
+        remove_disk(&self.config, path)?;
         labels.keep(&settings.disks.iter().map(|disk| disk.path.as_path()).collect::<Vec<_>>());
         labels.save(&settings.state_dir)
     }

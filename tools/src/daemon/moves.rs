@@ -12,7 +12,7 @@ use crate::control::{Answer, FsSetting};
 use crate::events::Kind;
 use crate::failure::{Context, Failure, Outcome};
 use crate::losses::Cause;
-use crate::settings::{DiskSetting, Settings};
+use crate::settings::{Settings, add_disk, remove_disk};
 use crate::size::human;
 use crate::status::node_name;
 use cluster::config::{Applied, Command, Config, MemberState, MirrorInfo, NodeInfo};
@@ -272,23 +272,20 @@ impl Service {
             return Err(Failure::new(why));
         }
         // The disk must be open before the cluster relies on it.
-        let mut settings = Settings::load(&self.config)?;
+        let settings = Settings::load(&self.config)?;
         let options = MirrorOptions { silence_max: settings.disk_timeout(), ..MirrorOptions::default() };
         let device = FileDevice::open(path).context(what)?;
         let disk = OpenDisk::open(Arc::new(device), config.cluster, options).await.context(what)?;
         let mut labels = Labels::load(&settings.state_dir);
         labels.set(path, label.uuid);
         labels.save(&settings.state_dir)?;
-        let is_new = !settings.disks.iter().any(|known| known.path == path);
-        if is_new {
-            settings.disks.push(DiskSetting { path: path.into() });
-            settings.save(&self.config)?;
-        }
+        let is_new = add_disk(&self.config, path)?;
         let made = match self.change(command, How::default(), answers).await {
             Ok(made) => made.unwrap_or_default(),
             Err(e) => {
-                settings.disks.retain(|known| !is_new || known.path != path);
-                settings.save(&self.config)?;
+                if is_new {
+                    remove_disk(&self.config, path)?;
+                }
                 return Err(e);
             }
         };
