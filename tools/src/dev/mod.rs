@@ -20,6 +20,7 @@ use clap::{Args, Subcommand};
 use cluster::membership::voters_among;
 use netns::Network;
 use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
 use process::Process;
 use serde::{Deserialize, Serialize};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -155,12 +156,21 @@ struct Dev {
 /// What went wrong and what to do.
 pub fn run(args: &DevArgs) -> Outcome<u8> {
     let dir = std::path::absolute(&args.dir).context(|| format!("cannot resolve the path {}", args.dir.display()))?;
+    // Other users can neither see the daemons' processes nor signal them.
+    if !geteuid().is_root() && !matches!(args.verb, DevVerb::Status { .. }) && dir.join(RECORD).exists() {
+        return Err(Failure::new("this command needs root; try with sudo"));
+    }
     match &args.verb {
         DevVerb::Up(up) => Dev::up(&dir, up)?,
         DevVerb::Down { keep } => Dev::down(&dir, *keep)?,
         verb => Dev::open(&dir)?.act(verb)?,
     }
     Ok(0)
+}
+
+/// An id of the user who has called `sudo`.
+fn sudo_id(variable: &str) -> Option<u32> {
+    std::env::var(variable).ok()?.parse().ok()
 }
 
 /// Reports missing prerequisites before the command creates anything.
@@ -342,6 +352,13 @@ impl Dev {
         for node in self.all() {
             self.mount(node)?;
         }
+        if let Some(user) = sudo_id("SUDO_UID") {
+            let dir = self.mount_dir(1);
+            let given = std::os::unix::fs::chown(&dir, Some(user), sudo_id("SUDO_GID"));
+            // A node that is killed right away must not undo this.
+            let durable = given.and_then(|()| std::fs::File::open(&dir)?.sync_all());
+            durable.context(|| format!("cannot give {} to user {user}", dir.display()))?;
+        }
         self.record.complete = true;
         self.save()?;
         self.hints();
@@ -428,6 +445,7 @@ impl Dev {
             self.record.copies,
             self.record.nodes
         );
+        let exe = if sudo_id("SUDO_UID").is_some() { format!("sudo {exe}") } else { exe.to_string() };
         let pulsar = format!("{exe} dev --dir {dir}");
         say!("  echo hello > {dir}/n1/hello; cat {dir}/n{}/hello", self.record.nodes.min(2));
         say!("  {pulsar} status");
@@ -602,6 +620,8 @@ impl Dev {
         let network = self.network();
         for (node, report) in self.all().zip(&reports) {
             let process = match self.process(node) {
+                None if report.is_some() => "running".into(),
+                None if !geteuid().is_root() => "process unknown (needs root)".into(),
                 None => "not running".into(),
                 Some(p) if p.paused() => format!("frozen, process {}", p.pid),
                 Some(p) => format!("running, process {}", p.pid),
