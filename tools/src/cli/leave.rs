@@ -4,7 +4,7 @@ use super::Place;
 use super::cluster::{CHANGE, unexpected};
 use super::progress::Bar;
 use crate::control::client::QUICK;
-use crate::control::{Answer, DrainTarget, Request};
+use crate::control::{Answer, DrainTarget, FsSetting, Request};
 use crate::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use crate::size::Size;
 use clap::Args;
@@ -84,21 +84,42 @@ pub(super) fn filesystem(place: &Place, name: String, yes: bool, dry_run: bool) 
     watch(place, Request::FsDelete { fs: name, dry_run })
 }
 
+pub(super) fn set(place: &Place, name: String, setting: FsSetting, yes: bool, dry_run: bool) -> Outcome<u8> {
+    let may_ask = !yes && !dry_run && std::io::stdin().is_terminal();
+    if may_ask && matches!(setting, FsSetting::Copies(1)) && has_spare_copies(place, &name)? {
+        let typed = ask(&format!("With one copy, file system {name} loses data when any of its disks fails. Continue? [y/N]"))?;
+        if !matches!(typed.to_lowercase().as_str(), "y" | "yes") {
+            return Err(Failure::new("nothing was changed"));
+        }
+    }
+    watch(place, Request::FsSet { fs: name, setting, dry_run })
+}
+
+fn has_spare_copies(place: &Place, name: &str) -> Outcome<bool> {
+    match place.client()?.call(Request::Status, CHANGE)? {
+        Answer::Status(status) => Ok(status.filesystems.iter().any(|fs| fs.name == name && fs.copies > 1)),
+        other => Err(unexpected(&other)),
+    }
+}
+
 pub(super) fn grow(place: &Place, name: String, size: Option<Size>, dry_run: bool) -> Outcome<u8> {
     watch(place, Request::FsGrow { fs: name, size_bytes: size.map(|size| size.0), dry_run })
 }
 
 /// Asks the user to type the name again.
 fn is_confirmed(name: &str) -> Outcome<bool> {
-    let input = std::io::stdin();
-    if !input.is_terminal() {
+    if !std::io::stdin().is_terminal() {
         return Err(
             Failure::new(format!("this deletes file system {name} with all its data: add --yes to confirm")).code(EXIT_USAGE)
         );
     }
-    eprint!("This deletes file system {name} with all its data, on all nodes. Type its name to confirm: ");
+    Ok(ask(&format!("This deletes file system {name} with all its data, on all nodes. Type its name to confirm:"))? == name)
+}
+
+fn ask(question: &str) -> Outcome<String> {
+    eprint!("{question} ");
     let _ = std::io::stderr().flush();
     let mut typed = String::new();
-    input.lock().read_line(&mut typed).context(|| "cannot read the confirmation".into())?;
-    Ok(typed.trim() == name)
+    std::io::stdin().lock().read_line(&mut typed).context(|| "cannot read the confirmation".into())?;
+    Ok(typed.trim().into())
 }

@@ -283,6 +283,9 @@ enum FsCommand {
         /// copies=3, limit=2T or limit=none
         #[arg(value_parser = mkfs::setting)]
         setting: FsSetting,
+        /// Do not ask before keeping only one copy. The command asks only on a terminal
+        #[arg(long)]
+        yes: bool,
         /// Only show what would move, and what would be at risk
         #[arg(long)]
         dry_run: bool,
@@ -454,9 +457,7 @@ fn pulsar(cli: Cli) -> Outcome<u8> {
         Command::Fs(FsCommand::List { json }) => status::filesystems(place, json),
         Command::Fs(FsCommand::Grow { name, by, dry_run }) => leave::grow(place, name, by, dry_run),
         Command::Fs(FsCommand::Delete { name, yes, dry_run }) => leave::filesystem(place, name, yes, dry_run),
-        Command::Fs(FsCommand::Set { name, setting, dry_run }) => {
-            leave::watch(place, Request::FsSet { fs: name, setting, dry_run })
-        }
+        Command::Fs(FsCommand::Set { name, setting, yes, dry_run }) => leave::set(place, name, setting, yes, dry_run),
         Command::Fs(FsCommand::Trim { name, dry_run }) => leave::watch(place, Request::FsTrim { fs: name, dry_run }),
         Command::Fs(FsCommand::Rename { name, new }) => {
             leave::watch(place, Request::FsSet { fs: name, setting: FsSetting::Name(new), dry_run: false })
