@@ -121,8 +121,13 @@ pub(super) struct InitArgs {
 /// `pulsar join`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct JoinArgs {
-    /// The token that 'pulsar init' or 'pulsar token' printed on a node of the cluster
-    pub token: String,
+    /// The token that 'pulsar init' or 'pulsar token' printed on a node of the cluster; - reads it from standard input. Other
+    /// users of this machine can see an argument
+    #[arg(required_unless_present = "token_file")]
+    pub token: Option<String>,
+    /// Read the token from this file
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    pub token_file: Option<PathBuf>,
     #[command(flatten)]
     pub node: NodeArgs,
 }
@@ -228,7 +233,11 @@ pub(super) fn init(place: &Place, args: &InitArgs) -> Outcome<u8> {
 }
 
 pub(super) fn join(place: &Place, args: &JoinArgs) -> Outcome<u8> {
-    let token = Token::parse(&args.token).context(|| "cannot join".into())?;
+    let text = match args.token.as_deref() {
+        Some(text) if text != "-" => text.to_owned(),
+        _ => super::token::read(args.token_file.as_deref().filter(|file| *file != Path::new("-")))?,
+    };
+    let token = Token::parse(&text).context(|| "cannot join".into())?;
     let member = token.members.iter().find_map(|member| member.addr.parse().ok());
     let (file, settings, ()) = make(place, &args.node, member, async |making| making.join(&token).await)?;
     say!("this node is {} at {}; its settings are in {}", settings.name, settings.listen, file.display());

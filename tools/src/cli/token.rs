@@ -3,12 +3,17 @@
 use super::cluster::{CHANGE, unexpected};
 use super::{Place, json, table};
 use crate::control::{Answer, Request, TokenStatus};
-use crate::failure::Outcome;
+use crate::failure::{Context, Failure, Outcome};
 use crate::size::duration;
 use crate::status::SCHEMA_VERSION;
 use clap::{Args, Subcommand};
 use serde::Serialize;
+use std::io::{BufRead, BufReader, IsTerminal, Read};
+use std::path::Path;
 use std::time::Duration;
+
+/// How much input may hold a token.
+const INPUT_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -48,6 +53,27 @@ fn time(text: &str) -> Result<Duration, String> {
     // A capital M would mean months.
     let time = humantime::parse_duration(&text.trim().to_ascii_lowercase()).map_err(why)?;
     if time.as_secs() == 0 { Err("the time must be at least one second".into()) } else { Ok(time) }
+}
+
+/// Reads a token from a file, or else from standard input. It is the first line that is not blank.
+pub(super) fn read(file: Option<&Path>) -> Outcome<String> {
+    let source = file.map_or_else(|| "standard input".into(), |file| file.display().to_string());
+    let what = || format!("cannot read the token from {source}");
+    let input: Box<dyn Read> = match file {
+        Some(file) => Box::new(std::fs::File::open(file).context(what)?),
+        None => Box::new(std::io::stdin()),
+    };
+    if file.is_none() && std::io::stdin().is_terminal() {
+        eprint!("Paste the token: ");
+    }
+    for line in BufReader::new(input.take(INPUT_BYTES_MAX)).split(b'\n') {
+        let line = line.context(what)?;
+        match String::from_utf8_lossy(&line).trim_start_matches('\u{feff}').trim() {
+            "" => {}
+            token => return Ok(token.into()),
+        }
+    }
+    Err(Failure::new(format!("{source} holds no token; 'pulsar token' prints one on a node of the cluster")))
 }
 
 #[derive(Serialize)]

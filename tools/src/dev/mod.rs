@@ -319,7 +319,9 @@ impl Dev {
             network.up(self.record.nodes)?;
         }
         let addresses = self.addresses()?;
-        let mut token = String::new();
+        // Other users could read a token on the command line.
+        let token_file = self.state(1).join("token");
+        let token = token_file.display().to_string();
         for (node, address) in self.all().zip(&addresses) {
             let state = self.state(node);
             std::fs::create_dir_all(&state).context(|| format!("cannot create {}", state.display()))?;
@@ -329,16 +331,18 @@ impl Dev {
             let cache = args.cache_mib.to_string();
             let mut words = match node {
                 1 => vec!["init", "--cluster", "dev", "--timings", &args.timings],
-                _ => vec!["join", &token],
+                _ => vec!["join", "--token-file", &token],
             };
             words.extend(["--name", &name, "--listen", address, "--state-dir", &data, "--control", &control]);
             words.extend(["--disk", &disk, "--sparse", "--cache-mib", &cache, "--start"]);
             self.command(node, &words)?;
             if node == 1 {
-                token = self.command(1, &["token"])?.trim().to_string();
+                write_atomically(&token_file, self.command(1, &["token"])?.as_bytes(), 0o600)
+                    .context(|| format!("cannot write {token}"))?;
             }
             say!("n{node} is running at {address}");
         }
+        std::fs::remove_file(&token_file).context(|| format!("cannot remove {token}"))?;
         self.wait_for("all nodes and disks to come up", Duration::from_secs(60), |s| {
             let up = s.nodes.iter().filter(|n| n.up).count();
             up == self.record.nodes && s.disks.len() == self.record.nodes && s.recovered == "fs" && s.current
