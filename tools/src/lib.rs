@@ -33,6 +33,7 @@ pub mod mount;
 pub mod offline;
 mod rates;
 mod repair;
+mod seats;
 pub mod settings;
 pub mod size;
 pub mod status;

@@ -2,6 +2,7 @@
 
 use super::{Answer, AnswerLine, REQUEST_BYTES_MAX, Request, RequestLine, public_socket, shell};
 use crate::failure::{Context, Failure, Outcome};
+use crate::seats::{Seat, Seats};
 use crate::status::SCHEMA_VERSION;
 use cluster::BoxFuture;
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
-/// The maximum number of concurrent connections. Further clients wait.
+/// The maximum number of concurrent connections. Further clients wait, or take the place of idle ones.
 const CONNECTIONS_MAX: usize = 64;
 /// How long a client may take to send its request.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
@@ -72,20 +73,13 @@ impl Server {
 
     /// Serves until the future is dropped.
     pub async fn run(&self, handler: Arc<impl Handler>) {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let mut seats = Seats::new(CONNECTIONS_MAX);
         let mut tasks = tokio::task::JoinSet::new();
         loop {
             while tasks.try_join_next().is_some() {}
-            let Ok(place) = places.clone().acquire_owned().await else { return };
             match self.listener.accept().await {
                 Ok((stream, _)) if !self.public && !is_privileged(&stream) => {}
-                Ok((stream, _)) => {
-                    let handler = handler.clone();
-                    tasks.spawn(async move {
-                        serve(stream, handler).await;
-                        drop(place);
-                    });
-                }
+                Ok((stream, _)) => drop(tasks.spawn(serve(stream, seats.take().await, self.public, handler.clone()))),
                 Err(e) => {
                     tracing::warn!("cannot accept a connection on the control socket: {e}");
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -99,14 +93,15 @@ fn is_privileged(stream: &UnixStream) -> bool {
     stream.peer_cred().is_ok_and(|peer| peer.uid() == 0 || peer.uid() == nix::unistd::geteuid().as_raw())
 }
 
-async fn serve(mut stream: UnixStream, handler: Arc<impl Handler>) {
-    let (request, fd) = match tokio::time::timeout(REQUEST_TIME_MAX, read_request(&mut stream)).await {
-        Ok(Ok(request)) => request,
-        Ok(Err(e)) => {
-            let _ = write(&mut stream, Answer::error(format!("pulsard did not understand the request: {e}"))).await;
+async fn serve(mut stream: UnixStream, mut seat: Seat, public: bool, handler: Arc<impl Handler>) {
+    let (request, fd) = match tokio::time::timeout(REQUEST_TIME_MAX, seat.wait_for_client(read_request(&mut stream))).await {
+        Ok(Ok(Ok(request))) => request,
+        Ok(Ok(Err(e))) => {
+            let refusal = Answer::error(format!("pulsard did not understand the request: {e}"));
+            let _ = seat.wait_for_client(write(&mut stream, refusal)).await;
             return;
         }
-        Err(_) => return,
+        Ok(Err(_)) | Err(_) => return,
     };
     let (sender, mut receiver) = mpsc::channel(ANSWERS_QUEUED_MAX);
     let mut work = handler.handle(request, fd, sender);
@@ -117,7 +112,10 @@ async fn serve(mut stream: UnixStream, handler: Arc<impl Handler>) {
             answer = receiver.recv() => {
                 let Some(answer) = answer else { return };
                 let last = answer.is_last();
-                if write(&mut stream, answer).await.is_err() || last {
+                // Root may read slowly, for example through a pager.
+                let writing = write(&mut stream, answer);
+                let written = if public { seat.wait_for_client(writing).await.unwrap_or_else(Err) } else { writing.await };
+                if written.is_err() || last {
                     return;
                 }
             }

@@ -1,6 +1,7 @@
 //! A read-only HTTP server, with one request for each connection. It limits the number, size and duration of requests.
 
 use super::Monitor;
+use crate::seats::{Seat, Seats};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// The maximum number of concurrent connections. Further clients wait.
+/// The maximum number of concurrent connections. Further clients wait, or take the place of idle ones.
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(10);
 const HEAD_BYTES_MAX: usize = 32 << 10;
@@ -28,12 +29,14 @@ const READ_ONLY: Refusal = ("405 Method Not Allowed", "This server is read-only.
 /// Serves until the future is dropped. `local` says that the listener is for this machine only.
 pub(super) async fn serve(listener: TcpListener, local: bool, monitor: Arc<Monitor>) {
     let mut connections = JoinSet::new();
+    let mut seats = Seats::new(CONNECTIONS_MAX);
     loop {
-        if connections.len() >= CONNECTIONS_MAX {
-            connections.join_next().await;
-        }
+        while connections.try_join_next().is_some() {}
         match listener.accept().await {
-            Ok((stream, _)) => drop(connections.spawn(timeout(CONNECTION_TIME_MAX, answer(stream, local, monitor.clone())))),
+            Ok((stream, _)) => {
+                let seat = seats.take().await;
+                connections.spawn(timeout(CONNECTION_TIME_MAX, answer(stream, seat, local, monitor.clone())));
+            }
             Err(e) => {
                 tracing::warn!("cannot accept a connection to the status page: {e}");
                 sleep(super::RETRY).await;
@@ -42,17 +45,11 @@ pub(super) async fn serve(listener: TcpListener, local: bool, monitor: Arc<Monit
     }
 }
 
-async fn answer(mut stream: TcpStream, local: bool, monitor: Arc<Monitor>) -> io::Result<()> {
-    let mut head = Vec::with_capacity(HEAD_BYTES_MAX);
-    let found = loop {
-        if stream.read_buf(&mut head).await? == 0 {
-            return Ok(());
-        }
-        match path_of(&head, local) {
-            Ok(None) => {}
-            Ok(Some(path)) => break monitor.get(path).await.ok_or(UNKNOWN),
-            Err(refusal) => break Err(refusal),
-        }
+async fn answer(mut stream: TcpStream, mut seat: Seat, local: bool, monitor: Arc<Monitor>) -> io::Result<()> {
+    let head = seat.wait_for_client(read_head(&mut stream, local)).await??;
+    let found = match path_of(&head, local) {
+        Ok(path) => monitor.get(path.unwrap_or_default()).await.ok_or(UNKNOWN),
+        Err(refusal) => Err(refusal),
     };
     let (status, media, body) = match found {
         Ok((media, body)) => ("200 OK", media, body),
@@ -60,10 +57,21 @@ async fn answer(mut stream: TcpStream, local: bool, monitor: Arc<Monitor>) -> io
     };
     let headers = format!("{COMMON_HEADERS}Content-Type: {media}; charset=utf-8\r\nContent-Length: {}\r\n", body.len());
     let body = if head.starts_with(b"HEAD ") { "" } else { &body };
-    stream.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n{body}").as_bytes()).await?;
+    seat.wait_for_client(stream.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n{body}").as_bytes())).await??;
     stream.shutdown().await?;
     // Unread input would reset the connection, and the client could lose the answer.
-    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
+    seat.wait_for_client(tokio::io::copy(&mut stream, &mut tokio::io::sink())).await?.map(drop)
+}
+
+/// Reads until a request is complete or malformed.
+async fn read_head(stream: &mut TcpStream, local: bool) -> io::Result<Vec<u8>> {
+    let mut head = Vec::with_capacity(HEAD_BYTES_MAX);
+    while path_of(&head, local) == Ok(None) {
+        if stream.read_buf(&mut head).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(head)
 }
 
 /// The path that a request asks for; `None` while the request is incomplete.
