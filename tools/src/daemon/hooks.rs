@@ -2,10 +2,12 @@
 //!
 //! Invariants:
 //! - Programs run one after the other, for each event in turn. A program that hangs is killed after a while.
-//! - A program runs only if no user except root, or the daemon's own, can change it.
+//! - A program runs only if no user except root, or the daemon's own, can change it, or any directory or link on its path.
 //! - Programs get the contents of an event in their environment, never on a command line.
 
+use super::losses::show_name;
 use crate::events::{Event, EventLog};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,6 +18,8 @@ use tokio::process::Command;
 const DIRECTORY: &str = "hooks.d";
 /// How long a program may take for an event.
 const TIME_MAX: Duration = Duration::from_secs(60);
+/// The maximum number of links in a path, as in Linux.
+const LINKS_MAX: u32 = 40;
 
 /// The directory with a node's programs.
 pub(super) fn directory(settings: &Path) -> PathBuf {
@@ -36,33 +40,74 @@ pub(super) async fn follow(log: &EventLog, directory: &Path, cluster: &str, node
 /// Runs the programs for these events.
 pub(super) async fn tell(news: &[Event], directory: &Path, cluster: &str, node: &str) {
     let found = directory.to_path_buf();
-    let programs = tokio::task::spawn_blocking(move || programs(&found)).await.unwrap_or_default();
+    let Programs { safe, refusals } = tokio::task::spawn_blocking(move || programs(&found)).await.unwrap_or_default();
+    refusals.iter().for_each(|refusal| tracing::warn!("{refusal}"));
     for event in news {
-        for program in &programs {
+        for program in &safe {
             run(program, event, cluster, node).await;
         }
     }
 }
 
-/// The programs in a directory, without hidden files and editors' backups.
-fn programs(directory: &Path) -> Vec<PathBuf> {
+/// The programs in a directory.
+#[derive(Default)]
+pub(super) struct Programs {
+    safe: Vec<PathBuf>,
+    /// Why each other program does not run.
+    pub refusals: Vec<String>,
+}
+
+/// Finds the programs in a directory, without hidden files and editors' backups.
+pub(super) fn programs(directory: &Path) -> Programs {
     let is_program = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let Ok(file) = path.metadata() else { return false };
-        if name.starts_with('.') || name.ends_with('~') || !file.is_file() || file.mode() & 0o111 == 0 {
-            return false;
-        }
-        let is_ours = file.uid() == 0 || file.uid() == nix::unistd::geteuid().as_raw();
-        if !is_ours || file.mode() & 0o022 != 0 {
-            tracing::warn!("pulsard does not run {}: users other than root can change it", path.display());
-            return false;
-        }
-        true
+        !name.starts_with('.')
+            && !name.ends_with('~')
+            && path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0)
     };
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut programs: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_program).collect();
-    programs.sort();
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_program).collect();
+    paths.sort();
+    // Even with the sticky bit, other users could add a hard link to one of root's programs.
+    let is_shared = directory.metadata().is_ok_and(|directory| directory.mode() & 0o022 != 0);
+    let mut programs = Programs::default();
+    for path in paths {
+        match if is_shared { Err(changeable(directory)) } else { require_safe(&path) } {
+            Ok(()) => programs.safe.push(path),
+            Err(why) => programs.refusals.push(show_name(format!("pulsard does not run {}: {why}", path.display()).as_bytes())),
+        }
+    }
     programs
+}
+
+/// Follows a path as the kernel does, and fails at the first step that another user can change.
+fn require_safe(path: &Path) -> io::Result<()> {
+    let (mut place, mut rest, mut links) = (PathBuf::new(), std::path::absolute(path)?, 0);
+    loop {
+        let mut steps = rest.components();
+        let Some(step) = steps.next() else { return Ok(()) };
+        place.push(step);
+        rest = steps.as_path().to_owned();
+        let file = place.symlink_metadata()?;
+        // The sticky bit keeps other users from replacing the next step.
+        let is_sticky = file.is_dir() && file.mode() & 0o1000 != 0;
+        let is_shared = file.mode() & 0o022 != 0 && !is_sticky && !file.is_symlink();
+        if is_shared || file.uid() != 0 && file.uid() != nix::unistd::geteuid().as_raw() {
+            return Err(changeable(&place));
+        }
+        if file.is_symlink() {
+            links += 1;
+            if links > LINKS_MAX {
+                return Err(nix::errno::Errno::ELOOP.into());
+            }
+            rest = place.read_link()?.join(rest);
+            place.pop();
+        }
+    }
+}
+
+fn changeable(path: &Path) -> io::Error {
+    io::Error::other(format!("users other than root can change {}; run 'chown root' and 'chmod go-w' on it", path.display()))
 }
 
 async fn run(program: &Path, event: &Event, cluster: &str, node: &str) {
@@ -101,9 +146,31 @@ mod tests {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     }
 
+    #[test]
+    fn shared_directories_disable_their_programs() {
+        let dir = tempfile::tempdir().unwrap();
+        let (hooks, bin) = (dir.path().join("hooks.d"), dir.path().join("bin"));
+        let chmod = |path: &Path, mode| std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
+        [&hooks, &bin].into_iter().for_each(|dir| std::fs::create_dir(dir).unwrap());
+        write(&bin.join("mail"), 0o755);
+        std::os::unix::fs::symlink("../bin/mail", hooks.join("10")).unwrap();
+        for (modes, runs) in [
+            ([0o755, 0o755, 0o755], 1),
+            ([0o1777, 0o755, 0o755], 1),
+            ([0o777, 0o755, 0o755], 0),
+            ([0o755, 0o1777, 0o755], 0),
+            ([0o755, 0o755, 0o775], 0),
+        ] {
+            [dir.path(), &hooks, &bin].into_iter().zip(modes).for_each(|(path, mode)| chmod(path, mode));
+            let found = programs(&hooks);
+            assert_eq!((found.safe.len(), found.refusals.len()), (runs, 1 - runs), "{modes:?}");
+        }
+    }
+
     #[tokio::test]
     async fn each_program_gets_each_event() {
         let dir = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         for (name, mode) in [("20-b", 0o755), ("10-a", 0o700), ("unsafe", 0o777), ("text", 0o644), (".hidden", 0o755)] {
             write(&dir.path().join(name), mode);
         }

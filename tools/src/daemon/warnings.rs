@@ -1,5 +1,6 @@
 //! Finds mistakes in a node's setup that do not stop its daemon. The daemon reports them as events when it starts.
 
+use super::hooks;
 use crate::settings::Settings;
 use crate::size::human;
 use cluster::shell::state;
@@ -39,5 +40,6 @@ pub(crate) fn find(config: &Path, settings: &Settings) -> Vec<String> {
             found.push(format!("other users have access to {}; run 'chmod {change}' on it", path.display()));
         }
     }
+    found.extend(hooks::programs(&hooks::directory(config)).refusals);
     found
 }
