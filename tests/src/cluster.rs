@@ -239,7 +239,8 @@ impl RealCluster {
     #[track_caller]
     pub fn dev(&self, args: &[&str]) -> String {
         let mut command = Command::new(&self.pulsar);
-        command.arg("dev").args(args).arg("--dir").arg(&self.dir);
+        // The file system must belong to root, also if the tests run under sudo.
+        command.arg("dev").args(args).arg("--dir").arg(&self.dir).env_remove("SUDO_UID");
         match run(command, COMMAND_TIME) {
             Ok(output) if output.code == 0 => output.text,
             Ok(output) => {

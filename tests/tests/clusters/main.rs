@@ -10,6 +10,7 @@ mod devices;
 mod faults;
 mod flow;
 mod formats;
+mod guards;
 mod handover;
 mod holders;
 mod identity;
