@@ -11,6 +11,8 @@ use std::path::Path;
 /// The place of the unit in a package.
 pub(super) const PACKAGED_UNIT: &str = "usr/lib/systemd/system/pulsard.service";
 
+/// The target of the link in `/usr/bin`.
+const PROGRAM_FROM_BIN: &str = "../sbin/pulsar";
 const UNIT: &str = include_str!("../../../../packaging/pulsard.service");
 const ROTATION: &str = include_str!("../../../../packaging/logrotate");
 const EXAMPLE: &str = include_str!("../../../../packaging/pulsar.toml");
@@ -19,6 +21,8 @@ const EXAMPLE: &str = include_str!("../../../../packaging/pulsar.toml");
 pub(super) enum Contents {
     Program,
     Link,
+    /// A link for ordinary users, whose search path lacks `/usr/sbin`.
+    UserLink,
     Unit,
     Rotation,
     Example,
@@ -32,6 +36,7 @@ pub(super) fn all(packaged: bool) -> Vec<(String, Contents)> {
     let mut files = vec![("usr/sbin/pulsar".into(), Contents::Program)];
     files.extend(others.iter().map(|command| (format!("usr/sbin/{}", command.get_name()), Contents::Link)));
     files.extend([
+        ("usr/bin/pulsar".into(), Contents::UserLink),
         (if packaged { PACKAGED_UNIT } else { "etc/systemd/system/pulsard.service" }.into(), Contents::Unit),
         ("etc/logrotate.d/pulsarfs".into(), Contents::Rotation),
         ("usr/share/doc/pulsarfs/pulsar.toml".into(), Contents::Example),
@@ -57,12 +62,20 @@ impl Contents {
         match self {
             Contents::Program => "the program",
             Contents::Link => "a link to it",
+            Contents::UserLink => "a link for all users",
             Contents::Unit => "the systemd unit",
             Contents::Rotation => "log rotation",
             Contents::Example => "example settings",
             Contents::Completions(_) => "shell completions",
             Contents::Manual(_) => "a manual page",
         }
+    }
+
+    /// Whether something else is at the path, and must stay. That is another program of the same name, or this program itself
+    /// where `bin` and `sbin` are one directory.
+    pub(super) fn is_taken(&self, path: &Path) -> bool {
+        let is_ours = || path.read_link().is_ok_and(|target| target == Path::new(PROGRAM_FROM_BIN));
+        matches!(self, Contents::UserLink) && path.symlink_metadata().is_ok() && !is_ours()
     }
 
     /// Replaces the file in one step, because the program may be running.
@@ -80,6 +93,7 @@ impl Contents {
                 fs::set_permissions(path, fs::Permissions::from_mode(0o755))
             }
             Contents::Link => symlink("pulsar", path),
+            Contents::UserLink => symlink(PROGRAM_FROM_BIN, path),
             Contents::Unit => fs::write(path, UNIT),
             Contents::Rotation => fs::write(path, ROTATION),
             Contents::Example => fs::write(path, EXAMPLE),

@@ -24,6 +24,9 @@ pub(super) struct InstallArgs {
     /// Act for a package: install uses its layout, and uninstall leaves the files to the package manager
     #[arg(long, hide = true)]
     package: bool,
+    /// Leave the daemon running, because the machine's policy forbids packages to stop it
+    #[arg(long, hide = true, requires = "package")]
+    no_stop: bool,
 }
 
 impl InstallArgs {
@@ -60,6 +63,10 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
             // The administrator may have changed it.
             continue;
         }
+        if contents.is_taken(&path) {
+            say!("{} exists, and stays as it is", path.display());
+            continue;
+        }
         if args.dry_run {
             say!("would write {}: {}", path.display(), contents.description());
             continue;
@@ -84,7 +91,8 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
 
 pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
     args.check("apt remove pulsarfs")?;
-    let paths = files::all(args.package).into_iter().map(|(path, _)| args.root.join(path));
+    let files = files::all(args.package).into_iter().map(|(path, contents)| (args.root.join(path), contents));
+    let paths = files.filter(|(path, contents)| !contents.is_taken(path)).map(|(path, _)| path);
     // The program goes last, so that the user can repeat a command that failed.
     let paths: Vec<PathBuf> = paths.rev().filter(|path| path.symlink_metadata().is_ok()).collect();
     if paths.is_empty() {
@@ -117,6 +125,10 @@ fn stop_node(args: &InstallArgs) -> Outcome<()> {
     if let Some(mount) = crate::mount::mounted().unwrap_or_default().first() {
         let (name, dir) = (&mount.source, mount.dir.display());
         return Err(Failure::new(format!("{name} is still mounted on {dir}; unmount it first, and remove it from /etc/fstab")));
+    }
+    if args.no_stop {
+        say!("policy-rc.d forbids stopping pulsard. If it runs, end it with SIGTERM.");
+        return Ok(());
     }
     let settings = Settings::load(Path::new(CONFIG_FILE))?;
     args.systemctl("stop pulsard.service");
