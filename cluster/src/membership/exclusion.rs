@@ -5,13 +5,14 @@
 //!
 //! Invariants:
 //! - A barred node gets no lease from this leader.
+//! - A node that this leader has excluded returns only when all members reach it. Its own probes may not show the fault.
 //! - A pair counts only while both nodes show signs of life. The rules for silent nodes deal with all others.
 //! - A new leader does not hand over, and an attempt has a time limit. So some leader always decides.
 //!
 //! Excludes: when a path counts as lost, and when a node returns (`paths`).
 
 use super::{Lead, Membership, Output, PathReport};
-use crate::config::{Config, MemberState, MirrorInfo};
+use crate::config::{Command, Config, MemberState, MirrorInfo};
 use crate::ids::NodeId;
 use crate::time::Instant;
 use std::cmp::Reverse;
@@ -31,6 +32,10 @@ pub(super) struct Exclusion {
     pub(super) barred: BTreeMap<NodeId, Instant>,
     /// The nodes that the next leader will reach. This one must not declare them dead for their silence.
     pub(super) spared: Nodes,
+    /// The nodes that this leader has barred and that have not returned.
+    excluded: Nodes,
+    /// The nodes that some member does not reach at the moment.
+    unreached: Nodes,
     /// When this leader began to hand over.
     yielding: Option<Instant>,
     next: Instant,
@@ -43,6 +48,7 @@ struct Survey {
     /// The members whose heartbeats arrive, and whether those have reports. Earlier releases send none.
     heard: BTreeMap<NodeId, bool>,
     broken: Pairs,
+    unreached: Nodes,
 }
 
 /// The price of a choice. Earlier fields weigh more.
@@ -92,9 +98,21 @@ impl Membership {
                 new.barred = staying.into_iter().map(|node| (node, old.barred.get(&node).copied().unwrap_or(now))).collect();
             }
         }
+        let is_out = |node: &&NodeId| lead.declaring.contains_key(node) || self.config.nodes.get(node).is_some_and(|n| !n.up);
+        new.excluded = lead.exclusion.excluded.iter().filter(is_out).chain(new.barred.keys()).copied().collect();
+        new.unreached = survey.unreached;
         if let Some(lead) = &mut self.lead {
             lead.exclusion = new;
         }
+    }
+
+    /// Whether the leader must ignore a command, because it would bring an excluded node back too early.
+    #[must_use]
+    pub fn holds_back(&self, command: &Command) -> bool {
+        let (Command::NodeUp { node, addr, .. }, Some(Lead { exclusion, .. })) = (command, &self.lead) else { return false };
+        // The members cannot reach a node that has moved until this command has told them its address.
+        let has_moved = self.config.nodes.get(node).is_some_and(|info| info.addr != *addr);
+        exclusion.excluded.contains(node) && exclusion.unreached.contains(node) && !has_moved
     }
 
     fn survey(&self, now: Instant, lead: &Lead) -> Survey {
@@ -125,7 +143,8 @@ impl Membership {
         let answers = |node: &NodeId| heard.contains_key(node) || reports.values().any(|report| !report.silent.contains(node));
         let alive: Nodes = members.into_iter().filter(answers).chain([me]).collect();
         broken.retain(|(a, b)| a != b && alive.contains(a) && alive.contains(b));
-        Survey { alive, heard, broken }
+        let unreached = reports.values().flat_map(|report| &report.silent).copied().collect();
+        Survey { alive, heard, broken, unreached }
     }
 
     fn price(&self, nodes: &Nodes, survey: &Survey, holders: &BTreeMap<Nodes, usize>, old: &Exclusion) -> Price {

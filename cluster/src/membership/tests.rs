@@ -43,13 +43,15 @@ struct Leader {
     config: Config,
     nodes: u32,
     clock: u64,
+    /// What the heartbeats of some nodes say about their paths.
+    paths: BTreeMap<u32, PathReport>,
 }
 
 impl Leader {
     fn new(nodes: u32, ready: bool) -> Leader {
         let config = config(nodes);
         let core = Membership::new(NodeId(1), Incarnation(1), None, Arc::new(config.clone()), TIMING);
-        let mut leader = Leader { core, out: Vec::new(), config, nodes, clock: 0 };
+        let mut leader = Leader { core, out: Vec::new(), config, nodes, clock: 0, paths: BTreeMap::new() };
         leader.step(0, Input::Tick);
         leader.step(0, Input::Config(Arc::new(leader.config.clone())));
         leader.step(0, Input::Raft(status(5, 1, 1, ready, nodes)));
@@ -73,9 +75,9 @@ impl Leader {
     fn beat(&mut self, at: u64, from: u32, term: u64, stamp: Option<u64>) -> Duration {
         let sent = Instant(u64::from(from) * 1_000_000_007);
         let (epoch, layer) = (self.config.epoch, Layer::Fs);
-        let (stamp, unbound) = (stamp.map(ms), Duration::ZERO);
+        let (stamp, unbound, paths) = (stamp.map(ms), Duration::ZERO, self.paths.get(&from).cloned());
         let heartbeat =
-            Heartbeat { incarnation: Incarnation(1), term, sent, stamp, unbound, epoch, layer, gone: Vec::new(), paths: None };
+            Heartbeat { incarnation: Incarnation(1), term, sent, stamp, unbound, epoch, layer, gone: Vec::new(), paths };
         self.out.clear();
         self.step(at, Input::Message { from: NodeId(from), wire: Wire::Heartbeat(heartbeat) });
         let grant = self.out.iter().find_map(|o| match o {
@@ -389,4 +391,34 @@ fn heartbeats_cross_between_releases() {
     let wire = Wire::Heartbeat(Heartbeat { paths, ..heartbeat });
     let bytes = postcard::to_allocvec(&wire).unwrap();
     assert_eq!((postcard::from_bytes(&bytes), Wire::decode(&bytes)), (Ok(earlier), Ok(wire)));
+}
+
+/// Only n2 notices the fault, so n3 asks to return at once.
+#[test]
+fn an_excluded_node_awaits_all_members() {
+    let mut leader = Leader::new(3, true);
+    let lost = PathReport { silent: [NodeId(3)].into(), lost: [(NodeId(3), Incarnation(1))].into() };
+    leader.paths = [(2, PathReport::default()), (3, PathReport::default())].into();
+    let (mut granted, mut declared) = (0, Vec::new());
+    while declared.is_empty() && leader.clock < 5000 {
+        let now = leader.clock;
+        if now >= 1000 {
+            leader.paths.insert(2, lost.clone());
+        }
+        leader.beat(now, 2, 5, Some(now));
+        if !leader.beat(now, 3, 5, Some(now)).is_zero() {
+            granted = now;
+        }
+        declared = leader.declared(now + 100);
+    }
+    assert!(granted >= 900 && declared[0].0 > granted + 2000 && declared[0].1 == [3], "{granted} {declared:?}");
+    leader.config.apply(&Command::NodesDown { nodes: vec![(NodeId(3), Incarnation(1))] });
+    leader.step(leader.clock, Input::Config(Arc::new(leader.config.clone())));
+    let up = |addr: &str| Command::NodeUp { node: NodeId(3), incarnation: Incarnation(2), addr: addr.into() };
+    for (report, waits) in [(lost, true), (PathReport::default(), false)] {
+        leader.paths.insert(2, report);
+        leader.beat(leader.clock, 2, 5, Some(leader.clock));
+        leader.declared(leader.clock + 400);
+        assert_eq!((leader.core.holds_back(&up("h3:1")), leader.core.holds_back(&up("moved:1"))), (waits, false));
+    }
 }

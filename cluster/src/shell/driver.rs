@@ -651,6 +651,8 @@ impl RaftTask {
 
     fn take(&mut self, input: ToRaft) {
         match input {
+            ToRaft::Message(_, RaftWire::Request(request) | RaftWire::Forwarded(request))
+                if self.shared.membership.lock().holds_back(&request.command) => {}
             ToRaft::Message(from, RaftWire::Raft(bytes)) => self.core.step(from, &bytes),
             ToRaft::Message(from, RaftWire::Request(request)) => {
                 // A node may only send its own requests, and only the leader's own membership may declare nodes dead.

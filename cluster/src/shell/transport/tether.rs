@@ -32,7 +32,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 const PROBE: Duration = Duration::from_secs(1);
 
 /// Makes the kernel probe an idle connection. Otherwise the connection would stay open forever after the other machine loses
-/// power, and firewalls along the path would forget it. If the whole path is down, QUIC notices first, after `idle`.
+/// power, and firewalls along the path would forget it. It waits a little longer than QUIC's `idle`.
 pub(super) fn keep_alive(stream: &TcpStream, idle: Duration) {
     let socket = socket2::SockRef::from(stream);
     let probes = socket2::TcpKeepalive::new().with_time(PROBE).with_interval(PROBE);
