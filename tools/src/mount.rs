@@ -5,6 +5,7 @@
 
 use crate::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use fs::shell::Unmount;
+use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -138,6 +139,35 @@ pub struct Mounted {
     pub fs_type: String,
     /// Its source, which is the name of our file system.
     pub source: String,
+    /// Its flags, as options of `mount -o`.
+    pub flags: Vec<String>,
+}
+
+impl Mounted {
+    /// The mount's present flags, and those of its earlier options that are no flags.
+    #[must_use]
+    pub fn options(&self, earlier: &[String]) -> Vec<String> {
+        earlier.iter().filter(|option| option.contains("context=")).chain(&self.flags).cloned().collect()
+    }
+
+    /// The directories in this mount that have mounts, also those in inner mounts. Each comes after its ancestors.
+    ///
+    /// # Errors
+    /// As [`mounted`].
+    pub fn inner(&self) -> Outcome<BTreeSet<PathBuf>> {
+        Ok(self.inner_of(&all_mounts()?))
+    }
+
+    fn inner_of(&self, all: &[Mounted]) -> BTreeSet<PathBuf> {
+        let (mut parents, mut found) = (vec![self.ids.0], BTreeSet::new());
+        while let Some(parent) = parents.pop() {
+            for child in all.iter().filter(|m| m.ids.1 == parent && m.ids.0 != parent && m.dir != self.dir) {
+                parents.push(child.ids.0);
+                found.insert(child.dir.clone());
+            }
+        }
+        found
+    }
 }
 
 /// All Pulsar mounts of this namespace, in the order in which they were made. Does not touch any of them.
@@ -145,13 +175,13 @@ pub struct Mounted {
 /// # Errors
 /// If /proc cannot be read.
 pub fn mounted() -> Outcome<Vec<Mounted>> {
+    Ok(all_mounts()?.into_iter().filter(|m| fs::shell::MOUNT_TYPES.contains(&m.fs_type.as_str())).collect())
+}
+
+fn all_mounts() -> Outcome<Vec<Mounted>> {
     // These are the mounts of this thread, which may have entered another namespace.
     let text = std::fs::read(MOUNTS).context(|| format!("cannot read {MOUNTS}"))?;
-    Ok(text
-        .split(|b| *b == b'\n')
-        .filter_map(parse_mountinfo)
-        .filter(|m| fs::shell::MOUNT_TYPES.contains(&m.fs_type.as_str()))
-        .collect())
+    Ok(text.split(|b| *b == b'\n').filter_map(parse_mountinfo).collect())
 }
 
 /// The Pulsar mount at a directory, if there is one.
@@ -170,10 +200,16 @@ fn parse_mountinfo(line: &[u8]) -> Option<Mounted> {
     let ids = (number()?, number()?);
     let device = String::from_utf8(words.next()?.to_vec()).ok()?;
     let dir = PathBuf::from(std::ffi::OsString::from_vec(unescape(words.nth(1)?)));
+    let own = String::from_utf8_lossy(words.next()?);
     let mut rest = words.skip_while(|w| *w != b"-").skip(1);
     let fs_type = String::from_utf8(rest.next()?.to_vec()).ok()?;
     let source = String::from_utf8_lossy(&unescape(rest.next()?)).into_owned();
-    Some(Mounted { ids, device, dir, fs_type, source })
+    let shared = String::from_utf8_lossy(rest.next()?);
+    // The kernel shows some flags for the mount, and some for its file system. It has no word for `strictatime`.
+    let shared = shared.split(',').filter(|flag| ["ro", "lazytime"].contains(flag));
+    let strict = own.split(',').all(|flag| !["relatime", "noatime"].contains(&flag)).then_some("strictatime");
+    let flags = own.split(',').chain(shared).chain(strict).map(String::from).collect();
+    Some(Mounted { ids, device, dir, fs_type, source, flags })
 }
 
 /// Decodes octal escapes such as `\040`, which the kernel uses for whitespace.
@@ -227,5 +263,21 @@ mod tests {
         let m = parse_mountinfo(line).unwrap();
         assert_eq!((m.device.as_str(), m.dir.to_str(), m.source.as_str()), ("0:98", Some("/mnt/a b"), "data"));
         assert!(parse_mountinfo(b"").is_none());
+    }
+
+    #[test]
+    fn present_flags_replace_earlier_ones() {
+        let earlier = ["nosuid", "noatime", "context=label"].map(String::from);
+        let options = |line: &[u8]| parse_mountinfo(line).unwrap().options(&earlier).join(",");
+        assert_eq!(options(b"2 1 0:9 / /m ro,noexec,relatime - t d rw,user_id=0"), "context=label,ro,noexec,relatime");
+        assert_eq!(options(b"2 1 0:9 / /m rw - t d ro,lazytime,user_id=0"), "context=label,rw,ro,lazytime,strictatime");
+    }
+
+    #[test]
+    fn inner_mounts_follow_their_ancestors() {
+        let mounts =
+            [(1, 1, "/"), (5, 1, "/m/hidden"), (2, 1, "/m"), (3, 4, "/m/a/b"), (4, 2, "/m/a"), (6, 2, "/m"), (7, 6, "/m/c")];
+        let all = mounts.map(|(id, on, dir)| parse_mountinfo(format!("{id} {on} 0:9 / {dir} rw - t d rw").as_bytes()).unwrap());
+        assert_eq!(Vec::from_iter(all[2].inner_of(&all)), ["/m/a", "/m/a/b"].map(PathBuf::from));
     }
 }

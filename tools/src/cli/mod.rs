@@ -25,7 +25,7 @@ mod umount;
 
 use crate::control::client::Client;
 use crate::control::{DrainTarget, FsSetting, Request, TaskAction};
-use crate::daemon::holder;
+use crate::daemon::{holder, keeper};
 use crate::dev;
 use crate::failure::{EXIT_USAGE, Failure, Outcome};
 use crate::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
@@ -391,6 +391,11 @@ pub fn main_as(name: &str) -> ExitCode {
     if args.first().is_some_and(|own| own == holder::NAME) {
         return holder::main()
             .inspect_err(|e| eprintln!("{}: {e}", holder::NAME))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    if args.first().is_some_and(|own| own == keeper::NAME) {
+        return keeper::main()
+            .inspect_err(|e| eprintln!("{}: {e}", keeper::NAME))
             .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     match name {

@@ -12,6 +12,7 @@ mod grow;
 pub mod hint;
 pub mod holder;
 mod hooks;
+pub mod keeper;
 pub(crate) mod labels;
 mod locks;
 pub(crate) mod losses;

@@ -12,6 +12,7 @@
 
 mod crash;
 mod holds;
+mod inner;
 
 pub(super) use crash::Held;
 pub(super) use holds::Holds;
@@ -285,8 +286,9 @@ impl Mounts {
         // An earlier mount in this place must not come back, unless this one fails.
         let before: Vec<Remembered> = self.state.lock().missing.extract_if(.., |missing| missing.dir == dir).collect();
         let served = self.serve(fs, dir, options, self.session(fuse, None)).await;
-        if served.is_err() {
-            self.state.lock().missing.extend(before);
+        match served {
+            Ok(()) => self.keeper(dir).dismiss(),
+            Err(_) => self.state.lock().missing.extend(before),
         }
         served
     }
@@ -484,8 +486,13 @@ impl Mounts {
         missing.retain(|missing| held.iter().all(|held| !held.mounted.is_same(missing)));
         // Restore them concurrently, so that an unreachable file system does not delay the others.
         let mut restoring = tokio::task::JoinSet::new();
-        for mounted in missing {
-            restoring.spawn(self.restore_or_tell(mounted, record.stay));
+        for nest in inner::nests(missing) {
+            let this = self.clone();
+            restoring.spawn(async move {
+                for mounted in nest {
+                    this.restore_or_tell(mounted, record.stay).await;
+                }
+            });
         }
         for held in held {
             restoring.spawn(self.clone().revive_or_replace(held));
@@ -528,23 +535,29 @@ impl Mounts {
         }
         self.server(&mounted.fs).await?;
         // Meanwhile the user may have unmounted it, or mounted it again.
-        let about = {
-            let mut state = self.state.lock();
-            let missing = state.missing.iter_mut().find(|missing| **missing == mounted);
-            missing.map(|missing| missing.device.clear()).is_some()
-        };
-        if !about || there()? != before {
+        let dead = there()?;
+        if dead.as_ref().map(|dead| dead.ids) != before.map(|before| before.ids) {
             return Ok(());
         }
+        // Most remounts never reach the daemon. But an interrupted replacement leaves a mount whose flags mean nothing.
+        let shown = dead.as_ref().filter(|_| !mounted.device.is_empty()).map(|dead| dead.options(&mounted.options));
+        let options = mount::MountOptions::parse(shown.as_ref().unwrap_or(&mounted.options), true)?;
+        match self.state.lock().missing.iter_mut().find(|missing| **missing == mounted) {
+            Some(missing) => (missing.device, missing.options) = (String::new(), options.kept.clone()),
+            None => return Ok(()),
+        }
         self.remember();
-        let options = mount::MountOptions::parse(&mounted.options, true)?;
+        let inner = dead.as_ref().map(Mounted::inner).transpose()?.unwrap_or_default();
+        let read_only = self.keeper(&mounted.dir).was_started().then(|| "ro".to_owned());
+        let at_first = mount::MountOptions::parse(&Vec::from_iter(options.kept.iter().cloned().chain(read_only)), true)?;
         let (fs, dir) = (mounted.fs.clone(), mounted.dir.clone());
-        let mounting = tokio::task::spawn_blocking(move || match before {
-            Some(_) => mount::replace_dead(&fs, &dir, &options),
-            None => mount::mount_kernel(&fs, &dir, &options),
+        let mounting = tokio::task::spawn_blocking(move || match dead {
+            Some(_) => mount::replace_dead(&fs, &dir, &at_first),
+            None => mount::mount_kernel(&fs, &dir, &at_first),
         });
         let fuse = mounting.await.context(|| "the daemon is stopping".into())??;
-        self.serve(&mounted.fs, &mounted.dir, mounted.options, self.session(fuse, None)).await
+        self.serve(&mounted.fs, &mounted.dir, options.kept.clone(), self.session(fuse, None)).await?;
+        self.restore_inner(&mounted.dir, &options, inner).await
     }
 
     /// Stops serving all mounts, and leaves them in place.
@@ -556,6 +569,7 @@ impl Mounts {
             state.stopping = true;
             state.live.values().cloned().collect()
         };
+        self.keep_inner(live.iter().map(|(mounted, _)| &*mounted.dir).collect()).await;
         let mut ending = tokio::task::JoinSet::new();
         for (mounted, handle) in live {
             // Without a majority, nothing can be written back.

@@ -1,0 +1,67 @@
+//! Carries the mounts inside a Pulsar mount across a stop and a start.
+//!
+//! Invariant: the new mount is read-only until its inner mounts are back, so that no program writes below them.
+//!
+//! Excludes: the process that has them meanwhile (`keeper`).
+
+use super::{ENDING, Mounts, Remembered};
+use crate::daemon::keeper::Keeper;
+use crate::events::Kind;
+use crate::failure::{Context, Outcome};
+use crate::mount::{self, MountOptions};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// Groups mounts so that each one follows those that it is in.
+pub(super) fn nests(mut mounts: Vec<Remembered>) -> Vec<Vec<Remembered>> {
+    mounts.sort_by(|a, b| a.dir.cmp(&b.dir));
+    let mut nests: Vec<Vec<Remembered>> = Vec::new();
+    for mounted in mounts {
+        match nests.last_mut() {
+            Some(nest) if nest.iter().any(|outer| mounted.dir.starts_with(&outer.dir)) => nest.push(mounted),
+            _ => nests.push(vec![mounted]),
+        }
+    }
+    nests
+}
+
+fn inner_of(dir: &Path) -> Outcome<BTreeSet<PathBuf>> {
+    mount::mounted_at(dir)?.map_or(Ok(BTreeSet::new()), |outer| outer.inner())
+}
+
+impl Mounts {
+    pub(super) fn keeper(&self, dir: &Path) -> Keeper {
+        Keeper::of(self.file.parent().unwrap_or(&self.file), dir)
+    }
+
+    /// Gives the inner mounts of mounts that are still served to keepers.
+    pub(super) async fn keep_inner(&self, dirs: Vec<&Path>) {
+        let mut starting = tokio::task::JoinSet::new();
+        for dir in dirs.into_iter().filter(|dir| inner_of(dir).is_ok_and(|inner| !inner.is_empty())) {
+            let (keeper, dir) = (self.keeper(dir), dir.to_owned());
+            starting.spawn(async move {
+                if let Err(e) = tokio::time::timeout(ENDING, keeper.start()).await.unwrap_or_else(|late| Err(late.into())) {
+                    tracing::warn!("the mounts inside {} will not survive this stop: {e}", dir.display());
+                }
+            });
+        }
+        starting.join_all().await;
+    }
+
+    /// Puts the inner mounts into a new mount, which then gets its options. Reports those that the dead mount had `before`, and
+    /// that are gone.
+    pub(super) async fn restore_inner(&self, dir: &Path, options: &MountOptions, before: BTreeSet<PathBuf>) -> Outcome<()> {
+        let keeper = self.keeper(dir);
+        if keeper.was_started() {
+            if let Err(e) = keeper.attach().await {
+                tracing::warn!("cannot restore the mounts inside {}: {e}", dir.display());
+            }
+            tokio::task::block_in_place(|| fs::shell::remount(dir, &options.parsed)).context(|| "it stays read-only".into())?;
+        }
+        for gone in before.difference(&inner_of(dir)?) {
+            let text = format!("the mount on {gone:?} is gone, and programs see the directory below it; mount it again");
+            self.events().add(Kind::Mount, true, text);
+        }
+        Ok(())
+    }
+}
