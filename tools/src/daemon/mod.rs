@@ -36,6 +36,7 @@ mod trim;
 pub mod unit;
 mod upkeep;
 pub(crate) mod warnings;
+mod watchdog;
 
 use crate::control::server::Server;
 use crate::dev::process::{Process, pid_files};
@@ -109,6 +110,9 @@ pub fn run(config: &Path, netns: Option<&Path>, detached: bool) -> Outcome<()> {
         .thread_name("pulsard")
         .build()
         .context(|| "cannot start".into())?;
+    if is_started_by_systemd() {
+        watchdog::start(runtime.handle()).context(|| "cannot start".into())?;
+    }
     let ended = runtime.block_on(live(config, settings, inherited));
     // Threads that hang in a system call must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_secs(2));
