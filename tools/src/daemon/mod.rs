@@ -31,6 +31,7 @@ mod resyncs;
 pub mod service;
 pub mod setup;
 pub mod stalls;
+mod timeouts;
 mod tokens;
 mod trim;
 pub mod unit;

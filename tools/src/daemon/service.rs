@@ -6,6 +6,7 @@ use super::mounts::Mounts;
 use super::moves::How;
 use super::node::Node;
 use super::prepare::{Tell, Wanted};
+use super::timeouts;
 use crate::control::server::Handler;
 use crate::control::{Answer, Request};
 use crate::failure::{Failure, Outcome};
@@ -63,7 +64,7 @@ impl Service {
     async fn answer(self: &Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: &mpsc::Sender<Answer>) -> Outcome<Answer> {
         match request {
             Request::Ping => Ok(Answer::done("")),
-            Request::Status => Ok(Answer::Status(Box::new(self.node.status(self.mounts.list()).await))),
+            Request::Status => Ok(Answer::Status(Box::new(timeouts::report(self.node.status(self.mounts.list()).await)))),
             Request::Events { since, follow } => {
                 self.events(since, follow, answers).await;
                 Ok(Answer::EndOfEvents)

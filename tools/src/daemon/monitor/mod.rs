@@ -126,7 +126,7 @@ impl Monitor {
         events.dedup_by(|a, b| a.text == b.text);
         events.truncate(EVENTS_MAX);
         let snapshot = Snapshot {
-            status,
+            status: super::timeouts::report(status),
             rates: Report::new(last.as_ref().map_or(&Work::default(), |last| &last.work), &work),
             tasks: tasks.map(|task| TaskReport { lines: Vec::new(), ..task }).collect(),
             events,
