@@ -3,8 +3,9 @@
 
 use super::Place;
 use super::cluster::unexpected;
-use crate::control::client::QUICK;
+use crate::control::client::{Client, NoAnswer, QUICK};
 use crate::control::{Answer, Request};
+use crate::daemon::unit;
 use crate::failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome};
 use crate::mount::{MountOptions, check_possible, in_namespace, kernel_lacks, mount_kernel, mount_point, mounted_at, take_away};
 use clap::Args;
@@ -44,6 +45,10 @@ pub struct MountArgs {
 
 /// How long to wait for the daemon to serve the root. The cluster may be in the middle of a change.
 const SERVED: Duration = Duration::from_secs(60);
+/// How long to wait for a daemon that is starting. It may wait for its disks, and replay their logs.
+const STARTED: Duration = Duration::from_secs(300);
+/// How often to ask such a daemon.
+const POLL: Duration = Duration::from_millis(250);
 
 pub(super) fn run(place: &Place, args: &MountArgs) -> Outcome<u8> {
     let options = MountOptions::parse(&args.options, args.sloppy)?;
@@ -62,8 +67,10 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         return remount(place, &args.dir, options, namespace);
     }
     let client = place.client()?;
-    client.call(Request::Ping, QUICK)?;
+    wait_for_daemon(place, &client)?;
     check_possible()?;
+    let is_path = args.name.starts_with('/');
+    let args = &MountArgs { name: if is_path { name_behind(&args.name, &client)? } else { args.name.clone() }, ..args.clone() };
     let (dir, there) = in_namespace(namespace, || {
         let dir = mount_point(&args.dir)?;
         let there = mounted_at(&dir)?;
@@ -74,6 +81,10 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         return Ok(());
     }
     if let Some(there) = there.filter(|there| there.source == args.name) {
+        if is_path {
+            // `mount -a` looks for the path among the mounts, so it cannot tell that it has nothing to do.
+            return Ok(());
+        }
         let (name, dir) = (there.source, dir.display());
         let text = format!(
             "{name} is already mounted on {dir}. If it returns errors, pulsard has just started and will soon serve it again; if the errors persist, run 'umount {dir}' and mount it again"
@@ -118,6 +129,61 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     Ok(())
 }
 
+/// Waits for a daemon that is starting, or that systemd is about to start. systemd never repeats a mount that has failed.
+fn wait_for_daemon(place: &Place, client: &Client) -> Outcome<()> {
+    let mut waited = Duration::ZERO;
+    while waited < STARTED {
+        match client.try_call(Request::Ping, QUICK) {
+            Ok(_) => return Ok(()),
+            Err(NoAnswer::Starting) => {}
+            Err(NoAnswer::NotRunning(..) | NoAnswer::Broken(_)) if unit::is_starting(&place.config_file()) => {}
+            // The daemon may have become ready just now.
+            Err(NoAnswer::NotRunning(..)) => break,
+            Err(other) => return Err(other.into()),
+        }
+        if waited.is_zero() {
+            say!("mount.pulsarfs: waiting for pulsard, which is starting (see 'journalctl -u pulsard')");
+        }
+        std::thread::sleep(POLL);
+        waited += POLL;
+    }
+    client.call(Request::Ping, QUICK).map(drop)
+}
+
+/// The file system that the user has named. mount(8) passes a path instead if its working directory has an entry of that name.
+fn name_behind(path: &str, client: &Client) -> Outcome<String> {
+    let status = match client.call(Request::Status, SERVED)? {
+        Answer::Status(status) => status,
+        other => return Err(unexpected(&other)),
+    };
+    let here = std::env::current_dir().context(|| "cannot find the working directory".into())?;
+    choose_name(Path::new(path), &here, status.filesystems.iter().map(|fs| &*fs.name))
+}
+
+/// The name in `here` that leads to a path.
+fn choose_name<'a>(path: &'a Path, here: &Path, known: impl Iterator<Item = &'a str>) -> Outcome<String> {
+    // An entry may be a dead mount, so it is touched only if nothing else decides.
+    let leads_there = |name: &&str| {
+        let entry = here.join(name);
+        entry == path || entry.read_link().is_ok() && entry.canonicalize().is_ok_and(|target| target == path)
+    };
+    let mut names: Vec<&str> = known.filter(leads_there).collect();
+    if names.is_empty() && path.parent() == Some(here) {
+        // A node that is still joining knows no file system yet.
+        names.extend(path.file_name().and_then(|name| name.to_str()));
+    }
+    let path = path.display();
+    match names[..] {
+        [name] => Ok(name.to_owned()),
+        [] => Err(Failure::new(format!("{path} is not the name of a file system; 'pulsar status' lists the names"))),
+        _ => Err(Failure::new(format!(
+            "mount has turned the name into the path {path}, which fits {}; run 'mount --no-canonicalize', or remove the symbolic link in {}",
+            names.join(" and "),
+            here.display()
+        ))),
+    }
+}
+
 /// Unmounts and exits when one of the blocked signals arrives. Otherwise an interrupted command would leave a mount that hangs.
 fn unmount_at(signals: SigSet, dir: PathBuf, namespace: Option<PathBuf>) {
     std::thread::spawn(move || {
@@ -142,4 +208,25 @@ fn remount(place: &Place, dir: &Path, options: &MountOptions, namespace: Option<
     }
     let kept = options.kept.iter().filter(|option| *option != "remount").cloned().collect();
     client.call(Request::Remount { dir, options: kept }, QUICK).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_turns_back_into_its_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let here = dir.path().canonicalize().unwrap();
+        std::fs::create_dir_all(here.join("srv/files")).unwrap();
+        std::os::unix::fs::symlink("srv/files", here.join("data")).unwrap();
+        std::os::unix::fs::symlink("srv", here.join("home")).unwrap();
+        let name =
+            |path: &str, known: &[&str]| choose_name(&here.join(path), &here, known.iter().copied()).map_err(|e| e.message);
+        assert_eq!(name("srv/files", &["files", "data"]).unwrap(), "data");
+        assert_eq!(name("srv", &["home"]).unwrap(), "home");
+        assert_eq!(name("srv", &[]).unwrap(), "srv");
+        assert!(name("srv", &["home", "srv"]).unwrap_err().contains("home and srv"));
+        assert!(name("srv/files", &["files"]).unwrap_err().contains("not the name"));
+    }
 }

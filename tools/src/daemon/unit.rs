@@ -20,10 +20,24 @@ struct Systemd {
 }
 
 impl Systemd {
+    fn of_this_machine() -> Systemd {
+        Systemd { runs: "/run/systemd/system".into(), path: None }
+    }
+
     fn systemctl(&self, args: &[&str]) -> std::io::Result<Output> {
         let mut command = Command::new("systemctl");
         command.args(args).envs(self.path.iter().map(|path| ("PATH", path)));
         command.output()
+    }
+
+    /// Whether systemd is starting the unit, or will do so by itself.
+    fn is_starting(&self, config: &Path) -> bool {
+        let is_coming =
+            |line: &str| line == "ActiveState=activating" || line.strip_prefix("Job=").is_some_and(|job| !job.is_empty());
+        let shown = || self.systemctl(&["show", "--property=ActiveState,Job", UNIT]);
+        config == Path::new(CONFIG_FILE)
+            && self.runs.exists()
+            && shown().is_ok_and(|shown| String::from_utf8_lossy(&shown.stdout).lines().any(is_coming))
     }
 
     /// Starts the unit. With `enable`, systemd also starts it at each boot. Returns false if there is no unit for this daemon.
@@ -44,6 +58,12 @@ impl Systemd {
     }
 }
 
+/// Whether systemd is about to start the daemon of this node, as at boot and after a failed start.
+#[must_use]
+pub fn is_starting(config: &Path) -> bool {
+    Systemd::of_this_machine().is_starting(config)
+}
+
 /// Starts the daemon of this node. systemd starts it if it runs and has the unit. Otherwise the daemon starts in the
 /// background. With `enable`, systemd also starts it at each boot. Returns false if the daemon was already running.
 ///
@@ -54,8 +74,7 @@ pub fn start(config: &Path, netns: Option<&Path>, enable: bool) -> Outcome<bool>
     if process::runs(&Settings::load(config)?)? {
         return Ok(false);
     }
-    let systemd = Systemd { runs: "/run/systemd/system".into(), path: None };
-    if netns.is_none() && systemd.start(config, enable)? {
+    if netns.is_none() && Systemd::of_this_machine().start(config, enable)? {
         return Ok(true);
     }
     let exe = std::env::current_exe().context(|| "cannot find this program".into())?;
@@ -89,6 +108,11 @@ mod tests {
 
         fake("[ $1 = cat ] || { echo no disk >&2; exit 1; }");
         assert!(systemd.start(config, true).unwrap_err().message.contains("no disk"));
+
+        for (state, job, is_starting) in [("activating", "", true), ("inactive", "7", true), ("inactive", "", false)] {
+            fake(&format!("echo ActiveState={state}; echo Job={job}"));
+            assert_eq!(systemd.is_starting(config), is_starting, "{state} {job}");
+        }
 
         // Without the unit, without systemd, and for another node on this machine, the command starts the daemon itself.
         fake("exit 1");
