@@ -163,7 +163,8 @@ fn entries(dir: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> {
 
 /// The first two columns of a kernel table, for the rows that begin with a path.
 fn first_columns(file: &str) -> Vec<(String, String)> {
-    let text = std::fs::read_to_string(file).unwrap_or_default();
+    // One path that is not UTF-8 must not hide the other rows.
+    let text = String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).into_owned();
     let columns = text.lines().filter_map(|line| {
         let mut columns = line.split_whitespace();
         Some((columns.next()?.to_owned(), columns.next().unwrap_or_default().to_owned()))

@@ -19,8 +19,8 @@ pub(super) fn close_strays() {
     let mounts: Vec<String> =
         crate::mount::mounted().unwrap_or_default().iter().map(|m| format!("mnt_id:\t{}", m.ids.0)).collect();
     let is_stray = |number: &RawFd| {
-        let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{number}")).unwrap_or_default();
-        *number > 2 && info.lines().any(|line| mounts.iter().any(|mount| mount == line))
+        let info = std::fs::read(format!("/proc/self/fdinfo/{number}")).unwrap_or_default();
+        *number > 2 && String::from_utf8_lossy(&info).lines().any(|line| mounts.iter().any(|mount| mount == line))
     };
     let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let strays: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_stray).collect();

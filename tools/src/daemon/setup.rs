@@ -219,7 +219,7 @@ fn own_address(towards: SocketAddr) -> std::io::Result<IpAddr> {
 
 /// The addresses of this machine in the networks that it is connected to. This is for machines without a default route.
 fn local_addresses() -> Vec<IpAddr> {
-    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+    let routes = String::from_utf8_lossy(&std::fs::read("/proc/net/route").unwrap_or_default()).into_owned();
     let networks = routes.lines().skip(1).filter_map(|line| u32::from_str_radix(line.split_whitespace().nth(1)?, 16).ok());
     // The kernel prints the bytes of an address as one number in this machine's byte order.
     let in_it = networks.map(|network| u32::from_be_bytes(network.to_ne_bytes()).wrapping_add(1));

@@ -24,7 +24,7 @@ pub struct Process {
 
 /// State (`R`, `S`, `T`, `Z` …) and start time of a process.
 fn look(pid: i32) -> Option<(char, u64)> {
-    parse(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat")).ok()?))
 }
 
 fn parse(stat: &str) -> Option<(char, u64)> {

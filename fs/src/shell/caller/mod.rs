@@ -5,6 +5,7 @@
 
 pub(super) mod loss_reports;
 pub(super) mod permissions;
+pub(super) mod procfs;
 mod signal;
 mod syscall;
 

@@ -5,7 +5,7 @@
 //!
 //! Excludes: threads that cannot be seen from here (another process namespace). They wait for the reply.
 
-use super::Thread;
+use super::{Thread, procfs};
 use std::future::pending;
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl Signals {
 
     /// `None` if the thread cannot be seen.
     fn of(thread: u32) -> Option<Signals> {
-        std::fs::read_to_string(format!("/proc/{thread}/status")).ok().map(|s| Signals::parse(&s))
+        procfs::read(thread, "status").map(|s| Signals::parse(&s))
     }
 }
 
@@ -45,7 +45,7 @@ impl Signals {
 /// give no right to files.
 pub(crate) fn has_capability(caller: &crate::Caller, capability: u32) -> bool {
     let found = || {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", caller.pid)).ok()?;
+        let status = procfs::read(caller.pid, "status")?;
         let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
         u64::from_str_radix(line.trim(), 16).ok()
     };
@@ -57,7 +57,7 @@ pub(crate) fn has_capability(caller: &crate::Caller, capability: u32) -> bool {
 /// Whether a process is in a group, as far as the daemon can tell.
 pub(crate) fn is_in_group(caller: &crate::Caller, group: u32) -> bool {
     let groups = || {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", caller.pid)).ok()?;
+        let status = procfs::read(caller.pid, "status")?;
         let line = status.lines().find_map(|line| line.strip_prefix("Groups:"))?;
         Some(line.split_whitespace().any(|number| number.parse() == Ok(group)))
     };
