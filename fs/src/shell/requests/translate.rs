@@ -182,9 +182,15 @@ pub(crate) fn is_file(attributes: &Attributes) -> bool {
 }
 
 /// How many bytes the daemon copies if programs may be storing into the target's pages. After the reply the kernel drops the
-/// pages that it considers copied, including any stores next to the copied bytes. So only whole blocks are copied.
+/// pages that it considers copied, including any stores next to the copied bytes. So it copies only whole blocks that fill
+/// whole pages.
 pub(crate) fn whole_blocks(offset: u64, length: u64) -> u64 {
-    let block = BLOCK_SIZE as u64;
+    let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten();
+    page.map_or(0, |page| whole_pages(offset, length, page as u64))
+}
+
+fn whole_pages(offset: u64, length: u64, page: u64) -> u64 {
+    let block = page.max(BLOCK_SIZE as u64);
     if offset.is_multiple_of(block) { length / block * block } else { 0 }
 }
 
@@ -203,6 +209,13 @@ pub(crate) fn allocation(mode: i32) -> Option<(Allocate, bool)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn copies_fill_whole_pages_of_any_size() {
+        let copied = |page| [(4096, 70_000), (65_536, 70_000), (65_536, 9000)].map(|(at, length)| whole_pages(at, length, page));
+        assert_eq!(copied(4096), [69_632, 69_632, 8192]);
+        assert_eq!(copied(65_536), [0, 65_536, 0]);
+    }
 
     #[test]
     fn times_before_1970_are_exact() {
