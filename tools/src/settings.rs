@@ -99,6 +99,8 @@ pub struct Settings {
     /// Seconds that programs wait for the next daemon after a crash; 0 for none. They then lose their open files.
     #[serde(default = "default_hold_s", skip_serializing_if = "is_default_hold")]
     pub hold_s: u32,
+    /// The number of file locks that each user may hold through one mount; `None` for [`LOCKS_PER_USER`].
+    pub locks_per_user: Option<std::num::NonZeroU32>,
     /// The address of the status page and the metrics; `None` for [`HTTP_PORTS`].
     pub http: Option<Http>,
     /// Accepted from files of older versions, without effect. The timing belongs to the cluster, and is fixed when the cluster
@@ -150,6 +152,8 @@ fn is_default_hold(seconds: &u32) -> bool {
     *seconds == HOLD_S
 }
 
+/// The default of `locks_per_user`.
+pub const LOCKS_PER_USER: u32 = 65_536;
 /// The default of `hold_s`.
 pub const HOLD_S: u32 = 60;
 /// The default of `gc_after_s`. A restart of all nodes, one after the other, then causes only one sweep.
@@ -260,6 +264,7 @@ mod tests {
             scrub_days: 7,
             gc_after_s: 9,
             hold_s: 5,
+            locks_per_user: std::num::NonZeroU32::new(9),
             http: Some("::1".to_owned().try_into().unwrap()),
             timings: None,
             disks: vec![DiskSetting { path: "/dev/sdb".into() }],

@@ -17,6 +17,7 @@ use super::mount::{self, Unmount, device_number};
 use super::requests::context::{Context, Lifetime};
 use super::requests::fuse::Fuse;
 use super::requests::handles::Handles;
+use super::requests::lock_limit::LockLimit;
 use super::requests::rename_race::Renames;
 use super::requests::translate::Identity;
 use super::requests::vanished::Vanished;
@@ -51,6 +52,8 @@ pub struct ServeOptions {
     pub threads: usize,
     /// Cluster-wide file locks, and the id of this node. Without them the kernel manages locks, for this node alone.
     pub locks: Option<(Arc<Locks>, cluster::NodeId)>,
+    /// How many of these locks each user may hold through the mount.
+    pub locks_per_user: usize,
     /// Notifies other nodes of changes that their kernels would not ask about. `None`: this is the only node.
     pub notices: Option<Arc<Notices>>,
     /// How long the kernel may cache a reply. Called for each one; must not outlive the node's lease.
@@ -77,6 +80,7 @@ impl Default for ServeOptions {
             directory: None,
             threads: 0,
             locks: None,
+            locks_per_user: usize::MAX,
             notices: None,
             lifetime: Arc::new(|| LIFETIME),
             stuck: Arc::new(|| Duration::ZERO),
@@ -193,6 +197,7 @@ impl<D: Disk> Server<D> {
             identity,
             node: options.locks.as_ref().map_or(cluster::NodeId(0), |l| l.1),
             locks: options.locks.map(|l| l.0),
+            lock_limit: Arc::new(LockLimit::new(options.locks_per_user)),
             runtime: runtime.clone(),
             stop: stopped.clone(),
         });

@@ -157,6 +157,7 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
         scrub_days: crate::settings::SCRUB_DAYS,
         gc_after_s: crate::settings::GC_AFTER_S,
         hold_s: crate::settings::HOLD_S,
+        locks_per_user: None,
         http: None,
         timings: None,
         disks: Vec::new(),

@@ -273,7 +273,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
     });
     let lacks_room = running.lacks_room.clone();
     node.spawn(follow_room(Arc::downgrade(&node), lacks_room));
-    let mounts = Mounts::new(node.clone(), &settings.state_dir, holders);
+    let mounts = Mounts::new(node.clone(), &settings, holders);
     let (stop, mut stopped) = watch::channel(false);
     let tokens = {
         let running = running.clone();

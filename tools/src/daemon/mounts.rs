@@ -23,7 +23,7 @@ use super::node::Node;
 use crate::events::{EventLog, Kind};
 use crate::failure::{Context, Failure, Outcome};
 use crate::mount::{self, Mounted};
-use crate::settings::write_atomically;
+use crate::settings::{LOCKS_PER_USER, Settings, write_atomically};
 use crate::status::MountInfo;
 use cluster::config::Config;
 use cluster::{BoxFuture, FsId, Layer};
@@ -168,6 +168,7 @@ pub fn take_away(state_dir: &Path) -> Outcome<Vec<PathBuf>> {
 pub struct Mounts {
     node: Arc<Node>,
     pub(super) holders: Holders,
+    locks_per_user: usize,
     file: PathBuf,
     /// Held while the daemon writes `file`.
     writing: Mutex<()>,
@@ -223,11 +224,12 @@ fn boot_id() -> String {
 impl Mounts {
     /// Starts without mounts. The record is kept in the state directory.
     #[must_use]
-    pub fn new(node: Arc<Node>, state_dir: &Path, holders: Holders) -> Arc<Mounts> {
+    pub fn new(node: Arc<Node>, settings: &Settings, holders: Holders) -> Arc<Mounts> {
         Arc::new(Mounts {
             node,
             holders,
-            file: file(state_dir),
+            locks_per_user: settings.locks_per_user.map_or(LOCKS_PER_USER, u32::from) as usize,
+            file: file(&settings.state_dir),
             writing: Mutex::new(()),
             state: Mutex::default(),
             holds: Arc::default(),
@@ -313,6 +315,7 @@ impl Mounts {
             lifetime: self.node.lifetime(),
             stuck: Arc::new(move || disk.is_stuck_for()),
             locks: Some(self.node.locks()),
+            locks_per_user: self.locks_per_user,
             notices: Some(self.node.notices()),
             ledger: ledger.clone(),
             ..ServeOptions::default()

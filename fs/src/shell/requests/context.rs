@@ -8,6 +8,7 @@
 
 use super::gate::Gate;
 use super::handles::{self, Handles};
+use super::lock_limit::LockLimit;
 use super::rename_race::Renames;
 use super::translate::{self, Identity, errno};
 use super::vanished::Vanished;
@@ -62,6 +63,7 @@ pub(crate) struct Context<D: Disk> {
     pub(crate) maps_direct: AtomicBool,
     /// Cluster-wide file locks. Without them the kernel manages locks, for this node alone.
     pub(crate) locks: Option<Arc<Locks>>,
+    pub(crate) lock_limit: Arc<LockLimit>,
     /// This node: only its own processes can be named as holders of a lock.
     pub(crate) node: cluster::NodeId,
     pub(crate) runtime: Handle,

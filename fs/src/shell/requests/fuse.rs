@@ -699,7 +699,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         // Runs to completion even if the caller is being killed. Only the master knows then which locks are held, and an open
         // file's locks may belong to other processes as well. Any signal ends the wait itself.
         operation!(self, request, LOCK, to_the_end, |cx, start, caller| {
-            cx.set_lock(caller.pid, ino, handle, owner, first, last, typ, pid, sleep, reply).await;
+            cx.set_lock(&caller, ino, handle, owner, first, last, typ, pid, sleep, reply).await;
         });
     }
 

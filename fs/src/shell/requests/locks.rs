@@ -8,8 +8,8 @@
 //! FUSE has no reply that makes the kernel do so.
 
 use super::context::Context;
-use crate::Ino;
-use crate::shell::caller::{LockCall, Thread};
+use crate::shell::caller::{LockCall, Thread, procfs};
+use crate::{Caller, Ino};
 use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
 use sld::calls::{Cause, waiting_for};
@@ -21,6 +21,8 @@ use std::task::Poll;
 
 /// The kernel's "to the end of the file" (the largest `loff_t`).
 const TO_END: u64 = i64::MAX as u64;
+/// Has the locks from before a restart whose process the daemon cannot see.
+const NO_USER: u32 = u32::MAX;
 
 fn range(start: u64, end: u64) -> LockRange {
     LockRange { start, end: if end >= TO_END { u64::MAX } else { end } }
@@ -62,11 +64,11 @@ impl<D: Disk> Context<D> {
         }
     }
 
-    /// `F_SETLK`, `F_SETLKW` and `flock`. `thread`: the one that waits.
+    /// `F_SETLK`, `F_SETLKW` and `flock`.
     #[allow(clippy::too_many_arguments, reason = "they are the kernel's request")]
     pub(crate) async fn set_lock(
         &self,
-        thread: u32,
+        caller: &Caller,
         node: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
@@ -81,7 +83,7 @@ impl<D: Disk> Context<D> {
             Ok(locks) => locks,
             Err(e) => return reply.error(e),
         };
-        let (range, kind) = (range(start, end), kind(typ));
+        let (thread, range, kind) = (caller.pid, range(start, end), kind(typ));
         let call = match range {
             // A lock on a part of a file is always a record lock. There the call matters only to a wait, for the deadlock check.
             LockRange::ALL => Thread(thread).lock_call(typ).await,
@@ -94,13 +96,20 @@ impl<D: Disk> Context<D> {
             // Always in this order, so that two such requests do not wait for each other.
             None => &[LockSpace::Flock, LockSpace::Record],
         };
+        let held = || {
+            let claims = locks.claims(ObjectId::Inode(node.0), owner.0).into_iter();
+            claims.filter(|claim| spaces.contains(&claim.target.space)).map(|claim| (claim.range, claim.kind)).collect()
+        };
+        if !self.lock_limit.admits((node.0, owner.0), caller.uid, (range, kind), held) {
+            return reply.error(Errno::ENOLCK);
+        }
         let Some(kind) = kind else {
             for space in spaces {
                 if locks.unlock(self.target(node, *space), owner.0, range).await.is_err() {
                     return reply.error(Errno::EIO);
                 }
             }
-            self.note_locks(node, owner);
+            self.note_locks(node, owner, Some(caller.uid));
             return reply.ok();
         };
         if spaces.len() > 1 {
@@ -120,7 +129,7 @@ impl<D: Disk> Context<D> {
             // upgrades at the same time do not wait for each other. See flock(2).
             if *space == LockSpace::Flock && kind == LockKind::Write && locks.holds(target, owner.0) == Some(LockKind::Read) {
                 let _ = locks.unlock(target, owner.0, range).await;
-                self.note_locks(node, owner);
+                self.note_locks(node, owner, Some(caller.uid));
             }
             let asking = locks.lock(target, owner.0, range, kind, pid, wait, Thread(thread).interrupted());
             let answer = match wait {
@@ -141,7 +150,7 @@ impl<D: Disk> Context<D> {
             return reply.error(error);
         }
         self.handles.locked(handle, owner);
-        self.note_locks(node, owner);
+        self.note_locks(node, owner, Some(caller.uid));
         if self.fs.has_new_name(Ino(node.0)) {
             // If a crash lost the new file, the next program would create another one and lock that.
             let fs = self.fs.clone();
@@ -151,16 +160,21 @@ impl<D: Disk> Context<D> {
         reply.ok();
     }
 
-    /// Notes an owner's locks on a file in the ledger.
-    fn note_locks(&self, node: INodeNo, owner: LockOwner) {
+    /// Notes an owner's locks on a file in the ledger, and counts them. Without a user, it asks their process.
+    fn note_locks(&self, node: INodeNo, owner: LockOwner, user: Option<u32>) {
         let Some(locks) = &self.locks else { return };
-        self.handles.note_locks(node.0, owner, || locks.claims(ObjectId::Inode(node.0), owner.0));
+        self.handles.note_locks(node.0, owner, || {
+            let claims = locks.claims(ObjectId::Inode(node.0), owner.0);
+            let user = || user.or_else(|| procfs::user(claims.first()?.pid)).unwrap_or(NO_USER);
+            self.lock_limit.note((node.0, owner.0), claims.len(), user);
+            claims
+        });
         self.ledger.note_epoch(locks.epoch());
     }
 
     /// Notes the locks that this daemon has taken over from the previous one.
     pub(crate) fn note_all_locks(&self) {
-        self.handles.lock_owners().into_iter().for_each(|(node, owner)| self.note_locks(INodeNo(node), owner));
+        self.handles.lock_owners().into_iter().for_each(|(node, owner)| self.note_locks(INodeNo(node), owner, None));
     }
 
     /// Drops outdated pages after a thread acquires a lock, because it will read the previous holder's writes. Loads from a
@@ -183,10 +197,11 @@ impl<D: Disk> Context<D> {
         O: IntoIterator<Item = LockOwner>,
     {
         let (locks, targets) = (self.locks.clone(), [LockSpace::Flock, LockSpace::Record].map(|space| self.target(node, space)));
-        let handles = self.handles.clone();
+        let (handles, limit) = (self.handles.clone(), self.lock_limit.clone());
         async move {
             let Some(locks) = locks else { return };
             let owners = owners.into_iter().inspect(|owner| handles.note_locks(node.0, *owner, Vec::new));
+            let owners = owners.inspect(|owner| limit.note((node.0, owner.0), 0, || NO_USER));
             let each = |owner: LockOwner| targets.map(|target| Box::pin(locks.unlock(target, owner.0, LockRange::ALL)));
             // Send all requests before waiting for the first reply: an owner's number may soon be reused, or take a new lock.
             let mut asked: Vec<_> = owners.flat_map(each).collect();

@@ -6,6 +6,7 @@ pub(super) mod fuse;
 pub(super) mod gate;
 pub(super) mod getattr;
 pub(super) mod handles;
+pub(super) mod lock_limit;
 pub(super) mod locks;
 pub(super) mod readdirplus;
 pub(super) mod rename_race;
