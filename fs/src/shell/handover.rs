@@ -1,6 +1,7 @@
 //! Passes a mount to another process, with its open files. Programs notice only a pause.
 //!
-//! 1. The old process shuts the mount's `gate`, invalidates cached attributes, makes all writes durable, and saves its tables.
+//! 1. The old process stops its `readers` if it can, and shuts the mount's `gate`. It invalidates cached attributes, makes all writes
+//!    durable, and saves its tables.
 //! 2. The new process inherits the descriptor of /dev/fuse, and calls [`requeue`].
 //! 3. It restores the tables, and serves the requests that have waited.
 //!
@@ -8,6 +9,7 @@
 
 use super::kernel::cached::saved::SavedInode;
 use super::kernel::invalidate::Device;
+use super::kernel::probe;
 use super::kernel::resume::Greeting;
 use super::requests::context::Context;
 use super::requests::gate::Gate;
@@ -18,7 +20,8 @@ use serde::{Deserialize, Serialize};
 use sld::Disk;
 use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
 use std::sync::Arc;
 
 /// The tables of a mount. If their encoding or the features of the session change, the daemon's handover needs a new version.
@@ -35,6 +38,8 @@ pub struct SavedMount {
 pub(super) trait Pausable: Peer {
     fn gate(&self) -> &Gate;
     fn greeting(&self) -> Option<Greeting>;
+    /// A descriptor of /dev/fuse and the mount's device, if the mount is visible from here.
+    fn device(&self) -> Option<(OwnedFd, probe::Device)>;
     fn save(&self, greeting: Greeting) -> io::Result<(OwnedFd, SavedMount)>;
 }
 
@@ -45,6 +50,10 @@ impl<D: Disk> Pausable for Context<D> {
 
     fn greeting(&self) -> Option<Greeting> {
         self.greeting.get().copied()
+    }
+
+    fn device(&self) -> Option<(OwnedFd, probe::Device)> {
+        self.invalidator.device().duplicate().ok().zip(self.invalidator.device_number())
     }
 
     fn save(&self, greeting: Greeting) -> io::Result<(OwnedFd, SavedMount)> {
@@ -80,10 +89,17 @@ impl<D: Disk> Context<D> {
 pub struct Paused(Arc<dyn Pausable>, Greeting);
 
 impl Paused {
-    pub(super) async fn new(mount: Arc<dyn Pausable>) -> io::Result<Paused> {
+    pub(super) async fn new(mount: Arc<dyn Pausable>, directory: Option<&Path>) -> io::Result<Paused> {
         let greeting = mount.greeting().filter(|greeting| greeting.can_resend());
         let paused = Paused(mount, greeting.ok_or_else(|| io::Error::other("this needs Linux 6.9 or newer"))?);
-        paused.0.gate().shut().await;
+        let gate = paused.0.gate();
+        if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)
+            && gate.shut_unread(|| gate.readers.wake(fuse.as_raw_fd(), device, directory.to_owned())).await
+        {
+            tracing::info!("new requests to {} stay in the kernel's queue", directory.display());
+        } else {
+            gate.shut().await;
+        }
         // The next daemon starts without tokens, so nothing would protect what the kernel has cached.
         tokio::time::sleep(paused.0.distrust()).await;
         Ok(paused)
@@ -104,7 +120,7 @@ impl Drop for Paused {
     }
 }
 
-/// Returns the requests that the previous process has held to the kernel's queue.
+/// Returns the requests that the previous process has held to the kernel's queue. Usually these are only waits for locks.
 ///
 /// # Errors
 /// If the mount is gone.

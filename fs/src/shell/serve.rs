@@ -221,6 +221,7 @@ impl<D: Disk> Server<D> {
         config.acl = SessionACL::All;
         let processors = std::thread::available_parallelism().map_or(2, usize::from);
         config.n_threads = Some(if options.threads == 0 { processors.clamp(2, THREADS_MAX) } else { options.threads });
+        cx.gate.readers.set_count(config.n_threads.unwrap_or(1));
         // All threads read one descriptor. The kernel would fail the requests of a clone as soon as this process ends.
         config.clone_fd = false;
 
@@ -373,7 +374,7 @@ impl MountHandle {
     /// # Errors
     /// If the kernel is too old, or the mount is gone.
     pub async fn pause(&self) -> io::Result<Paused> {
-        Paused::new(self.mount.upgrade().ok_or_else(|| io::Error::other("the mount is gone"))?).await
+        Paused::new(self.mount.upgrade().ok_or_else(|| io::Error::other("the mount is gone"))?, self.directory.as_deref()).await
     }
 
     /// Whether the mount is gone.

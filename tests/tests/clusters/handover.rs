@@ -70,6 +70,7 @@ fn programs_outlive_restarts() {
         (sh(&mount, "cat shell/rows"), rounds, longest)
     });
     println!("{restarts} restarts, {rounds} rounds of appends, {} rows; the longest pause was {longest:?}", rows.trim());
+    sh(cluster.dir(), "grep \"stay in the kernel's queue\" state/n*/data/pulsard.log");
     let expected: Vec<u8> = (0..rounds).map(|round| round as u8).collect();
     (0..1000).for_each(|n| assert_eq!(fs::read(other.join(format!("many/{n}"))).expect("a file"), expected));
     assert_eq!(sh(&other, "sqlite3 db 'pragma integrity_check; select count(*) from t'"), format!("ok\n{rows}"));

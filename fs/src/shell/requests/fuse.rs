@@ -5,7 +5,7 @@
 //! number of requests: one per waiting thread, and `BACKGROUND_MAX` of its own.
 //!
 //! Invariants:
-//! - A FUSE thread never waits.
+//! - A FUSE thread never waits, except during a hand-over (`readers`).
 //! - Handles opened for writing bypass the page cache, except for some on older kernels (`Context::writes_pages`). The kernel never
 //!   owns a size, a time or unwritten data, except for pages written through a shared mapping.
 //! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this can be
@@ -98,6 +98,7 @@ impl<D: Disk> Fuse<D> {
             // Dropping the request has already sent EIO.
             Err(_) => tracing::error!("a file operation failed with an internal error; its caller got EIO"),
         }
+        self.0.gate.readers.rest_if_asked();
     }
 }
 

@@ -2,7 +2,11 @@
 //!
 //! Invariant: while the gate is shut, no request is half done, and no thread of this process waits for the mount in the kernel.
 
+use super::readers::Readers;
+use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -16,6 +20,7 @@ pub(crate) struct Gate {
     /// The two flags, and the number of passes.
     state: AtomicU64,
     opened: Notify,
+    pub(crate) readers: Arc<Readers>,
 }
 
 /// Keeps the gate from shutting.
@@ -73,6 +78,28 @@ impl Gate {
         result
     }
 
+    /// Tries to shut the gate with no request waiting at it. That fails while the running requests need further ones. `wake`
+    /// starts a waker for the readers. A caller that stops waiting must open the gate.
+    pub(crate) async fn shut_unread<T>(&self, wake: impl Fn() -> io::Result<JoinHandle<T>>) -> bool {
+        for polls in [20, 40, 80, 160, 320] {
+            self.readers.ask_to_rest();
+            let Ok(waker) = wake() else { break };
+            for _ in 0..polls {
+                if self.readers.all_rest() && self.state.compare_exchange(0, SHUT, SeqCst, SeqCst).is_ok() {
+                    return true;
+                }
+                tokio::time::sleep(POLL).await;
+            }
+            self.open();
+            tokio::time::sleep(5 * POLL).await;
+            while !waker.is_finished() {
+                tokio::time::sleep(POLL).await;
+            }
+        }
+        self.open();
+        false
+    }
+
     /// Returns when the gate is shut. A caller that stops waiting must open it.
     pub(crate) async fn shut(&self) {
         for polls in (20..).step_by(20) {
@@ -92,6 +119,7 @@ impl Gate {
     pub(crate) fn open(&self) {
         self.state.fetch_and(!(CLOSING | SHUT), SeqCst);
         self.opened.notify_waiters();
+        self.readers.resume();
     }
 }
 
@@ -101,6 +129,38 @@ mod tests {
 
     async fn ends(work: impl Future) -> bool {
         tokio::time::timeout(Duration::from_secs(1), work).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn resting_readers_leave_requests_in_the_queue() {
+        let (gate, (kernel, queue)) = (Arc::new(Gate::default()), std::sync::mpsc::channel());
+        gate.readers.set_count(1);
+        let reader = std::thread::spawn({
+            let gate = gate.clone();
+            move || {
+                queue.iter().all(|()| {
+                    let has_passed = gate.try_enter(|| false).is_some();
+                    gate.readers.rest_if_asked();
+                    has_passed
+                })
+            }
+        });
+        let wake = || {
+            kernel.send(()).unwrap();
+            while !gate.readers.all_rest() {
+                std::thread::yield_now();
+            }
+            Ok(std::thread::spawn(|| ()))
+        };
+        let pass = gate.enter(|| false).await;
+        assert!(!gate.shut_unread(wake).await, "a request is running");
+        drop(pass);
+        assert!(gate.shut_unread(wake).await);
+        kernel.send(()).unwrap();
+        std::thread::sleep(Duration::from_millis(20));
+        gate.open();
+        drop(kernel);
+        assert!(reader.join().unwrap(), "no request has met the shut gate");
     }
 
     #[tokio::test(start_paused = true)]
