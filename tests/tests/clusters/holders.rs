@@ -18,7 +18,7 @@ fn holders(cluster: &RealCluster) -> Vec<i32> {
 }
 
 #[track_caller]
-fn until(what: &str, is_true: impl Fn() -> bool) {
+pub(crate) fn until(what: &str, is_true: impl Fn() -> bool) {
     let end = clock() + SOON;
     while !is_true() {
         assert!(clock() < end, "{what} does not happen");

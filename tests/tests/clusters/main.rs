@@ -2,6 +2,7 @@
 //! further one would take a minute to build.
 
 mod backup;
+mod callers;
 mod cluster;
 mod collector;
 mod common;
@@ -18,6 +19,7 @@ mod install;
 mod leaving;
 mod losses;
 mod mappings;
+mod mounting;
 mod nodes;
 mod paths;
 mod pool;

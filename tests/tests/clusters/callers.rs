@@ -1,0 +1,49 @@
+//! What the daemon must know of the programs that call it: their names, and their users.
+
+use crate::handover::{locked, open};
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc::{self, F_RDLCK, F_UNLCK, F_WRLCK};
+use nix::unistd::{Uid, setfsuid};
+use std::fs::File;
+use tests::cluster::{Options, RealCluster, sh};
+
+/// The kernel cuts these names after 15 bytes, inside a character.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn programs_may_have_any_name() {
+    let cluster = RealCluster::up(&Options::default());
+    let dir = cluster.dir();
+    sh(dir, "chmod 755 .; cp $(command -v chgrp) ääääääää; cp $(command -v flock) öööööööö; touch n1/file; chown 1001 n1/file");
+    sh(dir, "setpriv --reuid 1001 --regid 1001 --groups 1002 ./ääääääää 1002 n1/file");
+    let _lock = locked(&cluster.mount(2).join("file"));
+    sh(dir, "timeout --foreground -s KILL 1 ./öööööööö n1/file true || status=$?; [ $status = 124 ] || [ $status = 137 ]");
+}
+
+/// Sets a lock in the name of a user.
+fn lock(user: u32, file: &File, kind: i32, (l_start, l_len): (i64, i64)) -> Result<(), Errno> {
+    let before = setfsuid(Uid::from_raw(user));
+    let set = fcntl(file, FcntlArg::F_OFD_SETLK(&libc::flock { l_type: kind as i16, l_whence: 0, l_start, l_len, l_pid: 0 }));
+    setfsuid(before);
+    set.map(drop)
+}
+
+/// semantics.md: "Further locks of that user fail with `ENOLCK`."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_user_exhausts_only_its_own_locks() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(cluster.dir(), "sed -i '1i locks_per_user = 10' state/n1/pulsar.toml");
+    cluster.stop(&[1]);
+    cluster.start(&[1]);
+    let [first, second, other] = ["first", "second", "other"].map(|name| open(&cluster.mount(1).join(name)));
+    (0..10).for_each(|n| lock(1001, &first, F_WRLCK, (n * 10, 5)).expect("a lock"));
+    assert_eq!(lock(1001, &second, F_WRLCK, (0, 1)), Err(Errno::ENOLCK));
+    lock(1002, &other, F_WRLCK, (0, 1)).expect("another user's lock");
+    lock(1001, &first, F_RDLCK, (0, 5)).expect("a downgrade");
+    lock(1001, &first, F_UNLCK, (2, 1)).expect("an unlock that splits a lock");
+    lock(1001, &first, F_UNLCK, (0, 5)).expect("an unlock");
+    lock(1001, &second, F_WRLCK, (0, 1)).expect("the tenth lock");
+    drop(first);
+    crate::holders::until("the release", || lock(1001, &second, F_WRLCK, (10, 1)).is_ok());
+}
