@@ -152,6 +152,10 @@ impl Holders {
         left.filter_map(|(path, process)| connect(&path, process).map_err(|_| end(&path, process)).ok()).collect()
     }
 
+    pub(super) fn exist(&self) -> bool {
+        self.sockets().any(|(_, process)| process.alive())
+    }
+
     /// Whether the next daemon would find this holder.
     pub(super) fn has(&self, holder: &Holder) -> bool {
         holder.process.alive() && self.directory.join(name_of(holder.process)).exists()

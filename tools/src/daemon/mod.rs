@@ -143,7 +143,7 @@ pub(crate) fn wall_ns() -> u64 {
 
 /// Waits until this machine has the address to listen on. After a power failure, machines start before the network switches
 /// between them, and have no address until the switches run. With `has_holders`, the daemon gives up in any case. The holders then
-/// limit the time that programs wait, and systemd starts the next daemon.
+/// limit the time that programs wait, and systemd starts the next daemon, which reads the settings again.
 async fn wait_for_address(listen: SocketAddr, has_holders: bool) -> Outcome<()> {
     let patience = if is_started_by_systemd() && !has_holders { None } else { Some(FOR_COMMANDS) };
     let mut waited = Duration::ZERO;
@@ -219,7 +219,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
         _ = interrupt.recv() => return Ok(()),
         opened = async {
             // This wait can be endless, and `hold_s` counts only until the daemon has found the holders.
-            wait_for_address(listen, handed.iter().any(|mount| mount.holder.is_some())).await?;
+            wait_for_address(listen, holders.exist()).await?;
             let held = tokio::task::block_in_place(|| Held::find(&holders, &handed));
             let opened = disks::open_all(&settings, cluster_id, !handed.is_empty() || !held.is_empty()).await;
             Outcome::Ok((held, opened))
@@ -367,7 +367,10 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
         let _ = node.losses.save().await;
     }
     // Until here, the holders would have told of a crash during the last flush.
-    mounts.holders.dismiss();
+    // After a failed start, they keep the mounts for the next daemon.
+    if ended.is_ok() || mounts.leave_untouched().await.is_none() {
+        mounts.holders.dismiss();
+    }
     if has_lost {
         let (news, directory, identity) = (node.events().since(told), hooks::directory(config), &running.identity);
         let hooks = hooks::tell(&news, &directory, &identity.cluster_name, &identity.name);
