@@ -17,6 +17,7 @@ mod holders;
 mod identity;
 mod install;
 mod leaving;
+mod long_systemd;
 mod losses;
 mod mappings;
 mod mounting;

@@ -1,0 +1,117 @@
+#!/bin/bash
+# Runs Pulsar under a real systemd. That systemd has its own namespaces, root directory and control group, and only Pulsar's unit.
+# Usage: long_systemd.sh PULSAR, as root in an empty directory
+set -eu
+
+outside() {
+    # The trap needs these after the function has ended.
+    group=$(findmnt -nt cgroup2 -o TARGET | head -n 1)/pulsar-test-$$ init=
+    mkdir "$group" root
+    trap 'status=$?; kill -9 $init 2>/dev/null || true; wait; find "$group" -depth -type d -delete; exit $status' EXIT
+    sh -c 'echo $$ > "$0/cgroup.procs"; exec "$@"' "$group" \
+        unshare --pid --fork --kill-child --mount --net --uts --ipc --cgroup "$0" boot "$1" &
+    local parent=$!
+    init=$parent
+    eventually pgrep -xP $parent systemd
+    init=$(pgrep -xP $parent systemd)
+    local enter=(timeout -s KILL 240 nsenter --all --target "$init" --root --wd env -i PATH=/usr/sbin:/usr/bin) status=0
+    "${enter[@]}" /test inside || status=$?
+    [ $status = 0 ] || "${enter[@]}" tail -n 40 /log
+    "${enter[@]}" pulsar stop --unmount || true
+    return $status
+}
+
+boot() {
+    mount -t tmpfs -o mode=755 none root
+    cp "$0" root/test
+    cp "$1" root/pulsar
+    cd root
+    mkdir -p usr upper work old proc sys dev etc/systemd/system run tmp var/tmp data
+    mount -t overlay -o lowerdir=/usr,upperdir=upper,workdir=work none usr
+    for name in bin sbin lib lib64; do ln -s usr/$name $name; done
+    cp -a /dev/{null,zero,random,urandom,fuse} dev
+    cp /etc/{passwd,group} etc
+    mount -t proc none proc
+    mount --bind -o ro proc/sys proc/sys
+    mount -t sysfs -o ro none sys
+    mount -t cgroup2 none sys/fs/cgroup
+    for name in default basic sysinit multi-user; do printf '[Unit]\nDescription=empty\n' > etc/systemd/system/$name.target; done
+    pivot_root . old
+    umount -l /old
+    exec setpriv --bounding-set -sys_boot,-sys_time,-sys_module env -i container=test SYSTEMD_UNIT_PATH=/etc/systemd/system \
+        /usr/lib/systemd/systemd --log-target=null
+}
+
+eventually() {
+    for _ in $(seq 300); do "$@" >/dev/null 2>&1 && return; sleep 0.2; done
+    "$@"
+}
+
+show() { systemctl show --value -p "$1" pulsard; }
+has_failed_since() { [ "$(show NRestarts)" -gt "$1" ]; }
+configure() { printf '[Service]\n%s\n' "$2" > "/etc/systemd/system/pulsard.service.d/$1.conf"; systemctl daemon-reload; }
+
+inside() {
+    set -x
+    eventually systemctl is-active default.target
+    /pulsar install >/dev/null
+    mkdir /etc/systemd/system/pulsard.service.d
+    configure log StandardOutput=append:/log
+    configure watchdog WatchdogSec=10
+    pulsar init --name one --listen 127.0.0.1 --disk /var/tmp/disk:300M --sparse --start >/dev/null
+    mkfs.pulsarfs data --copies 1
+
+    : The name is also a directory.
+    echo 'data /data pulsarfs _netdev 0 0' > /etc/fstab
+    mount -a
+    mount -a
+    exec 9>>/data/file
+
+    : Programs keep their files across restarts, even if the next daemon cannot start.
+    systemctl restart pulsard
+    echo restart >&9
+    cp /etc/pulsar/pulsar.toml /good.toml
+    for mistake in 's/^listen = .*/listen = "192.0.2.1"/' 's/^listen/lisen/'; do
+        sed -i "$mistake" /etc/pulsar/pulsar.toml
+        systemctl restart pulsard && exit 1
+        eventually has_failed_since 0
+        cp /good.toml /etc/pulsar/pulsar.toml
+        echo failed >&9
+    done
+
+    : The watchdog spares a daemon that waits during its start, and ends a frozen one.
+    local daemon; daemon=$(show MainPID)
+    mv /var/tmp/disk /var/tmp/late
+    (sleep 12; mv /var/tmp/late /var/tmp/disk) 9>&- &
+    pulsar restart
+    wait
+    [ "$(show MainPID)" = "$daemon" ]
+    sync /data/file
+    kill -STOP "$daemon"
+    sleep 1
+    echo frozen >&9
+    exec 9>&-
+    [ "$(xargs < /data/file)" = "restart failed failed frozen" ]
+
+    : Inner mounts survive a stop.
+    mkdir /data/inner
+    mount -t tmpfs none /data/inner
+    touch /data/inner/kept
+    systemctl stop pulsard
+    systemctl start pulsard
+    eventually test -e /data/inner/kept
+    umount /data/inner /data
+
+    : The mount helper waits while systemd repeats a failed start.
+    systemctl stop pulsard
+    configure once "ExecStartPre=/bin/mv /first /second"
+    systemctl start pulsard && exit 1
+    (sleep 2; touch /first) &
+    mount /data
+    test -s /data/file
+}
+
+case $1 in
+    boot | inside) "$@" ;;
+    *) outside "$(realpath "$1")" ;;
+esac
