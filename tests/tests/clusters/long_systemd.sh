@@ -81,8 +81,9 @@ inside() {
 
     : The watchdog spares a daemon that waits during its start, and ends a frozen one.
     local daemon; daemon=$(show MainPID)
-    mv /var/tmp/disk /var/tmp/late
-    (sleep 12; mv /var/tmp/late /var/tmp/disk) 9>&- &
+    # A pipe in place of this file holds the new daemon up.
+    (cd /var/lib/pulsar; mv disks.json saved; mkfifo disks.json)
+    (cd /var/lib/pulsar; sleep 12; exec 3>disks.json; mv saved disks.json; cat disks.json >&3) 9>&- &
     pulsar restart
     wait
     [ "$(show MainPID)" = "$daemon" ]

@@ -64,7 +64,7 @@ fn a_name_may_also_be_a_directory() {
     let path = dir.join("files").canonicalize().expect("a directory");
     let mount = format!("'{}' --config state/n1/pulsar.toml mount '{1}' '{1}'", cluster.program().display(), path.display());
     assert_eq!(
-        sh(dir, &format!("{mount} >&2; {mount} >&2; findmnt -no SOURCE files; cat dev/file; umount files")),
+        sh(dir, &format!("{mount} >&2; {mount} >&2; findmnt -no SOURCE --mountpoint files; cat dev/file; umount files")),
         "dev\nhere\n"
     );
 }
