@@ -157,7 +157,7 @@ impl<S: BlockSource + 'static> Disk for Frozen<S> {
         Ok(())
     }
 
-    fn take_loss(&self, _object: ObjectId) -> bool {
+    fn has_loss(&self, _object: ObjectId) -> bool {
         false
     }
 

@@ -221,7 +221,7 @@ pub trait Upcalls: Send + Sync + 'static {
     fn reset(&self);
 
     /// Data of these objects that was written behind is lost. This call is for callers that must know at once. The disk
-    /// also remembers the loss until [`Disk::flush`] or [`Disk::take_loss`] has reported it, once per object.
+    /// also remembers the loss until [`Disk::flush`] has reported it, once per object.
     fn lost(&self, objects: &[ObjectId]);
 
     /// An object has changes that a crash would lose, or no longer has any. The disk holds its lock during this call.
@@ -310,12 +310,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// targets was lost, and that was not reported yet.
     fn flush_quietly(&self, targets: &[FlushTarget]) -> impl Future<Output = Result<(), DiskError>> + Send;
 
-    /// Returns whether data of an object was lost since the last report. This counts as a report. It is for `close`,
-    /// which flushes nothing.
-    fn take_loss(&self, object: ObjectId) -> bool;
+    /// Returns whether data of an object was lost since the last report. This does not count as a report.
+    fn has_loss(&self, object: ObjectId) -> bool;
 
-    /// Undoes `take_loss`, because no program has got the report.
-    fn return_loss(&self, _object: ObjectId) {}
+    /// Remembers a loss that the previous daemon knew, and has not reported. It causes no [`Upcalls::lost`].
+    fn restore_loss(&self, _object: ObjectId) {}
 
     /// Reports the inodes whose changes a crashed daemon has lost, as if this one had lost them.
     fn inherit_losses(&self, _objects: &[ObjectId]) {}

@@ -440,11 +440,8 @@ impl Disk for MemoryDisk {
         if state.lost.iter().any(concerns) { Err(DiskError::Lost) } else { Ok(()) }
     }
 
-    fn take_loss(&self, object: ObjectId) -> bool {
-        let mut state = self.shared.state.lock();
-        let before = state.lost.len();
-        state.lost.retain(|lost| *lost != FlushTarget::Object(object));
-        state.lost.len() < before
+    fn has_loss(&self, object: ObjectId) -> bool {
+        self.shared.state.lock().lost.contains(&FlushTarget::Object(object))
     }
 
     fn set_open(&self, object: ObjectId, open: bool) {

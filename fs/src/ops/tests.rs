@@ -445,9 +445,10 @@ async fn losses_are_reported_to_the_writers() {
     assert_eq!(fs.fsync(other, false).await, lost);
     fs.disk().lose(FlushTarget::Object(root.object()));
     assert_eq!(fs.fsync_directory(root).await, lost);
-    // A close reports the loss, and no later call does.
+    // A close sees the loss, and only an fsync clears it.
     fs.disk().lose(FlushTarget::Object(file.object()));
-    assert!(fs.disk().take_loss(file.object()) && !fs.disk().take_loss(file.object()));
+    assert!(fs.disk().has_loss(file.object()));
+    assert_eq!(fs.fsync(file, false).await, lost);
     assert_eq!(fs.fsync(file, false).await, Ok(()));
 }
 

@@ -7,6 +7,7 @@
 //!
 //! Excludes: how descriptors and tables travel (the daemon), and the locks themselves (`sld::Bequest`).
 
+use super::crash::ledger::Fact;
 use super::kernel::cached::saved::SavedInode;
 use super::kernel::invalidate::Device;
 use super::kernel::probe;
@@ -32,6 +33,9 @@ pub struct SavedMount {
     handles: SavedHandles,
     inodes: Vec<SavedInode>,
     twins: Vec<((u64, u64), Twin)>,
+    /// Further facts, in the ledger's encoding. They travel behind all tables, where an older daemon ignores them.
+    #[serde(skip)]
+    pub appendix: Vec<[u64; 5]>,
 }
 
 /// A mount, whatever its type of disk.
@@ -58,7 +62,9 @@ impl<D: Disk> Pausable for Context<D> {
 
     fn save(&self, greeting: Greeting) -> io::Result<(OwnedFd, SavedMount)> {
         let (locked, handles) = (self.locked(), self.handles.save());
-        let saved = SavedMount { greeting, locked, handles, inodes: self.cache.save(), twins: self.twins.save() };
+        self.settle_losses();
+        let appendix = self.lost_files.facts().into_iter().map(Fact::encode).collect();
+        let saved = SavedMount { greeting, locked, handles, inodes: self.cache.save(), twins: self.twins.save(), appendix };
         Ok((self.invalidator.device().duplicate()?, saved))
     }
 }
@@ -75,6 +81,8 @@ impl<D: Disk> Context<D> {
         self.handles.restore(saved.handles);
         self.cache.restore(saved.inodes);
         self.twins.restore(saved.twins);
+        let facts: Vec<Fact> = saved.appendix.into_iter().filter_map(Fact::decode).collect();
+        self.restore_losses(&facts);
         if !self.locks.as_ref().is_some_and(|locks| locks.has_inherited()) {
             self.handles.lose_locks(saved.locked.into_iter());
         }

@@ -18,6 +18,7 @@ use super::requests::context::{Context, Lifetime};
 use super::requests::fuse::Fuse;
 use super::requests::handles::Handles;
 use super::requests::lock_limit::LockLimit;
+use super::requests::lost_files::LostFiles;
 use super::requests::rename_race::Renames;
 use super::requests::translate::Identity;
 use super::requests::vanished::Vanished;
@@ -180,6 +181,7 @@ impl<D: Disk> Server<D> {
         let cx = Arc::new(Context {
             ledger: options.ledger,
             handles,
+            lost_files: LostFiles::default(),
             twins: Twins::new(),
             maps_direct: AtomicBool::new(false),
             notices: options.notices,
@@ -474,11 +476,7 @@ impl<D: Disk> Peer for Context<D> {
 
     fn lost(&self, ino: u64) {
         self.twins.lose(self.identity.node(crate::Ino(ino)));
-        if self.handles.lose_data(self.identity.node(crate::Ino(ino))) {
-            // Each program that has the file open for writing gets the error once. If there is none, the disk remembers the loss
-            // for the next program that opens the file.
-            self.fs.disk().take_loss(ObjectId::Inode(ino));
-        }
+        self.note_loss(Ino(ino));
     }
 
     fn removed(&self, attributes: &Attributes) {

@@ -176,8 +176,8 @@ impl Disk for CutOff {
         self.disk.flush_quietly(targets).await
     }
 
-    fn take_loss(&self, object: ObjectId) -> bool {
-        self.disk.take_loss(object)
+    fn has_loss(&self, object: ObjectId) -> bool {
+        self.disk.has_loss(object)
     }
 
     fn set_open(&self, object: ObjectId, open: bool) {

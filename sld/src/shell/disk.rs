@@ -801,11 +801,11 @@ impl Disk for PulsarDisk {
         self.shared.flush_quietly(targets).await
     }
 
-    fn take_loss(&self, object: ObjectId) -> bool {
-        self.shared.state.lock().losses.report(&FlushTarget::Object(object))
+    fn has_loss(&self, object: ObjectId) -> bool {
+        self.shared.state.lock().losses.has(&FlushTarget::Object(object))
     }
 
-    fn return_loss(&self, object: ObjectId) {
+    fn restore_loss(&self, object: ObjectId) {
         self.shared.state.lock().losses.add_inodes(&[object]);
     }
 

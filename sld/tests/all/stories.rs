@@ -104,13 +104,14 @@ async fn impossible_writes_fail_at_once() {
     change(&disk, a, 11).await;
     assert_eq!(soon(disk.flush(&[FlushTarget::Object(inode(a))])).await, Err(DiskError::Lost));
     assert_eq!((*told.resets.lock(), told.lost.lock().clone()), (0, vec![inode(a)]));
-    assert!(!disk.take_loss(inode(a)), "a loss is reported only once");
+    assert!(!disk.has_loss(inode(a)), "a loss is reported only once");
     change(&disk, b, 12).await;
-    // The data is written behind, and no call waits for it. So the loss is reported to the program that closes the file.
+    // The data is written behind, and no call waits for it. So the loss is reported to the next flush.
     while told.lost.lock().len() < 2 {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert!(disk.take_loss(inode(b)) && !disk.take_loss(inode(b)));
+    assert!(disk.has_loss(inode(b)));
+    assert_eq!(soon(disk.flush(&[FlushTarget::Object(inode(b))])).await, Err(DiskError::Lost));
     store.refuse(false);
     change(&disk, a, 13).await;
     assert_eq!(soon(disk.flush(&[FlushTarget::Object(inode(a))])).await, Ok(()));
@@ -183,7 +184,7 @@ async fn cut_off_nodes_drop_their_cache() {
     assert_eq!(soon(waiting).await.unwrap(), durable);
     assert_eq!(disk.flush(&[FlushTarget::Object(inode(a))]).await, Err(DiskError::Lost));
     assert_eq!(disk.flush(&[FlushTarget::Object(inode(a))]).await, Ok(()));
-    assert!(!disk.take_loss(inode(a)), "a loss is reported only once");
+    assert!(!disk.has_loss(inode(a)), "a loss is reported only once");
     assert_eq!(disk.flush(&[FlushTarget::Object(inode(b))]).await, Ok(()), "the object had no dirty blocks");
     assert_eq!(soon(read(&disk, b)).await, 2);
     soon(change(&disk, b, 23)).await;

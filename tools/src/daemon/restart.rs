@@ -85,7 +85,10 @@ pub(super) fn inherit() -> io::Result<Inherited> {
     file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
     let known = bytes.split_first().filter(|(version, _)| can_inherit(**version));
     let (_, body) = known.ok_or_else(|| io::Error::other("its version is too different"))?;
-    let Saved { locks, opens, mounts: saved } = postcard::from_bytes(body).map_err(io::Error::other)?;
+    let (Saved { locks, opens, mounts: mut saved }, rest) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
+    // Version 1 has no appendices.
+    let appendices: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
+    saved.iter_mut().zip(appendices).for_each(|((_, tables), appendix)| tables.appendix = appendix);
     let mut mounts = Vec::new();
     for (number, (mounted, saved)) in saved.into_iter().enumerate() {
         let (mount, holder) = (format!("mount-{number}"), format!("holder-{number}-"));
@@ -192,7 +195,8 @@ impl Service {
             return Err(Failure::new("this node was cut off from its cluster; try again"));
         }
         let mut file = File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
-        file.write_all(&postcard::to_extend(&saved, vec![VERSION]).context(what)?).context(what)?;
+        let appendices: Vec<_> = saved.mounts.iter().map(|(_, tables)| &tables.appendix).collect();
+        file.write_all(&postcard::to_extend(&(&saved, appendices), vec![VERSION]).context(what)?).context(what)?;
         fds.push(("state".into(), file.into()));
         tracing::info!("pulsard is restarting, and keeps its mounts");
         Ok(Handover { fds, has_holders, _paused: all_paused, _holds: holds })

@@ -3,7 +3,8 @@
 //! Invariants:
 //! - The daemon notes a fact before it sends the reply that makes the kernel rely on the fact.
 //! - One process writes at a time: the daemon while it serves the mount, and otherwise the holder.
-//! - A holder may be older than the daemon. So any change of the encoding needs a new `MAGIC`.
+//! - A holder may be older than the daemon. It skips the kinds of facts that it does not know, and the words that it does not
+//!   use. Any other change of the encoding needs a new `MAGIC`.
 //!
 //! Excludes: what the next daemon concludes from the facts (`remains`).
 
@@ -54,6 +55,8 @@ pub(crate) enum Fact {
     Lock(Claim),
     /// An inode has changes that are not durable.
     Unsaved { ino: u64 },
+    /// An inode has lost changes, and no `fsync` has reported that.
+    Unreported { ino: u64 },
 }
 
 /// An inode that the kernel knows. These are many and change often, so `KernelCache` remembers their slots itself.
@@ -70,7 +73,7 @@ pub(crate) struct Known {
 const KNOWN: u64 = 9;
 
 impl Fact {
-    fn encode(self) -> Words {
+    pub(crate) fn encode(self) -> Words {
         match self {
             Fact::Greeted(Greeting { version: (major, minor), flags }) => [1, major.into(), minor.into(), flags, 0],
             Fact::Open { handle, node } => [2, handle, node, 0, 0],
@@ -84,10 +87,11 @@ impl Fact {
                 [7 | is_flock << 8 | is_write << 9 | u64::from(pid) << 32, ino, owner, range.start, range.end]
             }
             Fact::Unsaved { ino } => [8, ino, 0, 0, 0],
+            Fact::Unreported { ino } => [10, ino, 0, 0, 0],
         }
     }
 
-    fn decode([head, a, b, c, d]: Words) -> Option<Fact> {
+    pub(crate) fn decode([head, a, b, c, d]: Words) -> Option<Fact> {
         Some(match head as u8 {
             1 => Fact::Greeted(Greeting { version: (a as u32, b as u32), flags: c }),
             2 => Fact::Open { handle: a, node: b },
@@ -102,6 +106,7 @@ impl Fact {
                 Fact::Lock(Claim { target, owner: b, range, kind, pid: (head >> 32) as u32 })
             }
             8 => Fact::Unsaved { ino: a },
+            10 => Fact::Unreported { ino: a },
             _ => return None,
         })
     }
@@ -298,6 +303,7 @@ mod tests {
             lock(LockSpace::Flock, LockKind::Read),
             lock(LockSpace::Record, LockKind::Write),
             Fact::Unsaved { ino: 1 },
+            Fact::Unreported { ino: 1 },
         ];
         let (ledger, mut slot) = (Ledger::create().unwrap(), None);
         facts.iter().chain(&facts).for_each(|fact| ledger.note(*fact));
@@ -311,7 +317,7 @@ mod tests {
         assert_eq!(HashSet::from_iter(next.facts()), HashSet::from(facts));
         assert_eq!(next.known().collect::<Vec<_>>(), [(slot.unwrap(), inode)]);
         next.note(Fact::Unsaved { ino: 3 });
-        assert_eq!(next.get(Head::Last), 11, "the new fact takes the slot of the erased one");
+        assert_eq!(next.get(Head::Last), facts.len() as u64 + 2, "the new fact takes the slot of the erased one");
     }
 
     #[test]

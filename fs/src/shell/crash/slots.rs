@@ -13,7 +13,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub(super) type Words = [u64; 5];
+pub(crate) type Words = [u64; 5];
 type Slot = [AtomicU64; 5];
 
 /// A slot takes memory only after its first use.

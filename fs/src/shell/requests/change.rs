@@ -47,7 +47,7 @@ impl<D: Disk> Context<D> {
                 changing.reach(reach);
             }
             if let Some(data_only) = sync {
-                self.sync(self.identity.ino(ino), handle, data_only).await?;
+                self.sync(self.identity.ino(ino), Some(handle), data_only).await?;
             }
             Ok(value)
         };

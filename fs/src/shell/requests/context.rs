@@ -7,8 +7,9 @@
 //! Excludes: the requests (`fuse`), what the kernel has cached (`cached`), notifications (`invalidate`).
 
 use super::gate::Gate;
-use super::handles::{self, Handles};
+use super::handles::Handles;
 use super::lock_limit::LockLimit;
+use super::lost_files::LostFiles;
 use super::rename_race::Renames;
 use super::translate::{self, Identity, errno};
 use super::vanished::Vanished;
@@ -21,8 +22,8 @@ use crate::shell::kernel::name_leases::Found;
 use crate::shell::kernel::page_twins::Twins;
 use crate::shell::kernel::resume::Greeting;
 use crate::shell::serve::SiblingMounts;
-use crate::{Attributes, DirEntry, FileSystem, FsError, Ino};
-use fuser::{FileHandle, FopenFlags, Generation, INodeNo, OpenAccMode, OpenFlags, ReplyAttr, ReplyCreate, ReplyEntry};
+use crate::{Attributes, DirEntry, FileSystem, FsError};
+use fuser::{FopenFlags, Generation, INodeNo, OpenAccMode, OpenFlags, ReplyAttr, ReplyCreate, ReplyEntry};
 use sld::{Disk, Locks, Notices};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -58,6 +59,7 @@ pub(crate) struct Context<D: Disk> {
     pub(crate) reports: Arc<Reports>,
     /// Open files, and which of them have lost locks or data.
     pub(crate) handles: Arc<Handles>,
+    pub(crate) lost_files: LostFiles,
     pub(crate) twins: Twins,
     /// The kernel allows shared mappings of files that bypass its page cache (`FUSE_DIRECT_IO_ALLOW_MMAP`).
     pub(crate) maps_direct: AtomicBool,
@@ -340,34 +342,6 @@ impl<D: Disk> Context<D> {
             flags |= FopenFlags::FOPEN_NOFLUSH;
         }
         flags
-    }
-
-    /// Fails with EIO, once per handle, if write-behind data of the file was lost.
-    pub(crate) fn report_loss(&self, ino: Ino, handle: FileHandle) -> Result<(), FsError> {
-        // The disk remembers a loss only if no program had the file open for writing.
-        let is_lost = handles::is_direct(handle) && (self.handles.report_loss(handle) | self.fs.disk().take_loss(ino.object()));
-        if is_lost { Err(FsError::Disk(sld::DiskError::Lost)) } else { Ok(()) }
-    }
-
-    /// Reports that a crash has lost changes of the file with this name. A program that saves by rename would otherwise
-    /// publish the file without them.
-    pub(crate) async fn report_loss_by_name(&self, dir: Ino, name: &[u8]) -> Result<(), FsError> {
-        let is_lost = self.handles.crashes() > 0
-            && self.fs.lookup(dir, name).await.is_ok_and(|found| self.fs.disk().take_loss(found.ino.object()));
-        if is_lost { Err(FsError::Disk(sld::DiskError::Lost)) } else { Ok(()) }
-    }
-
-    /// Makes a file durable. Also reports an earlier loss.
-    pub(crate) async fn sync(&self, ino: Ino, handle: FileHandle, data_only: bool) -> Result<(), FsError> {
-        let began = self.twins.begin();
-        let synced = self.fs.fsync(ino, data_only).await;
-        if synced.is_ok() {
-            self.twins.durable(began, self.identity.node(ino));
-        }
-        if matches!(synced, Ok(()) | Err(FsError::Disk(sld::DiskError::Lost))) && self.handles.report_loss(handle) {
-            return Err(FsError::Disk(sld::DiskError::Lost));
-        }
-        synced
     }
 }
 

@@ -420,7 +420,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         operation!(self, request, RENAME, |cx, start, caller| {
             let Some(flags) = translate::rename_flags(flags) else { return reply.error(Errno::EINVAL) };
             let (from, to) = (cx.identity.ino(parent), cx.identity.ino(new_parent));
-            if let Err(error) = cx.report_loss_by_name(from, &name).await {
+            if let Err(error) = cx.warn_at_rename(from, &name).await {
                 return reply.error(errno(&error));
             }
             let _moving = cx.cache.move_name(parent.0, new_parent.0);
@@ -622,7 +622,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             }
             let closing = cx.clone();
             cx.close_with(async move { closing.close_locks(ino, [owner]).await }).await;
-            empty(cx.report_loss(cx.identity.ino(ino), handle), reply);
+            empty(cx.warn_at_close(cx.identity.ino(ino), handle), reply);
         });
     }
 
@@ -637,10 +637,6 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         reply: ReplyEmpty,
     ) {
         operation!(self, request, RELEASE, to_the_end, |cx, start, caller| {
-            if cx.handles.report_loss(handle) {
-                // The program had closed the file before the loss was known, so the next `fsync` must report it.
-                cx.fs.disk().return_loss(cx.identity.ino(ino).object());
-            }
             let closing = cx.clone();
             let closed = cx.close_with(async move {
                 closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)).await;
@@ -657,7 +653,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         }
         operation!(self, request, FSYNC, |cx, start, caller| {
             let node = cx.identity.ino(ino);
-            empty(cx.sync(node, handle, data_only).await, reply);
+            empty(cx.sync(node, Some(handle), data_only).await, reply);
         });
     }
 
@@ -757,7 +753,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
         operation!(self, request, FSYNC, |cx, start, caller| {
             let node = cx.identity.ino(ino);
-            empty(cx.fs.fsync_directory(node).await, reply);
+            empty(cx.sync(node, None, false).await, reply);
         });
     }
 

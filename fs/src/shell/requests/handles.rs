@@ -9,9 +9,7 @@
 //! ends the locks of all owners that locked through it and that no FLUSH has named.
 //!
 //! **Lost data.** Lost write-behind data was acknowledged to the programs that have the file open for writing. Each of them must
-//! get the error exactly once, from its own `fsync` or `close`. A program that opens the file later sees what is left of it.
-//! Handles that only read get no report. (If no program has the file open for writing, the disk remembers the loss for the next
-//! program that asks.)
+//! get the error from its own `fsync`, exactly once (`lost_files`). Handles that only read owe no report.
 //!
 //! **Failed writes.** When an asynchronous write fails, the kernel truncates the file to the size that it has cached. That is the
 //! wrong size if other nodes have written. So after a failure a size is set through the handle only if the thread is in a system
@@ -144,7 +142,7 @@ impl SavedHandles {
                 Fact::Owes { handle } => _ = saved.writers.owed.insert(handle),
                 Fact::Failed { handle } => _ = saved.failed.insert(handle),
                 Fact::LostLocks { node, last } => _ = saved.losses.entry(node).and_modify(|l| *l = last.max(*l)).or_insert(last),
-                Fact::Greeted(_) | Fact::Lock(_) | Fact::Unsaved { .. } => {}
+                _ => {}
             }
         }
         saved
@@ -213,17 +211,21 @@ impl Handles {
         self.writers.lock().open.get(&ino).is_some_and(|open| open.iter().any(|handle| handle & MAPPABLE != 0))
     }
 
-    /// Write-behind data of an inode is lost. Returns whether a program has the inode open for writing, and so will get the
-    /// error.
-    pub(crate) fn lose_data(&self, ino: u64) -> bool {
+    /// Write-behind data of an inode is lost. Each handle that may write owes a report.
+    pub(crate) fn lose_data(&self, ino: u64) {
         let writers = &mut *self.writers.lock();
-        let Some(open) = writers.open.get(&ino) else { return false };
-        writers.owed.extend(open);
-        open.iter().for_each(|&handle| self.ledger.note(Fact::Owes { handle }));
-        true
+        for &handle in writers.open.get(&ino).into_iter().flatten() {
+            writers.owed.insert(handle);
+            self.ledger.note(Fact::Owes { handle });
+        }
     }
 
-    /// Whether a handle still has to report a loss. The caller must report it now.
+    /// Whether a handle still has to report a loss.
+    pub(crate) fn owes_report(&self, handle: FileHandle) -> bool {
+        self.writers.lock().owed.contains(&handle.0)
+    }
+
+    /// Like `owes_report`, for `fsync`. The caller must report the loss now.
     pub(crate) fn report_loss(&self, handle: FileHandle) -> bool {
         let owes = is_direct(handle) && self.writers.lock().owed.remove(&handle.0);
         if owes {
@@ -383,15 +385,16 @@ mod tests {
         let handles = Handles::default();
         let (one, two, reader, other) =
             (handles.open(7, true, 0), handles.open(7, true, 0), handles.open(7, false, 0), handles.open(8, true, 0));
-        assert!(handles.lose_data(7) && handles.lose_data(7));
+        (0..2).for_each(|_| handles.lose_data(7));
+        assert!(handles.owes_report(one) && !handles.owes_report(reader));
         let later = handles.open(7, true, 0);
         let sent = |handle| handles.report_loss(handle);
         assert_eq!([reader, one, one, later, other, two, two].map(sent), [false, true, false, false, false, true, false]);
-        assert!(handles.lose_data(7));
+        handles.lose_data(7);
         drop(handles.released(7, one));
         assert_eq!([one, two, later].map(sent), [false, true, true]);
         [two, later, reader].into_iter().for_each(|handle| drop(handles.released(7, handle)));
-        assert!(!handles.lose_data(7), "nobody has it open for writing: the disk remembers");
+        handles.lose_data(7);
         assert!(handles.writers.lock().open.len() == 1 && handles.writers.lock().owed.is_empty());
     }
 
