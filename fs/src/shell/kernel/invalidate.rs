@@ -179,6 +179,8 @@ enum Job {
     /// Refresh the kernel's attributes of an inode. Returns whether it has them. With the flag set, late replies must not be able
     /// to undo that.
     Look(u64, bool, oneshot::Sender<Result<bool, ProbeError>>),
+    /// Make the kernel give up this generation of an inode.
+    Retire(u64, u64, oneshot::Sender<()>),
     /// Ask for the root.
     Greet(oneshot::Sender<Result<(), ProbeError>>),
     /// Purge if a purge is due. Returns the decision.
@@ -352,6 +354,22 @@ impl Invalidator {
         }
     }
 
+    /// Makes the kernel give up a generation of an inode, if it has the inode and can be asked.
+    pub(crate) async fn retire(&self, ino: u64, generation: u64) {
+        if !self.device.forget_attributes(ino).unwrap_or(false) || self.can_recognise().await.is_err() {
+            return;
+        }
+        let (done, wait) = oneshot::channel();
+        if self.urgent[spread(ino, LANES)].send(Job::Retire(ino, generation, done)).await.is_ok() {
+            let _ = wait.await;
+        }
+    }
+
+    /// Whether a request for an inode's attributes comes from `retire`.
+    pub(crate) fn is_retiring(&self, thread: u32, ino: u64) -> bool {
+        self.recognise(thread) && self.probe.is_retiring(thread, ino)
+    }
+
     /// For notifications that never wait.
     pub(crate) fn device(&self) -> Arc<Device> {
         self.device.clone()
@@ -440,6 +458,14 @@ impl Lane {
                     let looked = self.look(ino, patient);
                     self.cache.processed(ino, self.thread);
                     let _ = done.send(looked);
+                }
+                Job::Retire(ino, generation, done) => {
+                    // Mostly no program uses the old inode, and the kernel can simply forget it.
+                    self.device.forget_unused(&[ino]);
+                    if self.device.forget_attributes(ino).unwrap_or(false) {
+                        self.probe.retire(ino, generation);
+                    }
+                    let _ = done.send(());
                 }
                 Job::Greet(done) => {
                     // The kernel creates the root itself, with generation 0.

@@ -16,10 +16,10 @@
 
 use fuser::FileAttr;
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, open};
+use nix::fcntl::{AtFlags, OFlag, open};
 use nix::libc;
 use nix::sys::stat::Mode;
-use nix::unistd::gettid;
+use nix::unistd::{fchownat, gettid};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -65,12 +65,14 @@ pub(crate) struct Probe {
     device: OnceLock<Device>,
     /// The last reply to each probing thread.
     replies: Mutex<HashMap<u32, FileAttr>>,
+    /// The inode that each thread is retiring.
+    retiring: Mutex<HashMap<u32, u64>>,
 }
 
 impl Probe {
     /// `directory`: where the mount is, if that is known.
     pub(crate) fn new(directory: Option<PathBuf>) -> Self {
-        Probe { directory, device: OnceLock::new(), replies: Mutex::default() }
+        Probe { directory, device: OnceLock::new(), replies: Mutex::default(), retiring: Mutex::default() }
     }
 
     /// Records the mount's device. No probe runs before this call.
@@ -95,19 +97,42 @@ impl Probe {
         State { size: reply.size, ctime, ..shown }
     }
 
+    fn open(&self, ino: u64, generation: u64) -> nix::Result<OwnedFd> {
+        let directory = self.directory.as_ref().ok_or(Errno::ENOTSUP)?;
+        let device = self.device.get().ok_or(Errno::EAGAIN)?;
+        let root = open(directory, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+        if statx(&root, libc::AT_STATX_DONT_SYNC)?.0 != *device {
+            return Err(Errno::EXDEV);
+        }
+        open_inode(&root, ino, generation)
+    }
+
+    /// Makes the kernel mark an inode as bad, so that it fails all further calls by itself. Returns when the calls that hold the
+    /// inode's lock have ended.
+    pub(crate) fn retire(&self, ino: u64, generation: u64) {
+        let Ok(inode) = self.open(ino, generation) else { return };
+        let thread = gettid().as_raw() as u32;
+        self.retiring.lock().insert(thread, ino);
+        let asked = statx(&inode, libc::AT_STATX_FORCE_SYNC);
+        self.retiring.lock().remove(&thread);
+        if asked == Err(Errno::EIO) {
+            // This takes the inode's lock, and then fails without a request.
+            let _ = fchownat(&inode, "", None, None, AtFlags::AT_EMPTY_PATH);
+        }
+    }
+
+    /// Whether a thread asks for an inode's attributes in order to retire it. It must get impossible ones.
+    pub(crate) fn is_retiring(&self, thread: u32, ino: u64) -> bool {
+        self.retiring.lock().get(&thread) == Some(&ino)
+    }
+
     /// Makes the kernel ask us for an inode's attributes, on this thread. Returns them, and what the kernel has cached then.
     ///
     /// # Errors
     /// See [`ProbeError`]. A missing inode is an error as well.
     pub(crate) fn ask(&self, ino: u64, generation: u64) -> Result<Comparison, ProbeError> {
         let ask = || {
-            let directory = self.directory.as_ref().ok_or(Errno::ENOTSUP)?;
-            let device = self.device.get().ok_or(Errno::EAGAIN)?;
-            let root = open(directory, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-            if statx(&root, libc::AT_STATX_DONT_SYNC)?.0 != *device {
-                return Err(Errno::EXDEV);
-            }
-            let inode = open_inode(&root, ino, generation)?;
+            let inode = self.open(ino, generation)?;
             let sent = self.as_sent(statx(&inode, libc::AT_STATX_FORCE_SYNC)?.1);
             let has = statx(&inode, libc::AT_STATX_DONT_SYNC)?.1;
             Ok(Comparison { sent, has })

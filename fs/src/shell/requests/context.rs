@@ -22,8 +22,8 @@ use crate::shell::kernel::name_leases::Found;
 use crate::shell::kernel::page_twins::Twins;
 use crate::shell::kernel::resume::Greeting;
 use crate::shell::serve::SiblingMounts;
-use crate::{Attributes, DirEntry, FileSystem, FsError};
-use fuser::{FopenFlags, Generation, INodeNo, OpenAccMode, OpenFlags, ReplyAttr, ReplyCreate, ReplyEntry};
+use crate::{Attributes, DirEntry, FileSystem, FsError, Ino};
+use fuser::{Errno, FileHandle, FopenFlags, Generation, INodeNo, OpenAccMode, OpenFlags, ReplyAttr, ReplyCreate, ReplyEntry};
 use sld::{Disk, Locks, Notices};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -95,7 +95,7 @@ impl<D: Disk> Context<D> {
     }
 
     /// Replies to a thread with an inode that was looked up or created. `place`: its directory and name, if it was found by name.
-    pub(crate) fn entry(
+    pub(crate) async fn entry(
         &self,
         start: Moment,
         place: Option<(INodeNo, &[u8])>,
@@ -104,7 +104,7 @@ impl<D: Disk> Context<D> {
         how: ReplyKind,
         reply: ReplyEntry,
     ) {
-        match result {
+        match self.introduce(thread, result).await {
             Ok(attributes) => {
                 let node = self.identity.node(attributes.ino);
                 let names = place.map_or(Duration::ZERO, |(parent, _)| self.cache.record_name(start, parent.0, self.lifetime()));
@@ -227,6 +227,12 @@ impl<D: Disk> Context<D> {
                 fs.free_gently().await;
             });
         }
+    }
+
+    /// The inode behind an open file. Checks the handle last, because a reuse of the number retires the handle first.
+    pub(crate) fn file(&self, node: INodeNo, handle: FileHandle) -> Result<Ino, Errno> {
+        let ino = self.identity.ino(node);
+        if self.handles.has_lost_locks(node.0, handle) { Err(Errno::EIO) } else { Ok(ino) }
     }
 
     /// Lists a directory. If `unnoticed` is set, leaves the access time unchanged.

@@ -211,7 +211,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             if name == b"." || name == b".." {
                 // `.` and `..` arrive only for file handles: the caller wants the inode itself, or its parent. The kernel caches
                 // no name for these.
-                return cx.entry(start, None, cx.fs.lookup(dir, &name).await, caller.pid, ReplyKind::Ordinary, reply);
+                return cx.entry(start, None, cx.fs.lookup(dir, &name).await, caller.pid, ReplyKind::Ordinary, reply).await;
             }
             let _looking = cx.cache.look_in(parent.0);
             let arrived = Instant::now();
@@ -226,9 +226,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             {
                 // A damaged inode can be removed or replaced only if the look-up succeeds. The kernel caches nothing of this
                 // reply, so that reading attributes and opening fail.
-                return cx.entry(start, None, Ok(stand_in), 0, ReplyKind::Forced, reply);
+                return cx.entry(start, None, Ok(stand_in), 0, ReplyKind::Forced, reply).await;
             }
-            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Ordinary, reply);
+            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Ordinary, reply).await;
         });
     }
 
@@ -243,6 +243,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
+        if self.0.invalidator.is_retiring(request.pid(), ino.0) {
+            return reply.attr(&std::time::Duration::ZERO, &self.0.identity.impossible(ino));
+        }
         operation!(self, request, STAT, |cx, start, caller| {
             match cx.current_attributes(start, caller.pid, ino, handle).await {
                 Ok((ttl, attributes)) => reply.attr(&ttl, &cx.identity.attributes(&attributes)),
@@ -364,7 +367,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             let Some(node) = translate::new_node(mode, rdev) else { return reply.error(Errno::EINVAL) };
             let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
             let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, node, mode & 0o7777)).await;
-            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply);
+            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
         });
     }
 
@@ -373,7 +376,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         operation!(self, request, MKDIR, |cx, start, caller| {
             let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
             let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, NewNode::Directory, mode & 0o7777)).await;
-            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply);
+            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
         });
     }
 
@@ -383,7 +386,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         operation!(self, request, SYMLINK, |cx, start, caller| {
             let dir = cx.identity.ino(parent);
             let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, NewNode::Symlink(&target), 0o777)).await;
-            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply);
+            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
         });
     }
 
@@ -439,7 +442,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         let name = name.as_bytes().to_vec();
         operation!(self, request, LINK, |cx, start, caller| {
             let result = cx.by_name(caller.pid, cx.fs.link(cx.identity.ino(ino), cx.identity.ino(parent), &name)).await;
-            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply);
+            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
         });
     }
 
@@ -474,8 +477,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             let result = async {
                 let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
                 let is_exclusive = flags & nix::libc::O_EXCL != 0;
-                let made = cx.make_file(&caller, dir, &name, mode & 0o7777, is_exclusive).await?;
-                cx.open_found(caller.pid, made.ino, translate::open_flags(OpenFlags(flags))).await
+                let made = cx.make_file(&caller, dir, &name, mode & 0o7777, is_exclusive).await;
+                cx.open_found(caller.pid, cx.introduce(caller.pid, made).await?.ino, translate::open_flags(OpenFlags(flags)))
+                    .await
             };
             match result.await {
                 Ok(attributes) => cx.created(start, (parent, Some(&name)), &attributes, flags, caller.pid, reply),
@@ -497,7 +501,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     ) {
         operation!(self, request, TMPFILE, |cx, start, caller| {
             let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
-            match cx.fs.make_nameless(&caller, dir, mode & 0o7777).await {
+            match cx.introduce(caller.pid, cx.fs.make_nameless(&caller, dir, mode & 0o7777).await).await {
                 Ok(attributes) => cx.created(start, (parent, None), &attributes, flags, caller.pid, reply),
                 Err(error) => reply.error(errno(&error)),
             }
@@ -648,11 +652,8 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn fsync(&self, request: &Request, ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) {
-        if self.0.handles.has_lost_locks(ino.0, handle) {
-            return reply.error(Errno::EIO);
-        }
         operation!(self, request, FSYNC, |cx, start, caller| {
-            let node = cx.identity.ino(ino);
+            let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
             empty(cx.sync(node, Some(handle), data_only).await, reply);
         });
     }
@@ -870,7 +871,8 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             return reply.error(Errno::ENOTTY);
         }
         operation!(self, request, IOCTL, |cx, start, caller| {
-            match cx.fs.attributes(cx.identity.ino(ino)).await {
+            let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
+            match cx.fs.attributes(node).await {
                 // The reply is an `int`, although the command's number stands for a `long`.
                 Ok(attributes) => reply.ioctl(0, &(attributes.generation as u32).to_ne_bytes()),
                 Err(error) => reply.error(errno(&error)),
@@ -911,17 +913,15 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn lseek(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        if self.0.handles.has_lost_locks(ino.0, handle) {
-            return reply.error(Errno::EIO);
-        }
         operation!(self, request, LSEEK, |cx, start, caller| {
+            let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
             let seek = match whence {
                 nix::libc::SEEK_DATA => Seek::Data,
                 nix::libc::SEEK_HOLE => Seek::Hole,
                 _ => return reply.error(Errno::EINVAL),
             };
             let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
-            match cx.fs.seek(cx.identity.ino(ino), offset, seek).await {
+            match cx.fs.seek(node, offset, seek).await {
                 Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
                 Err(error) => reply.error(errno(&error)),
             }

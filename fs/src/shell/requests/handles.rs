@@ -4,6 +4,8 @@
 //! would damage what its lock protects. The kernel does not say which lock a request relies on. So every handle of such a file
 //! that was open returns `EIO` until it is closed.
 //!
+//! **Reused numbers.** The same happens to the handles of a file that is gone, before its number leads to another file (`reused`).
+//!
 //! **Locks of an open file** (`F_OFD_SETLK`) end with it, but the kernel does not report that: a RELEASE names an owner only for
 //! flock. A FLUSH always reports that a process closes a file, which ends the record locks of that process. So releasing a handle
 //! ends the locks of all owners that locked through it and that no FLUSH has named.
@@ -244,18 +246,36 @@ impl Handles {
         self.failed.lock().contains(&handle.0)
     }
 
-    /// This node has lost its locks on these inodes.
-    pub(crate) fn lose_locks(&self, inodes: impl Iterator<Item = u64>) {
+    /// The number of the newest handle.
+    pub(crate) fn last_opened(&self) -> u64 {
+        self.opened.load(Ordering::SeqCst)
+    }
+
+    /// The handles of these inodes fail from now on, up to the one with the number `last`.
+    fn spoil(&self, inodes: impl Iterator<Item = u64>, last: u64) {
         let mut losses = self.losses.lock();
-        let last = self.opened.load(Ordering::SeqCst);
-        let inodes: HashSet<u64> = inodes.collect();
-        for &node in &inodes {
-            self.ledger.note(Fact::LostLocks { node, last });
-            if let Some(last) = losses.insert(node, last).filter(|before| *before != last) {
-                self.ledger.erase(Fact::LostLocks { node, last });
+        self.newest.fetch_max(last, Ordering::SeqCst);
+        for node in inodes {
+            if losses.get(&node).is_none_or(|before| *before < last) {
+                self.ledger.note(Fact::LostLocks { node, last });
+                if let Some(last) = losses.insert(node, last) {
+                    self.ledger.erase(Fact::LostLocks { node, last });
+                }
             }
         }
-        self.newest.store(last, Ordering::SeqCst);
+    }
+
+    /// An inode's handles up to the number `last` belong to a generation that is gone.
+    pub(crate) fn retire(&self, ino: u64, last: u64) {
+        if self.files.lock().iter().any(|(handle, node)| *node == ino && handle >> BITS <= last) {
+            self.spoil([ino].into_iter(), last);
+        }
+    }
+
+    /// This node has lost its locks on these inodes.
+    pub(crate) fn lose_locks(&self, inodes: impl Iterator<Item = u64>) {
+        let inodes: HashSet<u64> = inodes.collect();
+        self.spoil(inodes.iter().copied(), self.last_opened());
         let mut noted = self.noted_locks.lock();
         let lost = noted.extract_if(|(node, _), _| inodes.contains(node)).flat_map(|(_, claims)| claims);
         lost.for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
@@ -279,7 +299,7 @@ impl Handles {
         by_file.flat_map(|(ino, owners)| owners.iter().map(move |owner| (ino, LockOwner(*owner)))).collect()
     }
 
-    /// Whether a handle was open when locks on its file were lost.
+    /// Whether a handle was open when locks on its file were lost, or belongs to a retired generation.
     pub(crate) fn has_lost_locks(&self, ino: u64, handle: FileHandle) -> bool {
         let number = handle.0 >> BITS;
         // Almost always no locks were lost since the handle was opened, and the map need not be read.
@@ -368,6 +388,20 @@ mod tests {
         assert!(handles.has_lost_locks(7, after));
         handles.forget(7);
         assert!(!handles.has_lost_locks(7, before));
+    }
+
+    #[test]
+    fn handles_of_a_retired_generation_fail() {
+        let handles = Handles::default();
+        let (old, other) = (handles.open(7, true, 0), handles.open(8, true, 0));
+        let last = handles.last_opened();
+        let (new, alone) = (handles.open(7, true, 0), handles.open(9, true, 0));
+        [7, 9].into_iter().for_each(|ino| handles.retire(ino, last));
+        assert!(handles.has_lost_locks(7, old) && !handles.has_lost_locks(7, new) && !handles.has_lost_locks(8, other));
+        assert!(!handles.has_lost_locks(9, alone) && !handles.have_lost_locks(9));
+        handles.lose_locks([7].into_iter());
+        handles.retire(7, last);
+        assert!(handles.has_lost_locks(7, new), "a late retirement undoes no loss");
     }
 
     #[test]

@@ -12,6 +12,7 @@ pub(super) mod lost_files;
 pub(super) mod readdirplus;
 mod readers;
 pub(super) mod rename_race;
+pub(super) mod reused;
 pub(super) mod sync_command;
 pub(super) mod translate;
 mod umount_command;

@@ -19,6 +19,10 @@ use std::time::Duration;
 /// Maximum number of entries in one reply, which waits for the attributes of all of them before it is built.
 const LISTED: usize = 64;
 
+fn generation_of(entry: &DirEntry) -> u64 {
+    entry.attributes.as_ref().map_or(entry.generation, |attributes| attributes.generation)
+}
+
 impl<D: Disk> Context<D> {
     /// Replies with names and the attributes of their inodes. `unnoticed`: does not count as an access.
     pub(crate) async fn list_with_attributes(
@@ -40,7 +44,11 @@ impl<D: Disk> Context<D> {
         if let Err(error) = self.list(ino, unnoticed, offset, &mut list, true).await {
             return reply.error(errno(&error));
         }
+        let mut retired = Vec::new();
         for entry in listed.iter().filter(|entry| entry.name != "." && entry.name != "..") {
+            if let Ok(Some(other)) = self.retire_other(thread, entry.ino, generation_of(entry)).await {
+                retired.push((entry.ino, other));
+            }
             if let Some(attributes) = &entry.attributes {
                 self.make_way(attributes, ino, &entry.name).await;
             }
@@ -50,12 +58,17 @@ impl<D: Disk> Context<D> {
         for entry in listed {
             // The kernel gets only the type of a damaged inode, with a lifetime of zero. Any use of the inode fails with EIO.
             let unknown = || identity.unknown(entry.ino, entry.kind);
-            let attributes = entry.attributes.as_ref().map_or_else(unknown, |a| identity.attributes(a));
-            let generation = entry.attributes.as_ref().map_or(entry.generation, |a| a.generation);
+            let mut attributes = entry.attributes.as_ref().map_or_else(unknown, |a| identity.attributes(a));
+            let generation = generation_of(&entry);
             let in_time = entry.attributes.is_some() && !self.cache.is_looked_in(ino.0);
             let node = attributes.ino;
             let lifetime = if in_time { names.min(self.lifetime_of(node.0)) } else { Duration::ZERO };
-            let counts = entry.name != ".".as_bytes() && entry.name != "..".as_bytes();
+            let mut counts = entry.name != ".".as_bytes() && entry.name != "..".as_bytes();
+            if counts && self.other_generation(entry.ino, generation).is_some_and(|other| !retired.contains(&(entry.ino, other)))
+            {
+                // The inode was removed meanwhile, and the kernel has its successor. With the number 0 it takes only the name.
+                (attributes.ino, counts) = (INodeNo(0), false);
+            }
             // The kernel takes only the names of `.` and `..`.
             let mut ttl = Duration::ZERO;
             if counts {

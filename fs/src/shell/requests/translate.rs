@@ -68,6 +68,11 @@ impl Identity {
 }
 
 impl Identity {
+    /// Attributes that no inode can have. The kernel marks an inode as bad when it gets them.
+    pub(crate) fn impossible(&self, node: INodeNo) -> FileAttr {
+        FileAttr { size: u64::MAX, ..self.unknown(Ino(node.0), FileKind::File) }
+    }
+
     /// Attributes of an inode that cannot be read: only its number and type.
     pub(crate) fn unknown(&self, ino: Ino, of: FileKind) -> FileAttr {
         FileAttr {
