@@ -74,6 +74,9 @@ pub enum FsError {
     /// ESTALE: the inode is gone.
     #[error("the inode no longer exists")]
     Stale,
+    /// EIO: the caller may change nothing, because a loss has undone one of its calls, or because it was killed.
+    #[error("the program may no longer change the file system")]
+    Refused,
     /// EIO: a structure on disk is damaged.
     #[error("damaged structure in block {block}: {what}; run fsck")]
     Corrupt {
@@ -130,7 +133,7 @@ impl FsError {
             FsError::NoAddress => libc::ENXIO,
             FsError::Interrupted => libc::EINTR,
             FsError::Stale => libc::ESTALE,
-            FsError::Corrupt { .. } | FsError::TooNew(_) | FsError::Disk(_) => libc::EIO,
+            FsError::Refused | FsError::Corrupt { .. } | FsError::TooNew(_) | FsError::Disk(_) => libc::EIO,
         }
     }
 }

@@ -6,6 +6,7 @@
 //! Excludes: tokens (the caller holds them), and the meaning of the blocks.
 
 use crate::error::{FsError, Result};
+use crate::ops::author;
 use bytes::Bytes;
 use cluster::BlockNo;
 use sld::{After, Block, Content, Disk, Extent, ObjectId, Operation, Tag, Use, Write, WriteClass, WriteId, ZEROS};
@@ -265,7 +266,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
     /// Commits the changes. Never waits.
     ///
     /// # Errors
-    /// Those of the disk. Nothing is applied in that case.
+    /// `Refused`, and those of the disk. Nothing is applied in that case.
     pub fn commit(self) -> Result<()> {
         self.commit_by(D::commit)
     }
@@ -280,6 +281,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
         if op.writes.is_empty() {
             return Ok(());
         }
+        author::check(&op)?;
         commit(self.disk, op)?;
         self.allocated.clear();
         Ok(())

@@ -195,6 +195,15 @@ impl Operation {
     }
 }
 
+/// A place in the order of one disk's commits. A later commit never has a lower mark.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CommitMark(pub u64);
+
+impl CommitMark {
+    /// No commit has a higher mark.
+    pub const ALL: CommitMark = CommitMark(u64::MAX);
+}
+
 /// Data for `flush` to make durable, with everything that must come before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FlushTarget {
@@ -226,6 +235,12 @@ pub trait Upcalls: Send + Sync + 'static {
 
     /// An object has changes that a crash would lose, or no longer has any. The disk holds its lock during this call.
     fn unsaved(&self, _object: ObjectId, _is_unsaved: bool) {}
+
+    /// A commit has changed these objects. The disk calls this from `commit`, and holds its lock.
+    fn committed(&self, _objects: &[ObjectId], _mark: CommitMark) {}
+
+    /// The disk drops the unsaved changes of these objects. It holds its lock, and calls `unsaved` and `lost` afterwards.
+    fn undone(&self, _objects: &[ObjectId]) {}
 }
 
 /// The purpose of allocated blocks. The two kinds are kept apart, so that neither fragments the other's space.
@@ -301,6 +316,16 @@ pub trait Disk: Clone + Send + Sync + 'static {
         self.commit(operation)
     }
 
+    /// The object's commits up to this mark are durable, or were undone.
+    fn saved_until(&self, _object: ObjectId) -> CommitMark {
+        CommitMark::default()
+    }
+
+    /// The mark of the newest commit.
+    fn last_commit(&self) -> CommitMark {
+        CommitMark::default()
+    }
+
     /// Makes targets durable on every in-sync copy, with everything that must come before them. Returns `Lost` if data of
     /// the targets was lost since the last report.
     fn flush(&self, targets: &[FlushTarget]) -> impl Future<Output = Result<(), DiskError>> + Send;
@@ -316,7 +341,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Remembers a loss that the previous daemon knew, and has not reported. It causes no [`Upcalls::lost`].
     fn restore_loss(&self, _object: ObjectId) {}
 
-    /// Reports the inodes whose changes a crashed daemon has lost, as if this one had lost them.
+    /// Reports inodes that have lost changes outside this disk, as in a crashed daemon.
     fn inherit_losses(&self, _objects: &[ObjectId]) {}
 
     /// Declares whether this node has the object open. The master learns this when the token is given up, so that

@@ -11,8 +11,8 @@ pub mod testing;
 pub mod tokens;
 
 pub use api::{
-    After, Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, Write,
-    WriteClass, WriteId, ZEROS,
+    After, Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use,
+    Want, Write, WriteClass, WriteId, ZEROS,
 };
 pub use mirror::{Kind, Tag};
 pub use shell::{

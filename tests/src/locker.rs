@@ -134,6 +134,7 @@ impl Drop for Worker {
 /// - `query FILE sh|ex START LEN`: finds a conflicting lock.
 /// - `count FILE TIMES KIND`: TIMES times, locks the file, increments the number in it, and unlocks it.
 /// - `read FILE`, `write FILE TEXT`, `stat FILE`, `sync FILE`, `remove FILE`.
+/// - `store FILE TEXT`: stores into a shared mapping, which stays until the worker ends.
 /// - `close FILE`: closes another descriptor of the file. `reopen FILE [reading]`: replaces the descriptor.
 /// - Through the descriptor: `chmod FILE MODE`, `chown FILE ID`, `chgrp FILE ID`, `times FILE SECONDS`, `now FILE`,
 ///   `setxattr FILE NAME HEX`, `truncate FILE LEN`, `allocate FILE LEN`, `punch FILE LEN`, `copy FILE FILE LEN`.
@@ -233,6 +234,10 @@ fn obey(words: &[&str], paths: &[std::path::PathBuf], open_files: &mut [File]) -
         }
         "write" => {
             file.write_all_at(word(2).as_bytes(), 0)?;
+            Ok("ok".into())
+        }
+        "store" => {
+            Box::leak(Box::new(crate::sys::Mapping::new(file, word(2).len(), true)?)).store(0, word(2).as_bytes())?;
             Ok("ok".into())
         }
         "chmod" | "chown" | "chgrp" | "times" | "now" | "setxattr" | "truncate" | "allocate" | "punch" | "copy" => {

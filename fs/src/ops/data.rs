@@ -143,7 +143,7 @@ impl Written {
     /// data may be lost.
     fn some(self) -> Result<(u64, u64)> {
         match self.rest {
-            Some(error @ FsError::Disk(sld::DiskError::Lost)) => Err(error),
+            Some(error @ (FsError::Disk(sld::DiskError::Lost) | FsError::Refused)) => Err(error),
             Some(error) if self.count == 0 => Err(error),
             _ => Ok((self.offset, self.count)),
         }

@@ -29,6 +29,7 @@
 
 mod access;
 mod attributes;
+pub(crate) mod author;
 pub mod data;
 pub mod expected_generation;
 mod handles;

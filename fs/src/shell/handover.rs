@@ -63,7 +63,7 @@ impl<D: Disk> Pausable for Context<D> {
     fn save(&self, greeting: Greeting) -> io::Result<(OwnedFd, SavedMount)> {
         let (locked, handles) = (self.locked(), self.handles.save());
         self.settle_losses();
-        let appendix = self.lost_files.facts().into_iter().map(Fact::encode).collect();
+        let appendix = self.lost_files.facts().into_iter().chain(self.fence.facts()).map(Fact::encode).collect();
         let saved = SavedMount { greeting, locked, handles, inodes: self.cache.save(), twins: self.twins.save(), appendix };
         Ok((self.invalidator.device().duplicate()?, saved))
     }
@@ -83,8 +83,10 @@ impl<D: Disk> Context<D> {
         self.twins.restore(saved.twins);
         let facts: Vec<Fact> = saved.appendix.into_iter().filter_map(Fact::decode).collect();
         self.restore_losses(&facts);
+        self.fence.restore(&facts);
         if !self.locks.as_ref().is_some_and(|locks| locks.has_inherited()) {
             self.handles.lose_locks(saved.locked.into_iter());
+            self.fence.declared_dead();
         }
         self.note_all_locks();
         // Other nodes may have changed anything meanwhile.

@@ -2,6 +2,7 @@
 
 mod caller;
 mod crash;
+mod fence;
 mod handover;
 mod kernel;
 pub mod meters;
@@ -10,6 +11,7 @@ mod requests;
 mod serve;
 
 pub use crash::{Ledger, Remains, WaitingRoom};
+pub use fence::BarredProgram;
 pub use handover::{Paused, SavedMount, requeue};
 pub use mount::{
     MOUNT_TYPES, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, kernel_lacks, mount, receive_descriptor, remount, replace,

@@ -9,6 +9,7 @@
 use super::caller::loss_reports::Reports;
 use super::crash::ledger::Fact;
 use super::crash::{Ledger, Remains};
+use super::fence::{BarredProgram, Fence};
 use super::handover::{Pausable, Paused, SavedMount};
 use super::kernel::cached::KernelCache;
 use super::kernel::invalidate::Invalidator;
@@ -22,11 +23,12 @@ use super::requests::lost_files::LostFiles;
 use super::requests::rename_race::Renames;
 use super::requests::translate::Identity;
 use super::requests::vanished::Vanished;
+use crate::ops::author;
 use crate::{AccessTimes, Attributes, FileSystem, Ino};
 use cluster::BoxFuture;
 use fuser::{Config, Session, SessionACL};
 use parking_lot::Mutex;
-use sld::{Disk, Locks, Mode, Notices, ObjectId, Upcalls};
+use sld::{CommitMark, Disk, Locks, Mode, Notices, ObjectId, Upcalls};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -123,6 +125,21 @@ impl<D: Disk> Server<D> {
         }
     }
 
+    /// The programs that may not change a mount, because a loss has undone a call of their session. Reads all of `/proc` if there
+    /// are any.
+    #[must_use]
+    pub fn barred(&self) -> Vec<BarredProgram> {
+        let mut all: Vec<BarredProgram> = self.mounts.fences().iter().flat_map(|fence| fence.barred()).collect();
+        all.sort();
+        all.dedup();
+        all
+    }
+
+    /// Lets all programs change the mounts again.
+    pub fn lift_bars(&self) {
+        self.mounts.fences().iter().for_each(|fence| fence.lift_bars());
+    }
+
     /// Sets when reads change access times, for all mounts.
     pub fn keep_access_times(&self, times: AccessTimes) {
         self.fs.keep_access_times(times);
@@ -178,10 +195,13 @@ impl<D: Disk> Server<D> {
             self.mounts.handle_notices(notices, &self.fs);
         }
         self.mounts.add_ledger(&options.ledger);
+        let fence = Arc::new(Fence::new(&options.ledger));
+        self.mounts.fences.lock().push(Arc::downgrade(&fence));
         let cx = Arc::new(Context {
             ledger: options.ledger,
             handles,
             lost_files: LostFiles::default(),
+            fence,
             twins: Twins::new(),
             maps_direct: AtomicBool::new(false),
             notices: options.notices,
@@ -216,6 +236,14 @@ impl<D: Disk> Server<D> {
         });
         let mount = Arc::downgrade(&cx);
 
+        let (tending, mut ended) = (cx.fence.clone().tend(self.fs.disk().clone(), cx.stuck.clone()), stopped.clone());
+        runtime.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = ended.wait_for(|stopped| *stopped) => {}
+                () = tending => {}
+            }
+        });
         runtime.spawn(free(self.fs.clone(), stopped.clone()));
         runtime.spawn(tend(Arc::downgrade(&self.fs), Arc::downgrade(&self.mounts), stopped));
 
@@ -559,6 +587,7 @@ impl Drop for SiblingMounts {
 struct Mounts {
     peers: Mutex<Vec<Weak<dyn Peer>>>,
     ledgers: Mutex<Vec<Weak<Ledger>>>,
+    fences: Mutex<Vec<Weak<Fence>>>,
     live: Arc<AtomicUsize>,
     locks: Mutex<Weak<Locks>>,
     losses: OnceLock<Box<OnLoss>>,
@@ -598,6 +627,12 @@ impl Mounts {
         ledgers.push(Arc::downgrade(ledger));
     }
 
+    fn fences(&self) -> Vec<Arc<Fence>> {
+        let mut fences = self.fences.lock();
+        fences.retain(|fence| fence.strong_count() > 0);
+        fences.iter().filter_map(Weak::upgrade).collect()
+    }
+
     fn peers(&self) -> Vec<Arc<dyn Peer>> {
         let mut peers = self.peers.lock();
         peers.retain(|peer| peer.strong_count() > 0);
@@ -619,6 +654,7 @@ impl Upcalls for Mounts {
     }
 
     fn reset(&self) {
+        self.fences().iter().for_each(|fence| fence.declared_dead());
         // Locks go first, before an operation in flight can get a token again.
         let locks = self.locks.lock().upgrade();
         if let Some(locks) = locks {
@@ -631,6 +667,22 @@ impl Upcalls for Mounts {
         let ObjectId::Inode(ino) = object else { return };
         for ledger in self.ledgers.lock().iter().filter_map(Weak::upgrade) {
             if is_unsaved { ledger.note(Fact::Unsaved { ino }) } else { ledger.erase(Fact::Unsaved { ino }) }
+        }
+        if !is_unsaved {
+            self.fences().iter().for_each(|fence| fence.saved(Ino(ino)));
+        }
+    }
+
+    fn committed(&self, objects: &[ObjectId], mark: CommitMark) {
+        author::committed(objects, mark);
+    }
+
+    fn undone(&self, objects: &[ObjectId]) {
+        let fences = self.fences();
+        for object in objects {
+            if let ObjectId::Inode(ino) = object {
+                fences.iter().for_each(|fence| fence.undone(Ino(*ino)));
+            }
         }
     }
 

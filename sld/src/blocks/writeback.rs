@@ -251,6 +251,18 @@ impl WriteBack {
         self.objects.get(&object).is_some_and(|o| !o.all.is_empty())
     }
 
+    /// No version has a higher number so far.
+    #[must_use]
+    pub fn last_id(&self) -> VersionId {
+        VersionId(self.next)
+    }
+
+    /// An object's oldest version that is not durable yet.
+    #[must_use]
+    pub fn oldest(&self, object: ObjectId) -> Option<VersionId> {
+        self.objects.get(&object)?.all.first().copied()
+    }
+
     /// Objects with data that is not durable yet.
     #[must_use]
     pub fn dirty_objects(&self) -> Vec<ObjectId> {

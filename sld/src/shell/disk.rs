@@ -8,7 +8,8 @@ use super::losses::Losses;
 use super::meters;
 use super::node::Node;
 use crate::api::{
-    Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, Write, ZEROS,
+    Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want,
+    Write, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
@@ -182,6 +183,7 @@ impl DiskShared {
                 let mut outcome = Outcome::default();
                 let mut state = self.state.lock();
                 let (lost, settled) = state.wb.failed(ticket);
+                self.upcalls.get().inspect(|upcalls| upcalls.undone(&Vec::from_iter(lost.iter().map(|(_, o)| *o))));
                 self.tell_unsaved(&state, &settled.saved, false);
                 lost.iter().for_each(|(block, _)| state.allocator.stays(*block));
                 let objects: BTreeSet<ObjectId> = lost.iter().map(|(_, o)| *o).collect();
@@ -436,6 +438,7 @@ impl DiskShared {
         state.losses.add(lost);
         state.untold += 1;
         let objects = Vec::from_iter(objects);
+        self.upcalls.get().inspect(|upcalls| upcalls.undone(&objects));
         self.tell_unsaved(&state, &objects, false);
         objects
     }
@@ -628,6 +631,9 @@ impl PulsarDisk {
             changed.dedup();
             let allocator = &state.allocator;
             let settled = state.wb.commit(now, operation, |b| allocator.is_pending(b));
+            if let Some(upcalls) = shared.upcalls.get() {
+                upcalls.committed(&changed, CommitMark(state.wb.last_id().0));
+            }
             shared.tell_unsaved(state, &changed, true);
             shared.tell_unsaved(state, &settled.saved, false);
             for b in blocks {
@@ -799,6 +805,15 @@ impl Disk for PulsarDisk {
 
     async fn flush_quietly(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
         self.shared.flush_quietly(targets).await
+    }
+
+    fn saved_until(&self, object: ObjectId) -> CommitMark {
+        let wb = &self.shared.state.lock().wb;
+        CommitMark(wb.oldest(object).map_or(wb.last_id().0, |oldest| oldest.0 - 1))
+    }
+
+    fn last_commit(&self) -> CommitMark {
+        CommitMark(self.shared.state.lock().wb.last_id().0)
     }
 
     fn has_loss(&self, object: ObjectId) -> bool {

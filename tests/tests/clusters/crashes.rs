@@ -1,6 +1,7 @@
 //! Daemons that crash while programs use their mounts. `PULSAR_CRASHES` sets the number of crashes under load.
 
 use crate::common::*;
+use crate::fences::crash_at_once;
 use crate::handover::{cluster, contents, locked, open};
 use nix::libc;
 use std::collections::BTreeSet;
@@ -17,19 +18,6 @@ fn crash(cluster: &RealCluster, meanwhile: impl FnOnce()) {
     cluster.verb("crash", &[1]);
     meanwhile();
     cluster.start(&[1]);
-}
-
-/// Starts a shell that crashes and starts the first node when the caller says so. A process that started later would close its
-/// copies of the caller's files, and so take their reports of lost data.
-fn prepare_crash(cluster: &RealCluster) -> impl FnOnce() + use<> {
-    let mut shell = Command::new("sh");
-    shell.args(["-ec", r#"read go; "$0" dev crash 1 --dir "$1"; "$0" dev start 1 --dir "$1""#]);
-    let mut shell = shell.args([cluster.program(), cluster.dir()]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
-    move || {
-        let shell = shell.as_mut().expect("a shell");
-        shell.stdin.take().expect("a pipe").write_all(b"go\n").expect("a write");
-        assert!(shell.wait().expect("its end").success());
-    }
 }
 
 fn errno<T>(result: io::Result<T>) -> Option<i32> {
@@ -89,6 +77,7 @@ fn files_and_locks_survive_a_crash() {
     cluster.fsck(2);
 }
 
+/// semantics.md: "Only `fsync` clears the report of a loss."
 /// semantics.md: "A descriptor that is open for reading and writing returns `EIO` until you close it."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
@@ -97,18 +86,26 @@ fn a_crash_reports_what_it_loses() {
     let (mount, other) = (cluster.mount(1), cluster.mount(2));
     sh(&mount, "mkdir names; echo old | tee log both draft > closed");
     pulsar(&cluster, 1, &["sync"]);
-    let [first, second] = [(); 2].map(|()| prepare_crash(&cluster));
+    let crash = || {
+        crash_at_once(&cluster, 1);
+        cluster.start(&[1]);
+        pulsar(&cluster, 1, &["losses", "ack"]);
+    };
     fs::write(mount.join("draft"), "lost").expect("a write");
     let [mut log, mut closed, mut new] = ["log", "closed", "names/new"].map(|name| append_only(&mount.join(name), 0));
     let mut both = locked(&mount.join("both"));
     [&mut log, &mut closed, &mut both].into_iter().for_each(|file| file.write_all(b"lost").expect("a write"));
     drop(closed);
-    first();
+    crash();
+    // None of these clears a report: the closes of a child, the close of a later writer, a restart and another crash.
+    sh(&mount, ": >>closed");
+    pulsar(&cluster, 1, &["restart"]);
+    crash();
     let sync = |name: &str| errno(File::open(mount.join(name)).and_then(|file| file.sync_all()));
     assert_eq!(["closed", "closed", "names", "names"].map(sync), [Some(libc::EIO), None, Some(libc::EIO), None]);
     assert_eq!(errno(fs::rename(mount.join("draft"), mount.join("published"))), Some(libc::EIO));
+    assert_eq!(sync("draft"), Some(libc::EIO));
 
-    second();
     log.write_all(b"more").expect("a write");
     assert_eq!([errno(log.sync_all()), errno(log.sync_all())], [Some(libc::EIO), None]);
     assert_eq!([errno(contents(&both)), errno(both.write(b"more"))], [Some(libc::EIO); 2]);
@@ -120,9 +117,8 @@ fn a_crash_reports_what_it_loses() {
     assert_eq!(errno(new.write(b"astray")), Some(libc::ESTALE));
 
     // An unreported loss must not prevent a restart.
-    let third = prepare_crash(&cluster);
     log.write_all(b"lost").expect("a write");
-    third();
+    crash();
     pulsar(&cluster, 1, &["restart"]);
     cluster.fsck(2);
 }

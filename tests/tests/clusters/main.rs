@@ -9,6 +9,7 @@ mod common;
 mod crashes;
 mod devices;
 mod faults;
+mod fences;
 mod flow;
 mod formats;
 mod guards;

@@ -5,10 +5,12 @@
 
 pub(super) mod loss_reports;
 pub(super) mod permissions;
+mod process;
 pub(super) mod procfs;
 mod signal;
 mod syscall;
 
+pub(super) use process::{Fate, SessionId, Ticks};
 pub(super) use syscall::LockCall;
 
 /// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads in other process namespaces.

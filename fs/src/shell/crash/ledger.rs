@@ -57,6 +57,12 @@ pub(crate) enum Fact {
     Unsaved { ino: u64 },
     /// An inode has lost changes, and no `fsync` has reported that.
     Unreported { ino: u64 },
+    /// A session has changed an inode, and the change is not durable. The session existed at the time `at`.
+    Author { ino: u64, session: u32, at: u64 },
+    /// The session that had this id at the time `at` may change nothing.
+    Barred { session: u32, at: u64 },
+    /// A process may store into the pages of a file.
+    Mapper { node: u64, handle: u64, process: u32 },
 }
 
 /// An inode that the kernel knows. These are many and change often, so `KernelCache` remembers their slots itself.
@@ -88,6 +94,9 @@ impl Fact {
             }
             Fact::Unsaved { ino } => [8, ino, 0, 0, 0],
             Fact::Unreported { ino } => [10, ino, 0, 0, 0],
+            Fact::Author { ino, session, at } => [11, ino, session.into(), at, 0],
+            Fact::Barred { session, at } => [12, session.into(), at, 0, 0],
+            Fact::Mapper { node, handle, process } => [13, node, handle, process.into(), 0],
         }
     }
 
@@ -107,6 +116,9 @@ impl Fact {
             }
             8 => Fact::Unsaved { ino: a },
             10 => Fact::Unreported { ino: a },
+            11 => Fact::Author { ino: a, session: b as u32, at: c },
+            12 => Fact::Barred { session: a as u32, at: b },
+            13 => Fact::Mapper { node: a, handle: b, process: c as u32 },
             _ => return None,
         })
     }
@@ -210,7 +222,7 @@ impl Ledger {
         self.facts.lock().contains_key(&fact)
     }
 
-    pub(super) fn facts(&self) -> Vec<Fact> {
+    pub(crate) fn facts(&self) -> Vec<Fact> {
         self.facts.lock().keys().copied().collect()
     }
 
@@ -304,6 +316,9 @@ mod tests {
             lock(LockSpace::Record, LockKind::Write),
             Fact::Unsaved { ino: 1 },
             Fact::Unreported { ino: 1 },
+            Fact::Author { ino: 1, session: 2, at: 3 },
+            Fact::Barred { session: 1, at: 2 },
+            Fact::Mapper { node: 1, handle: 2, process: 3 },
         ];
         let (ledger, mut slot) = (Ledger::create().unwrap(), None);
         facts.iter().chain(&facts).for_each(|fact| ledger.note(*fact));

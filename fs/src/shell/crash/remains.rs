@@ -91,6 +91,8 @@ impl<D: Disk> Context<D> {
         self.handles.restore(SavedHandles::after_crash(self.ledger.crashes() + 1, &remains.facts));
         self.cache.revive();
         self.restore_losses(&remains.facts);
+        self.fence.restore(&remains.facts);
+        self.fence.declared_dead();
 
         let is_lost = |claim: &Claim| self.locks.as_ref().is_none_or(|locks| locks.holds(claim.target, claim.owner).is_none());
         let lost: Vec<Claim> = remains.locks().filter(is_lost).collect();

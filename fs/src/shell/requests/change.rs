@@ -2,7 +2,8 @@
 
 use super::context::Context;
 use crate::ops::data::Terms;
-use crate::shell::caller::permissions;
+use crate::shell::caller::{Thread, permissions};
+use crate::shell::fence::Source;
 use crate::shell::kernel::cached::Reach;
 use crate::{Caller, FsError};
 use fuser::{FileHandle, INodeNo};
@@ -19,6 +20,8 @@ pub(crate) struct Change<'a> {
     pub(crate) kill: bool,
     /// For an append: where the kernel expects the data to end.
     pub(crate) append: Option<u64>,
+    /// Whether the kernel writes back pages of a mapping.
+    pub(crate) stored: bool,
     /// With `Some`, the change is durable before the reply. `true` limits this to the data and the metadata needed to read it.
     pub(crate) sync: Option<bool>,
 }
@@ -27,21 +30,27 @@ impl<D: Disk> Context<D> {
     /// Changes a file's data for a program. `body` makes the change on the terms that it gets, and returns what the change did.
     ///
     /// - The change fails with `EIO` if this node has lost the locks of one of the files. That can happen while it waits for a
-    ///   token.
+    ///   token. The same holds if the fence refuses the change.
     /// - Until the reply, this node does not rely on the attributes that the kernel has cached.
     pub(crate) async fn modify<T>(
         &self,
         change: Change<'_>,
         body: impl AsyncFnOnce(Terms<'_>) -> Result<(T, Reach), FsError>,
     ) -> Result<T, FsError> {
-        let Change { caller, target, source, kill, append, sync } = change;
+        let Change { caller, target, source, kill, append, stored, sync } = change;
         let (ino, handle) = target;
         let has_lost_locks = |(ino, handle): (INodeNo, FileHandle)| self.handles.has_lost_locks(ino.0, handle);
         let allowed = || !has_lost_locks(target) && !source.is_some_and(has_lost_locks);
         let is_in_group = |gid| permissions::acts_as_group(caller, gid);
         let terms = Terms { kill, is_in_group: &is_in_group, allowed: &allowed };
+        let author = match sync {
+            _ if stored => Source::Mappings,
+            Some(_) => Source::Synchronous(Thread(caller.pid)),
+            None => Source::Thread(Thread(caller.pid)),
+        };
         let mut changing = self.change(ino.0, caller.pid, append);
         let result = async {
+            self.fence.admit(author, self.identity.ino(ino)).await?;
             let (value, reach) = body(terms).await?;
             if let Some(changing) = &mut changing {
                 changing.reach(reach);
@@ -52,6 +61,9 @@ impl<D: Disk> Context<D> {
             Ok(value)
         };
         let result = result.await;
+        if stored && matches!(result, Err(FsError::Refused)) {
+            self.drop_stores(self.identity.ino(ino));
+        }
         if let Some(changing) = changing {
             changing.finish().await;
         }

@@ -16,6 +16,7 @@ use super::vanished::Vanished;
 use crate::acl;
 use crate::shell::caller::loss_reports::Reports;
 use crate::shell::crash::Ledger;
+use crate::shell::fence::Fence;
 use crate::shell::kernel::cached::{Answer, Append, Changing, Data, KernelCache, Moment, ReplyKind};
 use crate::shell::kernel::invalidate::Invalidator;
 use crate::shell::kernel::name_leases::Found;
@@ -60,6 +61,7 @@ pub(crate) struct Context<D: Disk> {
     /// Open files, and which of them have lost locks or data.
     pub(crate) handles: Arc<Handles>,
     pub(crate) lost_files: LostFiles,
+    pub(crate) fence: Arc<Fence>,
     pub(crate) twins: Twins,
     /// The kernel allows shared mappings of files that bypass its page cache (`FUSE_DIRECT_IO_ALLOW_MMAP`).
     pub(crate) maps_direct: AtomicBool,
@@ -176,7 +178,9 @@ impl<D: Disk> Context<D> {
                 notices.tell(self.fs.whole()).await;
             }
         };
-        tokio::join!(self.fs.sync(), others).0
+        let flushed = tokio::join!(self.fs.sync(), others).0;
+        self.fence.confirm(self.fs.disk());
+        flushed
     }
 
     /// Like `flush_all`. Also fails if this node has lost data and the thread's process has had no report of it.

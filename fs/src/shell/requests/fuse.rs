@@ -18,10 +18,11 @@ use super::context::{Context, is_list};
 use super::handles;
 use super::translate::{self, errno};
 use crate::ops::data::{Allocate, At, Payload, Seek, Terms};
-use crate::ops::expected_generation;
 use crate::ops::xattr::SetMode;
+use crate::ops::{author, expected_generation};
 use crate::shell::caller::{Thread, permissions};
 use crate::shell::crash::ledger::Fact;
+use crate::shell::fence::Source;
 use crate::shell::kernel::cached::{Reach, ReplyKind};
 use crate::shell::kernel::resume::Greeting;
 use crate::shell::meters;
@@ -137,6 +138,15 @@ macro_rules! operation {
     ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $caller:ident| $body:block) => {
         operation!($self, $request, $meter, $request.pid(), |$cx, $start, $caller| $body)
     };
+    // A change passes the fence first. `$ino` is the file, or the directory that gets or loses the name.
+    ($self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident), |$cx:ident, $start:ident, $caller:ident| $body:block) => {
+        operation!($self, $request, $meter, |$cx, $start, $caller| {
+            if let Err(error) = $cx.fence.admit(Source::Thread(Thread($caller.pid)), $cx.identity.ino($ino)).await {
+                return $reply.error(errno(&error));
+            }
+            $body
+        })
+    };
     // Closing runs to completion whatever happens to the caller, which may be dying.
     ($self:ident, $request:ident, $meter:ident, to_the_end, |$cx:ident, $start:ident, $caller:ident| $body:block) => {
         operation!($self, $request, $meter, 0, |$cx, $start, $caller| $body)
@@ -150,12 +160,12 @@ macro_rules! operation {
         $self.drive(
             meters::$meter.name(),
             $thread,
-            expected_generation::scope(async move {
+            expected_generation::scope(author::scope(async move {
                 let _running = running;
                 let _pass = $cx.gate.enter(|| $cx.invalidator.recognise($caller.pid)).await;
                 let _ = &$start;
                 $body
-            }),
+            })),
         );
     }};
 }
@@ -305,7 +315,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             mtime: mtime.map(translate::set_time),
             ..SetAttributes::default()
         };
-        operation!(self, request, SETATTR, |cx, start, caller| {
+        operation!(self, request, SETATTR, changes(ino, reply), |cx, start, caller| {
             if change.size.is_some()
                 && handle.is_some_and(|handle| cx.handles.has_failed(handle))
                 && !Thread(caller.pid).sets_size().await
@@ -363,7 +373,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         reply: ReplyEntry,
     ) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, MKNOD, |cx, start, caller| {
+        operation!(self, request, MKNOD, changes(parent, reply), |cx, start, caller| {
             let Some(node) = translate::new_node(mode, rdev) else { return reply.error(Errno::EINVAL) };
             let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
             let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, node, mode & 0o7777)).await;
@@ -373,7 +383,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _owner: Owner, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, MKDIR, |cx, start, caller| {
+        operation!(self, request, MKDIR, changes(parent, reply), |cx, start, caller| {
             let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
             let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, NewNode::Directory, mode & 0o7777)).await;
             cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
@@ -383,7 +393,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, _owner: Owner, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
         let target = target.as_os_str().as_bytes().to_vec();
-        operation!(self, request, SYMLINK, |cx, start, caller| {
+        operation!(self, request, SYMLINK, changes(parent, reply), |cx, start, caller| {
             let dir = cx.identity.ino(parent);
             let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, NewNode::Symlink(&target), 0o777)).await;
             cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
@@ -392,7 +402,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, UNLINK, |cx, start, caller| {
+        operation!(self, request, UNLINK, changes(parent, reply), |cx, start, caller| {
             let result = cx.by_name(caller.pid, cx.fs.unlink(&caller, cx.identity.ino(parent), &name)).await;
             cx.overtake(parent, caller.pid);
             empty(result, reply);
@@ -401,7 +411,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, RMDIR, |cx, start, caller| {
+        operation!(self, request, RMDIR, changes(parent, reply), |cx, start, caller| {
             let result = cx.by_name(caller.pid, cx.fs.rmdir(&caller, cx.identity.ino(parent), &name)).await;
             cx.overtake(parent, caller.pid);
             empty(result, reply);
@@ -420,7 +430,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         reply: ReplyEmpty,
     ) {
         let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
-        operation!(self, request, RENAME, |cx, start, caller| {
+        operation!(self, request, RENAME, changes(new_parent, reply), |cx, start, caller| {
             let Some(flags) = translate::rename_flags(flags) else { return reply.error(Errno::EINVAL) };
             let (from, to) = (cx.identity.ino(parent), cx.identity.ino(new_parent));
             if let Err(error) = cx.warn_at_rename(from, &name).await {
@@ -440,7 +450,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn link(&self, request: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, LINK, |cx, start, caller| {
+        operation!(self, request, LINK, changes(parent, reply), |cx, start, caller| {
             let result = cx.by_name(caller.pid, cx.fs.link(cx.identity.ino(ino), cx.identity.ino(parent), &name)).await;
             cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
         });
@@ -473,7 +483,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         reply: ReplyCreate,
     ) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, CREATE, |cx, start, caller| {
+        operation!(self, request, CREATE, changes(parent, reply), |cx, start, caller| {
             let result = async {
                 let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
                 let is_exclusive = flags & nix::libc::O_EXCL != 0;
@@ -499,7 +509,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        operation!(self, request, TMPFILE, |cx, start, caller| {
+        operation!(self, request, TMPFILE, changes(parent, reply), |cx, start, caller| {
             let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
             match cx.introduce(caller.pid, cx.fs.make_nameless(&caller, dir, mode & 0o7777).await).await {
                 Ok(attributes) => cx.created(start, (parent, None), &attributes, flags, caller.pid, reply),
@@ -533,6 +543,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 Ok(data) => {
                     if fills_pages {
                         cx.cache.record_pages(ino.0, caller.pid, data.version());
+                        if handles::reads_and_writes(handle) {
+                            cx.fence.mapped(ino.0, handle.0, Thread(caller.pid));
+                        }
                         if cx.handles.may_be_mapped(ino.0) {
                             cx.twins.got(began, ino.0, offset, size.into(), data.clone());
                         }
@@ -586,6 +599,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 source: None,
                 kill,
                 append,
+                stored,
                 sync: synchronous.then_some(data_only),
             };
             let result = cx.modify(change, async |terms| {
@@ -644,6 +658,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             let closing = cx.clone();
             let closed = cx.close_with(async move {
                 closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)).await;
+                closing.fence.released(ino.0, handle.0);
                 closing.twins.forget(ino.0, || closing.handles.may_be_mapped(ino.0));
                 if closing.handles.claim(handle) { closing.fs.close(closing.identity.ino(ino)).await } else { Ok(()) }
             });
@@ -793,7 +808,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             BOTH => SetMode::Both,
             _ => return reply.error(Errno::EINVAL),
         };
-        operation!(self, request, SETXATTR, |cx, start, caller| {
+        operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, caller| {
             let permit = |found: &Attributes| permissions::change_list(&caller, found);
             if name.starts_with(b"security.") {
                 cx.write_back(ino, caller.pid).await;
@@ -837,7 +852,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, SETXATTR, |cx, start, caller| {
+        operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, caller| {
             let permit = |found: &Attributes| permissions::change_list(&caller, found);
             let changing = cx.change_list(&name, ino, caller.pid);
             let node = cx.identity.ino(ino);
@@ -897,7 +912,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             let Some((what, keep_size)) = translate::allocation(mode) else { return reply.error(Errno::EOPNOTSUPP) };
             let kill = permissions::loses_set_ids(&caller);
             let sync = handles::is_synchronous(handle).then_some(false);
-            let change = Change { caller: &caller, target: (ino, handle), source: None, kill, append: None, sync };
+            let change = Change { caller: &caller, target: (ino, handle), source: None, kill, append: None, stored: false, sync };
             let result = cx.modify(change, async |terms| {
                 cx.fs.allocate_with(cx.identity.ino(ino), what, offset, length, keep_size, terms).await?;
                 let end = offset.saturating_add(length);
@@ -952,8 +967,15 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             }
             let kill = permissions::loses_set_ids(&caller);
             let sync = handles::is_synchronous(to_handle).then_some(false);
-            let change =
-                Change { caller: &caller, target: (to, to_handle), source: Some((from, from_handle)), kill, append: None, sync };
+            let change = Change {
+                caller: &caller,
+                target: (to, to_handle),
+                source: Some((from, from_handle)),
+                kill,
+                append: None,
+                stored: false,
+                sync,
+            };
             let (source, target) = ((cx.identity.ino(from), from_offset), (cx.identity.ino(to), to_offset));
             let result = cx.modify(change, async |terms| {
                 let copied = cx.fs.copy_range_with(source, target, length.min(COPY_MAX), terms).await?;

@@ -1,0 +1,130 @@
+//! Finds the processes and sessions of callers, and finds out whether they still run.
+//!
+//! A process holds a lock during `exec`, also while it waits for the mount. A reader of its `/proc/PID/stat` waits for that lock.
+//! So a thread that serves requests reads only `status` of a process that may still call `exec`.
+//!
+//! Excludes: processes in another process namespace. They have no session here.
+
+use super::Thread;
+use nix::time::{ClockId, clock_gettime};
+use nix::unistd::{Pid, getsid};
+use std::time::Duration;
+
+/// The time since the machine booted, in the unit of start times in `/proc`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Ticks(pub(crate) u64);
+
+impl Ticks {
+    pub(crate) fn now() -> Ticks {
+        let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
+        Ticks(now.as_secs() * 100 + u64::from(now.subsec_millis() / 10))
+    }
+}
+
+/// What has become of a thread or a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fate {
+    /// It runs, or exits of its own accord.
+    Alive,
+    /// A signal ends it, but it still waits for something.
+    Killed,
+    Gone,
+}
+
+/// A file of a process in `/proc`. The name of the process in it may contain any bytes.
+fn read(id: u32, file: &str) -> Option<String> {
+    std::fs::read(format!("/proc/{id}/{file}")).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn status_field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
+    status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
+}
+
+/// A field of `/proc/PID/stat`, by its number in proc_pid_stat(5).
+fn stat_field(id: u32, number: usize) -> Option<u64> {
+    read(id, "stat")?.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
+}
+
+impl Thread {
+    /// The thread's session. `None` for kernel threads, and for threads that are gone or cannot be seen.
+    pub(crate) fn session(self) -> Option<SessionId> {
+        let id = i32::try_from(self.0).ok().filter(|id| *id != 0)?;
+        u32::try_from(getsid(Some(Pid::from_raw(id))).ok()?.as_raw()).ok().filter(|id| *id != 0).map(SessionId)
+    }
+
+    /// The first thread of this thread's process, whose id is that of the process.
+    pub(crate) fn process(self) -> Option<Thread> {
+        status_field(&read(self.0, "status")?, "Tgid")?.parse().ok().map(Thread)
+    }
+
+    /// The name of the thread's program.
+    pub(crate) fn program(self) -> Option<String> {
+        read(self.0, "comm").map(|name| name.strip_suffix('\n').unwrap_or(&name).to_owned())
+    }
+
+    /// A thread that cannot be seen counts as alive.
+    pub(crate) fn fate(self) -> Fate {
+        const EXIT_CODE: usize = 52;
+        if self.0 == 0 {
+            return Fate::Alive;
+        }
+        let Some(status) = read(self.0, "status") else {
+            // The daemon may also lack a descriptor, or the right to look.
+            return if self.exists() { Fate::Alive } else { Fate::Gone };
+        };
+        let field = |name| status_field(&status, name);
+        if field("State").is_some_and(|state| state.starts_with(['Z', 'X'])) && field("Threads") == Some("1") {
+            return Fate::Gone;
+        }
+        // An exiting thread first gives up its memory, and then writes its mappings back.
+        let exits_by_signal = || field("VmSize").is_none() && stat_field(self.0, EXIT_CODE).is_some_and(|code| code & 0x7f != 0);
+        if exits_by_signal() || self.is_killed() { Fate::Killed } else { Fate::Alive }
+    }
+
+    /// Whether the id is in use, also by a process that waits for its parent.
+    pub(crate) fn exists(self) -> bool {
+        i32::try_from(self.0).is_ok_and(|id| getsid(Some(Pid::from_raw(id))) != Err(nix::errno::Errno::ESRCH))
+    }
+}
+
+/// The id of a process session. The kernel uses it again when the last process of the session has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct SessionId(pub(crate) u32);
+
+impl SessionId {
+    /// When the process with this id has started, if there is one. It leads the session, or else the session has ended. This can
+    /// wait for the mount.
+    pub(crate) fn leader_started(self) -> Option<Ticks> {
+        const START_TIME: usize = 22;
+        stat_field(self.0, START_TIME).map(Ticks)
+    }
+
+    /// All processes that have a session. `None` if `/proc` cannot be read.
+    pub(crate) fn members() -> Option<Vec<(SessionId, Thread)>> {
+        let ids = std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        Some(ids.map(Thread).filter_map(|process| Some((process.session()?, process))).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::Command;
+
+    #[test]
+    fn a_process_is_alive_and_then_gone() {
+        let before = Ticks::now();
+        let mut child = Command::new("setsid").args(["sleep", "600"]).spawn().unwrap();
+        let (process, session) = (Thread(child.id()), SessionId(child.id()));
+        while process.program().as_deref() != Some("sleep") {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        assert_eq!((process.fate(), process.session()), (Fate::Alive, Some(session)));
+        assert!(session.leader_started().is_some_and(|started| (before..=Ticks::now()).contains(&started)));
+        assert!(SessionId::members().unwrap().iter().any(|(of, member)| (*of, member.0) == (session, process.0)));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!((process.fate(), process.session(), session.leader_started()), (Fate::Gone, None, None));
+        assert_eq!((Thread(0).fate(), Thread(0).session()), (Fate::Alive, None));
+    }
+}
