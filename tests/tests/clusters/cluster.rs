@@ -894,6 +894,7 @@ fn a_cut_off_node_suspends_and_rejoins() {
         }
     }
     cluster.wait_healthy();
+    crate::common::pulsar(&cluster, 2, &["losses", "ack"]);
     sh(&cluster.mount(2), "echo more >again; sync again");
     assert_eq!(sh(&cluster.mount(1), "cat again").trim(), "more");
     cluster.fsck(3);

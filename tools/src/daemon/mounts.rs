@@ -10,6 +10,7 @@
 //!   the same number, so a mount request removes the old entry.
 //! - A record from before the last boot is stale, because fstab mounts again at boot.
 
+mod bars;
 mod crash;
 mod holds;
 mod inner;
@@ -175,6 +176,7 @@ pub struct Mounts {
     state: Mutex<State>,
     holds: Arc<tokio::sync::Mutex<BTreeMap<u64, holds::Hold>>>,
     servers: tokio::sync::Mutex<BTreeMap<FsId, Arc<Server<PulsarDisk>>>>,
+    bars: Arc<bars::MountBars>,
 }
 
 #[derive(Default)]
@@ -225,6 +227,8 @@ impl Mounts {
     /// Starts without mounts. The record is kept in the state directory.
     #[must_use]
     pub fn new(node: Arc<Node>, settings: &Settings, holders: Holders) -> Arc<Mounts> {
+        let bars = Arc::new(bars::MountBars::default());
+        node.set_bars(Arc::<bars::MountBars>::downgrade(&bars));
         Arc::new(Mounts {
             node,
             holders,
@@ -234,6 +238,7 @@ impl Mounts {
             state: Mutex::default(),
             holds: Arc::default(),
             servers: tokio::sync::Mutex::default(),
+            bars,
         })
     }
 
@@ -263,6 +268,7 @@ impl Mounts {
         }
         let (node, runtime) = (Arc::downgrade(&self.node), Handle::current());
         let server = Arc::new(Server::new(fs));
+        self.bars.add(&name, &server);
         server.on_loss(Box::new(move |files| {
             // Any thread may report a loss.
             let _runtime = runtime.enter();

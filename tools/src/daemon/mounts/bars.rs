@@ -1,0 +1,35 @@
+//! Lets `pulsar losses` list and lift the bars of this daemon's mounts.
+
+use crate::daemon::losses::show_name;
+use crate::losses::{BarredProgram, Bars};
+use fs::shell::Server;
+use parking_lot::Mutex;
+use sld::PulsarDisk;
+use std::sync::{Arc, Weak};
+
+/// The servers of the mounts, each with the name under which it reports losses.
+#[derive(Default)]
+pub(super) struct MountBars(Mutex<Vec<(String, Weak<Server<PulsarDisk>>)>>);
+
+impl MountBars {
+    pub(super) fn add(&self, fs: &str, server: &Arc<Server<PulsarDisk>>) {
+        let mut servers = self.0.lock();
+        servers.retain(|(_, server)| server.strong_count() > 0);
+        servers.push((fs.to_owned(), Arc::downgrade(server)));
+    }
+
+    fn servers(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Arc<Server<PulsarDisk>>> {
+        self.0.lock().iter().filter(|(fs, _)| is_wanted(fs)).filter_map(|(_, server)| server.upgrade()).collect()
+    }
+}
+
+impl Bars for MountBars {
+    fn barred(&self, fs: &str) -> Vec<BarredProgram> {
+        let programs = self.servers(|name| name == fs).into_iter().flat_map(|server| server.barred());
+        programs.map(|p| BarredProgram { pid: p.pid, session: p.session, command: show_name(p.name.as_bytes()) }).collect()
+    }
+
+    fn lift(&self) {
+        self.servers(|_| true).iter().for_each(|server| server.lift_bars());
+    }
+}
