@@ -6,6 +6,7 @@
 //! Excludes: processes in another process namespace. They have no session here.
 
 use super::Thread;
+use super::procfs::read;
 use nix::time::{ClockId, clock_gettime};
 use nix::unistd::{Pid, getsid};
 use std::time::Duration;
@@ -29,11 +30,6 @@ pub(crate) enum Fate {
     /// A signal ends it, but it still waits for something.
     Killed,
     Gone,
-}
-
-/// A file of a process in `/proc`. The name of the process in it may contain any bytes.
-fn read(id: u32, file: &str) -> Option<String> {
-    std::fs::read(format!("/proc/{id}/{file}")).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn status_field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
