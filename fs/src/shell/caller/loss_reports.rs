@@ -33,9 +33,9 @@ struct Process {
 impl Process {
     /// The process that a thread belongs to.
     fn of(thread: u32) -> Option<Process> {
-        let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
+        let status = super::procfs::read(thread, "status")?;
         let id = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?.trim().parse().ok()?;
-        let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
+        let stat = super::procfs::read(id, "stat")?;
         Some(Process { id, started: started(&stat)? })
     }
 
