@@ -335,11 +335,17 @@ impl ClientCore {
 
     /// For each mirror with groups, the copies that its oldest group waits for. `None` if the mirror cannot be used.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = (MirrorId, Option<Vec<DiskId>>)> + '_ {
-        self.queues.iter().filter(|_| self.facts.ready).filter_map(|(mirror, queue)| {
+        let in_flight = self.queues.values().flat_map(|queue| queue.groups.iter().take(queue.sent));
+        let written: BTreeSet<DiskId> = in_flight.flat_map(|group| group.waiting.keys().copied()).collect();
+        let busy: BTreeSet<NodeId> =
+            self.facts.mirrors.values().flatten().filter(|t| written.contains(&t.disk)).map(|t| t.node).collect();
+        self.queues.iter().filter(|_| self.facts.ready).filter_map(move |(mirror, queue)| {
             let (oldest, me) = (queue.groups.front()?, self.facts.writer?.node);
-            // A group that is not sent yet waits for room in the links.
-            let is_awaited = |t: &&Target| if queue.sent > 0 { oldest.waiting.contains_key(&t.disk) } else { t.node != me };
             let targets = self.facts.mirrors.get(mirror).filter(|targets| !targets.is_empty());
+            // A group that is not sent yet waits for room in the links. If other groups have that room, they show the progress.
+            let has_turn = targets.into_iter().flatten().all(|t| t.node == me || !busy.contains(&t.node));
+            let is_awaited =
+                |t: &&Target| if queue.sent > 0 { oldest.waiting.contains_key(&t.disk) } else { has_turn && t.node != me };
             Some((*mirror, targets.map(|targets| targets.iter().filter(is_awaited).map(|t| t.disk).collect())))
         })
     }

@@ -119,6 +119,18 @@ async fn broken_sessions_and_epochs_cost_one_window() {
     world.copies_agree().await;
 }
 
+/// The second mirror waits for the link to node 2. Its idle disk on node 3 must not look stalled.
+#[tokio::test(start_paused = true)]
+async fn waiting_for_a_turn_blames_no_disk() {
+    let world = World::new(1, 3, 2).await;
+    world.in_sync().await;
+    world.net.set_options(|options| options.bytes_per_s = RATE);
+    let writes = fill(&world.at(1), 2, 7);
+    sleep(Duration::from_millis(500)).await;
+    assert_eq!(Vec::from_iter(world.nodes[&1].1.backlog().awaited), [DiskId(2)]);
+    ended(writes).await;
+}
+
 /// The link has room as soon as the groups have arrived, although the disk does not write them.
 #[tokio::test(start_paused = true)]
 async fn a_hanging_disk_takes_no_window() {
