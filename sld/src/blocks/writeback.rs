@@ -8,7 +8,7 @@
 //! need no higher level than it has.
 //!
 //! A mirror writes its levels in order. Versions that must wait for an unreachable mirror get levels above all others, so
-//! that only they wait.
+//! that only they wait. Now and then, versions also pass those that wait for a slow mirror (`overtake`).
 //!
 //! Invariants:
 //! - A version is submitted only when each version that it comes after is durable. In the same mirror, it is enough if the
@@ -24,6 +24,7 @@
 //! Excludes: calls of `Mirrors` (the shell), clean blocks (`cache`).
 
 mod invariants;
+mod overtake;
 mod runs;
 
 use crate::api::{After, Block, Content, Extent, FlushTarget, ObjectId, Operation, WriteClass};

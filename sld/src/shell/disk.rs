@@ -120,15 +120,20 @@ impl DiskShared {
         let mut groups: JoinSet<(Ticket, Result<Version, MirrorError>)> = JoinSet::new();
         let mut tick = tokio::time::interval(AGE_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut has_ticked = false;
         loop {
-            let submissions = self.state.lock().wb.pump();
+            let pump = if std::mem::take(&mut has_ticked) { WriteBack::overtake } else { WriteBack::pump };
+            let submissions = pump(&mut self.state.lock().wb);
             for s in submissions {
                 let write = self.node.mirrors.submit(s.mirror, s.group);
                 groups.spawn(async move { (s.ticket, write.await) });
             }
             tokio::select! {
                 biased;
-                _ = tick.tick() => self.age(),
+                _ = tick.tick() => {
+                    self.age();
+                    has_ticked = true;
+                }
                 Some(done) = groups.join_next(), if !groups.is_empty() => {
                     if let Ok((ticket, result)) = done {
                         self.written(ticket, result);

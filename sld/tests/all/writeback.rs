@@ -211,7 +211,8 @@ impl Model {
     }
 
     fn pump(&mut self) {
-        for s in self.wb.pump() {
+        let overtakes = self.rng.percent(30);
+        for s in if overtakes { self.wb.overtake() } else { self.wb.pump() } {
             let writes = s.group.writes.iter().map(|w| match &w.data {
                 Some(d) => u64::from_le_bytes(d[..8].try_into().unwrap()) as usize,
                 None => self.log.iter().rposition(|l| l.block == w.block && l.free && l.cancelled.is_none()).unwrap(),
@@ -395,6 +396,37 @@ fn planted_bugs_are_noticed() {
     caught(Planted::IgnoreCrossEdges);
     caught(Planted::CoalesceAlways);
     caught(Planted::CancelAlways);
+}
+
+/// Both inodes are in one mirror and level. The data of the first file never arrives.
+#[test]
+fn a_small_file_overtakes_a_stream() {
+    let mut wb = WriteBack::default();
+    for (file, mirror) in [(1, 2), (2, 3)] {
+        let object = ObjectId::Inode(file.into());
+        let write = |mirror, class, after| Write {
+            block: BlockNo::new(MirrorId(mirror), file),
+            len: 1,
+            object,
+            content: Content::Data(content(0)),
+            tag: Tag::default(),
+            class,
+            after,
+        };
+        let mut op = Operation::new();
+        op.push(write(mirror, WriteClass::FreshData, vec![]));
+        op.push(write(1, WriteClass::Metadata, vec![After::DataOf(object)]));
+        wb.commit(Instant(0), op, |_| false);
+    }
+    wb.flush(&[FlushTarget::All]).unwrap();
+    let small = wb.flush(&[FlushTarget::Object(ObjectId::Inode(2))]).unwrap();
+    let data = wb.overtake();
+    assert_eq!(Vec::from_iter(data.iter().map(|group| group.mirror.0)), [2, 3]);
+    wb.acked(data[1].ticket);
+    let inodes = wb.overtake();
+    wb.check_invariants();
+    assert_eq!(Vec::from_iter(inodes.iter().flat_map(|s| &s.group.writes).map(|write| write.block.index)), [2]);
+    assert_eq!(wb.acked(inodes[0].ticket).flushed, [small]);
 }
 
 #[test]
