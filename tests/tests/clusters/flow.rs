@@ -9,29 +9,33 @@ use tests::cluster::{Options, RealCluster, clock, sh, within};
 
 const MIB: u64 = 1 << 20;
 
-/// The two nodes of the cluster have each block. So one link carries all writes, and they exceed its queue of 64 MiB.
+/// Both nodes have each block, so one link carries all writes. They exceed its queue of 64 MiB. Large disks spread them over
+/// many mirrors.
 #[test]
 #[ignore = "needs root and /dev/fuse: run by ci"]
 fn a_slow_network_only_slows_programs() {
-    let cluster = RealCluster::up(&Options { nodes: 2, netns: true, ..Options::default() });
-    sh(&cluster.mount(1), "fallocate -l 600M image; sync image");
+    let cluster = RealCluster::up(&Options { nodes: 2, disk_size: "2G", netns: true, ..Options::default() });
+    sh(&cluster.mount(1), "fallocate -l 1400M image; sync image");
     cluster.wait_healthy();
     let epoch = || cluster.status(1).expect("it answers")["epoch"].as_u64().expect("it has an epoch");
     let before = epoch();
     let pid = fs::read_to_string(cluster.dir().join("state/n1/data/pulsard.pid")).expect("it runs");
     let net = sh(cluster.dir(), &format!("ip netns identify {}", pid.split(' ').next().expect("a number")));
     let tc = |line: &str| sh(cluster.dir(), &format!("tc -n {} -s qdisc {line}", net.trim()));
-    tc("add dev eth0 root tbf rate 100mbit burst 512k latency 50ms");
-    let (places, path) = ((0..100).map(|n| n * 6 * MIB), cluster.mount(1).join("image"));
+    tc("add dev eth0 root tbf rate 10mbit burst 512k latency 50ms");
+    let (places, path) = ((0..115).map(|n| n * 12 * MIB), cluster.mount(1).join("image"));
     let written = places.clone();
-    within(SOON, "the writes", move || {
+    let writer = std::thread::spawn(move || {
         let file = File::options().write(true).open(path).expect("the file exists");
         written.for_each(|at| file.write_all_at(&vec![b'x'; MIB as usize], at).expect("the write succeeds"));
         file.sync_all().expect("the flush succeeds");
     });
+    std::thread::sleep(Duration::from_secs(6));
+    tc("change dev eth0 root tbf rate 400mbit burst 512k latency 50ms");
+    within(SOON, "the writes", move || writer.join().expect("the writes succeed"));
     let counts = tc("show dev eth0");
     let sent = counts.split("Sent ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok()).expect("tc counts");
-    assert!((100 * MIB..125 * MIB).contains(&sent), "the link carries each byte once: {counts}");
+    assert!((115 * MIB..140 * MIB).contains(&sent), "the link carries each byte once: {counts}");
     assert_eq!(epoch(), before, "no node and no disk has dropped out");
     let path = cluster.mount(2).join("image");
     within(Duration::from_secs(60), "the reads", move || {
