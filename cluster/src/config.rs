@@ -28,11 +28,13 @@ mod filesystems;
 mod moves;
 mod pool;
 mod release;
+mod safeguards;
 mod spare;
 pub mod stored;
 
 pub use drain::Drainee;
 pub use pool::{Drains, Pool, PoolCommand};
+pub use safeguards::Safeguards;
 
 /// Everything the members agree on. Its encoding is stored on disk, so changing a field needs a new version in [`stored`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +68,9 @@ pub struct Config {
     /// Exists once the cluster can shrink (see [`Config::can_shrink`]). Its encoding follows that of the pool.
     #[serde(skip)]
     pub drains: Option<Drains>,
+    /// See [`Config::has_safeguards`]. Its encoding follows that of the drains.
+    #[serde(skip)]
+    pub safeguards: Option<Safeguards>,
 }
 
 /// The limits on the use of a join token.
@@ -321,7 +326,7 @@ pub enum Command {
         epoch: Epoch,
     },
     /// An empty disk replaces a failed or missing one in the same node. Begins a new epoch, in which a full resync fills the
-    /// copies on the new disk. The old disk stays in the configuration, so that it is never mistaken for a new one.
+    /// copies on the new disk. The old disk retires, or stays as a failed one if the cluster lacks the safeguards.
     DiskReplace {
         /// The failed or missing disk.
         old: DiskId,
@@ -704,18 +709,19 @@ impl Config {
     }
 
     fn disk_restored(&mut self, id: DiskId) -> Result<Applied, Applied> {
+        let seems_replaced = self.seems_replaced(id);
         let disk = self.disks.get_mut(&id).ok_or_else(|| refuse(format!("there is no disk {id}")))?;
         if disk.health != DiskHealth::Failed {
             return Ok(Applied::Ok);
         }
-        let mut copies: Vec<_> = self.mirrors.values_mut().flat_map(|m| &mut m.members).filter(|m| m.disk == id).collect();
-        if copies.is_empty() {
+        if seems_replaced {
             // The disk's old contents must never be mistaken for those of a new mirror.
             return Err(refuse(format!("{id} was replaced; erase it to use it as a new disk")));
         }
         // The disk's record of its contents cannot be trusted, so its copies need a full resync. A last in-sync copy stays in
         // sync, because there is no better one.
-        for copy in copies.iter_mut().filter(|m| m.state != MemberState::InSync) {
+        let copies = self.mirrors.values_mut().flat_map(|m| &mut m.members).filter(|m| m.disk == id);
+        for copy in copies.filter(|m| m.state != MemberState::InSync) {
             copy.state = MemberState::Stale { since: Epoch(0) };
         }
         disk.health = DiskHealth::Missing;
@@ -806,7 +812,9 @@ impl Config {
                 .flat_map(move |(m, info)| info.members.iter().filter(move |c| c.disk == id).map(move |c| (m, info, c)))
         };
         if on(old).next().is_none() {
-            // The disk was replaced already and the reply was lost, or it never had a copy.
+            if self.has_safeguards() {
+                self.retire(old);
+            }
             return Ok(Applied::Ok);
         }
         if on(new).next().is_some() || to.leaving {
@@ -836,7 +844,9 @@ impl Config {
             (member.disk, member.state) = (new, state);
         }
         // If the disk was only missing, its contents are useless from now on.
-        if let Some(old) = self.disks.get_mut(&old) {
+        if self.has_safeguards() {
+            self.retire(old);
+        } else if let Some(old) = self.disks.get_mut(&old) {
             old.health = DiskHealth::Failed;
         }
         self.epoch = self.epoch.next();

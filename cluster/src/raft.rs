@@ -569,15 +569,17 @@ const MACHINE_VERSION: u8 = 3;
 
 /// Feature bits, which follow the version. Each marks something in the replicated state that an older program of the same
 /// version would not understand. A program refuses a state with a bit that it does not know.
-const FEATURES_KNOWN: u64 = FEATURE_POOL | FEATURE_SHRINKING;
+const FEATURES_KNOWN: u64 = FEATURE_POOL | FEATURE_SHRINKING | FEATURE_SAFEGUARDS;
 const FEATURE_POOL: u64 = 1;
 const FEATURE_SHRINKING: u64 = 2;
+const FEATURE_SAFEGUARDS: u64 = 4;
 
 pub(crate) fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
     let mut bytes = vec![MACHINE_VERSION];
     let pool = machine.config.pool.as_ref().map_or(0, |_| FEATURE_POOL);
     let shrinking = if machine.config.can_shrink() { FEATURE_SHRINKING } else { 0 };
-    bytes.extend_from_slice(&(pool | shrinking).to_le_bytes());
+    let safeguards = if machine.config.has_safeguards() { FEATURE_SAFEGUARDS } else { 0 };
+    bytes.extend_from_slice(&(pool | shrinking | safeguards).to_le_bytes());
     let encoded = postcard::to_extend(machine, bytes).and_then(|bytes| machine.config.append_pool(bytes));
     encoded.map_err(|e| tracing::error!("cannot encode the cluster state: {e}")).ok()
 }

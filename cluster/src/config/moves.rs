@@ -164,7 +164,7 @@ impl Config {
     }
 
     /// Removes a disk from the cluster. Its identity can never join again.
-    fn retire(&mut self, disk: DiskId) {
+    pub(super) fn retire(&mut self, disk: DiskId) {
         if let Some(info) = self.disks.remove(&disk) {
             self.retired.insert(info.uuid);
         }
@@ -222,6 +222,7 @@ impl Config {
             promoted.push((mirror, best.disk));
         }
         for (mirror, disk) in promoted {
+            self.note_reverted(mirror);
             let members = self.mirrors.get_mut(&mirror).map(|m| &mut m.members);
             for member in members.into_iter().flatten() {
                 member.state = match member.state {
@@ -418,6 +419,7 @@ impl Config {
     pub(super) fn discard(&mut self, mirrors: Vec<MirrorId>) {
         let mut left = Vec::new();
         for id in mirrors {
+            self.forget_reverted(id);
             let Some(mirror) = self.mirrors.remove(&id) else { continue };
             left.extend(mirror.members.iter().map(|m| (m.disk, Waste { mirror: id, base: m.base, blocks: mirror.blocks })));
         }

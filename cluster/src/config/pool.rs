@@ -76,6 +76,12 @@ pub enum PoolCommand {
     },
     /// Moves all copies off a node or a disk, which stays in the cluster. `false` lets it take copies again.
     Drain(Drainee, bool),
+    /// These nodes know this command and those below. See [`Config::has_safeguards`]. Refused if the cluster has other nodes.
+    EnableSafeguards(BTreeSet<NodeId>),
+    /// A repair that began in this epoch has ended. The mirrors that had reverted by then are no longer suspect.
+    Repaired(FsId, Epoch),
+    /// An administrator has acknowledged that mirrors have reverted, up to this epoch.
+    Acknowledge(Epoch),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -200,6 +206,11 @@ impl Config {
             PoolCommand::EnableShrinking(_) => {}
             PoolCommand::Release { epoch, mirrors } => self.release(*epoch, mirrors),
             PoolCommand::Drain(drainee, drain) => self.drain(*drainee, *drain)?,
+            PoolCommand::EnableSafeguards(nodes) if self.nodes.keys().eq(nodes) => self.enable_safeguards(),
+            _ if !self.has_safeguards() => return Err(refuse("not all nodes have reported a version with the safeguards yet")),
+            PoolCommand::EnableSafeguards(_) => {}
+            PoolCommand::Repaired(fs, began) => self.note_repaired(*fs, *began),
+            PoolCommand::Acknowledge(upto) => self.note_acknowledged(*upto),
         }
         Ok(Applied::Ok)
     }

@@ -21,7 +21,7 @@ impl Config {
         let info = self.filesystems.get(&fs).filter(|info| info.formatted && self.limit_of(fs).is_some());
         let is_settled = |id: &MirrorId| {
             let mut copies = self.mirrors.get(id).into_iter().flat_map(|mirror| &mirror.members);
-            copies.all(|copy| copy.state == MemberState::InSync && self.serves(copy.disk))
+            !self.has_reverted(*id) && copies.all(|copy| copy.state == MemberState::InSync && self.serves(copy.disk))
         };
         info.into_iter().flat_map(|info| &info.mirrors).skip(1).copied().filter(is_settled).collect()
     }

@@ -7,14 +7,15 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Config {
-    /// Appends the pool and the drains, as far as they exist, to an encoding that contains this configuration.
+    /// Appends the pool, the drains and the safeguards, as far as they exist, to an encoding that contains this configuration.
     ///
     /// # Errors
     /// Those of `postcard`.
     pub fn append_pool(&self, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
         let Some(pool) = &self.pool else { return Ok(bytes) };
         let bytes = postcard::to_extend(&(pool, &self.returns), bytes)?;
-        self.drains.iter().try_fold(bytes, |bytes, drains| postcard::to_extend(drains, bytes))
+        let bytes = self.drains.iter().try_fold(bytes, |bytes, drains| postcard::to_extend(drains, bytes))?;
+        self.safeguards.iter().try_fold(bytes, |bytes, safeguards| postcard::to_extend(safeguards, bytes))
     }
 
     /// Decodes what `append_pool` has appended.
@@ -25,7 +26,11 @@ impl Config {
         if !rest.is_empty() {
             let ((pool, returns), rest) = postcard::take_from_bytes(rest)?;
             (self.pool, self.returns) = (Some(pool), returns);
-            self.drains = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose()?;
+            if !rest.is_empty() {
+                let (drains, rest) = postcard::take_from_bytes(rest)?;
+                self.drains = Some(drains);
+                self.safeguards = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose()?;
+            }
         }
         Ok(())
     }
@@ -89,6 +94,7 @@ impl From<Config2> for Config {
             pool: None,
             returns: BTreeMap::new(),
             drains: None,
+            safeguards: None,
         }
     }
 }

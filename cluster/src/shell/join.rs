@@ -70,12 +70,15 @@ impl Level {
     const FIRST: Level = Level(0);
     const POOL: Level = Level(1);
     const SHRINKING: Level = Level(2);
+    const SAFEGUARDS: Level = Level(3);
     /// The level of this program.
-    const OWN: Level = Level::SHRINKING;
+    const OWN: Level = Level::SAFEGUARDS;
 
     /// Whether a program of this level can be a node of a cluster.
     fn suffices_for(self, config: &Config) -> bool {
-        (self >= Level::POOL || config.pool.is_none()) && (self >= Level::SHRINKING || !config.can_shrink())
+        (self >= Level::POOL || config.pool.is_none())
+            && (self >= Level::SHRINKING || !config.can_shrink())
+            && (self >= Level::SAFEGUARDS || !config.has_safeguards())
     }
 }
 
@@ -338,6 +341,10 @@ mod tests {
 
         cluster.propose(Command::Pool(PoolCommand::EnableShrinking(nodes()))).await.unwrap();
         assert!(matches!(ask(&token, member, &(request(4), Level::POOL)).await, Ok(Answer::Refused(_))));
-        assert!(matches!(ask(&token, member, &(request(4), Level::OWN)).await, Ok(Answer::Welcome(_))));
+        assert!(matches!(ask(&token, member, &(request(4), Level::SHRINKING)).await, Ok(Answer::Welcome(_))));
+
+        cluster.propose(Command::Pool(PoolCommand::EnableSafeguards(nodes()))).await.unwrap();
+        assert!(matches!(ask(&token, member, &(request(5), Level::SHRINKING)).await, Ok(Answer::Refused(_))));
+        assert!(matches!(ask(&token, member, &(request(5), Level::OWN)).await, Ok(Answer::Welcome(_))));
     }
 }

@@ -8,6 +8,7 @@ use crate::testing::Rng;
 mod disk_balance;
 mod drain;
 mod release;
+mod safeguards;
 
 const FS: FsId = FsId(1);
 

@@ -1,0 +1,88 @@
+//! Reverted mirrors, and failed disks without copies.
+
+use super::*;
+
+fn enable(config: &mut Config) -> bool {
+    run(config, Command::Pool(PoolCommand::EnableSafeguards(config.nodes.keys().copied().collect())))
+}
+
+/// Loses the only current copy of the mirrors on n2 and n3, and brings the older one into service.
+fn revert(config: &mut Config) {
+    down(config, NodeId(2));
+    down(config, NodeId(3));
+    up(config, NodeId(2));
+    assert!(run(config, Command::NodeRemove { node: NodeId(3), accept_loss: true }));
+    let all = config.mirrors.iter().flat_map(|(id, mirror)| mirror.members.iter().map(|copy| (*id, copy.disk)));
+    let copies = all.collect();
+    run(config, Command::MembersSynced { copies, epoch: config.epoch });
+}
+
+fn add_empty_disk(config: &mut Config) -> DiskId {
+    let disk = DiskId(config.next.disk);
+    assert!(run(config, Command::DiskAdd { node: NodeId(1), uuid: [100 + disk.0 as u8; 16], blocks: 100 * REGION }));
+    disk
+}
+
+#[test]
+fn reverted_mirrors_await_repair_and_acknowledgement() {
+    let mut config = shrinkable(&[100; 3]);
+    assert!(enable(&mut config));
+    let before = config.epoch;
+    revert(&mut config);
+    let (suspects, epoch) = (config.suspects(FS), config.epoch);
+    assert_eq!(suspects.len(), 1);
+    let machine = Machine::new(config.clone());
+    assert_eq!(decode_machine(&encode_machine(&machine).unwrap()).unwrap(), machine);
+
+    run(&mut config, Command::Pool(PoolCommand::Repaired(FS, before)));
+    run(&mut config, Command::Pool(PoolCommand::Repaired(FsId(2), epoch)));
+    run(&mut config, Command::Pool(PoolCommand::Acknowledge(before)));
+    assert!(config.suspects(FS) == suspects && config.has_unacknowledged_loss(FS), "these concern other losses");
+
+    let commands = [PoolCommand::Repaired(FS, epoch), PoolCommand::Acknowledge(epoch)];
+    for order in [[0, 1], [1, 0]] {
+        let mut config = config.clone();
+        for step in order {
+            assert!(config.keeps_remains(FS) && config.releasable(FS).is_disjoint(&suspects));
+            run(&mut config, Command::Pool(commands[step].clone()));
+        }
+        assert!(!config.keeps_remains(FS) && config.releasable(FS).is_superset(&suspects));
+    }
+    run(&mut config, Command::FsDelete { fs: FS });
+    assert_eq!(config.safeguards, Some(Default::default()));
+}
+
+#[test]
+fn safeguards_need_all_nodes() {
+    let mut config = shrinkable(&[100; 3]);
+    assert!(!run(&mut config, Command::Pool(PoolCommand::EnableSafeguards([NodeId(1), NodeId(2)].into()))));
+    revert(&mut config);
+    assert!(!config.has_safeguards() && !config.keeps_remains(FS), "older daemons must reach the same state");
+}
+
+#[test]
+fn failed_empty_disks_come_back() {
+    let mut config = shrinkable(&[100; 3]);
+    assert!(enable(&mut config));
+    let disk = add_empty_disk(&mut config);
+    run(&mut config, Command::DiskFault { disk });
+    assert!(!config.seems_replaced(disk));
+    assert!(run(&mut config, Command::DiskRestored { disk }) && config.serves(disk));
+}
+
+#[test]
+fn replaced_disks_leave_the_cluster() {
+    for is_enabled_first in [false, true] {
+        let mut config = shrinkable(&[100; 3]);
+        assert!(!is_enabled_first || enable(&mut config));
+        for old in [add_empty_disk(&mut config), DiskId(1)] {
+            run(&mut config, Command::DiskFault { disk: old });
+            let new = add_empty_disk(&mut config);
+            assert!(run(&mut config, Command::DiskReplace { old, new }));
+            assert_eq!(config.disks.contains_key(&old), !is_enabled_first);
+            assert!(!run(&mut config, Command::DiskRestored { disk: old }));
+        }
+        assert!(enable(&mut config));
+        assert!(config.retired.len() == 2 && config.disks.values().all(|disk| !disk.is_out()));
+    }
+}

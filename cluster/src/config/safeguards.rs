@@ -1,0 +1,100 @@
+//! Remembers the mirrors that an accepted loss has reverted to an older state.
+//!
+//! Files in other mirrors may still point to blocks that such a mirror now calls free. So the mirror is *suspect* until a repair
+//! has removed these pointers.
+//!
+//! Invariant: a reverted mirror stays in its file system until it is repaired, and an administrator has acknowledged the loss.
+//!
+//! Excludes: the allocator (`sld`), and the repair (`tools`).
+
+use super::Config;
+use crate::ids::{DiskId, Epoch, FsId, MirrorId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The reverted mirrors, each with the epoch that began when it last reverted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Safeguards {
+    /// The mirrors that wait for a repair.
+    pub suspect: BTreeMap<MirrorId, Epoch>,
+    /// The mirrors whose loss no administrator has acknowledged.
+    pub unacknowledged: BTreeMap<MirrorId, Epoch>,
+}
+
+impl Config {
+    /// Whether all nodes can check the owners of blocks, respect suspect mirrors, and retire replaced disks.
+    #[must_use]
+    pub fn has_safeguards(&self) -> bool {
+        self.safeguards.is_some()
+    }
+
+    /// The mirrors of a file system in which programs must allocate nothing.
+    #[must_use]
+    pub fn suspects(&self, fs: FsId) -> BTreeSet<MirrorId> {
+        self.safeguards.iter().flat_map(|all| all.suspect.keys()).copied().filter(|id| self.belongs_to(*id, fs)).collect()
+    }
+
+    /// Whether a file system has reverted, and no administrator has acknowledged that.
+    #[must_use]
+    pub fn has_unacknowledged_loss(&self, fs: FsId) -> bool {
+        self.safeguards.iter().flat_map(|all| all.unacknowledged.keys()).any(|id| self.belongs_to(*id, fs))
+    }
+
+    /// Whether a file system must keep all its blocks and mirrors, because they may hold the remains of lost files.
+    #[must_use]
+    pub fn keeps_remains(&self, fs: FsId) -> bool {
+        self.has_unacknowledged_loss(fs) || !self.suspects(fs).is_empty()
+    }
+
+    /// Whether a disk that is out of service may have been replaced. Without the safeguards, such a disk stays in the
+    /// configuration, and only its lack of copies tells it from a failed one.
+    #[must_use]
+    pub fn seems_replaced(&self, disk: DiskId) -> bool {
+        !self.has_safeguards() && self.mirrors.values().flat_map(|mirror| &mirror.members).all(|copy| copy.disk != disk)
+    }
+
+    pub(super) fn has_reverted(&self, mirror: MirrorId) -> bool {
+        self.safeguards.iter().any(|all| all.suspect.contains_key(&mirror) || all.unacknowledged.contains_key(&mirror))
+    }
+
+    fn belongs_to(&self, mirror: MirrorId, fs: FsId) -> bool {
+        self.mirrors.get(&mirror).is_some_and(|mirror| mirror.fs == fs)
+    }
+
+    pub(super) fn enable_safeguards(&mut self) {
+        // The cluster would never have taken these disks back.
+        let failed = self.disks.iter().filter(|(_, disk)| disk.health == super::DiskHealth::Failed).map(|(id, _)| *id);
+        for disk in failed.filter(|disk| self.seems_replaced(*disk)).collect::<Vec<_>>() {
+            self.retire(disk);
+        }
+        self.safeguards.get_or_insert_default();
+    }
+
+    /// Records that a mirror reverts. The caller must start the next epoch.
+    pub(super) fn note_reverted(&mut self, mirror: MirrorId) {
+        if let Some(all) = &mut self.safeguards {
+            all.suspect.insert(mirror, self.epoch.next());
+            all.unacknowledged.insert(mirror, self.epoch.next());
+        }
+    }
+
+    pub(super) fn note_repaired(&mut self, fs: FsId, began: Epoch) {
+        let mirrors = self.suspects(fs);
+        if let Some(all) = &mut self.safeguards {
+            all.suspect.retain(|mirror, since| *since > began || !mirrors.contains(mirror));
+        }
+    }
+
+    pub(super) fn note_acknowledged(&mut self, upto: Epoch) {
+        if let Some(all) = &mut self.safeguards {
+            all.unacknowledged.retain(|_, since| *since > upto);
+        }
+    }
+
+    pub(super) fn forget_reverted(&mut self, mirror: MirrorId) {
+        if let Some(all) = &mut self.safeguards {
+            all.suspect.remove(&mirror);
+            all.unacknowledged.remove(&mirror);
+        }
+    }
+}
