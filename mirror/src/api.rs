@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 
 pub use cluster::ids::REGION_BLOCKS;
 
@@ -112,6 +114,25 @@ impl WriteGroup {
     }
 }
 
+/// A writer's claim that blocks of a mirror belong to an owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ownership {
+    /// Index of the first block in its mirror.
+    pub index: u32,
+    /// Number of blocks.
+    pub len: u32,
+    /// The owner that their tags must name.
+    pub owner: u64,
+}
+
+impl Ownership {
+    /// The indexes of the blocks.
+    #[must_use]
+    pub fn indexes(&self) -> Range<u32> {
+        self.index..self.index.saturating_add(self.len)
+    }
+}
+
 /// A block that was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRead {
@@ -196,6 +217,12 @@ pub trait Mirrors: Send + Sync + 'static {
     /// sent, and the epoch is that of the attempt. Returns the version that was finally used, which all blocks of the
     /// group share.
     fn submit(&self, mirror: MirrorId, group: WriteGroup) -> BoxFuture<'static, Result<Version, MirrorError>>;
+
+    /// Returns the indexes of the claimed blocks that the disks refuse to overwrite or free: they have another owner, are free,
+    /// or do not exist. The claims must weigh no more than a group, and their blocks' allocation must be durable.
+    ///
+    /// Fails with `Fenced` if the cluster has declared this node dead since the call.
+    fn refused(&self, mirror: MirrorId, claims: Vec<Ownership>) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>>;
 
     /// Reads blocks of any mirrors, in order. Prefers a local copy, and repairs a damaged copy from a good one.
     fn read(&self, blocks: Vec<BlockNo>) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>>;

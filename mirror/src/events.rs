@@ -33,6 +33,15 @@ pub enum MirrorEvent {
         /// The inode that owns the block, according to its tag; 0 if the tag is damaged as well.
         owner: u64,
     },
+    /// The disks have refused to overwrite or free blocks, because these do not belong to the writer.
+    WrongPointer {
+        /// The block at which the first wrong pointer points.
+        block: BlockNo,
+        /// The inode that has this pointer.
+        owner: u64,
+        /// Number of refused blocks.
+        blocks: u64,
+    },
     /// A disk has failed. It no longer serves requests.
     DiskFaulted {
         /// The failed disk.
@@ -190,6 +199,8 @@ pub struct MirrorStatus {
     pub repaired: u64,
     /// Number of blocks found damaged on all copies since the start.
     pub corrupt: u64,
+    /// Number of blocks that this node tried to change through wrong pointers since the start.
+    pub refused: u64,
     /// The running or last scrub.
     pub scrub: ScrubReport,
 }

@@ -545,6 +545,11 @@ impl TagEntry {
         b[44] != Kind::Free as u8
     }
 
+    /// Whether an encoded entry claims to be in use by this owner. This does not check the entry.
+    pub(crate) fn names(b: &[u8], owner: u64) -> bool {
+        Self::has_kind(b) && get_u64(b, 24) == owner
+    }
+
     /// Decodes an entry; `None` if it is damaged.
     #[must_use]
     pub fn decode(b: &[u8], addr: Addr) -> Option<TagEntry> {

@@ -24,7 +24,8 @@ mod window;
 mod zones;
 
 pub use api::{
-    BlockDevice, BlockRead, BlockWrite, Kind, MirrorError, Mirrors, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup,
+    BlockDevice, BlockRead, BlockWrite, Kind, MirrorError, Mirrors, Ownership, REGION_BLOCKS, RegionFree, Space, Tag, Version,
+    WriteGroup,
 };
 pub use events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport};
 pub use format::{OpenError, format_disk};

@@ -3,7 +3,7 @@
 //!
 //! Invariant: the receiver checks counts against limits, and parts against slots, before it uses either.
 
-use crate::api::{Kind, Space, Tag, Version, WriteGroup};
+use crate::api::{Kind, Ownership, Space, Tag, Version, WriteGroup};
 use crate::format::{Addr, Checksum, Digest, TagEntry, seal, tag_block_of};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, DiskId, Epoch, Incarnation, Message, MirrorId, NodeId};
@@ -166,6 +166,8 @@ pub(crate) enum Request {
     Activity,
     /// Asks for the first block from `first` on whose region is in use, or the size of the mirror. Reply: `Index`.
     SkipEmpty { mirror: MirrorId, first: u32 },
+    /// Compares claims with the tags. Only a cluster with the safeguards knows it. Reply: `Owners`.
+    Owners { mirror: MirrorId, claims: Vec<Ownership> },
 }
 
 /// A block as a server has it. The message's parts hold its contents, if any.
@@ -271,6 +273,8 @@ pub(crate) enum Reply {
     Refused,
     /// A place in a mirror.
     Index(u32),
+    /// The blocks whose tags do not confirm their claims, each with whether its tag is intact.
+    Owners(Vec<(u32, bool)>),
 }
 
 /// A request or a reply, as it is sent.

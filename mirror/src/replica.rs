@@ -774,6 +774,12 @@ impl DiskCore {
         record.slots.iter().all(|s| s.slot.fits(room))
     }
 
+    /// Replaces the bytes of a tag in memory.
+    #[cfg(test)]
+    pub(crate) fn plant_tag(&mut self, addr: Addr, bytes: [u8; TAG_BYTES]) {
+        self.tags.get_mut(&tag_block_of(addr)).expect("a loaded tag block").bytes[tag_bytes_of(addr)].copy_from_slice(&bytes);
+    }
+
     /// Asserts what must hold between steps.
     #[cfg(test)]
     pub(crate) fn check_invariants(&self) {

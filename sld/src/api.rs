@@ -57,7 +57,7 @@ pub enum DiskError {
     /// There is no free block.
     #[error("no space left on the file system")]
     NoSpace,
-    /// No free block can be reached, but unreachable mirrors may have some. The caller must retry later, without tokens.
+    /// No free block can be reached, but unreachable or suspect mirrors may have some. The caller must retry later, without tokens.
     #[error("no space left in the reachable part of the file system")]
     OutOfReach,
     /// A block is damaged on all copies.
@@ -306,8 +306,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn hasten(&self) {}
 
     /// Applies an operation: from now on `read` returns its versions. This is atomic with respect to `flush` and
-    /// revocation. The caller must hold the tokens of all its objects exclusively. Fails only if the node was cut off or
-    /// is stopping, and then applies nothing.
+    /// revocation. The caller must hold the tokens of all its objects exclusively. Fails if the node was cut off or is
+    /// stopping, and then applies nothing.
+    ///
+    /// The disks refuse file data and frees for blocks of another owner, and refused data counts as lost. If only this node's
+    /// memory knows the other owner, the call fails with `Corrupt`. The caller must have read each structure that it overwrites.
     fn commit(&self, operation: Operation) -> Result<(), DiskError>;
 
     /// Like `commit`, for a change that no program would miss after a crash. It causes no [`Upcalls::unsaved`], and no report

@@ -17,6 +17,6 @@ pub use api::{
 pub use mirror::{Kind, Tag};
 pub use shell::{
     Bequest, Claim, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, ReleaseError, Sld, Status, TokenSet,
-    with_last_known,
+    as_repair, with_last_known,
 };
 pub use shell::{calls, meters};

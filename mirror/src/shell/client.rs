@@ -6,7 +6,7 @@
 //!
 //! Excludes: the work of the servers.
 
-use crate::api::{BlockRead, Kind, MirrorError, Mirrors, RegionFree, Space, Tag, Version, WriteGroup};
+use crate::api::{BlockRead, Kind, MirrorError, Mirrors, Ownership, RegionFree, Space, Tag, Version, WriteGroup};
 use crate::client::{ClientCore, FIRST_COUNTER, Facts, Output, Target};
 use crate::events::{MirrorEvent, show};
 use crate::format::{Checksum, block_checksum, digest};
@@ -22,7 +22,7 @@ use bytes::Bytes;
 use cluster::config::MemberState;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Layer, MirrorId, NodeId, View, watch};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -101,6 +101,7 @@ pub(crate) struct Client {
     pub advanced: Mutex<Backlog>,
     pub repaired: AtomicU64,
     pub corrupt: AtomicU64,
+    pub refused: AtomicU64,
 }
 
 impl Client {
@@ -127,6 +128,7 @@ impl Client {
             advanced: Mutex::default(),
             repaired: AtomicU64::new(0),
             corrupt: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
         });
         client.server.clock.fetch_max(FIRST_COUNTER, Ordering::AcqRel);
         let ticker = Arc::downgrade(&client);
@@ -304,7 +306,7 @@ impl Client {
     }
 
     /// Waits until the view changes, or a short timeout expires. Returns at once if `epoch` is over.
-    async fn pause(&self, epoch: Epoch) {
+    pub(crate) async fn pause(&self, epoch: Epoch) {
         let mut views = self.cluster.view();
         if views.borrow_and_update().epoch() != epoch {
             return;
@@ -750,6 +752,12 @@ impl Mirrors for Client {
             meters::READ.moved(blocks.len() * BLOCK_SIZE);
             client.read_blocks(blocks).await
         })
+    }
+
+    fn refused(&self, mirror: MirrorId, claims: Vec<Ownership>) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>> {
+        let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
+        let asker = super::owners::writer(&self.cluster.view().borrow());
+        Box::pin(async move { super::owners::refused(&client, asker, mirror, claims).await })
     }
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {

@@ -13,7 +13,7 @@
 use crate::api::BlockDevice;
 use crate::events::DiskErrors;
 use crate::format::{
-    Addr, Digest, Label, OpenError, TAG_BYTES, TagEntry, digest, first_in_tag_block, tag_block_of, upgrade_labels,
+    Addr, Digest, Label, OpenError, TAG_BYTES, TagEntry, digest, first_in_tag_block, tag_block_of, tag_bytes_of, upgrade_labels,
 };
 use crate::log::{BATCH_BLOCKS_MAX, RecordKind};
 use crate::message::{Damage, WriteHead, WriteMode, Writer};
@@ -682,6 +682,31 @@ impl Disk {
         }
         self.with(DiskCore::evict_tags);
         Ok(got.into_iter().flatten().collect())
+    }
+
+    /// Returns those of the blocks whose tags do not name the given owners, each with whether its tag is intact. The tags stay in
+    /// memory for the write that follows.
+    pub(crate) async fn not_owned(&self, mut blocks: Vec<(Addr, u64)>) -> Result<Vec<(Addr, bool)>, Faulted> {
+        let mut others = Vec::new();
+        while !self.is_faulted() {
+            self.with(|core| {
+                blocks.retain(|(addr, owner)| {
+                    let Some(tag) = core.tag_block(tag_block_of(*addr)).map(|tags| &tags[tag_bytes_of(*addr)]) else {
+                        return true;
+                    };
+                    if !TagEntry::names(tag, *owner) {
+                        others.push((*addr, core.entry_from(tag, *addr).is_some()));
+                    }
+                    false
+                });
+            });
+            if blocks.is_empty() {
+                self.with(DiskCore::evict_tags);
+                return Ok(others);
+            }
+            self.load_tags(blocks.iter().map(|(addr, _)| tag_block_of(*addr)).collect()).await;
+        }
+        Err(Faulted)
     }
 
     /// Returns a digest of the data at a block's home, whatever its tag says. The outer `None` means that the

@@ -409,6 +409,7 @@ impl Mirror {
             clock: self.server.clock.load(Ordering::Acquire),
             repaired: self.client.repaired.load(Ordering::Relaxed),
             corrupt: self.client.corrupt.load(Ordering::Relaxed),
+            refused: self.client.refused.load(Ordering::Relaxed),
             scrub: *self.scrub.lock(),
         }
     }

@@ -9,6 +9,7 @@ pub(crate) mod disk;
 pub mod meters;
 pub(crate) mod mirror;
 pub(crate) mod open;
+pub(crate) mod owners;
 pub(crate) mod pace;
 pub(crate) mod patient;
 pub(crate) mod progress;

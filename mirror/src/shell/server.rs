@@ -465,6 +465,7 @@ impl Server {
                 let next = copy.disk.with(|c| c.bitmap.skip_empty(copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks)));
                 Reply::Index((next - copy.base) as u32)
             }
+            Request::Owners { mirror, claims } => super::owners::answer(&copy(mirror)?, &claims).await,
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
             Request::Clock { clock } => {
                 self.clock.fetch_max(clock, Ordering::AcqRel);

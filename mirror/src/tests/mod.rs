@@ -16,6 +16,7 @@ mod disk;
 mod faults;
 mod flow;
 mod held_up;
+mod owners;
 mod pace;
 mod partial;
 mod place;

@@ -266,6 +266,15 @@ impl Allocator {
         Some(self.take(id, at, n))
     }
 
+    /// Like `alloc`, but may use any leased region of these mirrors, although `set_mirrors` has excluded them.
+    pub fn alloc_despite(&mut self, mirrors: &BTreeSet<MirrorId>, use_: Use, count: u32) -> Option<Extent> {
+        let before = (self.away.clone(), self.shared);
+        (self.away, self.shared) = (&self.away - mirrors, true);
+        let extent = self.alloc(use_, None, count);
+        (self.away, self.shared) = before;
+        extent
+    }
+
     /// Guesses the size of a file from the place where it continues, and the number of blocks that it has recently asked for.
     fn size_of(&self, use_: Use, near: Option<BlockNo>, blocks: u32) -> Option<Size> {
         let follows_large = |(id, i): (RegionId, u32)| match self.regions.get(&id) {

@@ -16,6 +16,7 @@
 //! - A version in flight never changes. The versions of a block are written in order.
 //! - Fresh data comes after nothing, and is written before everything that comes after it.
 //! - If a version is wanted, everything that it comes after is wanted as well.
+//! - A version with a claim is visible only to its own object, and has no effect if the disks refuse it (`owners`).
 //! - A durably freed inode's block comes back only when nothing of the inode is dirty, because its token ends then. Otherwise
 //!   a collector would take the blocks that wait for their free for leaks, and free them a second time.
 //!
@@ -25,11 +26,12 @@
 
 mod invariants;
 mod overtake;
+mod owners;
 mod runs;
 
 use crate::api::{After, Block, Content, Extent, FlushTarget, ObjectId, Operation, WriteClass};
 use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId};
-use mirror::{BlockWrite, Tag, WriteGroup};
+use mirror::{BlockWrite, Ownership, Tag, WriteGroup};
 use runs::Runs;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -79,6 +81,8 @@ struct Version {
     ticket: Option<Ticket>,
     /// Whether this is the block's first version since it was allocated here. Then nothing of the block is on the disk.
     first: bool,
+    /// Whether the disks must confirm that the blocks belong to the object.
+    has_claim: bool,
     born: Instant,
     flushes: Vec<FlushId>,
 }
@@ -143,6 +147,8 @@ pub struct Submission {
     pub mirror: MirrorId,
     /// The writes that become durable together.
     pub group: WriteGroup,
+    /// What the disks must confirm first.
+    pub claims: Vec<Ownership>,
 }
 
 /// Effects of versions that have become durable, or were dropped.
@@ -156,6 +162,10 @@ pub struct Settled {
     pub freed: Vec<(BlockNo, ObjectId)>,
     /// Objects whose last version has settled. A commit may have given them a new one since.
     pub saved: Vec<ObjectId>,
+    /// Blocks whose contents the disks have refused, each with the object that wrote them.
+    pub lost: Vec<(BlockNo, ObjectId)>,
+    /// Blocks whose free the disks have refused, and that have no other version.
+    pub kept: Vec<BlockNo>,
     /// Flushes that are complete.
     pub flushed: Vec<FlushId>,
 }
@@ -191,6 +201,8 @@ pub struct WriteBack {
     tickets: BTreeMap<Ticket, Vec<VersionId>>,
     /// Groups that are acknowledged but not settled, because an earlier group of the same mirror is still in flight.
     acked_early: BTreeSet<Ticket>,
+    /// The number of blocks that remain of each version that the disks have refused in part or whole.
+    refused: BTreeMap<VersionId, u32>,
     flushes: BTreeMap<FlushId, usize>,
     next: u64,
     bytes: usize,
@@ -302,7 +314,7 @@ impl WriteBack {
             }
             let (mut ids, mut rest) = (SmallVec::new(), Extent { start: w.block, len: w.len });
             while rest.len > 0 {
-                let piece = runs::next_piece(rest, &self.chains);
+                let piece = self.equally_new(runs::next_piece(rest, &self.chains), &first);
                 rest = Extent { start: piece.end(), len: rest.len - piece.len };
                 let Extent { start: block, len } = piece;
                 if w.content == Content::Free && self.cancel((block, w.object), &deps, &data_of, &mut settled) {
@@ -322,6 +334,7 @@ impl WriteBack {
                     wanted: false,
                     ticket: None,
                     first: first(block) && self.newest(block).is_none(),
+                    has_claim: !first(block) && owners::needs_claim(w.object, piece, &w.content, w.class),
                     born: now,
                     flushes: Vec::new(),
                 });
@@ -447,6 +460,7 @@ impl WriteBack {
         self.frees += v.frees();
         self.frees -= w.frees();
         (w.content, w.tag) = (v.content, v.tag);
+        w.has_claim &= v.has_claim;
         w.deps.extend(v.deps);
         for (o, upto) in v.data_of {
             match w.data_of.iter_mut().find(|(x, _)| *x == o) {
@@ -478,7 +492,7 @@ impl WriteBack {
         let fine = |u: &VersionId| chain.contains(u) || (deps.contains(u) && newest(u));
         for (i, id) in chain.iter().enumerate() {
             let Some(c) = self.versions.get(id) else { return false };
-            if c.ticket.is_some() || (i == 0 && !c.first) {
+            if c.ticket.is_some() || (i == 0 && !c.first) || c.object != object {
                 return false;
             }
             if !c.dependents.iter().copied().chain(self.data_waiters(*id, c)).all(|u| fine(&u))
@@ -841,7 +855,7 @@ impl WriteBack {
     fn submit(&mut self, ids: Vec<VersionId>, is_fresh: bool, out: &mut Vec<Submission>) {
         let fresh_data = is_fresh && ids.len() > FRESH_LOGGED;
         let ticket = Ticket(self.id());
-        let mut writes = Vec::with_capacity(ids.len());
+        let (mut writes, mut claims) = (Vec::with_capacity(ids.len()), Vec::new());
         let mut mirror = MirrorId(0);
         for id in &ids {
             if let Some(v) = self.versions.get_mut(id) {
@@ -853,11 +867,12 @@ impl WriteBack {
                     Content::Free => (Tag::default(), None),
                 };
                 writes.push(BlockWrite { block: v.block, len: v.len, tag, data });
+                v.add_claim(&mut claims);
             }
         }
         debug_assert!(writes.len() <= WriteGroup::BLOCKS_MAX);
         self.tickets.insert(ticket, ids);
-        out.push(Submission { ticket, mirror, group: WriteGroup { writes, fresh_data } });
+        out.push(Submission { ticket, mirror, group: WriteGroup { writes, fresh_data }, claims });
     }
 
     /// Handles a group that has become durable.
@@ -894,7 +909,8 @@ impl WriteBack {
 
     fn settle(&mut self, ticket: Ticket, settled: &mut Settled) {
         for id in self.tickets.remove(&ticket).unwrap_or_default() {
-            let Some(v) = self.remove(id, settled) else { continue };
+            let Some(mut v) = self.remove(id, settled) else { continue };
+            self.drop_refused(id, &mut v, settled);
             settled.durable.extend(v.extent().blocks());
             let current = v.extent().blocks().filter(|block| self.newest(*block).is_none());
             match &v.content {
@@ -912,22 +928,6 @@ impl WriteBack {
                 }
             }
         }
-    }
-
-    /// Drops the versions of a group that can never be written. Returns their blocks and objects.
-    pub fn failed(&mut self, ticket: Ticket) -> (Vec<(BlockNo, ObjectId)>, Settled) {
-        let mut settled = Settled::default();
-        let mut lost = Vec::new();
-        let mirror = self.mirror_of(ticket);
-        for id in self.tickets.remove(&ticket).unwrap_or_default() {
-            if let Some(v) = self.remove(id, &mut settled) {
-                lost.extend(v.extent().blocks().map(|block| (block, v.object)));
-            }
-        }
-        if let Some(mirror) = mirror {
-            self.settle_in_order(mirror, &mut settled);
-        }
-        (lost, settled)
     }
 
     /// Drops everything. Returns the dirty blocks with their objects, and the flushes that will never complete.

@@ -13,10 +13,11 @@ use crate::api::{
 };
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
+use crate::blocks::vetting::Vetting;
 use crate::blocks::writeback::{FlushId, Settled, Ticket, WriteBack};
 use crate::tokens::holder::Forgotten;
 use cluster::{BLOCK_SIZE, BlockNo, FsId, MirrorId};
-use mirror::{MirrorError, Tag, Version, WriteGroup};
+use mirror::{MirrorError, Tag, WriteGroup};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,8 +39,18 @@ const PORTION_BYTES: usize = 1 << 20;
 /// Wakes a caller that waits for a fetch.
 pub(super) type Fetched = oneshot::Sender<Result<Block, DiskError>>;
 
+/// The end of a call to the mirrors for a group.
+enum Step {
+    /// The disks have answered its claims, and refuse the blocks at these indexes.
+    Vetted(MirrorId, BTreeSet<u32>),
+    Written,
+}
+
 pub(super) struct State {
     pub(super) wb: WriteBack,
+    vetting: Vetting,
+    /// The mirrors that wait for a repair.
+    pub(super) suspects: BTreeSet<MirrorId>,
     pub(super) cache: Cache<Fetched>,
     pub(super) allocator: Allocator,
     /// Generation of the tokens. It changes when everything is lost.
@@ -89,6 +100,8 @@ impl DiskShared {
             fs,
             state: Mutex::new(State {
                 wb: WriteBack::default(),
+                vetting: Vetting::default(),
+                suspects: BTreeSet::new(),
                 cache: Cache::new(node.options.cache_bytes),
                 allocator: Allocator::default(),
                 generation,
@@ -117,16 +130,31 @@ impl DiskShared {
 
     /// Hands groups to the mirrors, and handles the results.
     async fn drive(self: Arc<Self>) {
-        let mut groups: JoinSet<(Ticket, Result<Version, MirrorError>)> = JoinSet::new();
+        let mut groups: JoinSet<(Ticket, Result<Step, MirrorError>)> = JoinSet::new();
         let mut tick = tokio::time::interval(AGE_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut has_ticked = false;
         loop {
             let pump = if std::mem::take(&mut has_ticked) { WriteBack::overtake } else { WriteBack::pump };
-            let submissions = pump(&mut self.state.lock().wb);
+            let mut questions = Vec::new();
+            let submissions = {
+                let mut state = self.state.lock();
+                for s in pump(&mut state.wb) {
+                    questions.extend((!s.claims.is_empty()).then(|| (s.ticket, s.mirror, s.claims.clone())));
+                    state.vetting.push(s);
+                }
+                state.vetting.take_ready()
+            };
+            for (ticket, mirror, claims) in questions {
+                let answer = self.node.mirrors.refused(mirror, claims);
+                groups.spawn(async move { (ticket, answer.await.map(|refused| Step::Vetted(mirror, refused))) });
+            }
             for s in submissions {
-                let write = self.node.mirrors.submit(s.mirror, s.group);
-                groups.spawn(async move { (s.ticket, write.await) });
+                let write = (!s.group.writes.is_empty()).then(|| self.node.mirrors.submit(s.mirror, s.group));
+                groups.spawn(async move {
+                    let Some(write) = write else { return (s.ticket, Ok(Step::Written)) };
+                    (s.ticket, write.await.map(|_| Step::Written))
+                });
             }
             tokio::select! {
                 biased;
@@ -136,11 +164,11 @@ impl DiskShared {
                 }
                 Some(done) = groups.join_next(), if !groups.is_empty() => {
                     if let Ok((ticket, result)) = done {
-                        self.written(ticket, result);
+                        self.advance(ticket, result);
                     }
                     while let Some(done) = groups.try_join_next() {
                         if let Ok((ticket, result)) = done {
-                            self.written(ticket, result);
+                            self.advance(ticket, result);
                         }
                     }
                 }
@@ -160,50 +188,49 @@ impl DiskShared {
         state.wb.want_old(now - o.age_max, usize::MAX, o.dirty_bytes / 4);
     }
 
-    fn written(self: &Arc<Self>, ticket: Ticket, result: Result<Version, MirrorError>) {
+    fn advance(self: &Arc<Self>, ticket: Ticket, result: Result<Step, MirrorError>) {
         match result {
-            Ok(_) => {
-                let mut outcome = Outcome::default();
-                let (freed, wakes) = {
-                    let mut state = self.state.lock();
-                    state.moved = self.node.cluster.now();
-                    state.wb.born(ticket).into_iter().for_each(|born| self.node.calls.done(born));
-                    let settled = state.wb.acked(ticket);
-                    self.tell_unsaved(&state, &settled.saved, false);
-                    state.settled(settled, &mut outcome)
-                };
-                // Freed blocks come first. Once a flush ends, tokens may go, and with them the knowledge that the
-                // blocks were ours.
-                self.came_back(&freed);
-                self.outcome(outcome);
-                for wake in wakes {
-                    let _ = wake.send(());
-                }
-                self.room.notify_waiters();
+            Ok(Step::Vetted(mirror, refused)) => {
+                let mut state = self.state.lock();
+                state.vetting.answered(mirror, ticket, &refused);
+                state.wb.refuse(ticket, &refused);
             }
+            Ok(Step::Written) => self.written(ticket),
             // The next view will say whether everything is lost, or the node is stopping.
             Err(MirrorError::Fenced | MirrorError::Shutdown) => {}
             Err(error @ (MirrorError::Corrupt { .. } | MirrorError::NoSuchBlock { .. })) => {
-                tracing::error!(fs = %self.fs, %error, "cannot complete a write; its data is lost");
-                let mut outcome = Outcome::default();
-                let mut state = self.state.lock();
-                let (lost, settled) = state.wb.failed(ticket);
-                self.upcalls.get().inspect(|upcalls| upcalls.undone(&Vec::from_iter(lost.iter().map(|(_, o)| *o))));
-                self.tell_unsaved(&state, &settled.saved, false);
-                lost.iter().for_each(|(block, _)| state.allocator.stays(*block));
-                let objects: BTreeSet<ObjectId> = lost.iter().map(|(_, o)| *o).collect();
-                state.losses.add(lost);
-                state.untold += 1;
-                // These are later groups whose acknowledgements have waited for this one.
-                let (freed, waiting) = state.settled(settled, &mut outcome);
-                drop(state);
-                self.came_back(&freed);
-                self.outcome(outcome);
-                self.tell_lost(&objects.into_iter().collect::<Vec<_>>());
-                drop(waiting);
-                self.room.notify_waiters();
+                tracing::error!(fs = %self.fs, %error, "cannot complete a write");
+                self.state.lock().wb.refuse_all(ticket);
+                self.written(ticket);
             }
         }
+    }
+
+    /// Settles a group. Its flushes end even if the disks have refused some blocks, so that no revoke waits for ever.
+    fn written(self: &Arc<Self>, ticket: Ticket) {
+        let mut outcome = Outcome::default();
+        let (lost, (freed, wakes)) = {
+            let mut state = self.state.lock();
+            state.moved = self.node.cluster.now();
+            state.wb.born(ticket).into_iter().for_each(|born| self.node.calls.done(born));
+            let mut settled = state.wb.acked(ticket);
+            let lost = Vec::from_iter(settled.lost.iter().map(|(_, object)| *object).collect::<BTreeSet<_>>());
+            self.upcalls.get().filter(|_| !lost.is_empty()).inspect(|upcalls| upcalls.undone(&lost));
+            self.tell_unsaved(&state, &settled.saved, false);
+            state.untold += u32::from(!lost.is_empty());
+            state.losses.add(std::mem::take(&mut settled.lost));
+            (lost, state.settled(settled, &mut outcome))
+        };
+        // Freed blocks come first. Once a flush ends, tokens may go, and with them the knowledge that the blocks were ours.
+        self.came_back(&freed);
+        self.outcome(outcome);
+        if !lost.is_empty() {
+            self.tell_lost(&lost);
+        }
+        for wake in wakes {
+            let _ = wake.send(());
+        }
+        self.room.notify_waiters();
     }
 
     /// Tells the file system which of these objects are now in the given state. The lock keeps these calls in order.
@@ -403,6 +430,10 @@ impl DiskShared {
             }
             lost = true;
         }
+        if running.is_some() {
+            // The disks may have refused some of the data.
+            self.when_told(|state| targets.iter().for_each(|t| lost |= state.losses.report(t))).await;
+        }
         drop(running);
         if lost { Err(DiskError::Lost) } else { Ok(()) }
     }
@@ -434,6 +465,7 @@ impl DiskShared {
         state.generation = generation;
         let (mut lost, _) = state.wb.reset();
         lost.retain(|(_, object)| !state.expendable.contains(object));
+        state.vetting = Vetting::default();
         state.cache.clear();
         state.allocator.reset();
         let waiting = std::mem::take(&mut state.flushes).into_values();
@@ -614,6 +646,14 @@ impl PulsarDisk {
             // An operation without its tokens began before the node was cut off.
             if !held || state.generation != generation {
                 return Err(DiskError::Lost);
+            }
+            for w in &operation.writes {
+                // The disks cannot protect a block before they know of its allocation.
+                let is_foreign =
+                    |block: &BlockNo| state.allocator.is_pending(*block) && state.wb.belongs_to_other(w.object, *block);
+                if let Some(block) = w.blocks().find(is_foreign) {
+                    return Err(DiskError::Corrupt(block));
+                }
             }
             for w in &operation.writes {
                 if !is_expendable {
@@ -913,6 +953,7 @@ impl State {
         for block in settled.durable {
             self.allocator.durable(block, outcome);
         }
+        settled.kept.into_iter().for_each(|block| self.allocator.stays(block));
         for (block, object, data) in settled.clean {
             self.cache.insert(object, block, data);
         }
@@ -921,7 +962,7 @@ impl State {
 
     /// A block's newest contents, dirty or clean.
     pub(super) fn local(&mut self, object: ObjectId, block: BlockNo) -> Option<Block> {
-        match self.wb.newest(block) {
+        match self.wb.newest_for(object, block) {
             Some(Content::Data(data)) => Some(data.clone()),
             Some(Content::Zeros | Content::Free) => Some(ZEROS),
             None => self.cache.get(object, block),

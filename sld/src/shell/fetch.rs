@@ -135,7 +135,7 @@ impl DiskShared {
                 if state.cache.fetching() >= self.node.options.read_ahead_blocks {
                     break;
                 }
-                if state.wb.newest(*block).is_none() && !state.cache.has(object, *block) {
+                if state.wb.newest_for(object, *block).is_none() && !state.cache.has(object, *block) {
                     starts.extend(state.cache.join(object, *block, None).map(|id| (*block, id)));
                 }
             }

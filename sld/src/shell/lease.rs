@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// The result of a search for a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lease {
+pub(super) enum Lease {
     /// This node has more free blocks now.
     Got,
     /// No other region has free blocks.
@@ -95,6 +95,8 @@ impl DiskShared {
         let is_here = |mirror: &MirrorId| {
             config.mirrors.get(mirror).is_some_and(|info| info.members.iter().any(|m| config.node_of(m.disk) == Some(me)))
         };
+        let suspects = config.suspects(self.fs);
+        let mirrors = mirrors.filter(|mirror| !suspects.contains(mirror));
         let mut homes: Vec<MirrorId> = mirrors.clone().copied().filter(is_here).collect();
         if homes.is_empty() {
             homes = mirrors.copied().collect();
@@ -104,8 +106,10 @@ impl DiskShared {
         homes.rotate_left(first);
         let mut state = self.state.lock();
         state.wb.set_away(away.clone());
-        state.allocator.set_mirrors(away, &homes);
+        state.allocator.set_mirrors(&away | &suspects, &homes);
         state.allocator.set_compact(config.limit_of(self.fs).is_some());
+        drop(state);
+        self.forget_reverted(&suspects);
     }
 
     pub(super) async fn alloc(self: &Arc<Self>, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
@@ -172,6 +176,9 @@ impl DiskShared {
                         drop(one);
                         if self.await_room(seen, &config).await {
                             continue;
+                        }
+                        if !config.suspects(self.fs).is_empty() {
+                            return self.alloc_in_suspects(&config, use_, count).await;
                         }
                         return Err(DiskError::NoSpace);
                     }
@@ -291,6 +298,7 @@ impl DiskShared {
         anew: bool,
     ) -> Result<Lease, DiskError> {
         let config = self.config();
+        let near = near.filter(|mirror| !config.suspects(self.fs).contains(mirror));
         // The wanted mirror usually has room. Then the cost of a lease does not depend on the number of mirrors.
         if let Some(mirror) = near.filter(|mirror| is_within_reach(&config, *mirror))
             && let Ok(Ok(space)) = tokio::time::timeout(PATIENCE, self.node.mirrors.space(mirror)).await
@@ -298,7 +306,10 @@ impl DiskShared {
         {
             return Ok(Lease::Got);
         }
-        let (spaces, is_all) = self.spaces(&self.config()).await?;
+        let config = self.config();
+        let (mut spaces, is_all) = self.spaces(&config).await?;
+        let suspects = config.suspects(self.fs);
+        spaces.retain(|(mirror, _)| !suspects.contains(mirror));
         match self.lease_among(&spaces, use_, near, passes, anew).await? {
             Lease::Full if !is_all => Ok(Lease::Unheard),
             lease => Ok(lease),
@@ -306,7 +317,7 @@ impl DiskShared {
     }
 
     /// Like `lease_one`, among the regions that these mirrors offer.
-    async fn lease_among(
+    pub(super) async fn lease_among(
         self: &Arc<Self>,
         spaces: &[(MirrorId, Space)],
         use_: Use,

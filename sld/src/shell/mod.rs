@@ -10,9 +10,11 @@ pub mod meters;
 mod node;
 pub(crate) mod notices;
 mod release;
+mod suspects;
 
 pub use disk::{PulsarDisk, Status, TokenSet};
 pub use locks::{Bequest, Claim, LockUse, Locks, LostLocks};
 pub use node::{Options, Sld, with_last_known};
 pub use notices::{Heed, Notices};
 pub use release::{Promise, ReleaseError};
+pub use suspects::as_repair;

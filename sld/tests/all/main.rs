@@ -4,6 +4,7 @@ mod costs;
 mod disk;
 mod locks;
 mod notices;
+mod pointers;
 mod random;
 mod release;
 mod runs;

@@ -255,6 +255,13 @@ impl Mirrors for EarlyAck {
         });
         Box::pin(async move { Ok(Version(clock.into())) })
     }
+    fn refused(
+        &self,
+        mirror: MirrorId,
+        claims: Vec<mirror::Ownership>,
+    ) -> BoxFuture<'static, Result<std::collections::BTreeSet<u32>, MirrorError>> {
+        self.0.refused(mirror, claims)
+    }
     fn read(&self, blocks: Vec<BlockNo>) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
         self.0.read(blocks)
     }

@@ -171,7 +171,7 @@ impl World {
         let blocks = Some((count as u64 + 1) * u64::from(mirror::REGION_BLOCKS));
         let (name, uuid, copies) = ("fs".into(), [9; 16], options.copies);
         let create = if options.pooled {
-            for enable in [PoolCommand::Enable, PoolCommand::EnableShrinking] {
+            for enable in [PoolCommand::Enable, PoolCommand::EnableShrinking, PoolCommand::EnableSafeguards] {
                 self.propose(Command::Pool(enable((0..count).map(|node| self.id(node)).collect()))).await?;
             }
             Command::Pool(PoolCommand::Create { name, uuid, copies, limit: blocks.map(|blocks| blocks * POOL_FACTOR) })
@@ -656,6 +656,9 @@ impl World {
         }
         for node in self.up() {
             let Some(mirror) = self.stack(node).and_then(Stack::mirror) else { continue };
+            if mirror.status().refused > 0 {
+                return Err("the disks have refused a write through a right pointer".into());
+            }
             if let Some(disk) = mirror.status().disks.iter().find(|d| d.conflicts > 0 || d.faulted) {
                 return Err(format!("n{}: two writers of one block, or a failed disk: {disk:?}", node + 1));
             }

@@ -10,9 +10,9 @@
 use bytes::Bytes;
 use cluster::testing::Rng;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId, NodeId};
-use mirror::{BlockRead, MirrorError, Mirrors, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup};
+use mirror::{BlockRead, MirrorError, Mirrors, Ownership, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -225,6 +225,17 @@ impl Mirrors for FakeMirrors {
             };
             tokio::time::sleep(back).await;
             Ok(version)
+        })
+    }
+
+    fn refused(&self, mirror: MirrorId, claims: Vec<Ownership>) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>> {
+        let (store, delay) = (self.store.clone(), self.delay());
+        Box::pin(async move {
+            store.answers(mirror).await;
+            tokio::time::sleep(delay).await;
+            let s = store.0.lock();
+            let owner_of = |index| s.blocks.get(&BlockNo::new(mirror, index)).map(|block| block.tag.owner);
+            Ok(claims.iter().flat_map(|claim| claim.indexes().filter(|index| owner_of(*index) != Some(claim.owner))).collect())
         })
     }
 

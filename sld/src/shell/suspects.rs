@@ -1,0 +1,56 @@
+//! Keeps programs out of the mirrors that an accepted loss has reverted, until a repair has ended.
+//!
+//! A repair may allocate there if no other mirror has room. That is safe, because the disks refuse what comes through a wrong
+//! pointer, and the repair recognises such a pointer by the block's tag.
+
+use super::disk::DiskShared;
+use super::lease::object;
+use crate::api::{DiskError, Extent, Use};
+use cluster::{Config, MirrorId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+tokio::task_local! {
+    static REPAIR: ();
+}
+
+/// Runs a repair. Its allocations never wait for the end of a repair.
+pub async fn as_repair<T>(repair: impl Future<Output = T>) -> T {
+    REPAIR.scope((), repair).await
+}
+
+impl DiskShared {
+    /// Drops what this node knows of mirrors that have just reverted, because it is newer than the disks.
+    pub(super) fn forget_reverted(&self, suspects: &BTreeSet<MirrorId>) {
+        let mut state = self.state.lock();
+        let new = suspects - &std::mem::replace(&mut state.suspects, suspects.clone());
+        if new.is_empty() {
+            return;
+        }
+        state.cache.clear();
+        let mut regions = state.allocator.regions();
+        regions.retain(|region| new.contains(&region.0));
+        regions.iter().for_each(|region| drop(state.allocator.close(*region)));
+        drop(state);
+        for region in regions {
+            self.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(region), out)));
+        }
+    }
+
+    /// Handles an allocation that has found no room outside the suspect mirrors of `config`.
+    pub(super) async fn alloc_in_suspects(self: &Arc<Self>, config: &Config, use_: Use, count: u32) -> Result<Extent, DiskError> {
+        if REPAIR.try_with(|()| ()).is_err() {
+            return Err(DiskError::OutOfReach);
+        }
+        let suspects = config.suspects(self.fs);
+        let _one = self.leasing.lock().await;
+        let take = || self.state.lock().allocator.alloc_despite(&suspects, use_, count);
+        if let Some(extent) = take() {
+            return Ok(extent);
+        }
+        let (mut spaces, _) = self.spaces(config).await?;
+        spaces.retain(|(mirror, _)| suspects.contains(mirror));
+        self.lease_among(&spaces, use_, None, &[false, true], true).await?;
+        take().ok_or(DiskError::NoSpace)
+    }
+}
