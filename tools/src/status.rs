@@ -9,6 +9,7 @@ mod agreement;
 mod lost;
 mod outside;
 pub mod stalls;
+pub(crate) mod reverted;
 
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
 use cluster::raft::Quorum;
@@ -416,6 +417,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     problems(view, facts, &lost, &mut status.problems);
     status.problems.extend(facts.losses.iter().map(lost::problem));
     stalls::report(&mut status, &facts.stalls);
+    reverted::add_problems(config, &mut status.problems);
     status.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
     status
 }
@@ -631,9 +633,7 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
             ),
         );
     }
-    // A disk that was replaced has no copies, so it is not a problem.
-    let missed = |id: &cluster::DiskId| config.mirrors.values().any(|m| m.members.iter().any(|c| c.disk == *id));
-    for (id, disk) in config.disks.iter().filter(|(id, d)| d.is_out() && missed(id)) {
+    for (id, disk) in config.disks.iter().filter(|(id, d)| d.is_out() && !config.seems_replaced(**id)) {
         let (place, replace) =
             (format!("disk {id} on node {}", node_name(config, disk.node)), format!("'pulsar disk replace {id} PATH'"));
         if disk.health == DiskHealth::Missing && facts.silent.contains(&id.0) {

@@ -24,6 +24,7 @@ mod mappings;
 mod mounting;
 mod nodes;
 mod paths;
+mod pointers;
 mod pool;
 mod posix;
 mod programs;

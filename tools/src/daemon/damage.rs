@@ -192,6 +192,14 @@ fn tell(report: &MirrorEvent) -> Option<News> {
                  updates its copies, and does not use them until that is done"
             ),
         ),
+        MirrorEvent::WrongPointer { block, owner, blocks } => (
+            Kind::Lost,
+            true,
+            format!(
+                "the disks have refused to change {blocks} block(s): inode {owner} points to {block}, which it does not own; \
+                 run 'pulsar fsck NAME --repair'"
+            ),
+        ),
         MirrorEvent::DiskFaulted { disk, why } => (Kind::DiskFault, true, format!("disk {disk} failed: {why}")),
         MirrorEvent::DiskRoom { disk, lacks } => {
             (Kind::Room, lacks.is_some(), room_text(&format!("disk {disk}"), lacks.as_deref()))

@@ -28,6 +28,7 @@ pub mod prepare;
 mod repair;
 pub mod restart;
 mod resyncs;
+mod reverts;
 pub mod service;
 pub mod setup;
 pub mod stalls;
@@ -306,6 +307,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
     node.spawn(service.clone().follow_leavers());
     node.spawn(node.clone().enable_pool_soon());
     node.spawn(node.clone().trim_regularly());
+    node.spawn(node.clone().repair_reverted());
     let serving = server.run(service.clone());
     tokio::pin!(serving);
     let mut left = false;

@@ -113,7 +113,9 @@ pub(super) fn consequences(before: &Config, after: &Config) -> Vec<String> {
         unsafe_now.map(|(_, fs)| format!("with one copy, file system {} loses data when any of its disks fails", fs.name)),
     );
     lines.extend(reverted(before, after).iter().map(|(fs, size)| {
-        format!("file system {fs}: {} of its space reverts to an older state; check it with 'pulsar fsck {fs}'", human(*size))
+        let repair =
+            if after.has_safeguards() { "the cluster repairs it".into() } else { format!("run 'pulsar fsck {fs} --repair'") };
+        format!("file system {fs}: {} of its space reverts to an older state; {repair}", human(*size))
     }));
     if !made.is_empty() {
         let minutes = |rate: u64| Duration::from_secs(made.values().sum::<u64>().div_ceil(60 * rate) * 60);

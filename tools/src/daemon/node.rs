@@ -273,6 +273,11 @@ impl Node {
         }
     }
 
+    /// Makes the changes of all nodes durable.
+    pub(super) async fn write_back_everywhere(&self) {
+        tokio::join!(self.write_back(), self.notices.tell(LEAVING));
+    }
+
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock();
         // Reap finished tasks, so that the set stays small.
@@ -534,7 +539,7 @@ impl Node {
         };
         let done = tokio::select! {
             biased;
-            _ = async { tokio::join!(self.write_back(), self.notices.tell(LEAVING)) } => true,
+            () = self.write_back_everywhere() => true,
             () = tokio::time::sleep(LEAVING_MAX) => false,
             () = alone => false,
         };
@@ -694,6 +699,7 @@ impl Node {
         NodeFacts {
             knows_pool: true,
             knows_shrinking: true,
+            knows_safeguards: true,
             resync,
             disks: status.disks.iter().map(|d| (d.disk.0, DiskFacts { path: path(&d.disk), errors: Some(d.errors) })).collect(),
             disk_errors: self.disk_errors.lock().clone(),

@@ -55,6 +55,9 @@ pub struct NodeFacts {
     /// Whether its version can release mirrors, drain, and balance the disks of a node.
     #[serde(default)]
     pub knows_shrinking: bool,
+    /// Whether its version can check the owners of blocks, and respects suspect mirrors.
+    #[serde(default)]
+    pub knows_safeguards: bool,
     /// Copies on its disks that are being brought up to date.
     pub resync: Vec<Resync>,
     /// Disks of its settings that cannot be used, with the reason.

@@ -12,8 +12,11 @@ use cluster::config::{Command, Config, DiskInfo, MemberState, PoolCommand};
 use cluster::{BLOCK_SIZE, DiskId, FsId, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 
+/// The interval between two attempts to switch features on.
+const ASK_AGAIN: Duration = Duration::from_secs(10);
 /// The pool rounds limits up to a multiple of this.
 const REGION_BYTES: u64 = cluster::ids::REGION_BLOCKS as u64 * BLOCK_SIZE as u64;
 
@@ -56,6 +59,16 @@ impl Node {
         propose(&**self.cluster(), Command::Pool(PoolCommand::EnableShrinking(nodes))).await.map(drop)
     }
 
+    /// Makes sure that the cluster has the safeguards. Fails while any node may run a version without them.
+    async fn enable_safeguards(&self) -> Outcome<()> {
+        self.enable_shrinking().await?;
+        if self.config().has_safeguards() {
+            return Ok(());
+        }
+        let nodes = self.all_know("a version with the safeguards", |facts| facts.knows_safeguards).await?;
+        propose(&**self.cluster(), Command::Pool(PoolCommand::EnableSafeguards(nodes))).await.map(drop)
+    }
+
     /// Returns the members if each of them reports a feature. A daemon stops when it meets a command that it does not know.
     async fn all_know(&self, version: &str, knows: impl Fn(&NodeFacts) -> bool) -> Outcome<BTreeSet<NodeId>> {
         let config = self.config();
@@ -70,7 +83,10 @@ impl Node {
 
     pub(super) async fn enable_pool_soon(self: Arc<Self>) {
         let mut views = self.cluster().view();
-        while self.enable_shrinking().await.is_err() && views.changed().await.is_ok() {}
+        // A busy node may miss a question, and the configuration may then stay the same for months.
+        while self.enable_safeguards().await.is_err()
+            && !matches!(tokio::time::timeout(ASK_AGAIN, views.changed()).await, Ok(Err(_)))
+        {}
     }
 }
 

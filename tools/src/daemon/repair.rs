@@ -44,16 +44,24 @@ impl Node {
     ) -> Outcome<TaskReport> {
         let what = || format!("cannot repair {name}");
         let (id, fs) = self.filesystem(name).await?;
+        let began = self.config().epoch;
         let found = fs.check(&mut tell(answers)).await.context(what)?;
         if dry_run || (found.is_clean() && Copies::of(&self.config(), id) != Copies::Ready) {
             let mut report = report_of(name, &fs, &found).await;
             report.lines.splice(..0, repair::plan(name, &fs, &found).await);
             return Ok(report);
         }
-        let epoch = self.until_copies_rest(id, name, answers).await?;
-        // The collector would mistake inodes without an entry for lost ones.
-        let _turn = Collector::turn(&fs, id, name).await?;
-        match repair::repair(name, &fs, found, &|| self.config().epoch == epoch, &mut tell(answers)).await {
+        let (epoch, _turn) = loop {
+            let epoch = self.until_copies_rest(id, name, answers).await?;
+            // The collector would mistake inodes without an entry for lost ones.
+            match Collector::turn(&fs, id, name).await {
+                Err(_) if !self.config().suspects(id).is_empty() => tell(answers)("waiting for the automatic repair", 0, 1),
+                turn => break (epoch, turn?),
+            }
+            tokio::time::sleep(LOOK).await;
+        };
+        match sld::as_repair(repair::repair(name, &fs, found, &|| self.config().epoch == epoch, &mut tell(answers))).await {
+            Ok(report) if report.found == 0 => self.confirm_repair(id, began).await.map(|()| report),
             Err(FsError::Again) => Err(Failure::new(format!("{}: the cluster has changed meanwhile; run it again", what()))),
             done => done.context(what),
         }

@@ -66,7 +66,9 @@ impl Node {
             if !(is_mine && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
                 continue;
             }
-            for fs in config.filesystems.keys().copied().filter(|fs| !config.releasable(*fs).is_empty()) {
+            for fs in
+                config.filesystems.keys().copied().filter(|fs| !config.keeps_remains(*fs) && !config.releasable(*fs).is_empty())
+            {
                 let Ok(empty) = self.sld().disk(fs).empty_mirrors().await else { continue };
                 let mirrors = self.config().dispensable(fs, &empty & &before);
                 earlier.extend(empty);

@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - It works only while all copies of the file system are in sync and reachable.
+//! - After an accepted loss, it waits for the repair and for `pulsar losses ack`.
 //! - It holds the collector's token for one batch at a time. So a command's run or a repair takes precedence.
 
 use super::TASK;
@@ -86,9 +87,9 @@ fn lives_of(config: &Config) -> Lives {
     config.nodes.iter().filter(|(_, node)| node.up).map(|(id, node)| (*id, node.incarnation)).collect()
 }
 
-fn has_all_copies(config: &Config, fs: FsId) -> bool {
+fn may_sweep(config: &Config, fs: FsId) -> bool {
     let mut copies = config.mirrors.values().filter(|mirror| mirror.fs == fs).flat_map(|mirror| &mirror.members);
-    copies.all(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))
+    !config.keeps_remains(fs) && copies.all(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))
 }
 
 /// The first block at or after `from` that a node must sweep.
@@ -147,7 +148,7 @@ pub(in crate::daemon) async fn run(node: Arc<Node>, state_dir: PathBuf, quiet: D
             (lives, changed) = (lives_of(&config), Instant::now());
         }
         let mut is_idle = true;
-        for (id, info) in config.filesystems.iter().filter(|(id, info)| info.formatted && has_all_copies(&config, **id)) {
+        for (id, info) in config.filesystems.iter().filter(|(id, info)| info.formatted && may_sweep(&config, **id)) {
             if changed.elapsed() < quiet || !node.cluster().lease_valid() {
                 break;
             }

@@ -1,0 +1,59 @@
+//! Wrong pointers after an accepted loss, and failed disks without copies. The tests need root and /dev/fuse. `ci` runs them.
+
+use crate::common::*;
+use std::fs::{self, File};
+use std::io::Write;
+use tests::baddisk::BadDisk;
+use tests::cluster::{Options, RealCluster, sh, within};
+
+fn has_problem(status: &serde_json::Value, code: &str) -> bool {
+    status["problems"].as_array().expect("problems").iter().any(|problem| problem["code"] == code)
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn damaged_files_destroy_no_new_ones() {
+    let cluster = RealCluster::up(&Options::pooled());
+    // The inodes lie on n1 and n2. Some of the data goes to the mirror on n2 and n3, where only n3 gets it.
+    cluster.kill(&[2]);
+    sh(&cluster.mount(3), "for n in 1 2 3 4 5 6; do dd if=/dev/zero of=old$n bs=1M count=2 conv=fsync status=none; done");
+    cluster.kill(&[3]);
+    cluster.start(&[2]);
+    assert!(pulsar(&cluster, 1, &["node", "remove", "n3", "--accept-loss"]).contains("reverts"));
+    cluster.wait_status(1, "the repair has ended", SOON, |status| !has_problem(status, "repair_pending"));
+    assert!(pulsar(&cluster, 1, &["events"]).contains("rebuild its list of blocks"), "{}", cluster.logs());
+
+    let (mounts, data) = ([cluster.mount(1), cluster.mount(2)], |n: usize| vec![n as u8 + 1; 2 << 20]);
+    within(SOON, "old and new files", move || {
+        for n in 0..8 {
+            let mut file = File::create(mounts[n % 2].join(format!("new{n}"))).expect("a new file");
+            file.write_all(&data(n)).and_then(|()| file.sync_all()).expect("durable");
+        }
+        sh(&mounts[0], "for n in 1 2 3; do dd if=/dev/zero of=old$n bs=1M count=2 conv=notrunc,fsync status=none; done");
+        sh(&mounts[0], "rm old4 old5 old6; sync -f .");
+        // The other node has none of these blocks in its cache.
+        (0..8).for_each(|n| assert!(fs::read(mounts[1 - n % 2].join(format!("new{n}"))).expect("readable") == data(n), "new{n}"));
+    });
+    pulsar(&cluster, 1, &["fsck", "dev"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn failed_empty_disks_show_and_return() {
+    let dir = tempfile::tempdir_in("/var/tmp").expect("a directory");
+    let image = dir.path().join("image");
+    File::create(&image).and_then(|file| file.set_len(200 << 20)).expect("an image");
+    let bad = BadDisk::serve(&image);
+    let cluster = RealCluster::up(&Options::pooled());
+    pulsar(&cluster, 1, &["balance", "stop"]);
+    pulsar(&cluster, 3, &["disk", "add", &bad.image().to_string_lossy()]);
+    bad.order("write EIO");
+    // Each epoch writes the label of each disk.
+    pulsar(&cluster, 1, &["fs", "set", "dev", "copies=2"]);
+    cluster.wait_status(1, "the failure shows", SOON, |status| has_problem(status, "disk_faulted"));
+    assert_eq!(cluster.status(1).expect("a status")["disks"][3]["used_bytes"], 0);
+    bad.order("well");
+    cluster.stop(&[3]);
+    cluster.start(&[3]);
+    cluster.wait_status(1, "the disk is back", SOON, |status| status["disks"][3]["state"] == "ok");
+}
