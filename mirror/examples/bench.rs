@@ -60,7 +60,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let _ = std::fs::remove_file(&path);
         let device = FileDevice::create(&path, 2 << 30)?;
         if n == 1 {
-            println!("direct I/O: {}", device.is_direct());
+            println!("direct I/O: {}", !mirror::BlockDevice::is_buffered(&device));
         }
         format_disk(&device, [7; 16], [n as u8; 16]).await?;
         let device: Arc<dyn BlockDevice> = Arc::new(device);

@@ -276,6 +276,16 @@ pub trait BlockDevice: Send + Sync + 'static {
         Box::pin(std::future::ready(false))
     }
 
+    /// Tells the storage that the contents of blocks are useless. Returns false if it does not want to know.
+    fn discard(&self, _at: u64, _count: u64) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
+    /// Whether reads and writes go through the page cache, because the storage refuses direct I/O.
+    fn is_buffered(&self) -> bool {
+        false
+    }
+
     /// Runs `write`, and then `flush`. A device can do that faster than two calls.
     fn write_and_flush(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {

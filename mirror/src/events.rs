@@ -170,6 +170,8 @@ pub struct DiskStatus {
     pub faulted: bool,
     /// Whether it has stopped responding.
     pub silent: bool,
+    /// Whether it works without direct I/O.
+    pub buffered: bool,
     /// The error, if writes wait for space.
     pub no_room: Option<String>,
     /// Its errors so far.

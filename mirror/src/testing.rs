@@ -487,6 +487,20 @@ impl BlockDevice for SimDisk {
         })
     }
 
+    fn discard(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            // It is slow and takes effect late, so that it would destroy a write that does not wait for it.
+            let life = self.take_time(|_| 5_000..20_000).await;
+            self.hang_if_dead(life).await;
+            let mut state = self.shared.state.lock();
+            let has_contents = |block: &u64| state.newest.contains_key(block) || state.durable.get(*block).is_some();
+            for block in (at..at + count).filter(has_contents).collect::<Vec<_>>() {
+                state.put(block, Bytes::from_static(&[0; BLOCK_SIZE]));
+            }
+            true
+        })
+    }
+
     fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             // The flush covers only the writes that were made before this call.

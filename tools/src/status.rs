@@ -71,6 +71,9 @@ pub struct DiskFacts {
     pub path: Option<String>,
     /// The errors since its daemon started.
     pub errors: Option<DiskErrors>,
+    /// Whether it uses the page cache, because its storage refuses direct I/O.
+    #[serde(default)]
+    pub buffered: bool,
 }
 
 /// Space of a file system.

@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// Pause after each piece while programs read and write.
 const GIVE_WAY: Duration = Duration::from_millis(5);
+/// Maximum number of blocks in one discard: 64 MiB. Some devices serve nothing else meanwhile.
+const DISCARD_BLOCKS: u64 = 16_384;
 /// Pause before a retry.
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -73,7 +75,28 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
         return None;
     }
     // Once the cluster records the area as clear, a damaged record in the log must not bring back the old contents.
-    disk.checkpoint_detached().await.then_some(())
+    disk.checkpoint_detached().await.then_some(())?;
+    discard(client, id, disk, area).await;
+    Some(())
+}
+
+/// Gives the contents of a cleared area back to the storage. A failure only wastes space.
+async fn discard(client: &Client, id: DiskId, disk: &Disk, area: &Waste) {
+    let end = area.base + u64::from(area.blocks);
+    let mut next = disk.discarded.lock().filter(|(last, _)| last == area).map_or(area.base, |(_, next)| next);
+    loop {
+        let first = disk.with(|core| core.zones.skip_unwritten(next..end));
+        next = end.min(first + DISCARD_BLOCKS);
+        let before = client.server.activity.load(Ordering::Relaxed);
+        if first >= end || !client.server.discard(id, area, first..next).await {
+            *disk.discarded.lock() = None;
+            return;
+        }
+        *disk.discarded.lock() = Some((*area, next));
+        if client.server.activity.load(Ordering::Relaxed) > before {
+            tokio::time::sleep(GIVE_WAY).await;
+        }
+    }
 }
 
 /// Has the free space of a newly opened disk cleared, if a restored image has brought former copies back there.

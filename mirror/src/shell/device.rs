@@ -6,6 +6,8 @@
 //!
 //! Excludes: error handling (`patient`, `disk`).
 
+mod storage;
+
 use crate::api::BlockDevice;
 use crate::shell::meters::disks as meters;
 use crate::shell::patient::is_no_room;
@@ -102,6 +104,7 @@ pub struct FileDevice {
     path: PathBuf,
     blocks: u64,
     direct: bool,
+    sector_bytes: Option<usize>,
     /// One lane for reads, and one for writes and flushes. `None` only while the device is being dropped.
     lanes: Option<[Lane; 2]>,
     /// Whether a flush has failed permanently. The kernel reports a loss only once, so every later flush must report it again.
@@ -177,12 +180,22 @@ impl FileDevice {
             None
         };
         let bytes = (&file).seek(io::SeekFrom::End(0))?;
+        let sector_bytes = storage::sector_bytes(&file);
         let file = Arc::new(file);
         let (open, closed) = mpsc::channel::<()>();
         let lanes = [Lane::start("disk-read", READERS, &file, &open)?, Lane::start("disk-write", WRITERS, &file, &open)?];
         let blocks = bytes / BLOCK_SIZE as u64;
         let closed = Mutex::new(closed);
-        Ok(FileDevice { path, blocks, direct: is_direct, lanes: Some(lanes), has_lost: Arc::default(), closed, _lock: lock })
+        Ok(FileDevice {
+            path,
+            blocks,
+            direct: is_direct,
+            sector_bytes,
+            lanes: Some(lanes),
+            has_lost: Arc::default(),
+            closed,
+            _lock: lock,
+        })
     }
 
     /// The path of the file.
@@ -191,10 +204,10 @@ impl FileDevice {
         &self.path
     }
 
-    /// Whether direct I/O is used.
+    /// The size of its sectors in bytes, if that exceeds a block. A torn write can then damage the block's neighbours.
     #[must_use]
-    pub fn is_direct(&self) -> bool {
-        self.direct
+    pub fn large_sectors(&self) -> Option<usize> {
+        self.sector_bytes.filter(|bytes| *bytes > BLOCK_SIZE)
     }
 
     fn run<T: Send + 'static>(
@@ -342,6 +355,17 @@ impl BlockDevice for FileDevice {
         Box::pin(async { done.await.unwrap_or(false) })
     }
 
+    fn discard(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
+        let (offset, length) = (self.check(at, count), count.saturating_mul(BLOCK_SIZE as u64));
+        // A slow discard must not take a thread from the log.
+        let done = self.run(READ, move |file| storage::discard(file, offset?, length));
+        Box::pin(async { done.await.unwrap_or(false) })
+    }
+
+    fn is_buffered(&self) -> bool {
+        !self.direct
+    }
+
     fn write_and_flush(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
         let (write, flush) = (self.writing(at, parts), self.flushing());
         self.run(WRITE, |file| write(file).and_then(|()| flush(file)))
@@ -378,6 +402,23 @@ mod tests {
         drop(device);
         assert!(FileDevice::open(dir.path()).is_err());
         assert!(FileDevice::create(&path, 1).is_err(), "exists");
+    }
+
+    #[tokio::test]
+    async fn only_sparse_files_give_space_back() {
+        let dir = tempfile::tempdir().unwrap();
+        for is_reserved in [false, true] {
+            let path = dir.path().join(is_reserved.to_string());
+            let device = FileDevice::create(&path, 8 << 20).unwrap();
+            if is_reserved {
+                fallocate(OpenOptions::new().write(true).open(&path).unwrap(), FallocateFlags::empty(), 0, 8 << 20).unwrap();
+            }
+            device.write_and_flush(0, vec![vec![1; 258 * BLOCK_SIZE].into()]).await.unwrap();
+            let space = || std::os::unix::fs::MetadataExt::blocks(&path.metadata().unwrap());
+            let before = space();
+            assert_eq!((device.discard(1, 256).await, space() < before), (!is_reserved, !is_reserved));
+            assert_eq!((device.read(0, 1).await.unwrap()[4095], device.read(257, 1).await.unwrap()[0]), (1, 1));
+        }
     }
 
     #[tokio::test]

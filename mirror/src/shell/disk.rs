@@ -10,6 +10,8 @@
 //! - Only the committer appends to the log. Only the checkpointer writes tags, bitmap and logged contents home. Labels
 //!   are written only under `labelling`.
 
+mod discards;
+
 use crate::api::BlockDevice;
 use crate::events::DiskErrors;
 use crate::format::{
@@ -115,6 +117,10 @@ pub(crate) struct Disk {
     /// Held from the creation of a label until it is written.
     labelling: Arc<tokio::sync::Mutex<()>>,
     pub questions: Semaphore,
+    /// The blocks that the device is discarding.
+    discards: watch::Sender<Vec<Range<Addr>>>,
+    /// The area that is being discarded, and how far. A new epoch continues there.
+    pub discarded: Mutex<Option<(cluster::config::Waste, Addr)>>,
 }
 
 impl Disk {
@@ -165,6 +171,8 @@ impl Disk {
             checkpointing: tokio::sync::Mutex::new(()),
             labelling: Arc::default(),
             questions: Semaphore::new(QUESTIONS_MAX),
+            discards: watch::Sender::new(Vec::new()),
+            discarded: Mutex::new(None),
         });
         disk.tell_tags_lost(lost);
         let device = Arc::clone(&disk.device);
@@ -417,6 +425,7 @@ impl Disk {
     }
 
     async fn log_writes(&self, writes: Vec<Incoming>) -> io::Result<()> {
+        self.after_discards(&writes).await;
         let mut writes = Some(writes);
         let plan = loop {
             let missing = {

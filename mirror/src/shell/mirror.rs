@@ -388,13 +388,27 @@ impl Mirror {
                 let faulted = disk.is_faulted();
                 let Condition { silent, no_room } = disk.condition().borrow().clone();
                 let (errors, copies) = (disk.errors(), copies(id));
-                DiskStatus { disk: id, faulted, silent, no_room, errors, log_used, log_blocks, not_home, conflicts, copies }
+                let buffered = disk.device().is_buffered();
+                DiskStatus {
+                    disk: id,
+                    faulted,
+                    silent,
+                    buffered,
+                    no_room,
+                    errors,
+                    log_used,
+                    log_blocks,
+                    not_home,
+                    conflicts,
+                    copies,
+                }
             })
             .collect();
         disks.extend(self.broken.lock().iter().map(|id| DiskStatus {
             disk: *id,
             faulted: true,
             silent: false,
+            buffered: false,
             no_room: None,
             errors: DiskErrors::default(),
             log_used: 0,

@@ -247,6 +247,14 @@ impl BlockDevice for PatientDevice {
         })
     }
 
+    fn discard(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
+        Box::pin(self.call(self.device.discard(at, count)))
+    }
+
+    fn is_buffered(&self) -> bool {
+        self.device.is_buffered()
+    }
+
     fn write_and_flush(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             if let Ok(_one) = self.flushing.try_lock() {

@@ -317,6 +317,19 @@ impl Server {
         rx.await.ok()
     }
 
+    /// Discards blocks of an area that a copy has vacated. Returns false if the area is in use again, or if the storage wants no
+    /// discards.
+    pub(crate) async fn discard(&self, disk: DiskId, area: &Waste, blocks: std::ops::Range<Addr>) -> bool {
+        let running = {
+            // Under this lock, the discard begins before any write of the next copy there is queued.
+            let state = self.state.lock();
+            let is_waste = state.view.config.disks.get(&disk).is_some_and(|d| d.waste.contains(area));
+            state.disks.get(&disk).filter(|_| is_waste).map(|disk| disk.discard(blocks))
+        };
+        let Some(running) = running else { return false };
+        running.await.unwrap_or(false)
+    }
+
     /// Handles a writer's message that its groups are complete up to `upto`. Ignores the message if its epoch is over.
     /// Recovery finds this out by itself, and uncertain groups must stay uncertain until all members have asked for them.
     pub(crate) fn completed(&self, epoch: Epoch, disk: DiskId, mirror: MirrorId, writer: Writer, upto: u64) {

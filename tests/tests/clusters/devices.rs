@@ -310,3 +310,48 @@ fn a_refused_command_adds_no_disk() {
     sh(&machines.dir, "cmp n1.toml before; test ! -e spare");
     assert_eq!(machines.pulsar(1, &["disk", "list", "--json"]).matches("\"node\"").count(), 4);
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn only_old_disks_have_large_sectors() {
+    let mut machines = Machines::new();
+    let image = machines.image("image");
+    let device = machines.attach(&image);
+    machines.add(1, Some(&device));
+    machines.pulsar(1, &["mkfs", "data", "--copies", "1"]);
+    machines.pulsar(1, &["stop"]);
+    let other = machines.attach(&machines.image("other"));
+    let enlarge = format!("losetup --sector-size 16384 {device} && losetup --sector-size 16384 {other} || echo unsupported");
+    if sh(&machines.dir, &enlarge).contains("unsupported") {
+        return eprintln!("skipped: this kernel has no sectors above the page size");
+    }
+    machines.pulsar(1, &["start"]);
+    sh(&machines.mounted(1), "echo text > file; sync file");
+    assert!(machines.pulsar(1, &["events"]).contains("sectors of 16384 bytes"));
+    assert!(machines.pulsar(1, &["disk", "list", "--json"]).contains("\"buffered\": true"));
+    assert!(machines.refused(1, &["disk", "add", &other]).contains("sectors have 16384 bytes"));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse: run by ci"]
+fn only_thin_devices_shrink() {
+    for is_reserved in [false, true] {
+        let mut machines = Machines::new();
+        let image = machines.dir.join("image");
+        sh(&machines.dir, "truncate -s 200M image");
+        let device = machines.attach(&image);
+        machines.add(1, Some(&device));
+        if is_reserved {
+            sh(&machines.dir, "fallocate -l 200M image");
+        }
+        machines.pulsar(1, &["mkfs", "data", "--copies", "1"]);
+        sh(&machines.mounted(1), "dd if=/dev/urandom of=file bs=1M count=16 conv=fsync status=none");
+        sh(&machines.dir, "umount mnt1");
+        let space = || std::os::unix::fs::MetadataExt::blocks(&image.metadata().expect("the image")) * 512;
+        let before = space();
+        wait("the file system is deleted", || machines.try_pulsar(1, &["fs", "delete", "data", "--yes"]).code == 0);
+        let reserve_all = ["mkfs", "next", "--copies", "1", "--reserve", "--size", "128M"];
+        wait("the areas are cleared", || machines.try_pulsar(1, &reserve_all).code == 0);
+        assert!(if is_reserved { space() >= 200 << 20 } else { space() < before - (8 << 20) }, "{before}, then {}", space());
+    }
+}

@@ -183,6 +183,9 @@ pub(super) fn render(status: &Status, problems_only: bool) -> String {
             human(d.size_bytes),
             plans(d.leaving, d.drain.as_deref())
         ));
+        if d.facts.buffered {
+            lines.push("    buffered: its storage refuses direct I/O".into());
+        }
         if let Some(errors) = d.facts.errors.filter(|errors| *errors != DiskErrors::default()) {
             lines.push(format!("    errors: {}", colour(Level::Warning, &errors_text(errors))));
         }

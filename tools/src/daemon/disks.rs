@@ -6,7 +6,7 @@ use super::node::Device;
 use crate::settings::Settings;
 use cluster::config::Config;
 use mirror::format::read_label;
-use mirror::{FileDevice, MirrorOptions, OpenDisk};
+use mirror::{BlockDevice, FileDevice, MirrorOptions, OpenDisk};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,6 +39,8 @@ pub(super) struct Opened {
     pub unusable: Vec<(String, String)>,
     /// Messages about disks that were found elsewhere.
     pub moved: Vec<String>,
+    /// Messages about disks that work, but not as they should.
+    pub warnings: Vec<String>,
     /// The newest configuration that the disks carry.
     pub config: Option<Config>,
 }
@@ -65,6 +67,7 @@ pub(super) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wa
                         place.display()
                     ));
                 }
+                opened.warnings.extend(weakness(&device.device).map(|text| format!("disk {} {text}", path.display())));
                 labels.set(path, device.uuid);
                 found.push(device);
             }
@@ -91,6 +94,14 @@ pub(super) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wa
         }
     }
     opened
+}
+
+/// Describes how a disk falls short of what Pulsar expects.
+fn weakness(device: &FileDevice) -> Option<String> {
+    match device.large_sectors() {
+        Some(bytes) => Some(format!("has sectors of {bytes} bytes, so a power failure can damage saved data; replace it")),
+        None => device.is_buffered().then(|| "is buffered: its storage refuses direct I/O, which costs memory and speed".into()),
+    }
 }
 
 /// Opens a disk, which replays its log, and reads the configuration that the disk carries.

@@ -256,7 +256,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
     for text in opened.moved {
         node.events().add(Kind::Daemon, false, text);
     }
-    for text in warnings::find(config, &settings) {
+    for text in warnings::find(config, &settings).into_iter().chain(opened.warnings) {
         node.events().add(Kind::Daemon, true, text);
     }
     if settings.scrub_days > 0 {

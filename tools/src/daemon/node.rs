@@ -701,7 +701,11 @@ impl Node {
             knows_shrinking: true,
             knows_safeguards: true,
             resync,
-            disks: status.disks.iter().map(|d| (d.disk.0, DiskFacts { path: path(&d.disk), errors: Some(d.errors) })).collect(),
+            disks: status
+                .disks
+                .iter()
+                .map(|d| (d.disk.0, DiskFacts { path: path(&d.disk), errors: Some(d.errors), buffered: d.buffered }))
+                .collect(),
             disk_errors: self.disk_errors.lock().clone(),
             silent,
             no_room,

@@ -103,6 +103,11 @@ pub(super) async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -
         (Ok(_), Some(_)) => return refuse("only a new file takes a size; omit it".into()),
     };
     let device = Arc::new(open(path).await?);
+    if let Some(bytes) = device.large_sectors() {
+        return refuse(format!(
+            "its sectors have {bytes} bytes, so a torn write could damage other blocks; use a device with sectors of up to 4 KiB"
+        ));
+    }
     let geometry = Geometry::for_disk(device.blocks()).filter(|g| g.data_blocks >= u64::from(REGION_BLOCKS));
     let Some(geometry) = geometry else {
         return refuse(format!(
