@@ -168,7 +168,7 @@ pub struct DiskStatus {
     pub disk: DiskId,
     /// Whether it has failed.
     pub faulted: bool,
-    /// Whether it has stopped responding.
+    /// Whether it has stopped responding, or must first respond for a while because it keeps dropping out.
     pub silent: bool,
     /// Whether it works without direct I/O.
     pub buffered: bool,

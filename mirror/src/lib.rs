@@ -15,6 +15,7 @@ mod events;
 pub mod format;
 mod log;
 mod message;
+mod probation;
 mod replica;
 mod shell;
 pub mod testing;

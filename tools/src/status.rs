@@ -643,7 +643,7 @@ fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem
             add(
                 "disk_silent",
                 Level::Warning,
-                format!("{place} does not respond or cannot write; the cluster continues without it"),
+                format!("{place} does not respond, keeps dropping out or cannot write; the cluster continues without it"),
                 format!(
                     "check the kernel log, the cable and the controller there; the cluster uses the disk again once it responds; if the disk is lost, run {replace}"
                 ),

@@ -117,6 +117,8 @@ pub(crate) struct Disk {
     /// Held from the creation of a label until it is written.
     labelling: Arc<tokio::sync::Mutex<()>>,
     pub questions: Semaphore,
+    /// Whether the disk has dropped out, and must not return yet.
+    pub is_held_out: AtomicBool,
     /// The blocks that the device is discarding.
     discards: watch::Sender<Vec<Range<Addr>>>,
     /// The area that is being discarded, and how far. A new epoch continues there.
@@ -171,6 +173,7 @@ impl Disk {
             checkpointing: tokio::sync::Mutex::new(()),
             labelling: Arc::default(),
             questions: Semaphore::new(QUESTIONS_MAX),
+            is_held_out: AtomicBool::new(false),
             discards: watch::Sender::new(Vec::new()),
             discarded: Mutex::new(None),
         });

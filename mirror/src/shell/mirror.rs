@@ -388,6 +388,7 @@ impl Mirror {
                 let faulted = disk.is_faulted();
                 let Condition { silent, no_room } = disk.condition().borrow().clone();
                 let (errors, copies) = (disk.errors(), copies(id));
+                let silent = silent || disk.is_held_out.load(Ordering::Acquire);
                 let buffered = disk.device().is_buffered();
                 DiskStatus {
                     disk: id,

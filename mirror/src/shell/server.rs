@@ -13,6 +13,7 @@ use crate::log::RecordKind;
 use crate::message::{
     Change, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer,
 };
+use crate::probation::Probation;
 use crate::replica::{Incoming, counter};
 use crate::shell::disk::{Disk, Faulted, Got, Outcome};
 use crate::shell::patient::Condition;
@@ -512,19 +513,36 @@ impl Server {
     /// continues without it.
     pub(crate) async fn follow_condition(&self, id: DiskId, disk: Arc<Disk>) {
         let mut conditions = disk.condition();
-        let mut told = Condition::default();
+        let (mut told, mut probation) = (Condition::default(), Probation::default());
         loop {
             let now = conditions.borrow_and_update().clone();
             if now.no_room.is_some() != told.no_room.is_some() {
                 let _ = self.events.send(MirrorEvent::DiskRoom { disk: id, lacks: now.no_room.clone() });
             }
+            if told.silent && !now.silent && !probation.delay().is_zero() {
+                tracing::warn!("{id} keeps dropping out, so it must respond for {:?} before it returns", probation.delay());
+                let mut views = self.cluster.view();
+                tokio::select! {
+                    biased;
+                    // Programs wait for the disk.
+                    _ = views.wait_for(|view| !view.config.only_on(|disk| disk == id).is_empty()) => {}
+                    _ = conditions.wait_for(|condition| condition.silent) => {
+                        told.no_room = now.no_room;
+                        continue;
+                    }
+                    () = tokio::time::sleep(probation.delay()) => {}
+                }
+            }
             if now.silent != told.silent {
+                disk.is_held_out.store(now.silent, Ordering::Release);
                 let _ = self.events.send(MirrorEvent::DiskSilent { disk: id, silent: now.silent });
                 if now.silent {
+                    probation.dropped_out(self.cluster.now());
                     self.report(id, Command::DiskMissing { disk: id }, |health| health != DiskHealth::Good).await;
                     // This node must adopt that epoch. Otherwise it would not know that the copies missed something.
                     self.adopt();
                 } else {
+                    probation.returned(self.cluster.now());
                     self.report(id, Command::DiskFound { disk: id }, |health| health != DiskHealth::Missing).await;
                 }
             }

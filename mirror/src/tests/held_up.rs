@@ -128,6 +128,36 @@ async fn silent_disks_are_missing_until_they_answer() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn flapping_disks_return_late() {
+    let world = World::new(72, 3, 2).await;
+    for delay in [0, 60, 120] {
+        world.disks[&2].freeze();
+        within(60, world.at(1).submit(M, group(vec![write(1, delay)]))).await.unwrap();
+        world.disks[&2].thaw();
+        tokio::time::sleep(Duration::from_secs(delay.saturating_sub(5))).await;
+        assert_eq!(world.health(2), DiskHealth::Missing);
+        assert!(world.nodes[&2].1.status().disks[0].silent, "the daemon must not take it back either");
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert_eq!(world.health(2), DiskHealth::Good);
+        world.in_sync().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_copies_return_at_once() {
+    let world = World::new(72, 1, 1).await;
+    for round in 0..3 {
+        world.disks[&1].freeze();
+        let waiting = world.at(1).submit(M, group(vec![write(1, round)]));
+        until(|| world.health(1) == DiskHealth::Missing).await;
+        world.disks[&1].thaw();
+        within(5, waiting).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert_eq!(world.health(1), DiskHealth::Good);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn recovery_skips_an_unresponsive_last_copy() {
     let world = World::new(73, 3, 2).await;
     world.at(1).submit(M, group(vec![write(1, 7)])).await.unwrap();
