@@ -21,7 +21,8 @@ fn damaged_files_destroy_no_new_ones() {
     cluster.start(&[2]);
     assert!(pulsar(&cluster, 1, &["node", "remove", "n3", "--accept-loss"]).contains("reverts"));
     cluster.wait_status(1, "the repair has ended", SOON, |status| !has_problem(status, "repair_pending"));
-    assert!(pulsar(&cluster, 1, &["events"]).contains("rebuild its list of blocks"), "{}", cluster.logs());
+    let names_old_files = || cluster.pulsar(2, &["losses"]).expect("an answer").text.contains("/old");
+    cluster.wait_status(2, "the loss names its files", SOON, |status| has_problem(status, "data_lost") && names_old_files());
 
     let (mounts, data) = ([cluster.mount(1), cluster.mount(2)], |n: usize| vec![n as u8 + 1; 2 << 20]);
     within(SOON, "old and new files", move || {
@@ -35,6 +36,8 @@ fn damaged_files_destroy_no_new_ones() {
         (0..8).for_each(|n| assert!(fs::read(mounts[1 - n % 2].join(format!("new{n}"))).expect("readable") == data(n), "new{n}"));
     });
     pulsar(&cluster, 1, &["fsck", "dev"]);
+    pulsar(&cluster, 2, &["losses", "ack"]);
+    cluster.wait_status(1, "the loss is acknowledged", SOON, |status| !has_problem(status, "data_lost"));
 }
 
 #[test]

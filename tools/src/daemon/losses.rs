@@ -125,7 +125,7 @@ impl Written {
 }
 
 /// Names the files of a loss once the cluster has admitted this node.
-async fn find_paths(node: Arc<Node>, loss: Loss) {
+pub(super) async fn find_paths(node: Arc<Node>, loss: Loss) {
     let is_recovered = node.cluster().view().wait_for(|view| view.member && view.recovered == Layer::Fs).await.is_ok();
     if let Some(name) = loss.fs.as_ref().filter(|_| is_recovered)
         && let Ok((_, fs)) = node.filesystem(name).await

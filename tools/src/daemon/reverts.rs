@@ -8,15 +8,17 @@
 //! - It replaces nothing while a copy is away that may still be good. It does not wait for copies that are made anew.
 
 use super::collector::Collector;
+use super::losses::{find_paths, loss_now};
 use super::node::{Node, propose};
 use crate::events::Kind;
 use crate::failure::{Context, Failure, Outcome};
+use crate::losses::Cause;
 use crate::offline::check::place_of;
 use crate::status::reverted::awaited;
 use cluster::config::{Command, Config, PoolCommand};
 use cluster::{Epoch, FsId, Incarnation, Layer, NodeId};
 use fs::check::{Problem, Report, cause};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -67,7 +69,7 @@ impl Node {
         }
     }
 
-    async fn repair_once(&self, config: &Config, id: FsId, name: &str) -> Outcome<()> {
+    async fn repair_once(self: &Arc<Self>, config: &Config, id: FsId, name: &str) -> Outcome<()> {
         let what = || format!("the automatic repair of {name} has failed");
         let (_, fs) = self.filesystem(name).await?;
         let _turn = Collector::turn(&fs, id, name).await?;
@@ -88,6 +90,13 @@ impl Node {
             let text = format!("{name}: {}: {outcome}: {change}", place_of(&fs, *ino).await);
             if number < NAMED_MAX { self.events().add(Kind::Lost, true, text) } else { tracing::warn!("{text}") }
         }
+        let changed = Vec::from_iter(tried.iter().map(|(ino, ..)| *ino).collect::<BTreeSet<_>>());
+        if !changed.is_empty()
+            && self.config().has_unacknowledged_loss(id)
+            && let Some(loss) = self.add_loss(loss_now(self, Cause::Accepted, name, &changed))
+        {
+            self.spawn(find_paths(self.clone(), loss));
+        }
         if may_dangle(&found) {
             return Err(Failure::new(format!("{}: damage remains, which 'pulsar fsck {name}' lists", what())));
         }
@@ -98,6 +107,22 @@ impl Node {
         );
         self.events().add(Kind::Task, false, text);
         Ok(())
+    }
+
+    /// Whether the automatic collector and trims must leave a file system alone. After `pulsar recover`, and in a cluster without
+    /// the safeguards, only the record of losses knows that.
+    pub(super) fn keeps_remains(&self, fs: FsId) -> bool {
+        self.config().keeps_remains(fs) || self.losses.marks().open().any(|(_, loss)| loss.cause == Cause::Accepted)
+    }
+
+    /// Acknowledges all reverted mirrors. Returns whether there were any.
+    pub(super) async fn acknowledge_reverts(&self) -> Outcome<bool> {
+        let config = self.config();
+        let has_any = config.filesystems.keys().any(|fs| config.has_unacknowledged_loss(*fs));
+        if has_any {
+            propose(&**self.cluster(), Command::Pool(PoolCommand::Acknowledge(config.epoch))).await?;
+        }
+        Ok(has_any)
     }
 
     /// Opens the suspect mirrors of a file system, after a repair that began in this epoch.

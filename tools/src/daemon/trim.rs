@@ -67,7 +67,7 @@ impl Node {
                 continue;
             }
             for fs in
-                config.filesystems.keys().copied().filter(|fs| !config.keeps_remains(*fs) && !config.releasable(*fs).is_empty())
+                config.filesystems.keys().copied().filter(|fs| !self.keeps_remains(*fs) && !config.releasable(*fs).is_empty())
             {
                 let Ok(empty) = self.sld().disk(fs).empty_mirrors().await else { continue };
                 let mirrors = self.config().dispensable(fs, &empty & &before);

@@ -1,4 +1,4 @@
-//! The problem `repair_pending`: an accepted loss has reverted mirrors, and their repair has not ended.
+//! The problems of mirrors that an accepted loss has reverted.
 
 use super::{Level, Problem, list, node_name};
 use cluster::config::{Config, Member, MemberState};
@@ -20,6 +20,12 @@ pub(crate) fn awaited(config: &Config, fs: FsId) -> BTreeSet<NodeId> {
 
 pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
     for (id, name) in config.filesystems.iter().map(|(id, fs)| (*id, &fs.name)) {
+        // The node that ran the command may have died before it recorded the loss.
+        if config.has_unacknowledged_loss(id) && out.iter().all(|problem| problem.code != "data_lost") {
+            let what = format!("'--accept-loss' has given up the newest data of file system {name}");
+            let action = "check its files, and then run 'pulsar losses ack'".into();
+            out.push(Problem { code: "data_lost".into(), level: Level::Warning, what, action });
+        }
         let (suspects, nodes) = (config.suspects(id).len(), awaited(config, id));
         if suspects == 0 {
             continue;

@@ -87,9 +87,9 @@ fn lives_of(config: &Config) -> Lives {
     config.nodes.iter().filter(|(_, node)| node.up).map(|(id, node)| (*id, node.incarnation)).collect()
 }
 
-fn may_sweep(config: &Config, fs: FsId) -> bool {
+fn has_all_copies(config: &Config, fs: FsId) -> bool {
     let mut copies = config.mirrors.values().filter(|mirror| mirror.fs == fs).flat_map(|mirror| &mirror.members);
-    !config.keeps_remains(fs) && copies.all(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))
+    copies.all(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))
 }
 
 /// The first block at or after `from` that a node must sweep.
@@ -148,9 +148,12 @@ pub(in crate::daemon) async fn run(node: Arc<Node>, state_dir: PathBuf, quiet: D
             (lives, changed) = (lives_of(&config), Instant::now());
         }
         let mut is_idle = true;
-        for (id, info) in config.filesystems.iter().filter(|(id, info)| info.formatted && may_sweep(&config, **id)) {
+        for (id, info) in config.filesystems.iter().filter(|(id, info)| info.formatted && has_all_copies(&config, **id)) {
             if changed.elapsed() < quiet || !node.cluster().lease_valid() {
                 break;
+            }
+            if node.keeps_remains(*id) {
+                continue;
             }
             let sweep = sweeps.entry(*id).or_default();
             sweep.renew(&lives);

@@ -215,11 +215,12 @@ impl Node {
     /// Acknowledges all losses that the reachable nodes know. Returns the text for the administrator.
     pub(in crate::daemon) async fn acknowledge_losses(&self) -> Outcome<String> {
         self.until_member().await?;
+        let has_reverted = self.acknowledge_reverts().await?;
         self.share_losses().await;
         let acknowledged = self.losses.change(Record::acknowledge);
         self.losses.lift_bars();
         if acknowledged.is_empty() {
-            return Ok("there are no losses to acknowledge".into());
+            return Ok(if has_reverted { "acknowledged the accepted loss" } else { "there are no losses to acknowledge" }.into());
         }
         self.events().add(Kind::Daemon, false, "an administrator has acknowledged all losses");
         self.share_losses().await;
