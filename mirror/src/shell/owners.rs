@@ -54,6 +54,10 @@ pub(crate) async fn refused(
             return Err(MirrorError::Fenced);
         }
         let Some(mut refused) = denied else {
+            if client.sources(&view, mirror, 0).is_empty() {
+                // The mirror can be away for hours, and many groups can wait for it.
+                let _ = client.cluster.view().wait_for(|now| now.epoch() > view.epoch()).await;
+            }
             client.pause(view.epoch()).await;
             continue;
         };

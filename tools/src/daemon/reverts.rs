@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - It frees nothing. The collector follows once an administrator has acknowledged the loss.
+//! - Damage that outlasts two attempts keeps no mirror closed, or programs could wait for ever. The disks refuse its pointers.
 //! - It replaces nothing while a copy is away that may still be good. It does not wait for copies that are made anew.
 
 use super::collector::Collector;
@@ -59,7 +60,7 @@ impl Node {
                 if !awaited(config, *id).is_empty() || pauses.get(id).is_some_and(|(_, end)| Instant::now() < *end) {
                     continue;
                 }
-                if let Err(failure) = sld::as_repair(self.repair_once(config, *id, &info.name)).await {
+                if let Err(failure) = sld::as_repair(self.repair_once(config, *id, &info.name, pauses.contains_key(id))).await {
                     let pause = pauses.get(id).map_or(PAUSES.0, |(last, _)| PAUSES.1.min(*last * 2));
                     pauses.insert(*id, (pause, Instant::now() + pause));
                     let text = format!("{failure}; the next attempt follows in {}", humantime::format_duration(pause));
@@ -69,7 +70,7 @@ impl Node {
         }
     }
 
-    async fn repair_once(self: &Arc<Self>, config: &Config, id: FsId, name: &str) -> Outcome<()> {
+    async fn repair_once(self: &Arc<Self>, config: &Config, id: FsId, name: &str, is_repeated: bool) -> Outcome<()> {
         let what = || format!("the automatic repair of {name} has failed");
         let (_, fs) = self.filesystem(name).await?;
         let _turn = Collector::turn(&fs, id, name).await?;
@@ -98,7 +99,11 @@ impl Node {
             self.spawn(find_paths(self.clone(), loss));
         }
         if may_dangle(&found) {
-            return Err(Failure::new(format!("{}: damage remains, which 'pulsar fsck {name}' lists", what())));
+            let text = format!("the automatic repair of {name} has left damage, which 'pulsar fsck {name}' lists");
+            if !is_repeated {
+                return Err(Failure::new(text));
+            }
+            self.events().add(Kind::Lost, true, text);
         }
         self.confirm_repair(id, config.epoch).await?;
         let text = format!(
