@@ -8,8 +8,8 @@
 mod agreement;
 mod lost;
 mod outside;
-pub mod stalls;
 pub(crate) mod reverted;
+pub mod stalls;
 
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
 use cluster::raft::Quorum;

@@ -236,8 +236,10 @@ impl Node {
             node.spawn(async move {
                 let Some(node) = weak.upgrade() else { return };
                 let name = device.name.clone();
-                if let Err(e) = node.add_device(device).await {
-                    node.disk_failed(name, e.message);
+                match node.add_device(device).await {
+                    // The disk may have joined and failed after the configuration that this daemon started with.
+                    Ok(_) => node.take_back(true).await,
+                    Err(e) => node.disk_failed(name, e.message),
                 }
             });
         }
