@@ -146,7 +146,7 @@ impl Attempt<'_> {
         if runs.epoch == self.epoch
             && let Some(run) = runs.all.get_mut(&self.job)
         {
-            run.place = Place { agreed: end, intact: run.place.intact.max(end) };
+            run.place = Place { agreed: run.place.agreed.max(end), intact: run.place.intact.max(end) };
         }
     }
 
