@@ -1,6 +1,7 @@
 //! The processes that may store into the kernel's pages of a file.
 //!
-//! The kernel writes a mapped page back in no process's name. But it reads the page in the name of the thread that first touches it.
+//! The write-back of a page does not name these processes. But the kernel reads the page in the name of the thread that first
+//! touches it.
 //!
 //! Invariants:
 //! - A process stays until it is gone, or until the handle of its mapping is released.

@@ -60,7 +60,16 @@ impl<D: Disk> Context<D> {
             }
             Ok(value)
         };
-        let result = result.await;
+        // A killed program must be able to exit while the cluster is out of reach.
+        let is_given_up = async {
+            Thread(caller.pid).killed().await;
+            self.is_stuck().await;
+        };
+        let result = tokio::select! {
+            biased;
+            result = result => result,
+            () = is_given_up, if stored => Err(FsError::Refused),
+        };
         if stored && matches!(result, Err(FsError::Refused)) {
             self.drop_stores(self.identity.ino(ino));
         }

@@ -190,7 +190,7 @@ impl<D: Disk> Context<D> {
     }
 
     /// Returns once this node has been unable to make anything durable for a while.
-    async fn is_stuck(&self) {
+    pub(crate) async fn is_stuck(&self) {
         while (self.stuck)() < STUCK {
             tokio::time::sleep(LOOK).await;
         }

@@ -587,7 +587,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         let length = data.len() as u64;
         let payload = Payload::new(offset, data);
         meters::WRITE.moved(data.len());
-        operation!(self, request, WRITE, |cx, start, caller| {
+        // No program gets the error of a mapped page. So `modify` decides when to give one up, and records that.
+        let waiter = if stored { 0 } else { request.pid() };
+        operation!(self, request, WRITE, waiter, |cx, start, caller| {
             let node = cx.identity.ino(ino);
             let pages = stored.then(|| (cx.twins.begin(), payload.clone()));
             let payload = if stored { payload.with_twins(cx.twins.of(ino.0, offset, length)) } else { payload };
