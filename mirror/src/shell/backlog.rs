@@ -14,6 +14,6 @@ pub struct Backlog {
     pub written: BTreeMap<DiskId, u64>,
     /// How many replies with blocks this node has got while the mirrors recovered.
     pub compared: u64,
-    /// How many pieces of vacated areas this node has cleared.
+    /// How many pieces of vacated areas this node has examined, cleared or discarded.
     pub cleared: u64,
 }

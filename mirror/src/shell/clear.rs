@@ -61,6 +61,7 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
             if client.server.clear(id, area, piece).await? != Outcome::Written {
                 return None;
             }
+            client.advanced.lock().cleared += 1;
             if client.server.activity.load(Ordering::Relaxed) > before {
                 tokio::time::sleep(GIVE_WAY).await;
             }
@@ -93,6 +94,7 @@ async fn discard(client: &Client, id: DiskId, disk: &Disk, area: &Waste) {
             return;
         }
         *disk.discarded.lock() = Some((*area, next));
+        client.advanced.lock().cleared += 1;
         if client.server.activity.load(Ordering::Relaxed) > before {
             tokio::time::sleep(GIVE_WAY).await;
         }
