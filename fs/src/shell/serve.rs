@@ -135,8 +135,9 @@ impl<D: Disk> Server<D> {
         all
     }
 
-    /// Lets all programs change the mounts again.
+    /// Lets all programs change the mounts again, and close their files. `fsync` still reports the losses.
     pub fn lift_bars(&self) {
+        self.mounts.each(|peer| peer.acknowledged());
         self.mounts.fences().iter().for_each(|fence| fence.lift_bars());
     }
 
@@ -458,6 +459,8 @@ pub(super) trait Peer: Send + Sync {
     fn changed(&self, ino: u64);
     /// Write-behind data of an inode is lost.
     fn lost(&self, ino: u64);
+    /// An administrator has acknowledged all losses.
+    fn acknowledged(&self);
     /// An inode has lost its last name.
     fn removed(&self, attributes: &Attributes);
     /// An inode has a new owner, group or special mode bits. Refreshes the kernel's attributes if it may check permissions
@@ -505,6 +508,10 @@ impl<D: Disk> Peer for Context<D> {
     fn lost(&self, ino: u64) {
         self.twins.lose(self.identity.node(crate::Ino(ino)));
         self.note_loss(Ino(ino));
+    }
+
+    fn acknowledged(&self) {
+        self.lost_files.acknowledge();
     }
 
     fn removed(&self, attributes: &Attributes) {

@@ -866,7 +866,7 @@ impl Disk for PulsarDisk {
     }
 
     fn restore_loss(&self, object: ObjectId) {
-        self.shared.state.lock().losses.add_inodes(&[object]);
+        self.shared.state.lock().losses.restore_inode(object);
     }
 
     fn inherit_losses(&self, objects: &[ObjectId]) {

@@ -40,6 +40,13 @@ impl Losses {
         self.add(objects.iter().filter_map(own_block));
     }
 
+    /// Like `add_inodes`, for a loss that is no news. A flush of everything does not report it again.
+    pub(super) fn restore_inode(&mut self, object: ObjectId) {
+        let any = self.any;
+        self.add_inodes(&[object]);
+        self.any = any;
+    }
+
     /// Forgets the oldest losses, so that at most `max` objects stay.
     fn bound(&mut self, max: usize) {
         let excess = self.objects.len().saturating_sub(max);

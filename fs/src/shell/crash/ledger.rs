@@ -56,13 +56,24 @@ pub(crate) enum Fact {
     /// An inode has changes that are not durable.
     Unsaved { ino: u64 },
     /// An inode has lost changes, and no `fsync` has reported that.
-    Unreported { ino: u64 },
+    Unreported { ino: u64, report: Report },
     /// A session has changed an inode, and the change is not durable. The session existed at the time `at`.
     Author { ino: u64, session: u32, at: u64 },
     /// The session that had this id at the time `at` may change nothing.
     Barred { session: u32, at: u64 },
     /// A process may store into the pages of a file.
     Mapper { node: u64, handle: u64, process: u32 },
+}
+
+/// What a mount knows of a loss that no `fsync` has reported.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Report {
+    /// The generation that has lost the changes, if the mount is sure of it.
+    pub(crate) generation: Option<u64>,
+    /// A `close` has failed because of the loss.
+    pub(crate) at_close: bool,
+    /// A `rename` has failed because of the loss.
+    pub(crate) at_rename: bool,
 }
 
 /// An inode that the kernel knows. These are many and change often, so `KernelCache` remembers their slots itself.
@@ -93,7 +104,10 @@ impl Fact {
                 [7 | is_flock << 8 | is_write << 9 | u64::from(pid) << 32, ino, owner, range.start, range.end]
             }
             Fact::Unsaved { ino } => [8, ino, 0, 0, 0],
-            Fact::Unreported { ino } => [10, ino, 0, 0, 0],
+            Fact::Unreported { ino, report: Report { generation, at_close, at_rename } } => {
+                let flags = u64::from(generation.is_some()) | u64::from(at_close) << 1 | u64::from(at_rename) << 2;
+                [10, ino, flags, generation.unwrap_or(0), 0]
+            }
             Fact::Author { ino, session, at } => [11, ino, session.into(), at, 0],
             Fact::Barred { session, at } => [12, session.into(), at, 0, 0],
             Fact::Mapper { node, handle, process } => [13, node, handle, process.into(), 0],
@@ -115,7 +129,10 @@ impl Fact {
                 Fact::Lock(Claim { target, owner: b, range, kind, pid: (head >> 32) as u32 })
             }
             8 => Fact::Unsaved { ino: a },
-            10 => Fact::Unreported { ino: a },
+            10 => {
+                let report = Report { generation: (b & 1 != 0).then_some(c), at_close: b & 2 != 0, at_rename: b & 4 != 0 };
+                Fact::Unreported { ino: a, report }
+            }
             11 => Fact::Author { ino: a, session: b as u32, at: c },
             12 => Fact::Barred { session: a as u32, at: b },
             13 => Fact::Mapper { node: a, handle: b, process: c as u32 },
@@ -315,7 +332,8 @@ mod tests {
             lock(LockSpace::Flock, LockKind::Read),
             lock(LockSpace::Record, LockKind::Write),
             Fact::Unsaved { ino: 1 },
-            Fact::Unreported { ino: 1 },
+            Fact::Unreported { ino: 1, report: Report { generation: Some(0), at_close: true, at_rename: false } },
+            Fact::Unreported { ino: 1, report: Report { generation: None, at_close: false, at_rename: true } },
             Fact::Author { ino: 1, session: 2, at: 3 },
             Fact::Barred { session: 1, at: 2 },
             Fact::Mapper { node: 1, handle: 2, process: 3 },

@@ -5,24 +5,25 @@
 //! | call | fails |
 //! |---|---|
 //! | `fsync` | once for each handle that could write at the time of the loss, and for the first caller in any case |
-//! | `close` | for such a handle until its `fsync`, and for the first writer in any case |
+//! | `close` | for such a handle until its `fsync` or an acknowledgement, and for the first writer in any case |
 //! | `rename` | once, because a program that saves by rename would publish the file without its changes |
 //!
 //! Invariants:
 //! - The disk knows which losses no `fsync` has reported, and limits their number. This table follows it.
-//! - The ledger mirrors the table, so that the reports outlive the daemon.
+//! - The ledger mirrors the table, so that the reports outlive the daemon, and the next one repeats no warning.
 //!
 //! Excludes: which handles owe a report (`handles`), and `syncfs` (`loss_reports`).
 
 use super::context::Context;
 use super::handles;
-use crate::shell::crash::ledger::Fact;
+use crate::shell::crash::ledger::{Fact, Report};
 use crate::shell::serve::Peer;
 use crate::{FsError, Ino};
 use fuser::FileHandle;
 use parking_lot::Mutex;
-use sld::{Disk, DiskError};
+use sld::{Disk, DiskError, FlushTarget};
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -30,35 +31,56 @@ const LOST: FsError = FsError::Disk(DiskError::Lost);
 /// Refused pages of a file count as one loss while they follow each other within this time.
 const ONE_LOSS: Duration = Duration::from_secs(60);
 
-/// Whether a `close` and a `rename` have failed because of a file's last loss.
-#[derive(Debug, Default)]
-struct Warned {
-    close: bool,
-    rename: bool,
-}
-
 /// The inodes whose loss no `fsync` has reported.
 #[derive(Debug, Default)]
 pub(crate) struct LostFiles {
-    files: Mutex<HashMap<Ino, Warned>>,
+    files: Mutex<HashMap<Ino, Report>>,
     /// The files whose mapped pages the mount has refused within `ONE_LOSS`.
     dropped: Mutex<HashMap<Ino, Instant>>,
+    /// Whether an administrator has acknowledged all losses so far.
+    are_acknowledged: AtomicBool,
 }
 
 impl LostFiles {
     /// The table, for the next daemon.
     pub(crate) fn facts(&self) -> Vec<Fact> {
-        self.files.lock().keys().map(|ino| Fact::Unreported { ino: ino.0 }).collect()
+        self.files.lock().iter().map(|(ino, report)| Fact::Unreported { ino: ino.0, report: *report }).collect()
+    }
+
+    /// Ends the repeated warnings of `close`. A script never syncs its log, and each of its commands closes that handle.
+    pub(crate) fn acknowledge(&self) {
+        self.are_acknowledged.store(true, SeqCst);
+    }
+
+    /// Whether an inode's loss concerns another generation than this one.
+    fn concerns_other(&self, ino: Ino, generation: u64) -> bool {
+        self.files.lock().get(&ino).and_then(|report| report.generation).is_some_and(|lost| lost != generation)
     }
 }
 
 impl<D: Disk> Context<D> {
+    /// Changes an entry of the table, and the ledger with it.
+    fn set_report(&self, files: &mut HashMap<Ino, Report>, ino: Ino, report: Option<Report>) {
+        let before = match report {
+            Some(report) => {
+                self.ledger.note(Fact::Unreported { ino: ino.0, report });
+                files.insert(ino, report)
+            }
+            None => files.remove(&ino),
+        };
+        if let Some(report) = before.filter(|_| before != report) {
+            self.ledger.erase(Fact::Unreported { ino: ino.0, report });
+        }
+    }
+
     /// Records that the disk has lost changes of an inode.
     pub(crate) fn note_loss(&self, ino: Ino) {
-        self.handles.lose_data(self.identity.node(ino));
-        let mut files = self.lost_files.files.lock();
-        files.insert(ino, Warned::default());
-        self.ledger.note(Fact::Unreported { ino: ino.0 });
+        let node = self.identity.node(ino);
+        self.lost_files.are_acknowledged.store(false, SeqCst);
+        self.handles.lose_data(node);
+        // Another mount may have changed a generation that this one has never seen.
+        let generation = self.cache.generation(node).filter(|_| ino != self.fs.root() && !self.siblings.has_others());
+        self.set_report(&mut self.lost_files.files.lock(), ino, Some(Report { generation, ..Report::default() }));
     }
 
     /// Records that the mount has refused mapped pages of a file. No program waits for the error.
@@ -82,10 +104,9 @@ impl<D: Disk> Context<D> {
     /// Takes over the reports that the previous daemon still owed.
     pub(crate) fn restore_losses(&self, facts: &[Fact]) {
         for &fact in facts {
-            if let Fact::Unreported { ino } = fact {
+            if let Fact::Unreported { ino, report } = fact {
                 self.fs.disk().restore_loss(Ino(ino).object());
-                self.lost_files.files.lock().insert(Ino(ino), Warned::default());
-                self.ledger.note(fact);
+                self.set_report(&mut self.lost_files.files.lock(), Ino(ino), Some(report));
             }
         }
     }
@@ -94,9 +115,25 @@ impl<D: Disk> Context<D> {
     pub(crate) fn settle_loss(&self, ino: Ino) {
         let mut files = self.lost_files.files.lock();
         if files.contains_key(&ino) && !self.fs.disk().has_loss(ino.object()) {
-            files.remove(&ino);
-            self.ledger.erase(Fact::Unreported { ino: ino.0 });
+            self.set_report(&mut files, ino, None);
         }
+    }
+
+    /// Forgets a loss if another node has given the inode's number to a new file, which has this generation.
+    pub(crate) async fn spare_successor(&self, ino: Ino, generation: u64) {
+        let concerns_other = || self.lost_files.concerns_other(ino, generation);
+        if !concerns_other() {
+            return;
+        }
+        // The box keeps the futures of all other look-ups small.
+        Box::pin(async {
+            if self.fs.attributes(ino).await.is_ok_and(|now| now.generation == generation) && concerns_other() {
+                // The disk forgets a loss when it has reported it.
+                let _ = self.fs.disk().flush(&[FlushTarget::Object(ino.object())]).await;
+                self.settle_loss(ino);
+            }
+        })
+        .await;
     }
 
     /// Like `settle_loss`, for all inodes.
@@ -106,15 +143,21 @@ impl<D: Disk> Context<D> {
     }
 
     /// Whether an inode has an unreported loss that this kind of call meets for the first time.
-    fn is_first_warning(&self, ino: Ino, call: impl FnOnce(&mut Warned) -> &mut bool) -> bool {
-        self.fs.disk().has_loss(ino.object())
-            && !std::mem::replace(call(self.lost_files.files.lock().entry(ino).or_default()), true)
+    fn is_first_warning(&self, ino: Ino, call: impl FnOnce(&mut Report) -> &mut bool) -> bool {
+        if !self.fs.disk().has_loss(ino.object()) {
+            return false;
+        }
+        let mut files = self.lost_files.files.lock();
+        let mut report = files.get(&ino).copied().unwrap_or_default();
+        let was_warned = std::mem::replace(call(&mut report), true);
+        self.set_report(&mut files, ino, Some(report));
+        !was_warned
     }
 
     /// The result of `close`.
     pub(crate) fn warn_at_close(&self, ino: Ino, handle: FileHandle) -> Result<(), FsError> {
-        let is_lost = handles::is_direct(handle)
-            && (self.is_first_warning(ino, |warned| &mut warned.close) | self.handles.owes_report(handle));
+        let owes = || !self.lost_files.are_acknowledged.load(SeqCst) && self.handles.owes_report(handle);
+        let is_lost = handles::is_direct(handle) && (self.is_first_warning(ino, |report| &mut report.at_close) || owes());
         if is_lost { Err(LOST) } else { Ok(()) }
     }
 
@@ -124,7 +167,7 @@ impl<D: Disk> Context<D> {
             return Ok(());
         }
         match self.fs.lookup(dir, name).await {
-            Ok(found) if self.is_first_warning(found.ino, |warned| &mut warned.rename) => Err(LOST),
+            Ok(found) if self.is_first_warning(found.ino, |report| &mut report.at_rename) => Err(LOST),
             _ => Ok(()),
         }
     }

@@ -33,6 +33,12 @@ impl<D: Disk> Context<D> {
     /// `Stale` if the inode is gone, and the kernel already has its successor.
     pub(crate) async fn retire_other(&self, thread: u32, ino: Ino, generation: u64) -> Result<Option<u64>, FsError> {
         self.settle_loss(ino);
+        let retired = self.retire_in_kernel(thread, ino, generation).await?;
+        self.spare_successor(ino, generation).await;
+        Ok(retired)
+    }
+
+    async fn retire_in_kernel(&self, thread: u32, ino: Ino, generation: u64) -> Result<Option<u64>, FsError> {
         let opened = self.handles.last_opened();
         let Some(other) = self.other_generation(ino, generation) else { return Ok(None) };
         // The box keeps the futures of all other look-ups small.
