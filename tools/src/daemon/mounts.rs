@@ -431,9 +431,10 @@ impl Mounts {
     pub(super) async fn pause(&self) -> Outcome<(Vec<Passing>, Holds)> {
         self.resumed().await;
         let holds = self.holds().await;
-        let live = self.state.lock().live.clone();
+        let mut live = Vec::from_iter(self.state.lock().live.clone());
         let mut passing = Vec::new();
-        // The daemon reaches an inner mount through the outer one, so the newest pauses first.
+        // The daemon reaches an inner mount through the outer one, so the inner one pauses first.
+        live.sort_by(|(_, (a, _)), (_, (b, _))| a.dir.cmp(&b.dir));
         for (id, (mounted, handle)) in live.into_iter().rev() {
             let what = || format!("cannot hand over {}", mounted.dir.display());
             let holder = holds.get(&id).and_then(|hold| hold.holder.as_ref()).filter(|holder| self.holders.has(holder));
@@ -486,6 +487,8 @@ impl Mounts {
                 self.note_failed_handover(format!("cannot take over the mount on {}: {e}", dir.display()));
             }
         }
+        // An administrator may have acknowledged a loss while the bars were on their way.
+        self.node.losses.lift_bars();
         if had_locks && !self.node.locks().0.has_inherited() {
             let text = "the cluster did not wait for this node, so its file locks are lost; restart the programs that held them";
             self.note_failed_handover(text.into());

@@ -54,7 +54,7 @@ impl Keeper {
     }
 
     /// Lets the barred programs continue, unless this node has a loss that is not acknowledged.
-    pub(super) fn lift_bars(&self) {
+    pub(in crate::daemon) fn lift_bars(&self) {
         let is_clear = self.record.lock().own().next().is_none();
         if let Some(bars) = self.bars.get().and_then(Weak::upgrade).filter(|_| is_clear) {
             bars.lift();
