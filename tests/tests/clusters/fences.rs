@@ -103,6 +103,66 @@ fn a_crash_bars_the_sessions_it_undoes() {
     assert_eq!(careless.run("mkdir x"), Ok(()));
 }
 
+/// semantics.md: "After `pulsar losses ack`, `close` no longer repeats the error."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn an_acknowledged_loss_fails_only_fsync() {
+    let Some(cluster) = cluster() else { return };
+    sh(&cluster.mount(1), "echo old > log; sync log");
+    let mut script = Session::start(&cluster);
+    assert_eq!(script.run(&format!("exec 3>>n1/log; echo lost >&3; kill -9 {}", daemon(&cluster, 1))), Ok(()));
+    cluster.start(&[1]);
+    assert!(script.is_refused("mkdir n1/next"), "the session is barred");
+    pulsar(&cluster, 1, &["losses", "ack"]);
+    sh(&cluster.mount(1), "! mv log moved");
+    refused(&cluster, 1, &["sync"], "is lost");
+    for _ in 0..2 {
+        assert_eq!(script.run("sh -c '/bin/echo line >&3'"), Ok(()));
+        pulsar(&cluster, 1, &["restart"]);
+    }
+    pulsar(&cluster, 1, &["sync"]);
+    sh(&cluster.mount(1), "echo more | dd of=log oflag=append conv=notrunc; mv log moved; ! sync moved && sync moved");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn an_acknowledgement_reaches_a_restarting_node() {
+    let Some(cluster) = cluster() else { return };
+    let (mut script, state) = (Session::start(&cluster), cluster.dir().join("state/n1/data"));
+    assert_eq!(script.run(&format!("mkdir n1/lock; kill -9 {}", daemon(&cluster, 1))), Ok(()));
+    cluster.start(&[1]);
+    assert!(script.is_refused("mkdir n1/next"));
+    cluster.wait_status(2, "it knows the loss", SOON, |_| pulsar(&cluster, 2, &["losses"]).contains("barred"));
+    // A pipe in place of this file holds the new daemon up.
+    sh(&state, "mv disks.json saved; mkfifo disks.json");
+    std::thread::scope(|scope| {
+        scope.spawn(|| pulsar(&cluster, 1, &["restart"]));
+        let pipe = state.join("disks.json");
+        let mut pipe = within(SOON, "the new daemon", move || File::options().write(true).open(pipe)).expect("the pipe");
+        sh(&state, "mv saved disks.json");
+        pulsar(&cluster, 2, &["losses", "ack"]);
+        pipe.write_all(&fs::read(state.join("disks.json")).expect("the file")).expect("the daemon reads");
+    });
+    cluster.wait_status(1, "no loss", SOON, |_| pulsar(&cluster, 1, &["losses"]) == "no losses\n");
+    assert_eq!(script.run("mkdir n1/next"), Ok(()));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn new_files_inherit_no_loss() {
+    let Some(cluster) = cluster() else { return };
+    sh(&cluster.mount(1), "mkdir d; sync d .");
+    let create = |node: usize, name: u32| {
+        File::create(cluster.mount(node).join(format!("d/{name}"))).and_then(|file| file.metadata()).expect("a file").ino()
+    };
+    let lost = [1, 2, 3, 4].map(|name| create(1, name));
+    crash_at_once(&cluster, 1);
+    let name = (10..3000).find(|name| lost.contains(&create(2, *name))).expect("a number that is used again");
+    cluster.start(&[1]);
+    pulsar(&cluster, 1, &["losses", "ack"]);
+    sh(&cluster.mount(1), &format!("echo new | dd of=d/{name}; mv d/{name} d/new; sync d/new"));
+}
+
 /// semantics.md: "Its waiting calls and its mapped pages never reach a file."
 #[test]
 #[ignore = "needs root, /dev/fuse and network namespaces"]

@@ -108,3 +108,19 @@ fn a_dead_holder_is_replaced() {
     cluster.start(&[1]);
     assert_eq!(contents(&file).expect("a read"), b"kept\n");
 }
+
+/// After a crash, the mounts continue in any order.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn nested_mounts_restart_after_a_crash() {
+    let Some(cluster) = cluster() else { return };
+    sh(&cluster.mount(1), "mkdir inner; sync inner .");
+    pulsar(&cluster, 1, &["mount", "dev", &cluster.mount(1).join("inner").display().to_string()]);
+    for _ in 0..3 {
+        crate::fences::crash_at_once(&cluster, 1);
+        pulsar(&cluster, 1, &["start"]);
+        until("the start", || cluster.status(1).is_some_and(|status| status["mounts"][1].is_object()));
+        pulsar(&cluster, 1, &["restart"]);
+    }
+    sh(&cluster.mount(1), "ls inner/inner; umount inner");
+}
