@@ -14,7 +14,6 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::task::Poll;
 
 /// What a call waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -130,7 +129,7 @@ impl Calls {
         let polls = poll_fn(move |context| {
             trace(|trace| trace.cause = Cause::Unnamed);
             let polled = Pin::new(&mut call).poll(context);
-            if let Poll::Pending = polled {
+            if polled.is_pending() {
                 publish(TRACE.with(Cell::get));
             }
             polled

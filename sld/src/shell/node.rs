@@ -467,7 +467,7 @@ impl Sld {
 
     /// The calls that wait on this node.
     #[must_use]
-    pub fn calls(&self) -> &Calls {
+    pub fn calls(&self) -> &Arc<Calls> {
         &self.node.calls
     }
 

@@ -301,8 +301,12 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
 
     failed_handover.into_iter().for_each(|text| mounts.note_failed_handover(text));
     let restore = tokio::spawn({
-        let mounts = mounts.clone();
-        async move { tokio::join!(mounts.restore(handed, opens, had_locks, held), mounts.replace_holders()) }
+        let (mounts, calls) = (mounts.clone(), node.sld().calls().clone());
+        async move {
+            // Programs wait in the kernel meanwhile, where nothing else can see them.
+            let restoring = calls.watch("resume the mounts", Box::pin(mounts.restore(handed, opens, had_locks, held)));
+            tokio::join!(restoring, mounts.replace_holders())
+        }
     });
     node.spawn(service.clone().follow_leavers());
     node.spawn(node.clone().enable_pool_soon());
