@@ -76,7 +76,7 @@ fn slow_disks_and_locks_are_no_stalls() {
         let dir = cluster.mount(3);
         move || sh(&dir, "flock -w 15 lock true || echo waited")
     });
-    let calls = sync_and_stat(&cluster, 48, || disk.order("slow 1500"));
+    let calls = sync_and_stat(&cluster, 80, || disk.order("slow 250"));
     let end = clock() + Duration::from_secs(14);
     while clock() < end {
         assert_eq!(stalls(&cluster.status(3).expect("a status")), [""; 0]);

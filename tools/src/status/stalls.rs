@@ -105,8 +105,8 @@ pub struct Stall {
 #[derive(Debug, Default)]
 pub struct Watch {
     records: BTreeMap<Waiter, Record>,
-    /// The start of the oldest slow work, and when it last counted.
-    slow: Option<(Instant, Instant)>,
+    /// For each recent sample with slow work: its time, and the start of the oldest such work.
+    slow: Vec<(Instant, Instant)>,
 }
 
 fn waits_for_disks(on: Awaited) -> bool {
@@ -131,18 +131,20 @@ impl Watch {
         let is_slow =
             |record: &Record| record.advanced.since(record.began) >= LONG && now.since(record.advanced) < STALL - LINGER;
         let slow = self.records.iter().filter(|(waiter, record)| may_hold_up(waiter) && is_slow(record));
-        let lingering = self.slow.filter(|(_, counted)| now.since(*counted) < LINGER);
-        self.slow = match (slow.map(|(_, record)| record.began).min(), lingering) {
-            (Some(began), Some((earlier, _))) if earlier < began => lingering,
-            (Some(began), _) => Some((began, now)),
-            (None, _) => lingering,
-        };
+        self.slow.extend(slow.map(|(_, record)| record.began).min().map(|began| (now, began)));
+        self.slow.retain(|(sampled, _)| now.since(*sampled) < LINGER);
+        // All work waits for a recovery, so the time of a slow one must not count against that work afterwards.
+        if let Some(advanced) = self.records.get(&Waiter::Recovery).filter(|record| is_slow(record)).map(|record| record.advanced)
+        {
+            let behind = self.records.range_mut(Waiter::Recovery..);
+            behind.for_each(|(_, record)| record.advanced = record.advanced.max(advanced));
+        }
     }
 
     /// The age of this node's oldest long wait that advances.
     #[must_use]
     pub fn slow_for(&self, now: Instant) -> Option<Duration> {
-        self.slow.map(|(began, _)| now.since(began))
+        self.slow.iter().map(|(_, began)| now.since(*began)).max()
     }
 
     /// The tokens that calls have waited for so long that the node should ask who holds them.
@@ -321,6 +323,13 @@ mod tests {
     fn endless_congestion_hides_no_hang() {
         let congested = |second| (vec![call(0, Cause::Token(FILE), 0), call(1 + second / 5, Cause::Writes, 0)], Some(0));
         assert!(first_stall(congested).is_some_and(|second| (60..80).contains(&second)), "{:?}", first_stall(congested));
+    }
+
+    #[test]
+    fn a_slow_recovery_counts_against_no_call() {
+        let recovery = |steps| (Waiter::Recovery, Wait { on: Awaited::Layer(Layer::Mirror), steps });
+        let waits = |second| [call(1, Cause::Writes, 0)].into_iter().chain((second <= 8).then(|| recovery(second))).collect();
+        assert_eq!(first_stall(|second| (waits(second), None)), Some(18));
     }
 
     #[test]
