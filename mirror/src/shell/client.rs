@@ -205,7 +205,7 @@ impl Client {
             let mut core = self.core.lock();
             let mut out = Vec::new();
             f(&mut core, &mut out);
-            if cfg!(debug_assertions) {
+            if cfg!(test) {
                 core.check_invariants();
             }
             if out.is_empty() {
