@@ -558,10 +558,14 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
                 programs.stop(node);
             }
             (0..nodes).for_each(|n| programs.shared.lose(n));
+            // A machine whose node has left gets new disks. It would throw the other node's disk away, and nobody would replace it.
+            let has_leaver = world
+                .config()
+                .is_some_and(|config| (0..nodes.min(2)).any(|node| config.nodes.get(&world.id(node)).is_none_or(|n| n.leaving)));
             world.blackout();
             world.heal();
             cut.clear();
-            if nodes > 1 && world.rng.percent(15) {
+            if nodes > 1 && world.rng.percent(15) && !has_leaver {
                 world.swap_disks(0, 1);
             }
             for node in 0..nodes {
