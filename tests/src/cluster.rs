@@ -2,7 +2,8 @@
 //! be cut. `Drop` ends everything that was started, even after a panic. It runs `dev down`, and then kills the daemons and
 //! removes the mounts that are left in the directory.
 //!
-//! The directory is created in `$PULSAR_TEST_DIR`, or in `/var/tmp`. Tests need root and /dev/fuse.
+//! The directory is created in `$PULSAR_TEST_DIR`, or in `/var/tmp`. A test that fails leaves the logs of its daemons in
+//! `$PULSAR_TEST_LOGS`, or beside that directory. Tests need root and /dev/fuse.
 
 use std::fs;
 use std::io;
@@ -127,21 +128,13 @@ pub struct Options {
     pub netns: bool,
     /// How soon the cluster declares a silent node dead, in the format of `dev up`.
     pub timings: &'static str,
-    /// Whether the file system takes all space at once. Its mirrors then stay where they are.
+    /// Whether the file system takes all space at once. Users get a pooled one, so a test that sets this says why.
     pub reserve: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Options { nodes: 3, disk_size: "1G", copies: 2, netns: false, timings: "normal", reserve: true }
-    }
-}
-
-impl Options {
-    /// The defaults, with a file system that grows and moves.
-    #[must_use]
-    pub fn pooled() -> Self {
-        Options { reserve: false, ..Options::default() }
+        Options { nodes: 3, disk_size: "1G", copies: 2, netns: false, timings: "normal", reserve: false }
     }
 }
 
@@ -191,8 +184,7 @@ impl RealCluster {
         assert!(nix::unistd::Uid::effective().is_root(), "tests of real clusters need root privileges: run them with sudo");
         assert!(Path::new("/dev/fuse").exists(), "tests of real clusters need /dev/fuse: modprobe fuse");
         let pulsar = pulsar();
-        let base = std::env::var_os("PULSAR_TEST_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
-        let dir = tempfile::Builder::new().prefix("pulsar-test.").tempdir_in(base).expect("a directory for the cluster");
+        let dir = tempfile::Builder::new().prefix("pulsar-test.").tempdir_in(base()).expect("a directory for the cluster");
         RealCluster { dir: dir.keep(), pulsar, nodes }
     }
 
@@ -402,6 +394,10 @@ impl RealCluster {
 
 impl Drop for RealCluster {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            let logs = std::env::var_os("PULSAR_TEST_LOGS").map_or_else(|| base().join("pulsar-logs"), PathBuf::from);
+            println!("the logs of the cluster are in {}", crate::leftovers::keep_logs(&self.dir, &logs).display());
+        }
         let daemons = self.daemons();
         let mut command = Command::new(&self.pulsar);
         command.args(["dev", "down", "--dir"]).arg(&self.dir);
@@ -426,6 +422,12 @@ impl Drop for RealCluster {
             assert!(!mounted.contains(&ours), "'pulsar dev down' left mounts behind");
         }
     }
+}
+
+/// The directory in which tests create their clusters.
+#[must_use]
+pub fn base() -> PathBuf {
+    std::env::var_os("PULSAR_TEST_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
 }
 
 /// The path of the `pulsar` program under test.

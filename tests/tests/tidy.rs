@@ -12,12 +12,15 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the workspace").to_owned()
 }
 
+/// Lists the text files below a directory. It enters no mount, no build and no local cluster.
 fn collect(dir: &Path, found: &mut Vec<(String, String)>) {
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     for entry in fs::read_dir(dir).expect("the source tree can be read") {
-        let path = entry.expect("the source tree can be read").path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if path.is_dir() {
-            if name != "target" && !name.starts_with('.') {
+        let entry = entry.expect("the source tree can be read");
+        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            let is_foreign = || mounts.contains(&format!(" {} ", path.display())) || path.join("dev.json").exists();
+            if name != "target" && !name.starts_with('.') && !is_foreign() {
                 collect(&path, found);
             }
         } else if [".rs", ".md", ".toml"].iter().any(|e| name.ends_with(e)) {
@@ -106,7 +109,9 @@ fn no_file_names_its_build_machine() {
     for (name, text) in files() {
         for (at, line) in text.lines().enumerate() {
             for word in &places {
-                if line.contains(word.as_str()) {
+                // A checkout at /src is no part of `fs/src/`.
+                let begins_path = |start: usize| !line[..start].ends_with(|c: char| c.is_alphanumeric() || "}*._".contains(c));
+                if line.match_indices(word.as_str()).any(|(start, _)| begins_path(start)) {
                     problems.push(format!("{name}:{}: {word}", at + 1));
                 }
             }

@@ -116,7 +116,7 @@ impl Rounds {
     fn start(args: &Args) -> Result<Rounds, String> {
         let netns = args.faults.iter().any(|fault| matches!(fault, Fault::Cut | Fault::Pair | Fault::Slow));
         let disk_size = if args.load == [Kind::Small] { "1G" } else { "8G" };
-        let cluster = RealCluster::up(&Options { nodes: args.nodes, netns, disk_size, copies: 2, ..Options::pooled() });
+        let cluster = RealCluster::up(&Options { nodes: args.nodes, netns, disk_size, copies: 2, ..Options::default() });
         let nodes: Vec<usize> = (1..=args.nodes).collect();
         let mut disks = Vec::new();
         if args.faults.contains(&Fault::Power) {

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes a while: run by ci"]
+    #[ignore = "long: takes more than a minute"]
     fn leases_expire_before_nodes_are_declared_dead() {
         check(MODEL);
     }

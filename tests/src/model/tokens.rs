@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes a while: run by ci"]
+    #[ignore = "takes a while"]
     fn tokens_survive_a_broken_session() {
         let states = check(TokenModel { breaks: 1, ..MODEL });
         eprintln!("{states} states");
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes a while: run by ci"]
+    #[ignore = "long: takes more than a minute"]
     fn tokens_survive_the_death_of_a_node() {
         let states = check(TokenModel { nodes: 3, operations: 1, deaths: 1, ..MODEL });
         eprintln!("{states} states");

@@ -3,7 +3,7 @@
 use tests::cluster::{pulsar, sh};
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
 fn every_kind_of_backup_restores() {
     let dir = tempfile::tempdir().expect("a directory");
     // All daemons and mounts end with these namespaces.

@@ -21,7 +21,8 @@ const LONG: Duration = Duration::from_secs(120);
 /// Creates a tree of thousands of files of all sizes and kinds outside the cluster. It has the C headers of this machine, and
 /// some files that are empty or longer than any of those.
 fn make_tree(root: &Path) {
-    sh(root, "cp -r /usr/include .");
+    // All of /usr/include has any size, depending on the machine.
+    sh(root, "mkdir include; cp -r /usr/include/linux /usr/include/asm-generic /usr/include/*-linux-gnu* include");
     for file in 0..24u32 {
         let len = [0, 1, 4096, 5000, 300_000, 2_000_000][(file % 6) as usize];
         let dir = root.join(format!("include/d{}/sub", file % 3));
@@ -60,7 +61,7 @@ fn make_crate(dir: &Path) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "quick: needs root and /dev/fuse"]
 fn all_nodes_see_the_same_trees() {
     let cluster = RealCluster::up(&Options::default());
     let scratch = tempfile::tempdir().expect("a directory");
@@ -86,7 +87,7 @@ fn all_nodes_see_the_same_trees() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn one_node_builds_while_another_searches() {
     let cluster = RealCluster::up(&Options::default());
     make_crate(&cluster.mount(1).join("app"));
@@ -108,7 +109,7 @@ fn one_node_builds_while_another_searches() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "quick: needs root and /dev/fuse"]
 fn sqlite_works_on_each_node_in_turn() {
     let cluster = RealCluster::up(&Options::default());
     let turns = 12;
@@ -126,7 +127,7 @@ fn sqlite_works_on_each_node_in_turn() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse; alone, because it calls sync"]
 fn synced_data_survives_killing_all_daemons() {
     let cluster = RealCluster::up(&Options::default());
     let bytes = pattern(42, 0, 100 << 20);
@@ -319,7 +320,7 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "quick: needs root and /dev/fuse"]
 fn survivors_continue_when_a_node_dies() {
     let cluster = RealCluster::up(&Options::default());
     cluster.wait_healthy();
@@ -397,7 +398,7 @@ fn wait_events(cluster: &RealCluster, word: &str) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_lost_disk_is_replaced_without_delay() {
     let cluster = RealCluster::up(&Options::default());
     cluster.wait_healthy();
@@ -426,7 +427,7 @@ fn a_lost_disk_is_replaced_without_delay() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn damaged_copies_are_read_around_and_repaired() {
     const BLOCKS: usize = (20 << 20) / 4096;
     const DOOMED: &[u8] = b"nothing else on these disks says this";
@@ -549,7 +550,7 @@ fn damaged_copies_are_read_around_and_repaired() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "quick: needs root and /dev/fuse"]
 fn appends_from_two_nodes_all_arrive() {
     const SECONDS: u64 = 10;
     let cluster = RealCluster::up(&Options::default());
@@ -588,7 +589,7 @@ fn appends_from_two_nodes_all_arrive() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_full_file_system_recovers() {
     let cluster = RealCluster::up(&Options { disk_size: "256M", ..Options::default() });
     sh(&cluster.mount(3), "mkdir keep; echo safe >keep/file");
@@ -651,7 +652,7 @@ fn a_full_file_system_recovers() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn synced_mappings_are_coherent() {
     const PAGE: usize = 4096;
     const PAGES: usize = 24;
@@ -721,7 +722,7 @@ fn synced_mappings_are_coherent() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn status_is_correct_in_every_state() {
     let cluster = RealCluster::up(&Options::default());
     cluster.wait_healthy();
@@ -779,7 +780,7 @@ fn status_is_correct_in_every_state() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_frozen_node_serves_nothing_stale() {
     let cluster = RealCluster::up(&Options::default());
     cluster.wait_healthy();
@@ -807,7 +808,7 @@ fn a_frozen_node_serves_nothing_stale() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse; alone, because it calls sync"]
 fn files_open_on_rejoined_nodes_survive_unlink() {
     let cluster = RealCluster::up(&Options { netns: true, ..Options::default() });
     cluster.wait_healthy();
@@ -852,7 +853,7 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_cut_off_node_suspends_and_rejoins() {
     let cluster = RealCluster::up(&Options { netns: true, ..Options::default() });
     cluster.wait_healthy();
@@ -901,7 +902,7 @@ fn a_cut_off_node_suspends_and_rejoins() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse; alone, because it calls sync"]
 fn syncfs_reports_a_loss_to_each_process() {
     let cluster = RealCluster::up(&Options::default());
     cluster.wait_healthy();
@@ -939,8 +940,9 @@ fn syncfs_reports_a_loss_to_each_process() {
     assert_eq!(other.wait().expect("it ends").code(), Some(1), "the second process got no error");
     let told = || cluster.pulsar(3, &["sync"]).expect("pulsar sync runs").code != 0;
     assert_eq!([told(), told()], [true, false]);
-    // A process that has the file open for writing gets the error from its next `fsync` or `close`, but only once.
+    // A process that has the file open for writing gets the error once from `fsync`, and until then from each `close`.
     assert_eq!([syncing.ask("sync 0"), syncing.ask("sync 0")], [Err(errno::EIO), ok()]);
-    assert_eq!([closing.ask("close 0"), closing.ask("close 0")], [Err(errno::EIO), ok()]);
+    let calls = ["close 0", "close 0", "sync 0", "close 0"];
+    assert_eq!(calls.map(|call| closing.ask(call)), [Err(errno::EIO), Err(errno::EIO), Err(errno::EIO), ok()]);
     assert_eq!(fs::read(cluster.mount(1).join("held")).expect("the read succeeds"), b"durable");
 }

@@ -22,7 +22,7 @@ struct Machines {
 impl Machines {
     fn new() -> Machines {
         assert!(nix::unistd::Uid::effective().is_root(), "these tests need root privileges: run them with sudo");
-        let base = std::env::var_os("PULSAR_TEST_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
+        let base = tests::cluster::base();
         let dir = tempfile::Builder::new().prefix("pulsar-devices.").tempdir_in(base).expect("a directory for the test");
         Machines { dir: dir.keep(), loops: Vec::new() }
     }
@@ -94,8 +94,7 @@ impl Machines {
     fn place(&self, node: usize) -> Vec<String> {
         let port = std::net::UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a free port");
         let path = |name: &str| self.dir.join(format!("{name}{node}")).display().to_string();
-        let places =
-            ["--state-dir".into(), path("state"), "--control".into(), path("control"), "--cache-mib".into(), "64".into()];
+        let places = ["--state-dir".into(), path("state"), "--control".into(), path("control")];
         ["--name".into(), format!("n{node}"), "--listen".into(), port.to_string()].into_iter().chain(places).collect()
     }
 
@@ -169,7 +168,7 @@ fn partition(image: &Path) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn disks_are_found_under_new_names() {
     let mut machines = Machines::new();
     let (whole, parted) = (machines.image("whole"), machines.image("parted"));
@@ -210,7 +209,7 @@ fn disks_are_found_under_new_names() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn disks_that_swap_names_keep_working() {
     let mut machines = Machines::new();
     let images = ["one", "two"].map(|name| machines.image(name));
@@ -236,7 +235,7 @@ fn digest(path: &Path) -> String {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn disks_with_contents_are_refused_by_name() {
     let mut machines = Machines::new();
     let image = machines.image("image");
@@ -280,7 +279,7 @@ fn disks_with_contents_are_refused_by_name() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_refused_command_adds_no_disk() {
     let machines = Machines::new();
     machines.add(1, Some("first:1G"));
@@ -312,7 +311,7 @@ fn a_refused_command_adds_no_disk() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn only_old_disks_have_large_sectors() {
     let mut machines = Machines::new();
     let image = machines.image("image");
@@ -333,7 +332,7 @@ fn only_old_disks_have_large_sectors() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn only_thin_devices_shrink() {
     for is_reserved in [false, true] {
         let mut machines = Machines::new();

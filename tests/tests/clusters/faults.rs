@@ -9,7 +9,7 @@ use tests::baddisk::BadDisk;
 use tests::cluster::{Options, RealCluster, clock, within};
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn baddisk_injects_the_requested_faults() {
     let dir = tempfile::tempdir().expect("a directory");
     let image = dir.path().join("image");
@@ -80,7 +80,7 @@ fn has_problem(status: &serde_json::Value, code: &str) -> bool {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_full_disk_waits_for_space() {
     let (disk, cluster) = cluster_with_bad_disk();
     disk.order("write ENOSPC");
@@ -97,7 +97,7 @@ fn a_full_disk_waits_for_space() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn the_cluster_drops_hung_disks() {
     let (disk, cluster) = cluster_with_bad_disk();
     disk.order("hang");
@@ -117,7 +117,7 @@ fn the_cluster_drops_hung_disks() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn repaired_disks_are_used_again() {
     let (disk, cluster) = cluster_with_bad_disk();
     disk.order("write EIO");
@@ -136,7 +136,7 @@ fn repaired_disks_are_used_again() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_log_replay_delays_no_other_node() {
     const BLOCKS: u64 = 48 * 1024;
     let (disk, cluster) = cluster_with_bad_disk();

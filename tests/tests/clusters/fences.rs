@@ -222,8 +222,10 @@ fn old_descriptors_reach_no_new_file() {
     sh(&other, "mkdir old new; cd old; seq 60 | xargs touch; sync .");
     let open = |n: u32| {
         let mut options = File::options();
-        let file =
-            options.append(true).custom_flags(if n % 2 == 0 { libc::O_PATH } else { 0 }).open(mount.join(format!("old/{n}")));
+        let file = options
+            .append(true)
+            .custom_flags(if n.is_multiple_of(2) { libc::O_PATH } else { 0 })
+            .open(mount.join(format!("old/{n}")));
         file.and_then(|file| Ok((file.metadata()?.ino(), file))).expect("a file")
     };
     let old: BTreeMap<u64, File> = (1..=60).map(open).collect();

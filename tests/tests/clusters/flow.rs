@@ -12,7 +12,7 @@ const MIB: u64 = 1 << 20;
 /// Both nodes have each block, so one link carries all writes. They exceed its queue of 64 MiB. Large disks spread them over
 /// many mirrors.
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_slow_network_only_slows_programs() {
     let cluster = RealCluster::up(&Options { nodes: 2, disk_size: "2G", netns: true, ..Options::default() });
     sh(&cluster.mount(1), "fallocate -l 1400M image; sync image");
@@ -49,7 +49,7 @@ fn a_slow_network_only_slows_programs() {
 
 /// The new disk is so slow that it cannot read its copy within one epoch.
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_drain_ends_despite_frequent_epochs() {
     let dir = tempfile::tempdir().expect("a directory");
     let image = dir.path().join("image");

@@ -43,13 +43,13 @@ fn opens(name: &str) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "long: reads gigabytes of holes, as the test after a crash does"]
 fn format_1_opens_after_a_stop() {
     opens("format1-stopped");
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn format_1_opens_after_a_crash() {
     opens("format1-killed");
 }

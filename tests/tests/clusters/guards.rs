@@ -25,7 +25,7 @@ fn script(cluster: &RealCluster, lines: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn disks_on_pulsar_mounts_are_refused() {
     let cluster = small(1);
     let (why, at) = ("stored on the Pulsar mount", |name: &str| cluster.dir().join(name).display().to_string());
@@ -50,7 +50,7 @@ fn disks_on_pulsar_mounts_are_refused() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn disk_commands_keep_the_settings_text() {
     let cluster = small(1);
     let settings = || fs::read_to_string(cluster.config(1)).expect("the settings");
@@ -64,7 +64,7 @@ fn disk_commands_keep_the_settings_text() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn dev_serves_the_user_of_sudo() {
     let cluster = small(1);
     script(&cluster, &format!("$P dev down --dir $PWD; SUDO_UID={USER} SUDO_GID=77 $P dev up --nodes 1 --dir $PWD"));
@@ -87,7 +87,7 @@ fn dev_serves_the_user_of_sudo() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn one_copy_needs_consent_on_terminals() {
     let cluster = small(2);
     let answer = |typed: &str| {
@@ -104,7 +104,7 @@ fn one_copy_needs_consent_on_terminals() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn tokens_come_from_files_and_pipes() {
     let cluster = small(1);
     let token = pulsar(&cluster, 1, &["token"]);
@@ -118,7 +118,7 @@ fn tokens_come_from_files_and_pipes() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn idle_clients_keep_nobody_out() {
     let cluster = small(1);
     let page = cluster.status(1).expect("a status")["page"].as_str().expect("a page").to_owned();

@@ -26,7 +26,7 @@ pub(crate) fn contents(file: &File) -> std::io::Result<Vec<u8>> {
 
 /// A cluster, unless the kernel is too old for these tests.
 pub(crate) fn cluster() -> Option<RealCluster> {
-    let cluster = RealCluster::up(&Options::pooled());
+    let cluster = RealCluster::up(&Options::default());
     let first = cluster.pulsar(3, &["restart"]).expect("a restart");
     assert!(first.code == 0 || first.errors.contains("needs Linux 6.9"), "{}\n{}", first.errors, cluster.logs());
     (first.code == 0).then_some(cluster)

@@ -38,7 +38,7 @@ fn identities(root: &Path) -> BTreeMap<PathBuf, (u64, u32, u64, u64, u32)> {
 
 /// semantics.md: "Inode numbers, generations and birth times are the same on all nodes and after every restart."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn inode_numbers_are_the_same_everywhere() {
     let cluster = RealCluster::up(&Options::default());
     for (node, mount) in cluster.mounts().iter().enumerate() {
@@ -95,7 +95,7 @@ fn round(mount: &Path, other: &Path, seen: &mut BTreeMap<u64, BTreeSet<u32>>) ->
 
 /// semantics.md: "An inode number that Pulsar uses again has another generation (`FS_IOC_GETVERSION`)."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn reused_inode_numbers_get_new_generations() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (mut seen, mut again) = (BTreeMap::new(), 0);
@@ -108,7 +108,7 @@ fn reused_inode_numbers_get_new_generations() {
 
 /// semantics.md: "If another node removed it, calls return `ESTALE` instead of `ENOENT`."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn stale_handles_never_open_reused_inodes() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (here, there) = (cluster.mount(1), cluster.mount(2));
@@ -145,7 +145,7 @@ fn stale_handles_never_open_reused_inodes() {
 
 /// semantics.md: "File handles work on every node and after every restart, and return `ESTALE` once the file is removed."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn file_handles_work_on_every_node() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (here, there) = (cluster.mount(1), cluster.mount(2));
@@ -190,7 +190,7 @@ fn device(cluster: &RealCluster, node: usize) -> (u64, String) {
 
 /// semantics.md: "`st_dev` is the same on all nodes and after every restart."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn device_numbers_are_the_same_everywhere() {
     let cluster = RealCluster::up(&Options::default());
     if !sys::has_own_number(&cluster.mount(1)).expect("the root") {
@@ -221,7 +221,7 @@ fn device_numbers_are_the_same_everywhere() {
 /// The kernel removes the mounts of a namespace when its last process ends. It must not wait for a reply of that process
 /// then.
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
 fn killed_daemons_exit_in_their_own_namespace() {
     let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
     cluster.stop(&[1]);
@@ -234,7 +234,7 @@ fn killed_daemons_exit_in_their_own_namespace() {
 
 /// semantics.md: "Inode numbers, generations and birth times are the same on all nodes and after every restart."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn birth_times_never_change() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (here, there) = (cluster.mount(1), cluster.mount(2));

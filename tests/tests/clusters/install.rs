@@ -3,7 +3,7 @@
 use tests::cluster::{pulsar, sh};
 
 #[test]
-#[ignore = "needs the built program: run by ci"]
+#[ignore = "needs the built program"]
 fn uninstall_removes_what_install_wrote() {
     let dir = tempfile::tempdir().expect("a directory");
     let sh = |line: &str| sh(dir.path(), line);
@@ -17,7 +17,7 @@ fn uninstall_removes_what_install_wrote() {
 }
 
 #[test]
-#[ignore = "needs the built program: run by ci"]
+#[ignore = "needs the built program"]
 fn the_link_for_users_replaces_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let sh = |line: &str| sh(dir.path(), &format!("P='{}'; {line}", pulsar().display()));
@@ -27,7 +27,7 @@ fn the_link_for_users_replaces_nothing() {
 }
 
 #[test]
-#[ignore = "needs root: run by ci"]
+#[ignore = "needs root; alone, because its namespace keeps all mounts alive"]
 fn package_scripts_obey_the_policy() {
     let dir = tempfile::tempdir().expect("a directory");
     let scripts = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/debian");
@@ -49,7 +49,7 @@ fn package_scripts_obey_the_policy() {
 }
 
 #[test]
-#[ignore = "needs root and dpkg-dev: run by ci"]
+#[ignore = "needs root and dpkg-dev"]
 fn purge_spares_disks_and_live_state() {
     if !tests::sys::is_installed("dpkg-shlibdeps") && std::env::var_os("PULSAR_TEST_ALL").is_none() {
         return println!("not run, dpkg-dev is not installed");

@@ -43,7 +43,7 @@ fn replace(choose: impl FnOnce(&RealCluster) -> usize) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn lost_leader_is_replaced_under_load() {
     replace(|cluster| {
         // The first node has a test of its own, so another one must lead.
@@ -57,14 +57,14 @@ fn lost_leader_is_replaced_under_load() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn lost_first_node_is_replaced() {
     replace(|_| 1);
 }
 
 /// With patient timings, nodes become voters last, long after their disks and mounts are ready.
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn new_clusters_survive_their_first_node() {
     let cluster = RealCluster::up(&Options { timings: "patient", ..Options::default() });
     cluster.kill(&[1]);
@@ -73,7 +73,7 @@ fn new_clusters_survive_their_first_node() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn two_of_five_nodes_are_replaced() {
     let cluster = RealCluster::up(&Options { nodes: 5, copies: 3, ..Options::default() });
     let load = Load::start(cluster.mount(2).join("load"));
@@ -93,7 +93,7 @@ fn two_of_five_nodes_are_replaced() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn first_node_leaves_after_its_copies() {
     let cluster = RealCluster::up(&Options::default());
     let load = Load::start(cluster.mount(2).join("load"));
@@ -108,9 +108,10 @@ fn first_node_leaves_after_its_copies() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn disks_of_lost_nodes_are_adopted() {
-    let cluster = RealCluster::up(&Options::default());
+    // The file system is reserved, so that the other disks have no room for more copies.
+    let cluster = RealCluster::up(&Options { reserve: true, ..Options::default() });
     let load = Load::start(cluster.mount(2).join("load"));
     let disk = cluster.disk(3).display().to_string();
     refused(&cluster, 1, &["disk", "adopt", &disk], "in use on n3");
@@ -141,9 +142,10 @@ fn disks_of_lost_nodes_are_adopted() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn removed_disks_are_emptied_first() {
-    let cluster = RealCluster::up(&Options::default());
+    // The file system is reserved, so that the other disks have no room for more copies.
+    let cluster = RealCluster::up(&Options { reserve: true, ..Options::default() });
     let load = Load::start(cluster.mount(1).join("load"));
     refused(&cluster, 1, &["disk", "remove", "d3"], "room");
     let more = cluster.dir().join("state/n3/more.img").display().to_string();
@@ -162,7 +164,7 @@ fn removed_disks_are_emptied_first() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_witness_keeps_two_nodes_going() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let token = pulsar(&cluster, 1, &["token"]);
@@ -194,7 +196,7 @@ fn wait_whole_on_two(cluster: &RealCluster) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn removed_nodes_and_tokens_are_refused() {
     let cluster = RealCluster::up(&Options::default());
     cluster.kill(&[3]);
@@ -223,7 +225,7 @@ fn removed_nodes_and_tokens_are_refused() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn one_survivor_of_three_continues() {
     let cluster = RealCluster::up(&Options { copies: 3, ..Options::default() });
     let load = Load::start(cluster.mount(1).join("load"));
@@ -273,7 +275,7 @@ fn votes_again(cluster: &RealCluster, node: usize, files: u32) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn voters_without_raft_state_rejoin() {
     let cluster = RealCluster::up(&Options::default());
     let state = |node: usize| cluster.dir().join(format!("state/n{node}/data/raft.redb"));
@@ -303,7 +305,7 @@ fn voters_without_raft_state_rejoin() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_sole_voter_recovers_from_its_disks() {
     let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
     fs::write(cluster.mount(1).join("file"), "data").expect("a file");
@@ -321,9 +323,10 @@ fn a_sole_voter_recovers_from_its_disks() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse; alone, because it calls sync"]
 fn full_file_systems_grow_online() {
-    let cluster = RealCluster::up(&Options { disk_size: "256M", ..Options::default() });
+    // Only a reserved file system needs `fs grow`.
+    let cluster = RealCluster::up(&Options { disk_size: "256M", reserve: true, ..Options::default() });
     let total = |node: usize| nix::sys::statvfs::statvfs(&cluster.mount(node)).expect("its size").blocks();
     let before = total(3);
     let write = |node: usize, name: &str| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tests::cluster::{pulsar, run};
 
 #[test]
-#[ignore = "needs root, /dev/fuse and systemd"]
+#[ignore = "long: needs systemd; alone, because its namespace keeps all mounts alive"]
 fn programs_outlive_what_systemd_does() {
     if !Path::new("/usr/lib/systemd/systemd").exists() && std::env::var_os("PULSAR_TEST_ALL").is_none() {
         return println!("not run, systemd is not installed");

@@ -1,4 +1,4 @@
-//! Tests of real clusters. They need root and /dev/fuse. `ci` runs them, one at a time. They are one program, because each
+//! Tests of real clusters. They need root and /dev/fuse. `ci` runs several at once. They are one program, because each
 //! further one would take a minute to build.
 
 mod backup;

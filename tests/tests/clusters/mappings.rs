@@ -34,7 +34,7 @@ impl Shared {
 /// semantics.md: "A mapping shows another node's write after the next `read()`, `stat()`, `open()` or lock of the file on this
 /// node. Without one it takes about 30 ms, or 2 s if a program asked about the file shortly before."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn file_accesses_refresh_mappings() {
     let s = Shared::new(1);
     let read_only = File::open(&s.paths[0]).expect("it opens");
@@ -70,7 +70,7 @@ fn file_accesses_refresh_mappings() {
 /// `write()`.
 /// semantics.md: "SQLite's rollback journal works on all nodes, also with `PRAGMA mmap_size`."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_lock_refreshes_a_files_mappings() {
     let s = Shared::new(3);
     for kind in [LockKind::Process, LockKind::Flock] {
@@ -101,7 +101,7 @@ fn a_lock_refreshes_a_files_mappings() {
 
 /// semantics.md: "Other nodes see a store after `msync`, `munmap`, or the `close` of any descriptor of the file."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn other_nodes_see_synced_stores() {
     let s = Shared::new(2);
     let seen = || {
@@ -129,7 +129,7 @@ fn other_nodes_see_synced_stores() {
 
 /// semantics.md: "When two nodes change one page, Pulsar keeps the changed bytes of both."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn one_page_keeps_stores_of_two_nodes() {
     let s = Shared::new(3);
     let mut maps = [0, 1].map(|at| Mapping::new(&s.files[at], 3 * PAGE, true).expect("mmap succeeds"));
@@ -165,7 +165,7 @@ type Look = fn(&File);
 
 /// semantics.md: "When two nodes change one page, Pulsar keeps the changed bytes of both."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn stores_preserve_adjacent_remote_writes() {
     let s = Shared::new(1);
     let text = || vec![b'.'; 1000];
@@ -227,7 +227,7 @@ fn stores_preserve_adjacent_remote_writes() {
 
 /// semantics.md: "The kernel drops a store beyond the file size that this node last saw."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn stores_count_up_to_the_known_size() {
     let s = Shared::new(1);
     for round in 0..10u8 {
@@ -245,7 +245,7 @@ fn stores_count_up_to_the_known_size() {
 
 /// semantics.md: "Call `msync` before another node writes there."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn synced_stores_never_replace_later_writes() {
     let s = Shared::new(1);
     let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
@@ -266,7 +266,7 @@ fn synced_stores_never_replace_later_writes() {
 
 /// semantics.md: "When two nodes change one page, Pulsar keeps the changed bytes of both."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn lost_stores_can_be_repeated() {
     let cluster = RealCluster::up(&Options::default());
     cluster.wait_healthy();
@@ -302,7 +302,7 @@ fn lost_stores_can_be_repeated() {
 
 /// semantics.md: "When two nodes change one page, Pulsar keeps the changed bytes of both."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "long: needs thousands of rounds to meet its race"]
 fn stores_during_truncation_preserve_later_writes() {
     let s = Shared::new(1);
     let is_over = AtomicBool::new(false);
@@ -338,7 +338,7 @@ fn stores_during_truncation_preserve_later_writes() {
 
 /// semantics.md: "`copy_file_range` into a mapped page keeps the stores beside the copy."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn copies_into_a_page_keep_its_stores() {
     let s = Shared::new(3);
     let source = s.cluster.mount(1).join("source");
@@ -373,7 +373,7 @@ fn copies_into_a_page_keep_its_stores() {
 
 /// semantics.md: "A time or capability that a program sets after a store stays when the kernel writes the page back."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn write_back_keeps_later_times_and_capabilities() {
     let s = Shared::new(1);
     let past = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
@@ -401,7 +401,7 @@ fn write_back_keeps_later_times_and_capabilities() {
 
 /// semantics.md: "Stores into a private mapping stay there."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn stores_into_a_private_mapping_stay_there() {
     let s = Shared::new(3);
     for (round, how) in [(1u8, "read-only"), (2, "for writing"), (3, "read-only")] {
@@ -435,7 +435,7 @@ fn stores_into_a_private_mapping_stay_there() {
 
 /// semantics.md: "A truncation on another node discards stores beyond the cut, unless the file has grown again."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn stores_never_undo_a_truncation() {
     let s = Shared::new(2);
     for round in 0..10 {

@@ -44,7 +44,7 @@ fn finds(cluster: &RealCluster, path: &str, dirs: &[PathBuf], args: &[&str]) {
 
 /// semantics.md: "What `write()` returned, every node reads."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn nothing_is_stale_on_another_node() {
     let cluster = RealCluster::up(&Options::default());
     let matrix = env!("CARGO_BIN_EXE_coherence");
@@ -57,7 +57,7 @@ fn nothing_is_stale_on_another_node() {
 
 /// semantics.md: "`O_DIRECT` works at any offset and length, and sees the same data as all other calls."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn three_mounts_change_one_file_coherently() {
     let cluster = RealCluster::up(&Options::default());
     let fsx = env!("CARGO_BIN_EXE_fsx2");
@@ -70,7 +70,7 @@ fn three_mounts_change_one_file_coherently() {
 /// Runs all operations that the oracle knows, including `O_DIRECT`, in turn on 1 to 4 nodes.
 /// semantics.md: "Pulsar behaves as one local POSIX file system that all nodes share."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn mounts_match_the_oracle() {
     let cluster = RealCluster::up(&Options { nodes: 4, ..Options::default() });
     let oracle = env!("CARGO_BIN_EXE_oracle");
@@ -90,7 +90,7 @@ fn mounts_match_the_oracle() {
 /// semantics.md: "`rename` between directories returns `ESTALE` for a directory that is in use on this node and that another node
 /// has moved."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn renames_fail_for_moved_directories_in_use() {
     type Do<'a> = &'a dyn Fn(&Path) -> std::io::Result<()>;
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
@@ -134,7 +134,7 @@ fn renames_fail_for_moved_directories_in_use() {
 /// explain all results. Clients that sometimes return earlier bytes must be found, even on one node.
 /// semantics.md: "All nodes see one order of the operations on a file, and one order of the changes to the names in a directory."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn concurrent_calls_have_one_order() {
     let cluster = RealCluster::up(&Options::default());
     let linear = env!("CARGO_BIN_EXE_linear");
@@ -151,7 +151,7 @@ fn concurrent_calls_have_one_order() {
 
 /// semantics.md: "While other nodes change a directory, `readdir` returns every name that stays, and each name at most once."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "long: lists 20,000 names many times"]
 fn big_directories_are_listed_without_gaps() {
     let cluster = RealCluster::up(&Options::default());
     let daemons: Vec<String> = cluster.daemons().iter().map(ToString::to_string).collect();
@@ -172,7 +172,7 @@ fn locker(file: &Path) -> Worker {
 /// semantics.md: "`F_SETLKW` returns `EDEADLK` to one process in a deadlock, even across nodes."
 /// semantics.md: "A signal ends a wait with `EINTR`, even with `SA_RESTART`."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn locks_hold_between_nodes() {
     let cluster = RealCluster::up(&Options::default());
     good(&cluster, LOCKS, &cluster.mounts(), &["check", "--counts", "100"]);
@@ -193,7 +193,7 @@ fn file(cluster: &RealCluster, name: &str) -> Vec<PathBuf> {
 
 /// semantics.md: "`flock` and `fcntl` locks exclude programs on all nodes, and end with their process or their node."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_dead_node_loses_only_its_locks() {
     let cluster = RealCluster::up(&Options::default());
     cluster.wait_healthy();
@@ -240,7 +240,7 @@ fn a_dead_node_loses_only_its_locks() {
 
 /// semantics.md: "A node that is cut off loses its locks. Descriptors that had such a file open there then return `EIO`."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_cut_off_node_loses_its_locks() {
     const LATE: Duration = Duration::from_secs(60);
     let cluster = RealCluster::up(&Options { netns: true, ..Options::default() });
@@ -316,7 +316,7 @@ fn a_cut_off_node_loses_its_locks() {
 /// If Pulsar made the kernel drop all names (FUSE_NOTIFY_INC_EPOCH), the kernel would drop directories until their next
 /// lookup. A process's working directory would count as removed meanwhile.
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_working_directory_survives_changes_by_others() {
     let cluster = RealCluster::up(&Options::default());
     let (here, there) = (cluster.mount(1).join("a/b/c"), cluster.mount(3).join("a/b/c"));
@@ -386,7 +386,7 @@ fn count_beside(cluster: &RealCluster, name: &str, change: impl Fn(&File, u64) +
 
 /// semantics.md: "A read that begins later finds it, on any node and whatever the clocks say."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn reads_stay_current_during_local_changes() {
     let cluster = RealCluster::up(&Options::default());
     count_beside(&cluster, "truncated", |file, n| file.set_len(8192 + n % 5000).expect("truncate succeeds"));
@@ -396,7 +396,7 @@ fn reads_stay_current_during_local_changes() {
 /// A thread that calls the kernel for a mount of its own process waits for that process, and cannot be killed. If it shared
 /// the descriptors of the process, the process could never end.
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn querying_threads_share_no_kernel_descriptor() {
     let cluster = RealCluster::up(&Options::default());
     std::fs::write(cluster.mount(1).join("f"), "here").expect("a file");
@@ -422,7 +422,7 @@ fn querying_threads_share_no_kernel_descriptor() {
 /// Each write makes the kernel drop the attributes that it is just receiving.
 /// semantics.md: "The same holds for names and attributes."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn open_checks_the_current_mode_during_writes() {
     use std::os::unix::fs::{FileExt, PermissionsExt};
     use std::os::unix::process::CommandExt;
@@ -455,7 +455,7 @@ fn open_checks_the_current_mode_during_writes() {
 /// semantics.md: "When `chown` or `chmod` returns, every node applies the new owner, group, set-id and sticky bits, also to open
 /// descriptors."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn every_node_applies_a_new_owner() {
     const USER: u32 = 4711;
     let cluster = RealCluster::up(&Options::default());
@@ -493,7 +493,7 @@ fn every_node_applies_a_new_owner() {
 /// semantics.md: "When `chown` or `chmod` returns, every node applies the new owner, group, set-id and sticky bits, also to open
 /// descriptors."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn every_node_applies_a_sticky_bit() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let dir = cluster.mount(1).join("dir");
@@ -515,7 +515,7 @@ fn every_node_applies_a_sticky_bit() {
 /// (Its kernel cannot move the directory by itself while files are created or removed there.)
 /// semantics.md: "From Linux 6.18 on, both calls always find directories that nobody uses."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn busy_nodes_find_moved_directories() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (one, two) = (cluster.mount(1), cluster.mount(2));
@@ -548,7 +548,7 @@ fn busy_nodes_find_moved_directories() {
 
 /// The kernel retries a rename only once. So a path through several moved directories must not need one retry for each.
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn renames_pass_through_moved_directories() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (one, two) = (cluster.mount(1), cluster.mount(2));
@@ -589,7 +589,7 @@ fn at_once(rounds: usize, act: impl Fn(usize, usize) -> std::io::Result<()> + Sy
 /// this way. (The kernel skips a rename if it finds the same inode under both names.)
 /// semantics.md: "When several nodes `rename` a file to claim it, one succeeds."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn one_of_two_concurrent_renames_succeeds() {
     const ROUNDS: usize = 120;
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
@@ -640,7 +640,7 @@ fn one_of_two_concurrent_renames_succeeds() {
 
 /// Deployments swap a link in this way.
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn swapped_links_never_vanish() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (here, there) = (cluster.mount(1), cluster.mount(2));

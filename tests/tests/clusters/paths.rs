@@ -13,7 +13,7 @@ fn names_pair(status: &Value, pair: [usize; 2]) -> bool {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn writers_continue_when_two_followers_part() {
     let cluster = RealCluster::up(&Options { netns: true, ..Options::default() });
     cluster.wait_healthy();

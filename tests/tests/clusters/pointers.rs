@@ -11,9 +11,9 @@ fn has_problem(status: &serde_json::Value, code: &str) -> bool {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn damaged_files_destroy_no_new_ones() {
-    let cluster = RealCluster::up(&Options::pooled());
+    let cluster = RealCluster::up(&Options::default());
     // The inodes lie on n1 and n2. Some of the data goes to the mirror on n2 and n3, where only n3 gets it.
     cluster.kill(&[2]);
     sh(&cluster.mount(3), "for n in 1 2 3 4 5 6; do dd if=/dev/zero of=old$n bs=1M count=2 conv=fsync status=none; done");
@@ -41,13 +41,13 @@ fn damaged_files_destroy_no_new_ones() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn failed_empty_disks_show_and_return() {
     let dir = tempfile::tempdir_in("/var/tmp").expect("a directory");
     let image = dir.path().join("image");
     File::create(&image).and_then(|file| file.set_len(200 << 20)).expect("an image");
     let bad = BadDisk::serve(&image);
-    let cluster = RealCluster::up(&Options::pooled());
+    let cluster = RealCluster::up(&Options::default());
     pulsar(&cluster, 1, &["balance", "stop"]);
     pulsar(&cluster, 3, &["disk", "add", &bad.image().to_string_lossy()]);
     bad.order("write EIO");

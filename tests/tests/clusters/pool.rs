@@ -11,7 +11,7 @@ fn mib(mount: &Path) -> u64 {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn file_systems_share_the_pool() {
-    let cluster = RealCluster::up(&Options::pooled());
+    let cluster = RealCluster::up(&Options::default());
     let (all, mount) = (mib(&cluster.mount(1)), cluster.dir().join("other"));
     pulsar(&cluster, 2, &["mkfs", "first", "--size", "128M"]);
     pulsar(&cluster, 2, &["fs", "rename", "first", "other"]);
@@ -42,7 +42,7 @@ fn file_systems_share_the_pool() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_cluster_moves_to_other_machines() {
-    let cluster = RealCluster::up(&Options::pooled());
+    let cluster = RealCluster::up(&Options::default());
     let sum = sh(&cluster.mount(1), "fallocate -l 400M big; head -c 20M /dev/urandom | tee old | md5sum");
     let fourth = Joined::new(&cluster, 1, "n4", &free_address());
     let load = Load::start(fourth.mount.join("load"));
@@ -80,7 +80,7 @@ fn a_cluster_moves_to_other_machines() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn removed_files_make_room_for_others() {
-    let cluster = RealCluster::up(&Options::pooled());
+    let cluster = RealCluster::up(&Options::default());
     let (first, other) = (cluster.mount(1), cluster.dir().join("other"));
     pulsar(&cluster, 2, &["mkfs", "other"]);
     sh(cluster.dir(), "mkdir other");
@@ -101,7 +101,7 @@ fn removed_files_make_room_for_others() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn trims_and_drains_spare_busy_writers() {
-    let cluster = RealCluster::up(&Options { disk_size: "3G", ..Options::pooled() });
+    let cluster = RealCluster::up(&Options { disk_size: "3G", ..Options::default() });
     let loads = [1, 2, 3].map(|node| Load::start(cluster.mount(node).join(format!("load{node}"))));
     let swell = |node: usize| {
         let script = "mkdir $d; fallocate -l 200M $d/big; seq 200000 > $d/list; sync $d/list";
@@ -125,7 +125,7 @@ fn trims_and_drains_spare_busy_writers() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn new_disks_get_existing_data() {
-    let cluster = RealCluster::up(&Options::pooled());
+    let cluster = RealCluster::up(&Options::default());
     let sum = sh(&cluster.mount(1), "fallocate -l 700M big; head -c 5M /dev/urandom | tee old | md5sum; sync old");
     pulsar(&cluster, 1, &["balance", "stop"]);
     pulsar(&cluster, 1, &["disk", "add", &format!("{}:512M", cluster.dir().join("second.img").display())]);

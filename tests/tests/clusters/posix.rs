@@ -16,7 +16,7 @@ use tests::sys::{self, Mapping};
 /// semantics.md: "A process can still read the attributes of a removed file that it holds by `O_PATH`, as working directory, or
 /// as open FIFO or device."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn removed_files_keep_their_attributes_while_held() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let here = cluster.mount(1);
@@ -43,7 +43,7 @@ fn removed_files_keep_their_attributes_while_held() {
 
 /// semantics.md: "Reads with `O_NOATIME` leave it unchanged."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn o_noatime_reads_keep_the_access_time() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let here = cluster.mount(1);
@@ -70,7 +70,7 @@ fn o_noatime_reads_keep_the_access_time() {
 
 /// semantics.md: "The last `mount` decides, and so does a `remount` if `/etc/fstab` lists the file system."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn remounts_change_options_and_survive_restarts() {
     let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
     let here = cluster.mount(1);
@@ -99,7 +99,7 @@ fn remounts_change_options_and_survive_restarts() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn remote_renames_invalidate_old_names() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (here, there) = (cluster.mount(1), cluster.mount(2));
@@ -119,7 +119,7 @@ fn remote_renames_invalidate_old_names() {
 /// semantics.md: "A write or `msync` stores what fits, and a reservation that does not fit takes nothing."
 /// semantics.md: "A write that fails can have written a part."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn failed_asynchronous_writes_keep_other_nodes_data() {
     let cluster = RealCluster::up(&Options { nodes: 2, disk_size: "256M", ..Options::default() });
     let (here, there) = (cluster.mount(1), cluster.mount(2));
@@ -162,7 +162,7 @@ fn failed_asynchronous_writes_keep_other_nodes_data() {
 /// semantics.md: "A name has up to 255 bytes, any but `/` and NUL. A file has up to 5,468 names (`EMLINK`); ext4 allows
 /// 65,000."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_file_has_5468_names_at_most() {
     const NAMES: u64 = 5468;
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
@@ -200,7 +200,7 @@ fn a_file_has_5468_names_at_most() {
 /// semantics.md: "While other nodes change a directory, `readdir` returns every name that stays, and each name at most once. It
 /// does so from any `telldir` position."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn directory_positions_survive_changes_by_other_nodes() {
     const NAMES: usize = 3000;
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
@@ -292,7 +292,7 @@ fn hex(bytes: &[u8]) -> String {
 
 /// semantics.md: "The same holds for names and attributes."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn access_lists_are_never_outdated() {
     const LIST: &str = "system.posix_acl_access";
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
@@ -319,7 +319,7 @@ fn access_lists_are_never_outdated() {
 
 /// semantics.md: "`O_APPEND` writes of all nodes go to the end of the file, and stay whole up to 1,020 KiB."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn appended_records_of_two_nodes_stay_whole() {
     const RECORD: usize = 1020 * 1024;
     const RECORDS: usize = 12;
@@ -380,7 +380,7 @@ fn appended_records_of_two_nodes_stay_whole() {
 /// semantics.md: "With `O_SYNC` or `O_DSYNC`, `write`, `copy_file_range` and `fallocate` return when all in-sync copies are
 /// durable."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn synchronous_writes_survive_killing_all_daemons() {
     let cluster = RealCluster::up(&Options::default());
     let dir = cluster.mount(1);
@@ -412,7 +412,7 @@ fn synchronous_writes_survive_killing_all_daemons() {
 
 /// semantics.md: "The previous owner can no longer change mode, owner, times or access lists."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn previous_owners_cannot_change_attributes() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (here, there) = (cluster.mount(1), cluster.mount(2));
@@ -445,7 +445,7 @@ fn previous_owners_cannot_change_attributes() {
 
 /// semantics.md: "These calls and `fallocate` also remove the set-id bits, as Linux does, whichever node set them."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn any_change_removes_set_id_bits() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (here, there) = (cluster.mount(1).join("program"), cluster.mount(2).join("program"));
@@ -574,7 +574,7 @@ fn large_xattrs(dir: &Path) {
 /// semantics.md: "`user.`, `trusted.` and `security.` attributes behave as on ext4 and XFS, including all errors."
 /// semantics.md: "A value has up to 65,536 bytes, and the list of names 64 KiB (`E2BIG`)."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn extended_attributes_behave_as_on_ext4() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let got = xattr_calls(&cluster.mount(1));
@@ -608,7 +608,7 @@ fn extended_attributes_behave_as_on_ext4() {
 
 /// semantics.md: "`rename` refuses `RENAME_EXCHANGE` with `RENAME_WHITEOUT` (`EINVAL`)."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn contradictory_renames_are_refused() {
     let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
     let (a, b) = (cluster.mount(1).join("a"), cluster.mount(1).join("b"));
@@ -629,7 +629,7 @@ fn contradictory_renames_are_refused() {
 /// semantics.md: "`SEEK_DATA` takes reserved space for a hole until a program writes there."
 /// semantics.md: "`fallocate` refuses `COLLAPSE_RANGE`, `INSERT_RANGE` and `UNSHARE_RANGE` (`EOPNOTSUPP`)."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn space_is_counted_as_documented() {
     let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
     let path = cluster.mount(1).join("file");
@@ -670,7 +670,7 @@ fn space_is_counted_as_documented() {
 
 /// semantics.md: "`FS_IOC_GETFLAGS` (`chattr`) returns `ENOTTY`."
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn unsupported_calls_return_errors() {
     const FS_IOC_GETFLAGS: u64 = 0x8008_6601;
     let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });

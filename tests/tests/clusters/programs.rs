@@ -23,7 +23,7 @@ fn script(name: &str, env: &[(&str, &str)]) {
         println!("{what}");
         return;
     }
-    let cluster = RealCluster::up(&Options::pooled());
+    let cluster = RealCluster::up(&Options::default());
     let begun = clock();
     let mut command = Command::new(&path);
     command.args(cluster.mounts()).env("PULSAR", cluster.program()).envs(env.iter().copied());
@@ -34,9 +34,9 @@ fn script(name: &str, env: &[(&str, &str)]) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "long: runs all jobs of the benchmark; alone, because it calls sync"]
 fn the_benchmark_measures_two_nodes() {
-    let cluster = RealCluster::up(&Options::pooled());
+    let cluster = RealCluster::up(&Options::default());
     let mounts = cluster.mounts();
     let plot = cluster.dir().join("plot.svg");
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
@@ -50,10 +50,10 @@ fn the_benchmark_measures_two_nodes() {
 }
 
 macro_rules! scripts {
-    ($($test:ident: $name:literal $(, $key:literal = $value:literal)*;)*) => {
+    ($reason:literal: $($test:ident: $name:literal $(, $key:literal = $value:literal)*;)*) => {
         $(
             #[test]
-            #[ignore = "needs root and /dev/fuse: run by ci"]
+            #[ignore = $reason]
             fn $test() {
                 script($name, &[$(($key, $value)),*]);
             }
@@ -61,17 +61,20 @@ macro_rules! scripts {
     };
 }
 
-scripts! {
+scripts! { "needs root and /dev/fuse":
     git_from_three_nodes: "git.sh", "ROUNDS" = "4";
     cargo_from_three_nodes_into_one_target: "cargo.sh";
     sqlite_from_three_nodes: "sqlite.sh";
-    postgres_moves_from_node_to_node: "postgres.sh", "SECONDS_OF_LOAD" = "3";
     rsync_transfers_nothing_twice: "rsync.sh";
     tar_cp_find_and_du_say_the_same: "listing.sh";
     maildir_from_three_nodes: "maildir.sh", "MESSAGES" = "60";
     stressors_verify: "stress.sh", "SECONDS_EACH" = "1";
+    fio_measures_a_mount: "fio.sh";
+}
+
+scripts! { "long: needs programs that take minutes to install":
+    postgres_moves_from_node_to_node: "postgres.sh", "SECONDS_OF_LOAD" = "3";
     pjdfstest_passes: "pjdfstest.sh";
     fsx_finds_nothing: "fsx.sh", "OPS" = "20000";
     monitors_see_locks_and_failures: "monitoring.sh";
-    fio_measures_a_mount: "fio.sh";
 }

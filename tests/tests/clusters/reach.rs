@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 use tests::cluster::{Options, RealCluster, clock, sh, within};
 
+/// The file system is reserved, so that its mirrors cover all pairs of nodes from the start.
 const FIVE: Options = Options { nodes: 5, disk_size: "1G", copies: 2, netns: false, timings: "normal", reserve: true };
 
 fn took<T>(what: &str, body: impl FnOnce() -> T) -> (Duration, T) {
@@ -33,7 +34,7 @@ fn nodes_of_last_mirror(cluster: &RealCluster) -> Vec<usize> {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn creates_succeed_despite_a_lost_mirror() {
     const FILES: u8 = 20;
     let cluster = RealCluster::up(&FIVE);
@@ -69,7 +70,7 @@ fn creates_succeed_despite_a_lost_mirror() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn closing_and_unmounting_need_no_majority() {
     let cluster = RealCluster::up(&FIVE);
     write_synced(&cluster.mount(5).join("safe"), b"safe");

@@ -44,7 +44,7 @@ fn below_the_mounts(cluster: &RealCluster) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn synced_records_survive_restarts() {
     let restarts = std::env::var("PULSAR_RESTARTS").map_or(RESTARTS, |n| n.parse().expect("PULSAR_RESTARTS is a number"));
     let cluster = RealCluster::up(&Options::default());
@@ -100,7 +100,7 @@ fn synced_records_survive_restarts() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn recent_data_survives_a_clean_stop() {
     let cluster = RealCluster::up(&Options::default());
     for round in 0..3 {
@@ -131,7 +131,7 @@ fn recent_data_survives_a_clean_stop() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn two_nodes_recover_after_each_restart() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     for round in 0..4 {
@@ -147,7 +147,7 @@ fn two_nodes_recover_after_each_restart() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn restarts_never_uncover_the_mount_point() {
     let cluster = RealCluster::up(&Options::default());
     let mount = cluster.mount(1);
@@ -170,7 +170,7 @@ fn restarts_never_uncover_the_mount_point() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_late_disk_returns_with_its_data() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let hidden = |node: usize| cluster.dir().join(format!("hidden-{node}"));
@@ -205,7 +205,7 @@ fn a_late_disk_returns_with_its_data() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn dead_mounts_are_replaced_and_never_uncovered() {
     use ::fs::shell::{MountOptions, Unmount, mount, replace, unmount};
     // Only Linux 6.5 and newer support the first way.
@@ -237,7 +237,7 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn mounts_stay_unmounted() {
     let cluster = RealCluster::up(&Options::default());
     let mounted = |node: usize| {
@@ -266,7 +266,7 @@ fn mounts_stay_unmounted() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn stop_and_unmount_need_no_majority() {
     let cluster = RealCluster::up(&Options { nodes: 5, ..Options::default() });
     fs::write(cluster.mount(4).join("file"), "x").expect("a file");
@@ -287,7 +287,7 @@ fn stop_and_unmount_need_no_majority() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn commands_find_daemons_without_usual_paths() {
     let cluster = RealCluster::up(&Options::default());
     cluster.stop(&[3]);
@@ -302,7 +302,7 @@ fn commands_find_daemons_without_usual_paths() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_daemon_waits_for_its_address() {
     let cluster = RealCluster::up(&Options { netns: true, ..Options::default() });
     let settings = fs::read_to_string(cluster.config(2)).expect("the read succeeds");

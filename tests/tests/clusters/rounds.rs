@@ -6,7 +6,7 @@ use std::time::Duration;
 use tests::cluster::run;
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn acknowledged_data_survives_all_faults() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_rounds"));
     command.args(["--faults", "kill,freeze,cut,power", "--rounds", "4", "--silence", "5"]);
@@ -16,7 +16,7 @@ fn acknowledged_data_survives_all_faults() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "long: takes two minutes alone"]
 fn heavy_loads_survive_slow_and_partial_networks() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_rounds"));
     command.args(["--load", "small,scatter,pool", "--mib", "32", "--faults", "slow,restart,crash,pair", "--rounds", "4"]);

@@ -41,7 +41,7 @@ fn described(dir: &Path) -> String {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn salvage_recovers_all_files_from_one_disk() {
     let cluster = RealCluster::up(&Options { nodes: 2, disk_size: "512M", ..Options::default() });
     let mount = cluster.mount(2);
@@ -111,7 +111,7 @@ fn both_say(cluster: &RealCluster, disks: &[&Path], code: i32, text: &str) -> St
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn old_disks_never_pass_for_complete() {
     // With three copies, one disk has all files.
     let cluster = RealCluster::up(&Options { copies: 3, disk_size: "256M", ..Options::default() });
@@ -128,7 +128,7 @@ fn old_disks_never_pass_for_complete() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root; alone, because its namespace keeps all mounts alive"]
 fn protected_and_damaged_disks_are_read() {
     let cluster = RealCluster::up(&Options { nodes: 1, disk_size: "256M", ..Options::default() });
     let (disk, mount) = (cluster.disk(1), cluster.mount(1));

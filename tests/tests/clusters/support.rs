@@ -10,7 +10,7 @@ fn on_first(cluster: &RealCluster, line: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs the built program: run by ci"]
+#[ignore = "needs the built program"]
 fn wrong_names_get_clear_errors() {
     let sh = |line: &str| sh(Path::new("/"), &format!("P='{}'; {line} 2>&1", pulsar().display()));
     assert!(sh("! PULSAR_CONFIG=/missing.toml \"$P\" status").contains("PULSAR_CONFIG names /missing.toml"));
@@ -19,7 +19,7 @@ fn wrong_names_get_clear_errors() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn doctor_reports_mistakes_but_no_secrets() {
     let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
     let sh = |line: &str| on_first(&cluster, line);
@@ -40,7 +40,7 @@ fn doctor_reports_mistakes_but_no_secrets() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn interrupted_mount_leaves_no_mount() {
     let cluster = RealCluster::up(&Options::default());
     let sh = |line: &str| on_first(&cluster, line);
@@ -55,7 +55,7 @@ fn interrupted_mount_leaves_no_mount() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn status_tells_starting_from_cut_off() {
     let cluster = RealCluster::up(&Options::default());
     cluster.kill(&[1, 2, 3]);
@@ -65,7 +65,7 @@ fn status_tells_starting_from_cut_off() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse: run by ci"]
+#[ignore = "needs root and /dev/fuse"]
 fn status_page_listens_at_a_name() {
     let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
     cluster.stop(&[1]);

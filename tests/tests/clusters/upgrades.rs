@@ -1,19 +1,55 @@
-//! Clusters that run the previous release and this one together.
+//! Clusters that run an earlier release and this one together.
 
 use crate::common::*;
 use std::path::Path;
 use std::process::Command;
 use tests::cluster::{RealCluster, sh};
 
-#[test]
-#[ignore = "needs root and /dev/fuse"]
-fn nodes_upgrade_one_by_one() {
-    let built = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("previous.sh")).output().expect("a shell");
+const VERSION_0_1: &str = "03c99a0aa330d55d6d9697f8bae0876fdf88233c";
+const VERSION_0_2: &str = "0b7413b37f1bcb85f2173c956f9fbd32b6a2eff3";
+
+/// The path of a release's program. `None` if this checkout lacks the history.
+fn release(commit: &str) -> Option<String> {
+    let built = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("previous.sh")).arg(commit).output().expect("a shell");
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    let previous = String::from_utf8_lossy(&built.stdout).trim().to_owned();
-    if previous.is_empty() {
-        return println!("skipped: this checkout lacks the history");
+    let program = String::from_utf8_lossy(&built.stdout).trim().to_owned();
+    if program.is_empty() {
+        println!("skipped: this checkout lacks the history");
     }
+    (!program.is_empty()).then_some(program)
+}
+
+/// The programs of all nodes keep running, also those of the node that restarts.
+#[test]
+#[ignore = "long: builds an old release"]
+fn nodes_upgrade_under_their_programs() {
+    let Some(previous) = release(VERSION_0_2) else { return };
+    for order in [[1, 2, 3], [3, 2, 1]] {
+        let installed = tempfile::tempdir_in(tests::cluster::base()).expect("a directory");
+        let program = installed.path().join("pulsar").display().to_string();
+        sh(installed.path(), &format!("cp '{previous}' pulsar"));
+        let cluster = RealCluster::stored(3, |dir| drop(sh(dir, &format!("'{program}' dev up --disk-size 1G --dir \"$PWD\""))));
+        let loads = order.map(|node| (node, Load::start(cluster.mount(node).join(format!("by-{node}")))));
+        sh(installed.path(), &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()));
+        for node in order {
+            pulsar(&cluster, node, &["restart"]);
+            cluster.wait_healthy();
+            // Each step makes the pool grow, with daemons of both versions.
+            sh(&cluster.mount(order[2]), &format!("fallocate -l 200M big-{node}; sync big-{node}"));
+        }
+        for (node, load) in loads {
+            let files = load.stop();
+            check(cluster.mount(node % 3 + 1).join(format!("by-{node}")), files);
+        }
+        cluster.wait_status(1, "no problem", SOON, |status| status["problems"].as_array().is_some_and(Vec::is_empty));
+        cluster.fsck(2);
+    }
+}
+
+#[test]
+#[ignore = "long: builds an old release"]
+fn nodes_upgrade_one_by_one() {
+    let Some(previous) = release(VERSION_0_1) else { return };
     // The first node leads, so both versions lead a mixed cluster.
     for order in [[1, 2, 3], [3, 2, 1]] {
         let cluster = RealCluster::stored(3, |dir| drop(sh(dir, &format!("'{previous}' dev up --disk-size 1G --dir \"$PWD\""))));

@@ -121,7 +121,7 @@ pub struct UpArgs {
     #[arg(long)]
     netns: bool,
     /// Memory for each node's block cache, in MiB
-    #[arg(long, default_value_t = 128, hide_short_help = true)]
+    #[arg(long, default_value_t = crate::settings::CACHE_MIB, hide_short_help = true)]
     cache_mib: u32,
     /// How soon a silent node is declared dead: quick, normal, patient. A dead process is noticed at once in any case
     #[arg(long, default_value = "normal", hide_short_help = true)]

@@ -1,0 +1,57 @@
+//! The runs of the simulator: seeds that are the same each time, seeds that failed once, and seeds that depend on the commit.
+
+use crate::steps::Depth;
+use std::path::Path;
+use std::process::Command;
+
+/// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
+const FIXED: [(&str, u64, [u64; 3]); 12] = [
+    ("", 1, [4, 12, 60]),
+    ("--nodes 5", 1, [1, 6, 30]),
+    ("--nodes 4 --pooled", 1, [2, 12, 20]),
+    ("--steps 200 --faults none", 1, [0, 3, 20]),
+    ("--steps 150 --faults none --mode exact", 1, [1, 6, 20]),
+    ("--steps 150 --faults none --mode exact --nodes 1", 21, [0, 3, 10]),
+    ("--steps 150 --faults none --mode exact --nodes 2", 31, [0, 3, 10]),
+    ("--steps 150 --faults none --mode exact --nodes 4", 41, [0, 2, 6]),
+    ("--mode exact --nodes 4", 1, [0, 3, 6]),
+    ("--mode linear", 1, [2, 10, 30]),
+    ("--mode linear --faults none", 1, [0, 6, 20]),
+    ("--mode linear --nodes 5", 1, [0, 4, 10]),
+];
+
+/// Each of these has found a bug.
+const REGRESSIONS: [&str; 8] = [
+    "--seed 162",
+    "--seed 199401378 --steps 150",
+    "--seed 5012",
+    "--seed 301301 --mode concurrent --steps 40",
+    "--seed 201674 --mode exact",
+    "--seed 840233 --mode exact",
+    "--seed 147047744 --steps 150",
+    "--seed 5 --nodes 5 --mode concurrent",
+];
+
+/// Like `FIXED`. The first seed is added to that of the commit.
+const FRESH: [(&str, u64, [u64; 3]); 2] = [("--steps 150", 0, [0, 4, 30]), ("--nodes 5", 1000, [0, 2, 15])];
+
+const LONG: [&str; 2] = ["--sweep 19", "--costs --nodes 100"];
+
+/// The arguments of each run, and whether it explores new seeds.
+pub(crate) fn runs(root: &Path, depth: Depth) -> Vec<(String, bool)> {
+    let range = |base: u64, explores| {
+        move |(options, first, counts): &(&str, u64, [u64; 3])| {
+            let (first, count) = (base + first, counts[depth as usize]);
+            (count > 0).then(|| (format!("--seeds {first}..{} {options}", first + count), explores))
+        }
+    };
+    let named = REGRESSIONS.iter().filter(|_| depth >= Depth::Full).chain(LONG.iter().filter(|_| depth == Depth::Long));
+    let fresh = FRESH.iter().filter_map(range(seed_of_commit(root), true));
+    FIXED.iter().filter_map(range(0, false)).chain(named.map(|args| ((*args).into(), false))).chain(fresh).collect()
+}
+
+fn seed_of_commit(root: &Path) -> u64 {
+    let output = Command::new("git").args(["rev-parse", "HEAD"]).current_dir(root).output();
+    let text = output.map(|o| String::from_utf8_lossy(&o.stdout).into_owned()).unwrap_or_default();
+    u64::from_str_radix(text.get(..7).unwrap_or("0"), 16).unwrap_or(0) + 1_000_000
+}
