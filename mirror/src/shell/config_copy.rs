@@ -2,7 +2,7 @@
 //! recover its data.
 //!
 //! ```text
-//! the two halves of the blocks between the labels and the log, written in turn; the valid one with the higher number wins
+//! the two halves of the blocks between the labels and the log, written one after the other; the valid one with the higher number wins
 //!   magic "PULSARCF" | format u32 | length u32 | number u64 | blake3 of the rest (32) | configuration (postcard)
 //! ```
 //!
@@ -124,21 +124,24 @@ pub async fn has_room(device: &dyn BlockDevice, config: &Config) -> bool {
     encode(config, 0, room(device).await).is_some()
 }
 
-/// Writes a configuration, or skips it if it is too large.
+/// Writes a configuration, or skips it if it is too large. Both copies get it, so that one bad sector brings back no older one.
 ///
 /// # Errors
 /// If the disk cannot be read or written.
 pub async fn write(device: &dyn BlockDevice, config: &Config) -> io::Result<()> {
-    let number = read(device).await?.map_or(0, |(n, _)| n) + 1;
+    let newest = read(device).await?.map_or(0, |(number, _)| number);
     let room = room(device).await;
-    let Some(bytes) = encode(config, number, room) else {
-        tracing::warn!(
-            "the configuration is too large to store on the disks as well; offline checks will need the state directory"
-        );
-        return Ok(());
-    };
-    device.write(FIRST + number % 2 * room, vec![bytes]).await?;
-    device.flush().await
+    for number in [newest + 1, newest + 2] {
+        let Some(bytes) = encode(config, number, room) else {
+            tracing::warn!(
+                "the configuration is too large to store on the disks as well; offline checks will need the state directory"
+            );
+            break;
+        };
+        device.write(FIRST + number % 2 * room, vec![bytes]).await?;
+        device.flush().await?;
+    }
+    Ok(())
 }
 
 /// Writes a configuration to several disks. A disk that fails or hangs holds up the others only for a moment.
@@ -178,20 +181,17 @@ mod tests {
     use cluster::testing::test_config;
 
     #[tokio::test]
-    async fn the_newest_intact_copy_wins() {
+    async fn either_copy_holds_the_newest_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let device = FileDevice::create(dir.path().join("d"), 1 << 20).unwrap();
         assert!(read(&device).await.unwrap().is_none());
         let mut config = test_config(3, 2, 1 << 18);
-        for epoch in 1..=4 {
+        for (epoch, damaged) in (1..=4).zip([0, 0, 1, 1]) {
             config.epoch = cluster::Epoch(epoch);
             write(&device, &config).await.unwrap();
-            assert_eq!(read(&device).await.unwrap(), Some((epoch, config.clone())));
+            device.write(FIRST + damaged * room(&device).await, vec![Bytes::from(vec![7; BLOCK_SIZE])]).await.unwrap();
+            assert_eq!(read(&device).await.unwrap().map(|(_, found)| found), Some(config.clone()));
         }
-        // The write of the fifth configuration is torn.
-        device.write(FIRST + room(&device).await, vec![Bytes::from(vec![7; BLOCK_SIZE])]).await.unwrap();
-        let (number, found) = read(&device).await.unwrap().unwrap();
-        assert_eq!((number, found.epoch), (4, cluster::Epoch(4)));
     }
 
     #[test]
@@ -212,7 +212,7 @@ mod tests {
         config.disks.extend((10..1010).map(|id| (cluster::DiskId(id), disk.clone())));
         config.mirrors.extend((10..8010).map(|id| (cluster::MirrorId(id), mirror.clone())));
         config.mirrors.values_mut().flat_map(|mirror| &mut mirror.members).for_each(|copy| copy.base = 1 << 33);
-        for number in 1..=2 {
+        for number in [2, 4] {
             write(&device, &config).await.unwrap();
             assert!(read(&device).await.unwrap() == Some((number, config.clone())));
         }
