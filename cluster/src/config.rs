@@ -33,6 +33,7 @@ mod nodes;
 mod pool;
 mod release;
 mod replay;
+mod revisions;
 mod safeguards;
 mod steps;
 pub mod stored;
@@ -44,6 +45,7 @@ pub use level::Level;
 pub use pool::{Drains, Pool, PoolCommand};
 pub(crate) use pool::{REGION, capacity};
 pub(crate) use replay::layout::{AREA_REGIONS_MAX, free_space_on};
+pub use revisions::Revisions;
 pub use safeguards::Safeguards;
 pub use steps::{Move, Sizing, Step};
 
@@ -89,6 +91,9 @@ pub struct Config {
     /// The failure domains, and the moves in progress.
     #[serde(skip)]
     pub placement: Placement,
+    /// The growths, trims and clearings.
+    #[serde(skip)]
+    pub revisions: Revisions,
 }
 
 /// The limits on the use of a join token.

@@ -38,6 +38,9 @@ id!(
     /// A span of stable configuration. It grows by one with every change of membership or of an in-sync set.
     Epoch(u64), "e");
 id!(
+    /// A span in which the epoch and the set of mirrors stay the same. It grows with every epoch, growth and trim.
+    Revision(u64), "r");
+id!(
     /// One period of a node's membership. The number grows when the node's daemon starts, and when the cluster readmits a
     /// node that it had declared dead.
     Incarnation(u64), "i");

@@ -56,7 +56,7 @@ pub mod transport;
 pub mod watch;
 
 pub use config::{Command, Config};
-pub use ids::{BLOCK_SIZE, BlockNo, DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
+pub use ids::{BLOCK_SIZE, BlockNo, DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId, Revision};
 pub use node::{Cluster, Layer, ProposeError, View};
 pub use roll::{PeerAddr, Roll};
 pub use time::Instant;

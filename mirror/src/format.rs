@@ -235,6 +235,8 @@ pub struct Label {
     /// A digest of the positions of the copies that were in sync in that epoch; 0 if unknown.
     /// Any other copy may also lack older blocks.
     pub copies: u64,
+    /// The number of areas that were cleared. If the cluster has counted more, the disk was rolled back.
+    pub cleared: u64,
     /// When each zone last changed, according to the records before the tail.
     pub zones: Zones,
 }
@@ -308,6 +310,7 @@ impl Label {
         put(&mut b, 176, &FEATURES_KNOWN.to_le_bytes());
         put(&mut b, 184, &self.epoch.0.to_le_bytes());
         put(&mut b, 192, &self.copies.to_le_bytes());
+        put(&mut b, 200, &self.cleared.to_le_bytes());
         put(&mut b, LABEL_ZONES_AT, &self.zones.encode());
         let sum = blake3::hash(&b[..LABEL_SUM_AT]);
         put(&mut b, LABEL_SUM_AT, sum.as_bytes());
@@ -351,6 +354,7 @@ impl Label {
             clock: word(12),
             epoch,
             copies: get_u64(b, 192),
+            cleared: get_u64(b, 200),
             zones: Zones::decode(g, &b[LABEL_ZONES_AT..]),
         };
         // The limit leaves room for sequence and generation to grow forever.
@@ -403,6 +407,7 @@ pub async fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8;
         clock: 0,
         epoch: Epoch(0),
         copies: 0,
+        cleared: 0,
         zones: Zones::empty(&geometry),
     };
     device.write(0, vec![label.encode(); 2]).await?;
@@ -622,6 +627,7 @@ mod tests {
             clock: 1234,
             epoch: Epoch(21),
             copies: 7,
+            cleared: 3,
             zones: Zones::empty(&geometry),
         }
     }

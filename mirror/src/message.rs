@@ -168,6 +168,8 @@ pub(crate) enum Request {
     SkipEmpty { mirror: MirrorId, first: u32 },
     /// Compares claims with the tags. Only a cluster with the safeguards knows it. Reply: `Owners`.
     Owners { mirror: MirrorId, claims: Vec<Ownership> },
+    /// Waits until the node knows a mirror. It concerns no disk. Only a cluster with revisions knows it. Reply: `Written`.
+    Knows(MirrorId),
 }
 
 /// A block as a server has it. The message's parts hold its contents, if any.

@@ -735,6 +735,12 @@ impl DiskCore {
         (self.label.epoch < epoch && !self.is_offline).then(|| Label { generation, epoch, copies, ..self.label.clone() })
     }
 
+    /// Returns a label that counts this many cleared areas. `None` if the current label counts as many.
+    pub(crate) fn label_after_clearing(&self, cleared: u64) -> Option<Label> {
+        let generation = self.label.generation + 1;
+        (self.label.cleared < cleared && !self.is_offline).then(|| Label { generation, cleared, ..self.label.clone() })
+    }
+
     /// Adopts a durable label that changes nothing about the log.
     pub(crate) fn relabel(&mut self, label: Label) {
         self.label = label;

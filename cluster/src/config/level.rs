@@ -19,8 +19,10 @@ impl Level {
     pub const SAFEGUARDS: Level = Level(3);
     /// The log holds steps instead of plans, and nodes have labels.
     pub const PLANNER: Level = Level(4);
+    /// Growth and trims begin no epoch.
+    pub const REVISIONS: Level = Level(5);
     /// The level of this program.
-    pub const OWN: Level = Level::PLANNER;
+    pub const OWN: Level = Level::REVISIONS;
 
     /// The level after this one.
     #[must_use]

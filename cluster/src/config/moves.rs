@@ -260,8 +260,10 @@ impl Config {
     }
 
     pub(super) fn area_cleared(&mut self, disk: DiskId, area: &Waste) -> Result<Applied, Applied> {
-        let disk = self.disks.get_mut(&disk).ok_or_else(|| refuse(format!("there is no disk {disk}")))?;
-        disk.waste.retain(|waste| waste != area);
+        let info = self.disks.get_mut(&disk).ok_or_else(|| refuse(format!("there is no disk {disk}")))?;
+        if info.waste.extract_if(.., |waste| waste == area).count() > 0 {
+            self.count_cleared(disk);
+        }
         Ok(Applied::Ok)
     }
 
@@ -270,10 +272,12 @@ impl Config {
         self.pool.limits.remove(&id);
         self.placement.spreads.remove(&id);
         self.discard(fs.mirrors);
+        self.epoch = self.epoch.next();
+        self.shed();
         Ok(Applied::Ok)
     }
 
-    /// Turns the copies of mirrors into waste, in a new epoch.
+    /// Turns the copies of mirrors into waste.
     pub(super) fn discard(&mut self, mirrors: Vec<MirrorId>) {
         let mut left = Vec::new();
         for id in mirrors {
@@ -282,7 +286,5 @@ impl Config {
             left.extend(mirror.members.iter().map(|m| (m.disk, Waste { mirror: id, base: m.base, blocks: mirror.blocks })));
         }
         self.note_waste(left);
-        self.epoch = self.epoch.next();
-        self.shed();
     }
 }

@@ -8,7 +8,7 @@
 
 use super::replay::layout;
 use super::{Applied, Config, DiskHealth, Drainee, FsInfo, Level, Step, refuse};
-use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
+use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS, Revision};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,10 +64,10 @@ pub enum PoolCommand {
     StopBalance(bool),
     /// These nodes know this command and those below. The cluster accepts them from now on, unless it has other nodes.
     EnableShrinking(BTreeSet<NodeId>),
-    /// Gives empty mirrors back to the pool. Begins a new epoch even without mirrors, which ends the nodes' promises.
+    /// Gives empty mirrors back to the pool. Begins a new revision even without mirrors, which ends the nodes' promises.
     Release {
-        /// The epoch for which all nodes have promised not to use the mirrors. Any other epoch ignores the command.
-        epoch: Epoch,
+        /// The revision for which all nodes have promised not to use the mirrors. Any other one ignores the command.
+        revision: Revision,
         /// The mirrors. The command skips those that are not [`Config::releasable`].
         mirrors: BTreeSet<MirrorId>,
     },
@@ -81,8 +81,8 @@ pub enum PoolCommand {
     Acknowledge(Epoch),
     /// These nodes know a level from [`Level::PLANNER`] on. The cluster has it from now on, unless it has other nodes.
     Raise(Level, BTreeSet<NodeId>),
-    /// Takes all the steps of a plan in one new epoch, or none. Refused unless the planner saw this epoch.
-    Steps(Epoch, Vec<Step>),
+    /// Takes all the steps of a plan in one new revision, or none. Refused unless the planner saw this revision.
+    Steps(Revision, Vec<Step>),
     /// Gives a node a label with this key, or removes it.
     Label(NodeId, String, Option<String>),
     /// Sets the key of the labels that must differ between the copies of a file system.
@@ -185,7 +185,7 @@ impl Config {
             PoolCommand::EnableShrinking(nodes) if self.nodes.keys().eq(nodes) => self.level = self.level.max(Level::SHRINKING),
             _ if !self.can_shrink() => return Err(refuse("not all nodes have reported a version that can trim and drain yet")),
             PoolCommand::EnableShrinking(_) => {}
-            PoolCommand::Release { epoch, mirrors } => self.release(*epoch, mirrors),
+            PoolCommand::Release { revision, mirrors } => self.release(*revision, mirrors),
             PoolCommand::Drain(drainee, drain) => self.drain(*drainee, *drain)?,
             PoolCommand::EnableSafeguards(nodes) if self.nodes.keys().eq(nodes) => self.enable_safeguards(),
             _ if !self.has_safeguards() => return Err(refuse("not all nodes have reported a version with the safeguards yet")),
@@ -197,7 +197,7 @@ impl Config {
             }
             _ if !self.is_planned() => return Err(refuse("not all nodes have reported a version with the planner yet")),
             PoolCommand::Raise(..) => {}
-            PoolCommand::Steps(epoch, steps) => return self.take_steps(*epoch, steps),
+            PoolCommand::Steps(revision, steps) => return self.take_steps(*revision, steps),
             PoolCommand::Label(node, key, value) => self.label(*node, key, value.as_deref())?,
             PoolCommand::SetSpread(fs, key) => self.set_spread(*fs, key.as_deref())?,
         }

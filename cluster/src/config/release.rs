@@ -2,12 +2,12 @@
 //!
 //! Invariants:
 //! - A file system keeps its first mirror, which has the superblock.
-//! - A release takes effect only in the epoch for which the nodes have given their promises, and it ends that epoch.
+//! - A release takes effect only in the revision for which the nodes have given their promises, and it ends that revision.
 //!
 //! Excludes: the proof that a mirror is empty (`sld`), and the time of a release (`node`).
 
 use super::{Config, MemberState};
-use crate::ids::{Epoch, FsId, MirrorId};
+use crate::ids::{FsId, MirrorId, Revision};
 use std::collections::BTreeSet;
 
 impl Config {
@@ -48,8 +48,8 @@ impl Config {
         }
     }
 
-    pub(super) fn release(&mut self, epoch: Epoch, mirrors: &BTreeSet<MirrorId>) {
-        if epoch != self.epoch {
+    pub(super) fn release(&mut self, revision: Revision, mirrors: &BTreeSet<MirrorId>) {
+        if revision != self.revision() {
             return;
         }
         let gone: Vec<MirrorId> = self.filesystems.keys().flat_map(|fs| &self.releasable(*fs) & mirrors).collect();
@@ -57,5 +57,7 @@ impl Config {
             fs.mirrors.retain(|mirror| !gone.contains(mirror));
         }
         self.discard(gone);
+        self.revise();
+        self.shed();
     }
 }

@@ -6,7 +6,7 @@
 
 use super::replay::layout::Planned;
 use super::{Applied, Config, FsInfo, Member, MemberState, MirrorInfo, REGION, Waste, refuse};
-use crate::ids::{DiskId, Epoch, FsId, MirrorId, REGION_BLOCKS};
+use crate::ids::{DiskId, FsId, MirrorId, REGION_BLOCKS, Revision};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -72,8 +72,8 @@ pub enum Step {
 
 impl Config {
     /// The caller must discard the configuration after an error.
-    pub(super) fn take_steps(&mut self, epoch: Epoch, steps: &[Step]) -> Result<Applied, Applied> {
-        if epoch != self.epoch {
+    pub(super) fn take_steps(&mut self, revision: Revision, steps: &[Step]) -> Result<Applied, Applied> {
+        if revision != self.revision() {
             return Err(refuse("the cluster has changed meanwhile; try again"));
         }
         let mut applied = Applied::Ok;
@@ -92,7 +92,11 @@ impl Config {
             return Err(refuse("a file system needs a mirror"));
         }
         self.retire_empty();
-        self.epoch = epoch.next();
+        if steps.iter().all(|step| matches!(step, Step::AddMirror { .. })) {
+            self.revise();
+        } else {
+            self.epoch = self.epoch.next();
+        }
         Ok(applied)
     }
 
@@ -117,7 +121,7 @@ impl Config {
         }
     }
 
-    /// Takes a step without its check. The caller must start the next epoch.
+    /// Takes a step without its check. The caller must begin the next revision or epoch.
     pub(crate) fn take_step(&mut self, step: &Step) {
         match step {
             Step::AddCopy { mirror, disk, base, from } => {

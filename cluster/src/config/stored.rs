@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 const LABELS: u32 = 1;
 const SPREADS: u32 = 2;
 const MOVES: u32 = 3;
+const REVISIONS: u32 = 4;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -35,11 +36,14 @@ impl Config {
             bytes = postcard::to_extend(&self.safeguards, bytes)?;
         }
         if self.level >= Level::PLANNER {
-            let tagged = BTreeMap::from([
+            let mut tagged = BTreeMap::from([
                 (LABELS, postcard::to_allocvec(&self.placement.labels)?),
                 (SPREADS, postcard::to_allocvec(&self.placement.spreads)?),
                 (MOVES, postcard::to_allocvec(&self.placement.moves)?),
             ]);
+            if self.level >= Level::REVISIONS {
+                tagged.insert(REVISIONS, postcard::to_allocvec(&self.revisions)?);
+            }
             bytes = postcard::to_extend(&(self.level, tagged), bytes)?;
         }
         Ok(bytes)
@@ -68,6 +72,7 @@ impl Config {
                     LABELS => self.placement.labels = postcard::from_bytes(&section)?,
                     SPREADS => self.placement.spreads = postcard::from_bytes(&section)?,
                     MOVES => self.placement.moves = postcard::from_bytes(&section)?,
+                    REVISIONS => self.revisions = postcard::from_bytes(&section)?,
                     _ => {}
                 }
             }

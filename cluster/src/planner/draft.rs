@@ -26,7 +26,7 @@ impl Draft {
     }
 
     pub(super) fn command(self) -> Option<Command> {
-        (!self.steps.is_empty()).then_some(Command::Pool(PoolCommand::Steps(self.config.epoch, self.steps)))
+        (!self.steps.is_empty()).then_some(Command::Pool(PoolCommand::Steps(self.config.revision(), self.steps)))
     }
 
     /// Plans all that safety asks for.

@@ -161,7 +161,7 @@ fn a_worn_pool_drains_and_heals() {
             while used(&config) > goal {
                 let mirrors = Vec::from_iter(config.releasable(*rng.pick(&all).unwrap()));
                 let release =
-                    PoolCommand::Release { epoch: config.epoch, mirrors: rng.pick(&mirrors).copied().into_iter().collect() };
+                    PoolCommand::Release { revision: config.revision(), mirrors: rng.pick(&mirrors).copied().into_iter().collect() };
                 pool(&mut config, release);
             }
             config = mended(&config);
@@ -268,7 +268,7 @@ fn a_drain_outlives_its_target() {
 #[test]
 fn the_log_refuses_unsafe_steps() {
     let mut config = pooled(&[20; 3]);
-    let (mirror, epoch) = (MirrorId(1), config.epoch);
+    let (mirror, revision) = (MirrorId(1), config.revision());
     let (first, free) = (config.mirrors[&mirror].members[0].disk, 0);
     let other = (1..=3).map(DiskId).find(|disk| config.can_take(*disk, mirror)).unwrap();
     let taken = config.mirrors.values().flat_map(|mirror| &mirror.members).find(|copy| copy.disk == other).unwrap().base;
@@ -276,11 +276,11 @@ fn the_log_refuses_unsafe_steps() {
     for step in
         [Step::DropCopy(mirror, first), add(first, free), add(other, taken), add(other, 20 * REGION), add(other, u64::MAX)]
     {
-        assert!(!pool(&mut config, PoolCommand::Steps(epoch, vec![step.clone()])), "{step:?}");
+        assert!(!pool(&mut config, PoolCommand::Steps(revision, vec![step.clone()])), "{step:?}");
     }
-    assert!(!pool(&mut config, PoolCommand::Steps(epoch, vec![add(other, free), Step::DropCopy(mirror, first)])));
-    assert!(pool(&mut config, PoolCommand::Steps(epoch, vec![add(other, free)])));
-    assert!(!pool(&mut config, PoolCommand::Steps(epoch, vec![Step::DropCopy(mirror, other)])), "the plan is outdated");
+    assert!(!pool(&mut config, PoolCommand::Steps(revision, vec![add(other, free), Step::DropCopy(mirror, first)])));
+    assert!(pool(&mut config, PoolCommand::Steps(revision, vec![add(other, free)])));
+    assert!(!pool(&mut config, PoolCommand::Steps(revision, vec![Step::DropCopy(mirror, other)])), "the plan is outdated");
 }
 
 fn sync_some(config: &mut Config, rng: &mut Rng) {
@@ -347,12 +347,13 @@ fn plans_are_safe_and_end() {
 #[test]
 fn each_level_keeps_its_encoding() {
     let pool = [1, 1, 1, 7, 1, 1, 2, 5];
-    let golden: [&[u8]; 5] = [
+    let golden: [&[u8]; 6] = [
         &[],
         &pool,
         &[1, 2, 1, 3],
         &[1, 4, 6, 0],
         &[4, 3, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2],
+        &[5, 4, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8],
     ];
     let mut config = Config::default();
     for (level, _) in golden.iter().enumerate() {
@@ -368,12 +369,14 @@ fn each_level_keeps_its_encoding() {
                 config.placement.spreads = [(FS, "r".into())].into();
                 config.placement.moves = [(MirrorId(4), crate::config::Move { from: DiskId(3), to: DiskId(2) })].into();
             }
+            5 => config.revisions = crate::config::Revisions { count: 9, cleared: [(DiskId(3), 8)].into() },
             _ => {}
         }
-        assert_eq!(config.append_sections(Vec::new()).unwrap(), golden[..=level].concat());
+        let tagged = if level >= 4 { &golden[level..=level] } else { &[] };
+        assert_eq!(config.append_sections(Vec::new()).unwrap(), [&golden[..=level.min(3)], tagged].concat().concat());
         let machine = Machine::new(config.clone());
         let bytes = encode_machine(&machine).unwrap();
-        assert_eq!((bytes[1], decode_machine(&bytes).ok()), ((1 << level) - 1, Some(machine)));
+        assert_eq!((bytes[1], decode_machine(&bytes).ok()), ((1 << level.min(4)) - 1, Some(machine)));
         config.level = config.level.next();
     }
     assert!(

@@ -215,14 +215,11 @@ impl StateDir {
         let me = self.identity.node;
         let known = newest(&saved).ok();
         if let Some(config) = &known {
-            if !is_outdated(config, me, seen) {
+            let lacks_mirrors = kept.is_some_and(|kept| kept.revision() > config.revision()) && others_vote(config, me);
+            if !is_outdated(config, me, seen) && !lacks_mirrors {
                 return Ok(self);
             }
-            tracing::warn!(
-                "{} holds an old state: it is at epoch {}, but this node's disks are at {seen}",
-                dir.display(),
-                config.epoch
-            );
+            tracing::warn!("{} holds an old state, of epoch {}; this node's disks know a later one", dir.display(), config.epoch);
             self.store = begin_memory(dir)?;
         } else if saved.memory == 0 {
             // The node has just joined.

@@ -88,7 +88,7 @@ pub(crate) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wa
         match replay.await.unwrap_or_else(|e| Err(e.to_string())) {
             Ok((device, config)) => {
                 opened.devices.push(device);
-                opened.config = opened.config.into_iter().chain(config).max_by_key(|config| config.epoch);
+                opened.config = opened.config.into_iter().chain(config).max_by_key(Config::revision);
             }
             Err(why) => opened.unusable.push((name, why)),
         }

@@ -13,7 +13,7 @@ use crate::shell::client::Client;
 use crate::shell::disk::{Disk, Outcome};
 use cluster::config::{Config, Waste};
 use cluster::shell::pace::{Pace, Share};
-use cluster::{Command, DiskId, ProposeError, View};
+use cluster::{Command, DiskId, ProposeError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,21 +24,31 @@ const DISCARD_BLOCKS: u64 = 16_384;
 /// Pause before a retry.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Clears all areas here that the configuration lists. The caller drops this future when a newer epoch begins.
-pub(crate) async fn clear(client: &Client, view: &View) {
-    for (id, disk) in client.server.disks() {
-        let areas = view.config.disks.get(&id).map(|d| d.waste.clone()).unwrap_or_default();
-        for area in areas {
-            while !disk.is_faulted() && is_waste(client, id, &area) {
-                if clear_area(client, id, &disk, &area).await.is_some() {
-                    match client.cluster.propose(Command::AreaCleared { disk: id, area }).await {
-                        Ok(_) => break,
-                        Err(e) => tracing::warn!("an area of {id} is cleared, but that could not be recorded yet: {e}"),
-                    }
-                }
-                tokio::time::sleep(RETRY).await;
+/// Clears the areas here that the configuration lists, now or later. The caller drops this future when a newer epoch begins.
+pub(crate) async fn clear(client: &Client) {
+    let mut views = client.cluster.view();
+    loop {
+        let config = views.borrow_and_update().config.clone();
+        for (id, disk) in client.server.disks() {
+            for area in config.disks.get(&id).into_iter().flat_map(|info| &info.waste) {
+                clear_and_report(client, id, &disk, area).await;
             }
         }
+        if views.wait_for(|view| view.config.revision() > config.revision()).await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn clear_and_report(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste) {
+    while !disk.is_faulted() && is_waste(client, id, area) {
+        if clear_area(client, id, disk, area).await.is_some() {
+            match client.cluster.propose(Command::AreaCleared { disk: id, area: *area }).await {
+                Ok(_) => return,
+                Err(e) => tracing::warn!("an area of {id} is cleared, but that could not be recorded yet: {e}"),
+            }
+        }
+        tokio::time::sleep(RETRY).await;
     }
 }
 
@@ -76,7 +86,9 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
     // Once the cluster records the area as clear, a damaged record in the log must not bring back the old contents.
     disk.checkpoint_detached().await.then_some(())?;
     discard(client, id, disk, area).await;
-    Some(())
+    // A label that lags behind must show that until a recovery has handled it.
+    let cleared = client.server.view().config.cleared_on(id);
+    (disk.with(|core| core.label().cleared) < cleared || disk.note_cleared(cleared + 1).await).then_some(())
 }
 
 /// Gives the contents of a cleared area back to the storage. A failure only wastes space.
@@ -106,7 +118,7 @@ pub(crate) async fn check_free_space(client: Arc<Client>, id: DiskId, disk: Arc<
 }
 
 /// Whether a disk has blocks in regions that the configuration considers clear.
-fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
+pub(crate) fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
     let Some(info) = config.disks.get(&disk) else { return false };
     let copies = config.mirrors.values().flat_map(|m| m.members.iter().filter(|c| c.disk == disk).map(|c| (c.base, m.blocks)));
     let known = copies.chain(info.waste.iter().map(|area| (area.base, area.blocks)));

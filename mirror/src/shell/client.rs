@@ -19,7 +19,7 @@ use crate::shell::server::Server;
 use crate::shell::tasks::{Tasks, parallel};
 use crate::window::Window;
 use bytes::Bytes;
-use cluster::config::MemberState;
+use cluster::config::{Level, MemberState};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Layer, MirrorId, NodeId, View, watch};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -99,6 +99,8 @@ pub(crate) struct Client {
     pub events: broadcast::Sender<MirrorEvent>,
     /// The counters of the backlog.
     pub advanced: Mutex<Backlog>,
+    /// All nodes that are up know the mirrors up to this one. So does each node that comes up later.
+    known: Mutex<MirrorId>,
     pub repaired: AtomicU64,
     pub corrupt: AtomicU64,
     pub refused: AtomicU64,
@@ -126,6 +128,7 @@ impl Client {
             closed: watch::Sender::new(false),
             events,
             advanced: Mutex::default(),
+            known: Mutex::default(),
             repaired: AtomicU64::new(0),
             corrupt: AtomicU64::new(0),
             refused: AtomicU64::new(0),
@@ -548,6 +551,22 @@ impl Client {
         }
     }
 
+    /// Waits until all nodes know a mirror. A node that lags behind would take a pointer into it for damage. Returns false if
+    /// the caller must try again.
+    async fn is_known_to_all(&self, view: &View, mirror: MirrorId) -> bool {
+        if view.config.level < Level::REVISIONS || mirror <= *self.known.lock() {
+            return true;
+        }
+        let newest = MirrorId(view.config.next.mirror - 1);
+        let ask = |node| -> BoxFuture<'_, _> { Box::pin(self.ask(view.epoch(), node, DiskId(0), Request::Knows(newest))) };
+        let replies = parallel(usize::MAX, view.config.up().into_iter().map(ask).collect()).await;
+        let is_known = replies.iter().all(|reply| matches!(reply, Some((Reply::Written, _))));
+        if is_known {
+            *self.known.lock() = newest;
+        }
+        is_known
+    }
+
     /// Returns the blocks of a region that are free on all copies in sync. Another node's free may have reached only some.
     async fn free_everywhere(&self, view: &View, mirror: MirrorId, region: u32) -> Option<RegionFree> {
         let ask = |source: Source| -> BoxFuture<'_, _> {
@@ -798,7 +817,9 @@ impl Mirrors for Client {
                     let block = BlockNo::new(mirror, region.saturating_mul(crate::api::REGION_BLOCKS));
                     return Err(MirrorError::NoSuchBlock { block });
                 }
-                if let Some(free) = client.free_everywhere(&view, mirror, region).await {
+                if client.is_known_to_all(&view, mirror).await
+                    && let Some(free) = client.free_everywhere(&view, mirror, region).await
+                {
                     return Ok(free);
                 }
                 client.pause(view.epoch()).await;

@@ -562,12 +562,21 @@ impl Disk {
     /// Records that the disk took part in an epoch's recovery, and with which copies. Returns false if the disk has failed.
     pub(crate) async fn note_epoch(self: &Arc<Self>, epoch: Epoch, copies: u64) -> bool {
         self.with(|c| c.zones.limit(epoch.max(c.label().epoch)));
+        self.relabel(move |core| core.label_of(epoch, copies)).await
+    }
+
+    /// Records the number of cleared areas. Returns false if the disk has failed.
+    pub(crate) async fn note_cleared(self: &Arc<Self>, cleared: u64) -> bool {
+        self.relabel(move |core| core.label_after_clearing(cleared)).await
+    }
+
+    async fn relabel(self: &Arc<Self>, next: impl FnOnce(&mut DiskCore) -> Option<Label> + Send + 'static) -> bool {
         let disk = Arc::clone(self);
         // This runs in a task of its own, because the caller may stop waiting. The result of a flush that is in flight
         // must still be handled, and its label remembered.
         let written = tokio::spawn(async move {
             let _one_at_a_time = disk.labelling.lock().await;
-            let Some(label) = disk.with(|c| c.label_of(epoch, copies)).filter(|_| !disk.is_faulted()) else { return };
+            let Some(label) = disk.with(next).filter(|_| !disk.is_faulted()) else { return };
             let written = async {
                 disk.device.write(label.generation % 2, vec![label.encode()]).await?;
                 disk.device.flush().await
@@ -622,7 +631,7 @@ impl Disk {
     async fn try_out(&self) -> io::Result<()> {
         let labelling = Arc::clone(&self.labelling).lock_owned().await;
         let (device, label) = (Arc::clone(&self.device), self.with(|c| c.label().clone()));
-        // This runs in a task of its own, as in `note_epoch`.
+        // This runs in a task of its own, as in `relabel`.
         let tried = tokio::spawn(async move {
             let _labelling = labelling;
             let at = (label.generation + 1) % 2;

@@ -211,7 +211,7 @@ impl Mirror {
             loop {
                 let Ok(view) = client.ready().await else { return };
                 let epoch = view.epoch();
-                let work = async { tokio::join!(resync::resync(&client, &view), clear::clear(&client, &view)) };
+                let work = async { tokio::join!(resync::resync(&client, &view), clear::clear(&client)) };
                 if until_newer(&mut views, epoch, work).await.is_some() && views.wait_for(|v| v.epoch() > epoch).await.is_err() {
                     return;
                 }

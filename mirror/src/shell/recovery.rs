@@ -29,7 +29,7 @@ use crate::message::{Reply, Request, UNCERTAIN_BYTES, WriteHead, WriteMode, Writ
 use crate::replica::{DiskCore, Incoming, counter};
 use crate::shell::clear::distrust_free_space;
 use crate::shell::client::{Client, sources};
-use crate::shell::disk::Outcome;
+use crate::shell::disk::{Disk, Outcome};
 use crate::shell::server::Copy;
 use bytes::Bytes;
 use cluster::config::{Config, MemberState};
@@ -81,7 +81,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
         tokio::select! {
             biased;
             // If this fails, the disk reports its failure to the cluster.
-            _ = disk.note_epoch(view.epoch(), copies) => {}
+            _ = async { disk.note_epoch(view.epoch(), copies).await && disk.note_cleared(view.config.cleared_on(id)).await } => {}
             () = disk.lacks_room_for_long() => std::future::pending().await,
         }
     }
@@ -113,14 +113,17 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
     let is_behind = |id: DiskId, epoch: Epoch| copies.iter().any(|(_, disk, copy)| *disk == id && has_less(&copy.state, epoch));
     // Format 1 records no epoch, so recovery assumes that such a disk is current, unless it never held a block.
     let noted = |core: &mut DiskCore| (core.label().epoch.max(Epoch(u64::from(core.clock() == 0))), core.label().copies);
-    let disks = client.server.disks().into_iter().map(|(id, disk)| (id, disk.with(noted)));
-    let behind = disks.filter(|(id, (epoch, _))| *epoch != Epoch(0) && is_behind(*id, *epoch));
-    let since = |id: DiskId, epoch: Epoch, whole: u64| {
+    let lack_of = |(id, disk): (DiskId, Arc<Disk>)| {
+        let (epoch, whole) = disk.with(noted);
+        // Former copies are back, perhaps in the place of newer ones.
+        if disk.with(|core| core.label().cleared) < view.config.cleared_on(id) {
+            return Some((id, epoch, Epoch(0)));
+        }
         // A copy that was being made in that epoch, or was added later, also lacks older writes.
-        let now = places(&view.config, id, |state| has_less(state, epoch) || *state == MemberState::InSync);
-        if now == whole { epoch } else { Epoch(0) }
+        let now = || places(&view.config, id, |state| has_less(state, epoch) || *state == MemberState::InSync);
+        (epoch != Epoch(0) && is_behind(id, epoch)).then(|| (id, epoch, if now() == whole { epoch } else { Epoch(0) }))
     };
-    behind.map(|(id, (epoch, whole))| (id, epoch, since(id, epoch, whole))).collect()
+    client.server.disks().into_iter().filter_map(lack_of).collect()
 }
 
 /// Reports to the cluster that a disk is behind. If the cluster accepts the report, a newer epoch begins, and this call

@@ -350,11 +350,12 @@ impl Server {
         let mut views = self.cluster.view();
         loop {
             self.adopt();
-            let adopted = self.view().epoch();
+            let view = self.view();
+            let adopted = view.epoch();
             if adopted > epoch {
                 return (Reply::Stale { epoch: adopted }, Vec::new());
             }
-            if adopted == epoch {
+            if adopted == epoch && !matches!(request, Request::Knows(mirror) if mirror.0 >= view.config.next.mirror) {
                 break;
             }
             if views.changed().await.is_err() {
@@ -487,6 +488,7 @@ impl Server {
             }
             Request::Owners { mirror, claims } => super::owners::answer(&copy(mirror)?, &claims).await,
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
+            Request::Knows(_) => Reply::Written,
             Request::Clock { clock } => {
                 self.clock.fetch_max(clock, Ordering::AcqRel);
                 Reply::Clock(self.clock.load(Ordering::Acquire))

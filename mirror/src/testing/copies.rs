@@ -196,6 +196,7 @@ fn empty() -> DiskCore {
         clock: 0,
         epoch: Epoch(1),
         copies: 0,
+        cleared: 0,
         zones: crate::format::Zones::empty(&geometry),
     };
     let mut core = DiskCore::new(label, 64);

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// The interval between two searches. Only mirrors that both find empty go back, because programs often refill them at once.
 const LOOK: Duration = Duration::from_secs(10);
-/// How often a command starts again after another change has ended the epoch.
+/// How often a command starts again after another change has ended the revision.
 const TRIES: u32 = 5;
 
 type Mirrors = BTreeSet<MirrorId>;

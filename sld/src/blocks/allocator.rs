@@ -19,13 +19,13 @@
 //! - A leaving block is not allocated before it has come back, even if it has long been free on the disks. Otherwise
 //!   its late return would take it from its new owner.
 //! - When a region is handed over, the list of its blocks that are not durable yet goes with it (`reserved`).
-//! - No block of a `withheld` mirror is allocated before the allocator has entered a later epoch.
+//! - No block of a `withheld` mirror is allocated before the allocator has entered a later revision.
 //!
 //! Excludes: requests for leases (the shell), the freeing of blocks (`writeback`).
 
 use crate::api::{Extent, Mode, Use};
 use crate::tokens::holder::Forgotten;
-use cluster::{BlockNo, Epoch, MirrorId};
+use cluster::{BlockNo, Revision, MirrorId};
 use mirror::{REGION_BLOCKS, Space};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -198,9 +198,9 @@ pub struct Allocator {
     is_compact: bool,
     /// Mirrors that cannot be written to now. The allocator skips their blocks.
     away: BTreeSet<MirrorId>,
-    /// The newest epoch that the allocator has entered.
-    epoch: Epoch,
-    /// Mirrors that may go back to the pool at the end of this epoch. The allocator skips their blocks.
+    /// The newest revision that the allocator has entered.
+    revision: Revision,
+    /// Mirrors that may go back to the pool at the end of this revision. The allocator skips their blocks.
     withheld: BTreeSet<MirrorId>,
     /// Mirrors with a copy on this node, or all if there is none. New directories and large files rotate between the first
     /// ones (`HOMES_MAX`).
@@ -412,29 +412,29 @@ impl Allocator {
     }
 
     /// Follows a configuration. Ends the leases in mirrors that no longer exist, and returns their regions.
-    pub fn enter(&mut self, epoch: Epoch, exists: impl Fn(MirrorId) -> bool) -> Vec<RegionId> {
-        if epoch <= self.epoch {
+    pub fn enter(&mut self, revision: Revision, exists: impl Fn(MirrorId) -> bool) -> Vec<RegionId> {
+        if revision <= self.revision {
             return Vec::new();
         }
-        self.epoch = epoch;
+        self.revision = revision;
         self.withheld.clear();
         let released: Vec<RegionId> = self.regions.keys().copied().filter(|id| !exists(id.0)).collect();
         released.iter().for_each(|id| drop(self.gone(*id)));
         released
     }
 
-    /// The newest epoch that the allocator has entered.
+    /// The newest revision that the allocator has entered.
     #[must_use]
-    pub fn epoch(&self) -> Epoch {
-        self.epoch
+    pub fn revision(&self) -> Revision {
+        self.revision
     }
 
-    /// Promises to allocate nothing in these mirrors until an epoch ends. Returns false if the allocator is in another one.
-    pub fn withhold(&mut self, epoch: Epoch, mirrors: &BTreeSet<MirrorId>) -> bool {
-        if epoch == self.epoch {
+    /// Promises to allocate nothing in these mirrors until a revision ends. Returns false if the allocator is in another one.
+    pub fn withhold(&mut self, revision: Revision, mirrors: &BTreeSet<MirrorId>) -> bool {
+        if revision == self.revision {
             self.withheld.extend(mirrors);
         }
-        epoch == self.epoch
+        revision == self.revision
     }
 
     /// Whether a promise keeps the allocator out of some mirrors.
@@ -802,8 +802,8 @@ impl Allocator {
 
     /// Forgets everything except the state of the mirrors. Call this when the node has lost its tokens.
     pub fn reset(&mut self) {
-        let Allocator { next_load, is_compact, away, epoch, withheld, homes, .. } = std::mem::take(self);
-        *self = Allocator { next_load, is_compact, away, epoch, withheld, homes, ..Allocator::default() };
+        let Allocator { next_load, is_compact, away, revision, withheld, homes, .. } = std::mem::take(self);
+        *self = Allocator { next_load, is_compact, away, revision, withheld, homes, ..Allocator::default() };
     }
 
     /// Panics if an invariant is broken.

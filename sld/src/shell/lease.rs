@@ -6,7 +6,7 @@ use crate::api::{DiskError, Extent, FlushTarget, ObjectId, Usage, Use};
 use crate::blocks::allocator::RegionId;
 use crate::blocks::search::{Found, Next, Search, Situation};
 use cluster::config::{Applied, MemberState};
-use cluster::{BlockNo, Config, Epoch, Layer, MirrorId, ProposeError};
+use cluster::{BlockNo, Config, Revision, Layer, MirrorId, ProposeError};
 use mirror::Space;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -151,7 +151,7 @@ impl DiskShared {
     pub(super) async fn alloc(self: &Arc<Self>, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
         let (generation, mirror) = (self.node.look(|t| t.holder.generation()), near.map(|near| near.mirror));
         let (mut search, mut last, mut turn) = (Search::default(), Lease::from(Found::Nothing), None);
-        let (mut seen, mut config) = (Epoch(0), self.config());
+        let (mut seen, mut config) = (Revision(0), self.config());
         loop {
             if !self.node.serving() {
                 (last, turn) = (last.found.into(), None);
@@ -169,9 +169,9 @@ impl DiskShared {
             if self.node.look(|t| t.holder.generation()) != generation {
                 return Err(self.node.broken());
             }
-            if let (epoch, true) = self.promise_state() {
+            if let (revision, true) = self.promise_state() {
                 (search, turn) = (Search::default(), None);
-                self.await_epoch_after(epoch).await;
+                self.await_revision_after(revision).await;
                 continue;
             }
             let next = search.next(last.found, self.situation());
@@ -231,25 +231,25 @@ impl DiskShared {
         })
     }
 
-    /// The allocator's epoch, and whether it withholds mirrors until that epoch ends.
-    fn promise_state(&self) -> (Epoch, bool) {
+    /// The allocator's revision, and whether it withholds mirrors until that revision ends.
+    fn promise_state(&self) -> (Revision, bool) {
         let state = self.state.lock();
-        (state.allocator.epoch(), state.allocator.is_withholding())
+        (state.allocator.revision(), state.allocator.is_withholding())
     }
 
-    /// Waits a limited time for a later epoch, and pauses so that the allocator can enter it.
-    async fn await_epoch_after(&self, epoch: Epoch) {
+    /// Waits a limited time for a later revision, and pauses so that the allocator can enter it.
+    async fn await_revision_after(&self, revision: Revision) {
         let mut views = self.node.cluster.view();
-        let _ = tokio::time::timeout(PATIENCE, views.wait_for(|view| view.epoch() > epoch && view.recovered >= Layer::Sld)).await;
-        if self.promise_state().0 == epoch {
+        let _ = tokio::time::timeout(PATIENCE, views.wait_for(|view| view.config.revision() > revision && view.recovered >= Layer::Sld)).await;
+        if self.promise_state().0 == revision {
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Handles a search for space that has found none, and that began in the allocator's epoch `seen` with the configuration
+    /// Handles a search for space that has found none, and that began in the allocator's revision `seen` with the configuration
     /// `before`. Returns false if the file system is really full. Otherwise it waits until another search makes sense.
-    async fn await_room(&self, seen: Epoch, before: &Config) -> bool {
-        // A promise ends only with its epoch. So in this order no promise during the search stays unnoticed.
+    async fn await_room(&self, seen: Revision, before: &Config) -> bool {
+        // A promise ends only with its revision. So in this order no promise during the search stays unnoticed.
         let (_, is_withholding) = self.promise_state();
         let mut views = self.node.cluster.view();
         let config = views.borrow_and_update().config.clone();
@@ -257,8 +257,8 @@ impl DiskShared {
             return false;
         }
         let room = config.room_for(self.fs);
-        if is_withholding || config.epoch != seen {
-            self.await_epoch_after(seen).await;
+        if is_withholding || config.revision() != seen {
+            self.await_revision_after(seen).await;
         } else if room <= before.room_for(self.fs) {
             if config.room_soon_for(self.fs) <= room {
                 return false;

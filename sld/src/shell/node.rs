@@ -11,7 +11,7 @@ use crate::calls::{Calls, Cause, waiting_for};
 use crate::tokens::holder::{Event, WaiterId};
 use crate::tokens::message::{Envelope, fs_of};
 use crate::tokens::{Step, Tokens};
-use cluster::{Channel, Cluster, Config, FsId, Layer, Message, NodeId, Peer, Receiver, Transport, watch};
+use cluster::{Channel, Cluster, FsId, Layer, Message, NodeId, Peer, Receiver, Transport, watch};
 use mirror::Mirrors;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -74,7 +74,6 @@ impl Default for Options {
 
 pub(super) struct TokenState {
     pub(super) tokens: Tokens,
-    config: Arc<Config>,
     waiters: BTreeMap<WaiterId, oneshot::Sender<()>>,
 }
 
@@ -176,7 +175,7 @@ impl Node {
                     | Event::Asking { object } => *object,
                     Event::Leased { region, .. } | Event::Denied { region } => *region,
                 };
-                let disk = self.disk_of(&state.config, object);
+                let disk = self.disk_of(object);
                 match (event, disk) {
                     (Event::Revoke { object, keep, generation }, Some(disk)) => {
                         actions.push((disk, Action::Revoke { object, keep, generation }));
@@ -206,9 +205,10 @@ impl Node {
     }
 
     /// The open disk that an object belongs to.
-    fn disk_of(&self, config: &Config, object: ObjectId) -> Option<Arc<DiskShared>> {
+    fn disk_of(&self, object: ObjectId) -> Option<Arc<DiskShared>> {
+        let config = self.cluster.view().borrow().config.clone();
         let disks = self.disks.lock();
-        match fs_of(config, object) {
+        match fs_of(&config, object) {
             Some(fs) => disks.get(&fs).cloned(),
             // A freed inode of a released mirror can still own blocks elsewhere. Its token must cover their frees.
             None => disks.values().find(|disk| config.filesystems.contains_key(&disk.fs) && disk.has_blocks_of(object)).cloned(),
@@ -328,7 +328,6 @@ impl Node {
         loop {
             if changed {
                 let v = view.borrow_and_update().clone();
-                self.tokens.lock().config = v.config.clone();
                 let disks: Vec<_> = self.disks.lock().values().cloned().collect();
                 disks.iter().for_each(|disk| disk.look_around(&v.config));
                 self.step(|t, now, step| t.view(now, &v, step));
@@ -383,12 +382,9 @@ impl Sld {
     /// Starts on the current tokio runtime. In every epoch it recovers after the mirrors have, and then reports `Layer::Sld`.
     #[must_use]
     pub fn start(cluster: Arc<dyn Cluster>, mirrors: Arc<dyn Mirrors>, options: Options) -> Arc<Sld> {
-        let view = cluster.view();
-        let config = view.borrow().config.clone();
         let node = Arc::new(Node {
             tokens: Mutex::new(TokenState {
                 tokens: Tokens::new(cluster.local(), options.tokens),
-                config,
                 waiters: BTreeMap::new(),
             }),
             transport: cluster.transport(),

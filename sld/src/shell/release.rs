@@ -1,9 +1,9 @@
 //! Proves that mirrors are empty, and gives them back to the pool. `docs/protocol.md` describes the steps.
 //!
 //! Invariants:
-//! - A node that has given a [`Promise`] allocates nothing in its mirrors until its allocator has entered a later epoch.
-//! - The proof holds for one epoch, and the configuration ignores the release in any other. So no node stores anything.
-//! - Every promise ends: if the coordinator does not end the epoch, the node that has promised does.
+//! - A node that has given a [`Promise`] allocates nothing in its mirrors until its allocator has entered a later revision.
+//! - The proof holds for one revision, and the configuration ignores the release in any other. So no node stores anything.
+//! - Every promise ends: if the coordinator does not end the revision, the node that has promised does.
 //!
 //! Excludes: the messages between the nodes, and the choice of the mirrors (both in `node`).
 
@@ -11,7 +11,7 @@ use super::disk::{DiskShared, PulsarDisk};
 use super::lease::object;
 use crate::api::{DiskError, ObjectId};
 use cluster::config::PoolCommand;
-use cluster::{BlockNo, Command, Config, Epoch, FsId, Layer, MirrorId, NodeId};
+use cluster::{BlockNo, Command, Config, Revision, FsId, Layer, MirrorId, NodeId};
 use mirror::{Kind, REGION_BLOCKS};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,16 +19,16 @@ use std::time::Duration;
 
 /// The time after which a node ends its promise. Its writers may be waiting for that.
 const PROMISE_MAX: Duration = Duration::from_secs(5);
-/// The pause before a node proposes the end of an epoch again.
+/// The pause before a node proposes the end of a revision again.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// The promise to allocate nothing in some mirrors until an epoch ends.
+/// The promise to allocate nothing in some mirrors until a revision ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promise {
     /// The file system that owns the mirrors.
     pub fs: FsId,
-    /// The epoch for which the promise holds.
-    pub epoch: Epoch,
+    /// The revision for which the promise holds.
+    pub revision: Revision,
     /// The mirrors that may go back to the pool.
     pub mirrors: BTreeSet<MirrorId>,
 }
@@ -39,7 +39,7 @@ pub enum ReleaseError {
     /// The configuration does not allow a release now.
     #[error("not all nodes are up and ready")]
     NotReady,
-    /// A node gave no promise, or another change ended the epoch first.
+    /// A node gave no promise, or another change ended the revision first.
     #[error("the cluster changed meanwhile, or a node did not answer")]
     Interrupted,
 }
@@ -57,15 +57,15 @@ impl PulsarDisk {
     }
 
     /// Gives a promise. Returns those of its mirrors in which this node has no unfinished allocation, write or free.
-    /// Returns `None` unless this node has recovered in the promise's epoch.
+    /// Returns `None` unless this node has recovered in the promise's revision.
     #[must_use]
     pub fn promise(&self, promise: &Promise) -> Option<BTreeSet<MirrorId>> {
-        let (shared, epoch) = (&self.shared, promise.epoch);
+        let (shared, revision) = (&self.shared, promise.revision);
         let view = shared.node.cluster.view().borrow().clone();
-        let is_ready = view.member && view.epoch() == epoch && view.recovered >= Layer::Sld && view.config.can_shrink();
+        let is_ready = view.member && view.config.revision() == revision && view.recovered >= Layer::Sld && view.config.can_shrink();
         let mut state = shared.state.lock();
         let is_first = !state.allocator.is_withholding();
-        if !is_ready || promise.fs != shared.fs || !state.allocator.withhold(epoch, &promise.mirrors) {
+        if !is_ready || promise.fs != shared.fs || !state.allocator.withhold(revision, &promise.mirrors) {
             return None;
         }
         let mut idle = &promise.mirrors - &state.wb.dirty_mirrors();
@@ -74,8 +74,8 @@ impl PulsarDisk {
         if is_first {
             let disk = shared.clone();
             shared.node.spawn(async move {
-                let _ = tokio::time::timeout(PROMISE_MAX, disk.end_of(epoch)).await;
-                disk.end_epoch(epoch, BTreeSet::new()).await;
+                let _ = tokio::time::timeout(PROMISE_MAX, disk.end_of(revision)).await;
+                disk.end_revision(revision, BTreeSet::new()).await;
             });
         }
         Some(idle)
@@ -100,7 +100,7 @@ impl PulsarDisk {
         let mut views = shared.node.cluster.view();
         let _ = tokio::time::timeout(PROMISE_MAX, views.wait_for(|view| view.recovered == Layer::Fs)).await;
         let view = views.borrow().clone();
-        let (config, epoch) = (&view.config, view.epoch());
+        let (config, revision) = (&view.config, view.config.revision());
         if !(view.member && view.recovered == Layer::Fs && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
             return Err(ReleaseError::NotReady);
         }
@@ -109,7 +109,7 @@ impl PulsarDisk {
             return Ok(mirrors);
         }
         let idle_everywhere = |mirrors: BTreeSet<MirrorId>| {
-            let answers = ask(Promise { fs: shared.fs, epoch, mirrors: mirrors.clone() });
+            let answers = ask(Promise { fs: shared.fs, revision, mirrors: mirrors.clone() });
             async move {
                 let answers = answers.await;
                 config.nodes.keys().try_fold(mirrors, |idle, node| Some(&idle & answers.get(node)?))
@@ -123,10 +123,10 @@ impl PulsarDisk {
         };
         let proven = tokio::select! {
             biased;
-            () = shared.end_of(epoch) => None,
+            () = shared.end_of(revision) => None,
             proven = proof => proven,
         };
-        shared.end_epoch(epoch, proven.clone().unwrap_or_default()).await;
+        shared.end_revision(revision, proven.clone().unwrap_or_default()).await;
         proven.filter(|mirrors| mirrors.iter().all(|mirror| shared.is_released(*mirror))).ok_or(ReleaseError::Interrupted)
     }
 }
@@ -142,7 +142,7 @@ impl DiskShared {
         state.wb.is_dirty(object) || state.cache.has_object(object)
     }
 
-    /// Ends the promises of earlier epochs, and the leases in mirrors that have gone back to the pool.
+    /// Ends the promises of earlier revisions, and the leases in mirrors that have gone back to the pool.
     pub(super) fn forget_released(&self, config: &Config) {
         let regions = {
             let mut state = self.state.lock();
@@ -152,7 +152,7 @@ impl DiskShared {
                 .iter()
                 .filter_map(|region| state.leases.remove(region))
                 .for_each(|waiting| waiting.tell(super::lease::Leased::No));
-            state.allocator.enter(config.epoch, |mirror| !config.is_released(mirror))
+            state.allocator.enter(config.revision(), |mirror| !config.is_released(mirror))
         };
         for region in regions {
             self.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(region), out)));
@@ -184,17 +184,17 @@ impl DiskShared {
         empty
     }
 
-    /// Returns when an epoch has ended, or the node stops.
-    async fn end_of(&self, epoch: Epoch) {
-        let _ = self.node.cluster.view().wait_for(|view| view.epoch() > epoch).await;
+    /// Returns when a revision has ended, or the node stops.
+    async fn end_of(&self, revision: Revision) {
+        let _ = self.node.cluster.view().wait_for(|view| view.config.revision() > revision).await;
     }
 
-    /// Proposes a release until the epoch has ended, for whatever reason.
-    async fn end_epoch(&self, epoch: Epoch, mirrors: BTreeSet<MirrorId>) {
-        let release = Command::Pool(PoolCommand::Release { epoch, mirrors });
+    /// Proposes a release until the revision has ended, for whatever reason.
+    async fn end_revision(&self, revision: Revision, mirrors: BTreeSet<MirrorId>) {
+        let release = Command::Pool(PoolCommand::Release { revision, mirrors });
         tokio::select! {
             biased;
-            () = self.end_of(epoch) => {}
+            () = self.end_of(revision) => {}
             _ = async {
                 while !self.node.is_stopped() {
                     let _ = self.node.cluster.propose(release.clone()).await;

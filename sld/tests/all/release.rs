@@ -2,7 +2,7 @@
 
 use crate::world::{REGION, World, inode, number, one, write};
 use cluster::config::{Applied, Command, PoolCommand};
-use cluster::{BlockNo, FsId, MirrorId};
+use cluster::{Revision, BlockNo, FsId, MirrorId};
 use sld::{Disk, Extent, FlushTarget, Mode, Promise, Use};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,12 +22,12 @@ async fn pooled() -> World {
 }
 
 fn promise_of_all(world: &World) -> Promise {
-    Promise { fs: FS, epoch: world.group.config().epoch, mirrors: (1..=3).map(MirrorId).collect() }
+    Promise { fs: FS, revision: world.group.config().revision(), mirrors: (1..=3).map(MirrorId).collect() }
 }
 
 async fn release_all(world: &World) {
-    let Promise { epoch, mirrors, .. } = promise_of_all(world);
-    world.group.apply(&Command::Pool(PoolCommand::Release { epoch, mirrors }));
+    let Promise { revision, mirrors, .. } = promise_of_all(world);
+    world.group.apply(&Command::Pool(PoolCommand::Release { revision, mirrors }));
     world.recovered().await;
     assert_eq!(world.disk(1).mirrors().len(), 1);
 }
@@ -36,7 +36,7 @@ async fn release_all(world: &World) {
 async fn promises_leave_out_unfinished_work() {
     let world = pooled().await;
     let (disk, promise) = (world.disk(1), promise_of_all(&world));
-    assert_eq!(disk.promise(&Promise { epoch: promise.epoch.next(), ..promise.clone() }), None);
+    assert_eq!(disk.promise(&Promise { revision: Revision(promise.revision.0 + 1), ..promise.clone() }), None);
     let block = disk.alloc(Use::Meta, None, 1).await.unwrap().start;
     let others = &promise.mirrors - &BTreeSet::from([block.mirror]);
     let _tokens = disk.adopt(inode(block));
@@ -55,7 +55,7 @@ async fn writers_outwait_a_lost_coordinator() {
     disk.alloc(Use::Data, None, 1).await.unwrap();
     assert!(disk.promise(&promise).is_some());
     timeout(Duration::from_secs(10), disk.alloc(Use::Data, None, 1)).await.unwrap().unwrap();
-    assert_eq!(world.group.config().epoch, promise.epoch.next());
+    assert_eq!(world.group.config().revision().0, promise.revision.0 + 1);
 }
 
 #[tokio::test(start_paused = true)]

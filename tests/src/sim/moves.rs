@@ -25,7 +25,7 @@ impl World {
     /// The newest configuration that a running node knows.
     #[must_use]
     pub fn config(&self) -> Option<Arc<Config>> {
-        (0..self.len()).filter_map(|n| self.view(n)).map(|view| view.config.clone()).max_by_key(|config| config.epoch)
+        (0..self.len()).filter_map(|n| self.view(n)).map(|view| view.config.clone()).max_by_key(|config| config.revision())
     }
 
     /// Whether a node was a member and has been removed.

@@ -64,7 +64,7 @@ fn kept(settings: &Settings) -> Outcome<Option<Config>> {
         let mut newest: Option<Config> = None;
         for device in devices {
             let found = config_copy::read(&device).await.ok().flatten().map(|(_, config)| config);
-            newest = newest.into_iter().chain(found).max_by_key(|config| config.epoch);
+            newest = newest.into_iter().chain(found).max_by_key(Config::revision);
         }
         Ok(newest)
     })

@@ -28,10 +28,10 @@ struct Carried {
 }
 
 impl Carried {
-    /// A later configuration ranks higher. File systems and mirrors also appear within an epoch.
+    /// A later configuration ranks higher. Older programs also add file systems and mirrors within a revision.
     fn rank(&self) -> impl Ord + use<> {
-        let Config { epoch, next, filesystems, .. } = &self.config;
-        (*epoch, next.fs, next.mirror, filesystems.values().filter(|fs| fs.formatted).count(), self.is_certain)
+        let Config { next, filesystems, .. } = &self.config;
+        (self.config.revision(), next.fs, next.mirror, filesystems.values().filter(|fs| fs.formatted).count(), self.is_certain)
     }
 }
 
@@ -93,6 +93,9 @@ fn assemble(Carried { config, is_certain }: Carried, mut opened: Vec<(PathBuf, D
     let own = opened.iter().map(|(_, reader)| reader.label()).filter(|label| label.cluster == config.cluster);
     let config_doubt = match own.map(|label| label.epoch).max().filter(|epoch| *epoch > config.epoch) {
         Some(epoch) => Some(format!("a disk was used in epoch {}, but no disk has the configuration of that epoch", epoch.0)),
+        None if opened.iter().any(|(_, reader)| reader.has_unknown_blocks(&config)) => {
+            Some("a disk has blocks in use that no mirror of the newest configuration explains".into())
+        }
         None => (!is_certain).then(|| "a copy of the configuration is damaged, and it may have been the newest one".into()),
     };
     // Of two images of one disk, the later one counts.

@@ -59,7 +59,7 @@ fn shrinkable(disks: &[u64]) -> Config {
 }
 
 fn release(config: &mut Config, mirrors: BTreeSet<MirrorId>) -> bool {
-    run(config, Command::Pool(PoolCommand::Release { epoch: config.epoch, mirrors }))
+    run(config, Command::Pool(PoolCommand::Release { revision: config.revision(), mirrors }))
 }
 
 fn drain(config: &mut Config, drainee: Drainee, drain: bool) -> bool {

@@ -132,22 +132,22 @@ fn allocation_skips_unreachable_mirrors() {
 #[test]
 fn promises_last_until_the_next_epoch() {
     let (mut allocator, mirrors) = (lease_both(), BTreeSet::from([MirrorId(1)]));
-    allocator.enter(Epoch(5), |_| true);
-    assert!(!allocator.withhold(Epoch(4), &mirrors) && !allocator.withhold(Epoch(6), &mirrors));
+    allocator.enter(Revision(5), |_| true);
+    assert!(!allocator.withhold(Revision(4), &mirrors) && !allocator.withhold(Revision(6), &mirrors));
     let near = allocator.alloc(Use::Meta, None, 1).unwrap().start;
-    assert!(allocator.withhold(Epoch(5), &mirrors) && allocator.is_changing(MirrorId(1)));
+    assert!(allocator.withhold(Revision(5), &mirrors) && allocator.is_changing(MirrorId(1)));
     allocator.durable(near, &mut Outcome::default());
     assert!(!allocator.is_changing(MirrorId(1)));
-    allocator.enter(Epoch(5), |_| true);
+    allocator.enter(Revision(5), |_| true);
     assert_eq!(allocator.alloc(Use::Meta, Some(near), 1), None);
-    allocator.enter(Epoch(6), |_| true);
+    allocator.enter(Revision(6), |_| true);
     assert!(allocator.alloc(Use::Meta, Some(near), 1).is_some());
 }
 
 #[test]
 fn released_mirrors_lose_their_leases() {
     let mut allocator = lease_both();
-    assert_eq!(allocator.enter(Epoch(1), |_| false), [(MirrorId(1), 0), (MirrorId(1), 1)]);
+    assert_eq!(allocator.enter(Revision(1), |_| false), [(MirrorId(1), 0), (MirrorId(1), 1)]);
     assert!(!allocator.has_any());
 }
 

@@ -45,7 +45,7 @@ fn slow_clearing_costs_no_space() {
 #[test]
 fn releases_count_only_in_their_epoch() {
     let mut config = shrinkable(&[100; 3]);
-    let late = Command::Pool(PoolCommand::Release { epoch: config.epoch, mirrors: all(&config) });
+    let late = Command::Pool(PoolCommand::Release { revision: config.revision(), mirrors: all(&config) });
     let before = config.clone();
     release(&mut config, BTreeSet::new());
     run(&mut config, late);

@@ -1,0 +1,50 @@
+//! Growth and trims within an epoch. They concern only empty mirrors, so no layer has anything to recover.
+//!
+//! Epochs give three guarantees, which these changes get in other ways:
+//! - Plans and promises hold for one [`Revision`].
+//! - No node uses a mirror before all nodes know it. `mirror` asks them.
+//! - An image of a disk reveals its age. The configuration and the disk's label both count the cleared areas.
+
+use super::{Config, Level};
+use crate::ids::{DiskId, Revision};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The changes that have begun no epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revisions {
+    /// The number of growths and trims.
+    pub count: u64,
+    /// The number of areas that the nodes have cleared on each disk.
+    pub cleared: BTreeMap<DiskId, u64>,
+}
+
+impl Config {
+    /// The current revision. Below [`Level::REVISIONS`] it equals the epoch, so older programs can name it.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        Revision(self.epoch.0 + self.revisions.count)
+    }
+
+    /// The number of cleared areas that a disk's label must show. A lower one reveals an image with former copies.
+    #[must_use]
+    pub fn cleared_on(&self, disk: DiskId) -> u64 {
+        self.revisions.cleared.get(&disk).copied().unwrap_or(0)
+    }
+
+    /// Begins the revision that follows a growth or a trim.
+    pub(super) fn revise(&mut self) {
+        if self.level >= Level::REVISIONS {
+            self.revisions.count += 1;
+        } else {
+            self.epoch = self.epoch.next();
+        }
+    }
+
+    pub(super) fn count_cleared(&mut self, disk: DiskId) {
+        if self.level >= Level::REVISIONS {
+            self.revisions.cleared.retain(|disk, _| self.disks.contains_key(disk));
+            *self.revisions.cleared.entry(disk).or_default() += 1;
+        }
+    }
+}
