@@ -5,7 +5,7 @@
 use super::holder::{MountHolder, MountHolders, Parcel};
 use super::loss_notes::Note;
 use super::{Handed, Mounts, Remembered, Session};
-use fs::shell::{Ledger, Predecessor, Remains};
+use fs::shell::{Ledger, Remains};
 use node::PulsarFs;
 use node::failure::{Context, Outcome};
 use node::losses::Inherited;
@@ -25,7 +25,7 @@ pub(crate) struct Held {
 impl Held {
     /// The mounts that a crashed daemon has left.
     pub(crate) fn find(holders: &MountHolders, handed: &[Handed]) -> Vec<Held> {
-        let inherited: Vec<_> = handed.iter().flat_map(|mount| &mount.holder).map(MountHolder::process).collect();
+        let inherited: Vec<_> = handed.iter().flat_map(|mount| &mount.session.holder).map(MountHolder::process).collect();
         let held = |(holder, parcel): (MountHolder, Parcel)| {
             serde_json::from_slice(&parcel.label).ok().map(|mounted| Held { mounted, holder, parcel })
         };
@@ -91,8 +91,7 @@ impl Mounts {
         let mut lost = self.node.locks().0.reclaim(claims, self.node.grants_after(remains.epoch())).await;
         lost.extend(remains.spoiled());
         let _recorded = Inherited::new(&self.node, &mounted.fs, ledger.unsaved().into_keys().collect());
-        let session =
-            Session { fuse: parcel.fuse, predecessor: Some(Predecessor::Crashed(remains)), ledger, holder: Some(holder) };
+        let session = Session { fuse: parcel.fuse, predecessor: Some(remains), ledger, holder: Some(holder) };
         self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await.map(|()| lost.len())
     }
 }

@@ -38,26 +38,18 @@ impl Mounts {
         self.holds.clone().lock_owned().await
     }
 
-    /// An empty ledger, if the mount is to have a holder.
-    pub(super) fn new_ledger(&self) -> Arc<Ledger> {
-        let created = self.holders.are_wanted().then(Ledger::create).transpose();
-        Arc::new(
-            created.inspect_err(|e| tracing::warn!("a mount will not survive a crash: {e}")).ok().flatten().unwrap_or_default(),
-        )
-    }
-
-    /// Keeps a mount's holder if it has this ledger, and otherwise starts another one. The mount also works without one.
+    /// Keeps a mount's holder after a crash. A restart starts another one, from the new program. The mount also works without one.
     pub(super) fn hold(
         &self,
         mounted: &Remembered,
         fuse: OwnedFd,
         ledger: Arc<Ledger>,
         holder: Option<MountHolder>,
-        has_ledger: bool,
+        has_crashed: bool,
     ) -> Hold {
         ledger.sign(*SIGNATURE);
         let mut hold = Hold { mounted: mounted.clone(), fuse, ledger, holder, is_missed: false };
-        if !has_ledger && let Err(e) = self.renew(&mut hold) {
+        if !has_crashed && let Err(e) = self.renew(&mut hold) {
             self.report_unheld(&hold, &e);
         }
         hold
@@ -65,7 +57,8 @@ impl Mounts {
 
     fn renew(&self, hold: &mut Hold) -> io::Result<()> {
         // The slow step comes first, so that the mount is without a holder only for a moment.
-        let started = hold.ledger.share().map(|ledger| (block_in_place(|| self.holders.start()), ledger));
+        let ledger = hold.ledger.share().filter(|_| self.holders.are_wanted());
+        let started = ledger.map(|ledger| (block_in_place(|| self.holders.start()), ledger));
         if let Some(previous) = hold.holder.take() {
             self.holders.retire(previous.process());
         }

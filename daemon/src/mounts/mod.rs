@@ -30,7 +30,7 @@ use crate::settings::{LOCKS_PER_USER, Settings, write_atomically};
 use cluster::config::Config;
 use cluster::{BoxFuture, FsId, Layer};
 use fs::ops::Opens;
-use fs::shell::{Ledger, MountHandle, Paused, Predecessor, SavedMount, ServeOptions, Server, Unmount};
+use fs::shell::{Ledger, MountHandle, Paused, Remains, ServeOptions, Server, Unmount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node::failure::{Context, Failure, Outcome};
 use node::report::events::{EventLog, Kind};
@@ -74,10 +74,7 @@ pub(super) struct Remembered {
 /// A mount that the previous daemon has handed over.
 pub(super) struct Handed {
     pub mounted: Remembered,
-    pub fuse: OwnedFd,
-    pub saved: SavedMount,
-    /// It has the previous daemon's ledger, and keeps the mount if this daemon fails to start.
-    pub holder: Option<MountHolder>,
+    session: Session,
 }
 
 /// A mount that waits for the next daemon.
@@ -91,10 +88,17 @@ pub(super) struct Passing {
 /// A connection to the kernel that the daemon is about to serve.
 struct Session {
     fuse: OwnedFd,
-    predecessor: Option<Predecessor>,
+    predecessor: Option<Remains>,
     ledger: Arc<Ledger>,
-    /// The holder that a previous daemon has started.
+    /// The holder that a previous daemon has started. It keeps the mount if this daemon fails to start.
     holder: Option<MountHolder>,
+}
+
+impl Session {
+    fn new(fuse: OwnedFd) -> Session {
+        let ledger = Ledger::create().inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
+        Session { fuse, predecessor: None, ledger: Arc::new(ledger.unwrap_or_default()), holder: None }
+    }
 }
 
 impl Remembered {
@@ -298,17 +302,12 @@ impl Mounts {
         }
         // An earlier mount in this place must not come back, unless this one fails.
         let before: Vec<Remembered> = self.state.lock().missing.extract_if(.., |missing| missing.dir == dir).collect();
-        let served = self.serve(fs, dir, options, self.session(fuse, None)).await;
+        let served = self.serve(fs, dir, options, Session::new(fuse)).await;
         match served {
             Ok(()) => self.keeper(dir).dismiss(),
             Err(_) => self.state.lock().missing.extend(before),
         }
         served
-    }
-
-    fn session(&self, fuse: OwnedFd, saved: Option<SavedMount>) -> Session {
-        let predecessor = saved.map(|saved| Predecessor::Paused(Box::new(saved)));
-        Session { fuse, predecessor, ledger: self.new_ledger(), holder: None }
     }
 
     async fn serve(self: &Arc<Self>, fs: &str, dir: &Path, options: Vec<String>, session: Session) -> Outcome<()> {
@@ -332,7 +331,7 @@ impl Mounts {
             ..ServeOptions::default()
         };
         let for_holder = fuse.try_clone().context(|| format!("cannot serve {fs}"))?;
-        let has_crashed = matches!(predecessor, Some(Predecessor::Crashed(_)));
+        let has_crashed = predecessor.as_ref().is_some_and(Remains::is_of_crash);
         let (handle, delay) = server.resume(fuse, serve, predecessor).context(|| format!("cannot serve {fs}"))?;
         let handle = Arc::new(Served(Some(handle)));
         let greeted = match tokio::time::timeout(GREETING, handle.ready()).await {
@@ -468,10 +467,10 @@ impl Mounts {
         recovered.map(drop).context(|| "the daemon is stopping".into())
     }
 
-    async fn resume(self: &Arc<Self>, Handed { mounted, fuse, saved, holder }: Handed, opens: Option<Opens>) -> Outcome<()> {
+    async fn resume(self: &Arc<Self>, Handed { mounted, session }: Handed, opens: Option<Opens>) -> Outcome<()> {
         self.until_recovered().await?;
         self.node.filesystem(&mounted.fs).await?.1.restore_opens(opens.unwrap_or_default());
-        self.serve(&mounted.fs, &mounted.dir, mounted.options, Session { holder, ..self.session(fuse, Some(saved)) }).await
+        self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await
     }
 
     /// Continues the mounts that the previous daemon has handed over or left to holders, and replaces its other ones.
@@ -484,10 +483,11 @@ impl Mounts {
     ) {
         let record = Record::read(&self.file).unwrap_or_default();
         self.state.lock().missing = record.mounts;
-        self.state.lock().came_with_holders = handed.len() + held.len() > 0 && handed.iter().all(|mount| mount.holder.is_some());
+        self.state.lock().came_with_holders =
+            handed.len() + held.len() > 0 && handed.iter().all(|mount| mount.session.holder.is_some());
         for mount in handed {
             let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(&mount.mounted.fs));
-            let holder = mount.holder.as_ref().map(MountHolder::process);
+            let holder = mount.session.holder.as_ref().map(MountHolder::process);
             if let Err(e) = self.resume(mount, opens).await {
                 holder.into_iter().for_each(|holder| self.holders.retire(holder));
                 self.note_failed_handover(format!("cannot take over the mount on {}: {e}", dir.display()));
@@ -574,7 +574,7 @@ impl Mounts {
             None => table::mount_kernel(&fs, &dir, &at_first),
         });
         let fuse = mounting.await.context(|| "the daemon is stopping".into())??;
-        self.serve(&mounted.fs, &mounted.dir, options.kept.clone(), self.session(fuse, None)).await?;
+        self.serve(&mounted.fs, &mounted.dir, options.kept.clone(), Session::new(fuse)).await?;
         self.restore_inner(&mounted.dir, &options, inner).await
     }
 

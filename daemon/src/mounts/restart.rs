@@ -9,14 +9,14 @@
 
 use super::descriptors::Named;
 use super::holder::MountHolder;
-use super::{Handed, Holds, Passing, Remembered, descriptors};
+use super::{Handed, Holds, Passing, Remembered, Session, descriptors};
 use crate::address::has_address;
 use crate::commands::Commands;
 use crate::disks::labels::Labels;
 use crate::settings::Settings;
 use cluster::Layer;
 use fs::ops::Opens;
-use fs::shell::{Paused, SavedMount};
+use fs::shell::{Farewell, Ledger, OldTables, Passed, Paused, Remains};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use node::Notice;
 use node::failure::{Context, Failure, Outcome};
@@ -25,12 +25,13 @@ use sld::Bequest;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The version of the hand-over, with everything in it. Version 1 passes no holders.
-const VERSION: u8 = 2;
+/// The version of the hand-over, with everything in it. Version 1 passes no holders, and version 2 no ledgers.
+const VERSION: u8 = 3;
 /// How long programs may wait before the daemon gives up.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
@@ -41,11 +42,11 @@ pub fn can_inherit(version: u8) -> bool {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Saved {
+struct Saved<Mount> {
     locks: Bequest,
     /// By the name of the file system.
     opens: BTreeMap<String, Opens>,
-    mounts: Vec<(Remembered, SavedMount)>,
+    mounts: Vec<(Remembered, Mount)>,
 }
 
 /// Everything that the next daemon needs. The mounts wait until this is dropped.
@@ -78,18 +79,30 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
     let mut bytes = Vec::new();
     file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
     let known = bytes.split_first().filter(|(version, _)| can_inherit(**version));
-    let (_, body) = known.ok_or_else(|| io::Error::other("its version is too different"))?;
-    let (Saved { locks, opens, mounts: mut saved }, rest) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
-    // Version 1 has no appendices.
-    let appendices: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
-    saved.iter_mut().zip(appendices).for_each(|((_, tables), appendix)| tables.appendix = appendix);
+    let (version, body) = known.ok_or_else(|| io::Error::other("its version is too different"))?;
+    let missing = || io::Error::other("a descriptor is missing");
+    let (locks, opens, saved) = if *version == VERSION {
+        let Saved::<Farewell> { locks, opens, mounts } = postcard::from_bytes(body).map_err(io::Error::other)?;
+        let with_ledger = |(number, (mounted, farewell))| {
+            let (_, ledger) = take(&|name| name == format!("ledger-{number}")).ok_or_else(missing)?;
+            Ok((mounted, (Ledger::open(ledger.as_fd())?, farewell)))
+        };
+        (locks, opens, mounts.into_iter().enumerate().map(with_ledger).collect::<io::Result<Vec<_>>>()?)
+    } else {
+        let (Saved::<OldTables> { locks, opens, mounts }, rest) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
+        // Version 1 has no appendices.
+        let mut appendices = postcard::from_bytes::<Vec<_>>(rest).unwrap_or_default().into_iter();
+        let convert = |(mounted, tables): (_, OldTables)| Ok((mounted, tables.convert(appendices.next().unwrap_or_default())?));
+        (locks, opens, mounts.into_iter().map(convert).collect::<io::Result<_>>()?)
+    };
     let mut mounts = Vec::new();
-    for (number, (mounted, saved)) in saved.into_iter().enumerate() {
+    for (number, (mounted, (ledger, farewell))) in saved.into_iter().enumerate() {
         let (mount, holder) = (format!("mount-{number}"), format!("holder-{number}-"));
-        let (_, fuse) = take(&|name| name == mount).ok_or_else(|| io::Error::other("a descriptor is missing"))?;
+        let (_, fuse) = take(&|name| name == mount).ok_or_else(missing)?;
         let holder =
             take(&|name| name.starts_with(&holder)).and_then(|(name, fd)| MountHolder::inherit(&name[holder.len()..], fd));
-        mounts.push(Handed { mounted, fuse, saved, holder });
+        let predecessor = Some(Remains::after_restart(&ledger, farewell)?);
+        mounts.push(Handed { mounted, session: Session { fuse, predecessor, ledger: ledger.into(), holder } });
     }
     Ok(Inherited { locks, opens, mounts })
 }
@@ -180,18 +193,17 @@ impl Commands {
         let (mut saved, mut fds) = (Saved { locks: self.node.locks().0.bequeath(), opens, mounts: Vec::new() }, Named::new());
         let (has_holders, mut all_paused) = (passing.iter().all(|mount| mount.holder.is_some()), Vec::new());
         for (number, Passing { mounted, paused, holder }) in passing.into_iter().enumerate() {
-            let (fuse, tables) = paused.save().context(what)?;
-            fds.push((format!("mount-{number}"), fuse));
+            let Passed { fuse, ledger, farewell } = paused.save().context(what)?;
+            fds.extend([(format!("mount-{number}"), fuse), (format!("ledger-{number}"), ledger)]);
             fds.extend(holder.map(|(name, socket)| (format!("holder-{number}-{name}"), socket)));
-            saved.mounts.push((mounted, tables));
+            saved.mounts.push((mounted, farewell));
             all_paused.push(paused);
         }
         if before.is_none() || before != life() {
             return Err(Failure::new("this node was cut off from its cluster; try again"));
         }
         let mut file = File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
-        let appendices: Vec<_> = saved.mounts.iter().map(|(_, tables)| &tables.appendix).collect();
-        file.write_all(&postcard::to_extend(&(&saved, appendices), vec![VERSION]).context(what)?).context(what)?;
+        file.write_all(&postcard::to_extend(&saved, vec![VERSION]).context(what)?).context(what)?;
         fds.push(("state".into(), file.into()));
         tracing::info!("pulsard is restarting, and keeps its mounts");
         Ok(Handover { fds, has_holders, _paused: all_paused, _holds: holds })

@@ -15,6 +15,6 @@ pub use mount::{
     MOUNT_TYPES, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, kernel_lacks, mount, receive_descriptor, remount, replace,
     send_descriptor, split_options, unmount,
 };
-pub use outlive::handover::{Paused, SavedMount, requeue};
-pub use outlive::{Ledger, Remains, WaitingRoom};
-pub use serve::{Delay, MountHandle, OnLoss, Predecessor, ServeOptions, Server, serve};
+pub use outlive::handover::{Farewell, Passed, Paused, requeue};
+pub use outlive::{Ledger, OldTables, Remains, WaitingRoom};
+pub use serve::{Delay, MountHandle, OnLoss, ServeOptions, Server, serve};

@@ -14,7 +14,7 @@ use super::kernel::invalidate::Invalidator;
 use super::kernel::page_twins::Twins;
 use super::mount;
 use super::mount::{Unmount, device_number};
-use super::outlive::handover::{Pausable, Paused, SavedMount};
+use super::outlive::handover::{Pausable, Paused};
 use super::outlive::ledger::Fact;
 use super::outlive::{Ledger, Remains};
 use super::requests::context::Context;
@@ -67,16 +67,8 @@ pub struct ServeOptions {
     pub stuck: Lifetime,
     /// When reads change access times. The last mount decides for the whole file system on this node.
     pub access_times: AccessTimes,
-    /// Keeps what the next daemon needs after a crash.
+    /// Keeps what the next daemon needs.
     pub ledger: Arc<Ledger>,
-}
-
-/// The state that the previous process of a mount has left.
-pub enum Predecessor {
-    /// It has paused the mount, and saved its tables.
-    Paused(Box<SavedMount>),
-    /// It has crashed. The options must have the same ledger.
-    Crashed(Remains),
 }
 
 impl Default for ServeOptions {
@@ -157,17 +149,12 @@ impl<D: Disk> Server<D> {
         self.resume(fuse, options, None).map(|(handle, _)| handle)
     }
 
-    /// Like `serve`. With a predecessor, it continues a mount that another process has served. The mount becomes ready, but
+    /// Like `serve`. With a predecessor, it continues a mount and its ledger. The mount becomes ready, but
     /// takes no request until the caller drops the [`Delay`].
     ///
     /// # Errors
     /// Those of `serve`.
-    pub fn resume(
-        &self,
-        fuse: OwnedFd,
-        options: ServeOptions,
-        predecessor: Option<Predecessor>,
-    ) -> io::Result<(MountHandle, Delay)> {
+    pub fn resume(&self, fuse: OwnedFd, options: ServeOptions, predecessor: Option<Remains>) -> io::Result<(MountHandle, Delay)> {
         let runtime = Handle::current();
         self.keep_access_times(options.access_times);
         let (cache, gate) = (Arc::new(KernelCache::new(options.ledger.clone())), Arc::default());
@@ -232,10 +219,7 @@ impl<D: Disk> Server<D> {
         let greeting = predecessor.map(|predecessor| {
             // The requests that have waited may need probes at once.
             options.directory.as_deref().and_then(mount::device).into_iter().for_each(|found| cx.invalidator.found(found));
-            match predecessor {
-                Predecessor::Paused(saved) => cx.restore(*saved),
-                Predecessor::Crashed(remains) => cx.revive(remains),
-            }
+            cx.revive(predecessor)
         });
         let mount = Arc::downgrade(&cx);
 

@@ -51,10 +51,6 @@ impl Bars {
         self.bars.keys().copied().collect()
     }
 
-    pub(super) fn facts(&self) -> impl Iterator<Item = Fact> {
-        self.bars.iter().map(|(session, bar)| fact(*session, bar.at))
-    }
-
     pub(super) fn lift(&mut self, session: SessionId) {
         if let Some(bar) = self.bars.remove(&session) {
             self.ledger.erase(fact(session, bar.at));

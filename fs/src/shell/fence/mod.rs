@@ -79,12 +79,6 @@ impl Fence {
         }
     }
 
-    /// The tables, for the next daemon. All changes must be durable.
-    pub(super) fn facts(&self) -> Vec<Fact> {
-        let mappers = self.mappers.lock().all().into_iter().map(Mapper::fact);
-        self.bars.lock().facts().chain(mappers).collect()
-    }
-
     /// Takes over the tables of the previous daemon. The changes that were pending there are lost.
     pub(super) fn restore(&self, facts: &[Fact]) {
         for &fact in facts {

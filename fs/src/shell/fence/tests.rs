@@ -84,7 +84,7 @@ async fn a_bar_outlives_daemons_not_its_session() {
     let (first, program) = (fence(), Program::start());
     assert!(passes(&first, program.source()).await);
     let restarted = fence();
-    restarted.restore(&after_crash(&after_crash(&first)).facts());
+    restarted.restore(&after_crash(&after_crash(&first)).ledger.facts());
     let last = after_crash(&restarted);
     last.drop_ended_sessions();
     assert!(!passes(&last, program.source()).await);

@@ -1,4 +1,4 @@
-//! The facts about a mount that the next daemon needs after a crash. Noting one costs no system call.
+//! The facts about a mount that the next daemon needs after a restart or a crash. Noting one costs no system call.
 //!
 //! Invariants:
 //! - The daemon notes a fact before it sends the reply that makes the kernel rely on the fact.

@@ -1,17 +1,17 @@
-//! Rebuilds a mount's tables from the ledger of a daemon that has crashed.
+//! Rebuilds a mount's tables from the ledger of the previous daemon, after a restart or a crash.
 //!
-//! A file with unsaved changes has lost them. Its writers get `EIO` once, as on a node that was cut off. A program that also reads
+//! In a crash, a file with unsaved changes has lost them. Its writers get `EIO` once, as on a node that was cut off. A program that also reads
 //! through its descriptor would get old data back, and a database would then damage its other files. So such a file is *spoiled*:
 //! its descriptors return `EIO` until programs close them, as after lost locks.
 //!
 //! Invariant: the ledger stays true after each step, because the new daemon can crash as well.
 
+use super::handover::Farewell;
 use super::ledger::{Fact, Known, Ledger};
 use crate::ops::Opens;
 use crate::shell::kernel::resume::Greeting;
 use crate::shell::requests::context::Context;
 use crate::shell::requests::handles;
-use crate::shell::requests::handles::SavedHandles;
 use crate::shell::requests::peer::Peer;
 use crate::{FileSystem, Ino};
 use cluster::Epoch;
@@ -20,9 +20,10 @@ use sld::{Claim, Disk, ObjectId};
 use std::collections::BTreeSet;
 use std::io;
 
-/// The state of a mount after a crash of its daemon.
-#[derive(Debug)]
+/// The state of a mount without its daemon.
 pub struct Remains {
+    /// `None` after a crash.
+    farewell: Option<Farewell>,
     greeting: Greeting,
     epoch: Epoch,
     facts: Vec<Fact>,
@@ -46,7 +47,24 @@ impl Remains {
             facts.iter().filter_map(|fact| if let Fact::Unsaved { ino } = fact { Some(*ino) } else { None }).collect();
         let is_spoiled = |(handle, node): &(FileHandle, u64)| handles::reads_and_writes(*handle) && unsaved.contains(node);
         let spoiled = files(&facts).filter(is_spoiled).map(|(_, node)| node).collect();
-        Ok(Remains { greeting, epoch: ledger.epoch(), facts, unsaved, spoiled })
+        Ok(Remains { farewell: None, greeting, epoch: ledger.epoch(), facts, unsaved, spoiled })
+    }
+
+    /// Reads the ledger of a daemon that has made the changes of all programs durable.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub fn after_restart(ledger: &Ledger, farewell: Farewell) -> io::Result<Remains> {
+        // Background work, such as setting access times, continues during the pause. No program relies on it.
+        let is_pending = |fact: &Fact| matches!(fact, Fact::Unsaved { .. } | Fact::Author { .. });
+        ledger.facts().into_iter().filter(is_pending).for_each(|fact| ledger.erase(fact));
+        Ok(Remains { farewell: Some(farewell), ..Remains::read(ledger)? })
+    }
+
+    /// Whether the previous daemon has crashed.
+    #[must_use]
+    pub fn is_of_crash(&self) -> bool {
+        self.farewell.is_none()
     }
 
     /// The files that programs have open.
@@ -87,26 +105,48 @@ impl Remains {
 
 impl<D: Disk> Context<D> {
     /// Takes over the remains. This node must have taken again all locks that it can get.
-    pub(crate) fn revive(&self, remains: Remains) -> Greeting {
-        self.fs.restore_opens(remains.opens());
-        self.handles.restore(SavedHandles::after_crash(self.ledger.crashes() + 1, &remains.facts));
-        self.cache.revive();
+    pub(crate) fn revive(&self, mut remains: Remains) -> Greeting {
+        let has_crashed = remains.is_of_crash();
+        match remains.farewell.take() {
+            Some(Farewell { opened, removed, twins, locked }) => {
+                self.handles.restore(Some(opened), &remains.facts);
+                self.cache.revive(false, &removed);
+                self.twins.restore(twins);
+                remains.spoiled.extend(locked.into_iter().filter(|_| !self.has_inherited_locks()));
+            }
+            None => {
+                self.fs.restore_opens(remains.opens());
+                self.handles.restore(None, &remains.facts);
+                self.cache.revive(true, &[].into());
+            }
+        }
         self.restore_losses(&remains.facts);
         self.fence.restore(&remains.facts);
-        self.fence.declared_dead();
+        let was_dead = has_crashed || !self.has_inherited_locks();
+        if was_dead {
+            self.fence.declared_dead();
+        }
 
         let is_lost = |claim: &Claim| self.locks.as_ref().is_none_or(|locks| locks.holds(claim.target, claim.owner).is_none());
         let lost: Vec<Claim> = remains.locks().filter(is_lost).collect();
-        let locked = lost.iter().filter_map(|claim| self.identity.node_of(claim.target.object));
+        let locked = lost.iter().filter(|_| was_dead).filter_map(|claim| self.identity.node_of(claim.target.object));
         self.handles.lose_locks(locked.chain(remains.spoiled));
         lost.into_iter().for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
         self.note_all_locks();
 
         self.fs.disk().inherit_losses(&remains.unsaved.iter().copied().map(ObjectId::Inode).collect::<Vec<_>>());
         remains.unsaved.into_iter().for_each(|ino| self.ledger.erase(Fact::Unsaved { ino }));
-        // The kernel keeps access lists until it gets an invalidation, and the crashed daemon has sent none.
-        self.distrust();
+        if has_crashed {
+            // The kernel keeps access lists until it gets an invalidation, and the crashed daemon has sent none.
+            self.distrust();
+        }
+        // Other nodes may have changed anything meanwhile.
         self.reset();
         remains.greeting
+    }
+
+    /// Whether the cluster has waited for this node's restart.
+    fn has_inherited_locks(&self) -> bool {
+        self.locks.as_ref().is_some_and(|locks| locks.has_inherited())
     }
 }

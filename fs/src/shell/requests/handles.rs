@@ -27,7 +27,6 @@
 use crate::shell::outlive::ledger::{Fact, Ledger};
 use fuser::{FileHandle, LockOwner};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use sld::Claim;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -109,55 +108,12 @@ impl Drop for Writing<'_> {
 }
 
 /// Handles that may write.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default)]
 struct Writers {
     /// By the kernel's inode number.
     open: HashMap<u64, BTreeSet<u64>>,
     /// Handles that still have to report a loss.
     owed: BTreeSet<u64>,
-}
-
-/// The fields of [`Handles`], for the next daemon.
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct SavedHandles {
-    opened: u64,
-    files: HashMap<u64, u64>,
-    losses: HashMap<u64, u64>,
-    writers: Writers,
-    owners: HashMap<u64, BTreeSet<u64>>,
-    failed: BTreeSet<u64>,
-}
-
-impl SavedHandles {
-    /// The tables that the facts of a ledger describe, after the mount's crash with this number.
-    pub(crate) fn after_crash(crashes: u64, facts: &[Fact]) -> SavedHandles {
-        let mut saved = SavedHandles { opened: crashes * PER_CRASH, ..SavedHandles::default() };
-        for fact in facts {
-            match *fact {
-                Fact::Open { handle, node } => {
-                    saved.files.insert(handle, node);
-                    if is_direct(FileHandle(handle)) {
-                        saved.writers.open.entry(node).or_default().insert(handle);
-                    }
-                }
-                Fact::Owner { handle, owner } => _ = saved.owners.entry(handle).or_default().insert(owner),
-                Fact::Owes { handle } => _ = saved.writers.owed.insert(handle),
-                Fact::Failed { handle } => _ = saved.failed.insert(handle),
-                Fact::LostLocks { node, last } => _ = saved.losses.entry(node).and_modify(|l| *l = last.max(*l)).or_insert(last),
-                _ => {}
-            }
-        }
-        saved
-    }
-
-    fn facts(&self) -> impl Iterator<Item = Fact> {
-        let files = self.files.iter().map(|(&handle, &node)| Fact::Open { handle, node });
-        let owners = self.owners.iter().flat_map(|(&handle, all)| all.iter().map(move |&owner| Fact::Owner { handle, owner }));
-        let owed = self.writers.owed.iter().map(|&handle| Fact::Owes { handle });
-        let failed = self.failed.iter().map(|&handle| Fact::Failed { handle });
-        let losses = self.losses.iter().map(|(&node, &last)| Fact::LostLocks { node, last });
-        files.chain(owners).chain(owed).chain(failed).chain(losses)
-    }
 }
 
 impl Handles {
@@ -170,27 +126,20 @@ impl Handles {
         self.opened.load(Ordering::SeqCst) / PER_CRASH
     }
 
-    pub(crate) fn save(&self) -> SavedHandles {
-        SavedHandles {
-            opened: self.opened.load(Ordering::SeqCst),
-            files: self.files.lock().clone(),
-            losses: self.losses.lock().clone(),
-            writers: self.writers.lock().clone(),
-            owners: self.owners.lock().clone(),
-            failed: self.failed.lock().clone(),
-        }
-    }
-
-    pub(crate) fn restore(&self, saved: SavedHandles) {
-        self.opened.store(saved.opened, Ordering::SeqCst);
+    /// Takes over the tables from the ledger's facts. Only a planned restart knows the number of the last handle.
+    pub(crate) fn restore(&self, last: Option<u64>, facts: &[Fact]) {
+        self.opened.store(last.unwrap_or_else(|| (self.ledger.crashes() + 1) * PER_CRASH), Ordering::SeqCst);
         self.ledger.note_crashes(self.crashes());
-        saved.facts().for_each(|fact| self.ledger.note(fact));
-        self.newest.store(saved.losses.values().copied().max().unwrap_or(0), Ordering::SeqCst);
-        *self.files.lock() = saved.files;
-        *self.losses.lock() = saved.losses;
-        *self.writers.lock() = saved.writers;
-        *self.owners.lock() = saved.owners;
-        *self.failed.lock() = saved.failed;
+        for fact in facts {
+            match *fact {
+                Fact::Open { handle, node } => self.add(FileHandle(handle), node),
+                Fact::Owner { handle, owner } => self.locked(FileHandle(handle), LockOwner(owner)),
+                Fact::Owes { handle } => _ = self.writers.lock().owed.insert(handle),
+                Fact::Failed { handle } => _ = self.failed.lock().insert(handle),
+                Fact::LostLocks { node, last } => self.spoil([node].into_iter(), last),
+                _ => {}
+            }
+        }
     }
 
     /// Creates a handle for a file that is opened now, with these flags. `direct`: for writing.
@@ -200,12 +149,16 @@ impl Handles {
         let unnoticed = if flags & nix::libc::O_NOATIME != 0 { UNNOTICED } else { 0 };
         let mappable = if flags & nix::libc::O_ACCMODE == nix::libc::O_RDWR { MAPPABLE } else { 0 };
         let handle = FileHandle(number << BITS | synchronous | unnoticed | mappable | if direct { DIRECT } else { 0 });
+        self.add(handle, ino);
+        handle
+    }
+
+    fn add(&self, handle: FileHandle, ino: u64) {
         self.files.lock().insert(handle.0, ino);
         self.ledger.note(Fact::Open { handle: handle.0, node: ino });
-        if direct {
+        if is_direct(handle) {
             self.writers.lock().open.entry(ino).or_default().insert(handle.0);
         }
-        handle
     }
 
     /// Whether programs may write to an inode through a mapping.

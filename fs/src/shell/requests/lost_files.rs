@@ -45,11 +45,6 @@ pub(crate) struct LostFiles {
 }
 
 impl LostFiles {
-    /// The table, for the next daemon.
-    pub(crate) fn facts(&self) -> Vec<Fact> {
-        self.files.lock().iter().map(|(ino, report)| Fact::Unreported { ino: ino.0, report: *report }).collect()
-    }
-
     /// Ends the repeated warnings of `close`. A script never syncs its log, and each of its commands closes that handle.
     pub(crate) fn acknowledge(&self) {
         self.are_acknowledged.store(true, SeqCst);

@@ -3,40 +3,15 @@
 use super::{Inode, KernelCache};
 use crate::Attributes;
 use crate::shell::outlive::ledger::Known;
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
-#[derive(Serialize, Deserialize)]
-pub(crate) struct SavedInode {
-    ino: u64,
-    generation: u64,
-    lookups: u32,
-    is_file: bool,
-    has_pages: bool,
-    remains: Option<Box<Attributes>>,
-}
+/// The last attributes of the removed inodes that the kernel still knows.
+pub(crate) type Removed = BTreeMap<u64, Attributes>;
 
 impl KernelCache {
-    pub(crate) fn save(&self) -> Vec<SavedInode> {
-        let mut all = Vec::new();
-        for shard in &self.shards {
-            for (&ino, inode) in shard.lock().iter() {
-                let Inode { generation, lookups, is_file, has_pages, .. } = **inode;
-                let remains = inode.rest.as_ref().and_then(|rest| rest.remains.clone());
-                all.push(SavedInode { ino, generation, lookups, is_file, has_pages, remains });
-            }
-        }
-        all
-    }
-
-    pub(crate) fn restore(&self, saved: Vec<SavedInode>) {
-        for SavedInode { ino, generation, lookups, is_file, has_pages, remains } in saved {
-            let mut inode = Inode { generation, lookups, is_file, has_pages, ..Inode::default() };
-            if remains.is_some() {
-                inode.rest().remains = remains;
-            }
-            self.note(ino, &mut inode);
-            self.shard(ino).lock().insert(ino, Box::new(inode));
-        }
+    pub(crate) fn all_removed(&self) -> Removed {
+        let of = |(node, inode): (&u64, &Box<Inode>)| Some((*node, **inode.rest.as_ref()?.remains.as_ref()?));
+        self.shards.iter().flat_map(|shard| Vec::from_iter(shard.lock().iter().filter_map(of))).collect()
     }
 
     /// Keeps an inode's slot in the ledger up to date.
@@ -46,11 +21,13 @@ impl KernelCache {
         self.ledger.know(&mut inode.slot, Known { node, generation, lookups, is_file, has_pages });
     }
 
-    /// Takes over the inodes in the ledger of a crashed daemon. The kernel may have cached attributes of any of them.
-    pub(crate) fn revive(&self) {
+    /// Takes over the inodes in the ledger. `attributes` says whether the kernel may still have cached theirs.
+    pub(crate) fn revive(&self, attributes: bool, removed: &Removed) {
         for (slot, Known { node, generation, lookups, is_file, has_pages }) in self.ledger.known() {
-            let slot = Some(slot);
-            let inode = Inode { generation, lookups, is_file, has_pages, slot, attributes: true, ..Inode::default() };
+            let mut inode = Inode { generation, lookups, is_file, has_pages, slot: Some(slot), attributes, ..Inode::default() };
+            if let Some(last) = removed.get(&node) {
+                inode.rest().remains = Some(Box::new(*last));
+            }
             self.shard(node).lock().insert(node, Box::new(inode));
         }
     }
