@@ -61,6 +61,8 @@ pub enum Fault {
     LosesWrites(u64),
     /// From now on, every flush is acknowledged but does nothing, as with a lying cache.
     LyingFlush,
+    /// From now on, every call takes this much longer.
+    Slow(Duration),
 }
 
 /// I/O counters of the disk.
@@ -132,6 +134,7 @@ struct State {
     gone: bool,
     full: bool,
     loses_one_in: u64,
+    delay: Duration,
     counts: DiskCounts,
     /// Grows with every crash. Calls that began before the crash never return.
     life: u64,
@@ -160,6 +163,7 @@ impl SimDisk {
             gone: false,
             full: false,
             loses_one_in: 0,
+            delay: Duration::ZERO,
             counts: DiskCounts::default(),
             life: 0,
         };
@@ -210,6 +214,7 @@ impl SimDisk {
             Fault::Gone => state.gone = true,
             Fault::NoRoom => state.full = true,
             Fault::LosesWrites(one_in) => state.loses_one_in = one_in,
+            Fault::Slow(delay) => state.delay = delay,
             other => state.faults.push(other),
         }
     }
@@ -223,6 +228,7 @@ impl SimDisk {
         state.gone = false;
         state.full = false;
         state.loses_one_in = 0;
+        state.delay = Duration::ZERO;
     }
 
     /// Flips a bit of a block at rest.
@@ -311,7 +317,7 @@ impl SimDisk {
         let (life, delay) = {
             let mut state = self.shared.state.lock();
             let range = which(&state.options);
-            (state.life, Duration::from_micros(state.rng.range(range)))
+            (state.life, state.delay + Duration::from_micros(state.rng.range(range)))
         };
         tokio::time::sleep(delay).await;
         let frozen = *self.shared.frozen.borrow();

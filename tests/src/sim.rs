@@ -92,6 +92,8 @@ pub enum Planted {
     StrandedRevokes,
     /// A link holds less than a writer sends at once, so a slow one ends its session again and again.
     ShortLinks,
+    /// Each epoch restarts each resync.
+    RestartingResyncs,
 }
 
 impl Planted {
@@ -113,6 +115,7 @@ impl Planted {
             // The concurrent mode also finds it, but takes much longer.
             Planted::EndlessLease => Mode::Linear,
             Planted::NoGrowth | Planted::BlindPaths | Planted::StrandedRevokes | Planted::ShortLinks => Mode::Lasting,
+            Planted::RestartingResyncs => Mode::Lasting,
             _ => mode,
         };
         let steps = match mode {

@@ -74,6 +74,7 @@ struct GroupState {
     auto: BTreeSet<Layer>,
     /// The maximum time until a node adopts a new epoch, in milliseconds.
     adopt_ms: u64,
+    lagging: Option<NodeId>,
     members: BTreeMap<NodeId, MemberNode>,
     recovered: Layer,
 }
@@ -96,6 +97,7 @@ impl FixedGroup {
             config,
             auto: BTreeSet::new(),
             adopt_ms: 0,
+            lagging: None,
             members: BTreeMap::new(),
             recovered: Layer::None,
         };
@@ -113,6 +115,13 @@ impl FixedGroup {
         let mut state = self.state.lock();
         state.auto = layers.iter().copied().collect();
         state.raise();
+    }
+
+    /// Keeps all changes from a node, until the next call names another node or none.
+    pub fn set_lagging(&self, node: Option<NodeId>) {
+        let mut state = self.state.lock();
+        state.lagging = node;
+        state.publish();
     }
 
     /// From now on, each node adopts a new epoch after a random time of up to `ms` milliseconds.
@@ -267,7 +276,7 @@ impl GroupState {
     fn publish(&mut self) {
         let config = Arc::new(self.config.clone());
         for (node, member) in &self.members {
-            if member.adopted != self.config.epoch {
+            if member.adopted != self.config.epoch || self.lagging == Some(*node) {
                 continue;
             }
             let is_member = self.config.nodes.get(node).is_some_and(|n| n.up && n.incarnation == member.incarnation);

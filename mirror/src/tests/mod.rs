@@ -16,6 +16,7 @@ mod discards;
 mod disk;
 mod faults;
 mod flow;
+mod growth;
 mod held_up;
 mod owners;
 mod pace;

@@ -4,18 +4,21 @@
 //! - Every call on a node of the majority ends.
 //! - No call gets `ENOSPC`, because the files never take half of the space.
 //! - `status` names a fault, and a call that waits, within 15 s. Without a fault it names no stall.
+//! - An epoch restarts no resync.
 //! - The idle cluster comes to rest. All copies come back, if the fault allows that.
 
 use super::Planted;
 use super::world::{PATIENCE, POOL_FACTOR, World, WorldOptions};
 use cluster::config::{Command, Drainee, PoolCommand};
 use cluster::testing::Rng;
+use cluster::{DiskId, MirrorId};
 use fs::ops::data::{Allocate, At, Payload};
 use fs::{Caller, FsError, NewNode};
+use mirror::testing::Fault as DiskFault;
 use node::PulsarFs;
 use node::report::status::Level;
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -28,6 +31,8 @@ const CALL_MAX: Duration = Duration::from_secs(50);
 /// How long `status` may lag.
 const NEWS_MAX: Duration = Duration::from_secs(15);
 const PROGRAMS: usize = 2;
+/// A slow disk takes this long for each call, like a busy hard disk.
+const SLOW: DiskFault = DiskFault::Slow(Duration::from_millis(30));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -40,10 +45,15 @@ enum Fault {
     OneWayCut,
     SlowLinks,
     HungDisk,
+    SlowDisk,
+    /// The storage below the disk has no room for new blocks.
+    FullDisk,
     Drained,
+    /// A node drains to slow disks, while an administrator begins one epoch after the other.
+    Restless,
 }
 
-const FAULTS: [(Fault, &str); 9] = [
+const FAULTS: [(Fault, &str); 12] = [
     (Fault::None, "lasting: no fault"),
     (Fault::Dead, "lasting: dead node"),
     (Fault::Removed, "lasting: removed node"),
@@ -52,7 +62,10 @@ const FAULTS: [(Fault, &str); 9] = [
     (Fault::OneWayCut, "lasting: cut direction"),
     (Fault::SlowLinks, "lasting: slow links"),
     (Fault::HungDisk, "lasting: hung disk"),
+    (Fault::SlowDisk, "lasting: slow disk"),
+    (Fault::FullDisk, "lasting: full disk"),
     (Fault::Drained, "lasting: drained node"),
+    (Fault::Restless, "lasting: restless drain"),
 ];
 
 /// What one program has done.
@@ -157,7 +170,7 @@ pub async fn run(world: &mut World, has_faults: bool) -> Result<(), String> {
     if !matches!(fault, Fault::PairCut | Fault::OneWayCut) {
         world.check_rest().await?;
     }
-    if matches!(fault, Fault::Removed | Fault::Drained) {
+    if matches!(fault, Fault::Removed | Fault::Drained | Fault::Restless) {
         world.until("all copies are back", World::in_sync).await?;
     }
     end(world, fault, victim).await
@@ -182,7 +195,12 @@ async fn begin(world: &mut World, fault: Fault, victim: usize) -> Result<(), Str
         }
         Fault::SlowLinks => world.net.set_options(|options| options.bytes_per_s = 200_000),
         Fault::HungDisk => world.disk(victim).ok_or("no disk")?.disk.freeze(),
-        Fault::Drained => drop(world.order(Command::Pool(PoolCommand::Drain(Drainee::Node(id), true))).await?),
+        Fault::SlowDisk => world.disk(victim).ok_or("no disk")?.disk.inject(SLOW),
+        Fault::FullDisk => world.disk(victim).ok_or("no disk")?.disk.inject(DiskFault::NoRoom),
+        Fault::Drained | Fault::Restless => drop(world.order(Command::Pool(PoolCommand::Drain(Drainee::Node(id), true))).await?),
+    }
+    if fault == Fault::Restless {
+        (0..world.len()).filter_map(|node| world.disk(node)).for_each(|device| device.disk.inject(SLOW));
     }
     Ok(())
 }
@@ -193,6 +211,9 @@ async fn watch(world: &World, fault: Fault, diaries: &[(usize, Arc<Mutex<Diary>>
     let mut outside = vec![began; world.len()];
     while began.elapsed() < DURATION {
         sleep(Duration::from_secs(3)).await;
+        if fault == Fault::Restless {
+            check_places(world).await?;
+        }
         for (index, node) in (0..world.len()).filter_map(|index| Some((index, world.node(index)?))) {
             let calls = || diaries.iter().filter(|(own, _)| *own == index).map(|(_, diary)| diary.lock());
             if let Some(failure) = calls().find_map(|diary| diary.failure.clone()) {
@@ -208,11 +229,12 @@ async fn watch(world: &World, fault: Fault, diaries: &[(usize, Arc<Mutex<Diary>>
                 return Err(format!("n{}: {what} does not end; status says {:?}", index + 1, status.problems));
             }
             let is_visible = matches!(fault, Fault::Dead | Fault::Isolated | Fault::PairCut | Fault::OneWayCut);
-            let must_tell = is_visible && began.elapsed() > NEWS_MAX || fault != Fault::SlowLinks && waits(NEWS_MAX).is_some();
+            let is_slow = matches!(fault, Fault::SlowLinks | Fault::SlowDisk | Fault::Restless);
+            let must_tell = is_visible && began.elapsed() > NEWS_MAX || !is_slow && waits(NEWS_MAX).is_some();
             if must_tell && status.worst() == Level::Ok {
                 return Err(format!("n{} says that all is well; its oldest call is {oldest:?}", index + 1));
             }
-            let is_harmless = matches!(fault, Fault::None | Fault::SlowLinks | Fault::Drained);
+            let is_harmless = is_slow || matches!(fault, Fault::None | Fault::Drained);
             if let Some(stall) = status.problems.iter().find(|problem| problem.code == "stalled" && is_harmless) {
                 return Err(format!("n{} reports a stall: {}", index + 1, stall.what));
             }
@@ -221,8 +243,28 @@ async fn watch(world: &World, fault: Fault, diaries: &[(usize, Arc<Mutex<Diary>>
     Ok(())
 }
 
+/// How far the resync of each copy has come.
+type Resyncs = BTreeMap<(DiskId, MirrorId), u64>;
+
+/// Begins an epoch that changes nothing, and checks that no resync loses its place.
+async fn check_places(world: &World) -> Result<(), String> {
+    let look = || -> Resyncs {
+        let disks = (0..world.len()).filter_map(|node| world.node(node)).flat_map(|node| node.mirror().status().disks);
+        let copies = disks.flat_map(|disk| disk.copies.into_iter().map(move |copy| (disk.disk, copy)));
+        copies.filter_map(|(disk, copy)| Some(((disk, copy.mirror), copy.resync?.scanned))).collect()
+    };
+    let before = look();
+    world.propose(Command::Pool(PoolCommand::SetCopies(world.fs, world.copies() as u8))).await?;
+    sleep(Duration::from_millis(20)).await;
+    match look().into_iter().find(|(copy, now)| before.get(copy).is_some_and(|before| now < before)) {
+        Some(((disk, mirror), _)) => Err(format!("an epoch has restarted the resync of {mirror} on {disk}")),
+        None => Ok(()),
+    }
+}
+
 async fn end(world: &mut World, fault: Fault, victim: usize) -> Result<(), String> {
     world.heal();
+    (0..world.len()).filter_map(|node| world.disk(node)).for_each(|device| device.disk.clear_faults());
     world.net.set_options(|options| options.bytes_per_s = 0);
     match fault {
         Fault::Dead => world.start(victim).await?,
@@ -237,6 +279,41 @@ async fn end(world: &mut World, fault: Fault, victim: usize) -> Result<(), Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The image has the epoch that the cluster expects, but a former copy where a new one is.
+    #[test]
+    fn images_from_before_a_trim_are_noticed() {
+        let checked = crate::sim::in_virtual_time(async {
+            let mut options = WorldOptions::new(1, 3);
+            shape(&mut options);
+            let mut world = World::new(&options).await?;
+            let (fs, caller) = (world.fs(0).unwrap(), Caller::default());
+            let save = async |name: &[u8], mib: u64| {
+                let file = fs.make(&caller, fs.root(), name, NewNode::File, 0o644).await.unwrap().ino;
+                fs.allocate(file, Allocate::Reserve, 0, mib << 20, false).await.unwrap();
+                fs.sync().await.unwrap();
+            };
+            save(b"old", 500).await;
+            // Its versions must be older than the last recovery, or a resync would compare them anyway.
+            world.propose(Command::Pool(PoolCommand::SetCopies(world.fs, 2))).await?;
+            world.check_rest().await?;
+            let device = world.disk(1).unwrap();
+            let image = crate::sim::bay::Device { uuid: device.uuid, disk: device.disk.fork() };
+            fs.unlink(&caller, fs.root(), b"old").await.unwrap();
+            world.node(0).unwrap().fs_trim(crate::sim::world::FS_NAME, false).await.map_err(|e| e.message)?;
+            world.check_rest().await?;
+            save(b"new", 200).await;
+            world.kill(1);
+            world.until("it is declared dead", |w| w.config().is_some_and(|config| config.up().len() == 2)).await?;
+            world.bay(1).take(|_| true);
+            world.bay(1).put(image);
+            world.has_moved = true;
+            world.start(1).await?;
+            world.settled().await?;
+            world.finish().await
+        });
+        assert_eq!(checked, Ok(()));
+    }
 
     /// An NFS client does this with a stale file handle.
     #[test]

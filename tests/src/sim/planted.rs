@@ -18,7 +18,7 @@ pub(super) fn cluster(bug: Option<Planted>, inner: Arc<dyn Cluster>) -> Arc<dyn 
         Some(bug @ (Planted::EndlessLease | Planted::UnseenImages | Planted::NoGrowth)) => {
             Arc::new(Wrapped { bug, view: inner.view(), inner })
         }
-        Some(bug @ (Planted::HastyRecovery | Planted::HastyCopies | Planted::UnclearedAreas)) => {
+        Some(bug @ (Planted::HastyRecovery | Planted::HastyCopies | Planted::UnclearedAreas | Planted::RestartingResyncs)) => {
             Arc::new(Wrapped::lying(inner, bug))
         }
         _ => inner,
@@ -110,6 +110,15 @@ fn lie(bug: Planted, view: &View) -> Arc<View> {
     match bug {
         Planted::HastyRecovery => view.recovered = Layer::Fs,
         Planted::UnclearedAreas => Arc::make_mut(&mut view.config).disks.values_mut().for_each(|disk| disk.waste.clear()),
+        Planted::RestartingResyncs => {
+            // Both epochs mean the whole copy, but a resync keeps its place only while they stay the same.
+            let config = Arc::make_mut(&mut view.config);
+            for copy in config.mirrors.values_mut().flat_map(|mirror| &mut mirror.members) {
+                if let MemberState::Syncing { since } = &mut copy.state {
+                    *since = Epoch(config.epoch.0 % 2);
+                }
+            }
+        }
         _ => {}
     }
     Arc::new(view)

@@ -9,7 +9,7 @@ const FIXED: [(&str, u64, [u64; 3]); 14] = [
     ("", 1, [4, 8, 60]),
     ("--nodes 5", 1, [1, 4, 30]),
     ("--nodes 4 --reserved", 1, [1, 6, 20]),
-    ("--mode lasting", 101, [1, 9, 60]),
+    ("--mode lasting", 101, [1, 12, 60]),
     ("--mode lasting --nodes 5", 201, [0, 2, 20]),
     ("--steps 200 --faults none", 1, [0, 3, 20]),
     ("--steps 150 --faults none --mode exact", 1, [1, 6, 20]),
