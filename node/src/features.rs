@@ -31,7 +31,8 @@ impl Node {
                 _ if is_enough => return Ok(()),
                 Level::POOL => "version 0.2 or newer",
                 Level::SHRINKING => "a version that can trim and drain",
-                _ => "a version that knows labels",
+                Level::PLANNER => "a version that knows labels",
+                _ => "a version that knows reserves",
             };
             return Err(Failure::new(format!("this needs {version} on all nodes; upgrade or start {}", behind.join(", "))));
         }

@@ -19,7 +19,7 @@ impl Level {
     pub const SAFEGUARDS: Level = Level(3);
     /// The log holds steps instead of plans, and nodes have labels.
     pub const PLANNER: Level = Level(4);
-    /// Growth and trims begin no epoch.
+    /// Growth and trims begin no epoch, and a pooled file system can have a reserve.
     pub const REVISIONS: Level = Level(5);
     /// The level of this program.
     pub const OWN: Level = Level::REVISIONS;

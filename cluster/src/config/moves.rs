@@ -270,6 +270,7 @@ impl Config {
     pub(super) fn fs_delete(&mut self, id: FsId) -> Result<Applied, Applied> {
         let fs = self.filesystems.remove(&id).ok_or_else(|| refuse(format!("there is no file system {id}")))?;
         self.pool.limits.remove(&id);
+        self.pool.reserves.remove(&id);
         self.placement.spreads.remove(&id);
         self.discard(fs.mirrors);
         self.epoch = self.epoch.next();

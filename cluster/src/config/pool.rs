@@ -19,10 +19,13 @@ pub(crate) const REGION: u64 = REGION_BLOCKS as u64;
 /// The settings of the pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    /// The pooled file systems, with their limits in blocks. All others keep their size.
+    /// The pooled file systems, with their limits in blocks. For all others, both the reserve and the limit equal the size.
     pub limits: BTreeMap<FsId, Option<u64>>,
     /// Whether an administrator has stopped the balancing.
     pub is_stopped: bool,
+    /// The number of blocks that a pooled file system keeps. It has a section of its own.
+    #[serde(skip)]
+    pub reserves: BTreeMap<FsId, u64>,
 }
 
 /// The nodes and disks that stay in the cluster, but must hold no copies.
@@ -87,6 +90,8 @@ pub enum PoolCommand {
     Label(NodeId, String, Option<String>),
     /// Sets the key of the labels that must differ between the copies of a file system.
     SetSpread(FsId, Option<String>),
+    /// Sets the number of blocks that no trim takes from a file system. It needs [`Level::REVISIONS`].
+    SetReserve(FsId, u64),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -126,6 +131,24 @@ impl Config {
     #[must_use]
     pub fn limit_of(&self, fs: FsId) -> Option<Option<u64>> {
         self.pool.limits.get(&fs).copied()
+    }
+
+    /// The number of blocks that no trim takes from a file system.
+    #[must_use]
+    pub fn reserve_of(&self, fs: FsId) -> u64 {
+        if self.limit_of(fs).is_some() { self.pool.reserves.get(&fs).copied().unwrap_or(0) } else { self.size_of(fs) }
+    }
+
+    fn set_reserve(&mut self, fs: FsId, reserve: u64) -> Result<(), Applied> {
+        let name = self.filesystem(fs)?.name.clone();
+        let reserve = reserve.div_ceil(REGION).saturating_mul(REGION);
+        let limit = self.limit_of(fs).unwrap_or(Some(self.size_of(fs).max(reserve)));
+        if let Some(limit) = limit.filter(|limit| limit.div_ceil(REGION) < reserve / REGION) {
+            return Err(refuse(format!("{name} has a limit of {} MiB; raise it first, or reserve less", limit / 256)));
+        }
+        self.pool.limits.insert(fs, limit);
+        self.pool.reserves.insert(fs, reserve);
+        Ok(())
     }
 
     /// The number of further regions that the limit of a pooled file system allows.
@@ -200,6 +223,8 @@ impl Config {
             PoolCommand::Steps(revision, steps) => return self.take_steps(*revision, steps),
             PoolCommand::Label(node, key, value) => self.label(*node, key, value.as_deref())?,
             PoolCommand::SetSpread(fs, key) => self.set_spread(*fs, key.as_deref())?,
+            _ if self.level < Level::REVISIONS => return Err(refuse("not all nodes have reported a version with reserves yet")),
+            PoolCommand::SetReserve(fs, reserve) => self.set_reserve(*fs, *reserve)?,
         }
         Ok(Applied::Ok)
     }

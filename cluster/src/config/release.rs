@@ -1,7 +1,7 @@
 //! Takes empty mirrors back into the pool.
 //!
 //! Invariants:
-//! - A file system keeps its first mirror, which has the superblock.
+//! - A file system keeps its first mirror, which has the superblock, and its reserve.
 //! - A release takes effect only in the revision for which the nodes have given their promises, and it ends that revision.
 //!
 //! Excludes: the proof that a mirror is empty (`sld`), and the time of a release (`node`).
@@ -14,12 +14,22 @@ impl Config {
     /// The mirrors that a file system can give back if they are empty. Every copy must be able to confirm that.
     #[must_use]
     pub fn releasable(&self, fs: FsId) -> BTreeSet<MirrorId> {
-        let info = self.filesystems.get(&fs).filter(|info| info.formatted && self.limit_of(fs).is_some());
+        let info = self.filesystems.get(&fs).filter(|info| info.formatted);
+        let surplus = self.size_of(fs).saturating_sub(self.reserve_of(fs));
         let is_settled = |id: &MirrorId| {
             let mut copies = self.mirrors.get(id).into_iter().flat_map(|mirror| &mirror.members);
             !self.has_reverted(*id) && copies.all(|copy| copy.state == MemberState::InSync && self.serves(copy.disk))
         };
-        info.into_iter().flat_map(|info| &info.mirrors).skip(1).copied().filter(is_settled).collect()
+        let fits = |id: &MirrorId| self.blocks_in(&[*id].into()) <= surplus;
+        info.into_iter().flat_map(|info| &info.mirrors).skip(1).copied().filter(is_settled).filter(fits).collect()
+    }
+
+    /// Selects the newest of these mirrors that a file system can give back together.
+    #[must_use]
+    pub fn releasable_of(&self, fs: FsId, mirrors: &BTreeSet<MirrorId>) -> BTreeSet<MirrorId> {
+        let mut surplus = self.size_of(fs).saturating_sub(self.reserve_of(fs));
+        let fits = |id: &MirrorId| surplus.checked_sub(self.blocks_in(&[*id].into())).map(|left| surplus = left).is_some();
+        (&self.releasable(fs) & mirrors).into_iter().rev().filter(fits).collect()
     }
 
     /// Whether a mirror once existed, and has gone back to the pool.
@@ -52,7 +62,7 @@ impl Config {
         if revision != self.revision() {
             return;
         }
-        let gone: Vec<MirrorId> = self.filesystems.keys().flat_map(|fs| &self.releasable(*fs) & mirrors).collect();
+        let gone: Vec<MirrorId> = self.filesystems.keys().flat_map(|fs| self.releasable_of(*fs, mirrors)).collect();
         for fs in self.filesystems.values_mut() {
             fs.mirrors.retain(|mirror| !gone.contains(mirror));
         }

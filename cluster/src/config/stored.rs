@@ -12,6 +12,7 @@ const LABELS: u32 = 1;
 const SPREADS: u32 = 2;
 const MOVES: u32 = 3;
 const REVISIONS: u32 = 4;
+const RESERVES: u32 = 5;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -43,6 +44,7 @@ impl Config {
             ]);
             if self.level >= Level::REVISIONS {
                 tagged.insert(REVISIONS, postcard::to_allocvec(&self.revisions)?);
+                tagged.insert(RESERVES, postcard::to_allocvec(&self.pool.reserves)?);
             }
             bytes = postcard::to_extend(&(self.level, tagged), bytes)?;
         }
@@ -73,6 +75,7 @@ impl Config {
                     SPREADS => self.placement.spreads = postcard::from_bytes(&section)?,
                     MOVES => self.placement.moves = postcard::from_bytes(&section)?,
                     REVISIONS => self.revisions = postcard::from_bytes(&section)?,
+                    RESERVES => self.pool.reserves = postcard::from_bytes(&section)?,
                     _ => {}
                 }
             }

@@ -100,6 +100,39 @@ fn promised(config: &Config) -> u64 {
     (config.size_of(FS) + config.room_for(FS)) / REGION
 }
 
+fn trim(config: &mut Config) {
+    assert!(pool(
+        config,
+        PoolCommand::Release { revision: config.revision(), mirrors: config.mirrors.keys().copied().collect() }
+    ));
+}
+
+#[test]
+fn growth_and_trims_begin_no_epoch() {
+    for (level, epochs) in [(Level::PLANNER, 2), (Level::REVISIONS, 0)] {
+        let mut config = cluster(&[64; 3], level);
+        create(&mut config, Sizing::Pooled(None), None).unwrap();
+        let (before, growth) = (config.clone(), growth(&config, FS).unwrap());
+        assert!(run(&mut config, growth.clone()) && !run(&mut config, growth), "a plan counts once");
+        trim(&mut config);
+        assert_eq!((config.mirrors.len(), config.revision().0 - before.revision().0), (1, 2));
+        assert_eq!(config.epoch.0 - before.epoch.0, epochs);
+    }
+}
+
+#[test]
+fn trims_leave_the_reserve() {
+    let mut config = cluster(&[64; 3], Level::OWN);
+    create(&mut config, Sizing::Reserved(Some(40 * REGION)), None).unwrap();
+    trim(&mut config);
+    assert_eq!(config.size_of(FS) / REGION, 40);
+    assert!(pool(&mut config, PoolCommand::SetReserve(FS, 21 * REGION - 1)));
+    trim(&mut config);
+    assert!((21..25).contains(&(config.size_of(FS) / REGION)), "{}", config.size_of(FS));
+    assert!(!pool(&mut config, PoolCommand::SetReserve(FS, 41 * REGION)), "the limit stays");
+    assert_eq!(fill(&mut config), 40);
+}
+
 #[test]
 fn file_systems_get_all_promised_space() {
     let cases: [(&[u64], u64); 5] = [
@@ -160,8 +193,10 @@ fn a_worn_pool_drains_and_heals() {
             while used(&config) < goal && grow(&mut config, *rng.pick(&all).unwrap()) {}
             while used(&config) > goal {
                 let mirrors = Vec::from_iter(config.releasable(*rng.pick(&all).unwrap()));
-                let release =
-                    PoolCommand::Release { revision: config.revision(), mirrors: rng.pick(&mirrors).copied().into_iter().collect() };
+                let release = PoolCommand::Release {
+                    revision: config.revision(),
+                    mirrors: rng.pick(&mirrors).copied().into_iter().collect(),
+                };
                 pool(&mut config, release);
             }
             config = mended(&config);
@@ -353,7 +388,7 @@ fn each_level_keeps_its_encoding() {
         &[1, 2, 1, 3],
         &[1, 4, 6, 0],
         &[4, 3, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2],
-        &[5, 4, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8],
+        &[5, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
     ];
     let mut config = Config::default();
     for (level, _) in golden.iter().enumerate() {
@@ -369,7 +404,10 @@ fn each_level_keeps_its_encoding() {
                 config.placement.spreads = [(FS, "r".into())].into();
                 config.placement.moves = [(MirrorId(4), crate::config::Move { from: DiskId(3), to: DiskId(2) })].into();
             }
-            5 => config.revisions = crate::config::Revisions { count: 9, cleared: [(DiskId(3), 8)].into() },
+            5 => {
+                config.revisions = crate::config::Revisions { count: 9, cleared: [(DiskId(3), 8)].into() };
+                config.pool.reserves = [(FS, 6)].into();
+            }
             _ => {}
         }
         let tagged = if level >= 4 { &golden[level..=level] } else { &[] };

@@ -8,7 +8,7 @@ use crate::report::answer::{Answer, FsSetting, TaskAction};
 use crate::report::size::human;
 use crate::report::status::node_name;
 use cluster::config::{Applied, Command, Config, DiskInfo, Level, MemberState, PoolCommand};
-use cluster::{BLOCK_SIZE, DiskId, planner};
+use cluster::{BLOCK_SIZE, DiskId, FsId, planner};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -75,6 +75,7 @@ impl Node {
                 });
                 (PoolCommand::SetSpread(fs, key), done)
             }
+            FsSetting::Reserve(bytes) => return self.reserve(fs, bytes, dry_run).await,
             FsSetting::Name(new) => {
                 self.require_unmounted(name).await?;
                 (PoolCommand::Rename(fs, new.clone()), format!("is now {new}; change the name in /etc/fstab on each node"))
@@ -85,6 +86,37 @@ impl Node {
         };
         self.follow(&made, answers, |_| true).await;
         Ok(format!("file system {name} {done}"))
+    }
+
+    /// Lets a file system take this much at once, and keep it.
+    async fn reserve(self: &Arc<Self>, fs: FsId, bytes: u64, dry_run: bool) -> Outcome<String> {
+        self.require(Level::REVISIONS).await?;
+        let command = Command::Pool(PoolCommand::SetReserve(fs, bytes.div_ceil(BLOCK_SIZE as u64)));
+        let mut after = Config::clone(&self.config());
+        if let Applied::Refused(why) = after.apply(&command) {
+            return Err(Failure::new(why));
+        }
+        let (name, reserve) = (after.filesystems[&fs].name.clone(), after.reserve_of(fs));
+        let is_met = move |config: &Config| config.size_of(fs) >= reserve;
+        let plan = move |config: &Config| {
+            planner::enlargement(config, fs, Some(reserve.saturating_sub(config.size_of(fs)))).map_err(Failure::new)
+        };
+        if !is_met(&after) {
+            plan(&after)?;
+        }
+        if !dry_run {
+            let node = self.clone();
+            in_full(async move {
+                propose(&**node.cluster(), command).await?;
+                if is_met(&node.config()) { Ok(()) } else { node.carry_out(plan, is_met).await }
+            })
+            .await?;
+        }
+        let keeps = if dry_run { "would keep" } else { "keeps" };
+        Ok(match reserve {
+            0 => format!("file system {name} {keeps} no reserve"),
+            _ => format!("file system {name} {keeps} at least {} of the pool", human(reserve * BLOCK_SIZE as u64)),
+        })
     }
 
     /// Deletes a file system that no node has mounted.

@@ -173,4 +173,6 @@ pub enum FsSetting {
     Name(String),
     /// The key of the labels that must differ between the copies; `None` for no spread.
     Spread(Option<String>),
+    /// The number of bytes that it takes at once, and keeps.
+    Reserve(u64),
 }

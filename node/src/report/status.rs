@@ -263,6 +263,9 @@ pub struct FsStatus {
     /// The limit of a pooled file system.
     #[serde(default)]
     pub limit_bytes: Option<u64>,
+    /// The space that it keeps, even if that is empty.
+    #[serde(default)]
+    pub reserve_bytes: u64,
     /// The key of the labels that must differ between its copies.
     #[serde(default)]
     pub spread: Option<String>,

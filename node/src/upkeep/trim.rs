@@ -116,6 +116,9 @@ impl Node {
         let blocks = self.trim(fs, dry_run).await?;
         let size = self.config().size_of(fs);
         Ok(match blocks {
+            0 if self.config().reserve_of(fs) > 0 => {
+                format!("file system {name} keeps its {}, with a reserve of {}", shown(size), shown(self.config().reserve_of(fs)))
+            }
             0 => format!("file system {name} keeps its {}: each of its mirrors is in use, or has a copy to update", shown(size)),
             _ if dry_run => format!("file system {name} would give {} of its {} back to the pool", shown(blocks), shown(size)),
             _ => format!(
@@ -133,10 +136,10 @@ impl Node {
         if size <= limit {
             return Ok(None);
         }
-        if config.limit_of(fs).is_none() {
+        if config.reserve_of(fs) > limit {
             return Err(Failure::new(format!(
-                "{name} has reserved {}; run 'pulsar fs set {name} limit=none' first, so that it can shrink",
-                shown(size)
+                "{name} has reserved {}; run 'pulsar fs set {name} reserve=none' first, so that it can shrink",
+                shown(config.reserve_of(fs))
             )));
         }
         let blocks = self.trim(fs, dry_run).await?;

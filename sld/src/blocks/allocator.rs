@@ -25,7 +25,7 @@
 
 use crate::api::{Extent, Mode, Use};
 use crate::tokens::holder::Forgotten;
-use cluster::{BlockNo, Revision, MirrorId};
+use cluster::{BlockNo, MirrorId, Revision};
 use mirror::{REGION_BLOCKS, Space};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;

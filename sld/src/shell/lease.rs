@@ -6,7 +6,7 @@ use crate::api::{DiskError, Extent, FlushTarget, ObjectId, Usage, Use};
 use crate::blocks::allocator::RegionId;
 use crate::blocks::search::{Found, Next, Search, Situation};
 use cluster::config::{Applied, MemberState};
-use cluster::{BlockNo, Config, Revision, Layer, MirrorId, ProposeError};
+use cluster::{BlockNo, Config, Layer, MirrorId, ProposeError, Revision};
 use mirror::Space;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -240,7 +240,11 @@ impl DiskShared {
     /// Waits a limited time for a later revision, and pauses so that the allocator can enter it.
     async fn await_revision_after(&self, revision: Revision) {
         let mut views = self.node.cluster.view();
-        let _ = tokio::time::timeout(PATIENCE, views.wait_for(|view| view.config.revision() > revision && view.recovered >= Layer::Sld)).await;
+        let _ = tokio::time::timeout(
+            PATIENCE,
+            views.wait_for(|view| view.config.revision() > revision && view.recovered >= Layer::Sld),
+        )
+        .await;
         if self.promise_state().0 == revision {
             tokio::time::sleep(PAUSE).await;
         }

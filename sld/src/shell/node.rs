@@ -383,10 +383,7 @@ impl Sld {
     #[must_use]
     pub fn start(cluster: Arc<dyn Cluster>, mirrors: Arc<dyn Mirrors>, options: Options) -> Arc<Sld> {
         let node = Arc::new(Node {
-            tokens: Mutex::new(TokenState {
-                tokens: Tokens::new(cluster.local(), options.tokens),
-                waiters: BTreeMap::new(),
-            }),
+            tokens: Mutex::new(TokenState { tokens: Tokens::new(cluster.local(), options.tokens), waiters: BTreeMap::new() }),
             transport: cluster.transport(),
             cluster,
             mirrors,

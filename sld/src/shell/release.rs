@@ -11,7 +11,7 @@ use super::disk::{DiskShared, PulsarDisk};
 use super::lease::object;
 use crate::api::{DiskError, ObjectId};
 use cluster::config::PoolCommand;
-use cluster::{BlockNo, Command, Config, Revision, FsId, Layer, MirrorId, NodeId};
+use cluster::{BlockNo, Command, Config, FsId, Layer, MirrorId, NodeId, Revision};
 use mirror::{Kind, REGION_BLOCKS};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +53,7 @@ impl PulsarDisk {
         let config = self.shared.config();
         let (spaces, _) = self.shared.spaces(&config).await?;
         let empty = spaces.into_iter().filter(|(_, space)| space.free == space.blocks).map(|(mirror, _)| mirror);
-        Ok(&empty.collect() & &config.releasable(self.shared.fs))
+        Ok(config.releasable_of(self.shared.fs, &empty.collect()))
     }
 
     /// Gives a promise. Returns those of its mirrors in which this node has no unfinished allocation, write or free.
@@ -62,7 +62,8 @@ impl PulsarDisk {
     pub fn promise(&self, promise: &Promise) -> Option<BTreeSet<MirrorId>> {
         let (shared, revision) = (&self.shared, promise.revision);
         let view = shared.node.cluster.view().borrow().clone();
-        let is_ready = view.member && view.config.revision() == revision && view.recovered >= Layer::Sld && view.config.can_shrink();
+        let is_ready =
+            view.member && view.config.revision() == revision && view.recovered >= Layer::Sld && view.config.can_shrink();
         let mut state = shared.state.lock();
         let is_first = !state.allocator.is_withholding();
         if !is_ready || promise.fs != shared.fs || !state.allocator.withhold(revision, &promise.mirrors) {
@@ -104,7 +105,7 @@ impl PulsarDisk {
         if !(view.member && view.recovered == Layer::Fs && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
             return Err(ReleaseError::NotReady);
         }
-        let mirrors = &mirrors & &config.releasable(shared.fs);
+        let mirrors = config.releasable_of(shared.fs, &mirrors);
         if mirrors.is_empty() {
             return Ok(mirrors);
         }

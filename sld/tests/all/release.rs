@@ -2,7 +2,7 @@
 
 use crate::world::{REGION, World, inode, number, one, write};
 use cluster::config::{Applied, Command, PoolCommand};
-use cluster::{Revision, BlockNo, FsId, MirrorId};
+use cluster::{BlockNo, FsId, MirrorId, Revision};
 use sld::{Disk, Extent, FlushTarget, Mode, Promise, Use};
 use std::collections::BTreeSet;
 use std::time::Duration;

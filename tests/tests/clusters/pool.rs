@@ -100,6 +100,25 @@ fn removed_files_make_room_for_others() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn reserves_outlast_trims_without_any_epoch() {
+    let cluster = RealCluster::up(&Options::default());
+    let status = || cluster.status(1).expect("a status");
+    let taken = || status()["mirrors"].as_array().expect("mirrors").iter().filter_map(|m| m["size_bytes"].as_u64()).sum::<u64>();
+    let epoch = status()["epoch"].clone();
+    refused(&cluster, 1, &["fs", "set", "dev", "reserve=9T"], "too little free space");
+    pulsar(&cluster, 1, &["fs", "set", "dev", "reserve=768M"]);
+    assert_eq!(taken() >> 20, 768);
+    sh(&cluster.mount(2), "fallocate -l 1000M big; sync big; rm big");
+    assert!(pulsar(&cluster, 2, &["fs", "trim", "dev"]).contains("gave"));
+    assert_eq!(taken() >> 20, 768);
+    refused(&cluster, 1, &["fs", "set", "dev", "limit=256M"], "reserve=none");
+    pulsar(&cluster, 1, &["fs", "set", "dev", "reserve=none"]);
+    pulsar(&cluster, 1, &["fs", "set", "dev", "limit=256M"]);
+    assert_eq!(status()["epoch"], epoch);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn trims_and_drains_spare_busy_writers() {
     let cluster = RealCluster::up(&Options { disk_size: "3G", ..Options::default() });
     let loads = [1, 2, 3].map(|node| Load::start(cluster.mount(node).join(format!("load{node}"))));

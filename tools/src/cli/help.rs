@@ -65,6 +65,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("fs create scratch --copies 1", "a file system without redundancy"),
     ("fs set data copies=3", "keep a third copy"),
     ("fs set data limit=2T", "let it take at most 2 TiB"),
+    ("fs set data reserve=1T", "keep 1 TiB for it"),
     ("fs set data spread=rack", "move its copies into different racks"),
     ("fs trim data", "give its empty space to the pool"),
     ("fs rename data archive", "call it archive"),

@@ -77,7 +77,7 @@ fn spread_setting(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses `copies=3`, `limit=2T` or `spread=rack`.
+/// Parses `copies=3`, `limit=2T`, `reserve=1T` or `spread=rack`.
 pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
     if let Ok(key) = spread_setting(text) {
         return Ok(FsSetting::Spread(Some(key).filter(|key| !key.eq_ignore_ascii_case("none"))));
@@ -88,12 +88,15 @@ pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
             Ok(copies @ 1..=8) => Ok(FsSetting::Copies(copies)),
             _ => Err("a file system can have 1 to 8 copies".into()),
         },
-        Some(("limit", "none")) => Ok(FsSetting::Limit(None)),
-        Some(("limit", value)) => match value.parse::<Size>()? {
-            Size(..Size::LEAST) => Err("give the limit with a unit, such as limit=500G, or write limit=none".into()),
-            Size(bytes) => Ok(FsSetting::Limit(Some(bytes))),
-        },
-        _ => Err("write copies=3, limit=2T, limit=none, spread=rack or spread=none".into()),
+        Some((key @ ("limit" | "reserve"), value)) => {
+            let bytes = (value != "none").then(|| value.parse::<Size>().map(|size| size.0)).transpose()?;
+            match bytes {
+                Some(..Size::LEAST) => Err(format!("give the {key} with a unit, such as {key}=500G, or write {key}=none")),
+                _ if key == "limit" => Ok(FsSetting::Limit(bytes)),
+                _ => Ok(FsSetting::Reserve(bytes.unwrap_or(0))),
+            }
+        }
+        _ => Err("write copies=3, limit=2T, reserve=1T or spread=rack; the last three also take 'none'".into()),
     }
 }
 

@@ -312,7 +312,7 @@ enum FsCommand {
     Set {
         /// Name of the file system
         name: String,
-        /// copies=3, limit=2T, limit=none, spread=rack or spread=none
+        /// copies=3, limit=2T, reserve=1T or spread=rack; the last three also take 'none'
         #[arg(value_parser = mkfs::setting)]
         setting: FsSetting,
         /// Do not ask before keeping only one copy. The command asks only on a terminal

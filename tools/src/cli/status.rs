@@ -194,7 +194,11 @@ pub(super) fn filesystems(place: &Place, as_json: bool) -> Outcome<u8> {
                 f.used_bytes.map_or_else(|| "-".into(), human),
                 if f.formatted { "ready" } else { "not formatted" }.into(),
                 f.limit_bytes.map_or_else(|| if f.reserved { "-" } else { "none" }.into(), human),
-                if f.reserved { "yes" } else { "no" }.into(),
+                match f.reserve_bytes {
+                    _ if f.reserved => "yes".into(),
+                    0 => "no".into(),
+                    bytes => human(bytes),
+                },
                 f.spread.clone().unwrap_or_else(|| "none".into()),
             ]
         },

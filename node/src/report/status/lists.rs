@@ -83,6 +83,7 @@ pub(super) fn filesystems(config: &Config, facts: &Facts) -> Vec<FsStatus> {
         formatted: f.formatted,
         reserved: config.limit_of(*id).is_none(),
         limit_bytes: config.limit_of(*id).flatten().map(|blocks| blocks.saturating_mul(BLOCK)),
+        reserve_bytes: config.reserve_of(*id).saturating_mul(BLOCK),
         spread: config.placement.spreads.get(id).cloned(),
         size_bytes: facts.space.get(&f.name).map_or_else(|| size(f), |s| s.size_bytes),
         used_bytes: facts.space.get(&f.name).map(|s| s.used_bytes),
