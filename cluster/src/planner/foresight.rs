@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 const ROUNDS_PER_MIRROR: usize = 32;
 
 /// Finishes all resyncs that have a source, and all clearing.
-fn finish_work(config: &mut Config) {
+pub(super) fn finish_work(config: &mut Config) {
     let sourced = config.mirrors.iter().filter(|(_, mirror)| mirror.members.iter().any(|copy| config.is_current(copy)));
     let copies = sourced.flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (*id, copy)));
     let copies = copies.filter(|(_, copy)| matches!(copy.state, MemberState::Syncing { .. })).map(|(id, copy)| (id, copy.disk));

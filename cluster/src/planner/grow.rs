@@ -6,7 +6,7 @@
 //! - Missing copies get their space first.
 //! - A new mirror takes no more from what the pool can deliver than its own size. So a file system gets what `df` has promised.
 
-use super::draft::{Draft, Place};
+use super::draft::{Draft, Place, regions_of};
 use super::space::{Rooms, power_below};
 use crate::config::{AREA_REGIONS_MAX, Applied, Command, Config, PoolCommand, REGION, Sizing, Step, check_name};
 use crate::ids::{FsId, NodeId};
@@ -119,6 +119,13 @@ impl Draft {
     fn after_repairs(config: &Config) -> Draft {
         let mut draft = Draft::of(config);
         draft.repair();
+        // A heal that needs room takes several rounds, and its window is free long before the last one.
+        if draft.config.lacking().next().is_some() {
+            for mirror in super::mended(config).mirrors.values() {
+                let area = |base: u64| base / REGION..base / REGION + regions_of(mirror);
+                mirror.members.iter().for_each(|copy| draft.space.take(copy.disk, area(copy.base)));
+            }
+        }
         Draft { steps: Vec::new(), ..draft }
     }
 

@@ -85,8 +85,18 @@ impl Draft {
         windows
     }
 
+    /// Whether a step of this plan puts a copy into a window.
+    fn fills(&self, step: &Step, window: &Window) -> bool {
+        let Step::AddCopy { mirror, disk, base, .. } = step else { return false };
+        let (start, size) = (base / REGION, regions_of(&self.config.mirrors[mirror]));
+        *disk == window.disk && start < window.regions.end && window.regions.start < start + size
+    }
+
     /// Moves all copies out of a window, or none. Nothing else in this plan uses the window afterwards.
     fn empty(&mut self, window: &Window) -> bool {
+        if self.steps.iter().any(|step| self.fills(step, window)) {
+            return false;
+        }
         let (mut space, mut places) = (self.space.clone(), Vec::new());
         for id in &window.mirrors {
             let mirror = &self.config.mirrors[id];
@@ -94,17 +104,6 @@ impl Draft {
             let Some((disk, start)) = place else { return false };
             space.take(disk, start..start + regions_of(mirror));
             places.push((*id, (disk, start)));
-        }
-        // An earlier move of this plan may have gone into the window.
-        let is_copied_into = |step: &Step| match step {
-            Step::AddCopy { mirror, disk, base, .. } if *disk == window.disk => {
-                base / REGION < window.regions.end
-                    && window.regions.start < base / REGION + regions_of(&self.config.mirrors[mirror])
-            }
-            _ => false,
-        };
-        if self.steps.iter().any(is_copied_into) {
-            return false;
         }
         places.into_iter().for_each(|(id, place)| self.add_copy(id, place, Some(window.disk)));
         self.space.take(window.disk, window.regions.clone());

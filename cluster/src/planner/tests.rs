@@ -228,6 +228,28 @@ fn moves_make_room_for_a_heal() {
 }
 
 #[test]
+fn growth_leaves_emptied_windows_alone() {
+    for seed in 0..40 {
+        let (mut rng, mut config) = (Rng::new(seed), pooled(&[200; 4]));
+        fill(&mut config);
+        let mirrors = config.releasable(FS).into_iter().filter(|_| rng.percent(26)).collect();
+        let release = PoolCommand::Release { revision: config.revision(), mirrors };
+        pool(&mut config, release);
+        config = mended(&config);
+        lose(&mut config, NodeId(4));
+        add_disk(&mut config, NodeId(1), 40);
+        let expected = mended(&config).lacking().count();
+        while let Some(change) = next_repair(&config) {
+            run(&mut config, change);
+            fill(&mut config);
+            super::foresight::finish_work(&mut config);
+            fill(&mut config);
+        }
+        assert!(config.lacking().count() <= expected, "seed {seed}: {} instead of {expected}", config.lacking().count());
+    }
+}
+
+#[test]
 fn rebuilds_read_from_all_nodes() {
     let mut config = pooled(&[1000, 1001, 1002, 1003, 1004, 1005]);
     fill(&mut config);
