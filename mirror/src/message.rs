@@ -86,6 +86,8 @@ pub(crate) enum WriteMode {
         /// The version that was found to be bad.
         bad: Version,
     },
+    /// The disk's own node resets a block that a copy has vacated, whatever its version.
+    Clear,
 }
 
 /// A group of writes to one member.

@@ -384,6 +384,7 @@ impl DiskCore {
         let Some(now) = now else { return true };
         match write.head.mode {
             WriteMode::Repair { bad } => return now.version == bad,
+            WriteMode::Clear => return true,
             _ if now.version == Version(0) => return true,
             _ => {}
         }

@@ -60,6 +60,8 @@ fn is_waste(client: &Client, disk: DiskId, area: &Waste) -> bool {
 
 /// Returns `None` if the caller must try again.
 async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste) -> Option<()> {
+    // A trim ends no epoch, so a repair of the former copy may still wait in the disk's queue.
+    disk.barrier().await.then_some(())?;
     let mut first = 0;
     while first < area.blocks {
         let count = TAGS_MAX.min(area.blocks - first);
