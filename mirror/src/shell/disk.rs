@@ -225,6 +225,11 @@ impl Disk {
         self.device.lacks_room_for_long().await;
     }
 
+    /// See `PatientDevice::leave_out_when_full`.
+    pub(crate) async fn leave_out_when_full(&self, delay: Duration, is_spare: impl Fn() -> bool) {
+        self.device.leave_out_when_full(delay, is_spare).await;
+    }
+
     /// The condition that stalls the disk, if any.
     pub(crate) fn condition(&self) -> watch::Receiver<Condition> {
         self.device.condition()

@@ -284,7 +284,9 @@ impl Mirror {
                 }
                 tasks.spawn(clear::check_free_space(Arc::clone(&self.client), id, Arc::clone(&disk)));
                 let server = Arc::clone(&self.server);
-                tasks.spawn(async move { server.follow_condition(id, disk).await });
+                tasks.spawn(async move {
+                    tokio::join!(server.follow_condition(id, Arc::clone(&disk)), server.follow_room(id, &disk));
+                });
                 self.disk_tasks.lock().insert(id, tasks);
                 Ok(())
             }
@@ -505,7 +507,11 @@ struct Ear {
 /// Whether a peer may send a write. It may send its own writes, and repairs, which have no writer.
 fn may_write(from: Peer, head: &WriteHead) -> bool {
     let own = Writer { node: from.node, incarnation: from.incarnation };
-    head.writer == own || (matches!(head.mode, WriteMode::Repair { .. }) && head.writer == Writer::default())
+    match head.mode {
+        WriteMode::Clear => false,
+        WriteMode::Repair { .. } if head.writer == Writer::default() => true,
+        _ => head.writer == own,
+    }
 }
 
 impl Receiver for Ear {

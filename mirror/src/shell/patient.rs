@@ -34,8 +34,8 @@ const SILENT_POLL: Duration = Duration::from_millis(100);
 /// Conditions that stall a device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
-    /// Whether the disk must be left out. Either a call has not returned within the limit, or work that others wait for
-    /// has lacked space for that long.
+    /// Whether the disk must be left out. Either a call has not returned within the limit, or the disk has lacked space
+    /// for that long.
     pub silent: bool,
     /// The error of a write that waits for space.
     pub no_room: Option<String>,
@@ -195,10 +195,15 @@ impl PatientDevice {
     /// For work that others wait for. Returns once the disk has lacked space for longer than the limit. The disk is then
     /// left out until there is space.
     pub(crate) async fn lacks_room_for_long(&self) {
+        self.leave_out_when_full(Duration::ZERO, || true).await;
+    }
+
+    /// Like `lacks_room_for_long`, but waits a further `delay`, and then until the cluster can spare the disk.
+    pub(crate) async fn leave_out_when_full(&self, delay: Duration, is_spare: impl Fn() -> bool) {
         let mut condition = self.condition();
         while condition.wait_for(|c| c.no_room.is_some()).await.is_ok() {
-            tokio::time::sleep(self.limit).await;
-            if self.condition.borrow().no_room.is_some() {
+            let has_room = tokio::time::timeout(self.limit + delay, condition.wait_for(|c| c.no_room.is_none())).await.is_ok();
+            if !has_room && is_spare() {
                 return self.set(|c| c.silent = c.no_room.is_some());
             }
         }

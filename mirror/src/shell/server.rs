@@ -27,6 +27,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Notify, broadcast, oneshot};
 
+/// The time that one node has to report its full disk before the next one does.
+const ROOM_TURN: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// Called with the reply to a write.
 pub(crate) type Respond = Box<dyn FnOnce(Reply) + Send>;
 
@@ -305,10 +308,10 @@ impl Server {
             let mut incoming = Incoming::forget(area.mirror, None, epoch);
             if !blocks.is_empty() {
                 incoming.kind = RecordKind::Write;
-                incoming.head.mode = WriteMode::Copy;
+                incoming.head.mode = WriteMode::Clear;
                 incoming.head.slots = blocks.iter().map(|index| Slot { index: *index, len: 1, ..Slot::default() }).collect();
                 incoming.data = vec![None; blocks.len()];
-                (incoming.base, incoming.is_syncing) = (area.base, true);
+                incoming.base = area.base;
             }
             let done = Box::new(move |outcome| {
                 let _ = tx.send(outcome);
@@ -514,6 +517,17 @@ impl Server {
                 tracing::warn!("cannot report the health of {disk}: {e}");
                 tokio::time::sleep(std::time::Duration::from_millis(200)).await;
             }
+        }
+    }
+
+    /// Lets the cluster continue without a disk whose storage stays full. A disk with the only current copy of a mirror stays,
+    /// because it still serves reads.
+    pub(crate) async fn follow_room(&self, id: DiskId, disk: &Disk) {
+        let is_spare = || self.view().config.only_on(|other| other == id).is_empty();
+        loop {
+            // Disks on one storage fill up together. Their nodes take turns, so that the later ones know that they must stay.
+            let turn = self.view().config.nodes.keys().take_while(|node| **node < self.cluster.local()).count();
+            disk.leave_out_when_full(ROOM_TURN * turn as u32, is_spare).await;
         }
     }
 

@@ -17,7 +17,7 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_wait_while_a_disk_is_full() {
+async fn writes_continue_without_a_full_disk() {
     let world = World::new(71, 3, 2).await;
     let a = world.at(1);
     let mut events = world.nodes[&1].1.events();
@@ -34,17 +34,15 @@ async fn writes_wait_while_a_disk_is_full() {
     world.group.change(|_| {});
     until(|| world.group.recovered() >= Layer::Mirror).await;
     let writes = submit(5..60);
-    tokio::time::sleep(Duration::from_secs(100)).await;
+    tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!(world.health(1), DiskHealth::Good);
     assert!(world.nodes[&1].1.status().disks[0].no_room.is_some());
     assert_eq!(within(1, read(&a, 1)).await, 7, "reads continue");
-    // If the log is full as well, the next epoch excludes the disk.
-    world.group.change(|_| {});
-    until(|| world.group.recovered() >= Layer::Mirror).await;
-    world.disks[&1].clear_faults();
     for write in writes {
-        within(100, write).await.unwrap();
+        within(20, write).await.unwrap();
     }
+    assert_eq!(world.health(1), DiskHealth::Missing);
+    world.disks[&1].clear_faults();
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!((world.nodes[&1].1.status().disks[0].no_room.clone(), world.health(1)), (None, DiskHealth::Good));
     world.in_sync().await;
@@ -53,6 +51,25 @@ async fn writes_wait_while_a_disk_is_full() {
         .filter_map(|e| if let MirrorEvent::DiskRoom { lacks, .. } = e { Some(lacks.is_some()) } else { None })
         .collect();
     assert_eq!((told.first(), told.last()), (Some(&true), Some(&false)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_full_disk_keeps_serving_reads() {
+    let world = World::new(72, 2, 2).await;
+    let a = world.at(1);
+    a.submit(M, group(vec![write(1, 7)])).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    world.disks.values().for_each(|disk| disk.inject(Fault::NoRoom));
+    let fill = |round: u64| a.submit(M, group((0..120).map(|i| write(200 + i, round * 200 + u64::from(i))).collect()));
+    let writes: Vec<_> = (0..60).map(fill).collect();
+    tokio::time::sleep(Duration::from_secs(200)).await;
+    assert_eq!(within(1, read(&a, 1)).await, 7);
+    world.disks.values().for_each(SimDisk::clear_faults);
+    for write in writes {
+        within(100, write).await.unwrap();
+    }
+    world.in_sync().await;
+    world.copies_agree().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@
 
 use super::Planted;
 use super::world::{PATIENCE, POOL_FACTOR, World, WorldOptions};
-use cluster::config::{Command, Drainee, PoolCommand};
+use cluster::config::{Command, Config, Drainee, MirrorInfo, PoolCommand};
 use cluster::testing::Rng;
 use cluster::{DiskId, MirrorId};
 use fs::ops::data::{Allocate, At, Payload};
@@ -68,7 +68,7 @@ const FAULTS: [(Fault, &str); 12] = [
     (Fault::Restless, "lasting: restless drain"),
 ];
 
-/// What one program has done.
+/// The record of one program.
 #[derive(Default)]
 struct Diary {
     /// The call in progress, and when it began.
@@ -171,9 +171,21 @@ pub async fn run(world: &mut World, has_faults: bool) -> Result<(), String> {
         world.check_rest().await?;
     }
     if matches!(fault, Fault::Removed | Fault::Drained | Fault::Restless) {
-        world.until("all copies are back", World::in_sync).await?;
+        world.until("all copies are back", |w| w.in_sync() || w.config().is_some_and(|config| is_too_full(&config))).await?;
     }
     end(world, fault, victim).await
+}
+
+/// Whether each mirror that lacks a copy is larger than the free space of each disk that could take it.
+fn is_too_full(config: &Config) -> bool {
+    let has_copy = |mirror: &MirrorInfo, disk| mirror.members.iter().any(|copy| copy.disk == disk);
+    let used = |disk| config.mirrors.values().filter(|mirror| has_copy(mirror, disk)).map(|m| u64::from(m.blocks)).sum::<u64>();
+    let has_place = |mirror: &MirrorInfo| {
+        let mut disks =
+            config.disks.iter().filter(|(id, disk)| !has_copy(mirror, **id) && !config.drains.nodes.contains(&disk.node));
+        disks.any(|(id, disk)| used(*id) + u64::from(mirror.blocks) <= disk.blocks)
+    };
+    config.lacking().next().is_some() && !config.lacking().any(|id| has_place(&config.mirrors[&id]))
 }
 
 async fn begin(world: &mut World, fault: Fault, victim: usize) -> Result<(), String> {

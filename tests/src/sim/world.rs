@@ -424,7 +424,8 @@ impl World {
     }
 
     pub(super) fn is_voting(&self, config: &Config) -> bool {
-        let staying = || config.nodes.values().filter(|n| !n.leaving);
+        // A leaving node votes until it is empty.
+        let staying = || config.nodes.iter().filter(|(id, n)| !n.leaving || config.has_copies(**id)).map(|(_, n)| n);
         let voters: Quorum = config.nodes.iter().filter(|(_, n)| n.voter).map(|(id, _)| *id).collect();
         let count = staying().filter(|n| n.voter).count();
         count == voters_of(config, count.max(staying().filter(|n| n.up).count())) && self.quorums() == Some(vec![voters])
