@@ -16,7 +16,7 @@ pub struct Report {
     pub seconds: f64,
     /// The kinds of work that the node has done.
     pub work: Vec<Row>,
-    /// Who has waited for whom.
+    /// The nodes that have waited for each other.
     pub waits: Vec<Waited>,
 }
 

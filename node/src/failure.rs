@@ -13,7 +13,7 @@ pub const EXIT_MOUNT: u8 = 32;
 /// A failed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// What happened, to what, and what to do.
+    /// The event, its place, and the remedy.
     pub message: String,
     /// The exit code.
     pub code: u8,

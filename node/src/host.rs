@@ -1,4 +1,4 @@
-//! What a node needs of its machine. The daemon has the real one, and the simulator its own.
+//! The machine below a node. The daemon has the real one, and the simulator its own.
 
 use cluster::BoxFuture;
 use cluster::config::Level;

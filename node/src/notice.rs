@@ -7,7 +7,7 @@ use sld::ObjectId;
 const FLUSH: ObjectId = ObjectId::Task(u32::MAX, 1);
 const RESTARTING: u32 = u32::MAX - 1;
 
-/// What a node announces to all others.
+/// A node's announcement to all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// Make your changes durable. A node that stops sends this while its disks are still available.

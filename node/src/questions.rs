@@ -33,6 +33,29 @@ pub(crate) trait Reply: Serialize + DeserializeOwned {
     }
 }
 
+macro_rules! replies {
+    ($($reply:ident($about:tt: $details:ty) => $question:ident $(($value:expr))?,)*) => {$(
+        impl Reply for $reply {
+            type About = $details;
+            fn question($about: $details) -> Question {
+                Question::$question $(($value))?
+            }
+        }
+    )*};
+}
+
+replies! {
+    NodeFacts((): ()) => Facts,
+    ScrubReply(about: TaskAction) => Scrub(about),
+    GcReply(about: TaskAction) => Gc(about),
+    LocksReply((): ()) => Locks,
+    LossesReply((): ()) => Losses,
+    Heard(about: Marks) => HearOfLosses(about),
+    PromiseReply(about: sld::Promise) => Promise(about),
+    GrantsReply(about: cluster::Epoch) => GrantsAfter(about),
+    HoldersReply(about: Vec<sld::ObjectId>) => Holders(about),
+}
+
 /// A question to a daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -138,24 +161,10 @@ impl NodeFacts {
     }
 }
 
-impl Reply for NodeFacts {
-    type About = ();
-    fn question((): ()) -> Question {
-        Question::Facts
-    }
-}
-
 /// The progress of a node's scrub.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ScrubReply {
     pub scrub: ScrubFacts,
-}
-
-impl Reply for ScrubReply {
-    type About = TaskAction;
-    fn question(about: TaskAction) -> Question {
-        Question::Scrub(about)
-    }
 }
 
 /// The state of a node's collector.
@@ -164,24 +173,10 @@ pub(crate) struct GcReply {
     pub gc: TaskReport,
 }
 
-impl Reply for GcReply {
-    type About = TaskAction;
-    fn question(about: TaskAction) -> Question {
-        Question::Gc(about)
-    }
-}
-
 /// The file locks of a node's processes.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LocksReply {
     pub locks: LockReport,
-}
-
-impl Reply for LocksReply {
-    type About = ();
-    fn question((): ()) -> Question {
-        Question::Locks
-    }
 }
 
 /// A node's own losses.
@@ -190,35 +185,14 @@ pub(crate) struct LossesReply {
     pub losses: Vec<Loss>,
 }
 
-impl Reply for LossesReply {
-    type About = ();
-    fn question((): ()) -> Question {
-        Question::Losses
-    }
-}
-
 /// A node has added the marks to its record of losses.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Heard {}
-
-impl Reply for Heard {
-    type About = Marks;
-    fn question(about: Marks) -> Question {
-        Question::HearOfLosses(about)
-    }
-}
 
 /// The mirrors in which a node has no unfinished work; `None` if it gives no promise.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PromiseReply {
     pub idle: Option<BTreeSet<MirrorId>>,
-}
-
-impl Reply for PromiseReply {
-    type About = sld::Promise;
-    fn question(about: sld::Promise) -> Question {
-        Question::Promise(about)
-    }
 }
 
 /// The locks that a node has got after an epoch; `None` if it has forgotten some.
@@ -227,22 +201,8 @@ pub(crate) struct GrantsReply {
     pub grants: Option<Vec<(LockTarget, LockKind)>>,
 }
 
-impl Reply for GrantsReply {
-    type About = cluster::Epoch;
-    fn question(about: cluster::Epoch) -> Question {
-        Question::GrantsAfter(about)
-    }
-}
-
 /// The holders of the tokens that a node manages.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HoldersReply {
     pub holders: Vec<(sld::ObjectId, NodeId)>,
-}
-
-impl Reply for HoldersReply {
-    type About = Vec<sld::ObjectId>;
-    fn question(about: Vec<sld::ObjectId>) -> Question {
-        Question::Holders(about)
-    }
 }

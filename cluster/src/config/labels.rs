@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum number of labels on one node.
 const LABELS_MAX: usize = 16;
 
-/// What the planner must know besides disks and mirrors.
+/// The planner's facts besides disks and mirrors.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     /// The labels of each node, by their keys.

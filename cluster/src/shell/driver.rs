@@ -212,12 +212,6 @@ impl ClusterNode {
         self.shared.membership.lock().raft().quorums.clone()
     }
 
-    /// Notifies the receiver when the leader changes.
-    #[must_use]
-    pub fn leader_watch(&self) -> watch::Receiver<Option<NodeId>> {
-        self.shared.leader.subscribe()
-    }
-
     /// Why the node cannot continue: its store failed, or it does not understand the cluster's configuration.
     #[must_use]
     pub fn failure(&self) -> watch::Receiver<Option<String>> {

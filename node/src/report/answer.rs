@@ -1,4 +1,4 @@
-//! What a node tells a command, and the orders that both ends name.
+//! A node's answers to a command, and the orders that both ends name.
 
 use super::events::Event;
 use super::locks::LockReport;
@@ -56,7 +56,7 @@ pub enum Answer {
     Losses(LossReport),
     /// The request failed.
     Error {
-        /// What happened, to what, and what to do.
+        /// The event, its place, and the remedy.
         message: String,
     },
 }

@@ -13,7 +13,7 @@
 use super::allocator::RegionId;
 use std::collections::BTreeMap;
 
-/// What the shell must do next.
+/// The shell's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
     /// Lease a region that no other node has.
@@ -47,7 +47,7 @@ pub enum Found {
     Unsure,
 }
 
-/// What the node knows when it chooses a step.
+/// The facts from which the node chooses a step.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Situation {
     /// The pool has room for the file system.

@@ -469,12 +469,6 @@ impl Sld {
         self.node.look(|t| t.holders(object))
     }
 
-    /// Number of objects that this node's token master knows.
-    #[must_use]
-    pub fn objects_mastered(&self) -> usize {
-        self.node.look(|t| t.mastered())
-    }
-
     /// Describes the whole state of the tokens, for failure reports.
     #[must_use]
     pub fn dump(&self) -> String {

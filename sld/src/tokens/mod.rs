@@ -298,12 +298,6 @@ impl Tokens {
         self.master.holders(object)
     }
 
-    /// Number of objects that this node's master knows.
-    #[must_use]
-    pub fn mastered(&self) -> usize {
-        self.master.len()
-    }
-
     /// The master of an object.
     #[must_use]
     pub fn master_of(&self, object: crate::api::ObjectId) -> Option<NodeId> {

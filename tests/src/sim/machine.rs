@@ -1,4 +1,4 @@
-//! What a simulated machine offers its node: a wall clock, random bytes, and a state directory.
+//! A simulated machine offers its node a wall clock, random bytes, and a state directory.
 
 use super::clocks::WallClock;
 use cluster::BoxFuture;

@@ -182,7 +182,7 @@ struct Dev {
 /// Runs a subcommand of `pulsar dev`.
 ///
 /// # Errors
-/// What went wrong and what to do.
+/// A failure, with its remedy.
 pub fn run(args: &DevArgs) -> Outcome<u8> {
     if let DevVerb::On { node, command } = &args.verb {
         let (dir, command) = without_dir(command);

@@ -1,4 +1,4 @@
-//! What the other mounts of a file system on this node, and its disk, tell a mount.
+//! The news that a mount gets from its disk, and from the file system's other mounts on this node.
 
 use super::context::Context;
 use crate::{Attributes, Ino};
