@@ -172,6 +172,8 @@ pub(crate) enum Request {
     Owners { mirror: MirrorId, claims: Vec<Ownership> },
     /// Waits until the node knows a mirror. It concerns no disk. Only a cluster with revisions knows it. Reply: `Written`.
     Knows(MirrorId),
+    /// Asks whether the disk's storage has room. Only a cluster with revisions knows it. Reply: `Written` or `Refused`.
+    HasRoom,
 }
 
 /// A block as a server has it. The message's parts hold its contents, if any.

@@ -226,8 +226,8 @@ impl Disk {
     }
 
     /// See `PatientDevice::leave_out_when_full`.
-    pub(crate) async fn leave_out_when_full(&self, delay: Duration, is_spare: impl Fn() -> bool) {
-        self.device.leave_out_when_full(delay, is_spare).await;
+    pub(crate) async fn leave_out_when_full<'a>(&self, is_spare: impl Fn() -> cluster::BoxFuture<'a, bool>) {
+        self.device.leave_out_when_full(is_spare).await;
     }
 
     /// The condition that stalls the disk, if any.

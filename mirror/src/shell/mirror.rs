@@ -16,7 +16,7 @@ use crate::shell::replies::{Question, Replies};
 use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
 use crate::shell::tasks::Tasks;
-use crate::shell::{clear, recovery, resync, scrub};
+use crate::shell::{clear, full, recovery, resync, scrub};
 use cluster::config::MemberState;
 use cluster::{BlockNo, Channel, Cluster, DiskId, Epoch, Layer, Message, NodeId, Peer, Receiver, View};
 use parking_lot::Mutex;
@@ -283,9 +283,9 @@ impl Mirror {
                     });
                 }
                 tasks.spawn(clear::check_free_space(Arc::clone(&self.client), id, Arc::clone(&disk)));
-                let server = Arc::clone(&self.server);
+                let (server, client) = (Arc::clone(&self.server), Arc::clone(&self.client));
                 tasks.spawn(async move {
-                    tokio::join!(server.follow_condition(id, Arc::clone(&disk)), server.follow_room(id, &disk));
+                    tokio::join!(server.follow_condition(id, Arc::clone(&disk)), full::follow_room(&client, id, &disk));
                 });
                 self.disk_tasks.lock().insert(id, tasks);
                 Ok(())

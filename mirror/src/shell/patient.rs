@@ -195,15 +195,15 @@ impl PatientDevice {
     /// For work that others wait for. Returns once the disk has lacked space for longer than the limit. The disk is then
     /// left out until there is space.
     pub(crate) async fn lacks_room_for_long(&self) {
-        self.leave_out_when_full(Duration::ZERO, || true).await;
+        self.leave_out_when_full(|| Box::pin(async { true })).await;
     }
 
-    /// Like `lacks_room_for_long`, but waits a further `delay`, and then until the cluster can spare the disk.
-    pub(crate) async fn leave_out_when_full(&self, delay: Duration, is_spare: impl Fn() -> bool) {
+    /// Like `lacks_room_for_long`, but also waits until the cluster can spare the disk.
+    pub(crate) async fn leave_out_when_full<'a>(&self, is_spare: impl Fn() -> BoxFuture<'a, bool>) {
         let mut condition = self.condition();
         while condition.wait_for(|c| c.no_room.is_some()).await.is_ok() {
-            let has_room = tokio::time::timeout(self.limit + delay, condition.wait_for(|c| c.no_room.is_none())).await.is_ok();
-            if !has_room && is_spare() {
+            let has_room = tokio::time::timeout(self.limit, condition.wait_for(|c| c.no_room.is_none())).await.is_ok();
+            if !has_room && is_spare().await {
                 return self.set(|c| c.silent = c.no_room.is_some());
             }
         }

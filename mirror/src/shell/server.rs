@@ -27,9 +27,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Notify, broadcast, oneshot};
 
-/// The time that one node has to report its full disk before the next one does.
-const ROOM_TURN: std::time::Duration = std::time::Duration::from_secs(2);
-
 /// Called with the reply to a write.
 pub(crate) type Respond = Box<dyn FnOnce(Reply) + Send>;
 
@@ -492,6 +489,10 @@ impl Server {
             Request::Owners { mirror, claims } => super::owners::answer(&copy(mirror)?, &claims).await,
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
             Request::Knows(_) => Reply::Written,
+            Request::HasRoom => match self.state.lock().disks.get(&disk) {
+                Some(disk) if disk.condition().borrow().no_room.is_none() => Reply::Written,
+                _ => Reply::Refused,
+            },
             Request::Clock { clock } => {
                 self.clock.fetch_max(clock, Ordering::AcqRel);
                 Reply::Clock(self.clock.load(Ordering::Acquire))
@@ -517,17 +518,6 @@ impl Server {
                 tracing::warn!("cannot report the health of {disk}: {e}");
                 tokio::time::sleep(std::time::Duration::from_millis(200)).await;
             }
-        }
-    }
-
-    /// Lets the cluster continue without a disk whose storage stays full. A disk with the only current copy of a mirror stays,
-    /// because it still serves reads.
-    pub(crate) async fn follow_room(&self, id: DiskId, disk: &Disk) {
-        let is_spare = || self.view().config.only_on(|other| other == id).is_empty();
-        loop {
-            // Disks on one storage fill up together. Their nodes take turns, so that the later ones know that they must stay.
-            let turn = self.view().config.nodes.keys().take_while(|node| **node < self.cluster.local()).count();
-            disk.leave_out_when_full(ROOM_TURN * turn as u32, is_spare).await;
         }
     }
 

@@ -19,6 +19,7 @@ impl World {
 #[tokio::test(start_paused = true)]
 async fn writes_continue_without_a_full_disk() {
     let world = World::new(71, 3, 2).await;
+    world.group.change(|config| config.level = cluster::config::Level::OWN);
     let a = world.at(1);
     let mut events = world.nodes[&1].1.events();
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
@@ -54,8 +55,9 @@ async fn writes_continue_without_a_full_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_full_disk_keeps_serving_reads() {
+async fn reads_continue_when_all_disks_are_full() {
     let world = World::new(72, 2, 2).await;
+    world.group.change(|config| config.level = cluster::config::Level::OWN);
     let a = world.at(1);
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;
