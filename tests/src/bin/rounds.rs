@@ -348,6 +348,9 @@ fn summary(mut times: Vec<Duration>) -> String {
 }
 
 fn run(args: &Args) -> Result<u64, String> {
+    if let Some(dir) = &args.logs {
+        std::fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+    }
     let rounds = Rounds::start(args)?;
     let mut tallies: BTreeMap<Fault, Tally> = BTreeMap::new();
     let (mut result, stuck) = std::thread::scope(|scope| {

@@ -34,6 +34,11 @@ impl World {
         self.until("all copies are in sync", World::in_sync).await?;
         self.nodes.iter().for_each(|machine| *machine.host.level.lock() = Level::OWN);
         self.until("the cluster has the newest level", |w| w.config().is_some_and(|config| config.level == Level::OWN)).await?;
+        // The last fault of a disk may have a while to go.
+        for device in self.nodes.iter().flat_map(|machine| machine.bay.all()) {
+            device.disk.clear_faults();
+            device.disk.thaw();
+        }
         self.check_rest().await?;
         self.check_content().await?;
         self.check_copies().await?;

@@ -86,6 +86,7 @@ pub(super) fn shape(options: &mut WorldOptions) {
 
 struct Program {
     fs: Arc<PulsarFs>,
+    calls: Arc<sld::calls::Calls>,
     name: String,
     rng: Rng,
     diary: Arc<Mutex<Diary>>,
@@ -96,7 +97,8 @@ struct Program {
 impl Program {
     async fn call<T>(&self, what: &'static str, call: impl Future<Output = fs::Result<T>>) -> fs::Result<T> {
         self.diary.lock().call = Some((what, Instant::now()));
-        let result = call.await;
+        // A mount lists each request in the same way.
+        let result = self.calls.watch(what, Box::pin(call)).await;
         let mut diary = self.diary.lock();
         diary.call = None;
         if let Err(error @ (FsError::NoSpace | FsError::Disk(sld::DiskError::NoSpace))) = &result {
@@ -147,10 +149,11 @@ pub async fn run(world: &mut World, has_faults: bool) -> Result<(), String> {
     let (mut tasks, mut diaries) = (Vec::new(), Vec::new());
     for node in 0..world.len() {
         let (fs, mut programs) = (world.fs(node).ok_or("no file system")?, JoinSet::new());
+        let calls = world.node(node).ok_or("no node")?.sld().calls().clone();
         for number in 0..PROGRAMS {
             let (name, diary) = (format!("n{node}-{number}"), Arc::<Mutex<Diary>>::default());
             diaries.push((node, diary.clone()));
-            programs.spawn(Program { fs: fs.clone(), name, rng: world.rng.fork(), diary, budget }.run());
+            programs.spawn(Program { fs: fs.clone(), calls: calls.clone(), name, rng: world.rng.fork(), diary, budget }.run());
         }
         tasks.push(programs);
     }

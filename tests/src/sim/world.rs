@@ -117,6 +117,8 @@ pub struct World {
     disk: DiskOptions,
     /// Whether any command could have moved copies.
     pub(super) has_moved: bool,
+    /// The newest configuration when the last process ended. A node that starts first may know only an older one.
+    last_known: Arc<Config>,
 }
 
 /// A pooled file system and its disks are this many times as large, so that some mirrors stay empty.
@@ -148,6 +150,7 @@ impl World {
             disk_blocks: options.disk_blocks,
             disk: options.disk.clone(),
             has_moved: false,
+            last_known: Arc::default(),
         };
         for node in 0..options.nodes {
             let machine = world.machine(NodeId(node as u32 + 1)).await?;
@@ -220,8 +223,12 @@ impl World {
         Ok(())
     }
 
+    fn newest(&self) -> Arc<Config> {
+        self.config().filter(|config| config.revision() >= self.last_known.revision()).unwrap_or_else(|| self.last_known.clone())
+    }
+
     async fn start_stack(&mut self, node: usize) -> Result<(), String> {
-        let (planted, has_defaults, newest) = (self.planted, self.has_defaults, self.config().unwrap_or_default());
+        let (planted, has_defaults, newest) = (self.planted, self.has_defaults, self.newest());
         let Machine { process: Some(process), bay, host, .. } = &mut self.nodes[node] else {
             return Err("the node is down".into());
         };
@@ -472,6 +479,7 @@ impl World {
     }
 
     fn end(&mut self, node: usize, silently: bool) {
+        self.last_known = self.newest();
         let process = self.nodes[node].process.take();
         if silently {
             self.net.vanish(self.id(node));
