@@ -160,8 +160,9 @@ impl Draft {
         let free = self.space.rooms(&self.config, fs).deliverable(self.config.filesystems[&fs].copies.into());
         let wanted = blocks.map_or(free, |blocks| blocks.div_ceil(REGION).max(1));
         if wanted > free && free > 0 {
+            let waste = self.config.disks.values().flat_map(|disk| &disk.waste).map(|area| u64::from(area.blocks) / REGION);
+            let clearing = if wanted <= free + waste.sum::<u64>() { self.config.clearing_advice() } else { String::new() };
             let [wanted, free] = [wanted, free].map(|regions| regions.saturating_mul(REGION / 256));
-            let clearing = self.config.clearing_advice();
             return Err(format!("too little free space: {wanted} MiB requested, {free} MiB available{clearing}"));
         }
         let (disks, size) = self.config.extension(wanted.saturating_mul(REGION));

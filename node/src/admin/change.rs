@@ -175,7 +175,8 @@ impl Node {
     async fn mounted_now(&self, is_meant: impl Fn(&str, &str) -> bool) -> Outcome<Vec<String>> {
         let mut found = Vec::new();
         for (node, facts) in self.ask_all::<NodeFacts>(()).await {
-            let facts = facts.ok_or_else(|| Failure::new(format!("{node} did not report its mounts; try again")))?;
+            let advice = if self.cluster.lease_valid() { "try again" } else { "this node has no majority: see 'pulsar status'" };
+            let facts = facts.ok_or_else(|| Failure::new(format!("{node} did not report its mounts; {advice}")))?;
             let here = facts.mounts.iter().filter(|mount| is_meant(&node, &mount.fs));
             found.extend(here.map(|mount| format!("{} ({node})", mount.dir)));
         }

@@ -56,6 +56,10 @@ impl Node {
                 return Ok("nothing was changed".into());
             }
         }
+        if matches!(setting, FsSetting::Limit(_)) && self.config().limit_of(fs).is_none() {
+            let text = format!("a limit ends the reserve of {name}; 'pulsar fs set {name} reserve=SIZE' sets a new one");
+            let _ = answers.send(Answer::Note { text }).await;
+        }
         let (command, done) = match setting {
             FsSetting::Copies(1) => (PoolCommand::SetCopies(fs, 1), "has only one copy of every block".into()),
             FsSetting::Copies(copies) => (PoolCommand::SetCopies(fs, copies), format!("has {copies} copies of every block")),
@@ -99,7 +103,10 @@ impl Node {
         let (name, reserve) = (after.filesystems[&fs].name.clone(), after.reserve_of(fs));
         let is_met = move |config: &Config| config.size_of(fs) >= reserve;
         let plan = move |config: &Config| {
-            planner::enlargement(config, fs, Some(reserve.saturating_sub(config.size_of(fs)))).map_err(Failure::new)
+            planner::enlargement(config, fs, Some(reserve.saturating_sub(config.size_of(fs)))).map_err(|why| {
+                let size = human(config.size_of(fs) * BLOCK_SIZE as u64);
+                Failure::new(format!("the file system has {size}, and cannot get the rest of that reserve: {why}"))
+            })
         };
         if !is_met(&after) {
             plan(&after)?;

@@ -602,8 +602,17 @@ mod tests {
         };
         assert_eq!(said("abc"), (Level::Ok, "yes, any one".into()));
         let both = "not a: the cluster would lose its majority of voters and the only current copy of some data";
-        assert_eq!(said("aab"), (Level::Warning, both.into()));
+        assert_eq!(said("aab"), (Level::Warning, format!("{both}; add a node in a third rack")));
         assert!(said("ab").1.starts_with("unknown: n3 must get a label"));
+    }
+
+    #[test]
+    fn full_disks_that_left_stop_nothing() {
+        let (mut config, facts) = (three(), Facts { no_room: vec![(NodeId(2), "disk d2".into(), "full".into())], ..facts() });
+        assert_eq!(assess(&view(config.clone()), &facts).worst(), Level::Bad);
+        config.apply(&cluster::Command::DiskMissing { disk: cluster::DiskId(2) });
+        let status = assess(&view(config), &facts);
+        assert_eq!((status.worst(), &*status.writes_accepted.text), (Level::Warning, "yes"));
     }
 
     #[test]

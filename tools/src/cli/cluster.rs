@@ -59,7 +59,7 @@ pub(super) struct DiskOptions {
     /// Use the disk even if it holds data, and erase that data
     #[arg(long)]
     pub overwrite: bool,
-    /// Do not reserve space for a new file. Writes then wait if its file system fills up
+    /// Do not reserve space for a new file. The disk drops out if its file system fills up
     #[arg(long)]
     pub sparse: bool,
 }

@@ -308,7 +308,7 @@ enum FsCommand {
     },
     /// Create a file system (same as 'pulsar mkfs')
     Create(MkfsArgs),
-    /// Change the limit, the number of copies or their spread for a file system, while it is in use
+    /// Change the limit, the reserve, the copies or their spread for a file system, while it is in use
     Set {
         /// Name of the file system
         name: String,

@@ -93,7 +93,7 @@ pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> 
             ),
         );
     }
-    if let Some((node, what, _)) = facts.no_room.first() {
+    if let Some((node, what, _)) = facts.no_room.iter().find(|(_, what, _)| !super::problems::is_left_out(&view.config, what)) {
         let node = node_name(&view.config, *node);
         return answer(Level::Warning, format!("yes, but writes that need new space wait: {what} on node {node} has none"));
     }
@@ -105,13 +105,14 @@ pub(super) fn can_heal_node(config: &Config, unhealable: &[NodeId]) -> Answer {
         return answer(Level::Warning, format!("not fully: file system {} has one copy, and would lose data", fs.name));
     }
     if config.mirrors.values().flat_map(|mirror| &mirror.members).any(|copy| !config.serves(copy.disk)) {
-        return answer(Level::Warning, "not before the nodes and disks that are away are back, or removed");
+        return answer(Level::Warning, "not yet: first bring back or remove the nodes and disks that are away");
     }
     if unhealable.is_empty() {
         return answer(Level::Ok, "yes, the other nodes have room for the copies of any one");
     }
     let names = list(unhealable.iter().map(|node| node_name(config, *node)));
-    answer(Level::Warning, format!("not {names}: some data would lack a copy until you add a node or disks"))
+    let which = if unhealable.len() == config.nodes.len() { "no".into() } else { format!("not {names}") };
+    answer(Level::Warning, format!("{which}: some data would lack a copy until you add a node or disks"))
 }
 
 /// Whether all nodes with one value of a label can be lost. This concerns the file systems that spread by its key.
@@ -126,6 +127,11 @@ pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) ->
     let spreads = |fs| config.placement.spreads.get(fs).is_some_and(|own| own == key);
     let planned: Quorum = config.nodes.iter().filter(|(_, node)| node.voter).map(|(id, _)| *id).collect();
     let values: BTreeSet<&str> = up.iter().filter_map(|node| config.label_of(*node, key)).collect();
+    let remedy = if values.len() < 3 && config.nodes.values().all(|node| node.up) {
+        format!("; add a node in a third {key}")
+    } else {
+        String::new()
+    };
     let (mut must_stay, mut reasons) = (BTreeSet::new(), BTreeSet::new());
     for value in values {
         let remains = |node: NodeId| up.contains(&node) && config.label_of(node, key) != Some(value);
@@ -146,7 +152,7 @@ pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) ->
         (true, false) => answer(Level::Ok, format!("yes, any one, but not for file systems without spread={key}: {others}")),
         _ => answer(
             Level::Warning,
-            format!("not {}: the cluster would lose {}", list(must_stay), Vec::from_iter(reasons).join(" and ")),
+            format!("not {}: the cluster would lose {}{remedy}", list(must_stay), Vec::from_iter(reasons).join(" and ")),
         ),
     }
 }

@@ -43,13 +43,14 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
         let (place, replace) =
             (format!("disk {id} on node {}", node_name(config, disk.node)), format!("'pulsar disk replace {id} PATH'"));
         if disk.health == DiskHealth::Missing && facts.silent.contains(&id.0) {
+            let is_full = facts.no_room.iter().any(|(_, what, _)| *what == format!("disk {id}"));
+            let check =
+                if is_full { "free some space there" } else { "check the kernel log, the cable and the controller there" };
             add(
                 "disk_silent",
                 Level::Warning,
                 format!("{place} does not respond, keeps dropping out or cannot write; the cluster continues without it"),
-                format!(
-                    "check the kernel log, the cable and the controller there; the cluster uses the disk again once it responds; if the disk is lost, run {replace}"
-                ),
+                format!("{check}; the cluster uses the disk again once it responds; if the disk is lost, run {replace}"),
             );
             continue;
         }
@@ -82,13 +83,23 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
         );
     }
     for (node, what, why) in &facts.no_room {
+        let (level, effect, then) = match is_left_out(config, what) {
+            true => (Level::Warning, "the cluster continues without it", "the disk then catches up by itself"),
+            false => (Level::Bad, "writes to it wait", "the writes then continue by themselves"),
+        };
         add(
             "no_room",
-            Level::Bad,
-            format!("{what} on node {} has no free space, so writes to it wait: {why}", node_name(config, *node)),
-            "free some space on the file system that holds it; the writes then continue by themselves".into(),
+            level,
+            format!("{what} on node {} has no free space, so {effect}: {why}", node_name(config, *node)),
+            format!("free some space on the file system that holds it; {then}"),
         );
     }
+}
+
+/// Whether a full place is a disk that no write waits for.
+pub(super) fn is_left_out(config: &Config, place: &str) -> bool {
+    let mut out = config.disks.iter().filter(|(id, disk)| disk.is_out() && config.only_on(|other| other == **id).is_empty());
+    out.any(|(id, _)| place == format!("disk {id}"))
 }
 
 fn of_copies(config: &Config, facts: &Facts, add: Add<'_>) {
