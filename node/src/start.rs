@@ -132,8 +132,13 @@ impl Node {
     fn listen(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
         self.notices.on_notice(Box::new(move |object| {
-            let (node, notice) = (weak.upgrade()?, Notice::of(object)?);
-            Some(Box::pin(async move { node.act_on(notice).await }))
+            // `None` would end this handler for good.
+            let node = weak.upgrade()?;
+            Some(Box::pin(async move {
+                if let Some(notice) = Notice::of(object) {
+                    node.act_on(notice).await;
+                }
+            }))
         }));
         let weak = Arc::downgrade(self);
         let answer = Arc::new(move |question| weak.upgrade().map(|node| node.answer(question)).unwrap_or_default());

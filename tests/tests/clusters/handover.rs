@@ -118,3 +118,15 @@ fn locks_and_caches_stay_right() {
     assert_eq!(ours.write(b"unprotected").expect_err("the lock is lost").raw_os_error(), Some(nix::libc::EIO));
     assert_eq!(contents(&read).expect("a read"), b"newer");
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn restarts_keep_locks_after_other_notices() {
+    let Some(cluster) = cluster() else { return };
+    sh(&cluster.mount(1), "touch file; chown 7 file; sync -f .");
+    for node in 1..=3 {
+        let mut ours = locked(&cluster.mount(node).join("ours"));
+        pulsar(&cluster, node, &["restart"]);
+        ours.write_all(b"still locked").expect("a write");
+    }
+}
