@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 use tests::cluster::{Options, RealCluster, clock, sh};
+use tests::sys::{self, LockKind, LockMode};
 
 pub(crate) fn open(path: &Path) -> File {
     File::options().read(true).append(true).create(true).open(path).expect("a file")
@@ -129,4 +130,31 @@ fn restarts_keep_locks_after_other_notices() {
         pulsar(&cluster, node, &["restart"]);
         ours.write_all(b"still locked").expect("a write");
     }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn released_locks_never_come_back() {
+    let Some(cluster) = cluster() else { return };
+    let files = |node| Vec::from_iter((0..40).map(|n| open(&cluster.mount(node).join(n.to_string()))));
+    let set = |file: &File, mode, start, len, wait| sys::lock(file, LockKind::Open, mode, start, len, wait);
+    let (ours, theirs) = (files(1), files(2));
+    ours.iter().for_each(|file| set(file, LockMode::Write, 0, 10, false).expect("a lock"));
+    theirs.iter().for_each(|file| set(file, LockMode::Write, 10, 10, false).expect("a lock"));
+    // Some of these locks grow during the pause.
+    std::thread::scope(|scope| {
+        ours.iter().for_each(|file| drop(scope.spawn(move || set(file, LockMode::Write, 10, 10, true).expect("a lock"))));
+        ours[0].metadata().expect("attributes, which make the pause longer");
+        scope.spawn(|| pulsar(&cluster, 1, &["restart"]));
+        for file in &theirs {
+            std::thread::sleep(Duration::from_millis(5));
+            set(file, LockMode::Unlock, 0, 0, false).expect("an unlock");
+        }
+    });
+    ours.iter().for_each(|file| set(file, LockMode::Unlock, 0, 0, false).expect("an unlock"));
+    sh(&cluster.mount(1), "sync -f .");
+    cluster.crash(&[1]);
+    cluster.start(&[1]);
+    ours[0].metadata().expect("the mount continues");
+    theirs.iter().for_each(|file| set(file, LockMode::Write, 0, 0, false).expect("nobody holds a lock"));
 }

@@ -17,7 +17,7 @@ use crate::{FileSystem, Ino};
 use cluster::Epoch;
 use fuser::FileHandle;
 use sld::{Claim, Disk, ObjectId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 
 /// The state of a mount without its daemon.
@@ -128,11 +128,15 @@ impl<D: Disk> Context<D> {
         }
 
         let is_lost = |claim: &Claim| self.locks.as_ref().is_none_or(|locks| locks.holds(claim.target, claim.owner).is_none());
-        let lost: Vec<Claim> = remains.locks().filter(is_lost).collect();
-        let locked = lost.iter().filter(|_| was_dead).filter_map(|claim| self.identity.node_of(claim.target.object));
-        self.handles.lose_locks(locked.chain(remains.spoiled));
-        lost.into_iter().for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
+        let lost = remains.locks().filter(|claim| was_dead && is_lost(claim));
+        let locked = lost.filter_map(|claim| self.identity.node_of(claim.target.object));
+        self.handles.lose_locks(locked.chain(remains.spoiled.iter().copied()));
         self.note_all_locks();
+        // A grant during the pause of a restart can have changed a lock that the ledger has.
+        let owners: BTreeSet<_> = remains.locks().map(|claim| (claim.target.object, claim.owner)).collect();
+        let held = self.locks.iter().flat_map(|locks| owners.iter().flat_map(|(object, owner)| locks.claims(*object, *owner)));
+        let held: HashSet<Claim> = held.collect();
+        remains.locks().filter(|claim| !held.contains(claim)).for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
 
         self.fs.disk().inherit_losses(&remains.unsaved.iter().copied().map(ObjectId::Inode).collect::<Vec<_>>());
         remains.unsaved.into_iter().for_each(|ino| self.ledger.erase(Fact::Unsaved { ino }));
