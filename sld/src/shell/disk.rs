@@ -50,7 +50,7 @@ pub(super) struct State {
     pub(super) wb: WriteBack,
     vetting: Vetting,
     /// The mirrors that wait for a repair.
-    pub(super) suspects: BTreeSet<MirrorId>,
+    pub(super) reverts: BTreeSet<(MirrorId, cluster::Epoch)>,
     pub(super) cache: Cache<Fetched>,
     pub(super) allocator: Allocator,
     /// Generation of the tokens. It changes when everything is lost.
@@ -103,7 +103,7 @@ impl DiskShared {
             state: Mutex::new(State {
                 wb: WriteBack::default(),
                 vetting: Vetting::default(),
-                suspects: BTreeSet::new(),
+                reverts: BTreeSet::new(),
                 cache: Cache::new(node.options.cache_bytes),
                 allocator: Allocator::default(),
                 generation,

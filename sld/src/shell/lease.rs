@@ -145,7 +145,7 @@ impl DiskShared {
         state.allocator.set_mirrors(&away | &suspects, &homes);
         state.allocator.set_compact(config.limit_of(self.fs).is_some());
         drop(state);
-        self.forget_reverted(&suspects);
+        self.forget_reverted(config);
     }
 
     pub(super) async fn alloc(self: &Arc<Self>, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {

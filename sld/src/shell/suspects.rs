@@ -22,9 +22,12 @@ pub async fn as_repair<T>(repair: impl Future<Output = T>) -> T {
 
 impl DiskShared {
     /// Drops what this node knows of mirrors that have just reverted, because it is newer than the disks.
-    pub(super) fn forget_reverted(&self, suspects: &BTreeSet<MirrorId>) {
+    pub(super) fn forget_reverted(&self, config: &Config) {
+        // A mirror can revert again before its repair has ended.
+        let reverts: BTreeSet<_> = config.suspects(self.fs).into_iter().map(|id| (id, config.safeguards.suspect[&id])).collect();
         let mut state = self.state.lock();
-        let new = suspects - &std::mem::replace(&mut state.suspects, suspects.clone());
+        let new: BTreeSet<MirrorId> = reverts.difference(&state.reverts).map(|(mirror, _)| *mirror).collect();
+        state.reverts = reverts;
         if new.is_empty() {
             return;
         }

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use tests::baddisk::BadDisk;
 use tests::cluster::{Options, RealCluster, sh, within};
+use tests::sys::{self, Mapping};
 
 fn has_problem(status: &serde_json::Value, code: &str) -> bool {
     status["problems"].as_array().expect("problems").iter().any(|problem| problem["code"] == code)
@@ -58,6 +59,33 @@ fn all_nodes_read_the_reverted_contents() {
     cluster.wait_status(1, "the repair has ended", SOON, |status| !has_problem(status, "repair_pending"));
     assert_ne!(sums(2), lost, "nothing has reverted");
     assert_eq!(sums(1), sums(2));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn many_mappings_show_the_reverted_contents() {
+    let cluster = RealCluster::up(&Options::default());
+    let path = |node, n: usize| cluster.mount(node).join(format!("d{}/{n}", n % 4));
+    let fill = |byte: u8| {
+        let open = |n| File::options().write(true).create(true).truncate(false).open(path(3, n));
+        (0..1500).for_each(|n| open(n).and_then(|mut file| file.write_all(&[byte; 8192])).expect("a write"));
+        sh(&cluster.mount(3), "sync -f .");
+    };
+    sh(&cluster.mount(3), "mkdir d0 d1 d2 d3");
+    fill(1);
+    cluster.stop(&[1]);
+    fill(2);
+    let map = |n| sys::open(&path(2, n), false, nix::libc::O_NOATIME).and_then(|file| Mapping::new(&file, 8192, false));
+    let mappings = Vec::from_iter((0..1500).map(|n| map(n).expect("a mapping")));
+    let shown = || Vec::from_iter(mappings.iter().map(|mapping| mapping.load(0, 1).expect("a load")[0]));
+    assert_eq!(shown(), [2; 1500]);
+    cluster.kill(&[3]);
+    cluster.start(&[1]);
+    assert!(pulsar(&cluster, 1, &["node", "remove", "n3", "--accept-loss"]).contains("reverts"));
+    cluster.wait_status(1, "the repair has ended", SOON, |status| !has_problem(status, "repair_pending"));
+    let stored = Vec::from_iter((0..1500).map(|n| fs::read(path(1, n)).expect("a read")[0]));
+    assert!(stored.iter().filter(|byte| **byte == 1).count() > 1024, "too few files have reverted");
+    cluster.wait_status(1, "the mappings show what is stored", SOON, |_| shown() == stored);
 }
 
 #[test]

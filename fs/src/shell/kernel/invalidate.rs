@@ -428,11 +428,18 @@ impl Invalidator {
     /// A purge also invalidates attributes, and so makes the kernel drop replies that are in flight (see `cached`). So it is done
     /// only if no reply has purged the pages after a while. It also waits until no request is pending, here or in the kernel's
     /// queue.
-    pub(crate) fn refresh(&self, mut inodes: Vec<(u64, Revocation)>) {
-        if inodes.is_empty() {
-            return;
+    pub(crate) fn refresh(&self, ino: u64, revocation: Revocation) {
+        if let Ok(permit) = self.refreshes.clone().try_acquire_owned() {
+            self.refresh_with(vec![(ino, revocation)], Some(permit));
         }
-        let Ok(permit) = self.refreshes.clone().try_acquire_owned() else { return };
+    }
+
+    /// Like `refresh`, for the rare events that revoke all inodes. It skips none.
+    pub(crate) fn refresh_all(&self, inodes: Vec<(u64, Revocation)>) {
+        self.refresh_with(inodes, None);
+    }
+
+    fn refresh_with(&self, mut inodes: Vec<(u64, Revocation)>, permit: Option<tokio::sync::OwnedSemaphorePermit>) {
         let casual = self.casual.clone();
         self.runtime.spawn(async move {
             let _permit = permit;

@@ -320,7 +320,7 @@ impl<D: Disk> Context<D> {
         if changing.is_some() {
             let forgotten = self.cache.unsettle(ino.0);
             if forgotten.pages {
-                self.invalidator.refresh(vec![(ino.0, forgotten.revocation)]);
+                self.invalidator.refresh(ino.0, forgotten.revocation);
             }
         }
     }

@@ -51,7 +51,7 @@ impl<D: Disk> Peer for Context<D> {
             wait = wait.max(self.forget_attributes(node));
         }
         if forgotten.pages {
-            self.invalidator.refresh(vec![(node, forgotten.revocation)]);
+            self.invalidator.refresh(node, forgotten.revocation);
         }
         wait
     }
@@ -63,7 +63,7 @@ impl<D: Disk> Peer for Context<D> {
             self.forget_attributes(node);
         }
         if forgotten.pages {
-            self.invalidator.refresh(vec![(node, forgotten.revocation)]);
+            self.invalidator.refresh(node, forgotten.revocation);
         }
     }
 
@@ -103,7 +103,7 @@ impl<D: Disk> Peer for Context<D> {
         self.twins.share(None);
         let inodes = self.cache.revoke_all();
         let pages = inodes.into_iter().filter(|(_, forgotten)| forgotten.pages).map(|(ino, f)| (ino, f.revocation));
-        self.invalidator.refresh(pages.collect());
+        self.invalidator.refresh_all(pages.collect());
         // This node got no notices of new owners while it was cut off, so it checks all open inodes.
         if let Some(notices) = self.notices.clone() {
             let open = self.fs.open_inodes();
@@ -116,17 +116,16 @@ impl<D: Disk> Peer for Context<D> {
     }
 
     fn distrust(&self) -> Duration {
-        let mut wait = Duration::ZERO;
+        let (mut wait, mut pages) = (Duration::ZERO, Vec::new());
         self.twins.share(None);
         for (ino, forgotten) in self.cache.revoke_all() {
             wait = wait.max(forgotten.names);
             if forgotten.attributes {
                 wait = wait.max(self.forget_attributes(ino));
             }
-            if forgotten.pages {
-                self.invalidator.refresh(vec![(ino, forgotten.revocation)]);
-            }
+            pages.extend(forgotten.pages.then_some((ino, forgotten.revocation)));
         }
+        self.invalidator.refresh_all(pages);
         wait
     }
 
