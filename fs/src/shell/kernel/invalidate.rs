@@ -497,6 +497,10 @@ impl Lane {
                     // The kernel creates the root itself, with generation 0.
                     let _ = done.send(self.probe.ask(INodeNo::ROOT.0, 0).map(drop));
                 }
+                // A purge could wait for the page of a request at the gate, in each attempt to shut it.
+                Job::Refresh(.., answer) if gate.is_wanted_shut.load(std::sync::atomic::Ordering::SeqCst) => {
+                    let _ = answer.send(Refresh::Later(REFRESH_AFTER));
+                }
                 Job::Refresh(ino, revocation, answer) => {
                     let what = self.cache.refresh(ino, revocation, || !self.device.has_requests_within(Duration::ZERO));
                     if what == Refresh::Now {

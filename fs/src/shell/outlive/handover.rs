@@ -22,6 +22,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 
 /// The facts that would cost too much in the ledger, and that only a planned restart saves. If their encoding or the features of
 /// the session change, the daemon's hand-over needs a new version.
@@ -89,6 +90,7 @@ impl Paused {
         }
         let paused = Paused(mount);
         let gate = paused.0.gate();
+        gate.is_wanted_shut.store(true, SeqCst);
         if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)
             && gate.shut_unread(|| gate.readers.wake(fuse.as_raw_fd(), device, directory.to_owned())).await
         {
@@ -112,6 +114,7 @@ impl Paused {
 
 impl Drop for Paused {
     fn drop(&mut self) {
+        self.0.gate().is_wanted_shut.store(false, SeqCst);
         self.0.gate().open();
     }
 }

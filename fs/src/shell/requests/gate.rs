@@ -5,7 +5,7 @@
 use super::readers::Readers;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -20,6 +20,8 @@ pub(crate) struct Gate {
     /// The two flags, and the number of passes.
     state: AtomicU64,
     opened: Notify,
+    /// Whether a restart tries to shut the gate, or has shut it. Work that can wait must not begin then.
+    pub(crate) is_wanted_shut: AtomicBool,
     pub(crate) readers: Arc<Readers>,
 }
 
