@@ -49,7 +49,7 @@ enum Step {
 pub(super) struct State {
     pub(super) wb: WriteBack,
     vetting: Vetting,
-    /// The mirrors that wait for a repair.
+    /// The mirrors that wait for a repair, each with the epoch of its revert.
     pub(super) reverts: BTreeSet<(MirrorId, cluster::Epoch)>,
     pub(super) cache: Cache<Fetched>,
     pub(super) allocator: Allocator,

@@ -137,7 +137,7 @@ fn restarts_keep_locks_after_other_notices() {
 fn released_locks_never_come_back() {
     let Some(cluster) = cluster() else { return };
     let files = |node| Vec::from_iter((0..40).map(|n| open(&cluster.mount(node).join(n.to_string()))));
-    let set = |file: &File, mode, start, len, wait| sys::lock(file, LockKind::Open, mode, start, len, wait);
+    let set = |file: &File, mode, start, len, wait| sys::lock(file, LockKind::OpenFile, mode, start, len, wait);
     let (ours, theirs) = (files(1), files(2));
     ours.iter().for_each(|file| set(file, LockMode::Write, 0, 10, false).expect("a lock"));
     theirs.iter().for_each(|file| set(file, LockMode::Write, 10, 10, false).expect("a lock"));
@@ -153,7 +153,7 @@ fn released_locks_never_come_back() {
     });
     ours.iter().for_each(|file| set(file, LockMode::Unlock, 0, 0, false).expect("an unlock"));
     sh(&cluster.mount(1), "sync -f .");
-    cluster.crash(&[1]);
+    cluster.verb("crash", &[1]);
     cluster.start(&[1]);
     ours[0].metadata().expect("the mount continues");
     theirs.iter().for_each(|file| set(file, LockMode::Write, 0, 0, false).expect("nobody holds a lock"));
