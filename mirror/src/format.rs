@@ -237,6 +237,8 @@ pub struct Label {
     pub copies: u64,
     /// The number of areas that were cleared. If the cluster has counted more, the disk was rolled back.
     pub cleared: u64,
+    /// The newest mirror that may have blocks here. A configuration that does not know it is outdated.
+    pub newest: MirrorId,
     /// When each zone last changed, according to the records before the tail.
     pub zones: Zones,
 }
@@ -311,6 +313,7 @@ impl Label {
         put(&mut b, 184, &self.epoch.0.to_le_bytes());
         put(&mut b, 192, &self.copies.to_le_bytes());
         put(&mut b, 200, &self.cleared.to_le_bytes());
+        put(&mut b, 208, &self.newest.0.to_le_bytes());
         put(&mut b, LABEL_ZONES_AT, &self.zones.encode());
         let sum = blake3::hash(&b[..LABEL_SUM_AT]);
         put(&mut b, LABEL_SUM_AT, sum.as_bytes());
@@ -355,6 +358,7 @@ impl Label {
             epoch,
             copies: get_u64(b, 192),
             cleared: get_u64(b, 200),
+            newest: MirrorId(get_u32(b, 208)),
             zones: Zones::decode(g, &b[LABEL_ZONES_AT..]),
         };
         // The limit leaves room for sequence and generation to grow forever.
@@ -408,6 +412,7 @@ pub async fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8;
         epoch: Epoch(0),
         copies: 0,
         cleared: 0,
+        newest: MirrorId(0),
         zones: Zones::empty(&geometry),
     };
     device.write(0, vec![label.encode(); 2]).await?;
@@ -628,6 +633,7 @@ mod tests {
             epoch: Epoch(21),
             copies: 7,
             cleared: 3,
+            newest: MirrorId(5),
             zones: Zones::empty(&geometry),
         }
     }

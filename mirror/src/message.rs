@@ -170,7 +170,7 @@ pub(crate) enum Request {
     SkipEmpty { mirror: MirrorId, first: u32 },
     /// Compares claims with the tags. Only a cluster with the safeguards knows it. Reply: `Owners`.
     Owners { mirror: MirrorId, claims: Vec<Ownership> },
-    /// Waits until the node knows a mirror. It concerns no disk. Only a cluster with revisions knows it. Reply: `Written`.
+    /// Waits until the node knows a mirror, and the labels of its disks name their newest ones. Only a cluster with revisions knows it. Reply: `Written`.
     Knows(MirrorId),
     /// Asks whether the disk's storage has room. Only a cluster with revisions knows it. Reply: `Written` or `Refused`.
     HasRoom,

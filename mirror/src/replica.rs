@@ -736,10 +736,11 @@ impl DiskCore {
         (self.label.epoch < epoch && !self.is_offline).then(|| Label { generation, epoch, copies, ..self.label.clone() })
     }
 
-    /// Returns a label that counts this many cleared areas. `None` if the current label counts as many.
-    pub(crate) fn label_after_clearing(&self, cleared: u64) -> Option<Label> {
-        let generation = self.label.generation + 1;
-        (self.label.cleared < cleared && !self.is_offline).then(|| Label { generation, cleared, ..self.label.clone() })
+    /// Returns the next label with a change. `None` if that changes nothing.
+    pub(crate) fn label_with(&self, change: impl FnOnce(&mut Label)) -> Option<Label> {
+        let mut label = self.label.clone();
+        change(&mut label);
+        (label != self.label && !self.is_offline).then(|| Label { generation: label.generation + 1, ..label })
     }
 
     /// Adopts a durable label that changes nothing about the log.

@@ -120,7 +120,7 @@ pub(crate) async fn check_free_space(client: Arc<Client>, id: DiskId, disk: Arc<
 }
 
 /// Whether a disk has blocks in regions that the configuration considers clear.
-pub(crate) fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
+fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
     let Some(info) = config.disks.get(&disk) else { return false };
     let copies = config.mirrors.values().flat_map(|m| m.members.iter().filter(|c| c.disk == disk).map(|c| (c.base, m.blocks)));
     let known = copies.chain(info.waste.iter().map(|area| (area.base, area.blocks)));

@@ -572,7 +572,13 @@ impl Disk {
 
     /// Records the number of cleared areas. Returns false if the disk has failed.
     pub(crate) async fn note_cleared(self: &Arc<Self>, cleared: u64) -> bool {
-        self.relabel(move |core| core.label_after_clearing(cleared)).await
+        self.relabel(move |core| core.label_with(|label| label.cleared = label.cleared.max(cleared))).await
+    }
+
+    /// Records a mirror before its first write. Returns false if the disk has failed.
+    pub(crate) async fn note_mirror(self: &Arc<Self>, mirror: MirrorId) -> bool {
+        self.with(|core| core.label().newest >= mirror)
+            || self.relabel(move |core| core.label_with(|label| label.newest = label.newest.max(mirror))).await
     }
 
     async fn relabel(self: &Arc<Self>, next: impl FnOnce(&mut DiskCore) -> Option<Label> + Send + 'static) -> bool {

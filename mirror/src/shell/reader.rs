@@ -10,10 +10,9 @@ use crate::format::{
 };
 use crate::log::{LogSlot, Record};
 use crate::replica::{DiskCore, Lookup};
-use crate::shell::clear::has_stray_blocks;
 use crate::shell::open::{Expected, load_tags, open_core, read_records};
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, Config, MirrorId};
+use cluster::{BLOCK_SIZE, MirrorId};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -66,13 +65,6 @@ impl DiskReader {
     #[must_use]
     pub fn is_doubtful(&self) -> bool {
         self.core.is_doubtful
-    }
-
-    /// Whether the disk has blocks in use where a configuration of its cluster has no copy.
-    #[must_use]
-    pub fn has_unknown_blocks(&self, config: &Config) -> bool {
-        let listed = config.disks.iter().find(|(_, disk)| disk.uuid == self.label().uuid);
-        listed.is_some_and(|(id, _)| has_stray_blocks(config, *id, &self.core.bitmap))
     }
 
     /// Describes the records in the log, line by line.

@@ -488,9 +488,16 @@ impl Server {
             }
             Request::Owners { mirror, claims } => super::owners::answer(&copy(mirror)?, &claims).await,
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
-            Request::Knows(_) => Reply::Written,
+            Request::Knows(_) => {
+                // The configuration's copy on a disk lags behind. After a power loss, only the label can reveal that.
+                let config = Arc::clone(&self.view().config);
+                for (mirror, _, copy) in self.copies().into_iter().rev().filter(|(_, disk, _)| config.serves(*disk)) {
+                    copy.disk.note_mirror(mirror).await;
+                }
+                Reply::Written
+            }
             Request::HasRoom => match self.state.lock().disks.get(&disk) {
-                Some(disk) if disk.condition().borrow().no_room.is_none() => Reply::Written,
+                Some(disk) if !disk.is_faulted() && disk.condition().borrow().no_room.is_none() => Reply::Written,
                 _ => Reply::Refused,
             },
             Request::Clock { clock } => {

@@ -197,6 +197,7 @@ fn empty() -> DiskCore {
         epoch: Epoch(1),
         copies: 0,
         cleared: 0,
+        newest: MirrorId(0),
         zones: crate::format::Zones::empty(&geometry),
     };
     let mut core = DiskCore::new(label, 64);

@@ -127,6 +127,34 @@ fn old_disks_never_pass_for_complete() {
     assert_eq!(both_say(&cluster, &[&first, &second, &third], 4, "no label found"), "new\n");
 }
 
+/// A power loss can come after an `fsync` in a new mirror, and before the disks have the configuration with it.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn repairs_refuse_a_configuration_without_growth() {
+    let cluster = RealCluster::up(&Options::default());
+    let known = cluster.status(1).expect("a status")["mirrors"].as_array().expect("mirrors").len() as u32;
+    sh(&cluster.mount(1), "fallocate -l 400M big; echo kept >> big; sync big");
+    cluster.stop(&[1, 2, 3]);
+    let disks = [1, 2, 3].map(|node| cluster.disk(node));
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        for disk in &disks {
+            let device = mirror::FileDevice::open(disk).expect("a disk");
+            let (_, mut config) = mirror::config_copy::read(&device).await.expect("a read").expect("a configuration");
+            config.next.mirror = known + 1;
+            config.mirrors.retain(|id, _| id.0 <= known);
+            config.filesystems.values_mut().for_each(|fs| fs.mirrors.retain(|id| id.0 <= known));
+            mirror::config_copy::write(&device, &config).await.expect("a write");
+        }
+    });
+    let mut fsck = Command::new(cluster.program());
+    fsck.arg0("fsck.pulsarfs").arg("-y").args(&disks);
+    let output = run(fsck, Duration::from_secs(120)).expect("the command runs");
+    let said = output.text + &output.errors;
+    assert!(output.code > 1 && said.contains("is newer than the configuration"), "exit code {}:\n{said}", output.code);
+    cluster.start(&[1, 2, 3]);
+    assert_eq!(sh(&cluster.mount(2), "tail -c 5 big"), "kept\n");
+}
+
 #[test]
 #[ignore = "needs root; alone, because its namespace keeps all mounts alive"]
 fn protected_and_damaged_disks_are_read() {

@@ -91,10 +91,11 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
 /// Gives each disk its place in the configuration.
 fn assemble(Carried { config, is_certain }: Carried, mut opened: Vec<(PathBuf, DiskReader)>, unusable: Vec<String>) -> Disks {
     let own = opened.iter().map(|(_, reader)| reader.label()).filter(|label| label.cluster == config.cluster);
+    let has_unknown_mirror = own.clone().any(|label| label.newest.0 >= config.next.mirror);
     let config_doubt = match own.map(|label| label.epoch).max().filter(|epoch| *epoch > config.epoch) {
         Some(epoch) => Some(format!("a disk was used in epoch {}, but no disk has the configuration of that epoch", epoch.0)),
-        None if opened.iter().any(|(_, reader)| reader.has_unknown_blocks(&config)) => {
-            Some("a disk has blocks in use that no mirror of the newest configuration explains".into())
+        None if has_unknown_mirror => {
+            Some("a disk has a new mirror that no copy of the configuration knows; start the cluster once".into())
         }
         None => (!is_certain).then(|| "a copy of the configuration is damaged, and it may have been the newest one".into()),
     };

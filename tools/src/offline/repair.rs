@@ -78,6 +78,9 @@ impl Workshop {
             if reader.is_doubtful() || reader.label().epoch == Epoch(0) {
                 return Err(Failure::new(format!("disk {disk} has a damaged log or an old format")));
             }
+            if reader.label().newest.0 >= config.next.mirror {
+                return Err(Failure::new(format!("disk {disk} is newer than the configuration on the disks")));
+            }
             epochs.insert(*disk, reader.label().epoch);
         }
         require_all(config, id, &epochs)?;
