@@ -206,3 +206,14 @@ pub(crate) struct GrantsReply {
 pub(crate) struct HoldersReply {
     pub holders: Vec<(sld::ObjectId, NodeId)>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn promises_keep_their_released_form() {
+        let promise = sld::Promise { fs: cluster::FsId(1), revision: cluster::Revision(2), mirrors: [MirrorId(3)].into() };
+        assert_eq!(json!(Question::Promise(promise)), json!({ "promise": { "fs": 1, "epoch": 2, "mirrors": [3] } }));
+    }
+}

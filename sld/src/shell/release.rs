@@ -27,7 +27,8 @@ const RETRY: Duration = Duration::from_millis(500);
 pub struct Promise {
     /// The file system that owns the mirrors.
     pub fs: FsId,
-    /// The revision for which the promise holds.
+    /// The revision for which the promise holds. Daemons of version 0.2.0 know it as the epoch.
+    #[serde(rename = "epoch")]
     pub revision: Revision,
     /// The mirrors that may go back to the pool.
     pub mirrors: BTreeSet<MirrorId>,
