@@ -51,6 +51,10 @@ impl Draft {
         let crowded: Vec<_> =
             crowded.filter(|(_, mirror)| !self.config.is_spread(mirror)).map(|(id, m)| (*id, m.clone())).collect();
         for (id, mirror) in crowded {
+            // Each move takes space from writers until it ends.
+            if self.config.placement.moves.len() >= self.config.disks.len() {
+                return;
+            }
             let mut all: Vec<DiskId> = mirror.members.iter().map(|copy| copy.disk).collect();
             let (before, room) = (self.domains_of(&mirror, &all).len(), self.space.by_node());
             all.sort_by_key(|disk| room.get(&self.config.disks[disk].node));

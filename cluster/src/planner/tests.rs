@@ -279,6 +279,17 @@ fn a_later_spread_moves_the_copies() {
 }
 
 #[test]
+fn writers_can_wait_for_moves() {
+    let mut config = racks("aabbc", 100);
+    create(&mut config, Sizing::Pooled(None), None).unwrap();
+    while config.size_of(FS) < 200 * REGION && grow(&mut config, FS) {}
+    pool(&mut config, PoolCommand::SetSpread(FS, Some("rack".into())));
+    let moves = next_change(&config).unwrap();
+    run(&mut config, moves);
+    assert!((1..=5).contains(&config.placement.moves.len()) && config.room_soon_for(FS) > config.room_for(FS));
+}
+
+#[test]
 fn no_rack_has_most_voters() {
     for (layout, voters) in [("aabc", 3), ("aabbc", 5), ("aaabc", 3), ("aaabbbc", 5), ("aaaaabc", 3)] {
         let mut config = racks(layout, 100);

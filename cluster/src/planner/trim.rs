@@ -8,15 +8,19 @@ use std::collections::BTreeSet;
 const AMPLE: u64 = 2;
 
 impl Config {
-    /// Like [`Config::room_for`], once the nodes have cleared the areas of former copies.
+    /// Like [`Config::room_for`], once the moves in progress have ended, and the nodes have cleared the areas of former copies.
     #[must_use]
     pub fn room_soon_for(&self, fs: FsId) -> u64 {
-        if !self.is_clearing() {
+        if !self.is_clearing() && self.placement.moves.is_empty() {
             return self.room_for(fs);
         }
-        let mut cleared = self.clone();
-        cleared.disks.iter_mut().filter(|(id, _)| self.serves(**id)).for_each(|(_, disk)| disk.waste.clear());
-        cleared.room_for(fs)
+        let mut soon = self.clone();
+        soon.disks.iter_mut().filter(|(id, _)| self.serves(**id)).for_each(|(_, disk)| disk.waste.clear());
+        for (id, going) in self.placement.moves.iter().filter(|(_, going)| self.serves(going.from) && self.serves(going.to)) {
+            let mirror = soon.mirrors.get_mut(id).filter(|mirror| mirror.members.iter().any(|copy| self.is_current(copy)));
+            mirror.into_iter().for_each(|mirror| mirror.members.retain(|copy| copy.disk != going.from));
+        }
+        soon.room_for(fs)
     }
 
     /// Whether an extension should wait for the clearing. It would otherwise make tiny mirrors from the first cleared areas, or
