@@ -109,13 +109,18 @@ impl Node {
             })
         };
         if !is_met(&after) {
-            plan(&after)?;
+            let growth = plan(&after)?;
+            after.apply(&growth);
+            self.require_room_for(&name, &self.config(), &after).await?;
         }
         if !dry_run {
             let node = self.clone();
             in_full(async move {
-                propose(&**node.cluster(), command).await?;
-                if is_met(&node.config()) { Ok(()) } else { node.carry_out(plan, is_met).await }
+                // In this order, a failure records no reserve that the file system lacks.
+                if !is_met(&node.config()) {
+                    node.carry_out(plan, is_met).await?;
+                }
+                propose(&**node.cluster(), command).await.map(drop)
             })
             .await?;
         }
@@ -135,6 +140,17 @@ impl Node {
             return Ok("nothing was changed".into());
         }
         Ok(format!("file system {name} is deleted; its space becomes free soon"))
+    }
+
+    /// Refuses a growth after which the configuration no longer fits on the disks.
+    async fn require_room_for(&self, name: &str, before: &Config, after: &Config) -> Outcome<()> {
+        if self.has_room_for(before).await && !self.has_room_for(after).await {
+            return Err(Failure::new(format!(
+                "{name} cannot grow: it would have so many parts that the disks have no room for a copy of the configuration, which \
+                 'pulsar salvage' needs. Grow by more at a time"
+            )));
+        }
+        Ok(())
     }
 
     /// Grows a file system while it is in use.
@@ -161,12 +177,7 @@ impl Node {
         if let Applied::Refused(why) = after.apply(&plan(&before)?) {
             return Err(Failure::new(refusal(name, why)));
         }
-        if self.has_room_for(&before).await && !self.has_room_for(&after).await {
-            return Err(Failure::new(format!(
-                "{name} cannot grow: it would have so many parts that the disks have no room for a copy of the configuration, which \
-                 'pulsar salvage' needs. Grow by more at a time"
-            )));
-        }
+        self.require_room_for(name, &before, &after).await?;
         if !dry_run {
             let (node, old_size) = (self.clone(), before.size_of(fs));
             in_full(async move { node.carry_out(plan, |config| config.size_of(fs) != old_size).await }).await?;
