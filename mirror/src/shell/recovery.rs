@@ -130,15 +130,21 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
 /// never returns.
 async fn report_behind(client: &Client, disk: DiskId, epoch: Epoch, since: Epoch) {
     loop {
-        match client.cluster.propose(Command::DiskBehind { disk, epoch: since }).await {
-            Ok(_) => {
+        let (cluster, events) = (Arc::clone(&client.cluster), client.events.clone());
+        // The new epoch drops this future, perhaps before the reply arrives.
+        let reported = tokio::spawn(async move {
+            cluster.propose(Command::DiskBehind { disk, epoch: since }).await.inspect(|_| {
                 tracing::warn!("{disk} has no data newer than epoch {epoch}; resyncing its copies");
-                let _ = client.events.send(MirrorEvent::DiskBehind { disk, epoch });
-                std::future::pending::<()>().await;
-            }
+                let _ = events.send(MirrorEvent::DiskBehind { disk, epoch });
+            })
+        });
+        match reported.await.unwrap_or(Err(ProposeError::Unavailable)) {
+            Ok(_) => std::future::pending().await,
             Err(ProposeError::Refused(why)) => {
-                // The disk has the last current copy of a mirror. Nothing was written to that mirror while the disk was away.
-                tracing::warn!("{disk} missed all recoveries after epoch {epoch}; using it as is: {why}");
+                // The disk has the last current copy of a mirror, or the cluster knows already that it is behind.
+                if client.server.copies().iter().any(|(_, on, copy)| *on == disk && copy.state == MemberState::InSync) {
+                    tracing::warn!("{disk} missed all recoveries after epoch {epoch}; using it as is: {why}");
+                }
                 return;
             }
             Err(e @ ProposeError::Unavailable) => {

@@ -325,6 +325,9 @@ mod tests {
             world.has_moved = true;
             world.start(1).await?;
             world.settled().await?;
+            let node = world.node(1).unwrap();
+            assert!(node.events().since(0).iter().any(|event| event.text.contains("holds old data")));
+            drop(node);
             world.finish().await
         });
         assert_eq!(checked, Ok(()));
