@@ -10,8 +10,11 @@ pub(crate) type Removed = BTreeMap<u64, Attributes>;
 
 impl KernelCache {
     pub(crate) fn all_removed(&self) -> Removed {
-        let of = |(node, inode): (&u64, &Box<Inode>)| Some((*node, **inode.rest.as_ref()?.remains.as_ref()?));
-        self.shards.iter().flat_map(|shard| Vec::from_iter(shard.lock().iter().filter_map(of))).collect()
+        let mut all = Removed::new();
+        for shard in &self.shards {
+            all.extend(shard.lock().iter().filter_map(|(node, inode)| Some((*node, **inode.rest.as_ref()?.remains.as_ref()?))));
+        }
+        all
     }
 
     /// Keeps an inode's slot in the ledger up to date.
