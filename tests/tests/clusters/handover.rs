@@ -144,10 +144,13 @@ fn released_locks_never_come_back() {
     // Some of these locks grow during the pause.
     std::thread::scope(|scope| {
         ours.iter().for_each(|file| drop(scope.spawn(move || set(file, LockMode::Write, 10, 10, true).expect("a lock"))));
-        ours[0].metadata().expect("attributes, which make the pause longer");
+        let waiters = || pulsar(&cluster, 1, &["locks"]).matches("wait").count();
+        cluster.wait_status(1, "all locks wait", SOON, |_| waiters() >= ours.len());
+        // The pause lasts until a cached name has expired.
+        sh(&cluster.mount(1), "stat 0 0");
         scope.spawn(|| pulsar(&cluster, 1, &["restart"]));
         for file in &theirs {
-            std::thread::sleep(Duration::from_millis(5));
+            std::thread::sleep(Duration::from_millis(10));
             set(file, LockMode::Unlock, 0, 0, false).expect("an unlock");
         }
     });

@@ -83,9 +83,9 @@ fn many_mappings_show_the_reverted_contents() {
     cluster.start(&[1]);
     assert!(pulsar(&cluster, 1, &["node", "remove", "n3", "--accept-loss"]).contains("reverts"));
     cluster.wait_status(1, "the repair has ended", SOON, |status| !has_problem(status, "repair_pending"));
-    let stored = Vec::from_iter((0..1500).map(|n| fs::read(path(1, n)).expect("a read")[0]));
-    assert!(stored.iter().filter(|byte| **byte == 1).count() > 1024, "too few files have reverted");
-    cluster.wait_status(1, "the mappings show what is stored", SOON, |_| shown() == stored);
+    // This comes before any read, which could make the node purge the file anyway.
+    cluster.wait_status(1, "the mappings show the old contents", SOON, |_| shown() == [1; 1500]);
+    assert_eq!(fs::read(path(1, 0)).expect("a read"), [1; 8192]);
 }
 
 #[test]
