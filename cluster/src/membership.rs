@@ -419,7 +419,6 @@ impl Membership {
         }
     }
 
-    /// The last layer that this node has recovered, with all layers below it.
     /// The last layer that this node has recovered in the current epoch.
     #[must_use]
     pub fn finished(&self) -> Layer {

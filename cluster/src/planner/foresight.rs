@@ -3,6 +3,7 @@
 use super::{next_change, next_repair};
 use crate::config::{Applied, Command, Config, Drainee, Member, MemberState, PoolCommand};
 use crate::ids::{DiskId, Epoch, Incarnation, MirrorId, NodeId};
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 /// No plan needs more rounds than this for each mirror.
@@ -87,7 +88,7 @@ pub fn preview(before: &Config, command: &Command) -> Result<Preview, String> {
         return Err(why);
     }
     let end = mended(&after);
-    require_room(&after, &end, command)?;
+    require_room(before, &after, &end, command)?;
     let (disks, mut mirrors) = (|members: &[Member]| BTreeSet::from_iter(members.iter().map(|copy| copy.disk)), BTreeSet::new());
     for (id, mirror) in &mut after.mirrors {
         let (had, has, last) = (before.mirrors.get(id), disks(&mirror.members), &end.mirrors[id].members);
@@ -99,7 +100,7 @@ pub fn preview(before: &Config, command: &Command) -> Result<Preview, String> {
 }
 
 /// Refuses a wish that the planner cannot meet in the `end`.
-fn require_room(after: &Config, end: &Config, command: &Command) -> Result<(), String> {
+fn require_room(before: &Config, after: &Config, end: &Config, command: &Command) -> Result<(), String> {
     let name = |drainee| match drainee {
         Drainee::Node(node) => after.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone()),
         Drainee::Disk(disk) => disk.to_string(),
@@ -129,7 +130,10 @@ fn require_room(after: &Config, end: &Config, command: &Command) -> Result<(), S
         _ => return Ok(()),
     };
     let is_stuck = |copy: &Member| end.covers(drainee, copy.disk) && !end.disks[&copy.disk].is_out();
-    let stuck = end.lacking().map(|id| &end.mirrors[&id]).filter(|mirror| mirror.members.iter().any(is_stuck));
+    // The wish can also take the place on which an earlier drain counts.
+    let lacked = LazyCell::new(|| BTreeSet::from_iter(mended(before).lacking()));
+    let stuck = end.lacking().filter(|id| end.mirrors[id].members.iter().any(is_stuck) || !lacked.contains(id));
+    let stuck = stuck.map(|id| &end.mirrors[&id]);
     match stuck.map(|mirror| u64::from(mirror.blocks) / 256).sum::<u64>() {
         0 => Ok(()),
         mib => Err(format!(

@@ -321,6 +321,17 @@ fn too_few_racks_cost_no_copies() {
 }
 
 #[test]
+fn no_drain_strands_an_earlier_one() {
+    let drain = |node| Command::Pool(PoolCommand::Drain(Drainee::Node(NodeId(node)), true));
+    for (first, second) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
+        let mut config = pooled(&[100; 3]);
+        trim(&mut config);
+        run(&mut config, drain(first));
+        assert!(preview(&config, &drain(second)).is_err(), "n{first}, then n{second}");
+    }
+}
+
+#[test]
 fn a_drain_outlives_its_target() {
     let mut config = pooled(&[100; 4]);
     pool(&mut config, PoolCommand::Drain(Drainee::Node(NodeId(2)), true));

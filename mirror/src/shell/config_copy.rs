@@ -2,7 +2,7 @@
 //! recover its data.
 //!
 //! ```text
-//! the two halves of the blocks between the labels and the log, written one after the other; the valid one with the higher number wins
+//! the two halves of the blocks between the labels and the log, written one after the other; the higher valid number wins
 //!   magic "PULSARCF" | format u32 | length u32 | number u64 | blake3 of the rest (32) | configuration (postcard)
 //! ```
 //!

@@ -1,8 +1,8 @@
 //! Rebuilds a mount's tables from the ledger of the previous daemon, after a restart or a crash.
 //!
-//! In a crash, a file with unsaved changes has lost them. Its writers get `EIO` once, as on a node that was cut off. A program that also reads
-//! through its descriptor would get old data back, and a database would then damage its other files. So such a file is *spoiled*:
-//! its descriptors return `EIO` until programs close them, as after lost locks.
+//! In a crash, a file with unsaved changes has lost them. Its writers get `EIO` once, as on a node that was cut off. A program that
+//! also reads through its descriptor would get old data back, and a database would then damage its other files. So such a file is
+//! *spoiled*: its descriptors return `EIO` until programs close them, as after lost locks.
 //!
 //! Invariant: the ledger stays true after each step, because the new daemon can crash as well.
 

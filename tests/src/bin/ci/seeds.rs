@@ -23,7 +23,7 @@ const FIXED: [(&str, u64, [u64; 3]); 14] = [
 ];
 
 /// Each of these has found a bug.
-const REGRESSIONS: [&str; 8] = [
+const REGRESSIONS: [&str; 11] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -32,6 +32,9 @@ const REGRESSIONS: [&str; 8] = [
     "--seed 840233 --mode exact",
     "--seed 147047744 --steps 150 --mode concurrent",
     "--seed 5 --nodes 5 --mode concurrent",
+    "--seed 15 --steps 25 --mode concurrent",
+    "--seed 104048 --mode exact",
+    "--seed 112001 --mode exact",
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
