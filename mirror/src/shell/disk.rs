@@ -184,6 +184,9 @@ impl Disk {
         disk.tell_tags_lost(lost);
         let device = Arc::clone(&disk.device);
         tasks.spawn(async move { device.look_after().await });
+        // The copy of the configuration is often the only write to a disk without copies.
+        let watched = Arc::clone(&disk);
+        tasks.spawn(async move { watched.fault(&watched.device.failure().await) });
         let committer = Arc::clone(&disk);
         tasks.spawn(async move {
             while let Some(batch) = committer.next_batch().await {
@@ -925,6 +928,12 @@ impl Disk {
             _ = condition.wait_for(|c| *c != Condition::default()) => {}
             () = self.write_all_home() => {}
         }
+    }
+
+    /// See `PatientDevice::abandon`. The errors that follow are no news.
+    pub(crate) fn abandon(&self) {
+        self.faulted.store(true, Ordering::Release);
+        self.device.abandon();
     }
 
     async fn write_all_home(self: &Arc<Self>) {

@@ -307,6 +307,7 @@ impl Mirror {
         self.broken.lock().retain(|broken| *broken != id);
         if let Some(disk) = self.server.remove_disk(id) {
             disk.close().await;
+            disk.abandon();
         }
         self.disk_tasks.lock().remove(&id);
     }

@@ -20,6 +20,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::RwLock;
 
@@ -93,6 +94,10 @@ pub(crate) struct PatientDevice {
     calls: Mutex<Calls>,
     pub errors: Mutex<DiskErrors>,
     condition: watch::Sender<Condition>,
+    /// The first error of a write or a flush, whoever has called it.
+    failure: watch::Sender<Option<String>>,
+    /// Whether the node has given the disk up.
+    is_abandoned: AtomicBool,
 }
 
 /// A call that is in flight. It ends when it returns, or when its caller stops waiting.
@@ -115,6 +120,8 @@ impl PatientDevice {
             calls: Mutex::default(),
             errors: Mutex::default(),
             condition: watch::Sender::new(Condition::default()),
+            failure: watch::Sender::new(None),
+            is_abandoned: AtomicBool::new(false),
         })
     }
 
@@ -137,8 +144,27 @@ impl PatientDevice {
 
     /// Calls a write or a flush, and counts its success or its failure.
     async fn change(&self, call: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+        if self.is_abandoned.load(Ordering::Acquire) {
+            return Err(io::Error::other("the disk has left the cluster"));
+        }
         let changed = self.call(call).await.inspect(|()| self.calls.lock().changes += 1);
-        changed.inspect_err(|error| self.errors.lock().write += u64::from(!is_no_room(error)))
+        if let Some(error) = changed.as_ref().err().filter(|error| !is_no_room(error)) {
+            self.errors.lock().write += 1;
+            self.failure.send_if_modified(|first| first.is_none() && first.replace(error.to_string()).is_none());
+        }
+        changed
+    }
+
+    /// Returns the first error of a write or a flush.
+    pub(crate) async fn failure(&self) -> io::Error {
+        let mut failure = self.failure.subscribe();
+        let _ = failure.wait_for(Option::is_some).await;
+        io::Error::other(failure.borrow().clone().unwrap_or_default())
+    }
+
+    /// Ends the writes that wait for space. They must not reach the next disk on this device.
+    pub(crate) fn abandon(&self) {
+        self.is_abandoned.store(true, Ordering::Release);
     }
 
     /// The number of writes and flushes that have succeeded.

@@ -75,6 +75,16 @@ async fn reads_continue_when_all_disks_are_full() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failed_writes_of_other_layers_count() {
+    let world = World::new(73, 3, 2).await;
+    world.in_sync().await;
+    world.disks[&1].inject(Fault::WriteError);
+    let device = world.nodes[&1].1.device(DiskId(1)).unwrap();
+    assert!(crate::config_copy::write(&*device, &world.group.config()).await.is_err());
+    until(|| world.health(1) == DiskHealth::Failed).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_flush_retries_writes_after_enospc() {
     let disk = SimDisk::new(64, 1);
     let device = PatientDevice::new(Arc::new(disk.clone()), SILENCE_MAX);
