@@ -194,7 +194,10 @@ impl Program {
         match self.run(op).await {
             Ok(_) => true,
             Err(error) => {
-                let told = self.told.insert(what.clone(), doubts).unwrap_or(0);
+                // If a rename was lost, the temporary name leads to the file before, which has a loss of its own to report.
+                let is_second = what.ends_with(".new") && self.told.get(&what) == Some(&doubts);
+                let told =
+                    self.told.insert(if is_second { format!("{what}, before") } else { what.clone() }, doubts).unwrap_or(0);
                 if !(self.excused(error, doubts) || error == errno::EIO && told < doubts) {
                     self.shared.fail(format!("n{}: fsync of {what} fails with errno {error}", self.node + 1));
                 }
