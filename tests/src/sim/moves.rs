@@ -67,7 +67,12 @@ impl World {
         // The commands of a node refuse a move for which the cluster has no room.
         let is_move =
             matches!(command, Command::NodeLeave { .. } | Command::DiskLeave { .. } | Command::Pool(PoolCommand::Drain(..)));
-        if is_move && self.config().is_some_and(|config| planner::preview(&config, &command).is_err()) {
+        // The last such command may have begun no revision, so only some nodes may know it yet.
+        let mut views = (0..self.len()).filter_map(|node| self.view(node));
+        let newest = self.config().map(|config| config.revision());
+        if is_move
+            && views.any(|view| Some(view.config.revision()) == newest && planner::preview(&view.config, &command).is_err())
+        {
             return Ok(false);
         }
         let asked = async {
