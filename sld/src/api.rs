@@ -344,6 +344,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Returns whether data of an object was lost since the last report. This does not count as a report.
     fn has_loss(&self, object: ObjectId) -> bool;
 
+    /// A number that rises with each loss. Unlike a report, which one caller takes, it tells every caller.
+    fn loss_count(&self) -> u64 {
+        0
+    }
+
     /// Remembers a loss that the previous daemon knew, and has not reported. It causes no [`Upcalls::lost`].
     fn restore_loss(&self, _object: ObjectId) {}
 

@@ -56,6 +56,7 @@ struct State {
     /// Whether the open files of other nodes are unknown.
     in_doubt: bool,
     lost: Vec<FlushTarget>,
+    loss_count: u64,
     refused: u32,
     damaged: BTreeSet<BlockNo>,
     /// Versions that only another copy has.
@@ -216,7 +217,9 @@ impl MemoryDisk {
 
     /// Simulates a loss of data of a target. The next flush of the target reports it, once.
     pub fn lose(&self, target: FlushTarget) {
-        self.shared.state.lock().lost.push(target);
+        let mut state = self.shared.state.lock();
+        state.lost.push(target);
+        state.loss_count += 1;
     }
 
     /// Makes the next `count` commits fail, as if the node had been cut off after their operations began.
@@ -442,6 +445,10 @@ impl Disk for MemoryDisk {
 
     fn has_loss(&self, object: ObjectId) -> bool {
         self.shared.state.lock().lost.contains(&FlushTarget::Object(object))
+    }
+
+    fn loss_count(&self) -> u64 {
+        self.shared.state.lock().loss_count
     }
 
     fn set_open(&self, object: ObjectId, open: bool) {

@@ -59,11 +59,16 @@ pub(crate) struct Names {
     blocks: BTreeMap<u64, Vec<BlockNo>>,
     order: VecDeque<u64>,
     max: usize,
+    /// Inodes whose names were not durable at the time of a loss. Many names share an entry block, and the disk reports the
+    /// block's loss to one caller only.
+    doubtful: BTreeSet<u64>,
+    /// The [`Disk::loss_count`] that `doubtful` accounts for.
+    losses: u64,
 }
 
 impl Default for Names {
     fn default() -> Self {
-        Names { blocks: BTreeMap::new(), order: VecDeque::new(), max: NAMES_MAX }
+        Names { blocks: BTreeMap::new(), order: VecDeque::new(), max: NAMES_MAX, doubtful: BTreeSet::new(), losses: 0 }
     }
 }
 
@@ -84,6 +89,7 @@ impl Names {
         for (ino, blocks) in oldest {
             if self.blocks.get(ino) == Some(blocks) {
                 self.blocks.remove(ino);
+                self.doubtful.remove(ino);
             }
         }
         self.order.retain(|ino| self.blocks.contains_key(ino));
@@ -96,6 +102,14 @@ impl Names {
             if let Some(remembered) = self.blocks.get_mut(ino).filter(|remembered| *remembered == blocks) {
                 remembered.clear(); // `order` keeps the number until `forget` removes it.
             }
+        }
+    }
+
+    /// Doubts all names that are not durable, if the disk has lost anything since the last call.
+    fn follow(&mut self, losses: u64) {
+        if losses > self.losses {
+            self.losses = losses;
+            self.doubtful.extend(self.blocks.iter().filter(|(_, blocks)| !blocks.is_empty()).map(|(ino, _)| *ino));
         }
     }
 
@@ -114,8 +128,21 @@ impl Names {
 
 impl<D: Disk> FileSystem<D> {
     pub(crate) fn remember_name(&self, ino: Ino, entry_block: BlockNo) {
-        self.names.lock().add(ino, entry_block);
+        let losses = self.disk.loss_count();
+        let mut names = self.names.lock();
+        // In this order, because a loss may have followed the name's commit.
+        names.add(ino, entry_block);
+        names.follow(losses);
+        drop(names);
         crate::store::author::named(ino);
+    }
+
+    /// The remembered names, with the doubts that the losses until now have raised.
+    fn names_now(&self) -> parking_lot::MutexGuard<'_, Names> {
+        let losses = self.disk.loss_count();
+        let mut names = self.names.lock();
+        names.follow(losses);
+        names
     }
 
     /// Makes room for more names. Never call this while holding tokens.
@@ -256,18 +283,35 @@ impl<D: Disk> FileSystem<D> {
         let blocks: Vec<FlushTarget> = names.iter().map(|block| FlushTarget::Block(*block)).collect();
         let object = [FlushTarget::Object(ino.object())];
         let (own, entries) = tokio::join!(self.disk.flush(&object), self.disk.flush(&blocks));
-        own?;
-        let mut entries = entries;
+        let result = match own {
+            Ok(()) => self.confirm_names(ino, &blocks, entries.map_err(Into::into)).await,
+            Err(error) => Err(error.into()),
+        };
+        let mut remembered = self.names_now();
+        if matches!(result, Ok(()) | Err(FsError::Disk(DiskError::Lost))) {
+            remembered.doubtful.remove(&ino.0);
+        }
+        if result.is_ok() {
+            remembered.durable(&[(ino.0, names)]);
+        }
+        result
+    }
+
+    /// Fails with `Lost` if a loss has taken one of the inode's names. `flushed` is the result of a flush of its entry blocks.
+    async fn confirm_names(&self, ino: Ino, blocks: &[FlushTarget], mut flushed: Result<()>) -> Result<()> {
+        if flushed.is_ok() && self.names_now().doubtful.contains(&ino.0) {
+            flushed = Err(DiskError::Lost.into());
+        }
         for _ in 0..LOSSES_MAX {
             // The loss may concern only names of other inodes. An fsync of those inodes or of the directory reports it.
-            match entries {
-                Err(DiskError::Lost) if self.has_its_names(ino).await? => entries = self.disk.flush(&blocks).await,
+            match flushed {
+                Err(FsError::Disk(DiskError::Lost)) if self.has_its_names(ino).await? => {
+                    flushed = self.disk.flush(blocks).await.map_err(Into::into);
+                }
                 _ => break,
             }
         }
-        entries?;
-        self.names.lock().durable(&[(ino.0, names)]);
-        Ok(())
+        flushed
     }
 
     /// Whether an inode has a name that may not be durable yet.
@@ -280,17 +324,20 @@ impl<D: Disk> FileSystem<D> {
         let names = self.name_blocks(ino);
         let targets: Vec<_> = names.iter().copied().map(FlushTarget::Block).chain([FlushTarget::Object(ino.object())]).collect();
         if self.disk.flush_quietly(&targets).await.is_ok() {
-            self.names.lock().durable(&[(ino.0, names)]);
+            self.names_now().durable(&[(ino.0, names)]);
         }
     }
 
-    /// Whether each of an inode's parent records has an entry.
+    /// Whether each of an inode's parent records has an entry. An entry in `lost+found` only replaces a lost one.
     async fn has_its_names(&self, ino: Ino) -> Result<bool> {
         let records = match self.records(ino).await {
             Err(FsError::Stale) => return Ok(false),
             records => records?,
         };
         for record in records {
+            if self.is_lost_and_found(Ino(record.dir)).await? {
+                return Ok(false);
+            }
             // If the record is gone by now, its entry was moved meanwhile.
             let there = ino == self.root() || self.has_entry(ino, record).await?.is_ok();
             if !there && self.records(ino).await?.contains(&record) {
@@ -325,7 +372,7 @@ impl<D: Disk> FileSystem<D> {
             names.blocks.iter().filter(|(_, b)| !b.is_empty()).map(|(ino, b)| (*ino, b.clone())).collect()
         };
         match self.disk.flush_quietly(&[FlushTarget::All]).await {
-            Ok(()) => self.names.lock().durable(&before),
+            Ok(()) => self.names_now().durable(&before),
             // The loss may concern names, so the next fsync of their inodes must look for them.
             Err(DiskError::Lost) => {}
             Err(error) => return Err(error.into()),

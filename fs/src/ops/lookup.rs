@@ -165,7 +165,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// One of an inode's names, with the directory that contains it.
-    async fn name_of(&self, ino: Ino) -> Result<Option<(Ino, Bytes)>> {
+    pub(super) async fn name_of(&self, ino: Ino) -> Result<Option<(Ino, Bytes)>> {
         for record in self.records(ino).await? {
             let dir = Ino(record.dir);
             let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;

@@ -121,6 +121,15 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
+    /// Whether the collector uses this directory for its rescues.
+    pub(super) async fn is_lost_and_found(&self, dir: Ino) -> Result<bool> {
+        match self.name_of(dir).await {
+            Ok(name) => Ok(name.is_some_and(|(parent, name)| parent == self.root() && name.starts_with(LOST_AND_FOUND))),
+            Err(FsError::Stale) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Finds or makes the directory. It leaves alone whatever users have put in its place, and takes the next name.
     async fn lost_and_found(&self) -> Result<Ino> {
         for number in 0..HOMES_MAX {

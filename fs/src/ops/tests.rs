@@ -452,6 +452,27 @@ async fn losses_are_reported_to_the_writers() {
     assert_eq!(fs.fsync(file, false).await, Ok(()));
 }
 
+#[tokio::test]
+async fn fsync_reports_each_lost_name() {
+    let fs = fresh(&[4096]).await;
+    let (root, lost) = (fs.root(), Err(FsError::Disk(sld::DiskError::Lost)));
+    let kept = fs.make(&ROOT, root, b"kept", NewNode::File, 0o644).await.unwrap().ino;
+    let before = fs.disk().image()[&root.block()].clone();
+    let mut files = Vec::new();
+    for name in [&b"rescued"[..], b"first", b"second"] {
+        files.push(fs.make(&ROOT, root, name, NewNode::File, 0o644).await.unwrap().ino);
+    }
+    fs.disk().overwrite(root.block(), before.0, before.1);
+    fs.disk().lose(FlushTarget::Block(root.block()));
+    // Another node's collector comes before the fsync.
+    let other = FileSystem::mount(fs.disk().clone(), std::sync::Arc::new(Time::default)).await.unwrap();
+    assert_eq!(other.rescue(files[0], &other.records(files[0]).await.unwrap()).await, Ok(true));
+    for file in files {
+        assert_eq!((fs.fsync(file, false).await, fs.fsync(file, false).await), (lost.clone(), Ok(())), "{file}");
+    }
+    assert_eq!(fs.fsync(kept, false).await, Ok(()));
+}
+
 /// Encodes an access control list for the owner, a named user, the owning group and others. If `mask` is 9, it has neither
 /// a mask nor the named user.
 fn acl(owner: u16, named: u16, group: u16, mask: u16, other: u16) -> Vec<u8> {

@@ -871,6 +871,10 @@ impl Disk for PulsarDisk {
         self.shared.state.lock().losses.has(&FlushTarget::Object(object))
     }
 
+    fn loss_count(&self) -> u64 {
+        self.shared.state.lock().losses.count()
+    }
+
     fn restore_loss(&self, object: ObjectId) {
         self.shared.state.lock().losses.restore_inode(object);
     }

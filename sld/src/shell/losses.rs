@@ -47,6 +47,11 @@ impl Losses {
         self.any = any;
     }
 
+    /// The number of lost blocks so far, reported or not.
+    pub(super) fn count(&self) -> u64 {
+        self.last
+    }
+
     /// Forgets the oldest losses, so that at most `max` objects stay.
     fn bound(&mut self, max: usize) {
         let excess = self.objects.len().saturating_sub(max);

@@ -23,7 +23,7 @@ const FIXED: [(&str, u64, [u64; 3]); 14] = [
 ];
 
 /// Each of these has found a bug.
-const REGRESSIONS: [&str; 11] = [
+const REGRESSIONS: [&str; 12] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -35,6 +35,7 @@ const REGRESSIONS: [&str; 11] = [
     "--seed 15 --steps 25 --mode concurrent",
     "--seed 104048 --mode exact",
     "--seed 112001 --mode exact",
+    "--seed 106183 --steps 30 --mode concurrent",
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
