@@ -63,6 +63,12 @@ pub enum StateError {
          copy: restore that file from a backup, or run 'pulsar recover', which takes the copy from this node's disks"
     )]
     Forgotten(PathBuf),
+    /// The store is older than the disks, and no other node could correct it.
+    #[error(
+        "raft.redb in {0} is older than this node's disks, so a start would lose data: put the newest one back, or run \
+         'pulsar recover', which takes the configuration from the disks"
+    )]
+    Outdated(PathBuf),
     /// The store is gone, and this node knows no other one that could let it back in.
     #[error(
         "raft.redb is missing from {0} or was damaged, and this node knows no other member; run 'pulsar node remove' for it on \
@@ -215,8 +221,11 @@ impl StateDir {
         let me = self.identity.node;
         let known = newest(&saved).ok();
         if let Some(config) = &known {
-            let lacks_mirrors = kept.is_some_and(|kept| kept.revision() > config.revision()) && others_vote(config, me);
-            if !is_outdated(config, me, seen) && !lacks_mirrors {
+            let later = kept.filter(|kept| kept.revision() > config.revision());
+            if later.is_some_and(|later| !others_vote(later, me) && !others_vote(config, me)) {
+                return Err(StateError::Outdated(dir.to_owned()));
+            }
+            if !is_outdated(config, me, seen) && later.is_none() {
                 return Ok(self);
             }
             tracing::warn!("{} holds an old state, of epoch {}; this node's disks know a later one", dir.display(), config.epoch);
@@ -414,6 +423,19 @@ mod tests {
         }
         let lost = open(dir.path()).unwrap().check_memory(dir.path(), Epoch(0), newest(&saved).ok().as_ref());
         assert!(matches!(lost, Err(StateError::Forgotten(_))), "no other node can let the only voter back in");
+    }
+
+    #[test]
+    fn an_old_store_yields_to_the_disks() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = newest(&store_with_a_vote(dir.path()).0).unwrap();
+        let later = Config { epoch: own.epoch.next(), ..own.clone() };
+        let start = |kept: &Config| open(dir.path()).unwrap().check_memory(dir.path(), Epoch(0), Some(kept)).map(drop);
+        assert!(start(&own).is_ok() && matches!(start(&later), Err(StateError::Outdated(_))));
+        let survivor = crate::shell::survivor::Survivor::find(dir.path(), Some(later.clone())).unwrap();
+        assert!(survivor.has_forgotten && survivor.config == later);
+        survivor.go_on_alone().unwrap();
+        assert!(start(&later).is_ok());
     }
 
     #[test]

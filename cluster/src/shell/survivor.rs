@@ -19,12 +19,12 @@ pub struct Survivor {
     saved: Saved,
     /// The newest configuration that the node knows.
     pub config: Config,
-    /// Whether the node has lost its Raft state.
+    /// Whether the node has lost its Raft state, or has one that is older than its disks.
     pub has_forgotten: bool,
 }
 
 impl Survivor {
-    /// Examines a node whose daemon is stopped. If the node has lost its Raft state, `kept` replaces it: the configuration that
+    /// Examines a node whose daemon is stopped. If its Raft state is lost or older, `kept` replaces it: the configuration that
     /// its disks carry.
     ///
     /// # Errors
@@ -32,7 +32,8 @@ impl Survivor {
     pub fn find(dir: &Path, kept: Option<Config>) -> Result<Survivor, StateError> {
         let state = open(dir)?;
         let mut saved = state.store.load()?;
-        let lost = saved.snapshot.index == 0 && saved.memory > 0;
+        let is_old = newest(&saved).is_ok_and(|own| kept.as_ref().is_some_and(|kept| kept.revision() > own.revision()));
+        let lost = is_old || saved.snapshot.index == 0 && saved.memory > 0;
         if let Some(with_config) = kept.filter(|_| lost).and_then(|config| with_config(&saved, config)) {
             saved = with_config;
         }

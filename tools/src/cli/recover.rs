@@ -78,7 +78,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     let alive = alive(&config, me);
     say!("{} knows the state of cluster {} up to epoch {}.", node_name(&config, me), config.name, config.epoch.0);
     if node.has_forgotten {
-        say!("Its file raft.redb is lost, so this state comes from its disks.");
+        say!("Its file raft.redb is lost or old, so this state comes from its disks.");
     }
     let names: Vec<String> = alive.iter().map(|id| node_name(&config, *id)).collect();
     let votes_here = usize::from(!node.has_forgotten && config.nodes.get(&me).is_some_and(|node| node.voter));
