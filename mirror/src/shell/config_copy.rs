@@ -18,10 +18,12 @@ use bytes::Bytes;
 use cluster::config::Config;
 use cluster::config::stored::Config2;
 use cluster::{BLOCK_SIZE, Cluster};
+use cluster::{View, watch};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::{AbortHandle, JoinSet};
 
 /// The first bytes of a copy.
 pub const MAGIC: &[u8; 8] = b"PULSARCF";
@@ -157,13 +159,36 @@ pub async fn write_all(devices: Vec<Arc<dyn BlockDevice>>, config: &Config) {
 
 /// Keeps a copy of the configuration on every disk, for checks of a stopped cluster.
 pub async fn keep_current(cluster: &dyn Cluster, served: &Mutex<Vec<Arc<dyn BlockDevice>>>) {
-    let mut views = cluster.view();
+    let (mut views, mut tasks) = (cluster.view(), JoinSet::new());
+    let mut followed: Vec<(Arc<dyn BlockDevice>, AbortHandle)> = Vec::new();
+    loop {
+        let devices = served.lock().clone();
+        followed
+            .extract_if(.., |(known, _)| !devices.iter().any(|device| Arc::ptr_eq(device, known)))
+            .for_each(|(_, task)| task.abort());
+        for device in devices {
+            if !followed.iter().any(|(known, _)| Arc::ptr_eq(&device, known)) {
+                followed.push((device.clone(), tasks.spawn(follow(device, cluster.view()))));
+            }
+        }
+        while tasks.try_join_next().is_some() {}
+        tokio::time::sleep(HINT_PAUSE).await;
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Writes each new configuration to one disk. It never gives a write up: only a write that has waited for space tells the disk
+/// that there is space again.
+async fn follow(device: Arc<dyn BlockDevice>, mut views: watch::Receiver<Arc<View>>) {
     let mut written: Option<Arc<Config>> = None;
     loop {
         let config = views.borrow_and_update().config.clone();
         if config.epoch.0 > 0 && written.as_ref().is_none_or(|w| **w != *config) {
-            let devices = served.lock().clone();
-            write_all(devices, &config).await;
+            if let Err(e) = write(&*device, &config).await {
+                tracing::warn!("cannot write the configuration to a disk: {e}");
+            }
             written = Some(config);
         }
         // Changes come in bursts when copies catch up, and only the last one matters.
