@@ -36,9 +36,11 @@ pub async fn repair<D: Disk>(
     is_whole: IsWhole<'_>,
     progress: Progress<'_>,
 ) -> Result<TaskReport, FsError> {
-    let before = found.issues.len();
+    // Beside writers, the leftovers include removals in progress, which end by themselves.
+    let damage = |found: &Report| found.issues.iter().filter(|issue| !issue.is_leftover()).count();
+    let before = damage(&found);
     let (tried, mut found) = fs.repair(found, is_whole, progress).await?;
-    let mut repaired = before.saturating_sub(found.issues.len()).max(tried.iter().filter(|tried| tried.2.is_ok()).count()) as u64;
+    let mut repaired = before.saturating_sub(damage(&found)).max(tried.iter().filter(|tried| tried.2.is_ok()).count()) as u64;
     let mut lines = Vec::new();
     for (ino, change, result) in tried {
         let outcome = result.map_or_else(|error| format!("failed ({})", cause(&error)), |()| "done".into());
