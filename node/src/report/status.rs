@@ -569,6 +569,8 @@ mod tests {
             problems.into_iter().find(|p| p.code == "no_current_copy").map(|p| p.action).unwrap_or_default()
         };
         assert!(action(&config).ends_with("run 'pulsar node remove n1 --accept-loss' on another node"), "{}", action(&config));
+        let full = Facts { no_room: vec![(NodeId(1), "disk d1".into(), "full".into())], ..facts() };
+        assert!(assess(&view(config.clone()), &full).problems.iter().all(|p| !p.action.contains("--accept-loss")));
         config.filesystems.values_mut().for_each(|fs| fs.copies = 1);
         assert!(action(&config).contains("run 'pulsar fs delete"), "{}", action(&config));
     }

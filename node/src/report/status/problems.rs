@@ -14,7 +14,7 @@ pub(super) fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut 
     of_nodes(view, facts, add);
     of_disks(config, facts, add);
     of_copies(config, facts, add);
-    of_lost_mirrors(config, lost, add);
+    of_lost_mirrors(config, facts, lost, add);
     of_filesystems(config, facts, add);
     of_voters(config, add);
     of_domains(config, add);
@@ -43,14 +43,18 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
         let (place, replace) =
             (format!("disk {id} on node {}", node_name(config, disk.node)), format!("'pulsar disk replace {id} PATH'"));
         if disk.health == DiskHealth::Missing && facts.silent.contains(&id.0) {
-            let is_full = facts.no_room.iter().any(|(_, what, _)| *what == format!("disk {id}"));
-            let check =
-                if is_full { "free some space there" } else { "check the kernel log, the cable and the controller there" };
+            let check = if is_full(facts, *id) {
+                "free some space there"
+            } else {
+                "check the kernel log, the cable and the controller there"
+            };
             add(
                 "disk_silent",
                 Level::Warning,
-                format!("{place} does not respond, keeps dropping out or cannot write; the cluster continues without it"),
-                format!("{check}; the cluster uses the disk again once it responds; if the disk is lost, run {replace}"),
+                format!("{place} does not respond, keeps dropping out or cannot write; the cluster does not use it now"),
+                format!(
+                    "{check}; the cluster uses the disk again once it responds, after a pause if it has dropped out before; if the disk is lost, run {replace}"
+                ),
             );
             continue;
         }
@@ -96,6 +100,10 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
     }
 }
 
+fn is_full(facts: &Facts, disk: DiskId) -> bool {
+    facts.no_room.iter().any(|(_, place, _)| *place == format!("disk {disk}"))
+}
+
 /// Whether a full place is a disk that no write waits for.
 pub(super) fn is_left_out(config: &Config, place: &str) -> bool {
     let mut out = config.disks.iter().filter(|(id, disk)| disk.is_out() && config.only_on(|other| other == **id).is_empty());
@@ -134,7 +142,7 @@ fn of_copies(config: &Config, facts: &Facts, add: Add<'_>) {
     }
 }
 
-fn of_lost_mirrors(config: &Config, lost: &[MirrorId], add: Add<'_>) {
+fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], add: Add<'_>) {
     let mut by_action = Vec::<(String, Vec<_>)>::new();
     for id in lost {
         let Some(mirror) = config.mirrors.get(id) else { continue };
@@ -143,6 +151,9 @@ fn of_lost_mirrors(config: &Config, lost: &[MirrorId], add: Add<'_>) {
         let is_up = |node: NodeId| config.nodes.get(&node).is_some_and(|n| n.up);
         let action = match nodes().find(|node| is_up(*node)) {
             None => format!("bring back {}: the newest data is there", list(nodes().map(|n| node_name(config, n)))),
+            Some(node) if disks.iter().any(|disk| is_full(facts, *disk)) => {
+                format!("free some space on {}: the newest data is on its full disk, and is intact", node_name(config, node))
+            }
             Some(node) if wanted_copies(config, mirror) == 1 => format!(
                 "repair {} on {}: the only copy is there; if the disk is lost, run 'pulsar fs delete {}'",
                 list(disks.iter().map(ToString::to_string)),
