@@ -241,6 +241,7 @@ pub struct Names<'a> {
 }
 
 const CHECK_PATH: &str = "check the network between these nodes, and the disk ('pulsar top' and the kernel log there)";
+const AWAIT_MOVE: &str = "wait for the copies that are moving, because they free the space; or remove files";
 const FOLLOW_CHAIN: &str = "mend the other problems first; if there is none, save the report of 'pulsar doctor', and restart pulsard on the nodes named here";
 
 impl Names<'_> {
@@ -267,6 +268,9 @@ impl Names<'_> {
             Waiter::Recovery => (format!("the recovery of epoch {}", self.config.epoch.0), Level::Bad, FOLLOW_CHAIN),
             Waiter::DiskWrites(_) => ("a write".into(), Level::Bad, CHECK_PATH),
             Waiter::MirrorWrites(_) => ("a write".into(), Level::Bad, FOLLOW_CHAIN),
+            Waiter::Call(_, name) if stall.on == Awaited::Cause(Cause::Space) && !self.config.placement.moves.is_empty() => {
+                (format!("the call '{name}'"), Level::Bad, AWAIT_MOVE)
+            }
             Waiter::Call(_, name) => (format!("the call '{name}'"), Level::Bad, FOLLOW_CHAIN),
             Waiter::Resync => ("the resync".into(), Level::Warning, CHECK_PATH),
             Waiter::Clearing => ("the clearing of vacated space".into(), Level::Warning, FOLLOW_CHAIN),
