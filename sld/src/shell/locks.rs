@@ -107,6 +107,8 @@ struct Node {
     transport: Arc<dyn Transport>,
     state: Mutex<State>,
     lost: Mutex<Vec<LostLocks>>,
+    /// Held by the steps that can lose locks, until their callbacks have run.
+    losing: Mutex<()>,
 }
 
 /// The lock service of a daemon, for all its file systems. Dropping it stops it.
@@ -141,6 +143,7 @@ impl Locks {
                 held_since: BTreeMap::new(),
             }),
             lost: Mutex::default(),
+            losing: Mutex::default(),
             cluster,
         });
         node.transport.register(Channel::Lock, Arc::new(Inbox(Arc::downgrade(&node))));
@@ -195,6 +198,7 @@ impl Locks {
     /// Drops this node's locks, because its tokens are gone. The callbacks for lost locks have run when this returns,
     /// even if the lock service has not begun the new epoch yet.
     pub fn lose(&self) {
+        let _losing = self.node.losing.lock();
         self.node.step(|s, out| s.client.lose(out));
     }
 
@@ -428,6 +432,7 @@ impl Node {
         if view.recovered < Layer::Sld && view.member {
             return;
         }
+        let losing = self.losing.lock();
         self.step(|s, out| {
             if !view.member {
                 s.client.lose(out);
@@ -452,6 +457,7 @@ impl Node {
             s.membership = membership;
             self.bring(s, None);
         });
+        drop(losing);
         self.report();
     }
 
