@@ -48,6 +48,21 @@ groups:
           summary: Work on node {{ $labels.node }} has stalled.
           description: Run 'pulsar status'. It names what waits for whom.
 
+      - alert: PulsarServiceDown
+        expr: max by (cluster, name) (pulsar_seat_up) == 0 and on (cluster) pulsar_problem{code=~"service_down|service_failing"}
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Service {{ $labels.name }} does not run.
+          description: Run 'pulsar ha status {{ $labels.name }}'. It names the cause.
+
+      - alert: PulsarServiceRestarts
+        expr: max by (cluster, name) (increase(pulsar_seat_starts_total[1h])) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: Service {{ $labels.name }} keeps starting anew.
+          description: Run 'pulsar ha logs {{ $labels.name }}'.
+
       - alert: PulsarNodeDown
         expr: min by (cluster, node) (pulsar_node_up) == 0
         for: 2m

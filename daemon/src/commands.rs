@@ -10,7 +10,10 @@ use cluster::{BoxFuture, DiskId};
 use node::admin::{How, Space};
 use node::failure::{Failure, Outcome};
 use node::report::answer::Answer;
+use node::report::status::Status;
 use node::{Collector, Node, in_full};
+use services::Services;
+use services::shell::Linux;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,6 +30,8 @@ pub(crate) type JoinTokens = Arc<dyn Fn(Duration, Option<u32>) -> BoxFuture<'sta
 pub(crate) struct Commands {
     pub(crate) node: Arc<Node>,
     pub(crate) mounts: Arc<Mounts>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) machine: Arc<Linux>,
     /// The path of the settings, to which disks are added.
     pub(crate) config: PathBuf,
     /// Set when a command asks the daemon to stop.
@@ -54,9 +59,10 @@ fn tell(answers: &mpsc::Sender<Answer>) -> Tell {
 
 impl Commands {
     async fn answer(self: &Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: &mpsc::Sender<Answer>) -> Outcome<Answer> {
+        self.guard_services(&request).await?;
         match request {
             Request::Ping => Ok(Answer::done("")),
-            Request::Status => Ok(Answer::Status(Box::new(timeouts::report(self.node.status(self.mounts.list()).await)))),
+            Request::Status => Ok(Answer::Status(Box::new(self.status().await))),
             Request::Events { since, follow } => {
                 self.events(since, follow, answers).await;
                 Ok(Answer::EndOfEvents)
@@ -143,6 +149,8 @@ impl Commands {
             Request::Locks => Ok(Answer::Locks(self.node.all_locks().await)),
             Request::Losses => Ok(Answer::Losses(self.node.all_losses().await)),
             Request::AcknowledgeLosses => self.node.acknowledge_losses().await.map(Answer::done),
+            Request::Services(order) => Box::pin(self.services.carry_out(order, answers)).await,
+            Request::RenewConsent => self.renew_consent().map(|()| Answer::done("")),
             Request::Sync => {
                 self.node.sync().await?;
                 Ok(Answer::done(""))
@@ -173,6 +181,13 @@ impl Commands {
                 Ok(Answer::done("the daemon is stopping"))
             }
         }
+    }
+
+    /// The report of all layers.
+    pub(crate) async fn status(&self) -> Status {
+        let (mut status, services) = tokio::join!(self.node.status(self.mounts.list()), self.services.overview());
+        services.add_to(&mut status);
+        timeouts::report(status)
     }
 
     async fn mkfs(&self, order: MkfsOrder, spread: Option<String>) -> Outcome<String> {

@@ -121,6 +121,7 @@ async fn run(program: &Path, event: &Event, cluster: &str, node: &str) {
         .env("PULSAR_EPOCH", event.epoch.to_string())
         .env("PULSAR_TIME_MS", event.time_ms.to_string())
         .env("PULSAR_TEXT", &event.text)
+        .env("PULSAR_SERVICE", event.service.as_deref().unwrap_or_default())
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .status();

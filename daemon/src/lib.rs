@@ -7,17 +7,18 @@
 
 pub mod address;
 mod commands;
+mod consent;
 pub mod control;
 pub mod decoders;
 pub mod disks;
 mod hooks;
 pub mod host;
 mod life;
+mod lobby;
 mod monitor;
 pub mod mounts;
 pub mod process;
 pub mod rates;
-mod seats;
 pub mod settings;
 mod timeouts;
 pub mod warnings;

@@ -2,6 +2,7 @@
 
 use crate::address::has_address;
 use crate::commands::Commands;
+use crate::consent;
 use crate::control::server::Server;
 use crate::disks::open::open_all;
 use crate::hooks;
@@ -21,6 +22,7 @@ use mirror::MirrorOptions;
 use node::failure::{Context, Failure, Outcome};
 use node::report::events::Kind;
 use node::{Node, Parts, RECORD_FILE, Upkeep};
+use services::Services;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -161,7 +163,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
 
     let failed_handover = inherited.as_ref().err().map(|e| format!("cannot take over the previous daemon's mounts: {e}"));
     let restart::Inherited { locks, opens, mounts: handed } = inherited.unwrap_or_default();
-    let had_locks = locks.objects().next().is_some();
+    let (had_locks, had_seats) = (locks.objects().next().is_some(), services::has_seats(&locks));
 
     // The lock of the state directory keeps a second daemon out.
     let state = state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
@@ -243,8 +245,17 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
     };
     let listed = Arc::downgrade(&mounts);
     node.set_mounted(move || listed.upgrade().map(|mounts| mounts.list()).unwrap_or_default());
-    let commands =
-        Arc::new(Commands { node: node.clone(), mounts: mounts.clone(), config: config.to_path_buf(), stop, join_tokens });
+    let machine = consent::machine(&node, &mounts, &settings, listen.ip(), is_started_by_systemd());
+    let services = Services::new(node.clone(), machine.clone(), running.identity.timing);
+    let commands = Arc::new(Commands {
+        node: node.clone(),
+        mounts: mounts.clone(),
+        services: services.clone(),
+        machine,
+        config: config.to_path_buf(),
+        stop,
+        join_tokens,
+    });
     let server = Server::bind(&settings.control)?;
     monitor::start(&commands, &settings);
     let mut failure = running.cluster.failure();
@@ -257,10 +268,14 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
 
     failed_handover.into_iter().for_each(|text| mounts.note_failed_handover(text));
     let restore = tokio::spawn({
-        let (mounts, calls) = (mounts.clone(), node.sld().calls().clone());
+        let (mounts, services, calls) = (mounts.clone(), services.clone(), node.sld().calls().clone());
         async move {
             // Programs wait in the kernel meanwhile, where nothing else can see them.
-            let restoring = calls.watch("resume the mounts", Box::pin(mounts.restore(handed, opens, had_locks, held)));
+            let restoring = Box::pin(async {
+                services.resume(had_seats).await;
+                mounts.restore(handed, opens, had_locks, held).await;
+            });
+            let restoring = calls.watch("resume the mounts", restoring);
             tokio::join!(restoring, mounts.replace_holders())
         }
     });
@@ -300,6 +315,9 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
     };
     restore.abort();
     node.events().add(Kind::Daemon, false, "pulsard is stopping");
+    let began = running.cluster.now();
+    services.close().await;
+    let time_left = END_TIME_MAX.saturating_sub(running.cluster.now().since(began));
     let written = node.written();
     let end = async {
         node.begin_end();
@@ -320,7 +338,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
     let has_ended = tokio::select! {
         biased;
         () = end => true,
-        _ = tokio::time::timeout(END_TIME_MAX, node.writes_stand_still(END_IDLE_MAX)) => false,
+        _ = tokio::time::timeout(time_left, node.writes_stand_still(END_IDLE_MAX)) => false,
     };
     if !has_ended {
         tracing::warn!("the clean shutdown took too long, and pulsard stops without finishing it; acknowledged data is safe");

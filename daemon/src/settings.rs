@@ -1,8 +1,11 @@
 //! The configuration file of a node, `/etc/pulsar/pulsar.toml`. It holds the settings of this machine alone. What the cluster
 //! shares (members, disks in use, mirrors, file systems) is in the replicated configuration, never here.
 
+mod allow;
 mod disks;
+mod text;
 
+pub use allow::set_allowed;
 pub(crate) use disks::{add_disk, remove_disk};
 
 use node::failure::{Context, Failure, Outcome};
@@ -103,6 +106,9 @@ pub struct Settings {
     pub locks_per_user: Option<std::num::NonZeroU32>,
     /// The address of the status page and the metrics; `None` for [`HTTP_PORTS`].
     pub http: Option<Http>,
+    /// The users as whom this node runs services; `root` includes all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow: Vec<String>,
     /// Accepted from files of older versions, without effect. The timing belongs to the cluster, and is fixed when the cluster
     /// is created.
     #[serde(default, skip_serializing)]
@@ -278,6 +284,7 @@ mod tests {
             hold_s: 5,
             locks_per_user: std::num::NonZeroU32::new(9),
             http: Some("::1".to_owned().try_into().unwrap()),
+            allow: vec!["www-data".into()],
             timings: None,
             disks: vec![DiskSetting { path: "/dev/sdb".into() }],
         };

@@ -3,7 +3,7 @@
 use crate::node::Node;
 use crate::questions::{
     Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply, NodeFacts, PromiseReply, Question, Reply,
-    ScrubFacts, ScrubReply,
+    ScrubFacts, ScrubReply, ServicesReply,
 };
 use crate::report::answer::{TaskAction, Waits, Work};
 use crate::report::status::{DiskFacts, Facts, MountInfo, SCHEMA_VERSION, SpaceUse, Status};
@@ -54,6 +54,7 @@ impl Node {
             }
             Question::GrantsAfter(epoch) => GrantsReply { grants: self.locks.grants_after(epoch) }.seal(),
             Question::Holders(objects) => HoldersReply { holders: self.holders(&objects) }.seal(),
+            Question::Services(_) => ServicesReply::default().seal(),
         }
     }
 

@@ -37,5 +37,6 @@ pub use host::Host;
 pub use loss_record::RECORD_FILE;
 pub use node::{Deciders, Node, PulsarFs, in_full, time};
 pub use notice::Notice;
+pub use peers::ServicesAnswerer;
 pub use shutdown::Written;
 pub use start::{Parts, Upkeep, cache_of};

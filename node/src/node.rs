@@ -8,8 +8,8 @@ use crate::host::Host;
 use crate::loss_record::LossRecord;
 use crate::lost_blocks::LostBlocks;
 use crate::outlook::Outlook;
-use crate::peers::Peers;
-use crate::questions::Reply;
+use crate::peers::{Peers, ServicesAnswerer};
+use crate::questions::{Reply, ServicesReply};
 use crate::report::events::{EventLog, Kind, room_text};
 use crate::report::status;
 use crate::report::status::MountInfo;
@@ -186,6 +186,16 @@ impl Node {
         let (Some(peers), question) = (self.peers.get(), R::question(about)) else { return BTreeMap::new() };
         let envelopes = peers.ask(nodes, &question, limit).await.into_iter();
         envelopes.filter_map(|(node, fields)| Some((node, serde_json::from_value(fields.into()).ok()?))).collect()
+    }
+
+    /// Asks the services of a node. `None` if they give no answer.
+    pub async fn ask_services(&self, node: NodeId, question: serde_json::Value) -> Option<serde_json::Value> {
+        self.ask::<ServicesReply>(&[node], question).await.remove(&node)?.services
+    }
+
+    /// Sets the function that answers such questions.
+    pub fn answer_for_services(&self, answer: ServicesAnswerer) {
+        self.peers.get().into_iter().for_each(|peers| peers.answer_for_services(answer.clone()));
     }
 
     /// The collector.

@@ -5,19 +5,23 @@
 //!
 //! Excludes: the questions and their replies (`questions`).
 
-use crate::questions::{Envelope, Question};
+use crate::questions::{Envelope, Question, Reply, ServicesReply};
 use bytes::Bytes;
-use cluster::{Channel, Cluster, Message, NodeId, Peer, Receiver, Transport};
+use cluster::{BoxFuture, Channel, Cluster, Message, NodeId, Peer, Receiver, Transport};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
 /// The maximum number of questions in flight.
 const WAITING_MAX: usize = 256;
+/// The maximum number of questions that the services answer at a time.
+const ANSWERING_MAX: usize = 16;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -29,11 +33,16 @@ pub(crate) enum Wire {
 /// Answers the questions of other nodes.
 pub(crate) type Answerer = Arc<dyn Fn(Question) -> Envelope + Send + Sync>;
 
+/// Answers the questions that the services of other nodes ask. It may take its time.
+pub type ServicesAnswerer = Arc<dyn Fn(Value) -> BoxFuture<'static, Option<Value>> + Send + Sync>;
+
 /// The other daemons.
 pub(crate) struct Peers {
     transport: Arc<dyn Transport>,
     waiting: Mutex<Waiting>,
     answer: Answerer,
+    /// With the runtime and the permits for its answers.
+    services: OnceLock<(ServicesAnswerer, Handle, Arc<Semaphore>)>,
 }
 
 #[derive(Default)]
@@ -50,9 +59,29 @@ impl Peers {
     /// Starts to answer questions.
     pub(crate) fn start(cluster: &dyn Cluster, answer: Answerer) -> Arc<Peers> {
         let transport = cluster.transport();
-        let peers = Arc::new(Peers { transport: transport.clone(), waiting: Mutex::default(), answer });
+        let peers =
+            Arc::new(Peers { transport: transport.clone(), waiting: Mutex::default(), answer, services: OnceLock::new() });
         transport.register(Channel::Admin, Arc::new(Ear(Arc::downgrade(&peers))));
         peers
+    }
+
+    pub(crate) fn answer_for_services(&self, answer: ServicesAnswerer) {
+        let _ = self.services.set((answer, Handle::current(), Arc::new(Semaphore::new(ANSWERING_MAX))));
+    }
+
+    /// Lets the services answer a question in a task. Returns false if they cannot.
+    fn pass_on(&self, to: NodeId, id: u64, question: &Question) -> bool {
+        let (Question::Services(question), Some((answer, runtime, permits))) = (question, self.services.get()) else {
+            return false;
+        };
+        let Ok(permit) = permits.clone().try_acquire_owned() else { return false };
+        let (answer, transport) = (answer(question.clone()), self.transport.clone());
+        runtime.spawn(async move {
+            let facts = ServicesReply { services: answer.await }.seal();
+            transport.send(to, Channel::Admin, encode(&Wire::Facts { id, facts }));
+            drop(permit);
+        });
+        true
     }
 
     /// Queries several nodes concurrently. Omits nodes that time out.
@@ -102,6 +131,7 @@ impl Receiver for Ear {
     fn receive(&self, from: Peer, message: Message) {
         let Some(peers) = self.0.upgrade() else { return };
         match serde_json::from_slice(&message.head) {
+            Ok(Wire::Question { id, question }) if peers.pass_on(from.node, id, &question) => {}
             Ok(Wire::Question { id, question }) => {
                 let facts = (peers.answer)(question);
                 peers.transport.send(from.node, Channel::Admin, encode(&Wire::Facts { id, facts }));

@@ -54,6 +54,7 @@ replies! {
     PromiseReply(about: sld::Promise) => Promise(about),
     GrantsReply(about: cluster::Epoch) => GrantsAfter(about),
     HoldersReply(about: Vec<sld::ObjectId>) => Holders(about),
+    ServicesReply(about: Value) => Services(about),
 }
 
 /// A question to a daemon.
@@ -78,6 +79,8 @@ pub(crate) enum Question {
     GrantsAfter(cluster::Epoch),
     /// List the holders of those among these tokens that this node manages.
     Holders(Vec<sld::ObjectId>),
+    /// Pass this to the services, and reply when they have answered.
+    Services(Value),
 }
 
 /// Facts that only the node itself knows.
@@ -205,6 +208,12 @@ pub(crate) struct GrantsReply {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HoldersReply {
     pub holders: Vec<(sld::ObjectId, NodeId)>,
+}
+
+/// The answer of a node's services.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ServicesReply {
+    pub services: Option<Value>,
 }
 
 #[cfg(test)]

@@ -166,7 +166,9 @@ fn simulated_code_avoids_tokio_watch() {
 fn cores_are_pure() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
-        let layer = ["cluster/src/", "mirror/src/", "sld/src/", "fs/src/", "node/src/"].iter().find_map(|l| name.strip_prefix(l));
+        let layer = ["cluster/src/", "mirror/src/", "sld/src/", "fs/src/", "node/src/", "services/src/"]
+            .iter()
+            .find_map(|l| name.strip_prefix(l));
         let Some(inside) = layer else { continue };
         if ["shell", "testing"].iter().any(|room| inside.starts_with(room)) || inside.contains("tests") {
             continue;
@@ -245,7 +247,8 @@ fn manual_explains_every_problem_code() {
     let page = fs::read_to_string(root().join("docs/problems.md")).expect("the manual can be read");
     let rows = page.lines().filter(|line| line.matches(" | ").count() == 2);
     let explained: Vec<&str> = rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
-    let tools = sources().filter(|(name, _)| ["node/", "daemon/", "tools/"].iter().any(|room| name.starts_with(room)));
+    let tools =
+        sources().filter(|(name, _)| ["node/", "services/", "daemon/", "tools/"].iter().any(|room| name.starts_with(room)));
     let code: String = tools.map(|(_, text)| text.split_whitespace().collect::<String>()).collect();
     let parts: Vec<&str> = code.split('"').collect();
     let is_code = |at: &&[&str]| at[0].ends_with("Problem{code:") || at[0].ends_with("add(") && at[2].contains("Level::");

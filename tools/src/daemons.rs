@@ -7,6 +7,7 @@ use daemon::process::{daemon_of, log_file};
 use daemon::settings::Settings;
 use nix::sys::signal::Signal;
 use node::failure::{Context, Failure, Outcome};
+use services::shell::Keepers;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -119,12 +120,16 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
     }
 }
 
-/// Stops a daemon cleanly, or kills it after a timeout. Also ends the holders of its mounts. Returns false if none was running.
+/// Stops a daemon cleanly, or kills it after a timeout. Also ends its keepers, and the holders of its mounts.
+/// Returns false if none was running.
 ///
 /// # Errors
 /// If the daemon cannot be killed, or the state directory takes no note of a loss.
 pub(crate) fn stop_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
     let stopped = end_daemon(settings, limit);
+    if !Keepers::beside(&settings.control).clear_all() {
+        eprintln!("warning: a process of a service survives SIGKILL; see 'dmesg'");
+    }
     let noted = MountHolders::of(settings).give_up();
     let stopped = stopped?;
     noted.map(|()| stopped).context(|| format!("a crash has lost data, and {} takes no note of it", settings.state_dir.display()))

@@ -16,8 +16,8 @@ use node::report::status::SCHEMA_VERSION;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// The longest request line.
-pub const REQUEST_BYTES_MAX: usize = 64 << 10;
+/// The longest request line. The longest file of `pulsar apply` must fit.
+pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// The public socket that belongs to a control socket.
 fn public_socket(control: &Path) -> PathBuf {
@@ -216,6 +216,10 @@ pub enum Request {
     Losses,
     /// Acknowledge the losses of all nodes.
     AcknowledgeLosses,
+    /// Change or report the services.
+    Services(services::admin::Order),
+    /// Read the setting `allow` again.
+    RenewConsent,
     /// Flush all data that programs on this node have written.
     Sync,
     /// Like `Sync`, but give up if the cluster cannot write, and leave the reports of losses to the programs.

@@ -1,7 +1,7 @@
 //! The daemon's end of the control socket.
 
 use super::{AnswerLine, REQUEST_BYTES_MAX, Request, RequestLine, public_socket, shell};
-use crate::seats::{Seat, Seats};
+use crate::lobby::{Lobby, Ticket};
 use cluster::BoxFuture;
 use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
@@ -74,13 +74,13 @@ impl Server {
 
     /// Serves until the future is dropped.
     pub async fn run(&self, handler: Arc<impl Handler>) {
-        let mut seats = Seats::new(CONNECTIONS_MAX);
+        let mut lobby = Lobby::new(CONNECTIONS_MAX);
         let mut tasks = tokio::task::JoinSet::new();
         loop {
             while tasks.try_join_next().is_some() {}
             match self.listener.accept().await {
                 Ok((stream, _)) if !self.public && !is_privileged(&stream) => {}
-                Ok((stream, _)) => drop(tasks.spawn(serve(stream, seats.take().await, self.public, handler.clone()))),
+                Ok((stream, _)) => drop(tasks.spawn(serve(stream, lobby.take().await, self.public, handler.clone()))),
                 Err(e) => {
                     tracing::warn!("cannot accept a connection on the control socket: {e}");
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -94,12 +94,12 @@ fn is_privileged(stream: &UnixStream) -> bool {
     stream.peer_cred().is_ok_and(|peer| peer.uid() == 0 || peer.uid() == nix::unistd::geteuid().as_raw())
 }
 
-async fn serve(mut stream: UnixStream, mut seat: Seat, public: bool, handler: Arc<impl Handler>) {
-    let (request, fd) = match tokio::time::timeout(REQUEST_TIME_MAX, seat.wait_for_client(read_request(&mut stream))).await {
+async fn serve(mut stream: UnixStream, mut ticket: Ticket, public: bool, handler: Arc<impl Handler>) {
+    let (request, fd) = match tokio::time::timeout(REQUEST_TIME_MAX, ticket.wait_for_client(read_request(&mut stream))).await {
         Ok(Ok(Ok(request))) => request,
         Ok(Ok(Err(e))) => {
             let refusal = Answer::error(format!("pulsard did not understand the request: {e}"));
-            let _ = seat.wait_for_client(write(&mut stream, refusal)).await;
+            let _ = ticket.wait_for_client(write(&mut stream, refusal)).await;
             return;
         }
         Ok(Err(_)) | Err(_) => return,
@@ -115,7 +115,7 @@ async fn serve(mut stream: UnixStream, mut seat: Seat, public: bool, handler: Ar
                 let last = answer.is_last();
                 // Root may read slowly, for example through a pager.
                 let writing = write(&mut stream, answer);
-                let written = if public { seat.wait_for_client(writing).await.unwrap_or_else(Err) } else { writing.await };
+                let written = if public { ticket.wait_for_client(writing).await.unwrap_or_else(Err) } else { writing.await };
                 if written.is_err() || last {
                     return;
                 }

@@ -1,7 +1,7 @@
 //! A read-only HTTP server, with one request for each connection. It limits the number, size and duration of requests.
 
 use super::Monitor;
-use crate::seats::{Seat, Seats};
+use crate::lobby::{Lobby, Ticket};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -29,13 +29,13 @@ const READ_ONLY: Refusal = ("405 Method Not Allowed", "This server is read-only.
 /// Serves until the future is dropped. `local` says that the listener is for this machine only.
 pub(super) async fn serve(listener: TcpListener, local: bool, monitor: Arc<Monitor>) {
     let mut connections = JoinSet::new();
-    let mut seats = Seats::new(CONNECTIONS_MAX);
+    let mut lobby = Lobby::new(CONNECTIONS_MAX);
     loop {
         while connections.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((stream, _)) => {
-                let seat = seats.take().await;
-                connections.spawn(timeout(CONNECTION_TIME_MAX, answer(stream, seat, local, monitor.clone())));
+                let ticket = lobby.take().await;
+                connections.spawn(timeout(CONNECTION_TIME_MAX, answer(stream, ticket, local, monitor.clone())));
             }
             Err(e) => {
                 tracing::warn!("cannot accept a connection to the status page: {e}");
@@ -45,8 +45,8 @@ pub(super) async fn serve(listener: TcpListener, local: bool, monitor: Arc<Monit
     }
 }
 
-async fn answer(mut stream: TcpStream, mut seat: Seat, local: bool, monitor: Arc<Monitor>) -> io::Result<()> {
-    let head = seat.wait_for_client(read_head(&mut stream, local)).await??;
+async fn answer(mut stream: TcpStream, mut ticket: Ticket, local: bool, monitor: Arc<Monitor>) -> io::Result<()> {
+    let head = ticket.wait_for_client(read_head(&mut stream, local)).await??;
     let found = match path_of(&head, local) {
         Ok(path) => monitor.get(path.unwrap_or_default()).await.ok_or(UNKNOWN),
         Err(refusal) => Err(refusal),
@@ -57,10 +57,10 @@ async fn answer(mut stream: TcpStream, mut seat: Seat, local: bool, monitor: Arc
     };
     let headers = format!("{COMMON_HEADERS}Content-Type: {media}; charset=utf-8\r\nContent-Length: {}\r\n", body.len());
     let body = if head.starts_with(b"HEAD ") { "" } else { &body };
-    seat.wait_for_client(stream.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n{body}").as_bytes())).await??;
+    ticket.wait_for_client(stream.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n{body}").as_bytes())).await??;
     stream.shutdown().await?;
     // Unread input would reset the connection, and the client could lose the answer.
-    seat.wait_for_client(tokio::io::copy(&mut stream, &mut tokio::io::sink())).await?.map(drop)
+    ticket.wait_for_client(tokio::io::copy(&mut stream, &mut tokio::io::sink())).await?.map(drop)
 }
 
 /// Reads until a request is complete or malformed.

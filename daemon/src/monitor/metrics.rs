@@ -1,7 +1,7 @@
 //! Renders the status and the counters in the text format of Prometheus. An unknown value has no sample.
 
 use node::report::answer::Work;
-use node::report::status::{Level, Status};
+use node::report::status::{Level, ServiceState, Status};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 
@@ -89,6 +89,17 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         out.gauge("disk_up", "Whether the cluster uses the disk.", &labels, disk.state == "ok");
         out.gauge("disk_size_bytes", "The size of the data area.", &labels, disk.size_bytes);
         out.gauge("disk_allocated_bytes", "The space that file systems have taken.", &labels, disk.used_bytes);
+    }
+    for service in &status.services {
+        let labels @ [_, name, seat] = [cluster, ("name", &service.name), ("seat", &service.seat)];
+        let node = ("node", service.node.as_deref().unwrap_or_default());
+        out.gauge(
+            "seat_up",
+            "Whether the service is ready.",
+            &[cluster, name, seat, node],
+            service.state == ServiceState::Running,
+        );
+        out.counter("seat_starts_total", "The starts of the service on all nodes.", &labels, service.starts);
     }
     for fs in &status.filesystems {
         let labels = [cluster, ("fs", &fs.name)];

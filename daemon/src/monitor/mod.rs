@@ -114,20 +114,20 @@ async fn bind(wanted: Option<&str>) -> Result<(SocketAddr, TcpListener), String>
 
 impl Monitor {
     async fn snapshot(&self) -> Arc<Snapshot> {
-        let Commands { node, mounts, .. } = &*self.commands;
+        let node = &self.commands.node;
         let mut last = self.last.lock().await;
         if let Some(fresh) = last.as_ref().filter(|last| node.cluster().now().since(last.taken) < SNAPSHOT_AGE_MAX) {
             return fresh.clone();
         }
         let scrub = timeout(SCRUB_TIME_MAX, node.scrub(TaskAction::Status));
-        let (status, work, scrub) = tokio::join!(node.status(mounts.list()), node.work(), scrub);
+        let (status, work, scrub) = tokio::join!(self.commands.status(), node.work(), scrub);
         let tasks = scrub.into_iter().flatten().chain([node.collector().report()]);
         let events = node.events().since(0).into_iter().rev().filter(|event| !event.kind.is_routine());
         let mut events: Vec<Event> = events.map(without_names).collect();
         events.dedup_by(|a, b| a.text == b.text);
         events.truncate(EVENTS_MAX);
         let snapshot = Snapshot {
-            status: super::timeouts::report(status),
+            status,
             rates: Report::new(last.as_ref().map_or(&Work::default(), |last| &last.work), &work),
             tasks: tasks.map(|task| TaskReport { lines: Vec::new(), ..task }).collect(),
             events,

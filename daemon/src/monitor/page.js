@@ -80,7 +80,7 @@ function progress(status, tasks) {
 const plans = ({ leaving, drain }) => (leaving ? ", leaving" : drain ? `, ${drain}` : "");
 
 function nodeRow({ name, addr, up, leader, voter, ...node }, current) {
-  const text = (up ? "up" : "down") + plans(node);
+  const text = (up ? "up" : "down") + plans(node) + (node.standby ? ", standby" : "");
   const labels = Object.entries(node.labels).map((pair) => pair.join("=")).join(" ");
   return [name, state(levelOf(up, current), text), addr, leader ? "leader" : voter ? "voter" : "", labels];
 }
@@ -96,6 +96,9 @@ function diskRow(disk, current) {
 const levelOf = (good, current) => (!current ? "unknown" : good ? "ok" : "bad");
 const copies = (fs) => (fs.spread ? `${fs.copies}, spread by ${fs.spread}` : fs.copies);
 const fsRow = (fs) => [fs.name, copies(fs), fs.used_bytes === null ? "unknown" : space(fs.used_bytes, fs.size_bytes)];
+const SERVICE_LEVELS = { running: "ok", stopped: "unknown", starting: "warning" };
+const serviceRow = ({ name, node, seat, addresses, starts, reason, ...service }) =>
+  [name, state(SERVICE_LEVELS[service.state] ?? "bad", service.state), node ?? "", seat, addresses.join(" "), starts, reason];
 const eventRow = ({ time_ms, bad, text }) => [
   new Date(time_ms).toLocaleString([], { dateStyle: "short", timeStyle: "medium", hourCycle: "h23" }),
   bad ? state("warning", text) : text,
@@ -134,6 +137,7 @@ function draw({ status, rates, tasks, events }) {
     answers: answers(status),
     problems: problems(status),
     progress: progress(status, tasks),
+    services: table(["Service", "State", "Node", "Group", "Addresses", "Starts", ""], status.services.map(serviceRow)),
     nodes: table(nodeHeads, status.nodes.map((node) => nodeRow(node, status.current))),
     filesystems: table(["Name", "Copies", "Used"], status.filesystems.map(fsRow)),
     disks: table(["Disk", "Node", "State", "Errors", "Allocated", "Path"], status.disks.map((d) => diskRow(d, status.current))),

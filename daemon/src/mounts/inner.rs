@@ -2,9 +2,9 @@
 //!
 //! Invariant: the new mount is read-only until its inner mounts are back, so that no program writes below them.
 //!
-//! Excludes: the process that has them meanwhile (`keeper`).
+//! Excludes: the process that has them meanwhile (`anchor`).
 
-use super::keeper::Keeper;
+use super::anchor::Anchor;
 use super::table::MountOptions;
 use super::{ENDING, Mounts, Remembered, table};
 use node::failure::{Context, Outcome};
@@ -30,17 +30,17 @@ fn inner_of(dir: &Path) -> Outcome<BTreeSet<PathBuf>> {
 }
 
 impl Mounts {
-    pub(super) fn keeper(&self, dir: &Path) -> Keeper {
-        Keeper::of(self.file.parent().unwrap_or(&self.file), dir)
+    pub(super) fn anchor(&self, dir: &Path) -> Anchor {
+        Anchor::of(self.file.parent().unwrap_or(&self.file), dir)
     }
 
-    /// Gives the inner mounts of mounts that are still served to keepers.
+    /// Gives the inner mounts of mounts that are still served to anchors.
     pub(super) async fn keep_inner(&self, dirs: Vec<&Path>) {
         let mut starting = tokio::task::JoinSet::new();
         for dir in dirs.into_iter().filter(|dir| inner_of(dir).is_ok_and(|inner| !inner.is_empty())) {
-            let (keeper, dir) = (self.keeper(dir), dir.to_owned());
+            let (anchor, dir) = (self.anchor(dir), dir.to_owned());
             starting.spawn(async move {
-                if let Err(e) = tokio::time::timeout(ENDING, keeper.start()).await.unwrap_or_else(|late| Err(late.into())) {
+                if let Err(e) = tokio::time::timeout(ENDING, anchor.start()).await.unwrap_or_else(|late| Err(late.into())) {
                     tracing::warn!("the mounts inside {} will not survive this stop: {e}", dir.display());
                 }
             });
@@ -51,9 +51,9 @@ impl Mounts {
     /// Puts the inner mounts into a new mount, which then gets its options. Reports those that the dead mount had `before`, and
     /// that are gone.
     pub(super) async fn restore_inner(&self, dir: &Path, options: &MountOptions, before: BTreeSet<PathBuf>) -> Outcome<()> {
-        let keeper = self.keeper(dir);
-        if keeper.was_started() {
-            if let Err(e) = keeper.attach().await {
+        let anchor = self.anchor(dir);
+        if anchor.was_started() {
+            if let Err(e) = anchor.attach().await {
                 tracing::warn!("cannot restore the mounts inside {}: {e}", dir.display());
             }
             tokio::task::block_in_place(|| fs::shell::remount(dir, &options.parsed)).context(|| "it stays read-only".into())?;

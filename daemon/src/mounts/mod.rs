@@ -10,13 +10,13 @@
 //!   the same number, so a mount request removes the old entry.
 //! - A record from before the last boot is stale, because fstab mounts again at boot.
 
+pub mod anchor;
 mod bars;
 mod crash;
 pub(crate) mod descriptors;
 pub mod holder;
 mod holds;
 mod inner;
-pub mod keeper;
 pub mod loss_notes;
 pub mod restart;
 pub mod table;
@@ -262,6 +262,17 @@ impl Mounts {
         state.live.values().map(|(m, _)| MountInfo { fs: m.fs.clone(), dir: m.dir.display().to_string() }).collect()
     }
 
+    /// The mounts that a service can write to, each as its file system and its mount point.
+    pub(crate) fn writable(&self) -> Vec<(String, String)> {
+        let is_writable = |mounted: &&Remembered| {
+            mounted.device != ELSEWHERE
+                && table::MountOptions::parse(&mounted.options, true).is_ok_and(|o| !o.parsed.is_read_only())
+        };
+        let state = self.state.lock();
+        let mounts = state.live.values().map(|(mounted, _)| mounted).filter(is_writable);
+        mounts.filter_map(|mounted| Some((mounted.fs.clone(), mounted.dir.to_str()?.to_owned()))).collect()
+    }
+
     /// The server for the mounts of a file system. There is one per file system, because it handles revocations.
     async fn server(&self, fs: &str) -> Outcome<Arc<Server<PulsarDisk>>> {
         let name = fs.to_owned();
@@ -304,7 +315,7 @@ impl Mounts {
         let before: Vec<Remembered> = self.state.lock().missing.extract_if(.., |missing| missing.dir == dir).collect();
         let served = self.serve(fs, dir, options, Session::new(fuse)).await;
         match served {
-            Ok(()) => self.keeper(dir).dismiss(),
+            Ok(()) => self.anchor(dir).dismiss(),
             Err(_) => self.state.lock().missing.extend(before),
         }
         served
@@ -431,9 +442,8 @@ impl Mounts {
         }
     }
 
-    /// Pauses all mounts for a restart.
+    /// Pauses all mounts for a restart. Wait for [`Mounts::resumed`] first.
     pub(super) async fn pause(&self) -> Outcome<(Vec<Passing>, Holds)> {
-        self.resumed().await;
         let holds = self.holds().await;
         let mut live = Vec::from_iter(self.state.lock().live.clone());
         let mut passing = Vec::new();
@@ -566,7 +576,7 @@ impl Mounts {
         }
         self.remember();
         let inner = dead.as_ref().map(Mounted::inner).transpose()?.unwrap_or_default();
-        let read_only = self.keeper(&mounted.dir).was_started().then(|| "ro".to_owned());
+        let read_only = self.anchor(&mounted.dir).was_started().then(|| "ro".to_owned());
         let at_first = table::MountOptions::parse(&Vec::from_iter(options.kept.iter().cloned().chain(read_only)), true)?;
         let (fs, dir) = (mounted.fs.clone(), mounted.dir.clone());
         let mounting = tokio::task::spawn_blocking(move || match dead {

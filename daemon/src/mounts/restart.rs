@@ -21,6 +21,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use node::Notice;
 use node::failure::{Context, Failure, Outcome};
 use serde::{Deserialize, Serialize};
+use services::Restarting;
 use sld::Bequest;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -56,6 +57,7 @@ pub(crate) struct Handover {
     has_holders: bool,
     _paused: Vec<Paused>,
     _holds: Holds,
+    _services: Option<Restarting>,
 }
 
 /// The locks, open files and mounts of the previous daemon.
@@ -169,7 +171,7 @@ impl Commands {
         // Wrong settings may be what keeps this daemon out of its cluster, so this restart needs no majority.
         if let Some(holds) = self.mounts.leave_untouched().await {
             tracing::info!("pulsard is restarting, and leaves its mounts with their holders");
-            return Ok(Handover { fds: Named::new(), has_holders: true, _paused: Vec::new(), _holds: holds });
+            return Ok(Handover { fds: Named::new(), has_holders: true, _paused: Vec::new(), _holds: holds, _services: None });
         }
         let late = || Failure::new("this node cannot finish its programs' requests now; see 'pulsar status'");
         // Programs keep running while most of their data reaches the disks.
@@ -183,6 +185,8 @@ impl Commands {
         let (cluster, what) = (self.node.cluster(), || "cannot save the mounts".to_owned());
         let life = || self.node.config().nodes.get(&cluster.local()).filter(|node| node.up).map(|node| node.incarnation);
         let (before, mut opens) = (life(), BTreeMap::new());
+        self.mounts.resumed().await;
+        let services = self.services.expect_restart().await;
         let (passing, holds) = self.mounts.pause().await?;
         for Passing { mounted: Remembered { fs, .. }, .. } in &passing {
             opens.insert(fs.clone(), self.node.filesystem(fs).await?.1.save_opens().await);
@@ -206,6 +210,6 @@ impl Commands {
         file.write_all(&postcard::to_extend(&saved, vec![VERSION]).context(what)?).context(what)?;
         fds.push(("state".into(), file.into()));
         tracing::info!("pulsard is restarting, and keeps its mounts");
-        Ok(Handover { fds, has_holders, _paused: all_paused, _holds: holds })
+        Ok(Handover { fds, has_holders, _paused: all_paused, _holds: holds, _services: Some(services) })
     }
 }

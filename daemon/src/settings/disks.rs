@@ -1,17 +1,12 @@
 //! Adds disks to the settings file, and removes them.
-//!
-//! Invariant: all other text stays as the administrator wrote it, with its comments, line ends and byte order mark.
 
-use super::{DiskSetting, Settings, write_atomically};
-use node::failure::{Context, Failure, Outcome};
+use super::text::{EDITING, edit};
+use super::{DiskSetting, Settings};
+use node::failure::{Context, Outcome};
 use serde::Deserialize;
 use std::ops::Range;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use toml::Spanned;
-
-/// Orders the daemon's edits. It forgets removed disks in the background, while commands add others.
-static EDITING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 
 /// Where the text lists its disks: in sections `[[disk]]`, or in an array `disk = [{ path = … }]`.
 #[derive(Deserialize)]
@@ -44,18 +39,6 @@ pub(crate) fn remove_disk(file: &Path, disk: &Path) -> Outcome<()> {
     wanted.disks.retain(|known| known.path != disk);
     edit(file, &wanted, |text| without_disk(text, disk))
         .context(|| format!("cannot remove {} from {}", disk.display(), file.display()))
-}
-
-/// Changes the text of the file, but only if the result means `wanted`.
-fn edit(file: &Path, wanted: &Settings, change: impl FnOnce(&str) -> Option<String>) -> Result<(), Box<dyn std::error::Error>> {
-    // A link stays a link.
-    let file = file.canonicalize()?;
-    let old = std::fs::read_to_string(&file)?;
-    let text = old.trim_start_matches('\u{feff}');
-    let new = change(text).filter(|new| toml::from_str::<Settings>(new).is_ok_and(|found| found == *wanted));
-    let new = new.ok_or_else(|| Failure::new("write each disk there as a section [[disk]], and try again"))?;
-    let mark = &old[..old.len() - text.len()];
-    Ok(write_atomically(&file, [mark, &new].concat().as_bytes(), file.metadata()?.permissions().mode())?)
 }
 
 fn with_disk(text: &str, disk: &Path) -> Option<String> {
@@ -112,6 +95,8 @@ fn cut(text: &mut String, part: Range<usize>) -> Option<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::settings::write_atomically;
+    use std::os::unix::fs::PermissionsExt;
 
     const HEAD: &str = "name = 'a' # the first\nlisten = 'a'\nhold_s = 60\n";
 

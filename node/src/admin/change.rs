@@ -8,6 +8,7 @@ use crate::node::{Node, in_full, propose};
 use crate::questions::NodeFacts;
 use crate::report::answer::Answer;
 use crate::report::losses::Cause;
+use crate::report::status::MountInfo;
 use cluster::config::{Command, Config, Drainee, MemberState, NodeInfo};
 use cluster::planner::{self, Preview};
 use cluster::{DiskId, MirrorId, NodeId};
@@ -31,7 +32,10 @@ pub struct How {
 }
 
 /// Finds a node by its name, its id or its number.
-pub(crate) fn find_node<'a>(config: &'a Config, name: &str) -> Outcome<(NodeId, &'a NodeInfo)> {
+///
+/// # Errors
+/// If the cluster has no such node.
+pub fn find_node<'a>(config: &'a Config, name: &str) -> Outcome<(NodeId, &'a NodeInfo)> {
     let found = config.nodes.iter().find(|(id, node)| node.name == name || id.to_string() == name);
     let found = found.or_else(|| config.nodes.get_key_value(&NodeId(name.parse().ok()?)));
     found.map(|(id, node)| (*id, node)).ok_or_else(|| {
@@ -159,6 +163,12 @@ impl Node {
         } else {
             Err(Failure::new(format!("{name} is in use: unmount {} first", mounted.join(", "))))
         }
+    }
+
+    /// The mounts of all nodes that answer, this node's first.
+    pub async fn mounts_everywhere(&self) -> Vec<MountInfo> {
+        let mut facts = self.ask::<NodeFacts>(&Vec::from_iter(self.config().up()), ()).await;
+        facts.remove(&self.cluster.local()).into_iter().chain(facts.into_values()).flat_map(|facts| facts.mounts).collect()
     }
 
     /// Lists the mounts that `is_meant` selects by the names of their node and file system. Fails if a node that is up does not

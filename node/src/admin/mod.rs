@@ -9,6 +9,6 @@ mod labels;
 mod mkfs;
 mod remove;
 
-pub use change::How;
+pub use change::{How, find_node};
 pub use filesystems::describe_balance;
 pub use mkfs::Space;

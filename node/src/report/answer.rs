@@ -3,7 +3,7 @@
 use super::events::Event;
 use super::locks::LockReport;
 use super::losses::LossReport;
-use super::status::Status;
+use super::status::{ServiceStatus, Status};
 use cluster::shell::meter::Reading;
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +54,11 @@ pub enum Answer {
     Locks(LockReport),
     /// The losses of all nodes.
     Losses(LossReport),
+    /// The state of services.
+    Services {
+        /// One entry for each.
+        items: Vec<ServiceStatus>,
+    },
     /// The request failed.
     Error {
         /// The event, its place, and the remedy.

@@ -53,6 +53,10 @@ pub enum Kind {
     Task,
     /// Work on this node has stalled, or advances again.
     Stall,
+    /// A service has become ready on this node.
+    ServiceStarted,
+    /// A service has stopped or failed on this node.
+    ServiceStopped,
     /// The daemon started or is stopping.
     Daemon,
 }
@@ -80,6 +84,9 @@ pub struct Event {
     pub bad: bool,
     /// A human-readable description.
     pub text: String,
+    /// The service that the event concerns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
 }
 
 /// An event without its time: its kind, whether it reports a problem, and its text.
@@ -225,7 +232,11 @@ impl EventLog {
 
     /// Adds an event.
     pub fn add(&self, kind: Kind, bad: bool, text: impl Into<String>) {
-        let text = text.into();
+        self.add_about(None, kind, bad, text.into());
+    }
+
+    /// Adds an event that may concern a service.
+    pub fn add_about(&self, service: Option<String>, kind: Kind, bad: bool, text: String) {
         let time_ms = (self.wall_ns)() / 1_000_000;
         if bad {
             tracing::warn!(?kind, "{text}");
@@ -239,7 +250,7 @@ impl EventLog {
             if state.events.len() == Self::KEPT {
                 state.events.pop_front();
             }
-            state.events.push_back(Event { seq, time_ms, epoch, kind, bad, text });
+            state.events.push_back(Event { seq, time_ms, epoch, kind, bad, text, service });
             seq
         };
         self.newest.send_replace(seq);

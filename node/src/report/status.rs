@@ -12,7 +12,10 @@ mod lost;
 mod outside;
 mod problems;
 pub(crate) mod reverted;
+mod services;
 pub mod stalls;
+
+pub use services::{ServiceState, ServiceStatus};
 
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Config, Member, MemberState, MirrorInfo};
@@ -190,6 +193,9 @@ pub struct NodeStatus {
     /// Its labels, by their keys.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// Whether `pulsar node standby` keeps the services off it.
+    #[serde(default)]
+    pub standby: bool,
 }
 
 /// The state of one disk.
@@ -310,6 +316,9 @@ pub struct Status {
     pub mirrors: Vec<MirrorStatus>,
     /// The state of each file system.
     pub filesystems: Vec<FsStatus>,
+    /// The state of each service. The layer above the node fills this in.
+    #[serde(default)]
+    pub services: Vec<ServiceStatus>,
     /// Copies being brought up to date.
     pub resync: Vec<Resync>,
     /// Bytes of all disks together.
@@ -434,6 +443,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         disks: disks(config, facts),
         mirrors: mirrors(config),
         filesystems: filesystems(config, facts),
+        services: Vec::new(),
         resync: facts.resync.clone(),
         raw_bytes: 0,
         raw_free_bytes: 0,

@@ -51,7 +51,7 @@ fn flags_and_inner_mounts_survive_a_stop() {
 
     sh(dir, "mount -t tmpfs none n1/memory");
     pulsar(&cluster, 1, &["stop", "--unmount"]);
-    until("the keeper's end", || !sh(dir, "ls state/n1/data").contains("keeper"));
+    until("the anchor's end", || !sh(dir, "ls state/n1/data").contains("anchor"));
 }
 
 #[test]

@@ -95,6 +95,9 @@ pub(super) struct NodeArgs {
     /// Memory for the block cache
     #[arg(long, value_name = "MIB")]
     pub cache_mib: Option<u32>,
+    /// Run services as this user, like 'pulsar allow'. May be repeated
+    #[arg(long, value_name = "USER", value_parser = super::ha::user, value_delimiter = ',')]
+    pub allow: Vec<String>,
     /// Start the daemon at once, in the background
     #[arg(long)]
     pub start: bool,
@@ -164,6 +167,7 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
         hold_s: daemon::settings::HOLD_S,
         locks_per_user: None,
         http: None,
+        allow: args.allow.clone(),
         timings: None,
         disks: Vec::new(),
     })

@@ -6,12 +6,13 @@ use clap::{Command, CommandFactory};
 use std::fmt::Write;
 
 /// Each visible command is in one group.
-pub(super) const GROUPS: [(&str, &[&str]); 7] = [
+pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Try it", &["dev"]),
     ("Set up", &["install", "init", "token", "join", "mkfs", "mount", "uninstall"]),
     ("Run this node", &["start", "restart", "stop", "sync"]),
     ("Watch", &["status", "explain", "events", "top", "locks", "losses"]),
     ("Change the cluster", &["node", "disk", "fs", "balance"]),
+    ("Run services", &["allow", "ha", "apply"]),
     ("Check and repair", &["scrub", "fsck", "gc"]),
     ("Get out of trouble", &["doctor", "recover", "salvage", "debug"]),
 ];
@@ -22,6 +23,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("dev up --nodes 5 --netns", "five nodes with a network that you can cut"),
     ("dev on 1 events --follow", "watch the cluster from n1"),
     ("dev on n2 fs set dev copies=3", "change the cluster from n2"),
+    ("dev exec 3 -- curl 10.77.0.80", "reach a service from the network of n3"),
     ("dev kill 2", "lose a machine"),
     ("dev start 2", "bring it back"),
     ("dev cut 3 --from 1", "break the path between two nodes"),
@@ -52,6 +54,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("node list", "names, numbers and labels"),
     ("node label n1 rack=a", "say where a node stands"),
     ("node label n1 rack=", "remove that label"),
+    ("node standby n2", "move its services away before maintenance"),
     ("node drain n3 --dry-run", "show which copies would move"),
     ("node remove n3", "move its copies, and then remove it"),
     ("disk list", "numbers, space and errors"),
@@ -72,6 +75,15 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("fs grow data --by 500G", "add 500 GiB"),
     ("fs delete scratch --dry-run", "show what would be lost"),
     ("balance stop", "start no more moves until 'pulsar balance start'"),
+    ("allow www-data", "run services as this user, and no other"),
+    ("allow root", "run any service, also units and addresses"),
+    ("ha add db --unit postgresql@15-main --dir /mnt/pg --ip 10.0.0.100", "a unit with an address"),
+    ("ha add job --dir /mnt/app --user app --after db -- ./worker", "a command that needs it"),
+    ("ha status", "all services, with their nodes"),
+    ("ha logs db --follow", "print its output as it comes"),
+    ("ha move db n2", "stop it, and start it on n2"),
+    ("apply services.toml --dry-run", "print the plan"),
+    ("apply --print", "print the present services as a file"),
     ("scrub start", "check all copies now"),
     ("fsck data --repair --dry-run", "show the repairs, and change nothing"),
     ("gc start data --dry-run", "count the leaked blocks"),

@@ -7,6 +7,7 @@ mod doctor;
 mod events;
 mod explain;
 mod fsck;
+mod ha;
 mod help;
 mod install;
 mod leave;
@@ -30,11 +31,12 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use cluster::{DiskArg, DiskOptions};
 use daemon::control::Request;
 use daemon::control::client::Client;
-use daemon::mounts::{holder, keeper};
+use daemon::mounts::{anchor, holder};
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
 use node::failure::{EXIT_USAGE, Failure, Outcome};
 use node::report::answer::{DrainTarget, FsSetting, TaskAction};
 use node::report::size::Size;
+use services::admin::Order;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -149,7 +151,7 @@ enum Command {
     Losses(losses::LossesArgs),
     /// Show cluster events: membership, recovery, repairs, lost data
     Events(events::EventsArgs),
-    /// List, label, drain or remove nodes
+    /// List, label, drain or remove nodes, or put them on standby
     #[command(subcommand)]
     Node(NodeCommand),
     /// List, add, replace, drain, remove or adopt disks
@@ -164,6 +166,13 @@ enum Command {
         #[arg(default_value = "status")]
         verb: Verb,
     },
+    /// Name the users as whom this node runs services
+    Allow(ha::AllowArgs),
+    /// Run programs, units and addresses that move to another node when theirs fails
+    #[command(subcommand)]
+    Ha(ha::HaCommand),
+    /// Make the services equal to those in a file
+    Apply(ha::ApplyArgs),
     /// Create a file system (same as mkfs.pulsarfs)
     Mkfs(MkfsArgs),
     /// Mount a file system (same as mount.pulsarfs)
@@ -217,6 +226,15 @@ enum NodeCommand {
         /// The labels to set; KEY= removes one [default: only show them]
         #[arg(value_name = "KEY=VALUE", value_parser = mkfs::label)]
         labels: Vec<(String, Option<String>)>,
+    },
+    /// Move all services off a node, and keep them away. Its copies stay
+    Standby {
+        /// Name or number of the node, as 'pulsar node list' shows them
+        #[arg(value_name = "NODE")]
+        name: String,
+        /// Let the node take services again
+        #[arg(long)]
+        cancel: bool,
     },
     /// Move all copies off a node. It stays a member, and keeps its mounts
     Drain {
@@ -425,14 +443,17 @@ pub fn main_by_name() -> ExitCode {
 #[must_use]
 pub fn main_as(name: &str) -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
+    if let Some(code) = services::shell::main_of(&args) {
+        return code;
+    }
     if args.first().is_some_and(|own| own == holder::NAME) {
         return holder::main()
             .inspect_err(|e| eprintln!("{}: {e}", holder::NAME))
             .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
-    if args.first().is_some_and(|own| own == keeper::NAME) {
-        return keeper::main()
-            .inspect_err(|e| eprintln!("{}: {e}", keeper::NAME))
+    if args.first().is_some_and(|own| own == anchor::NAME) {
+        return anchor::main()
+            .inspect_err(|e| eprintln!("{}: {e}", anchor::NAME))
             .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     match name {
@@ -497,6 +518,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Events(args) => events::run(place, &args),
         Command::Node(NodeCommand::List { json }) => status::nodes(place, json),
         Command::Node(NodeCommand::Label { name, labels }) => leave::watch(place, Request::NodeLabel { node: name, labels }),
+        Command::Node(NodeCommand::Standby { name, cancel }) => ha::carry_out(place, Order::Standby { node: name, cancel }),
         Command::Node(NodeCommand::Remove { name, accept_loss, how }) => leave::node(place, name, accept_loss, how),
         Command::Node(NodeCommand::Drain { name, how }) => leave::drain(place, DrainTarget::Node(name), how),
         Command::Disk(DiskCommand::Drain { disk, how }) => leave::drain(place, DrainTarget::Disk(disk), how),
@@ -517,6 +539,9 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         }
         Command::Balance { verb } => leave::watch(place, Request::Balance(verb.into())),
         Command::Mkfs(args) | Command::Fs(FsCommand::Create(args)) => mkfs::run(place, &args),
+        Command::Allow(args) => ha::allow(place, &args),
+        Command::Ha(command) => ha::run(place, command),
+        Command::Apply(args) => ha::apply(place, &args),
         Command::Mount(args) => mount::run(place, &args),
         Command::Fsck(args) => tasks::fsck(place, &args),
         Command::Gc(args) => tasks::gc(place, &args),

@@ -130,6 +130,11 @@ fn setting_rows() -> [(&'static str, String, &'static str); 13] {
             "The host name or address of the status page and the metrics, with an optional `:port`; `\"off\"` for none.",
         ),
         (
+            "allow",
+            "none".into(),
+            "The users as whom this node runs [services](services.md); `\"root\"` includes all. `pulsar allow` writes it, and needs no restart.",
+        ),
+        (
             "timings",
             "none".into(),
             "Has no effect, and remains for older files. `pulsar init --timings` sets them for the whole cluster.",

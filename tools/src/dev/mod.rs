@@ -26,6 +26,7 @@ use node::report::answer::Answer;
 use node::report::size::Size;
 use node::report::status::{Level, Status};
 use serde::{Deserialize, Serialize};
+use services::shell::Keepers;
 use std::ffi::OsString;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt;
@@ -73,6 +74,15 @@ enum DevVerb {
         node: usize,
         /// The command with its arguments, such as: events --follow
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+        command: Vec<OsString>,
+    },
+    /// Run any program in a node's network, for example a client of a service
+    Exec {
+        /// The node, by number or name: 2 or n2
+        #[arg(value_parser = node_number)]
+        node: usize,
+        /// The program with its arguments
+        #[arg(required = true, last = true, value_name = "CMD")]
         command: Vec<OsString>,
     },
     /// Kill all processes of the named nodes simultaneously (SIGKILL), as if their machines had failed
@@ -186,7 +196,14 @@ struct Dev {
 pub fn run(args: &DevArgs) -> Outcome<u8> {
     if let DevVerb::On { node, command } = &args.verb {
         let (dir, command) = without_dir(command);
-        return Dev::open(dir.as_ref().unwrap_or(&args.dir))?.exec(*node, &command);
+        let dev = Dev::open(dir.as_ref().unwrap_or(&args.dir))?;
+        return dev.exec(*node, dev.program(*node).args(command));
+    }
+    if let DevVerb::Exec { node, command } = &args.verb
+        && let Some((program, rest)) = command.split_first()
+    {
+        let dev = Dev::open(&args.dir)?;
+        return dev.exec(*node, Command::new(program).args(rest).env("PULSAR_CONFIG", dev.config(*node)));
     }
     let dir = std::path::absolute(&args.dir).context(|| format!("cannot resolve the path {}", args.dir.display()))?;
     // Other users can neither see the daemons' processes nor signal them.
@@ -201,14 +218,18 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
     Ok(0)
 }
 
-/// Takes `--dir` out of the command of `dev on`, so that it may come last as with the other verbs. No node's command has it.
+/// Takes `--dir` out of the command of `dev on`, so that it may come last as with the other verbs. Only `ha` has its own `--dir`, so
+/// there it must name a local cluster.
 fn without_dir(command: &[OsString]) -> (Option<PathBuf>, Vec<&OsString>) {
+    let is_ours = |path: &PathBuf| command.first().is_none_or(|verb| verb != "ha") || path.join(RECORD).exists();
     let (mut dir, mut rest, mut words) = (None, Vec::new(), command.iter());
     while let Some(word) = words.next() {
-        match word.to_str().and_then(|word| word.strip_prefix("--dir=")) {
-            Some(path) => dir = Some(path.into()),
-            None if word == "--dir" && words.len() > 0 => dir = words.next().map(PathBuf::from),
-            None => rest.push(word),
+        let joined = word.to_str().and_then(|word| word.strip_prefix("--dir=")).map(PathBuf::from);
+        let next = words.as_slice().first().filter(|_| word == "--dir").map(PathBuf::from);
+        match (joined.filter(is_ours), next.filter(is_ours)) {
+            (Some(path), _) => dir = Some(path),
+            (None, Some(_)) => dir = words.next().map(PathBuf::from),
+            (None, None) => rest.push(word),
         }
     }
     (dir, rest)
@@ -331,7 +352,7 @@ impl Dev {
     }
 
     /// Replaces this process with a node's command, which thus gets the terminal and the signals, and sets the exit code.
-    fn exec(&self, node: usize, args: &[&OsString]) -> Outcome<u8> {
+    fn exec(&self, node: usize, command: &mut Command) -> Outcome<u8> {
         self.known(&[node])?;
         if let Some(network) = self.network() {
             if !geteuid().is_root() {
@@ -339,8 +360,16 @@ impl Dev {
             }
             // 'down --keep' has removed the network, and 'recover' runs on a stopped node.
             network.up(self.record.nodes)?;
+            netns::enter(&network.path(node))?;
         }
-        Err(self.program(node).args(args).exec()).context(|| format!("cannot run {}", self.exe.display()))
+        Err(command.exec()).context(|| format!("cannot run {}", command.get_program().display()))
+    }
+
+    /// Kills the keepers of a node and their programs, and removes their addresses from its network.
+    fn kill_services(&self, node: usize) -> Outcome<()> {
+        let (keepers, netns) = (Keepers::beside(&self.settings(node)?.control), self.netns(node));
+        let inside = std::thread::spawn(move || netns.as_deref().map_or(Ok(()), netns::enter).map(|()| _ = keepers.clear_all()));
+        inside.join().unwrap_or(Ok(()))
     }
 
     /// Runs a command on a node, and returns its output.
@@ -410,7 +439,7 @@ impl Dev {
                 _ => vec!["join", "--token-file", &token],
             };
             words.extend(["--name", &name, "--listen", address, "--state-dir", &data, "--control", &control]);
-            words.extend(["--disk", &disk, "--sparse", "--cache-mib", &cache, "--start"]);
+            words.extend(["--disk", &disk, "--sparse", "--cache-mib", &cache, "--allow", "root", "--start"]);
             self.command(node, &words)?;
             if node == 1 {
                 write_atomically(&token_file, self.command(1, &["token"])?.as_bytes(), 0o600)
@@ -594,6 +623,9 @@ impl Dev {
                         && !process.wait_gone(Duration::from_secs(10))
                     {
                         return Err(Failure::new(format!("n{node}: process {} does not exit; see 'dmesg'", process.pid)));
+                    }
+                    if matches!(verb, DevVerb::Kill(_)) {
+                        self.kill_services(*node)?;
                     }
                     say!("n{node} killed");
                 }

@@ -76,6 +76,8 @@ impl Network {
             ip(&["-n", &name, "link", "set", "lo", "up"])?;
             ip(&["-n", &name, "link", "add", "eth0", "type", "veth", "peer", "name", &port, "netns", &switch])?;
             ip(&["-n", &name, "addr", "add", &address, "dev", "eth0"])?;
+            // Only services use this address, and some machines have no IPv6.
+            let _ = ip(&["-n", &name, "addr", "add", &format!("fd00::{node}/64"), "dev", "eth0", "nodad"]);
             ip(&["-n", &name, "link", "set", "eth0", "up"])?;
             ip(&["-n", &switch, "link", "set", &port, "master", "switch", "up"])?;
         }

@@ -2,7 +2,7 @@
 
 use mirror::DiskErrors;
 use node::report::size::{duration, human};
-use node::report::status::{Answer, Level, MirrorStatus, NodeStatus, Problem, Resync, Status};
+use node::report::status::{Answer, Level, MirrorStatus, NodeStatus, Problem, Resync, ServiceState, Status};
 use std::io::IsTerminal;
 
 pub(crate) fn colour(level: Level, text: &str) -> String {
@@ -79,9 +79,21 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             (false, true) => ", voter",
             (false, false) => "",
         };
-        let leaving = plans(n.leaving, n.drain.as_deref());
+        let leaving = plans(n.leaving, n.drain.as_deref()) + if n.standby { ", on standby" } else { "" };
         let labels = labels_text(n).map_or_else(String::new, |labels| format!(", {labels}"));
         lines.push(format!("  {:<12} {:<22} {state}{role}{leaving}{labels}", n.name, n.addr));
+    }
+    if !status.services.is_empty() {
+        lines.push("\nservices".into());
+    }
+    for s in &status.services {
+        let level = match s.state {
+            ServiceState::Running => Level::Ok,
+            ServiceState::Starting | ServiceState::Stopped => Level::Warning,
+            ServiceState::Waiting | ServiceState::Failing | ServiceState::Stuck => Level::Bad,
+        };
+        let state = [colour(level, &s.state.to_string())].into_iter().chain(s.addresses.iter().cloned());
+        lines.push(format!("  {:<12} {:<22} {}", s.name, s.node.as_deref().unwrap_or("-"), Vec::from_iter(state).join(", ")));
     }
     if !status.disks.is_empty() {
         lines.push("\ndisks".into());

@@ -19,6 +19,7 @@ pub(super) fn nodes(config: &Config, facts: &Facts) -> Vec<NodeStatus> {
         leader: facts.leader == Some(*id),
         incarnation: n.incarnation.0,
         leaving: n.leaving,
+        standby: false,
         labels: config.placement.labels.get(id).cloned().unwrap_or_default(),
         drain: config.has_drain(Drainee::Node(*id)).then(|| drain_state(config, Drainee::Node(*id))),
     };

@@ -1,12 +1,12 @@
-//! `pulsar-keeper`: a small process that keeps the mounts inside a Pulsar mount while the daemon is stopped.
+//! `pulsar-anchor`: a small process that keeps the mounts inside a Pulsar mount while the daemon is stopped.
 //!
-//! No path leads into a dead mount, and its inner mounts vanish when the next daemon replaces it. So the keeper copies them while
+//! No path leads into a dead mount, and its inner mounts vanish when the next daemon replaces it. So the anchor copies them while
 //! the daemon still answers. The copies are attached nowhere, so no program can reach their files by mistake. The next daemon
-//! connects to the keeper's socket when it serves the new mount. The keeper then attaches the copies, and exits.
+//! connects to the anchor's socket when it serves the new mount. The anchor then attaches the copies, and exits.
 //!
 //! Invariants:
-//! - The keeper follows no symbolic link, because a user on another node can replace a mount point with one.
-//! - It exits when the dead mount is gone, or when another keeper has taken its socket.
+//! - The anchor follows no symbolic link, because a user on another node can replace a mount point with one.
+//! - It exits when the dead mount is gone, or when another anchor has taken its socket.
 
 use super::table;
 use crate::control::shell::short_path;
@@ -24,24 +24,24 @@ use std::process::Stdio;
 use tokio::io::AsyncReadExt;
 
 /// The name of the process.
-pub const NAME: &str = "pulsar-keeper";
-/// How often the keeper looks whether it is still needed, in milliseconds.
+pub const NAME: &str = "pulsar-anchor";
+/// How often the anchor looks whether it is still needed, in milliseconds.
 const LOOK_MS: u16 = 200;
 
-/// The keeper of one directory, which may or may not run.
-pub(crate) struct Keeper {
+/// The anchor of one directory, which may or may not run.
+pub(crate) struct Anchor {
     socket: PathBuf,
     dir: PathBuf,
 }
 
-impl Keeper {
+impl Anchor {
     /// Its socket is in the state directory, because systemd removes the runtime directory at a stop.
-    pub(crate) fn of(state_dir: &Path, dir: &Path) -> Keeper {
-        let name = format!("keeper-{:.16}.sock", blake3::hash(dir.as_os_str().as_bytes()).to_hex().as_str());
-        Keeper { socket: state_dir.join(name), dir: dir.to_owned() }
+    pub(crate) fn of(state_dir: &Path, dir: &Path) -> Anchor {
+        let name = format!("anchor-{:.16}.sock", blake3::hash(dir.as_os_str().as_bytes()).to_hex().as_str());
+        Anchor { socket: state_dir.join(name), dir: dir.to_owned() }
     }
 
-    /// Starts the keeper. Returns when it has the inner mounts.
+    /// Starts the anchor. Returns when it has the inner mounts.
     pub(crate) async fn start(&self) -> io::Result<()> {
         let mut command = tokio::process::Command::new("/proc/self/exe");
         command.arg0(NAME).arg(&self.dir).arg(std::path::absolute(&self.socket)?);
@@ -53,7 +53,7 @@ impl Keeper {
         self.socket.exists()
     }
 
-    /// Lets the keeper attach its mounts. Returns when it has ended.
+    /// Lets the anchor attach its mounts. Returns when it has ended.
     pub(crate) async fn attach(&self) -> io::Result<()> {
         let (short, _directory) = short_path(&self.socket)?;
         let connected = tokio::net::UnixStream::connect(short).await;
@@ -61,7 +61,7 @@ impl Keeper {
         connected?.read_to_end(&mut Vec::new()).await.map(drop)
     }
 
-    /// Makes the keeper drop its mounts, and exit.
+    /// Makes the anchor drop its mounts, and exit.
     pub(crate) fn dismiss(&self) {
         let _ = std::fs::remove_file(&self.socket);
     }
@@ -113,7 +113,7 @@ fn report<T>(verb: &str, dir: &Path, result: rustix::io::Result<T>) -> Option<T>
     result.inspect_err(|e| eprintln!("{NAME}: cannot {verb} the mount on {dir:?}: {e}")).ok()
 }
 
-/// The program `pulsar-keeper DIRECTORY SOCKET`.
+/// The program `pulsar-anchor DIRECTORY SOCKET`.
 ///
 /// # Errors
 /// If it cannot wait for the next daemon.
@@ -122,5 +122,5 @@ pub fn main() -> Outcome<()> {
     let (Some(dir), Some(socket)) = (args.next(), args.next()) else {
         return Err(Failure::new("only pulsard starts this program"));
     };
-    Keeper { socket, dir }.run()
+    Anchor { socket, dir }.run()
 }

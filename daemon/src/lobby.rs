@@ -1,6 +1,6 @@
 //! Limits the connections of a server, so that idle clients cannot keep others out.
 //!
-//! Invariant: a client loses its seat only while another one waits for a seat, and only if it keeps the server waiting.
+//! Invariant: a client loses its ticket only while another one waits for a ticket, and only if it keeps the server waiting.
 
 use std::io;
 use std::sync::Arc;
@@ -10,38 +10,38 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 /// How long a client may keep a full server waiting. A burst of prompt clients therefore only queues.
 const GRACE: Duration = Duration::from_millis(100);
 
-/// The seats of one server.
-pub(crate) struct Seats {
+/// The tickets of one server.
+pub(crate) struct Lobby {
     free: Arc<Semaphore>,
-    /// Whether a client waits for a seat.
+    /// Whether a client waits for a ticket.
     is_crowded: watch::Sender<bool>,
 }
 
 /// The right to one connection.
-pub(crate) struct Seat {
+pub(crate) struct Ticket {
     _permit: Option<OwnedSemaphorePermit>,
     is_crowded: watch::Receiver<bool>,
 }
 
-impl Seats {
-    pub(crate) fn new(count: usize) -> Seats {
-        Seats { free: Arc::new(Semaphore::new(count)), is_crowded: watch::Sender::new(false) }
+impl Lobby {
+    pub(crate) fn new(count: usize) -> Lobby {
+        Lobby { free: Arc::new(Semaphore::new(count)), is_crowded: watch::Sender::new(false) }
     }
 
-    /// Waits for a seat for a client that has connected.
-    pub(crate) async fn take(&mut self) -> Seat {
+    /// Waits for a ticket for a client that has connected.
+    pub(crate) async fn take(&mut self) -> Ticket {
         if self.free.available_permits() == 0 {
             self.is_crowded.send_replace(true);
         }
         // Nothing closes the semaphore.
         let permit = self.free.clone().acquire_owned().await.ok();
         self.is_crowded.send_if_modified(std::mem::take);
-        Seat { _permit: permit, is_crowded: self.is_crowded.subscribe() }
+        Ticket { _permit: permit, is_crowded: self.is_crowded.subscribe() }
     }
 }
 
-impl Seat {
-    /// Runs a step that waits for the client. Fails if another client needs the seat meanwhile.
+impl Ticket {
+    /// Runs a step that waits for the client. Fails if another client needs the ticket meanwhile.
     pub(crate) async fn wait_for_client<T>(&mut self, step: impl Future<Output = T>) -> io::Result<T> {
         let is_needed = async {
             tokio::time::sleep(GRACE).await;
@@ -61,15 +61,15 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     #[tokio::test(start_paused = true)]
-    async fn only_idle_clients_lose_their_seats() {
-        let mut seats = Seats::new(2);
-        let (_busy, mut idle) = (seats.take().await, seats.take().await);
+    async fn only_idle_clients_lose_their_tickets() {
+        let mut lobby = Lobby::new(2);
+        let (_busy, mut idle) = (lobby.take().await, lobby.take().await);
         let idle = tokio::spawn(async move { idle.wait_for_client(std::future::pending::<()>()).await });
         sleep(10 * GRACE).await;
-        assert!(!idle.is_finished(), "nobody needs its seat");
-        let mut prompt = timeout(GRACE, seats.take()).await.unwrap();
+        assert!(!idle.is_finished(), "nobody needs its ticket");
+        let mut prompt = timeout(GRACE, lobby.take()).await.unwrap();
         assert!(idle.await.unwrap().is_err());
-        let (served, next) = tokio::join!(prompt.wait_for_client(sleep(GRACE / 2)), timeout(10 * GRACE, seats.take()));
+        let (served, next) = tokio::join!(prompt.wait_for_client(sleep(GRACE / 2)), timeout(10 * GRACE, lobby.take()));
         assert!(served.is_ok() && next.is_err());
     }
 }

@@ -1,0 +1,57 @@
+//! Joins the services to this daemon: the machine that runs them, the administrator's consent, and the guards of their file system.
+//!
+//! Invariant: the consent comes from the settings file alone. A request only tells the daemon to read that file again.
+
+use crate::commands::Commands;
+use crate::control::Request;
+use crate::mounts::Mounts;
+use crate::mounts::table::MountOptions;
+use crate::settings::Settings;
+use node::Node;
+use node::failure::{Failure, Outcome};
+use node::report::answer::FsSetting;
+use services::FS_NAME;
+use services::shell::{Keepers, Linux, Site};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// This machine, as the services see it.
+pub(crate) fn machine(node: &Node, mounts: &Arc<Mounts>, settings: &Settings, address: IpAddr, is_unit: bool) -> Arc<Linux> {
+    let logs = std::path::absolute(&settings.state_dir).unwrap_or_else(|_| settings.state_dir.clone());
+    let site = Site { node: settings.name.clone(), address, keepers: Keepers::beside(&settings.control), logs, is_unit };
+    let mounts = Arc::downgrade(mounts);
+    let list = Box::new(move || mounts.upgrade().map(|mounts| mounts.writable()).unwrap_or_default());
+    let machine = Linux::new(site, node.cluster().clone(), list);
+    machine.allow(settings.allow.clone());
+    Arc::new(machine)
+}
+
+impl Commands {
+    /// Reads the setting `allow` again.
+    pub(crate) fn renew_consent(&self) -> Outcome<()> {
+        self.machine.allow(Settings::load(&self.config)?.allow);
+        self.services.follow_consent();
+        Ok(())
+    }
+
+    /// Refuses a request that would let others write the state of the services, or would destroy it. Whoever can write there can
+    /// start programs on all nodes.
+    pub(crate) async fn guard_services(&self, request: &Request) -> Outcome<()> {
+        let is_writable =
+            |options: &[String]| !MountOptions::parse(options, true).is_ok_and(|options| options.parsed.is_read_only());
+        let is_state = |dir: &std::path::Path| self.mounts.list().iter().any(|mount| mount.fs == FS_NAME && dir == &*mount.dir);
+        let read_only = || Err(Failure::new(format!("only the daemons write to {FS_NAME}; mount it with '-o ro'")));
+        let reserved =
+            || Err(Failure::new(format!("the name {FS_NAME} belongs to the state of the services; choose another one")));
+        match request {
+            Request::Mount { fs, options, .. } if fs == FS_NAME && is_writable(options) => read_only(),
+            Request::Remount { dir, options } if is_state(dir) && is_writable(options) => read_only(),
+            Request::Mkfs(order) | Request::MkfsWithSpread(order, _) if order.name == FS_NAME => reserved(),
+            Request::FsSet { setting: FsSetting::Name(new), .. } if new == FS_NAME => reserved(),
+            Request::FsSet { fs, setting: FsSetting::Name(_), .. } | Request::FsDelete { fs, .. } => {
+                self.services.require_unused(fs).await
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The entries of the services in the report.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The state of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ServiceState {
+    /// It should run, and waits for a node or for another service.
+    Waiting,
+    /// It has begun, and is not ready yet.
+    Starting,
+    /// It is ready.
+    Running,
+    /// The administrator has stopped it.
+    Stopped,
+    /// It has failed, and has not been ready since.
+    Failing,
+    /// One of its processes cannot be killed, so no other node may start it.
+    Stuck,
+}
+
+impl fmt::Display for ServiceState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// One service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceStatus {
+    /// Its name.
+    pub name: String,
+    /// Its state.
+    pub state: ServiceState,
+    /// The node that holds its seat.
+    pub node: Option<String>,
+    /// The number of owners that its seat has had.
+    pub term: u64,
+    /// Why it is not running, as the end of a sentence about the service.
+    pub reason: String,
+    /// The first service of its group.
+    pub seat: String,
+    /// Its addresses.
+    pub addresses: Vec<String>,
+    /// The number of its starts on all nodes.
+    pub starts: u64,
+    /// One sentence for each node that could not take it.
+    pub ineligible: Vec<String>,
+}

@@ -1,0 +1,296 @@
+//! The commands `pulsar ha`, `pulsar apply` and `pulsar node standby`.
+//!
+//! Each changes the catalog under its lock, and then watches the records until the owners have acted.
+
+mod edit;
+mod logs;
+mod wait;
+
+use crate::catalog::{Catalog, Move, Service};
+use crate::language::{self, Entry};
+use crate::spec::Spec;
+use crate::store::{self, FS_NAME};
+use crate::world::World;
+use crate::{Name, Services};
+use edit::Change;
+use node::admin::find_node;
+use node::failure::{Failure, Outcome};
+use node::report::answer::Answer;
+use node::report::status::node_name;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// How long a command waits for the state.
+const READ_TIME_MAX: Duration = Duration::from_secs(20);
+
+type Answers = mpsc::Sender<Answer>;
+
+/// A command of the administrator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Order {
+    /// Add a service, and start it.
+    Add(Name, Box<Spec>),
+    /// Make the services equal to those of a file.
+    Apply {
+        /// The file's name, for messages.
+        file: String,
+        /// Its services.
+        entries: Vec<Entry>,
+        /// Only print the plan.
+        dry_run: bool,
+        /// Remove the services that the file omits.
+        prune: bool,
+    },
+    /// Print all services as such a file.
+    Print,
+    /// Move a service's group to this node, or to any other.
+    Move(Name, Option<String>),
+    /// Stop a service, and those that follow it in its group.
+    Stop(Name),
+    /// Undo that.
+    Start(Name),
+    /// Stop a service, and start it again.
+    Restart(Name),
+    /// Stop a service, and forget it.
+    Remove(Name),
+    /// Report one service, or all.
+    Status(Option<Name>),
+    /// Print a service's output.
+    Logs {
+        /// The service.
+        name: Name,
+        /// The node whose log is meant; `None` for the newest owner.
+        node: Option<String>,
+        /// The number of lines from the end.
+        lines: usize,
+        /// Whether later lines follow until the client disconnects.
+        follow: bool,
+    },
+    /// Move all services off a node, and keep them away.
+    Standby {
+        /// Name or id of the node.
+        node: String,
+        /// Let the node take services again.
+        cancel: bool,
+    },
+}
+
+fn find<'a>(catalog: &'a Catalog, name: &Name) -> Outcome<&'a Service> {
+    catalog.get(name).ok_or_else(|| {
+        let names: Vec<&str> = catalog.services.iter().map(|service| service.name.as_str()).collect();
+        let known =
+            if names.is_empty() { "'pulsar ha add' makes one".into() } else { format!("the services are: {}", names.join(", ")) };
+        Failure::new(format!("there is no service {name}; {known}"))
+    })
+}
+
+async fn note(answers: &Answers, text: impl Into<String>) {
+    let _ = answers.send(Answer::Note { text: text.into() }).await;
+}
+
+impl Services {
+    /// Carries out a command. Its progress goes to `answers`.
+    ///
+    /// # Errors
+    /// If the command is refused, or a service does not become ready.
+    pub async fn carry_out(self: &Arc<Self>, order: Order, answers: &Answers) -> Outcome<Answer> {
+        self.node.until_member().await?;
+        let text = match order {
+            Order::Add(name, spec) => self.add(name, *spec, answers).await?,
+            Order::Apply { file, entries, dry_run, prune } => self.apply(file, entries, dry_run, prune, answers).await?,
+            Order::Print => {
+                let world = self.look().await?;
+                let sections = world.catalog.services.iter().map(|service| language::write(&service.name, &service.spec));
+                sections.collect::<Vec<_>>().join("\n\n")
+            }
+            Order::Move(name, to) => self.move_to(name, to, answers).await?,
+            Order::Stop(name) => self.stop(name, answers).await?,
+            Order::Start(name) => self.start(name, false, answers).await?,
+            Order::Restart(name) => self.start(name, true, answers).await?,
+            Order::Remove(name) => self.remove(name, answers).await?,
+            Order::Status(name) => {
+                let world = self.look().await?;
+                let chosen = name.map_or(Ok(Vec::from_iter(&world.catalog.services)), |name| {
+                    find(&world.catalog, &name).map(|one| vec![one])
+                })?;
+                return Ok(Answer::Services { items: chosen.into_iter().map(|service| world.status_of(service)).collect() });
+            }
+            Order::Logs { name, node, lines, follow } => self.logs(&name, node.as_deref(), lines, follow, answers).await?,
+            Order::Standby { node, cancel } => self.standby(&node, cancel, answers).await?,
+        };
+        Ok(Answer::done(text))
+    }
+
+    /// Refuses to delete or rename the file system of the state while it has services.
+    ///
+    /// # Errors
+    /// If `fs` is that one, and it has some.
+    pub async fn require_unused(&self, fs: &str) -> Outcome<()> {
+        if fs != FS_NAME || !store::exists(&self.node.config()) {
+            return Ok(());
+        }
+        // A state that no node can read any more must not stay for ever.
+        match self.look().await {
+            Ok(world) if !world.catalog.services.is_empty() => {
+                Err(Failure::new(format!("{FS_NAME} holds the services; remove them first with 'pulsar ha remove NAME'")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the state, unless that takes too long.
+    async fn look(&self) -> Outcome<Arc<World>> {
+        tokio::time::timeout(READ_TIME_MAX, self.refresh()).await.unwrap_or_else(|_| {
+            let why = if self.node.cluster().lease_valid() { "their file system is out of reach" } else { "it has no majority" };
+            Err(Failure::new(format!("this node cannot read the state of the services, because {why}; see 'pulsar status'")))
+        })
+    }
+
+    async fn add(self: &Arc<Self>, name: Name, spec: Spec, answers: &Answers) -> Outcome<String> {
+        let entry = Entry { name: name.clone(), spec, lines: Default::default() };
+        let entries = self.locate(None, vec![entry]).await?;
+        let change: Change = Box::new(move |_, catalog| {
+            if catalog.get(&entries.entries[0].0.name).is_some() {
+                let name = &entries.entries[0].0.name;
+                return Err(Failure::new(format!("service {name} exists; change it with 'pulsar apply', or remove it first")));
+            }
+            entries.put_into(catalog)
+        });
+        self.edit(change, answers).await?;
+        self.until_ready(&[name], answers).await
+    }
+
+    async fn apply(
+        self: &Arc<Self>,
+        file: String,
+        entries: Vec<Entry>,
+        dry_run: bool,
+        prune: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        let names: Vec<Name> = entries.iter().map(|entry| entry.name.clone()).collect();
+        let (entries, kept) = (self.locate(Some(file), entries).await?, names.clone());
+        let change: Change = Box::new(move |_, catalog| {
+            catalog.services.retain(|service| !prune || kept.contains(&service.name));
+            entries.put_into(catalog)
+        });
+        let world = self.look().await?;
+        let next = edit::preview(&world, &change)?;
+        let plan = world.catalog.plan_for(&next);
+        for line in &plan {
+            note(answers, line).await;
+        }
+        for service in next.services.iter().filter(|service| !names.contains(&service.name)) {
+            note(answers, format!("keep {}, which the file omits; --prune removes it", service.name)).await;
+        }
+        if plan.is_empty() && world.catalog.retiring.is_empty() {
+            return Ok("nothing to change".into());
+        }
+        if dry_run {
+            return Ok("nothing was changed".into());
+        }
+        let world = self.edit(change, answers).await?;
+        let should_run = |name: &Name| world.catalog.get(name).is_some_and(|service| world.stopped_before(service).is_none());
+        let ready = self.until_ready(&Vec::from_iter(names.into_iter().filter(should_run)), answers).await?;
+        Ok(if ready.is_empty() { "done".into() } else { ready })
+    }
+
+    async fn remove(self: &Arc<Self>, name: Name, answers: &Answers) -> Outcome<String> {
+        let done = format!("service {name} is removed; its files stay");
+        let change: Change = Box::new(move |_, catalog| {
+            find(catalog, &name)?;
+            catalog.services.retain(|service| service.name != name);
+            catalog
+                .arrange()
+                .map_err(|(other, _)| Failure::new(format!("service {other} needs {name}; remove or change {other} first")))
+        });
+        self.edit(change, answers).await.map(|_| done)
+    }
+
+    async fn stop(self: &Arc<Self>, name: Name, answers: &Answers) -> Outcome<String> {
+        let own = name.clone();
+        let change: Change = Box::new(move |_, catalog| {
+            find(catalog, &own)?;
+            catalog.get_mut(&own).into_iter().for_each(|service| service.is_stopped = true);
+            Ok(())
+        });
+        let world = self.edit(change, answers).await?;
+        self.until_down(&world.catalog, &[name.clone()].into(), answers).await?;
+        Ok(format!("service {name} has stopped; 'pulsar ha start {name}' starts it again"))
+    }
+
+    async fn start(self: &Arc<Self>, name: Name, anew: bool, answers: &Answers) -> Outcome<String> {
+        let own = name.clone();
+        let change: Change = Box::new(move |world, catalog| {
+            let is_up = !find(catalog, &own)?.is_stopped && world.is_ready(&own);
+            let edition = catalog.edition;
+            if let Some(service) = catalog.get_mut(&own).filter(|_| anew || !is_up) {
+                (service.is_stopped, service.edition) = (false, edition);
+            }
+            Ok(())
+        });
+        let world = self.edit(change, answers).await?;
+        let followers = world.catalog.active(&find(&world.catalog, &name)?.seat).map(|service| service.name.clone());
+        let mut names = vec![name.clone()];
+        names.extend(followers.skip_while(|other| *other != name).skip(1));
+        self.until_ready(&names, answers).await
+    }
+
+    async fn move_to(self: &Arc<Self>, name: Name, to: Option<String>, answers: &Answers) -> Outcome<String> {
+        let to = to.map(|to| find_node(&self.node.config(), &to).map(|(id, _)| id)).transpose()?;
+        let own = name.clone();
+        let change: Change = Box::new(move |world, catalog| {
+            let service = find(&world.catalog, &own)?;
+            let Some(&(owner, term)) = world.holders.get(&service.seat) else {
+                return Err(Failure::new(format!("service {own} runs nowhere; 'pulsar ha status {own}' says why")));
+            };
+            if to == Some(owner) {
+                return Ok(());
+            }
+            if !world.others_for(&service.seat, owner).any(|other| to.is_none_or(|to| to == other)) {
+                let reasons = world.refusals_of(&service.seat, |node| node != owner && to.is_none_or(|to| to == node));
+                return Err(Failure::new(format!("service {own} cannot move: {reasons}")));
+            }
+            catalog.moves.insert(service.seat.clone(), Move { term, to });
+            Ok(())
+        });
+        let world = self.edit(change, answers).await?;
+        let seat = &find(&world.catalog, &name)?.seat;
+        let names = Vec::from_iter(world.catalog.active(seat).map(|service| service.name.clone()));
+        let ready = self.until_ready(&names, answers).await?;
+        match (to, self.look().await?.holder(seat)) {
+            (Some(to), holder) if holder != Some(to) => {
+                let to = node_name(&world.config, to);
+                Err(Failure::new(format!("{to} could not run it, so {ready}; 'pulsar ha logs {name} --node {to}' shows why")))
+            }
+            _ => Ok(ready),
+        }
+    }
+
+    async fn standby(self: &Arc<Self>, name: &str, cancel: bool, answers: &Answers) -> Outcome<String> {
+        let (node, name) = find_node(&self.node.config(), name).map(|(id, node)| (id, node.name.clone()))?;
+        let own = name.clone();
+        let change: Change = Box::new(move |world, catalog| {
+            catalog.standby.retain(|other| *other != node && world.config.nodes.contains_key(other));
+            if cancel {
+                return Ok(());
+            }
+            if let Some(seat) = world.seats_of(node).find(|seat| world.others_for(seat, node).next().is_none()) {
+                let reasons = world.refusals_of(seat, |other| other != node);
+                return Err(Failure::new(format!("{own} must keep service {seat} until you stop it: {reasons}")));
+            }
+            catalog.standby.push(node);
+            Ok(())
+        });
+        let world = self.edit(change, answers).await?;
+        if cancel {
+            return Ok(format!("{name} takes services again; 'pulsar ha move' brings some back"));
+        }
+        let moving = world.seats_of(node).flat_map(|seat| world.catalog.active(seat));
+        let ready = self.until_ready(&Vec::from_iter(moving.map(|service| service.name.clone())), answers).await?;
+        Ok(format!("{ready}\n{name} is on standby; 'pulsar node standby {name} --cancel' ends that").trim_start().into())
+    }
+}

@@ -1,0 +1,166 @@
+//! Waits until the owners have acted on a change, and says why if they never will.
+
+use super::{Answers, find};
+use crate::catalog::{Catalog, Service};
+use crate::handover::Mark;
+use crate::messages::ServiceState;
+use crate::world::World;
+use crate::{Name, Part, Services};
+use cluster::NodeId;
+use node::failure::{Failure, Outcome};
+use node::report::answer::Answer;
+use node::report::status::node_name;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The pause between two looks at the state.
+const LOOK: Duration = Duration::from_millis(50);
+/// A command tells its client this often that it still waits.
+const PROGRESS: Duration = Duration::from_secs(1);
+/// A command gives up after a service has been hopeless for this long. A node that restarts has no offer for a moment.
+const HOPELESS: Duration = Duration::from_secs(1);
+/// The time for a fail-over, which a command allows beyond those of the services.
+const SLACK: Duration = Duration::from_secs(20);
+/// The number of lines that a failed command shows from a service's log.
+const LINES: usize = 10;
+
+impl World {
+    pub(super) fn seats_of(&self, node: NodeId) -> impl Iterator<Item = &Name> {
+        self.holders.iter().filter(move |(_, (holder, _))| *holder == node).map(|(seat, _)| seat)
+    }
+
+    /// Whether a service is ready, and will stay where it is.
+    fn has_arrived(&self, service: &Service) -> bool {
+        let seat = &service.seat;
+        let stays = |&(node, term): &(NodeId, _)| {
+            self.catalog.moves.get(seat).is_none_or(|order| order.term != term)
+                && !(self.catalog.standby.contains(&node) && self.others_for(seat, node).next().is_some())
+        };
+        self.is_ready(&service.name) && self.holders.get(seat).is_some_and(stays)
+    }
+
+    /// The services that will not become ready without help. Each comes with the service that is the cause.
+    fn hopeless(&self) -> BTreeMap<&Name, &Service> {
+        let mut found: BTreeMap<&Name, &Service> = BTreeMap::new();
+        for service in self.catalog.services.iter().filter(|service| !self.is_ready(&service.name)) {
+            let (seat, failed) = (&service.seat, self.history(&service.seat));
+            let before: Vec<&Name> =
+                self.catalog.group(seat).map(|other| &other.name).take_while(|name| **name != service.name).collect();
+            let mut able = self.offers.keys().filter(|node| self.fit(**node, seat) > before.len()).peekable();
+            let is_culprit = failed.failures.last.as_ref().is_none_or(|(name, _)| *name == service.name);
+            let is_lost = able.peek().is_none() || is_culprit && able.all(|node| failed.nodes.contains(node));
+            let is_own = is_lost || self.status_of(service).state == ServiceState::Stuck;
+            let inherited = before.into_iter().chain(&service.spec.after).find_map(|name| found.get(name).copied());
+            found.extend(inherited.or(is_own.then_some(service)).map(|cause| (&service.name, cause)));
+        }
+        found
+    }
+}
+
+/// Paces the looks of a command, and tells its client that it still waits.
+struct Pace<'a> {
+    answers: &'a Answers,
+    told: Instant,
+}
+
+impl Pace<'_> {
+    async fn wait(&mut self, text: impl FnOnce() -> String, done: usize, total: usize) {
+        if self.told.elapsed() >= PROGRESS {
+            self.told = Instant::now();
+            let _ = self.answers.try_send(Answer::Progress { text: text(), done: done as u64, total: total as u64 });
+        }
+        sleep(LOOK).await;
+    }
+}
+
+impl Services {
+    /// Waits until these services are ready. Returns a line about each.
+    pub(super) async fn until_ready(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
+        let mut pace = Pace { answers, told: Instant::now() };
+        let (mut most, mut advanced, mut hoped) = (0, Instant::now(), Instant::now());
+        loop {
+            let world = self.look().await?;
+            let services = names.iter().map(|name| find(&world.catalog, name)).collect::<Outcome<Vec<_>>>()?;
+            let awaited: Vec<&Service> = services.iter().copied().filter(|service| !world.has_arrived(service)).collect();
+            let Some(&first) = awaited.first() else {
+                let place = |service: &Service| {
+                    world.holder(&service.seat).map(|node| node_name(&world.config, node)).unwrap_or_default()
+                };
+                return Ok(Vec::from_iter(services.iter().map(|service| format!("{} runs on {}", service.name, place(service))))
+                    .join("\n"));
+            };
+            let all = &world.catalog.services;
+            let ready = all.iter().filter(|service| world.has_arrived(service)).count();
+            if ready > most {
+                (most, advanced) = (ready, Instant::now());
+            }
+            let hopeless = world.hopeless();
+            let lost = awaited.iter().find_map(|service| Some((*service, *hopeless.get(&service.name)?)));
+            if lost.is_none() {
+                hoped = Instant::now();
+            }
+            let unready = all.iter().filter(|service| !service.is_stopped && !world.has_arrived(service));
+            let limit = unready.map(|service| service.spec.stop_time() + service.spec.start_time()).max().unwrap_or_default();
+            if hoped.elapsed() >= HOPELESS || advanced.elapsed() >= limit + SLACK {
+                let (service, cause) = lost.unwrap_or((first, first));
+                return Err(self.explain(&world, service, cause).await);
+            }
+            pace.wait(|| format!("{} {}", first.name, world.status_of(first).reason), names.len() - awaited.len(), names.len())
+                .await;
+        }
+    }
+
+    /// Says why a service is not ready, with the last lines of the service that is the cause.
+    async fn explain(&self, world: &World, service: &Service, cause: &Service) -> Failure {
+        let (name, status) = (&cause.name, world.status_of(cause));
+        let waits =
+            if *name == service.name { String::new() } else { format!("service {} waits for {name}, and ", service.name) };
+        if cause.is_stopped {
+            return Failure::new(format!("{waits}service {name} is stopped; run 'pulsar ha start {name}'"));
+        }
+        let mut lines = vec![format!("{waits}service {name} {}", status.reason)];
+        if let Some(node) = world.records.get(&cause.seat).and_then(|record| record.node()).filter(|_| status.starts > 0) {
+            let last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().lines;
+            lines.extend((!last.is_empty()).then(|| format!("its last lines on {}:", node_name(&world.config, node))));
+            lines.extend(last.iter().map(|line| format!("  {line}")));
+        }
+        lines.push(format!("the cluster keeps trying; 'pulsar ha stop {name}' or 'pulsar ha remove {name}' ends that"));
+        Failure::new(lines.join("\n"))
+    }
+
+    /// Waits until these services of a durable catalog have ended.
+    pub(super) async fn until_down(&self, catalog: &Catalog, names: &BTreeSet<Name>, answers: &Answers) -> Outcome<()> {
+        let (mut pace, began) = (Pace { answers, told: Instant::now() }, Instant::now());
+        let services: Vec<&Service> = catalog.services.iter().filter(|service| names.contains(&service.name)).collect();
+        let beside = catalog.services.iter().filter(|other| services.iter().any(|service| service.seat == other.seat));
+        let limit = beside.map(|service| service.spec.stop_time()).sum::<Duration>() + SLACK;
+        let mut free_since = BTreeMap::new();
+        loop {
+            let world = self.look().await?;
+            let mut is_down = |service: &&Service| {
+                let Some(record) = world.records.get(&service.seat) else { return true };
+                if world.holder(&service.seat).is_none() {
+                    // An owner that is dead may still have a permit.
+                    let since = *free_since.entry((service.seat.clone(), record.term)).or_insert_with(Instant::now);
+                    return record.mark == Mark::Released || since.elapsed() >= record.mark.delay(&self.timing);
+                }
+                world.live(&service.seat).map(|record| &record.progress).is_some_and(|progress| {
+                    progress.edition >= catalog.edition
+                        && progress.members.get(&service.name).is_none_or(|member| member.runs.is_none())
+                })
+            };
+            let awaited: Vec<&Service> = services.iter().copied().filter(|service| !is_down(service)).collect();
+            let Some(first) = awaited.first() else { return Ok(()) };
+            if began.elapsed() >= limit {
+                let status = world.status_of(first);
+                let node = status.node.unwrap_or_default();
+                return Err(Failure::new(format!(
+                    "service {} has not ended on {node}: it {}; try again later",
+                    first.name, status.reason
+                )));
+            }
+            pace.wait(|| format!("{} is stopping", first.name), services.len() - awaited.len(), services.len()).await;
+        }
+    }
+}

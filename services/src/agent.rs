@@ -1,0 +1,346 @@
+//! A node's part in the services: it offers its means, follows the state, and takes the seats that fall to it.
+//!
+//! Invariants:
+//! - A node that allows no user, and has inherited no seat, runs no task here.
+//! - When the node loses its locks, its keepers and their programs are killed before any call of theirs can continue.
+//! - No lock is taken or released while the daemon hands its locks to the next one.
+//!
+//! Excludes: one seat's term (`seat`), and the commands (`admin`).
+
+use crate::catalog::Term;
+use crate::lock::{self, Lock};
+use crate::report::Overview;
+use crate::store::{self, Store};
+use crate::world::{Offer, World};
+use crate::{Machine, Name, Part};
+use cluster::membership::Timing;
+use cluster::{Instant, Layer, View, watch};
+use node::Node;
+use node::failure::{Failure, Outcome};
+use parking_lot::Mutex;
+use sld::ObjectId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock};
+use tokio::time::{sleep, timeout};
+
+/// The notice that the state has changed.
+const CHANGED: ObjectId = ObjectId::Task(u32::MAX - 2, 2);
+/// The notice that asks each node to bring its offer up to date.
+const OFFER: ObjectId = ObjectId::Task(u32::MAX - 2, 3);
+/// How often the node looks at its own means.
+const TICK: Duration = Duration::from_millis(500);
+/// The node reads the state after this many ticks without a notice. The reads come from its cache.
+const TICKS_MAX: u32 = 10;
+/// How long a node may take to renew its offer for another one.
+const OFFER_TIME_MAX: Duration = Duration::from_secs(3);
+/// How long a report waits for the state.
+const REPORT_TIME_MAX: Duration = Duration::from_millis(600);
+/// A report uses an older state until a read has taken this long.
+const READ_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long a daemon that stops waits for its services.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(120);
+
+/// How far this node has got with a seat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// The node takes the seat or leaves it, and gives no permits.
+    Passing,
+    Held,
+    /// The keeper expects a restart of the daemon.
+    Warned,
+}
+
+/// The daemon's plans.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Plans {
+    pub has_resumed: bool,
+    pub restarts: bool,
+    pub closes: bool,
+}
+
+/// The services on one node.
+pub struct Services {
+    pub(crate) node: Arc<Node>,
+    pub(crate) machine: Arc<dyn Machine>,
+    pub(crate) timing: Timing,
+    /// The newest state that this node has read.
+    pub(crate) world: watch::Sender<Option<Arc<World>>>,
+    pub(crate) seats: watch::Sender<BTreeMap<Name, Stage>>,
+    pub(crate) plans: watch::Sender<Plans>,
+    /// Shared while a lock is taken or released.
+    pub(crate) gate: Arc<RwLock<()>>,
+    /// Held by the command that changes the catalog.
+    pub(crate) editing: tokio::sync::Mutex<()>,
+    /// Orders the reads, so that `world` never goes back.
+    reading: Arc<tokio::sync::Mutex<()>>,
+    /// The start of the first read since the last successful one, and the last error.
+    unread: Mutex<Option<(Instant, String)>>,
+    /// The offer that is durable, with its file system.
+    offered: tokio::sync::Mutex<Option<(cluster::FsId, Offer)>>,
+    has_agent: AtomicBool,
+    wake: Notify,
+}
+
+/// The keepers expect a restart of the daemon until this is dropped.
+pub struct Restarting {
+    services: Arc<Services>,
+    _gate: Option<OwnedRwLockWriteGuard<()>>,
+}
+
+impl Drop for Restarting {
+    fn drop(&mut self) {
+        self.services.plans.send_modify(|plans| plans.restarts = false);
+    }
+}
+
+pub(crate) fn is_recovered(view: &View) -> bool {
+    view.member && view.recovered == Layer::Fs
+}
+
+impl Services {
+    /// Begins to answer other nodes. Call [`Services::resume`] next.
+    #[must_use]
+    pub fn new(node: Arc<Node>, machine: Arc<dyn Machine>, timing: Timing) -> Arc<Services> {
+        let services = Arc::new(Services {
+            node,
+            machine,
+            timing,
+            world: watch::Sender::new(None),
+            seats: watch::Sender::new(BTreeMap::new()),
+            plans: watch::Sender::new(Plans::default()),
+            gate: Arc::default(),
+            editing: tokio::sync::Mutex::default(),
+            reading: Arc::default(),
+            unread: Mutex::default(),
+            offered: tokio::sync::Mutex::default(),
+            has_agent: AtomicBool::new(false),
+            wake: Notify::new(),
+        });
+        services.listen();
+        services
+    }
+
+    fn listen(self: &Arc<Self>) {
+        let weak = Arc::downgrade(self);
+        self.node.locks().0.on_lost(Box::new(move |objects| {
+            let Some(this) = weak.upgrade() else { return false };
+            if objects.contains(&lock::SEATS) {
+                this.strike_all();
+            }
+            true
+        }));
+        let weak = Arc::downgrade(self);
+        self.node.notices().on_notice(Box::new(move |object| {
+            let this = weak.upgrade()?;
+            Some(Box::pin(async move {
+                match object {
+                    CHANGED => this.wake.notify_one(),
+                    OFFER => this.renew_offer().await,
+                    _ => {}
+                }
+            }))
+        }));
+        let weak = Arc::downgrade(self);
+        self.node.answer_for_services(Arc::new(move |question| {
+            let this = weak.upgrade();
+            Box::pin(async move {
+                let (this, (name, part)) = this.zip(serde_json::from_value::<(Name, Part)>(question.get("log")?.clone()).ok())?;
+                serde_json::to_value(this.machine.log(&name, part).await).ok()
+            })
+        }));
+    }
+
+    fn strike_all(&self) {
+        let seats: Vec<Name> = self.seats.borrow().keys().cloned().collect();
+        seats.iter().for_each(|seat| self.machine.strike(seat));
+    }
+
+    /// Continues the seats whose locks this daemon has inherited, and kills the programs of all others. Serve no mount before this
+    /// has returned. `has_locks`: see [`crate::has_seats`].
+    pub async fn resume(self: &Arc<Self>, has_locks: bool) {
+        let left = self.machine.leftovers();
+        self.seats.send_modify(|seats| seats.extend(left.iter().map(|seat| (seat.clone(), Stage::Passing))));
+        if has_locks {
+            let _ = self.node.cluster().view().wait_for(|view| is_recovered(view)).await;
+        }
+        let life = lock::life(&self.node);
+        for seat in &left {
+            let life = life.filter(|life| Lock::of(seat).is_held(&self.node, *life));
+            match life {
+                Some(_) => self.set_stage(seat, Stage::Held),
+                None => self.machine.strike(seat),
+            }
+            self.node.spawn(self.clone().continue_seat(seat.clone(), life));
+        }
+        for lock in Lock::all(&self.node).into_iter().filter(|lock| left.iter().all(|seat| Lock::of(seat) != *lock)) {
+            lock.release(&self.node).await;
+        }
+        self.plans.send_modify(|plans| plans.has_resumed = true);
+        self.follow_consent();
+    }
+
+    /// Acts on a change of [`crate::Means::allowed`].
+    pub fn follow_consent(self: &Arc<Self>) {
+        let is_needed = !self.machine.means().allowed.is_empty() || !self.seats.borrow().is_empty();
+        if is_needed && self.plans.borrow().has_resumed && !self.has_agent.swap(true, Ordering::Relaxed) {
+            self.node.spawn(self.clone().act());
+        }
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn set_stage(&self, seat: &Name, stage: Stage) {
+        self.seats.send_if_modified(|seats| seats.insert(seat.clone(), stage) != Some(stage));
+    }
+
+    /// Reads the state.
+    pub(crate) async fn refresh(&self) -> Outcome<Arc<World>> {
+        let _one = self.reading.lock().await;
+        self.read().await
+    }
+
+    async fn read(&self) -> Outcome<Arc<World>> {
+        let now = self.node.cluster().now();
+        let since = self.unread.lock().get_or_insert_with(|| (now, format!("file system {} does not answer", store::FS_NAME))).0;
+        let world = Box::pin(World::load(&self.node)).await.map(Arc::new);
+        *self.unread.lock() = world.as_ref().err().map(|error| (since, error.message.clone()));
+        self.world.send_replace(Some(world.clone()?));
+        world
+    }
+
+    /// Lets all nodes read the state again.
+    pub(crate) fn announce(&self) {
+        let notices = self.node.notices();
+        self.node.spawn(async move { notices.tell(CHANGED).await });
+        self.wake.notify_one();
+    }
+
+    /// Returns when the offers of all nodes are up to date.
+    pub(crate) async fn gather_offers(&self) {
+        let notices = self.node.notices();
+        tokio::join!(notices.tell(OFFER), self.renew_offer());
+    }
+
+    async fn renew_offer(&self) {
+        if self.has_agent.load(Ordering::Relaxed) {
+            let _ = timeout(OFFER_TIME_MAX, self.offer()).await;
+        }
+    }
+
+    /// Writes this node's offer if it has changed. Returns whether it has.
+    async fn offer(&self) -> Outcome<bool> {
+        let mut offered = self.offered.lock().await;
+        let (store, (fs, _)) = (Store::open(&self.node).await?, self.node.filesystem(store::FS_NAME).await?);
+        let life = lock::life(&self.node).ok_or_else(|| Failure::new("this node is no member"))?;
+        let offer = Offer { life, means: self.machine.means(), is_closing: self.plans.borrow().closes };
+        if offered.as_ref().is_some_and(|(known, last)| (*known, last) == (fs, &offer)) {
+            return Ok(false);
+        }
+        *offered = None;
+        store.put(&Offer::key(self.node.cluster().local()), &offer, &|| true).await?;
+        *offered = Some((fs, offer));
+        self.announce();
+        Ok(true)
+    }
+
+    /// Follows the state, and takes seats. Never returns.
+    async fn act(self: Arc<Self>) {
+        let mut views = self.node.cluster().view();
+        let (mut free, mut idle, mut said) = (BTreeMap::new(), TICKS_MAX, None);
+        loop {
+            let view = views.borrow_and_update().clone();
+            let has_state = store::exists(&view.config);
+            if !has_state {
+                self.world.send_replace(Some(Arc::new(World { config: view.config.clone(), ..World::default() })));
+            } else if is_recovered(&view) {
+                let offered = self.offer().await;
+                let mut failure = offered.as_ref().err().cloned();
+                if idle >= TICKS_MAX || !free.is_empty() {
+                    idle = 0;
+                    failure = self.refresh().await.map(|world| self.take_seats(&world, &mut free)).err().or(failure);
+                }
+                if std::mem::replace(&mut said, failure.clone()) != failure {
+                    failure.iter().for_each(|failure| tracing::warn!("this node cannot take services now: {failure}"));
+                }
+            }
+            idle = tokio::select! {
+                biased;
+                changed = views.changed() => if changed.is_ok() { TICKS_MAX } else { return },
+                () = self.wake.notified() => TICKS_MAX,
+                () = sleep(TICK), if has_state => idle + 1,
+            };
+        }
+    }
+
+    /// `free` remembers since when this node has been a candidate for a seat, and after which term.
+    fn take_seats(self: &Arc<Self>, world: &World, free: &mut BTreeMap<(Name, Term), Instant>) {
+        let (now, before) = (self.node.cluster().now(), std::mem::take(free));
+        for (seat, wait) in world.place(self.node.cluster().local()) {
+            let key = (seat.clone(), world.records.get(&seat).map(|record| record.term).unwrap_or_default());
+            let since = before.get(&key).copied().unwrap_or(now);
+            let is_busy = self.seats.borrow().contains_key(&seat) || self.plans.borrow().closes;
+            if now.since(since) >= wait && !is_busy {
+                self.set_stage(&seat, Stage::Passing);
+                self.node.spawn(self.clone().take_seat(seat, key.1));
+            }
+            free.insert(key, since);
+        }
+    }
+
+    /// The services and their problems. This never waits long.
+    pub async fn overview(self: &Arc<Self>) -> Overview {
+        if !store::exists(&self.node.config()) || !self.node.cluster().lease_valid() {
+            return Overview::default();
+        }
+        let fresh = async {
+            let (one, this) = (self.reading.clone().lock_owned().await, self.clone());
+            // The read continues without this caller, and serves the next one.
+            self.node.spawn(async move { drop((this.read().await, one)) });
+            drop(self.reading.lock().await);
+        };
+        let _ = timeout(REPORT_TIME_MAX, fresh).await;
+        let now = self.node.cluster().now();
+        if let Some((_, why)) = self.unread.lock().as_ref().filter(|(since, _)| now.since(*since) >= READ_TIME_MAX) {
+            return Overview::unknown(why);
+        }
+        let world = self.world.borrow().clone();
+        world.map(|world| world.overview()).unwrap_or_default()
+    }
+
+    /// Prepares the keepers for a restart of the daemon. Pass the locks on while the result exists.
+    pub async fn expect_restart(self: &Arc<Self>) -> Restarting {
+        let mut restarting = Restarting { services: self.clone(), _gate: None };
+        restarting._gate = Some(self.gate.clone().write_owned().await);
+        self.plans.send_modify(|plans| plans.restarts = true);
+        let _ = self.seats.subscribe().wait_for(|seats| seats.values().all(|stage| *stage != Stage::Held)).await;
+        restarting
+    }
+
+    /// Stops this node's services, so that other nodes take them at once. Call this before the mounts end.
+    pub async fn close(&self) {
+        self.plans.send_modify(|plans| plans.closes = true);
+        if !self.has_agent.load(Ordering::Relaxed) || !store::exists(&self.node.config()) {
+            return self.strike_all();
+        }
+        // Without a permit the programs are frozen, and cannot end.
+        let is_alone = async {
+            let cluster = self.node.cluster();
+            while cluster.now() < cluster.lease_until() + self.timing.lease {
+                sleep(TICK).await;
+            }
+        };
+        let mut seats = self.seats.subscribe();
+        let ended = async { tokio::join!(self.renew_offer(), seats.wait_for(BTreeMap::is_empty)) };
+        tokio::select! {
+            biased;
+            _ = timeout(CLOSE_TIME_MAX, ended) => {}
+            () = is_alone => {}
+        }
+        let left: Vec<Name> = self.seats.borrow().keys().cloned().collect();
+        for seat in &left {
+            self.machine.clear(seat).await;
+        }
+    }
+}

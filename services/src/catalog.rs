@@ -1,0 +1,250 @@
+//! Everything that the administrator wants: all services in their order, and the nodes on standby.
+//!
+//! Invariants:
+//! - Each service stands after those that it names in `with` and `after`. So no start waits in a cycle.
+//! - No two services have the same address or unit.
+
+use crate::Name;
+use crate::spec::{Mistake, Spec};
+use cluster::{FsId, NodeId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The number of services in a cluster.
+pub(crate) const SERVICES_MAX: usize = 128;
+
+/// Counts the changes of the catalog.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Edition(pub u64);
+
+/// Counts the owners of a seat.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Term(pub u32);
+
+impl Term {
+    pub(crate) fn next(self) -> Term {
+        Term(self.0.wrapping_add(1))
+    }
+}
+
+/// The mount that holds a service's directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Home {
+    pub fs: FsId,
+    /// The mount point in the directory's path. Other nodes may have other ones.
+    pub mount: String,
+}
+
+/// An order to end one term. It has no effect on later ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Move {
+    pub term: Term,
+    pub to: Option<NodeId>,
+}
+
+/// A service in the catalog.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Service {
+    pub name: Name,
+    pub seat: Name,
+    pub spec: Spec,
+    pub home: Option<Home>,
+    /// The last change that needs a new start.
+    pub edition: Edition,
+    pub is_stopped: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Catalog {
+    pub edition: Edition,
+    pub services: Vec<Service>,
+    /// Services that must end before a change can continue.
+    pub retiring: BTreeSet<Name>,
+    /// By seat.
+    pub moves: BTreeMap<Name, Move>,
+    pub standby: Vec<NodeId>,
+    /// The keys of later versions, which this one must keep.
+    #[serde(flatten)]
+    rest: serde_json::Map<String, serde_json::Value>,
+}
+
+impl Catalog {
+    pub(crate) fn get(&self, name: &Name) -> Option<&Service> {
+        self.services.iter().find(|service| service.name == *name)
+    }
+
+    pub(crate) fn get_mut(&mut self, name: &Name) -> Option<&mut Service> {
+        self.services.iter_mut().find(|service| service.name == *name)
+    }
+
+    pub(crate) fn seats(&self) -> impl Iterator<Item = &Name> {
+        self.services.iter().filter(|service| service.seat == service.name).map(|service| &service.name)
+    }
+
+    /// The services of a seat in their order, without those that retire.
+    pub(crate) fn group<'a>(&'a self, seat: &'a Name) -> impl Iterator<Item = &'a Service> {
+        let stays = |name| !self.retiring.contains(name);
+        self.services.iter().filter(move |service| service.seat == *seat && stays(seat) && stays(&service.name))
+    }
+
+    /// The services of a seat that should run. A stopped one holds back those that follow it.
+    pub(crate) fn active<'a>(&'a self, seat: &'a Name) -> impl Iterator<Item = &'a Service> {
+        self.group(seat).take_while(|service| !service.is_stopped)
+    }
+
+    /// The last change that has restarted anything in a seat. Earlier failures do not count.
+    pub(crate) fn basis(&self, seat: &Name) -> Edition {
+        self.group(seat).map(|service| service.edition).max().unwrap_or_default()
+    }
+
+    /// Sets a service's description. Call [`Catalog::arrange`] after the last one.
+    pub(crate) fn set(&mut self, name: &Name, spec: Spec, home: Option<Home>) {
+        let edition = self.edition;
+        let Some(known) = self.get_mut(name) else {
+            return self.services.push(Service {
+                name: name.clone(),
+                seat: name.clone(),
+                spec,
+                home,
+                edition,
+                is_stopped: false,
+            });
+        };
+        if known.spec.differences(&spec).iter().any(|(_, restarts)| *restarts) || known.home != home {
+            known.edition = edition;
+        }
+        (known.spec, known.home) = (spec, home);
+    }
+
+    /// Establishes the invariants, and gives each service its seat.
+    pub(crate) fn arrange(&mut self) -> Result<(), (Name, Mistake)> {
+        if let Some(extra) = self.services.get(SERVICES_MAX) {
+            return Err((extra.name.clone(), Mistake::new("", format!("a cluster can have at most {SERVICES_MAX} services"))));
+        }
+        self.check_sharing()?;
+        let mut sorted = Vec::new();
+        for service in &self.services {
+            self.visit(service, &mut Vec::new(), &mut sorted)?;
+        }
+        self.services = sorted;
+        let seats: BTreeSet<Name> = self.seats().cloned().collect();
+        self.moves.retain(|seat, _| seats.contains(seat));
+        Ok(())
+    }
+
+    fn check_sharing(&self) -> Result<(), (Name, Mistake)> {
+        let mut owners = BTreeMap::new();
+        for service in &self.services {
+            for (key, thing) in service.claims() {
+                if let Some(other) = owners.insert(thing.clone(), &service.name) {
+                    return Err((service.name.clone(), Mistake::new(key, format!("{thing} belongs to service {other} already"))));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends a service to `sorted`, after all that it needs. `path` holds the services that wait for this one.
+    fn visit(&self, service: &Service, path: &mut Vec<Name>, sorted: &mut Vec<Service>) -> Result<(), (Name, Mistake)> {
+        if sorted.iter().any(|done| done.name == service.name) {
+            return Ok(());
+        }
+        path.push(service.name.clone());
+        let with = service.spec.with.iter().map(|name| ("with", name));
+        for (key, name) in with.chain(service.spec.after.iter().map(|name| ("after", name))) {
+            let mistake = |text| (service.name.clone(), Mistake::new(key, text));
+            if let Some(first) = path.iter().position(|waiting| waiting == name) {
+                let cycle: Vec<&str> = path[first..].iter().chain([name]).map(Name::as_str).collect();
+                return Err(mistake(format!("the services would wait for each other: {}", cycle.join(" needs "))));
+            }
+            let needed = self.get(name).ok_or_else(|| mistake(format!("it needs service {name}, which would not exist")))?;
+            self.visit(needed, path, sorted)?;
+        }
+        path.pop();
+        let leader = sorted.iter().find(|done| Some(&done.name) == service.spec.with.as_ref());
+        let seat = leader.map_or(&service.name, |leader| &leader.seat).clone();
+        sorted.push(Service { seat, ..service.clone() });
+        Ok(())
+    }
+
+    /// The services that must end before `next` takes effect. Another seat could otherwise start what they still have.
+    pub(crate) fn must_retire_for(&self, next: &Catalog) -> BTreeSet<Name> {
+        let claims = next.services.iter().flat_map(|service| service.claims().map(|(_, thing)| (thing, &service.name)));
+        let owners: BTreeMap<String, &Name> = claims.collect();
+        let must = |old: &&Service| {
+            next.get(&old.name).is_none_or(|new| new.seat != old.seat)
+                || old.claims().any(|(_, thing)| owners.get(&thing).is_some_and(|owner| **owner != old.name))
+        };
+        self.services.iter().filter(must).map(|service| service.name.clone()).collect()
+    }
+
+    /// Describes the way to `next`, in one line for each service that changes.
+    pub(crate) fn plan_for(&self, next: &Catalog) -> Vec<String> {
+        let line = |new: &Service| {
+            let Some(old) = self.get(&new.name) else { return Some(format!("add {}", new.name)) };
+            let mut keys: Vec<&str> = old.spec.differences(&new.spec).into_iter().map(|(key, _)| key).collect();
+            keys.extend((keys.is_empty() && old.seat != new.seat).then_some("group"));
+            let restarts = (old.edition != new.edition || old.seat != new.seat) && !new.is_stopped;
+            let effect = if restarts { "and restart it" } else { "without a restart" };
+            (!keys.is_empty()).then(|| format!("change {} ({}), {effect}", new.name, keys.join(", ")))
+        };
+        let gone = self.services.iter().filter(|old| next.get(&old.name).is_none());
+        gone.map(|old| format!("remove {}", old.name)).chain(next.services.iter().filter_map(line)).collect()
+    }
+}
+
+impl Service {
+    /// The things that only one service can have, each with its key.
+    fn claims(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let addresses = self.spec.ip.iter().map(|address| ("ip", format!("the address {}", address.ip)));
+        addresses.chain(self.spec.unit.iter().map(|unit| ("unit", format!("the unit {unit}"))))
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// Reads sections such as `a.with = 'b'`. Each service gets a command.
+    pub(crate) fn catalog(lines: &str) -> Result<Catalog, (Name, Mistake)> {
+        let mut names: Vec<&str> = lines.lines().filter_map(|line| line.split(['.', ' ']).next()).collect();
+        names.dedup();
+        let commands: String = names.iter().map(|name| format!("{name}.command = ['true']\n")).collect();
+        let keys: Vec<&str> = lines.lines().filter(|line| line.contains('=')).collect();
+        let mut catalog = Catalog::default();
+        for entry in crate::language::read(format!("[service]\n{commands}{}", keys.join("\n")).as_bytes()).unwrap() {
+            catalog.set(&entry.name, entry.spec, None);
+        }
+        catalog.arrange().map(|()| catalog)
+    }
+
+    #[test]
+    fn services_follow_what_they_need() {
+        let catalog = catalog("a.with = 'g'\na.after = 'x'\nx.after = 'b'\nb.with = 'g'\ng").unwrap();
+        let order: Vec<_> = catalog.services.iter().map(|service| format!("{}:{}", service.seat, service.name)).collect();
+        assert_eq!(order, ["g:g", "g:b", "x:x", "g:a"]);
+    }
+
+    #[test]
+    fn cycles_and_shared_addresses_are_refused() {
+        let text = |lines| catalog(lines).unwrap_err().1.text;
+        assert!(text("a.after = 'b'\nb.with = 'a'").ends_with("a needs b needs a"));
+        assert!(text("a.after = 'a'").ends_with("a needs a"));
+        assert!(text("a.with = 'b'").contains("service b"));
+        assert!(text("a.ip = '::2'\nb.ip = '::2%eth0'").contains("belongs to service a"));
+    }
+
+    #[test]
+    fn services_retire_before_others_take_their_place() {
+        let before = catalog("a.ip = '::2'\nb\nc.with = 'b'\nd\ne").unwrap();
+        let after = catalog("a\nb.ip = '::2'\nc\ne.check = 'true'").unwrap();
+        assert_eq!(Vec::from_iter(before.must_retire_for(&after).iter().map(Name::as_str)), ["a", "c", "d"]);
+    }
+
+    #[test]
+    fn keys_of_later_versions_survive() {
+        let catalog: Catalog = serde_json::from_str(r#"{"troupes":[1],"standby":[2]}"#).unwrap();
+        assert!(serde_json::to_string(&catalog).unwrap().contains(r#""troupes":[1]"#));
+    }
+}

@@ -1,0 +1,149 @@
+//! Keeps two owners of a seat apart in time.
+//!
+//! An owner's permits end one *grace* after its node lease. So an election, which can outlast a lease, disturbs no service. The
+//! lock passes on at least half a grace after the lease has ended, and the successor then waits one more grace. That leaves the old
+//! keeper half a grace to freeze its programs.
+//!
+//! A crash frees the lock at once, and the keeper then kills its programs at once. But a keeper that expects a restart keeps them
+//! until its permit ends. So the owner first marks the seat, and a successor that finds the mark waits for a whole permit.
+//!
+//! Invariant: the durable mark is `Restarting` whenever the keeper may expect a restart.
+//!
+//! Excludes: the fence for files, which needs no clock (`seat`).
+
+use crate::messages::Permit;
+use cluster::Instant;
+use cluster::membership::Timing;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The owner's word to its successor.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Mark {
+    /// Nothing of the seat runs.
+    #[default]
+    Released,
+    /// The keeper ends its programs with the daemon.
+    Held,
+    /// The keeper may outlive the daemon.
+    Restarting,
+}
+
+fn grace(timing: &Timing) -> Duration {
+    timing.dead.saturating_sub(timing.lease)
+}
+
+impl Mark {
+    /// How long a successor waits after it has got the lock.
+    #[must_use]
+    pub fn delay(self, timing: &Timing) -> Duration {
+        match self {
+            Mark::Released => Duration::ZERO,
+            Mark::Held => grace(timing),
+            Mark::Restarting => timing.dead + grace(timing) / 2,
+        }
+    }
+}
+
+/// A mark, with the number of changes before it. The same mark may be on its way to the disks twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Marking {
+    /// The mark.
+    pub mark: Mark,
+    changes: u64,
+}
+
+impl Marking {
+    /// The last marking of a term.
+    pub const RELEASED: Marking = Marking { mark: Mark::Released, changes: u64::MAX };
+}
+
+/// The owner's side of one term, in one daemon.
+#[derive(Clone, Debug)]
+pub struct Tenure {
+    grace: Duration,
+    marking: Marking,
+    /// The last permit that was issued.
+    serial: u64,
+    /// The newest permit that the keeper has confirmed.
+    confirmed: u64,
+    /// The first and the last of the newest permits that have announced a restart.
+    warned: Option<(u64, u64)>,
+}
+
+impl Tenure {
+    /// Begins with a new keeper. The mark `Held` must be durable.
+    #[must_use]
+    pub fn new(timing: &Timing) -> Tenure {
+        Tenure { grace: grace(timing), marking: Marking { mark: Mark::Held, changes: 0 }, serial: 0, confirmed: 0, warned: None }
+    }
+
+    /// Continues with the keeper of the previous daemon, whose newest permit has this serial number.
+    #[must_use]
+    pub fn resume(timing: &Timing, serial: u64) -> Tenure {
+        let marking = Marking { mark: Mark::Restarting, changes: 0 };
+        Tenure { marking, serial, confirmed: serial, warned: Some((serial, serial)), ..Tenure::new(timing) }
+    }
+
+    /// Notes the newest permit that the keeper has.
+    pub fn confirm(&mut self, serial: u64) {
+        self.confirmed = serial;
+    }
+
+    /// The number of permits that the keeper has not confirmed.
+    #[must_use]
+    pub fn unconfirmed(&self) -> u64 {
+        self.serial.saturating_sub(self.confirmed)
+    }
+
+    /// The marking that the owner must make durable next.
+    pub fn marking(&mut self, wants_restart: bool) -> Marking {
+        let may_expect = self.warned.is_some_and(|(_, last)| self.confirmed <= last);
+        let mark = if wants_restart || may_expect { Mark::Restarting } else { Mark::Held };
+        if mark != self.marking.mark {
+            self.marking = Marking { mark, changes: self.marking.changes + 1 };
+        }
+        self.marking
+    }
+
+    /// Issues a permit. The node must have held the seat's lock after it read `lease_until`. `stored` is the durable marking.
+    pub fn permit(&mut self, lease_until: Instant, is_calm: bool, wants_restart: bool, stored: Option<Marking>) -> Permit {
+        let expects_restart = wants_restart && stored == Some(self.marking(wants_restart));
+        self.serial += 1;
+        if expects_restart {
+            let first = self.warned.filter(|(_, last)| last + 1 == self.serial).map_or(self.serial, |(first, _)| first);
+            self.warned = Some((first, self.serial));
+        }
+        let until = if lease_until == Instant(0) { lease_until } else { lease_until + self.grace };
+        Permit { serial: self.serial, until, is_calm: is_calm && !wants_restart, expects_restart }
+    }
+
+    /// Whether the keeper would keep its programs if the daemon ended now.
+    #[must_use]
+    pub fn is_warned(&self) -> bool {
+        self.warned.is_some_and(|(first, last)| last == self.serial && self.confirmed >= first)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_mark_surrounds_the_warning() {
+        let (mut tenure, lease) = (Tenure::new(&Timing::default()), Instant(1));
+        let held = tenure.marking(false);
+        assert!(!tenure.permit(lease, true, true, Some(held)).expects_restart);
+        let first = tenure.marking(true);
+        let warning = tenure.permit(lease, true, true, Some(first));
+        assert!(warning.expects_restart && !tenure.is_warned());
+        tenure.confirm(warning.serial);
+        assert!(tenure.is_warned());
+        let all_clear = tenure.permit(lease, true, false, Some(first));
+        assert_eq!(tenure.marking(false).mark, Mark::Restarting);
+        tenure.confirm(all_clear.serial);
+        assert_eq!(tenure.marking(false).mark, Mark::Held);
+        assert!(!tenure.permit(lease, true, true, Some(first)).expects_restart, "the mark Held may still land");
+    }
+}

@@ -1,0 +1,139 @@
+use super::*;
+use crate::messages::Edition;
+use crate::spec::Spec;
+
+const STEP: Duration = Duration::from_millis(100);
+
+/// A keeper whose programs start and end at once.
+struct Bench {
+    keeper: Keeper,
+    now: Instant,
+    members: Vec<Member>,
+    is_calm: bool,
+    is_healthy: bool,
+    obeys: bool,
+    done: Vec<String>,
+}
+
+fn name(text: &str) -> Name {
+    text.parse().unwrap()
+}
+
+impl Bench {
+    fn new(names: &[&str], check: Option<&str>) -> Bench {
+        let spec = Spec { command: vec!["true".into()], check: check.map(Into::into), ..Spec::default() };
+        let member =
+            |text: &&str| Member { name: name(text), edition: Edition(1), gate: Gate::Open, spec: spec.clone(), mount: None };
+        let members = names.iter().map(member).collect();
+        let (keeper, now) = (Keeper::new(Instant(0)), Instant(0));
+        Bench { keeper, now, members, is_calm: true, is_healthy: true, obeys: true, done: Vec::new() }
+    }
+
+    fn step(&mut self, input: Input) {
+        for action in self.keeper.step(self.now, input) {
+            let (word, answer) = match action {
+                Action::Start(member) => (format!("+{}", member.name), Some(Input::Started(member.name))),
+                Action::Stop(name) => (format!("-{name}"), self.obeys.then_some(Input::Gone(name))),
+                Action::Kill(name) => (format!("!{name}"), self.obeys.then_some(Input::Gone(name))),
+                Action::Check(name, ..) => {
+                    (String::new(), Some(Input::Checked(name, self.is_healthy.then_some(()).ok_or("no".into()))))
+                }
+                Action::Note(..) => (String::new(), None),
+                other => (format!("{other:?}"), None),
+            };
+            self.done.extend(Some(word).filter(|word| !word.is_empty()));
+            answer.into_iter().for_each(|answer| self.step(answer));
+        }
+    }
+
+    /// Lets time pass with permits. Returns the actions since the last call.
+    fn pass(&mut self, seconds: u32) -> String {
+        for _ in 0..seconds * 10 {
+            self.now = self.now + STEP;
+            let permit = Permit { until: self.now + 30 * STEP, is_calm: self.is_calm, ..Permit::default() };
+            self.step(Input::Directive(Directive {
+                permit,
+                orders: Some(Orders { members: self.members.clone(), ..Orders::default() }),
+            }));
+        }
+        std::mem::take(&mut self.done).join(" ")
+    }
+
+    fn exit(&mut self, text: &str) {
+        self.step(Input::Exited(name(text), "has exited".into()));
+    }
+}
+
+#[test]
+fn groups_start_in_order_and_stop_reversed() {
+    let mut bench = Bench::new(&["a", "b", "c"], None);
+    assert_eq!(bench.pass(5), "Thaw +a +b +c");
+    bench.members[1].edition = Edition(2);
+    assert_eq!(bench.pass(5), "-c -b +b +c");
+    bench.members[0].gate = Gate::Wait(String::new());
+    bench.members.remove(1);
+    assert_eq!(bench.pass(5), "-b");
+    bench.members[0].gate = Gate::Shut(String::new());
+    assert_eq!(bench.pass(5), "-c -a");
+    assert!(bench.keeper.report().progress.is_idle());
+}
+
+#[test]
+fn the_second_failure_ends_the_term() {
+    let mut bench = Bench::new(&["a", "b"], None);
+    bench.pass(5);
+    bench.exit("a");
+    assert_eq!(bench.pass(601), "-b !a +a +b");
+    bench.exit("b");
+    assert_eq!(bench.pass(599), "!b +b", "the first failure has expired");
+    bench.exit("b");
+    assert_eq!(bench.pass(5), "!b -a");
+    assert!(bench.keeper.is_finished());
+}
+
+#[test]
+fn only_three_calm_misses_are_a_failure() {
+    let mut bench = Bench::new(&["a"], Some("true"));
+    bench.pass(1);
+    bench.is_healthy = false;
+    assert_eq!(bench.pass(4), "");
+    bench.is_calm = false;
+    assert_eq!(bench.pass(100), "");
+    bench.is_calm = true;
+    assert_eq!(bench.pass(2), "-a +a");
+    assert_eq!((bench.pass(58), bench.pass(2)), (String::new(), "-a".into()), "a start has its own time");
+}
+
+#[test]
+fn a_check_across_a_recovery_is_void() {
+    let mut bench = Bench::new(&["a"], Some("true"));
+    bench.pass(1);
+    bench.keeper.runs[0].check = Check::Running { counts: true };
+    for is_calm in [false, true] {
+        bench.is_calm = is_calm;
+        bench.pass(1);
+    }
+    bench.step(Input::Checked(name("a"), Err("no".into())));
+    assert_eq!(bench.keeper.runs[0].misses, 0);
+}
+
+#[test]
+fn programs_freeze_without_a_permit() {
+    let mut bench = Bench::new(&["a"], None);
+    bench.pass(2);
+    bench.now = bench.keeper.until();
+    bench.exit("a");
+    assert_eq!(bench.pass(0), "Freeze");
+    assert_eq!(bench.pass(2), "Thaw !a +a");
+    bench.step(Input::DaemonGone);
+    assert_eq!(bench.pass(1), "Abort");
+}
+
+#[test]
+fn a_deaf_program_is_killed_then_stuck() {
+    let mut bench = Bench::new(&["a"], None);
+    bench.pass(2);
+    (bench.obeys, bench.members) = (false, Vec::new());
+    assert_eq!((bench.pass(30), bench.pass(11)), ("-a".into(), "!a".into()));
+    assert_eq!(bench.keeper.report().progress.members[&name("a")].state, ServiceState::Stuck);
+}

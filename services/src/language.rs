@@ -1,0 +1,249 @@
+//! The file of `pulsar apply`: a section `[service.NAME]` for each service, with the options of `pulsar ha add` as its keys.
+
+use crate::Name;
+use crate::catalog::SERVICES_MAX;
+use crate::spec::{self, Spec};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::str::FromStr;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+/// The size limit of the file.
+pub const BYTES_MAX: usize = 256 << 10;
+const KEYS: &str = "command, unit, ip, dir, check, with, after, on, user, env, start_time and stop_time";
+
+/// A service, with the places of its keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// Its name.
+    pub name: Name,
+    /// Its description.
+    pub spec: Spec,
+    /// The line of each key. The empty key stands for the section.
+    pub lines: BTreeMap<String, usize>,
+}
+
+impl Entry {
+    /// The line of a key, or else that of the section.
+    #[must_use]
+    pub fn line(&self, key: &str) -> Option<usize> {
+        self.lines.get(key).or_else(|| self.lines.get("")).copied()
+    }
+}
+
+/// A mistake, with the number of its line.
+pub type LineMistake = (usize, String);
+
+/// The offsets at which the lines of a text end.
+struct Lines(Vec<usize>);
+
+impl Lines {
+    fn of(bytes: &[u8]) -> Lines {
+        Lines(bytes.iter().enumerate().filter(|(_, byte)| **byte == b'\n').map(|(at, _)| at).collect())
+    }
+
+    fn at(&self, offset: usize) -> usize {
+        self.0.partition_point(|end| *end < offset) + 1
+    }
+}
+
+/// Reads the services of a file, in their order.
+///
+/// # Errors
+/// The first mistake.
+pub fn read(bytes: &[u8]) -> Result<Vec<Entry>, LineMistake> {
+    if bytes.len() > BYTES_MAX {
+        return Err((1, format!("the file exceeds {} KiB", BYTES_MAX >> 10)));
+    }
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    let lines = Lines::of(bytes);
+    let text = std::str::from_utf8(bytes).map_err(|error| {
+        let encoding = if matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) { "UTF-16" } else { "another encoding" };
+        (lines.at(error.valid_up_to()), format!("the file has {encoding}; save it as UTF-8"))
+    })?;
+    let top = DeTable::parse(text).map_err(|error| {
+        let at = error.span().map_or(0, |span| span.start);
+        let has_curls = text.lines().nth(lines.at(at) - 1).is_some_and(|line| line.contains(['“', '”', '‘', '’']));
+        (lines.at(at), format!("{}{}", error.message(), if has_curls { "; use straight quotes" } else { "" }))
+    })?;
+    let mut sections = Vec::new();
+    for (key, value) in top.get_ref() {
+        match value.get_ref() {
+            DeValue::Table(all) if key.get_ref().eq_ignore_ascii_case("service") => sections.extend(all),
+            _ => {
+                return Err((
+                    lines.at(key.span().start),
+                    format!("{:?} is unknown; write sections like [service.NAME]", key.get_ref()),
+                ));
+            }
+        }
+    }
+    sections.sort_by_key(|(name, _)| name.span().start);
+    let mut entries: Vec<Entry> = Vec::new();
+    for (name, section) in sections {
+        let line = lines.at(name.span().start);
+        let name: Name = name.get_ref().parse().map_err(|why| (line, why))?;
+        if entries.iter().any(|entry| entry.name == name) {
+            return Err((line, format!("service {name} has two sections")));
+        }
+        if entries.len() == SERVICES_MAX {
+            return Err((line, format!("a cluster can have at most {SERVICES_MAX} services")));
+        }
+        entries.push(entry(name, line, section, &lines)?);
+    }
+    Ok(entries)
+}
+
+fn entry(name: Name, line: usize, section: &Spanned<DeValue<'_>>, lines: &Lines) -> Result<Entry, LineMistake> {
+    let DeValue::Table(pairs) = section.get_ref() else {
+        return Err((line, format!("{name} must stand in a section like [service.NAME], with single brackets")));
+    };
+    let mut entry = Entry { name, spec: Spec::default(), lines: [(String::new(), line)].into() };
+    let mut pairs = Vec::from_iter(pairs);
+    pairs.sort_by_key(|(key, _)| key.span().start);
+    for (key, value) in pairs {
+        let (line, key) = (lines.at(key.span().start), key.get_ref().to_lowercase().replace('-', "_"));
+        let mistake = |why| (line, format!("service {}: {why}", entry.name));
+        set(&mut entry.spec, &key, value.get_ref()).map_err(mistake)?;
+        if entry.lines.insert(key.clone(), line).is_some() {
+            return Err(mistake(format!("{key} stands twice")));
+        }
+    }
+    match entry.spec.clone().complete() {
+        Ok(spec) => Ok(Entry { spec, ..entry }),
+        Err(mistake) => Err((entry.line(mistake.key).unwrap_or(line), format!("service {}: {}", entry.name, mistake.text))),
+    }
+}
+
+fn set(spec: &mut Spec, key: &str, value: &DeValue<'_>) -> Result<(), String> {
+    let one = || text(key, value);
+    match (key, value) {
+        ("command", DeValue::String(line)) => spec.command = vec!["/bin/sh".into(), "-c".into(), line.to_string()],
+        ("command", _) => spec.command = texts(key, value)?,
+        ("unit", _) => spec.unit = Some(one()?),
+        ("ip", _) => spec.ip = words(key, value)?,
+        ("dir", _) => spec.dir = Some(one()?),
+        ("check", _) => spec.check = Some(one()?),
+        ("with", _) => spec.with = Some(one()?.parse()?),
+        ("after", _) => spec.after = words(key, value)?,
+        ("on", _) => spec.on = words(key, value)?,
+        ("user", _) => spec.user = Some(one()?),
+        ("env", DeValue::Table(pairs)) => {
+            let pairs = pairs.iter().map(|(name, value)| Ok((name.get_ref().to_string(), text(key, value.get_ref())?)));
+            spec.env = pairs.collect::<Result<_, String>>()?;
+        }
+        ("env", _) => spec.env = texts(key, value)?.iter().map(|pair| spec::variable(pair)).collect::<Result<_, _>>()?,
+        ("start_time", _) => spec.start_time = Some(spec::time(&one()?)?),
+        ("stop_time", _) => spec.stop_time = Some(spec::time(&one()?)?),
+        (_, DeValue::Table(_)) => return Err(format!("{key:?} is unknown; write a name with a dot as [service.\"a.b\"]")),
+        _ => return Err(format!("the key {key:?} is unknown; the keys are {KEYS}")),
+    }
+    Ok(())
+}
+
+fn text(key: &str, value: &DeValue<'_>) -> Result<String, String> {
+    match value {
+        DeValue::String(text) => Ok(text.to_string()),
+        DeValue::Integer(number) if number.radix() == 10 => Ok(number.as_str().into()),
+        _ => Err(format!("{key} takes a text in quotes")),
+    }
+}
+
+/// Reads a list, or a single text.
+fn texts(key: &str, value: &DeValue<'_>) -> Result<Vec<String>, String> {
+    match value {
+        DeValue::Array(items) => items.iter().map(|item| text(key, item.get_ref())).collect(),
+        _ => Ok(vec![text(key, value)?]),
+    }
+}
+
+/// Like `texts`, and commas separate the words too.
+fn words<T: FromStr<Err: ToString>>(key: &str, value: &DeValue<'_>) -> Result<Vec<T>, String> {
+    let texts = texts(key, value)?;
+    let words = texts.iter().flat_map(|text| text.split(',')).map(str::trim);
+    words.map(|word| word.parse().map_err(|why: T::Err| why.to_string())).collect()
+}
+
+/// Quotes a text. All control characters are escaped, because the file may go to a terminal.
+fn quote(text: &str) -> String {
+    let escape = |c: char| match c {
+        '"' | '\\' => format!("\\{c}"),
+        '\n' => "\\n".into(),
+        _ if c.is_control() => format!("\\u{:04x}", u32::from(c)),
+        _ => c.into(),
+    };
+    format!("\"{}\"", text.chars().map(escape).collect::<String>())
+}
+
+/// Writes one service as a section.
+pub(crate) fn write(name: &Name, spec: &Spec) -> String {
+    fn list(items: &[impl ToString]) -> Option<String> {
+        let items: Vec<String> = items.iter().map(|item| quote(&item.to_string())).collect();
+        (!items.is_empty()).then(|| format!("[{}]", items.join(", ")))
+    }
+    let one = |text: Option<&str>| text.map(quote);
+    let time = |time: Option<_>| time.map(|time| quote(&humantime::format_duration(time).to_string()));
+    let env: Vec<String> = spec.env.iter().map(|(key, value)| format!("{key} = {}", quote(value))).collect();
+    let pairs = [
+        ("command", list(&spec.command)),
+        ("unit", one(spec.unit.as_deref())),
+        ("ip", list(&spec.ip)),
+        ("dir", one(spec.dir.as_deref())),
+        ("check", one(spec.check.as_deref())),
+        ("with", one(spec.with.as_ref().map(Name::as_str))),
+        ("after", list(&spec.after)),
+        ("on", list(&spec.on)),
+        ("user", one(spec.user.as_deref())),
+        ("env", (!env.is_empty()).then(|| format!("{{ {} }}", env.join(", ")))),
+        ("start_time", time(spec.start_time)),
+        ("stop_time", time(spec.stop_time)),
+    ];
+    let name = if name.as_str().contains('.') { quote(name.as_str()) } else { name.to_string() };
+    let mut section = format!("[service.{name}]");
+    for (key, value) in pairs.into_iter().filter_map(|(key, value)| Some((key, value?))) {
+        let _ = write!(section, "\n{key} = {value}");
+    }
+    section
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_work_as_people_save_them() {
+        let text = "\u{feff}[Service.z]\r\nUNIT = 'db'\r\nip = '::2, ::3'\r\nStart-Time = '2 MIN'\r\n\
+                    [service.\"a.b\"]\r\ncommand = 'echo \"$A\"'\r\nstop_time = 5\r\nenv = { A = \"\\u001b\\\\\\n\", B = 7 }";
+        let entries = read(text.as_bytes()).unwrap();
+        let (first, second) = (&entries[0], &entries[1]);
+        assert_eq!((first.name.as_str(), first.spec.ip.len(), first.spec.start_time().as_secs()), ("z", 2, 120));
+        assert_eq!((second.line("env"), second.line("dir"), &*second.spec.env["B"]), (Some(8), Some(5), "7"));
+        for entry in entries {
+            let printed = write(&entry.name, &entry.spec);
+            let again = read(printed.as_bytes()).unwrap().remove(0);
+            assert!(!printed.contains('\u{1b}') && (again.name, again.spec) == (entry.name, entry.spec), "{printed}");
+        }
+    }
+
+    #[test]
+    fn mistakes_name_their_line() {
+        let deep = format!("\nx = {}", "[".repeat(100_000));
+        let wrong: [(&[u8], usize, &str); 9] = [
+            (b"[service.a]\nunit = 'a'\nchek = 'b'", 3, "the keys are"),
+            (b"[service.a]\nunit = 'a'\nUnit = 'b'", 3, "twice"),
+            (b"\n[service.a]\n", 2, "needs a command"),
+            (b"[service.a]\n\nip = '10.0.0.300'", 3, "no address"),
+            (b"\n\n[services.a]", 3, "[service.NAME]"),
+            ("[service.a]\nunit = “a”".as_bytes(), 2, "straight quotes"),
+            (b"\xff\xfe[\0", 1, "UTF-16"),
+            (b"\n# \xe4", 2, "UTF-8"),
+            (deep.as_bytes(), 2, ""),
+        ];
+        for (bytes, line, words) in wrong {
+            let found = read(bytes).unwrap_err();
+            assert!(found.0 == line && found.1.contains(words), "{found:?} lacks {line} and {words}");
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The machine below the services. The daemon has the real one, and the simulator its own.
+
+use crate::Name;
+use crate::messages::{Directive, Report};
+use cluster::BoxFuture;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+/// The things that a machine has for services.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Means {
+    /// The users that `pulsar allow` has named.
+    pub allowed: Vec<String>,
+    /// The mounts that programs can write to: the name of the file system, and the mount point.
+    pub mounts: Vec<(String, String)>,
+    /// Why the machine can run no keeper, as the end of a sentence about its node.
+    pub obstacle: Option<String>,
+    /// Whether it can run units.
+    pub has_systemd: bool,
+}
+
+/// A connection to a keeper. The keeper takes its end for the end of the daemon.
+pub struct Link {
+    /// The times in these directives are on the cluster's clock.
+    pub directives: mpsc::Sender<Directive>,
+    /// The first report comes unasked.
+    pub reports: mpsc::Receiver<Report>,
+}
+
+/// A part of a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Part {
+    /// This many lines at its end.
+    Last(usize),
+    /// The lines from the `end` of an earlier excerpt on.
+    From(u64),
+}
+
+/// Some lines of a log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Excerpt {
+    /// The lines, with their control characters escaped.
+    pub lines: Vec<String>,
+    /// The offset after the last one.
+    pub end: u64,
+}
+
+/// The machine of a node.
+pub trait Machine: Send + Sync {
+    /// Its means at this moment.
+    fn means(&self) -> Means;
+
+    /// The seats of which an earlier daemon has left anything.
+    fn leftovers(&self) -> Vec<Name>;
+
+    /// Starts a keeper.
+    fn start(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>>;
+
+    /// Connects to the keeper of an earlier daemon.
+    fn connect(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>>;
+
+    /// Kills a seat's keeper and its programs. When this returns, each of them has the signal. It must not wait for the cluster.
+    fn strike(&self, seat: &Name);
+
+    /// Strikes, and removes whatever a seat has left. Returns false if a process is still there.
+    fn clear(&self, seat: &Name) -> BoxFuture<'_, bool>;
+
+    /// Reads a service's output on this machine.
+    fn log(&self, service: &Name, part: Part) -> BoxFuture<'_, Excerpt>;
+}

@@ -1,0 +1,145 @@
+//! The messages between a daemon and a keeper.
+//!
+//! Invariant: a keeper outlives upgrades, so these types only gain fields, and each new field has a default.
+
+pub use crate::catalog::{Edition, Term};
+pub use node::report::status::ServiceState;
+
+use crate::Name;
+use crate::spec::Spec;
+use cluster::Instant;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The right to run a seat's programs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Permit {
+    /// Counts the permits of a term.
+    pub serial: u64,
+    /// The programs must stand still from then on.
+    pub until: Instant,
+    /// Whether the cluster serves its files now. Only then do checks count.
+    pub is_calm: bool,
+    /// Whether the daemon is about to restart. Otherwise its end is a crash.
+    pub expects_restart: bool,
+}
+
+/// Whether a service may run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Gate {
+    /// It should run.
+    Open,
+    /// It may continue, but must not start, for this reason.
+    Wait(String),
+    /// It must not run, for this reason.
+    Shut(String),
+}
+
+/// The mount that holds a service's directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mount {
+    /// The mount point on this node.
+    pub here: String,
+    /// The mount point that the service expects.
+    pub expected: String,
+}
+
+/// A service of the seat.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Its name.
+    pub name: Name,
+    /// A new edition restarts it.
+    pub edition: Edition,
+    /// Whether it may run.
+    pub gate: Gate,
+    /// Its description.
+    pub spec: Spec,
+    /// The mount of its directory.
+    pub mount: Option<Mount>,
+}
+
+/// Everything that a keeper should run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Orders {
+    /// The owner's term.
+    pub term: Term,
+    /// The catalog from which they stem.
+    pub edition: Edition,
+    /// A new basis ends the memory of failures.
+    pub basis: Edition,
+    /// The services, in the order of their starts.
+    pub members: Vec<Member>,
+}
+
+/// From the daemon to the keeper, five times a second.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Directive {
+    /// The newest permit.
+    pub permit: Permit,
+    /// The orders, if they have changed.
+    pub orders: Option<Orders>,
+}
+
+/// The state of one service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Condition {
+    /// Its state.
+    pub state: ServiceState,
+    /// Why it is not running.
+    pub reason: String,
+    /// The edition that it runs, if it has any process or address.
+    pub runs: Option<Edition>,
+    /// The number of its starts in this term.
+    pub starts: u64,
+}
+
+/// The failures of a seat that still count.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Failures {
+    /// Their number.
+    pub count: u32,
+    /// The service of the last one, and what it did.
+    pub last: Option<(Name, String)>,
+}
+
+/// The state of a seat's services.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Progress {
+    /// The `term` of the newest orders.
+    pub term: Term,
+    /// Their `edition`.
+    pub edition: Edition,
+    /// Their `basis`.
+    pub basis: Edition,
+    /// The services that are ordered, or still run.
+    pub members: BTreeMap<Name, Condition>,
+    /// The failures in this term.
+    pub failures: Failures,
+    /// Whether nothing has failed for so long that the failures of earlier terms have expired too.
+    pub is_steady: bool,
+    /// Whether the keeper starts nothing more, so that the seat can move.
+    pub has_given_up: bool,
+}
+
+impl Progress {
+    /// Whether no service has a process or an address.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.members.values().all(|member| member.runs.is_none())
+    }
+}
+
+/// From the keeper to the daemon: after each directive, and after each change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// The newest permit that the keeper has.
+    pub serial: u64,
+    /// The state of the services.
+    pub progress: Progress,
+}

@@ -1,0 +1,272 @@
+//! Chooses the owner of each seat. Every node computes the same choice, and the seat's lock decides every race.
+//!
+//! An owner keeps its seat until it has a reason to yield. A free seat goes to the best candidate. The others follow one by one, in
+//! case that one does not act.
+
+use crate::catalog::{Service, Term};
+use crate::messages::{Gate, Member, Mount, Orders, Progress};
+use crate::spec::ROOT;
+use crate::world::World;
+use crate::{Means, Name};
+use cluster::NodeId;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long each candidate waits for the one before it.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The longest pause after all nodes have failed. With the start itself, the attempts are less than a minute apart.
+const PAUSE_MAX: Duration = Duration::from_secs(50);
+
+/// Why a node cannot run a service. Each text continues a sentence about the node.
+enum Lack {
+    /// It cannot start the service.
+    Mount(String),
+    /// It must not run it either.
+    Right(String),
+}
+
+impl World {
+    /// The place of the first entry in a service's `on` that selects a node.
+    fn preference(&self, node: NodeId, service: &Service) -> Option<usize> {
+        let (info, labels) = (self.config.nodes.get(&node)?, self.config.placement.labels.get(&node));
+        let selects = |selector: &String| match selector.split_once('=') {
+            Some((key, value)) => labels.and_then(|labels| labels.get(key)).is_some_and(|own| own == value),
+            None => *selector == info.name,
+        };
+        if service.spec.on.is_empty() { Some(0) } else { service.spec.on.iter().position(selects) }
+    }
+
+    /// The mount of a service's directory on a node.
+    fn mount(&self, means: &Means, service: &Service) -> Result<Option<Mount>, Lack> {
+        let Some(home) = &service.home else { return Ok(None) };
+        let Some(fs) = self.config.filesystems.get(&home.fs) else {
+            return Err(Lack::Mount("cannot mount the file system of its directory, which is deleted".into()));
+        };
+        let places = means.mounts.iter().filter(|(name, _)| *name == fs.name).map(|(_, dir)| dir);
+        match places.max_by_key(|dir| **dir == home.mount) {
+            None => Err(Lack::Mount(format!("has no writable mount of {}", fs.name))),
+            Some(dir) if *dir != home.mount && service.spec.unit.is_some() => {
+                Err(Lack::Mount(format!("mounts {} in another place, and a unit needs the same one", fs.name)))
+            }
+            Some(dir) => Ok(Some(Mount { here: dir.clone(), expected: home.mount.clone() })),
+        }
+    }
+
+    fn lack(&self, node: NodeId, means: &Means, service: &Service) -> Option<Lack> {
+        let user = service.spec.needs_consent_for();
+        let why = if self.preference(node, service).is_none() {
+            format!("is not among {}", service.spec.on.join(","))
+        } else if !means.allowed.iter().any(|allowed| allowed == user || allowed == ROOT) {
+            format!("does not allow {user} (run 'pulsar allow {user}' there)")
+        } else if let Some(obstacle) = &means.obstacle {
+            obstacle.clone()
+        } else if service.spec.unit.is_some() && !means.has_systemd {
+            "runs no systemd".into()
+        } else {
+            return self.mount(means, service).err();
+        };
+        Some(Lack::Right(why))
+    }
+
+    /// Why a node takes no seat at all.
+    fn absence(&self, node: NodeId) -> Option<&'static str> {
+        match self.config.nodes.get(&node) {
+            None => Some("has left the cluster"),
+            Some(info) if !info.up => Some("is down"),
+            Some(info) if info.leaving => Some("is leaving the cluster"),
+            _ if self.catalog.standby.contains(&node) => Some("is on standby"),
+            _ if self.offers.get(&node).is_some_and(|offer| offer.is_closing) => Some("is stopping"),
+            _ => None,
+        }
+    }
+
+    /// Why a node cannot take a service now, as the end of a sentence about the node.
+    pub(crate) fn why_not(&self, node: NodeId, service: &Service) -> Option<String> {
+        self.absence(node).map(str::to_owned).or_else(|| {
+            let nothing = Means::default();
+            let (Lack::Mount(why) | Lack::Right(why)) =
+                self.lack(node, self.offers.get(&node).map_or(&nothing, |offer| &offer.means), service)?;
+            Some(why)
+        })
+    }
+
+    /// The number of a seat's services that a node could run, from the first one on.
+    pub(crate) fn fit(&self, node: NodeId, seat: &Name) -> usize {
+        self.catalog.active(seat).take_while(|service| self.why_not(node, service).is_none()).count()
+    }
+
+    /// The nodes beside this one that could run all of a seat.
+    pub(crate) fn others_for<'a>(&'a self, seat: &'a Name, node: NodeId) -> impl Iterator<Item = NodeId> {
+        let all = self.catalog.active(seat).count();
+        self.offers.keys().copied().filter(move |other| *other != node && self.fit(*other, seat) == all)
+    }
+
+    /// The nodes that can take a seat, the best one first. `loads` has the number of seats on each.
+    pub(crate) fn candidates(&self, seat: &Name, loads: &BTreeMap<NodeId, usize>) -> Vec<NodeId> {
+        let Some(first) = self.catalog.active(seat).next() else { return Vec::new() };
+        let (record, failed) = (self.records.get(seat), self.history(seat).nodes);
+        let order = self.catalog.moves.get(seat).filter(|order| record.is_some_and(|record| record.term == order.term));
+        let mut nodes: Vec<NodeId> = self.offers.keys().copied().filter(|node| self.fit(*node, seat) > 0).collect();
+        nodes.sort_by_cached_key(|&node| {
+            let is_passed_over = order.is_some_and(|order| order.to.is_some_and(|to| to != node));
+            let is_left = order.is_some() && record.and_then(|record| record.node()) == Some(node);
+            let failure = failed.iter().position(|other| *other == node);
+            (
+                Reverse(self.fit(node, seat)),
+                is_passed_over,
+                is_left,
+                failure,
+                self.preference(node, first),
+                loads.get(&node).copied(),
+            )
+        });
+        nodes
+    }
+
+    /// The free seats that a node can take, each with how long the node must leave it to others.
+    pub(crate) fn place(&self, node: NodeId) -> BTreeMap<Name, Duration> {
+        let mut loads = BTreeMap::new();
+        self.holders.values().for_each(|(holder, _)| *loads.entry(*holder).or_default() += 1);
+        let mut waits = BTreeMap::new();
+        for seat in self.catalog.seats().filter(|seat| !self.holders.contains_key(*seat)) {
+            let candidates = self.candidates(seat, &loads);
+            let Some(best) = candidates.first() else { continue };
+            *loads.entry(*best).or_default() += 1;
+            let rank = (0..).zip(&candidates).find(|(_, candidate)| **candidate == node);
+            waits.extend(rank.map(|(rank, _)| (seat.clone(), self.pause(seat, *best) + PATIENCE * rank)));
+        }
+        waits
+    }
+
+    /// How long a seat stays free before its best candidate tries again.
+    fn pause(&self, seat: &Name, best: NodeId) -> Duration {
+        let history = self.history(seat);
+        if !history.nodes.contains(&best) || self.records.get(seat).is_none_or(|record| !record.progress.has_given_up) {
+            return Duration::ZERO;
+        }
+        let repeats = history.terms.saturating_sub(history.nodes.len() as u32);
+        Duration::from_secs(2u64.saturating_pow(repeats)).min(PAUSE_MAX)
+    }
+
+    /// The orders of an owner for its keeper. `None` if the owner must yield the seat. The owner's own `means` decide, whatever the
+    /// store says about them.
+    pub(crate) fn orders(&self, seat: &Name, (node, term): (NodeId, Term), means: &Means, progress: &Progress) -> Option<Orders> {
+        // The mounts of a new daemon appear a moment after its seats.
+        let runs = |service: &Service| progress.members.get(&service.name).is_some_and(|member| member.runs.is_some());
+        let can_run = |service: &&Service| match self.lack(node, means, service) {
+            Some(Lack::Mount(_)) => runs(service),
+            lack => lack.is_none(),
+        };
+        let fit = self.catalog.active(seat).take_while(can_run).count();
+        let best = self.offers.keys().filter(|other| **other != node).map(|other| self.fit(*other, seat)).max().unwrap_or(0);
+        let is_moved = self.catalog.moves.get(seat).is_some_and(|order| order.term == term);
+        if fit == 0 || best > fit || best == fit && self.absence(node).is_some() || is_moved {
+            return None;
+        }
+        let name = node::report::status::node_name(&self.config, node);
+        let member = |service: &Service| {
+            let awaited = service.spec.after.iter().find(|other| !self.is_ready(other));
+            let gate = match (self.lack(node, means, service), awaited) {
+                _ if service.is_stopped => Gate::Shut("is stopped".into()),
+                (Some(Lack::Right(why)), _) => Gate::Shut(format!("cannot run beside {seat}: {name} {why}")),
+                (Some(Lack::Mount(why)), _) => Gate::Wait(format!("cannot start: {name} {why}")),
+                (None, Some(other)) => Gate::Wait(format!("waits for {other}")),
+                (None, None) => Gate::Open,
+            };
+            let mount = self.mount(means, service).ok().flatten();
+            Member { name: service.name.clone(), edition: service.edition, gate, spec: service.spec.clone(), mount }
+        };
+        let members = self.catalog.group(seat).map(member).collect();
+        Some(Orders { term, edition: self.catalog.edition, basis: self.catalog.basis(seat), members })
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::catalog::Move;
+    use crate::catalog::tests::catalog;
+    use crate::world::{Offer, Record};
+    use cluster::Incarnation;
+    use std::sync::Arc;
+
+    fn means(user: &str) -> Means {
+        Means { allowed: vec![user.into()], ..Means::default() }
+    }
+
+    /// Three nodes that allow root. The third has the label `rack=c`.
+    pub(crate) fn world(lines: &str) -> World {
+        let mut config = node::testing::three();
+        config.placement.labels.insert(NodeId(3), [("rack".into(), "c".into())].into());
+        let offers =
+            (1..=3).map(|id| (NodeId(id), Offer { life: Incarnation(1), means: means(ROOT), is_closing: false })).collect();
+        World { config: Arc::new(config), catalog: catalog(lines).unwrap(), offers, ..World::default() }
+    }
+
+    fn a() -> Name {
+        "a".parse().unwrap()
+    }
+
+    /// The seats that each node takes at once.
+    fn taken(world: &World) -> Vec<String> {
+        let at_once =
+            |id| world.place(NodeId(id)).into_iter().filter(|(_, wait)| wait.is_zero()).map(|(seat, _)| seat.to_string());
+        (1..=3).map(|id| at_once(id).collect()).collect()
+    }
+
+    /// Lets the best candidate take the seat `a`, and give up.
+    fn fail_once(world: &mut World) -> u32 {
+        let best = world.candidates(&a(), &BTreeMap::new())[0];
+        let mut record: Record =
+            world.records.remove(&a()).unwrap_or_default().succeed((best, Incarnation(1)), &world.catalog, &a());
+        record.progress.has_given_up = true;
+        world.records.insert(a(), record);
+        best.0
+    }
+
+    #[test]
+    fn seats_follow_preferences_then_loads() {
+        assert_eq!(taken(&world("a\nb\nc\nd")), ["ad", "b", "c"]);
+        assert_eq!(taken(&world("a.on = 'rack=c, n1'\nb.on = 'n3'\nc.with = 'b'")), ["", "", "ab"]);
+    }
+
+    #[test]
+    fn consent_names_users_or_root() {
+        let mut world = world("a.user = 'www'\nb.user = 'www'\nb.ip = '::2'\nc.user = 'mail'");
+        world.offers.retain(|node, _| node.0 == 2);
+        world.offers.values_mut().for_each(|offer| offer.means = means("www"));
+        assert_eq!(taken(&world), ["", "a", ""]);
+        assert!(world.why_not(NodeId(1), &world.catalog.services[0]).unwrap().contains("pulsar allow www"));
+        assert_eq!(world.orders(&a(), (NodeId(2), Term(1)), &means("mail"), &Progress::default()), None, "the store may lie");
+    }
+
+    #[test]
+    fn failed_nodes_take_turns_within_a_minute() {
+        let mut world = world("a");
+        assert_eq!([(); 4].map(|()| fail_once(&mut world)), [1, 2, 3, 1]);
+        assert_eq!(world.place(NodeId(2))[&a()], Duration::from_secs(2));
+        (0..99).for_each(|_| _ = fail_once(&mut world));
+        assert_eq!(world.place(NodeId(2))[&a()], PAUSE_MAX);
+        world.catalog.services[0].edition.0 += 1;
+        assert_eq!(taken(&world), ["a", "", ""], "a change forgets the failures");
+    }
+
+    #[test]
+    fn a_move_ends_only_one_term() {
+        let mut world = world("a.on = 'n1, n2, n3'");
+        let stays = |world: &World, node, term| {
+            world.orders(&a(), (NodeId(node), Term(term)), &means(ROOT), &Progress::default()).is_some()
+        };
+        world.records.insert(a(), Record::default().succeed((NodeId(1), Incarnation(1)), &world.catalog, &a()));
+        for (to, expected) in [(None, ["", "a", ""]), (Some(NodeId(3)), ["", "", "a"])] {
+            world.catalog.moves.insert(a(), Move { term: Term(1), to });
+            assert_eq!(taken(&world), expected);
+        }
+        assert!(!stays(&world, 1, 1) && stays(&world, 3, 2));
+        world.catalog.standby.push(NodeId(3));
+        assert!(!stays(&world, 3, 2));
+        world.offers.retain(|node, _| node.0 == 3);
+        assert!(stays(&world, 3, 2), "no other node could run it");
+    }
+}

@@ -1,0 +1,189 @@
+//! The part of `pulsar status` that concerns services, as a pure function of their state.
+
+use crate::Name;
+use crate::catalog::Service;
+use crate::messages::ServiceState;
+use crate::store::FS_NAME;
+use crate::world::World;
+use cluster::NodeId;
+use node::report::status::{Level, Problem, ServiceStatus, Status, node_name};
+
+/// A restart and a move explain this many failures. A service with more is failing, even while it runs.
+const FAILURES_USUAL: u32 = 2;
+
+/// The services of a cluster, and their problems.
+#[derive(Clone, Debug, Default)]
+pub struct Overview {
+    /// In the order of their starts.
+    pub services: Vec<ServiceStatus>,
+    /// The problems.
+    pub problems: Vec<Problem>,
+    /// The names of the nodes on standby.
+    pub standby: Vec<String>,
+}
+
+impl Overview {
+    /// The report of a node that cannot read the state.
+    pub(crate) fn unknown(why: &str) -> Overview {
+        let what = format!("this node does not know whether the services run: {why}");
+        let action = format!("solve the other problems first; no service can move while file system {FS_NAME} is out of reach");
+        Overview {
+            problems: vec![Problem { code: "service_down".into(), level: Level::Bad, what, action }],
+            ..Overview::default()
+        }
+    }
+
+    /// Adds all this to the status of a node in the majority.
+    pub fn add_to(self, status: &mut Status) {
+        if status.current {
+            status.nodes.iter_mut().for_each(|node| node.standby = self.standby.contains(&node.name));
+            status.services = self.services;
+            status.problems.extend(self.problems);
+            status.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+        }
+    }
+}
+
+impl World {
+    pub(crate) fn overview(&self) -> Overview {
+        let services: Vec<ServiceStatus> = self.catalog.services.iter().map(|service| self.status_of(service)).collect();
+        let problems = self.catalog.services.iter().zip(&services).filter_map(|(service, status)| self.problem(service, status));
+        let standby = self.catalog.standby.iter().map(|node| node_name(&self.config, *node)).collect();
+        Overview { problems: problems.collect(), services, standby }
+    }
+
+    /// Says why each node cannot take a service.
+    pub(crate) fn refusals(&self, service: &Service) -> Vec<String> {
+        let nodes = self.config.nodes.iter();
+        nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, self.why_not(*id, service)?))).collect()
+    }
+
+    /// Says why some nodes cannot run all of a seat.
+    pub(crate) fn refusals_of(&self, seat: &Name, is_meant: impl Fn(NodeId) -> bool) -> String {
+        let why_not = |id| self.catalog.active(seat).find_map(|service| self.why_not(id, service));
+        let nodes = self.config.nodes.iter().filter(|(id, _)| is_meant(**id));
+        let reasons: Vec<String> = nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, why_not(*id)?))).collect();
+        if reasons.is_empty() { "the cluster has no other node".into() } else { reasons.join(", ") }
+    }
+
+    pub(crate) fn status_of(&self, service: &Service) -> ServiceStatus {
+        let (record, (state, reason)) = (self.records.get(&service.seat), self.state_of(service));
+        let holder = self.holder(&service.seat).filter(|_| state != ServiceState::Stopped);
+        ServiceStatus {
+            name: service.name.to_string(),
+            state,
+            node: holder.map(|node| node_name(&self.config, node)),
+            term: record.map_or(0, |record| record.term.0.into()),
+            reason,
+            seat: service.seat.to_string(),
+            addresses: service.spec.ip.iter().map(ToString::to_string).collect(),
+            starts: record.map_or(0, |record| record.starts(&service.name)),
+            ineligible: self.refusals(service),
+        }
+    }
+
+    /// The last failure of a service that still counts.
+    fn failure_of(&self, service: &Service) -> Option<String> {
+        self.history(&service.seat).failures.last.filter(|(name, _)| *name == service.name).map(|(_, why)| why)
+    }
+
+    /// The stopped service that keeps this one from running. That may be this one itself.
+    pub(crate) fn stopped_before<'a>(&'a self, service: &'a Service) -> Option<&'a Name> {
+        let before = self.catalog.group(&service.seat).take_while(|other| other.name != service.name);
+        [service].into_iter().chain(before).find(|other| other.is_stopped).map(|other| &other.name)
+    }
+
+    /// The state of a service, and its reason as the end of a sentence about the service.
+    fn state_of(&self, service: &Service) -> (ServiceState, String) {
+        let member = self.live(&service.seat).and_then(|record| record.progress.members.get(&service.name));
+        let is_retiring = [&service.name, &service.seat].iter().any(|name| self.catalog.retiring.contains(*name));
+        match (member, self.failure_of(service), self.stopped_before(service)) {
+            (Some(member), ..) if member.runs.is_some() && member.state != ServiceState::Starting => {
+                (member.state, member.reason.clone())
+            }
+            (.., Some(stopped)) if *stopped == service.name => (ServiceState::Stopped, String::new()),
+            (.., Some(stopped)) => (ServiceState::Stopped, format!("follows {stopped}, which is stopped")),
+            _ if is_retiring => {
+                (ServiceState::Waiting, "waits for the end of a change; repeat the command if it was interrupted".into())
+            }
+            _ if self.holder(&service.seat).is_none() && self.offers.keys().all(|node| self.fit(*node, &service.seat) == 0) => {
+                let first = self.catalog.get(&service.seat).unwrap_or(service);
+                (ServiceState::Waiting, format!("has no eligible node: {}", self.refusals(first).join(", ")))
+            }
+            (_, Some(failure), _) => (ServiceState::Failing, failure),
+            (Some(member), ..) => (member.state, member.reason.clone()),
+            (None, ..) => (ServiceState::Waiting, "waits for its next owner".into()),
+        }
+    }
+
+    fn problem(&self, service: &Service, status: &ServiceStatus) -> Option<Problem> {
+        let (name, failures) = (&service.name, self.history(&service.seat).failures.count);
+        let what = format!("service {name} {}", status.reason);
+        let logs = format!("'pulsar ha logs {name}' shows its output");
+        let failing = |level, what| {
+            let action = format!("{logs}; correct the cause, and run 'pulsar ha restart {name}'");
+            Problem { code: "service_failing".into(), level, what, action }
+        };
+        let down = |level, action| Problem { code: "service_down".into(), level, what: what.clone(), action };
+        match (status.state, self.failure_of(service)) {
+            (ServiceState::Stopped, _) => None,
+            (ServiceState::Failing, _) => Some(failing(Level::Bad, what.clone())),
+            (ServiceState::Starting, _) => Some(down(Level::Warning, format!("wait; {logs}"))),
+            (ServiceState::Waiting, _) => Some(down(Level::Bad, format!("'pulsar ha status {name}' shows what each node lacks"))),
+            (ServiceState::Stuck, _) => {
+                let node = status.node.as_deref().unwrap_or_default();
+                Some(down(
+                    Level::Bad,
+                    format!("look for the cause in 'dmesg' on {node}; if you reboot {node}, the service moves"),
+                ))
+            }
+            (ServiceState::Running, Some(why)) if failures > FAILURES_USUAL => {
+                Some(failing(Level::Warning, format!("service {name} runs after {failures} failures; at last it {why}")))
+            }
+            (ServiceState::Running, _) => self.lacks_standby(service),
+        }
+    }
+
+    fn lacks_standby(&self, service: &Service) -> Option<Problem> {
+        let (seat, holder) = (&service.seat, self.holder(&service.seat)?);
+        if service.name != *seat || self.others_for(seat, holder).next().is_some() {
+            return None;
+        }
+        let reasons = self.refusals_of(seat, |node| node != holder);
+        let what = format!("no other node could take over service {seat} from {}: {reasons}", node_name(&self.config, holder));
+        Some(Problem {
+            code: "no_standby_node".into(),
+            level: Level::Warning,
+            what,
+            action: "make a second node eligible".into(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::Term;
+    use crate::messages::Condition;
+    use crate::place::tests::world;
+    use crate::world::Record;
+    use cluster::Incarnation;
+
+    #[test]
+    fn only_a_live_owner_is_believed() {
+        let (mut world, a) = (world("a"), "a".parse::<Name>().unwrap());
+        let mut record = Record::default().succeed((NodeId(1), Incarnation(1)), &world.catalog, &a);
+        let running =
+            Condition { state: ServiceState::Running, reason: String::new(), runs: Some(record.progress.basis), starts: 1 };
+        record.progress.members.insert(a.clone(), running);
+        world.records.insert(a.clone(), record);
+        let codes = |world: &World| Vec::from_iter(world.overview().problems.into_iter().map(|problem| problem.code));
+        assert_eq!(codes(&world), ["service_down"]);
+        world.holders.insert(a.clone(), (NodeId(1), Term(2)));
+        assert_eq!(codes(&world), ["service_down"], "the same node has crashed, and waits in its next term");
+        world.holders.insert(a, (NodeId(1), Term(1)));
+        assert!(codes(&world).is_empty());
+        world.offers.retain(|node, _| node.0 == 1);
+        assert_eq!(codes(&world), ["no_standby_node"]);
+    }
+}

@@ -1,0 +1,104 @@
+//! `pulsar-launch`: turns its own process into a service's program or check.
+//!
+//! Any step here can wait for a mount, so the keeper takes none of them itself. The keeper puts this process into its control group
+//! first, and then sends the plan on standard input.
+
+use super::failed;
+use crate::messages::Mount;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::prctl;
+use nix::sys::signal::Signal;
+use nix::sys::stat::{Mode, SFlag, fstat, umask};
+use nix::unistd::{User, fchown, initgroups, setgid, setsid, setuid};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ffi::CString;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// The first argument of this program.
+pub(super) const NAME: &str = "pulsar-launch";
+/// The exit code of a shell that cannot run a command.
+pub(super) const EXIT_CANNOT_RUN: u8 = 127;
+/// The default of the variable `PATH`, as under systemd.
+pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// The process to make.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Plan {
+    pub command: Vec<String>,
+    pub user: String,
+    pub env: BTreeMap<String, String>,
+    pub dir: Option<String>,
+    pub mount: Option<Mount>,
+}
+
+pub(super) fn main() -> io::Result<Infallible> {
+    let plan: Plan = serde_json::from_reader(io::stdin().lock())?;
+    // A loss bars the session that it has hit, so each start needs a new one.
+    setsid()?;
+    // The daemon's privileges under memory pressure must not pass to a service.
+    let _ = rustix::process::configure_io_flusher_behavior(false);
+    let _ = std::fs::write("/proc/self/oom_score_adj", "0");
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
+    if let Some(place) = &plan.mount {
+        require_mounted(&place.here)?;
+        bind(place).map_err(failed(format!("cannot make the mount appear on {}", place.expected)))?;
+    }
+    let user = User::from_name(&plan.user)?.ok_or_else(|| io::Error::other(format!("this node has no user {}", plan.user)))?;
+    become_user(&user).map_err(failed(format!("cannot become user {}", plan.user)))?;
+    // The program must not outlive a keeper that dies together with its daemon. A change of the user resets this.
+    prctl::set_pdeathsig(Signal::SIGKILL)?;
+    let dir = plan.dir.as_deref().unwrap_or("/");
+    std::env::set_current_dir(dir).map_err(failed(format!("user {} cannot enter {dir}", plan.user)))?;
+    let (program, args) = plan.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let mut command = Command::new(program);
+    command.args(args).stdin(Stdio::null()).env_clear().env("HOME", &user.dir);
+    command.envs([("PATH", PATH), ("USER", &user.name), ("LOGNAME", &user.name)]).envs(&plan.env);
+    Err(failed(format!("cannot run {program}"))(command.exec()))
+}
+
+/// After `umount -l`, the daemon still serves a mount that no path reaches. A program would then write to the local disk.
+pub(super) fn require_mounted(dir: &str) -> io::Result<()> {
+    let device = |path: &Path| path.metadata().map(|found| found.dev()).map_err(failed("cannot reach the mount"));
+    let dir = Path::new(dir);
+    if dir.parent().map(device).transpose()? == Some(device(dir)?) {
+        return Err(io::Error::other("the file system is no longer mounted"));
+    }
+    Ok(())
+}
+
+/// Shows this node's mount in the place that the service expects, to this process and its children only.
+fn bind(Mount { here, expected }: &Mount) -> io::Result<()> {
+    const NOTHING: Option<&str> = None;
+    if here == expected {
+        return Ok(());
+    }
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    mount(NOTHING, "/", NOTHING, MsFlags::MS_REC | MsFlags::MS_SLAVE, NOTHING)?;
+    let bind = || mount(Some(&**here), &**expected, NOTHING, MsFlags::MS_BIND | MsFlags::MS_REC, NOTHING);
+    // On one machine, that place holds the mount of another node. A look at it would wait while that node is frozen.
+    match bind() {
+        Err(nix::errno::Errno::ENOENT) => std::fs::create_dir_all(expected).and_then(|()| Ok(bind()?)),
+        bound => Ok(bound?),
+    }
+}
+
+fn become_user(user: &User) -> io::Result<()> {
+    // Many servers open /dev/stderr, which needs the rights to the pipe behind it.
+    if SFlag::from_bits_truncate(fstat(io::stderr())?.st_mode) == SFlag::S_IFIFO {
+        fchown(io::stderr(), Some(user.uid), None)?;
+    }
+    initgroups(&CString::new(&*user.name)?, user.gid)?;
+    setgid(user.gid)?;
+    setuid(user.uid)?;
+    if !user.uid.is_root() {
+        prctl::set_no_new_privs()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,191 @@
+//! The services on Linux: the daemon's [`Linux`] machine, and the keeper's process.
+//!
+//! - `process` is the keeper's main loop, and `program` runs one service in it.
+//! - `cgroup`, `unit` and `addresses` are its means, and `launch` is the last step before a program.
+//! - [`Keepers`] finds and removes what a keeper has left, also without a daemon.
+
+mod addresses;
+mod announce;
+mod cgroup;
+mod launch;
+mod log;
+mod process;
+mod program;
+mod traces;
+mod unit;
+mod wire;
+
+pub use traces::Keepers;
+
+use crate::messages::Directive;
+use crate::{Excerpt, Link, Machine, Means, Name, Part};
+use cluster::{BoxFuture, Cluster};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::process::{ExitCode, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UnixStream;
+use tokio::process::Command;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+/// The name of a keeper's process. It must not contain "pulsard", or `pkill pulsard` would end the keepers as well.
+const KEEPER: &str = "pulsar-keeper";
+/// This path leads to the running program, even if an upgrade has replaced its file.
+const OWN_PROGRAM: &str = "/proc/self/exe";
+/// How long a keeper may take until it listens.
+const START_TIME_MAX: Duration = Duration::from_secs(20);
+/// The pause between two attempts to reach it.
+const POLL: Duration = Duration::from_millis(10);
+
+/// Runs a keeper or a launcher, if the first argument of this process names one. systemd cannot give a program another name.
+#[must_use]
+pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
+    let ended = match args {
+        [_, role, setup] if role == KEEPER => process::main(setup),
+        [_, role] if role == launch::NAME => launch::main().map(|never| match never {}),
+        _ => return None,
+    };
+    Some(
+        ended
+            .inspect_err(|error| eprintln!("pulsar: {error}"))
+            .map_or(ExitCode::from(launch::EXIT_CANNOT_RUN), |()| ExitCode::SUCCESS),
+    )
+}
+
+/// Adds the failed step to an error.
+fn failed(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
+}
+
+/// A node's settings that concern its keepers.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Site {
+    /// The node's name.
+    pub node: String,
+    /// The node's own address.
+    pub address: IpAddr,
+    /// The sockets of the keepers.
+    pub keepers: Keepers,
+    /// The directory for the output of the services.
+    pub logs: PathBuf,
+    /// Whether systemd runs the daemon. Each keeper is then a unit too.
+    pub is_unit: bool,
+}
+
+/// The argument of a keeper.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Setup {
+    seat: Name,
+    site: Site,
+    /// The keeper's own unit.
+    unit: Option<String>,
+}
+
+/// Lists the writable mounts, as in [`Means::mounts`].
+pub type ListMounts = Box<dyn Fn() -> Vec<(String, String)> + Send + Sync>;
+
+/// This machine.
+pub struct Linux {
+    site: Site,
+    cluster: Arc<dyn Cluster>,
+    mounts: ListMounts,
+    /// All means except the mounts.
+    means: Mutex<Means>,
+}
+
+impl Linux {
+    /// A machine that allows no user yet.
+    #[must_use]
+    pub fn new(site: Site, cluster: Arc<dyn Cluster>, mounts: ListMounts) -> Linux {
+        Linux { site, cluster, mounts, means: Mutex::default() }
+    }
+
+    /// Sets the users as whom this machine runs programs.
+    pub fn allow(&self, allowed: Vec<String>) {
+        let obstacle = if allowed.is_empty() {
+            None
+        } else {
+            cgroup::check().err().map(|error| format!("cannot make control groups: {error}"))
+        };
+        *self.means.lock() = Means { allowed, mounts: Vec::new(), obstacle, has_systemd: unit::has_systemd() };
+    }
+
+    async fn launch(&self, seat: &Name) -> io::Result<Link> {
+        self.site.keepers.create()?;
+        let unit = self.site.is_unit.then(|| format!("{KEEPER}-{seat}-{}.service", wire::boot_time().0 / 1_000_000));
+        let setup = serde_json::to_string(&Setup { seat: seat.clone(), site: self.site.clone(), unit: unit.clone() })?;
+        let mut command = match &unit {
+            Some(unit) => unit::keeper_command(unit, seat, &(self.mounts)(), &setup),
+            None => {
+                let mut command = Command::new(OWN_PROGRAM);
+                command.arg0(KEEPER).args([KEEPER, &setup]);
+                command
+            }
+        };
+        let status =
+            command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status().await?;
+        if !status.success() {
+            return Err(io::Error::other(format!("its start {}; see the daemon's log", program::describe(status))));
+        }
+        loop {
+            match self.reach(seat).await {
+                Ok(link) => return Ok(link),
+                Err(_) => sleep(POLL).await,
+            }
+        }
+    }
+
+    async fn reach(&self, seat: &Name) -> io::Result<Link> {
+        let (path, _directory) = self.site.keepers.socket(seat)?;
+        let cluster = self.cluster.clone();
+        // Each process adds the pauses of a virtual machine to its own clock. Reading the shared one first can only shorten a permit.
+        let translate = move |directive: &mut Directive| {
+            directive.permit.until = wire::boot_time() + directive.permit.until.since(cluster.now());
+        };
+        let (directives, reports) = wire::open(UnixStream::connect(path).await?, translate);
+        Ok(Link { directives, reports })
+    }
+}
+
+impl Machine for Linux {
+    fn means(&self) -> Means {
+        Means { mounts: (self.mounts)(), ..self.means.lock().clone() }
+    }
+
+    fn leftovers(&self) -> Vec<Name> {
+        self.site.keepers.seats()
+    }
+
+    fn start(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>> {
+        let seat = seat.clone();
+        Box::pin(async move {
+            let started = timeout(START_TIME_MAX, self.launch(&seat)).await.map_err(|_| "it does not start".to_owned())?;
+            started.map_err(|error| error.to_string())
+        })
+    }
+
+    fn connect(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>> {
+        let seat = seat.clone();
+        Box::pin(async move { self.reach(&seat).await.map_err(|error| error.to_string()) })
+    }
+
+    fn strike(&self, seat: &Name) {
+        self.site.keepers.strike(seat);
+    }
+
+    fn clear(&self, seat: &Name) -> BoxFuture<'_, bool> {
+        let (keepers, seat) = (self.site.keepers.clone(), seat.clone());
+        Box::pin(async move { spawn_blocking(move || keepers.clear(&seat)).await.unwrap_or(false) })
+    }
+
+    fn log(&self, service: &Name, part: Part) -> BoxFuture<'_, Excerpt> {
+        let path = log::path(&self.site.logs, service);
+        Box::pin(async move { spawn_blocking(move || log::read(&path, part).unwrap_or_default()).await.unwrap_or_default() })
+    }
+}

@@ -1,0 +1,157 @@
+//! Keeps the state of this layer in a file system of its own. The collector, the checks and `salvage` see ordinary files there.
+//!
+//! Each value alternates between the files `KEY.a` and `KEY.b`. A rename cannot replace a value, because a node repeats it after a
+//! cut-off, when another node may own the value. A write asks its owner again before each commit.
+//!
+//! Invariants:
+//! - A value has one writer at a time.
+//! - A write never touches the file with the newest durable value.
+
+use cluster::config::Config;
+use fs::ops::data::{Allowed, At, Payload, Terms};
+use fs::{AccessPolicy, AccessTimes, Caller, FsError, Ino, NewNode};
+use node::failure::{Context, Failure, Outcome};
+use node::{Node, PulsarFs};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+
+/// The name of the file system.
+pub const FS_NAME: &str = "pulsar.services";
+/// No value comes near this size.
+const BYTES_MAX: u32 = 16 << 20;
+
+/// The contents of one file.
+#[derive(Debug, PartialEq, Eq)]
+enum Sheet {
+    Empty,
+    /// A write has not finished, or the file is damaged.
+    Torn,
+    /// A sequence number, and JSON.
+    Whole(u64, Vec<u8>),
+}
+
+fn heading(sequence: u64, json: &[u8]) -> String {
+    format!(
+        "{sequence} {} {:.32}\n",
+        json.len(),
+        blake3::Hasher::new().update(&sequence.to_le_bytes()).update(json).finalize().to_hex()
+    )
+}
+
+impl Sheet {
+    fn of(bytes: &[u8]) -> Sheet {
+        let whole = || {
+            let (first, rest) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n')? + 1);
+            let mut numbers = std::str::from_utf8(first).ok()?.split(' ');
+            let (sequence, json) = (numbers.next()?.parse().ok()?, rest.get(..numbers.next()?.parse().ok()?)?);
+            (heading(sequence, json).as_bytes() == first).then(|| Sheet::Whole(sequence, json.to_vec()))
+        };
+        whole().unwrap_or(if bytes.is_empty() { Sheet::Empty } else { Sheet::Torn })
+    }
+
+    fn sequence(&self) -> u64 {
+        if let Sheet::Whole(sequence, _) = self { *sequence } else { 0 }
+    }
+}
+
+pub(crate) fn exists(config: &Config) -> bool {
+    config.fs_named(FS_NAME).is_some_and(|(_, fs)| fs.formatted)
+}
+
+/// The open file system.
+pub(crate) struct Store(Arc<PulsarFs>);
+
+impl Store {
+    pub(crate) async fn open(node: &Node) -> Outcome<Store> {
+        let (_, fs) = Box::pin(node.filesystem(FS_NAME)).await?;
+        // Readers would otherwise take the tokens from each other.
+        fs.keep_access_times(AccessTimes { policy: AccessPolicy::Never, not_directories: true });
+        Ok(Store(fs))
+    }
+
+    /// Reads a value. `None` if no write of it has ever finished.
+    pub(crate) async fn get<T: DeserializeOwned>(&self, key: &str) -> Outcome<Option<T>> {
+        let what = || format!("cannot read {key} in file system {FS_NAME}");
+        match Box::pin(self.sheets(key)).await.context(what)? {
+            [Sheet::Torn, Sheet::Torn] => Err(Failure::new(format!("{}: it is damaged", what()))),
+            sheets => match sheets.into_iter().max_by_key(Sheet::sequence) {
+                Some(Sheet::Whole(_, json)) => serde_json::from_slice(&json).context(what),
+                _ => Ok(None),
+            },
+        }
+    }
+
+    /// Makes a value durable, as long as `allowed` holds.
+    pub(crate) async fn put(&self, key: &str, value: &impl Serialize, allowed: Allowed<'_>) -> Outcome<()> {
+        let what = || format!("cannot write {key} in file system {FS_NAME}");
+        Box::pin(self.write(key, serde_json::to_vec(value).context(what)?, allowed)).await.context(what)
+    }
+
+    async fn write(&self, key: &str, json: Vec<u8>, allowed: Allowed<'_>) -> fs::Result<()> {
+        let files = [self.make(&format!("{key}.a")).await?, self.make(&format!("{key}.b")).await?];
+        for file in files {
+            // An earlier write may have been given up before its flush. Its loss concerns nobody.
+            let _ = self.0.fsync(file, false).await;
+        }
+        let [a, b] = self.sheets(key).await?.map(|sheet| sheet.sequence());
+        let (file, bytes) = (files[usize::from(a > b)], [heading(a.max(b) + 1, &json).as_bytes(), &json, b"\n"].concat());
+        let (_, written) =
+            self.0.write_with(file, At::Offset(0), Payload::new(0, &bytes), Terms { allowed, ..Terms::NONE }).await?;
+        if written < bytes.len() as u64 {
+            return Err(FsError::NoSpace);
+        }
+        self.0.fsync(file, false).await
+    }
+
+    async fn make(&self, name: &str) -> fs::Result<Ino> {
+        let (fs, name) = (&self.0, name.as_bytes());
+        match fs.lookup(fs.root(), name).await {
+            // Descriptions may hold passwords.
+            Err(FsError::NotFound) => fs.make(&Caller::default(), fs.root(), name, NewNode::File, 0o600).await,
+            found => found,
+        }
+        .map(|file| file.ino)
+    }
+
+    async fn sheets(&self, key: &str) -> fs::Result<[Sheet; 2]> {
+        let (first, second) = (format!("{key}.a"), format!("{key}.b"));
+        let mut a = self.sheet(&first).await?;
+        loop {
+            let b = self.sheet(&second).await?;
+            if b != Sheet::Torn {
+                return Ok([a, b]);
+            }
+            // The writer may have finished the first file meanwhile.
+            let before = std::mem::replace(&mut a, self.sheet(&first).await?);
+            if a == before {
+                return Ok([a, b]);
+            }
+        }
+    }
+
+    async fn sheet(&self, name: &str) -> fs::Result<Sheet> {
+        let read = async { self.0.read(self.0.lookup(self.0.root(), name.as_bytes()).await?.ino, 0, BYTES_MAX).await };
+        match read.await {
+            Ok(data) => Ok(Sheet::of(&data.contiguous())),
+            Err(FsError::NotFound) => Ok(Sheet::Empty),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_writes_count() {
+        let [old, new] =
+            [(1, &b"[1,2,3,4]"[..]), (3, b"[5]")].map(|(number, json)| [heading(number, json).as_bytes(), json].concat());
+        for cut in 0..=new.len() {
+            let sheet = Sheet::of(&[&new[..cut], &old[cut..]].concat());
+            let expected = [(0, Sheet::of(&old)), (new.len(), Sheet::Whole(3, b"[5]".into()))];
+            assert_eq!(sheet, expected.into_iter().find(|(at, _)| *at == cut).map_or(Sheet::Torn, |(_, sheet)| sheet), "{cut}");
+        }
+    }
+}

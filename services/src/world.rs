@@ -1,0 +1,177 @@
+//! The state of all seats, as one node has read it: the catalog, each node's offer, and each seat's record.
+
+use crate::catalog::{Catalog, Edition, Term};
+use crate::handover::Mark;
+use crate::lock::Lock;
+use crate::messages::{Failures, Progress, ServiceState};
+use crate::store::{self, Store};
+use crate::{Means, Name};
+use cluster::{Config, Incarnation, NodeId};
+use node::Node;
+use node::failure::Outcome;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub(crate) const CATALOG: &str = "catalog";
+
+/// A node's word on what it can run. It ends with the node's incarnation, because the next daemon may have other settings.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    pub life: Incarnation,
+    pub means: Means,
+    /// Whether the daemon is stopping.
+    pub is_closing: bool,
+}
+
+impl Offer {
+    pub(crate) fn key(node: NodeId) -> String {
+        format!("node.{}", node.0)
+    }
+}
+
+/// The failures of a seat's earlier terms.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct History {
+    /// The nodes that have given up, the most recent one last.
+    pub nodes: Vec<NodeId>,
+    /// The number of terms that have ended so.
+    pub terms: u32,
+    pub failures: Failures,
+}
+
+/// The newest owner's word on a seat. It outlives the seat, so that the terms of a name only rise.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Record {
+    pub owner: Option<(NodeId, Incarnation)>,
+    pub term: Term,
+    pub mark: Mark,
+    pub progress: Progress,
+    history: History,
+    /// The starts in earlier terms.
+    starts: BTreeMap<Name, u64>,
+}
+
+impl Record {
+    pub(crate) fn key(seat: &Name) -> String {
+        format!("seat.{seat}")
+    }
+
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        self.owner.map(|(node, _)| node)
+    }
+
+    /// The failures that count for this basis, with those of the newest term.
+    pub(crate) fn history(&self, basis: Edition) -> History {
+        if basis != self.progress.basis {
+            return History::default();
+        }
+        let (mut history, own) = (self.history.clone(), &self.progress.failures);
+        history.failures = Failures {
+            count: history.failures.count.saturating_add(own.count),
+            last: own.last.clone().or(history.failures.last),
+        };
+        if let Some(node) = self.node().filter(|_| self.progress.has_given_up) {
+            history.nodes.retain(|other| *other != node);
+            history.nodes.push(node);
+            history.terms = history.terms.saturating_add(1);
+        }
+        history
+    }
+
+    pub(crate) fn starts(&self, service: &Name) -> u64 {
+        self.starts.get(service).unwrap_or(&0) + self.progress.members.get(service).map_or(0, |member| member.starts)
+    }
+
+    /// The first record of the next term.
+    pub(crate) fn succeed(&self, owner: (NodeId, Incarnation), catalog: &Catalog, seat: &Name) -> Record {
+        let (term, basis) = (self.term.next(), catalog.basis(seat));
+        Record {
+            owner: Some(owner),
+            term,
+            mark: Mark::Held,
+            progress: Progress { term, basis, ..Progress::default() },
+            history: self.history(basis),
+            starts: catalog.group(seat).map(|service| (service.name.clone(), self.starts(&service.name))).collect(),
+        }
+    }
+
+    /// Takes in the keeper's newest word.
+    pub(crate) fn update(&mut self, progress: Progress) {
+        if progress.is_steady || progress.basis != self.progress.basis {
+            self.history = History::default();
+        }
+        self.progress = progress;
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct World {
+    pub config: Arc<Config>,
+    pub catalog: Catalog,
+    /// The offers that are still valid.
+    pub offers: BTreeMap<NodeId, Offer>,
+    /// One for each seat of the catalog.
+    pub records: BTreeMap<Name, Record>,
+    /// The seats whose locks are taken.
+    pub holders: BTreeMap<Name, (NodeId, Term)>,
+}
+
+impl World {
+    pub(crate) async fn load(node: &Node) -> Outcome<World> {
+        let mut world = World { config: node.config(), ..World::default() };
+        if !store::exists(&world.config) {
+            return Ok(world);
+        }
+        let store = Store::open(node).await?;
+        world.catalog = store.get(CATALOG).await?.unwrap_or_default();
+        // That may have waited for an epoch.
+        world.config = node.config();
+        let is_alive =
+            |(id, life): (NodeId, Incarnation)| world.config.nodes.get(&id).is_some_and(|n| n.up && n.incarnation == life);
+        for id in world.config.up() {
+            let offer: Option<Offer> = store.get(&Offer::key(id)).await?;
+            world.offers.extend(offer.filter(|offer| is_alive((id, offer.life))).map(|offer| (id, offer)));
+        }
+        for seat in world.catalog.seats() {
+            let record: Record = store.get(&Record::key(seat)).await?.unwrap_or_default();
+            let holder = match record.owner {
+                _ if record.mark == Mark::Released => None,
+                Some(owner) if is_alive(owner) => Some((owner.0, record.term)),
+                // The lock may have outlived a restart, or have a new holder who still waits.
+                _ => Lock::of(seat).holder(node).await?,
+            };
+            world.holders.extend(holder.map(|holder| (seat.clone(), holder)));
+            world.records.insert(seat.clone(), record);
+        }
+        Ok(world)
+    }
+
+    pub(crate) fn holder(&self, seat: &Name) -> Option<NodeId> {
+        self.holders.get(seat).map(|(node, _)| *node)
+    }
+
+    /// A seat's record, if its writer still holds the seat.
+    pub(crate) fn live(&self, seat: &Name) -> Option<&Record> {
+        self.records
+            .get(seat)
+            .filter(|record| self.holders.get(seat).copied() == record.node().map(|node| (node, record.term)))
+            .filter(|record| record.mark != Mark::Released)
+    }
+
+    pub(crate) fn history(&self, seat: &Name) -> History {
+        self.records.get(seat).map(|record| record.history(self.catalog.basis(seat))).unwrap_or_default()
+    }
+
+    /// Whether a service runs its newest edition, and has passed a check.
+    pub(crate) fn is_ready(&self, name: &Name) -> bool {
+        let is_ready = || {
+            let service = self.catalog.get(name)?;
+            let member = self.live(&service.seat)?.progress.members.get(name)?;
+            Some(member.state == ServiceState::Running && member.runs == Some(service.edition))
+        };
+        is_ready().unwrap_or(false)
+    }
+}

@@ -1,0 +1,261 @@
+//! `pulsar ha`, `pulsar apply` and `pulsar allow`.
+
+use super::Place;
+use super::cluster::{CHANGE, unexpected};
+use crate::show::progress::Bar;
+use crate::show::{json, table};
+use clap::{Args, Subcommand};
+use daemon::control::Request;
+use daemon::control::client::{NoAnswer, QUICK};
+use daemon::settings::{Settings, set_allowed};
+use node::failure::{Context, Failure, Outcome};
+use node::report::answer::Answer;
+use node::report::status::{SCHEMA_VERSION, ServiceStatus};
+use services::admin::Order;
+use services::spec::{self, Address, Spec};
+use services::{Name, language};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The daemon tells of its progress each second, but first waits for the cluster and for other commands.
+const SILENCE_MAX: Duration = Duration::from_secs(3 * CHANGE.as_secs());
+
+#[derive(Debug, Subcommand)]
+pub(super) enum HaCommand {
+    /// Add a service, and wait until it is ready. One node runs it, and another one takes over if that node fails
+    Add(Box<AddArgs>),
+    /// Show where the services run, and why the others do not
+    Status {
+        /// Show only this service, and why each other node could not take it
+        name: Option<Name>,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Print the output of a service
+    Logs {
+        /// Name of the service
+        name: Name,
+        /// The number of lines from the end
+        #[arg(short = 'n', long, default_value_t = 100)]
+        lines: usize,
+        /// Keep printing new lines, also after a move
+        #[arg(short, long)]
+        follow: bool,
+        /// Print its output on this node [default: the node that has run it last]
+        #[arg(long)]
+        node: Option<String>,
+    },
+    /// Move a service and its group to another node, once
+    Move {
+        /// Name of the service
+        name: Name,
+        /// Name or number of the node [default: the best other one]
+        node: Option<String>,
+    },
+    /// Stop a service, and those that follow it in its group
+    Stop(Named),
+    /// Start a service that was stopped
+    Start(Named),
+    /// Stop and start a service, and those that follow it in its group
+    Restart(Named),
+    /// Stop a service, and forget it. Its files stay
+    Remove(Named),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Named {
+    /// Name of the service
+    name: Name,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AddArgs {
+    /// Name of the new service
+    name: Name,
+    /// An address that moves with it, for IPv4 or IPv6. May be repeated
+    #[arg(long, value_name = "ADDR[%IFACE]", value_delimiter = ',')]
+    ip: Vec<Address>,
+    /// Its working directory, on a mount of this cluster. Only nodes that mount that file system run it
+    #[arg(long, value_name = "PATH")]
+    dir: Option<PathBuf>,
+    /// A line for the shell, which succeeds while the service is healthy. It runs every 2 s
+    #[arg(long, value_name = "CMD")]
+    check: Option<String>,
+    /// Run on the same node as this service, and start after it
+    #[arg(long, value_name = "NAME")]
+    with: Option<Name>,
+    /// Start only when this service is ready on any node. May be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    after: Vec<Name>,
+    /// The nodes that may run it, the preferred ones first: names or labels, such as n1,n2 or rack=a [default: all]
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    on: Vec<String>,
+    /// The user of the command and the check [default: root]
+    #[arg(long)]
+    user: Option<String>,
+    /// A variable for the service and its check. May be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = spec::variable)]
+    env: Vec<(String, String)>,
+    /// How long it may take to become ready [default: 60s]
+    #[arg(long, value_name = "TIME", value_parser = spec::time)]
+    start_time: Option<Duration>,
+    /// How long it may take to end, before it is killed [default: 30s]
+    #[arg(long, value_name = "TIME", value_parser = spec::time)]
+    stop_time: Option<Duration>,
+    /// Run this systemd unit. It must not start at boot
+    #[arg(long, conflicts_with = "command")]
+    unit: Option<String>,
+    /// The program and its arguments. It must stay in the foreground
+    #[arg(last = true, value_name = "CMD")]
+    command: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ApplyArgs {
+    /// A TOML file with a section for each service; - reads standard input
+    #[arg(required_unless_present = "print")]
+    file: Option<PathBuf>,
+    /// Only print the plan
+    #[arg(long)]
+    dry_run: bool,
+    /// Also remove the services that the file omits. Their files stay
+    #[arg(long)]
+    prune: bool,
+    /// Print the present services as such a file
+    #[arg(long, conflicts_with_all = ["file", "dry_run", "prune"])]
+    print: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AllowArgs {
+    /// All users as whom this node runs services. root includes all others, and addresses and units [default: only show them]
+    #[arg(value_name = "USER", value_parser = user, value_delimiter = ',')]
+    users: Vec<String>,
+    /// Run no services here. Those that run here stop, or move
+    #[arg(long, conflicts_with = "users")]
+    none: bool,
+}
+
+/// Accepts the name of a user of this machine.
+pub(super) fn user(name: &str) -> Result<String, String> {
+    let found = nix::unistd::User::from_name(name.trim()).map_err(|error| error.to_string())?;
+    found.map(|user| user.name).ok_or_else(|| "this machine has no such user; 'getent passwd' lists them".into())
+}
+
+impl AddArgs {
+    fn order(self) -> Outcome<Order> {
+        let AddArgs { name, ip, dir, check, with, after, on, user, env, start_time, stop_time, unit, command } = self;
+        let (dir, on) = (dir.as_deref().map(resolve).transpose()?, on.iter().map(|selector| selector.trim().into()).collect());
+        let spec =
+            Spec { command, unit, ip, dir, check, with, after, on, user, env: env.into_iter().collect(), start_time, stop_time };
+        let spec = spec.complete().map_err(|mistake| Failure::new(format!("service {name}: {}", mistake.text)))?;
+        Ok(Order::Add(name, spec.into()))
+    }
+}
+
+/// Makes a path absolute, and follows its links. The daemon looks for a path that only other nodes have.
+fn resolve(dir: &Path) -> Outcome<String> {
+    let whole =
+        dir.canonicalize().or_else(|_| std::path::absolute(dir)).context(|| format!("cannot resolve the path {dir:?}"))?;
+    whole
+        .into_os_string()
+        .into_string()
+        .map_err(|_| Failure::new(format!("the path {dir:?} is not UTF-8; choose another directory")))
+}
+
+pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
+    let order = match command {
+        HaCommand::Add(args) => args.order()?,
+        HaCommand::Status { name, json } => return status(place, name, json),
+        HaCommand::Logs { name, lines, follow, node } => Order::Logs { name, node, lines, follow },
+        HaCommand::Move { name, node } => Order::Move(name, node),
+        HaCommand::Stop(Named { name }) => Order::Stop(name),
+        HaCommand::Start(Named { name }) => Order::Start(name),
+        HaCommand::Restart(Named { name }) => Order::Restart(name),
+        HaCommand::Remove(Named { name }) => Order::Remove(name),
+    };
+    carry_out(place, order)
+}
+
+fn ask(place: &Place, order: Order) -> Outcome<Answer> {
+    let (client, bar) = (place.client()?, Bar::default());
+    client.call(Request::Ping, QUICK)?;
+    let answer = client.call_with(Request::Services(order), None, SILENCE_MAX, |answer| match answer {
+        Answer::Note { text } => say!("{text}"),
+        Answer::Progress { text, done, total } if total > 0 => bar.show(&text, done, total),
+        _ => {}
+    });
+    bar.clear();
+    answer.map_err(|failure| match failure.message.contains("unknown variant `services`") {
+        true => Failure::new("the running pulsard knows no services; 'pulsar restart' starts the installed version"),
+        false => failure,
+    })
+}
+
+pub(super) fn carry_out(place: &Place, order: Order) -> Outcome<u8> {
+    match ask(place, order)? {
+        Answer::Done { text } if text.is_empty() => {}
+        Answer::Done { text } => say!("{text}"),
+        other => return Err(unexpected(&other)),
+    }
+    Ok(0)
+}
+
+fn status(place: &Place, name: Option<Name>, as_json: bool) -> Outcome<u8> {
+    let is_one = name.is_some();
+    let items = match ask(place, Order::Status(name))? {
+        Answer::Services { items } => items,
+        other => return Err(unexpected(&other)),
+    };
+    if as_json {
+        return json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "items": items })).map(|()| 0);
+    }
+    if items.is_empty() {
+        say!("no services; 'pulsar ha add' makes one");
+        return Ok(0);
+    }
+    let row = |item: &ServiceStatus| {
+        let ServiceStatus { name, state, node, term, seat, addresses, reason, .. } = item.clone();
+        vec![name, state.to_string(), node.unwrap_or_else(|| "-".into()), term.to_string(), seat, addresses.join(","), reason]
+    };
+    let heads = ["NAME", "STATE", "NODE", "TERM", "GROUP", "ADDRESSES", "REASON"].map(String::from).into();
+    table(&Vec::from_iter([heads].into_iter().chain(items.iter().map(row))));
+    for why in items.iter().filter(|_| is_one).flat_map(|item| &item.ineligible) {
+        say!("not eligible: {why}");
+    }
+    Ok(0)
+}
+
+pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
+    let Some(path) = &args.file else { return carry_out(place, Order::Print) };
+    let is_input = path == Path::new("-");
+    let (file, mut bytes) = (if is_input { "standard input".into() } else { path.display().to_string() }, Vec::new());
+    let what = || format!("cannot read {file}");
+    let source: Box<dyn Read> =
+        if is_input { Box::new(std::io::stdin()) } else { Box::new(std::fs::File::open(path).context(what)?) };
+    source.take(language::BYTES_MAX as u64 + 1).read_to_end(&mut bytes).context(what)?;
+    let entries =
+        language::read(&bytes).map_err(|(line, why)| Failure::new(format!("{file}, line {line}: {why}; nothing was changed")))?;
+    carry_out(place, Order::Apply { file, entries, dry_run: args.dry_run, prune: args.prune })
+}
+
+pub(super) fn allow(place: &Place, args: &AllowArgs) -> Outcome<u8> {
+    let (client, file) = (place.client()?, place.config_file());
+    if args.none || !args.users.is_empty() {
+        set_allowed(&file, &args.users)?;
+        match client.try_call(Request::RenewConsent, CHANGE) {
+            Ok(Answer::Error { message }) => {
+                return Err(Failure::new(format!("{message}; 'pulsar restart' applies the setting")));
+            }
+            Ok(_) | Err(NoAnswer::NotRunning(..)) => {}
+            Err(error) => return Err(Failure::new(format!("{} has the setting, but {error}", file.display()))),
+        }
+    }
+    match Settings::load(&file)? {
+        Settings { name, allow, .. } if allow.is_empty() => say!("{name} runs no services"),
+        Settings { name, allow, .. } => say!("{name} runs services as: {}", allow.join(", ")),
+    }
+    Ok(0)
+}
