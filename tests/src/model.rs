@@ -20,6 +20,7 @@ macro_rules! compare_by_text {
 
 pub mod leases;
 pub mod mirror;
+pub mod seats;
 pub mod tokens;
 
 use std::fmt;

@@ -9,12 +9,14 @@ pub mod concurrent;
 pub mod costs;
 mod disks;
 pub mod exact;
+mod keepers;
 pub mod lasting;
 pub mod linear;
 mod machine;
 mod moves;
 mod planted;
 pub mod registers;
+pub mod seats;
 pub mod stack;
 pub mod sweep;
 mod trim;
@@ -53,6 +55,8 @@ pub enum Mode {
     Linear,
     /// All nodes fill and empty a pool, under one fault that never heals. Every call must end, and `status` must tell.
     Lasting,
+    /// Services move between the nodes. No two may run one, and each must find an owner.
+    Services,
 }
 
 /// A bug that is planted on purpose.
@@ -94,6 +98,12 @@ pub enum Planted {
     ShortLinks,
     /// Each epoch restarts each resync.
     RestartingResyncs,
+    /// A keeper's permits last too long.
+    LongPermits,
+    /// A keeper takes each crash of its daemon for a restart.
+    SurvivingKeepers,
+    /// A node does not wait for a seat's last owner.
+    HastySuccessors,
 }
 
 impl Planted {
@@ -116,15 +126,17 @@ impl Planted {
             Planted::EndlessLease => Mode::Linear,
             Planted::NoGrowth | Planted::BlindPaths | Planted::StrandedRevokes | Planted::ShortLinks => Mode::Lasting,
             Planted::RestartingResyncs => Mode::Lasting,
+            Planted::LongPermits | Planted::SurvivingKeepers | Planted::HastySuccessors => Mode::Services,
             _ => mode,
         };
         let steps = match mode {
             // A node that is cut off must get a request at the right moment, which takes more steps.
             _ if self == Planted::EndlessLease => 120,
             Mode::Exact => 200,
-            Mode::Concurrent | Mode::Linear | Mode::Lasting => 60,
+            Mode::Concurrent | Mode::Linear | Mode::Lasting | Mode::Services => 60,
         };
-        Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self), pooled: self == Planted::FalsePromises }
+        let pooled = self == Planted::FalsePromises || mode == Mode::Services;
+        Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self), pooled }
     }
 }
 
@@ -240,6 +252,8 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Concurrent => concurrent::run(world, plan.steps, faults, plan.planted == Some(Planted::NoFsync)).await?,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
+        // This run ends with a lost node, and the other modes check the layers below.
+        Mode::Services => return seats::run(world, plan.steps, faults).await,
     }
     world.finish().await
 }
@@ -252,9 +266,13 @@ mod tests {
     /// `select!`, `tokio::sync::watch`, the order of a `HashMap`, or the machine's clock.
     #[test]
     fn the_same_seed_gives_the_same_run() {
-        for (seed, nodes, mode) in
-            [(1, 3, Mode::Exact), (2, 3, Mode::Concurrent), (3, 5, Mode::Concurrent), (4, 3, Mode::Lasting)]
-        {
+        for (seed, nodes, mode) in [
+            (1, 3, Mode::Exact),
+            (2, 3, Mode::Concurrent),
+            (3, 5, Mode::Concurrent),
+            (4, 3, Mode::Lasting),
+            (5, 3, Mode::Services),
+        ] {
             let plan = Plan { seed, nodes, steps: 25, faults: Faults::All, mode, planted: None, pooled: false };
             let [first, second] = [(); 2].map(|()| run(&plan).map(|r| (r.trace, r.time, r.coverage)));
             assert_eq!(first, second, "{plan:?}");

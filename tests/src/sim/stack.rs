@@ -41,6 +41,7 @@ pub(super) struct StackOptions {
     pub planted: Option<Planted>,
     /// Whether the node has the daemon's default settings. Otherwise its caches are small, so that they overflow.
     pub has_defaults: bool,
+    pub bequest: sld::Bequest,
 }
 
 impl Stack {
@@ -49,7 +50,7 @@ impl Stack {
     /// # Errors
     /// If it does not start.
     pub(super) async fn start(options: StackOptions) -> Result<Stack, String> {
-        let StackOptions { cluster, newest, bay, host, planted, has_defaults } = options;
+        let StackOptions { cluster, newest, bay, host, planted, has_defaults, bequest } = options;
         let (is_alive, mut devices) = (Arc::new(AtomicBool::new(true)), Vec::new());
         for device in bay.all().into_iter().filter(|device| !newest.retired.contains(&device.uuid)) {
             if device.id(&newest).is_none_or(|id| newest.node_of(id) == Some(cluster.local())) {
@@ -66,7 +67,7 @@ impl Stack {
             mirror_options: bay::options(),
             sld_options: if has_defaults { node::cache_of(512 << 20) } else { small },
             between: planted::between(planted),
-            inherited: Default::default(),
+            inherited: (bequest, Vec::new()),
         };
         let node = Node::start(parts).await.map_err(|e| e.message)?;
         node.keep_losses(&name, Vec::new(), Box::pin(async {})).await;

@@ -95,6 +95,8 @@ pub(super) struct Machine {
     pub(super) bay: Arc<Bay>,
     clock: LeaseClock,
     pub(super) host: Arc<SimHost>,
+    /// The locks that the next process inherits.
+    pub(super) bequest: sld::Bequest,
     lives: u64,
     process: Option<Process>,
 }
@@ -229,7 +231,7 @@ impl World {
 
     async fn start_stack(&mut self, node: usize) -> Result<(), String> {
         let (planted, has_defaults, newest) = (self.planted, self.has_defaults, self.newest());
-        let Machine { process: Some(process), bay, host, .. } = &mut self.nodes[node] else {
+        let Machine { process: Some(process), bay, host, bequest, .. } = &mut self.nodes[node] else {
             return Err("the node is down".into());
         };
         let options = StackOptions {
@@ -239,6 +241,7 @@ impl World {
             host: host.clone(),
             planted,
             has_defaults,
+            bequest: std::mem::take(bequest),
         };
         process.stack = Some(Stack::start(options).await.map_err(|e| format!("n{}: {e}", node + 1))?);
         Ok(())
@@ -641,6 +644,7 @@ impl Machine {
             bay,
             clock,
             host,
+            bequest: sld::Bequest::default(),
             lives: 0,
             process: None,
         }

@@ -1,0 +1,268 @@
+//! The simulated machine of the services. Its keepers run the product's core, and their programs only exist or not.
+//!
+//! One [`Floor`] sees all machines, so it notices each moment in which two of them run the same thing.
+
+use super::Planted;
+use super::clocks::LeaseClock;
+use cluster::BoxFuture;
+use cluster::shell::clock::Clock;
+use cluster::testing::Rng;
+use parking_lot::Mutex;
+use services::keeper::{Action, Input, Keeper};
+use services::messages::{Directive, Member, Report};
+use services::{Excerpt, Link, Machine, Means, Name, Part};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// The longest time between two steps of a keeper.
+const TICK: Duration = Duration::from_millis(250);
+/// The longest delay of a keeper on a busy machine, in milliseconds.
+const LAG_MS: u64 = 40;
+/// A node may start programs for this long after it has withdrawn its consent, with the orders that its keepers have.
+const CONSENT_LAG: Duration = Duration::from_secs(12);
+
+type Connection = (mpsc::Sender<Report>, mpsc::Receiver<Directive>);
+
+enum News {
+    Connected(Connection),
+    Program(Input),
+}
+
+struct Process {
+    core: Keeper,
+    news: mpsc::UnboundedSender<News>,
+    programs: BTreeMap<Name, Member>,
+    is_frozen: bool,
+}
+
+/// One machine.
+struct Host {
+    clock: LeaseClock,
+    /// Since when it allows no user.
+    refuses_since: Option<Instant>,
+    /// Until then, neither its keepers nor their programs run.
+    frozen_until: Instant,
+    /// Until then, its daemon's messages do not reach the keepers.
+    mute_until: Instant,
+    keepers: BTreeMap<Name, Process>,
+}
+
+/// All machines.
+pub(super) struct Floor {
+    hosts: Vec<Host>,
+    rng: Rng,
+    planted: Option<Planted>,
+    pub violation: Option<String>,
+    pub starts: u64,
+}
+
+impl Floor {
+    pub(super) fn new(clocks: impl Iterator<Item = LeaseClock>, rng: Rng, planted: Option<Planted>) -> Arc<Mutex<Floor>> {
+        let now = Instant::now();
+        let host = |clock| Host { clock, refuses_since: None, frozen_until: now, mute_until: now, keepers: BTreeMap::new() };
+        Arc::new(Mutex::new(Floor { hosts: clocks.map(host).collect(), rng, planted, violation: None, starts: 0 }))
+    }
+
+    pub(super) fn power_off(&mut self, node: usize) {
+        self.hosts[node].keepers.clear();
+    }
+
+    pub(super) fn freeze(&mut self, node: usize, time: Duration, with_keepers: bool) {
+        let host = &mut self.hosts[node];
+        *if with_keepers { &mut host.frozen_until } else { &mut host.mute_until } = Instant::now() + time;
+    }
+
+    pub(super) fn allow(&mut self, node: usize, allows: bool) {
+        let since = &mut self.hosts[node].refuses_since;
+        *since = (!allows).then(|| since.unwrap_or_else(Instant::now));
+    }
+
+    /// Ends a keeper, or one of its programs.
+    pub(super) fn crash_something(&mut self, node: usize, is_keeper: bool) {
+        let keepers = &mut self.hosts[node].keepers;
+        let Some(seat) = self.rng.pick(&Vec::from_iter(keepers.keys().cloned())).cloned() else { return };
+        if is_keeper {
+            keepers.remove(&seat);
+        } else if let Some(name) = self.rng.pick(&Vec::from_iter(keepers[&seat].programs.keys().cloned())) {
+            let _ = keepers[&seat].news.send(News::Program(Input::Exited(name.clone(), "has crashed".into())));
+        }
+    }
+
+    /// Each program with its node, also the frozen ones.
+    pub(super) fn programs(&self) -> Vec<(String, usize)> {
+        let keepers =
+            self.hosts.iter().enumerate().flat_map(|(node, host)| host.keepers.values().map(move |keeper| (node, keeper)));
+        let mut all =
+            Vec::from_iter(keepers.flat_map(|(node, keeper)| keeper.programs.keys().map(move |name| (name.to_string(), node))));
+        all.sort();
+        all
+    }
+
+    /// Looks for a permit, a program or an address that two keepers have.
+    fn check(&mut self) {
+        let mut owners = BTreeMap::new();
+        for (node, host) in self.hosts.iter().enumerate() {
+            for (seat, keeper) in &host.keepers {
+                let mut things = Vec::from_iter((host.clock.now() < keeper.core.until()).then(|| format!("a permit for {seat}")));
+                // A machine that thaws may run its programs until its keeper has had its turn. The manual names that limit.
+                if !keeper.is_frozen && host.frozen_until + Duration::from_millis(2 * LAG_MS) <= Instant::now() {
+                    for (name, member) in &keeper.programs {
+                        things.push(format!("the program of {name}"));
+                        things.extend(member.spec.ip.iter().map(|address| format!("the address {address}")));
+                    }
+                }
+                for thing in things {
+                    if let Some(other) = owners.insert(thing.clone(), node) {
+                        self.violation.get_or_insert(format!("n{} and n{} both have {thing}", other + 1, node + 1));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Steps a keeper. Returns its report, and the time until its next step. `None` if it has ended.
+    fn step(
+        &mut self,
+        node: usize,
+        seat: &Name,
+        own: &mpsc::WeakUnboundedSender<News>,
+        mut input: Input,
+    ) -> Option<(Report, Duration)> {
+        let (host, own) = (&mut self.hosts[node], own.upgrade()?);
+        let keeper = host.keepers.get_mut(seat).filter(|keeper| keeper.news.same_channel(&own))?;
+        match (&mut input, self.planted) {
+            (Input::Gone(name), _) => _ = keeper.programs.remove(name),
+            (Input::Directive(Directive { permit, .. }), Some(Planted::LongPermits)) => permit.until = permit.until + 2 * TICK,
+            (Input::Directive(Directive { permit, .. }), Some(Planted::SurvivingKeepers)) => permit.expects_restart = true,
+            _ => {}
+        }
+        for action in keeper.core.step(host.clock.now(), input) {
+            let (answer, longest_ms) = match action {
+                Action::Freeze | Action::Thaw => {
+                    keeper.is_frozen = action == Action::Freeze;
+                    continue;
+                }
+                Action::Start(member) => {
+                    if host.refuses_since.is_some_and(|since| since.elapsed() > CONSENT_LAG) {
+                        self.violation.get_or_insert(format!("n{} starts {} without consent", node + 1, member.name));
+                    }
+                    self.starts += 1;
+                    keeper.programs.insert(member.name.clone(), (*member).clone());
+                    (Input::Started(member.name), 300)
+                }
+                Action::Check(name, ..) => (Input::Checked(name, Ok(())), 100),
+                Action::Stop(name) => (Input::Gone(name), 1500),
+                Action::Kill(name) => (Input::Gone(name), 20),
+                Action::Note(..) => continue,
+                Action::Abort => return host.keepers.remove(seat).and(None),
+            };
+            let (news, delay) = (own.downgrade(), Duration::from_millis(self.rng.below(longest_ms)));
+            tokio::spawn(async move {
+                sleep(delay).await;
+                news.upgrade().map(|news| news.send(News::Program(answer)))
+            });
+        }
+        let (report, left) = (keeper.core.report(), keeper.core.until().since(host.clock.now()));
+        self.check();
+        Some((report, if left.is_zero() { TICK } else { left.min(TICK) } + Duration::from_millis(1 + self.rng.below(LAG_MS))))
+    }
+}
+
+/// The keeper's process.
+async fn keep(machine: SimMachine, seat: Name, own: mpsc::WeakUnboundedSender<News>, mut news: mpsc::UnboundedReceiver<News>) {
+    let (mut daemon, mut pause, mut told) = (None::<Connection>, TICK, None);
+    loop {
+        let is_mute = machine.floor.lock().hosts[machine.node].mute_until > Instant::now();
+        let input = tokio::select! {
+            biased;
+            Some(directive) = async { Some(daemon.as_mut()?.1.recv().await) }, if !is_mute => {
+                daemon = daemon.filter(|_| directive.is_some());
+                directive.map_or(Input::DaemonGone, Input::Directive)
+            }
+            news = news.recv() => match news {
+                None => return,
+                Some(News::Program(input)) => input,
+                Some(News::Connected(next)) => {
+                    told = None;
+                    if daemon.replace(next).is_some() { Input::DaemonGone } else { Input::Tick }
+                }
+            },
+            () = sleep(pause) => {
+                // The end of a daemon shows even if it was frozen before.
+                let is_gone = is_mute && daemon.take_if(|(_, directives)| directives.is_closed()).is_some();
+                if is_gone { Input::DaemonGone } else { Input::Tick }
+            }
+        };
+        let thaws = machine.floor.lock().hosts[machine.node].frozen_until;
+        if thaws > Instant::now() {
+            sleep_until(thaws).await;
+        }
+        let Some((report, next)) = machine.floor.lock().step(machine.node, &seat, &own, input) else { return };
+        if told.as_ref() != Some(&report) && daemon.as_ref().is_some_and(|(reports, _)| reports.try_send(report.clone()).is_ok())
+        {
+            told = Some(report);
+        }
+        pause = next;
+    }
+}
+
+/// The machine of one node.
+#[derive(Clone)]
+pub(super) struct SimMachine {
+    pub floor: Arc<Mutex<Floor>>,
+    pub node: usize,
+}
+
+impl SimMachine {
+    fn link(&self, seat: &Name) -> Result<Link, String> {
+        let ((directives, from_daemon), (to_daemon, reports)) = (mpsc::channel(64), mpsc::channel(64));
+        let floor = self.floor.lock();
+        let keeper = floor.hosts[self.node].keepers.get(seat).ok_or("it is gone")?;
+        let _ = keeper.news.send(News::Connected((to_daemon, from_daemon)));
+        Ok(Link { directives, reports })
+    }
+}
+
+impl Machine for SimMachine {
+    fn means(&self) -> Means {
+        let allows = self.floor.lock().hosts[self.node].refuses_since.is_none();
+        Means { allowed: Vec::from_iter(allows.then(|| "root".into())), ..Means::default() }
+    }
+
+    fn leftovers(&self) -> Vec<Name> {
+        self.floor.lock().hosts[self.node].keepers.keys().cloned().collect()
+    }
+
+    fn start(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>> {
+        let (news, inbox) = mpsc::unbounded_channel();
+        tokio::spawn(keep(self.clone(), seat.clone(), news.downgrade(), inbox));
+        let mut floor = self.floor.lock();
+        let core = Keeper::new(floor.hosts[self.node].clock.now());
+        let process = Process { core, news, programs: BTreeMap::new(), is_frozen: true };
+        if floor.hosts[self.node].keepers.insert(seat.clone(), process).is_some() {
+            floor.violation.get_or_insert(format!("n{} has two keepers for {seat}", self.node + 1));
+        }
+        drop(floor);
+        self.connect(seat)
+    }
+
+    fn connect(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>> {
+        Box::pin(std::future::ready(self.link(seat)))
+    }
+
+    fn strike(&self, seat: &Name) {
+        self.floor.lock().hosts[self.node].keepers.remove(seat);
+    }
+
+    fn clear(&self, seat: &Name) -> BoxFuture<'_, bool> {
+        self.strike(seat);
+        Box::pin(std::future::ready(true))
+    }
+
+    fn log(&self, _service: &Name, _part: Part) -> BoxFuture<'_, Excerpt> {
+        Box::pin(std::future::ready(Excerpt::default()))
+    }
+}

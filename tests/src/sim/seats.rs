@@ -1,0 +1,281 @@
+//! Services on simulated nodes, under cuts, freezes, crashes, restarts and wrong clocks, while an administrator changes them.
+//!
+//! The run checks:
+//! - No two keepers have a permit for one seat, or run one program or address (`keepers`).
+//! - After the faults, each service runs exactly once, and `status` on each node names its place.
+//! - The same holds soon after one node has failed for good.
+//! - A restart of each daemon starts no program.
+
+use super::Planted;
+use super::keepers::{Floor, SimMachine};
+use super::world::World;
+use cluster::Layer;
+use cluster::membership::Timing;
+use node::report::status::ServiceState;
+use parking_lot::Mutex;
+use services::Services;
+use services::admin::Order;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The files that the administrator applies. They move services between groups, and addresses between services.
+const FILES: [&str; 3] = [
+    "a = { ip = '::2' }\nb = { ip = '::3', check = 'true', with = 'a' }\nc = { command = 'true', after = 'b' }",
+    "a = { ip = '::3' }\nb = { ip = '::2', check = 'true' }\nc = { command = 'true', with = 'b' }",
+    "b = { command = 'true' }\nc = { ip = '::2', on = 'n2, n1, n3' }\na = { ip = '::3', with = 'c' }",
+];
+const NAMES: [&str; 3] = ["a", "b", "c"];
+/// The time for all services to run again. After many failures, the attempts are a minute apart.
+const RETURN_MAX: Duration = Duration::from_secs(90);
+/// The same after a single failure of a calm cluster.
+const FAIL_OVER_MAX: Duration = Duration::from_secs(15);
+/// How long a daemon tries to hand over.
+const RESTART_MAX: Duration = Duration::from_secs(10);
+
+struct Run<'a> {
+    world: &'a mut World,
+    floor: Arc<Mutex<Floor>>,
+    services: Vec<Option<Arc<Services>>>,
+}
+
+fn apply(file: &str) -> Order {
+    let entries = services::language::read(format!("[service]\n{file}").as_bytes()).expect("the file is valid");
+    Order::Apply { file: "file".into(), entries, dry_run: false, prune: true }
+}
+
+async fn carry_out(services: Arc<Services>, order: Order) -> Result<(), String> {
+    let (answers, _) = mpsc::channel(1);
+    services.carry_out(order, &answers).await.map(drop).map_err(|failure| failure.message)
+}
+
+/// Runs services under this many faults and commands.
+///
+/// # Errors
+/// If a rule is broken.
+pub async fn run(world: &mut World, steps: usize, has_faults: bool) -> Result<(), String> {
+    let rng = world.rng.fork();
+    let floor = Floor::new((0..world.len()).map(|node| world.clock(node).clone()), rng, world.planted);
+    let mut run = Run { services: vec![None; world.len()], world, floor };
+    let result = run.all(steps, has_faults).await;
+    let violation = run.floor.lock().violation.take();
+    violation.map_or(result, Err).map_err(|what| format!("{what}\n{}", run.world.dump()))
+}
+
+impl Run<'_> {
+    async fn all(&mut self, steps: usize, has_faults: bool) -> Result<(), String> {
+        (0..self.world.len()).for_each(|node| self.attach(node, false));
+        self.order(0, apply(FILES[0])).await?;
+        for _ in 0..steps {
+            let node = self.world.rng.below(self.world.len() as u64) as usize;
+            if has_faults && self.world.rng.percent(70) {
+                self.fault(node).await?
+            } else {
+                self.administer(node)
+            }
+            let longest = if self.world.rng.percent(50) { 300 } else { 3000 };
+            sleep(Duration::from_millis(self.world.rng.below(longest))).await;
+            self.floor.lock().violation.clone().map_or(Ok(()), Err)?;
+        }
+        self.calm_down().await?;
+        let starts = self.floor.lock().starts;
+        for node in 0..self.world.len() {
+            self.restart(node, true).await?;
+            self.world.settled().await?;
+            self.until_all_run(FAIL_OVER_MAX, None).await?;
+        }
+        if self.floor.lock().starts != starts {
+            return Err("a restart of a daemon has started a program".into());
+        }
+        self.lose_an_owner().await?;
+        *self.world.coverage.entry("service started").or_default() += self.floor.lock().starts;
+        Ok(())
+    }
+
+    /// Starts the services on a node, as its daemon does.
+    fn attach(&mut self, node: usize, has_locks: bool) {
+        let Some(running) = self.world.node(node) else { return };
+        let mut timing = Timing::quick();
+        if self.world.planted == Some(Planted::HastySuccessors) && node == 0 {
+            timing.dead = timing.lease;
+        }
+        let services = Services::new(running.clone(), Arc::new(SimMachine { floor: self.floor.clone(), node }), timing);
+        self.services[node] = Some(services.clone());
+        running.spawn(async move { services.resume(has_locks).await });
+    }
+
+    async fn start(&mut self, node: usize, has_locks: bool) -> Result<(), String> {
+        self.world.start(node).await?;
+        self.attach(node, has_locks);
+        Ok(())
+    }
+
+    async fn order(&self, node: usize, order: Order) -> Result<(), String> {
+        carry_out(self.services[node].clone().ok_or("the node is down")?, order.clone())
+            .await
+            .map_err(|why| format!("{order:?}: {why}"))
+    }
+
+    /// Gives a command, and does not wait for it.
+    fn administer(&mut self, node: usize) {
+        let rng = &mut self.world.rng;
+        let name = NAMES[rng.below(3) as usize].parse().expect("the name is valid");
+        let other = format!("n{}", 1 + rng.below(self.services.len() as u64));
+        let order = match rng.below(8) {
+            0 | 1 => apply(FILES[rng.below(3) as usize]),
+            2 => Order::Move(name, rng.percent(50).then_some(other)),
+            3 => Order::Stop(name),
+            4 => Order::Start(name),
+            5 => Order::Restart(name),
+            6 => Order::Remove(name),
+            _ => Order::Standby { node: other, cancel: rng.percent(60) },
+        };
+        if let Some((running, services)) = self.world.node(node).zip(self.services[node].clone()) {
+            self.world.cover("service command");
+            running.spawn(async move { drop(carry_out(services, order).await) });
+        }
+    }
+
+    async fn fault(&mut self, node: usize) -> Result<(), String> {
+        let Some(services) = self.services[node].clone().filter(|_| self.world.is_up(node)) else {
+            return self.start(node, false).await;
+        };
+        let (other, time) = ((node + 1) % self.world.len(), Duration::from_millis(self.world.rng.below(5000)));
+        match self.world.rng.below(16) {
+            0 => self.world.kill(node),
+            1 => {
+                self.world.power_off(node);
+                self.floor.lock().power_off(node);
+            }
+            2 => self.world.isolate(node),
+            3 => self.world.cut_one_way(node, other),
+            4 | 5 => {
+                self.world.cover("freeze");
+                self.floor.lock().freeze(node, time, self.world.rng.percent(50));
+                self.world.isolate(node);
+                sleep(time).await;
+                self.world.heal();
+            }
+            6 | 7 => self.restart(node, false).await?,
+            8 => {
+                self.world.cover("clock speed");
+                self.world.clock(node).clone().set_speed(self.world.rng.below(100_000) as i64 - 50_000);
+            }
+            9 => self.floor.lock().crash_something(node, self.world.rng.percent(30)),
+            10 => {
+                self.floor.lock().allow(node, self.world.rng.percent(50));
+                services.follow_consent();
+            }
+            11 => {
+                self.world.cover("services closed");
+                services.close().await;
+                self.world.kill(node);
+            }
+            _ => {
+                self.world.heal();
+                for node in self.world.down() {
+                    self.start(node, false).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts a daemon as `pulsar restart` does. Unless `is_sure`, the restart may fail at each step.
+    async fn restart(&mut self, node: usize, is_sure: bool) -> Result<(), String> {
+        let (running, services) = self.world.node(node).zip(self.services[node].clone()).ok_or("the node is down")?;
+        let hand_over = async {
+            let restarting = services.expect_restart().await;
+            running.announce(node::Notice::Restarting(running.cluster().local())).await;
+            let _ = running.cluster().view().wait_for(|view| view.recovered == Layer::Fs).await;
+            (restarting, running.locks().0.bequeath())
+        };
+        let outcome = if is_sure { 9 } else { self.world.rng.below(8) };
+        let Some((_restarting, bequest)) = timeout(RESTART_MAX, hand_over).await.ok().filter(|_| outcome > 0) else {
+            return if is_sure { Err(format!("n{} cannot hand over", node + 1)) } else { Ok(()) };
+        };
+        self.world.cover("restart with seats");
+        self.world.kill(node);
+        let bequest = if outcome == 1 { Default::default() } else { bequest };
+        let has_locks = services::has_seats(&bequest);
+        self.world.nodes[node].bequest = bequest;
+        self.start(node, has_locks).await?;
+        if outcome == 2 {
+            sleep(Duration::from_millis(self.world.rng.below(400))).await;
+            self.world.kill(node);
+        }
+        Ok(())
+    }
+
+    /// Ends all faults, and asks for all services.
+    async fn calm_down(&mut self) -> Result<(), String> {
+        self.world.heal();
+        for node in 0..self.world.len() {
+            self.floor.lock().allow(node, true);
+            self.world.clock(node).set_speed(0);
+            if !self.world.is_up(node) {
+                self.start(node, false).await?;
+            }
+            self.services[node].iter().for_each(Services::follow_consent);
+        }
+        self.world.settled().await?;
+        // The commands that have waited for a majority come first.
+        sleep(Duration::from_secs(5)).await;
+        for node in 1..=self.world.len() {
+            self.order(0, Order::Standby { node: format!("n{node}"), cancel: true }).await?;
+        }
+        // These fail while a service that they need is stopped, or pauses after its failures.
+        let file = FILES[self.world.rng.below(3) as usize];
+        let _ = self.order(0, apply(file)).await;
+        for status in self.services[0].clone().ok_or("n1 is down")?.overview().await.services {
+            if status.state == ServiceState::Stopped {
+                let _ = self.order(0, Order::Start(status.name.parse()?)).await;
+            }
+        }
+        self.until_all_run(RETURN_MAX, None).await
+    }
+
+    async fn lose_an_owner(&mut self) -> Result<(), String> {
+        let node = self.floor.lock().programs().first().ok_or("nothing runs")?.1;
+        self.world.until("all copies are in sync", World::in_sync).await?;
+        if self.world.len() < 3 {
+            return Ok(());
+        }
+        match self.world.rng.below(3) {
+            0 => self.world.isolate(node),
+            1 => self.world.kill(node),
+            _ => {
+                self.world.power_off(node);
+                self.floor.lock().power_off(node);
+            }
+        }
+        self.until_all_run(FAIL_OVER_MAX, Some(node)).await
+    }
+
+    /// Waits until each service runs once, and all nodes except the lost one say where.
+    async fn until_all_run(&self, limit: Duration, lost: Option<usize>) -> Result<(), String> {
+        let began = Instant::now();
+        loop {
+            let mut programs = self.floor.lock().programs();
+            programs.retain(|(_, node)| Some(*node) != lost);
+            let mut wrong = (!programs.iter().map(|(name, _)| name).eq(NAMES)).then(|| "the programs are wrong".to_owned());
+            for (node, services) in self.services.iter().enumerate().filter(|(node, _)| Some(*node) != lost) {
+                let said = services.as_ref().ok_or("a node is down")?.overview().await.services;
+                let is_said = |(name, place): &(String, usize)| {
+                    said.iter()
+                        .any(|s| s.name == *name && s.state == ServiceState::Running && s.node == Some(format!("n{}", place + 1)))
+                };
+                if wrong.is_some() || !programs.iter().all(is_said) {
+                    wrong = Some(format!("these programs run: {programs:?}, and n{} says {said:#?}", node + 1));
+                    break;
+                }
+            }
+            match wrong {
+                None => return Ok(()),
+                Some(what) if began.elapsed() > limit => return Err(format!("after {limit:?}, {what}")),
+                Some(_) => sleep(Duration::from_millis(300)).await,
+            }
+        }
+    }
+}
