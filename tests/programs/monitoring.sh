@@ -63,6 +63,7 @@ echo "A dead node raises alerts, and shows on the page"
 soon finds 'sum(pulsar_node_up) == 9 unless on () ALERTS{alertname="PulsarNodeDown"}'
 mkdir '<img>'
 on 1 disk add "$scratch/<img>/disk:100M" --sparse
+on 1 ha add job --on n1,n3 -- sleep infinity
 dev kill 2
 soon finds 'ALERTS{alertname="PulsarNodeDown", node="n2"} and on () ALERTS{alertname="PulsarDaemonSilent"}'
 for metric in $(grep -oE 'pulsar_[a-z_]+' "$rules" | sort -u); do soon finds "$metric"; done
@@ -71,6 +72,7 @@ flags+=(--disable-sync --no-proxy-server --host-resolver-rules='MAP * ~NOTFOUND,
 ((EUID)) || flags+=(--no-sandbox)
 soon says 'Node n2 .* is down' chromium "${flags[@]}" --virtual-time-budget=1000 --dump-dom "$(page 1)"
 grep -qF '<code>pulsar node remove n2</code>' last
+grep -qF '<td>job</td><td><span class="state ok">running' last
 grep -qF '/&lt;img&gt;/disk' last
 [ "$(on 1 events | grep -c 'on disk d2 .* out of date')" = 1 ]
 

@@ -36,6 +36,7 @@ mod restarts;
 mod rounds;
 mod salvage;
 mod sectors;
+mod services;
 mod sharing;
 mod space;
 mod stalls;

@@ -23,7 +23,7 @@ fn script(name: &str, env: &[(&str, &str)]) {
         println!("{what}");
         return;
     }
-    let cluster = RealCluster::up(&Options::default());
+    let cluster = RealCluster::up(&Options { netns: text.contains("\n# with a network\n"), ..Options::default() });
     let begun = clock();
     let mut command = Command::new(&path);
     command.args(cluster.mounts()).env("PULSAR", cluster.program()).envs(env.iter().copied());
@@ -77,6 +77,8 @@ scripts! { "long: keeps all processors busy for a minute":
 
 scripts! { "long: needs programs that take minutes to install":
     postgres_moves_from_node_to_node: "postgres.sh", "SECONDS_OF_LOAD" = "3";
+    postgres_outlives_its_nodes: "fail-over.sh";
+    any_node_serves_any_mailbox: "mail.sh";
     pjdfstest_passes: "pjdfstest.sh";
     fsx_finds_nothing: "fsx.sh", "OPS" = "20000";
     monitors_see_locks_and_failures: "monitoring.sh";
