@@ -143,10 +143,22 @@ impl Services {
 
     /// Reads the state, unless that takes too long.
     async fn look(&self) -> Outcome<Arc<World>> {
-        tokio::time::timeout(READ_TIME_MAX, self.refresh()).await.unwrap_or_else(|_| {
-            let why = if self.node.cluster().lease_valid() { "their file system is out of reach" } else { "it has no majority" };
-            Err(Failure::new(format!("this node cannot read the state of the services, because {why}; see 'pulsar status'")))
-        })
+        let cluster = self.node.cluster();
+        // A lease also ends during an election, and while a new daemon waits for its first one.
+        let is_alone = async {
+            let mut since = cluster.now();
+            while cluster.now().since(since) < self.timing.dead {
+                since = if cluster.lease_valid() { cluster.now() } else { since };
+                tokio::time::sleep(self.timing.heartbeat).await;
+            }
+        };
+        let why = tokio::select! {
+            biased;
+            read = self.refresh() => return read,
+            () = is_alone => "it has no majority",
+            () = tokio::time::sleep(READ_TIME_MAX) => "their file system is out of reach",
+        };
+        Err(Failure::new(format!("this node cannot read the state of the services, because {why}; see 'pulsar status'")))
     }
 
     async fn add(self: &Arc<Self>, name: Name, spec: Spec, answers: &Answers) -> Outcome<String> {

@@ -152,6 +152,9 @@ impl Services {
             };
             let awaited: Vec<&Service> = services.iter().copied().filter(|service| !is_down(service)).collect();
             let Some(first) = awaited.first() else { return Ok(()) };
+            if world.catalog.active(&first.seat).any(|service| service.name == first.name) {
+                return Err(Failure::new(format!("another command has started service {} again", first.name)));
+            }
             if began.elapsed() >= limit {
                 let status = world.status_of(first);
                 let node = status.node.unwrap_or_default();

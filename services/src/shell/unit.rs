@@ -129,11 +129,9 @@ impl Unit {
 
     /// Adds Pulsar's settings. `keeper` is the keeper's own unit.
     pub(super) fn prepare(&self, keeper: Option<&str>, env: &BTreeMap<String, String>) -> io::Result<()> {
-        use std::os::unix::fs::OpenOptionsExt;
         let path = self.drop_in_path();
         path.parent().map(std::fs::create_dir_all).transpose()?;
-        let mut file = std::fs::File::options().create(true).write(true).truncate(true).mode(0o600).open(&path)?;
-        io::Write::write_all(&mut file, drop_in(keeper, env).as_bytes())?;
+        std::fs::write(&path, drop_in(keeper, env))?;
         // systemd forgets a unit that nothing uses, and then needs no reload.
         let loaded = Properties::of(&self.name, "NeedDaemonReload,DropInPaths")?;
         if loaded.get("NeedDaemonReload") == "yes" || !loaded.get("DropInPaths").contains("zz-pulsar.conf") {

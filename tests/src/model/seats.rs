@@ -226,7 +226,7 @@ mod tests {
     use super::*;
     use stateright::Checker;
 
-    const MODEL: SeatModel = SeatModel { steps: 2, permits: 3, plans: 3, bug: None };
+    const MODEL: SeatModel = SeatModel { steps: 3, permits: 4, plans: 3, bug: None };
 
     #[test]
     fn two_owners_never_run_at_once() {

@@ -105,6 +105,8 @@ restarts() {
         esac
         soon is_whole
     done
+    # The next keepers must start although an upgrade has replaced the daemons' program.
+    for node in 1 2 3; do on $node /pulsar install >/dev/null; done
     kill $! # This fails if a broken connection has ended the client.
     wait $! || true
     [ "$(ask 'select pg_postmaster_start_time()')" = "$before" ]

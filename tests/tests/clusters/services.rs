@@ -144,7 +144,7 @@ fn an_old_owner_changes_no_file() {
         (owner, term) = owner_after(&cluster, other, "writer", term);
         cluster.verb(remedy, &[old]);
         cluster.wait_healthy();
-        sh(&cluster.mount(old), "sync -f .");
+        sh(&cluster.mount(old), "sync -f . || echo it reports the loss");
         assert_eq!(
             sh(&cluster.mount(old), "cat written mapped renamed; rm rest"),
             format!("{term:9}").repeat(3),

@@ -25,7 +25,7 @@ const FIXED: [(&str, u64, [u64; 3]); 16] = [
 ];
 
 /// Each of these has found a bug.
-const REGRESSIONS: [&str; 12] = [
+const REGRESSIONS: [&str; 13] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -38,6 +38,7 @@ const REGRESSIONS: [&str; 12] = [
     "--seed 104048 --mode exact",
     "--seed 112001 --mode exact",
     "--seed 106183 --steps 30 --mode concurrent",
+    "--seed 682 --steps 30 --mode services",
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
