@@ -219,8 +219,9 @@ impl Keeper {
             Input::DaemonGone => self.without_daemon_since = self.without_daemon_since.or(Some(self.now)),
             Input::Leave => self.has_given_up = true,
             Input::Started(name) => {
+                let calm = self.calm;
                 if let Some(run) = self.run(&name).filter(|run| run.phase == Phase::Launching) {
-                    run.phase = Phase::Starting;
+                    (run.phase, run.check) = (Phase::Starting, Check::Due(calm));
                 }
             }
             Input::Exited(name, why) => {
@@ -270,15 +271,16 @@ impl Keeper {
         }
     }
 
-    /// The first failure restarts a service, and a second one ends the term.
+    /// The first failure restarts a service, and a second one ends the term. A restart cannot help a bare address.
     fn fail(&mut self, name: &Name, why: String, out: &mut Vec<Action>) {
         let has_given_up = self.has_given_up;
         let Some(run) = self.run(name).filter(|run| !run.must_end && !has_given_up) else { return };
         (run.must_end, run.failure) = (true, Some(why.clone()));
+        let can_restart = run.member.spec.has_program();
         out.push(Action::Note(name.clone(), format!("{name} {why}")));
         self.failures = Failures { count: self.failures.count + 1, last: Some((name.clone(), why)) };
         self.quiet_since = self.now;
-        self.has_given_up = self.failures.count > 1;
+        self.has_given_up = self.failures.count > 1 || !can_restart;
     }
 
     /// Runs the checks that are due, and enforces the time limits.
@@ -286,13 +288,14 @@ impl Keeper {
         let (now, calm, is_calm, mut late) = (self.now, self.calm, self.is_calm(), Vec::new());
         for run in &mut self.runs {
             let (name, spec, age) = (&run.member.name, &run.member.spec, calm - run.began);
+            let has_settled = age >= spec.start_time() || matches!(run.check, Check::Due(started) if started + SETTLE <= calm);
             match run.phase {
                 Phase::Stopping(since) if now.since(since) >= spec.stop_time() => {
                     run.phase = Phase::Killing(now);
                     out.push(Action::Note(name.clone(), format!("{name} has not ended within its stop time, and is killed")));
                     out.push(Action::Kill(name.clone()));
                 }
-                Phase::Starting if spec.check.is_none() && (spec.command.is_empty() || age >= SETTLE.min(spec.start_time())) => {
+                Phase::Starting if spec.check.is_none() && (spec.command.is_empty() || has_settled) => {
                     run.phase = Phase::Ready;
                 }
                 Phase::Launching | Phase::Starting if age >= spec.start_time() => {

@@ -12,6 +12,8 @@ use std::time::Duration;
 pub const ROOT: &str = "root";
 /// The default of `start_time`.
 const START_TIME: Duration = Duration::from_secs(60);
+/// The same for a service that has only addresses. Its server runs already, so one check decides.
+const CHECK_TIME: Duration = Duration::from_secs(6);
 /// The default of `stop_time`.
 const STOP_TIME: Duration = Duration::from_secs(30);
 /// The limit of both.
@@ -141,6 +143,12 @@ impl Spec {
         self.user.as_deref().unwrap_or(ROOT)
     }
 
+    /// Whether the service has more than addresses.
+    #[must_use]
+    pub fn has_program(&self) -> bool {
+        !self.command.is_empty() || self.unit.is_some()
+    }
+
     /// The user whom a node must allow.
     #[must_use]
     pub fn needs_consent_for(&self) -> &str {
@@ -150,7 +158,7 @@ impl Spec {
     /// How long the service may take to become ready.
     #[must_use]
     pub fn start_time(&self) -> Duration {
-        self.start_time.unwrap_or(START_TIME)
+        self.start_time.unwrap_or(if self.has_program() { START_TIME } else { CHECK_TIME })
     }
 
     /// How long the service may take to end.

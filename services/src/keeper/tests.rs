@@ -105,6 +105,15 @@ fn only_three_calm_misses_are_a_failure() {
 }
 
 #[test]
+fn a_bare_address_moves_at_once() {
+    let mut bench = Bench::new(&["a"], Some("true"));
+    bench.members[0].spec.command.clear();
+    bench.pass(1);
+    bench.is_healthy = false;
+    assert_eq!((bench.pass(6), bench.keeper.is_finished()), ("-a".into(), true));
+}
+
+#[test]
 fn a_check_across_a_recovery_is_void() {
     let mut bench = Bench::new(&["a"], Some("true"));
     bench.pass(1);
