@@ -87,6 +87,10 @@ impl Assigned {
         self.prefixlen == bits(self.local).1 && self.valid_life_time <= LIFETIME_S
     }
 
+    fn broadcasts_to(&self, ip: IpAddr) -> bool {
+        ip.is_ipv4() && self.prefixlen < 31 && self.covers(ip) && bits(ip).0.trailing_ones() >= 32 - self.prefixlen
+    }
+
     fn covers(&self, ip: IpAddr) -> bool {
         let ((own, length), (other, other_length)) = (bits(self.local), bits(ip));
         length == other_length && (own ^ other).checked_shr(length.saturating_sub(self.prefixlen)).unwrap_or(0) == 0
@@ -102,6 +106,9 @@ fn choose<'a>(cards: &'a [Card], address: &Address, own: IpAddr, route: impl FnO
             "{} has it already; remove it from the machine's own settings",
             card.interface.ifname
         )));
+    }
+    if fixed().any(|(_, has)| has.broadcasts_to(address.ip)) {
+        return Err(io::Error::other("it is the broadcast address of its network"));
     }
     let named = |name: &str| cards.iter().find(|card| card.interface.ifname == name);
     let around = |ip| fixed().filter(|(_, has)| has.covers(ip)).max_by_key(|(_, has)| has.prefixlen).map(|(card, _)| card);
@@ -206,6 +213,7 @@ mod tests {
         };
         assert_eq!(chosen("10.0.0.9", "fd00::1", None), "lan", "a leftover of the last keeper does not count");
         assert_eq!([chosen("10.9.9.9", "fd00::1", Some("wan")), chosen("10.9.9.9", "fd00::1", None)], ["wan", "san"]);
+        assert_eq!(chosen("10.0.0.255", "fd00::1", None), "none");
         assert_eq!(chosen("10.0.0.9", "127.0.0.1", Some("wan")), "lo");
         assert_eq!([chosen("10.0.0.1", "fd00::1", None), chosen("10.0.0.9%x", "fd00::1", None)], ["none", "none"]);
     }

@@ -1,7 +1,9 @@
 //! `pulsar-launch`: turns its own process into a service's program or check.
 //!
 //! Any step here can wait for a mount, so the keeper takes none of them itself. The keeper puts this process into its control group
-//! first, and then sends the plan on standard input.
+//! first, and then sends the plan on standard input. That is a socket, and carries the reason back if a step fails.
+//!
+//! Invariant: a reason names no path, because all users can read it in `pulsar status`.
 
 use super::failed;
 use crate::messages::Mount;
@@ -15,7 +17,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::CString;
-use std::io;
+use std::fs::File;
+use std::io::{self, BufReader, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -23,8 +27,6 @@ use std::process::{Command, Stdio};
 
 /// The first argument of this program.
 pub(super) const NAME: &str = "pulsar-launch";
-/// The exit code of a shell that cannot run a command.
-pub(super) const EXIT_CANNOT_RUN: u8 = 127;
 /// The default of the variable `PATH`, as under systemd.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -38,8 +40,15 @@ pub(super) struct Plan {
     pub mount: Option<Mount>,
 }
 
-pub(super) fn main() -> io::Result<Infallible> {
-    let plan: Plan = serde_json::from_reader(io::stdin().lock())?;
+/// Returns only if the program cannot start.
+pub(super) fn main() -> io::Result<()> {
+    // This copy closes when the program begins.
+    let mut keeper = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let Err(error) = run(&serde_json::from_reader(BufReader::new(&keeper))?);
+    keeper.write_all(error.to_string().as_bytes())
+}
+
+fn run(plan: &Plan) -> io::Result<Infallible> {
     // A loss bars the session that it has hit, so each start needs a new one.
     setsid()?;
     // The daemon's privileges under memory pressure must not pass to a service.
@@ -48,19 +57,19 @@ pub(super) fn main() -> io::Result<Infallible> {
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
     if let Some(place) = &plan.mount {
         require_mounted(&place.here)?;
-        bind(place).map_err(failed(format!("cannot make the mount appear on {}", place.expected)))?;
+        bind(place).map_err(failed("cannot put the mount in its expected place"))?;
     }
     let user = User::from_name(&plan.user)?.ok_or_else(|| io::Error::other(format!("this node has no user {}", plan.user)))?;
     become_user(&user).map_err(failed(format!("cannot become user {}", plan.user)))?;
     // The program must not outlive a keeper that dies together with its daemon. A change of the user resets this.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     let dir = plan.dir.as_deref().unwrap_or("/");
-    std::env::set_current_dir(dir).map_err(failed(format!("user {} cannot enter {dir}", plan.user)))?;
+    std::env::set_current_dir(dir).map_err(failed(format!("user {} cannot enter its directory", plan.user)))?;
     let (program, args) = plan.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).env_clear().env("HOME", &user.dir);
     command.envs([("PATH", PATH), ("USER", &user.name), ("LOGNAME", &user.name)]).envs(&plan.env);
-    Err(failed(format!("cannot run {program}"))(command.exec()))
+    Err(failed("cannot run its program")(command.exec()))
 }
 
 /// After `umount -l`, the daemon still serves a mount that no path reaches. A program would then write to the local disk.

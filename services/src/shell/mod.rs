@@ -48,14 +48,10 @@ const POLL: Duration = Duration::from_millis(10);
 pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
     let ended = match args {
         [_, role, setup] if role == KEEPER => process::main(setup),
-        [_, role] if role == launch::NAME => launch::main().map(|never| match never {}),
+        [_, role] if role == launch::NAME => launch::main(),
         _ => return None,
     };
-    Some(
-        ended
-            .inspect_err(|error| eprintln!("pulsar: {error}"))
-            .map_or(ExitCode::from(launch::EXIT_CANNOT_RUN), |()| ExitCode::SUCCESS),
-    )
+    Some(ended.inspect_err(|error| eprintln!("pulsar: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }
 
 /// Adds the failed step to an error.

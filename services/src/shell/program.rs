@@ -12,11 +12,13 @@ use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, PipeWriter, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -201,11 +203,17 @@ impl Program {
     async fn launch(self: &Arc<Self>, command: Vec<String>, group: &'static str, [out, errors]: [Stdio; 2]) -> io::Result<Child> {
         let Member { spec, mount, .. } = &self.member;
         let plan = Plan { command, user: spec.user().into(), env: self.env.clone(), dir: spec.dir.clone(), mount: mount.clone() };
-        let mut child = Command::new(OWN_PROGRAM).arg(launch::NAME).stdin(Stdio::piped()).stdout(out).stderr(errors).spawn()?;
-        let (pid, mut input) = child.id().zip(child.stdin.take()).ok_or(io::ErrorKind::NotFound)?;
+        let ((mut socket, theirs), mut refusal) = (UnixStream::pair()?, String::new());
+        let theirs = theirs.into_std()?;
+        theirs.set_nonblocking(false)?;
+        let child =
+            Command::new(OWN_PROGRAM).arg(launch::NAME).stdin(OwnedFd::from(theirs)).stdout(out).stderr(errors).spawn()?;
+        let pid = child.id().ok_or(io::ErrorKind::NotFound)?;
         self.blocking(move |this| this.cgroup.child(group).add(pid)).await?;
-        input.write_all(&serde_json::to_vec(&plan)?).await?;
-        Ok(child)
+        socket.write_all(&serde_json::to_vec(&plan)?).await?;
+        socket.shutdown().await?;
+        socket.read_to_string(&mut refusal).await?;
+        if refusal.is_empty() { Ok(child) } else { Err(io::Error::other(refusal)) }
     }
 
     async fn check(self: Arc<Self>, line: String, is_logged: bool) {

@@ -245,6 +245,12 @@ fn failures_restart_a_service_then_move_it() {
     let bad = service(&cluster, 3, "bad");
     assert_eq!((bad["state"].as_str(), bad["reason"].as_str()), (Some("failing"), Some("has exited with code 7")));
     assert!(codes(&cluster, 1).contains(&"service_failing".into()));
+    refused(
+        &cluster,
+        2,
+        &words("ha add odd --on n2 --user no-such-user -- true"),
+        "odd cannot start: this node has no user no-such-user",
+    );
 }
 
 #[test]
