@@ -49,7 +49,7 @@ groups:
           description: Run 'pulsar status'. It names what waits for whom.
 
       - alert: PulsarServiceDown
-        expr: max by (cluster, name) (pulsar_seat_up) == 0 and on (cluster) pulsar_problem{code=~"service_down|service_failing"}
+        expr: max by (cluster, name) (pulsar_seat_up) < max by (cluster, name) (pulsar_seat_wanted)
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -238,6 +238,11 @@ impl Services {
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             let is_up = !find(catalog, &own)?.is_stopped && world.is_ready(&own);
+            if let Some(other) = find(catalog, &own)?.spec.after.iter().find(|other| anew && is_up && !world.is_ready(other)) {
+                return Err(Failure::new(format!(
+                    "service {own} keeps running, because it could not start again until {other} is ready"
+                )));
+            }
             let edition = catalog.edition;
             if let Some(service) = catalog.get_mut(&own).filter(|_| anew || !is_up) {
                 (service.is_stopped, service.edition) = (false, edition);

@@ -75,7 +75,7 @@ pub fn read(bytes: &[u8]) -> Result<Vec<Entry>, LineMistake> {
             _ => {
                 return Err((
                     lines.at(key.span().start),
-                    format!("{:?} is unknown; write sections like [service.NAME]", key.get_ref()),
+                    format!("{:?} cannot stand here; write [service.NAME], with single brackets", key.get_ref()),
                 ));
             }
         }

@@ -56,7 +56,7 @@ impl World {
     fn lack(&self, node: NodeId, means: &Means, service: &Service) -> Option<Lack> {
         let user = service.spec.needs_consent_for();
         let why = if self.preference(node, service).is_none() {
-            format!("is not among {}", service.spec.on.join(","))
+            format!("is not selected by --on {}", service.spec.on.join(","))
         } else if !means.allowed.iter().any(|allowed| allowed == user || allowed == ROOT) {
             format!("does not allow {user} (run 'pulsar allow {user}' there)")
         } else if let Some(obstacle) = &means.obstacle {

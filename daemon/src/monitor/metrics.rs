@@ -99,6 +99,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             &[cluster, name, seat, node],
             service.state == ServiceState::Running,
         );
+        out.gauge("seat_wanted", "Whether the service should run.", &labels, service.state != ServiceState::Stopped);
         out.counter("seat_starts_total", "The starts of the service on all nodes.", &labels, service.starts);
     }
     for fs in &status.filesystems {

@@ -36,6 +36,13 @@ function table(heads, rows) {
   return rows.length ? [element("table", [row("th", heads), ...rows.map((cells) => row("td", cells))])] : [];
 }
 
+function servicesAnswer(services) {
+  const down = services.filter(({ state }) => state !== "running" && state !== "stopped");
+  if (!down.length) return { level: "ok", text: services.some(({ state }) => state === "stopped") ? "all that should" : "yes" };
+  const level = down.every(({ state }) => state === "starting") ? "warning" : "bad";
+  return { level, text: `not ${down.map(({ name }) => name).join(", ")}` };
+}
+
 function answers(status) {
   const card = (question, { level, text }) =>
     element("div", [element("h2", question), state(level, capital(text))], { className: `card ${level}` });
@@ -45,6 +52,7 @@ function answers(status) {
     card("Are writes accepted?", status.writes_accepted),
     ...Object.entries(status.can_lose_domain).map(([key, answer]) => card(`Can a ${key} be lost now?`, answer)),
     ...(status.can_heal_node ? [card("Could it heal a lost node?", status.can_heal_node)] : []),
+    ...(status.services.length ? [card("Do the services run?", servicesAnswer(status.services))] : []),
   ];
 }
 
@@ -96,9 +104,9 @@ function diskRow(disk, current) {
 const levelOf = (good, current) => (!current ? "unknown" : good ? "ok" : "bad");
 const copies = (fs) => (fs.spread ? `${fs.copies}, spread by ${fs.spread}` : fs.copies);
 const fsRow = (fs) => [fs.name, copies(fs), fs.used_bytes === null ? "unknown" : space(fs.used_bytes, fs.size_bytes)];
-const SERVICE_LEVELS = { running: "ok", stopped: "unknown", starting: "warning" };
+const serviceState = (text) => (text === "stopped" ? text : state({ running: "ok", starting: "warning" }[text] ?? "bad", text));
 const serviceRow = ({ name, node, seat, addresses, starts, reason, ...service }) =>
-  [name, state(SERVICE_LEVELS[service.state] ?? "bad", service.state), node ?? "", seat, addresses.join(" "), starts, reason];
+  [name, serviceState(service.state), node ?? "", seat, addresses.join(" "), starts, reason];
 const eventRow = ({ time_ms, bad, text }) => [
   new Date(time_ms).toLocaleString([], { dateStyle: "short", timeStyle: "medium", hourCycle: "h23" }),
   bad ? state("warning", text) : text,
@@ -137,7 +145,7 @@ function draw({ status, rates, tasks, events }) {
     answers: answers(status),
     problems: problems(status),
     progress: progress(status, tasks),
-    services: table(["Service", "State", "Node", "Group", "Addresses", "Starts", ""], status.services.map(serviceRow)),
+    services: table(["Service", "State", "Node", "Group", "Addresses", "Starts", "Reason"], status.services.map(serviceRow)),
     nodes: table(nodeHeads, status.nodes.map((node) => nodeRow(node, status.current))),
     filesystems: table(["Name", "Copies", "Used"], status.filesystems.map(fsRow)),
     disks: table(["Disk", "Node", "State", "Errors", "Allocated", "Path"], status.disks.map((d) => diskRow(d, status.current))),

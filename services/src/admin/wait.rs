@@ -121,7 +121,10 @@ impl Services {
         }
         let mut lines = vec![format!("{waits}service {name} {}", status.reason)];
         if let Some(node) = world.records.get(&cause.seat).and_then(|record| record.node()).filter(|_| status.starts > 0) {
-            let last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().lines;
+            let mut last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().lines;
+            // The lines before the last start that has said anything may stem from another description.
+            let start = last.windows(2).rposition(|pair| pair[0].contains(&format!(" pulsar: starting {name} on ")));
+            last.drain(..start.unwrap_or(0));
             lines.extend((!last.is_empty()).then(|| format!("its last lines on {}:", node_name(&world.config, node))));
             lines.extend(last.iter().map(|line| format!("  {line}")));
         }

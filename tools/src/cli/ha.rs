@@ -26,6 +26,7 @@ pub(super) enum HaCommand {
     /// Add a service, and wait until it is ready. One node runs it, and another one takes over if that node fails
     Add(Box<AddArgs>),
     /// Show where the services run, and why the others do not
+    #[command(visible_alias = "list")]
     Status {
         /// Show only this service, and why each other node could not take it
         name: Option<Name>,
@@ -98,7 +99,7 @@ pub(super) struct AddArgs {
     /// A variable for the service and its check. May be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = spec::variable)]
     env: Vec<(String, String)>,
-    /// How long it may take to become ready [default: 60s]
+    /// How long it may take to become ready [default: 60s, or 6s for addresses alone]
     #[arg(long, value_name = "TIME", value_parser = spec::time)]
     start_time: Option<Duration>,
     /// How long it may take to end, before it is killed [default: 30s]
@@ -205,8 +206,22 @@ pub(super) fn carry_out(place: &Place, order: Order) -> Outcome<u8> {
 
 fn status(place: &Place, name: Option<Name>, as_json: bool) -> Outcome<u8> {
     let is_one = name.is_some();
-    let items = match ask(place, Order::Status(name))? {
+    // Ordinary users may ask only for the whole status.
+    let answer = if nix::unistd::geteuid().is_root() {
+        ask(place, Order::Status(name.clone()))
+    } else {
+        place.client()?.call(Request::Status, CHANGE)
+    };
+    let items = match answer? {
         Answer::Services { items } => items,
+        Answer::Status(status) if !status.current => return Err(Failure::new("this node has no majority; ask another one")),
+        Answer::Status(mut status) => {
+            status.services.retain(|item| name.as_ref().is_none_or(|name| name.as_str() == item.name));
+            if let Some(name) = name.filter(|_| status.services.is_empty()) {
+                return Err(Failure::new(format!("there is no service {name}")));
+            }
+            status.services
+        }
         other => return Err(unexpected(&other)),
     };
     if as_json {
@@ -244,7 +259,9 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
 pub(super) fn allow(place: &Place, args: &AllowArgs) -> Outcome<u8> {
     let (client, file) = (place.client()?, place.config_file());
     if args.none || !args.users.is_empty() {
+        let before = Settings::load(&file)?.allow;
         set_allowed(&file, &args.users)?;
+        before.iter().filter(|user| !args.users.contains(user)).for_each(|user| say!("{user} has left the list"));
         match client.try_call(Request::RenewConsent, CHANGE) {
             Ok(Answer::Error { message }) => {
                 return Err(Failure::new(format!("{message}; 'pulsar restart' applies the setting")));

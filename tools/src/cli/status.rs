@@ -156,6 +156,7 @@ pub(super) fn nodes(place: &Place, as_json: bool) -> Outcome<u8> {
             "-"
         };
         let state = with_plans(if n.up { "up" } else { "down" }, n.up && n.leaving, n.drain.as_deref());
+        let state = if n.standby { format!("{state}, on standby") } else { state };
         vec![n.name.clone(), n.addr.clone(), state, role.into(), n.id.to_string(), labels_text(n).unwrap_or_else(|| "-".into())]
     })
 }
