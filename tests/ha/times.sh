@@ -8,7 +8,8 @@ trap '"$pulsar" dev --dir "$dir/cluster" down >/dev/null; rm -rf "$dir"' EXIT
 "$pulsar" dev --dir "$dir/cluster" on 1 ha add probe --ip 10.77.0.80 >/dev/null
 prefix=$("$pulsar" dev --dir "$dir/cluster" exec 1 -- ip netns identify | sed 's/-n1$//')
 ip -n "$prefix-switch" address add 10.77.0.254/24 dev switch
-ip netns exec "$prefix-switch" python3 - "$pulsar" "$dir" "$prefix" "${2:-10}" <<'END'
+# 'ip netns exec' would hide the control groups from the daemons that this starts.
+nsenter --net="/run/netns/$prefix-switch" python3 - "$pulsar" "$dir" "$prefix" "${2:-10}" <<'END'
 import os, random, signal, socket, statistics, subprocess, sys, time
 pulsar, scratch, prefix, rounds = sys.argv[1:]
 NODES, ADDRESSES = (1, 2, 3), {"Pulsar": "10.77.0.80", "keepalived": "10.77.0.81"}
