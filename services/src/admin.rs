@@ -8,6 +8,7 @@ mod wait;
 
 use crate::catalog::{Catalog, Move, Service};
 use crate::language::{self, Entry};
+use crate::messages::ServiceState;
 use crate::spec::Spec;
 use crate::store::{self, FS_NAME};
 use crate::world::World;
@@ -133,7 +134,7 @@ impl Services {
             return Ok(());
         }
         // A state that no node can read any more must not stay for ever.
-        match self.look().await {
+        match self.refresh().await {
             Ok(world) if !world.catalog.services.is_empty() => {
                 Err(Failure::new(format!("{FS_NAME} holds the services; remove them first with 'pulsar ha remove NAME'")))
             }
@@ -244,7 +245,9 @@ impl Services {
                 )));
             }
             let edition = catalog.edition;
-            if let Some(service) = catalog.get_mut(&own).filter(|_| anew || !is_up) {
+            // A slow start must continue.
+            let is_down = matches!(world.status_of(find(catalog, &own)?).state, ServiceState::Failing);
+            if let Some(service) = catalog.get_mut(&own).filter(|service| anew || is_down || service.is_stopped) {
                 (service.is_stopped, service.edition) = (false, edition);
             }
             Ok(())
@@ -281,7 +284,7 @@ impl Services {
         match (to, self.look().await?.holder(seat)) {
             (Some(to), holder) if holder != Some(to) => {
                 let to = node_name(&world.config, to);
-                Err(Failure::new(format!("{to} could not run it, so {ready}; 'pulsar ha logs {name} --node {to}' shows why")))
+                Err(Failure::new(format!("{to} has not taken it, so {ready}; 'pulsar ha logs {name} --node {to}' shows why")))
             }
             _ => Ok(ready),
         }

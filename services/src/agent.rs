@@ -7,23 +7,25 @@
 //!
 //! Excludes: one seat's term (`seat`), and the commands (`admin`).
 
-use crate::catalog::Term;
+use crate::catalog::{Edition, Term};
 use crate::lock::{self, Lock};
 use crate::report::Overview;
+use crate::spec::{ROOT, Spec};
 use crate::store::{self, Store};
 use crate::world::{Offer, World};
-use crate::{Machine, Name, Part};
+use crate::{Machine, Means, Name, Part, Survey};
 use cluster::membership::Timing;
 use cluster::{Instant, Layer, View, watch};
 use node::Node;
 use node::failure::{Failure, Outcome};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use sld::ObjectId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock};
+use tokio::sync::{Notify, OwnedMutexGuard, OwnedRwLockWriteGuard, RwLock};
 use tokio::time::{sleep, timeout};
 
 /// The notice that the state has changed.
@@ -40,6 +42,12 @@ const OFFER_TIME_MAX: Duration = Duration::from_secs(3);
 const REPORT_TIME_MAX: Duration = Duration::from_millis(600);
 /// A report uses an older state until a read has taken this long.
 const READ_TIME_MAX: Duration = Duration::from_secs(10);
+/// The age at which a survey of the machine is repeated.
+const SURVEY_AGE_MAX: Duration = Duration::from_secs(10);
+/// How long a survey may take.
+const SURVEY_TIME_MAX: Duration = Duration::from_secs(2);
+/// A daemon that stops gives the owners this long to say that they stop too.
+const CLOSE_NEWS: Duration = Duration::from_millis(1500);
 /// How long a daemon that stops waits for its services.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(120);
 
@@ -51,6 +59,18 @@ pub(crate) enum Stage {
     Held,
     /// The keeper expects a restart of the daemon.
     Warned,
+    /// Nothing runs any more. The node still has to say so, and to release the lock.
+    Cleared,
+}
+
+/// A question to another node.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Question {
+    /// Send an [`crate::Excerpt`] of a service's log.
+    Log(Name, Part),
+    /// Send a [`Survey`] of these services, if this node could run units.
+    Survey(Vec<Spec>),
 }
 
 /// The daemon's plans.
@@ -73,13 +93,15 @@ pub struct Services {
     /// Shared while a lock is taken or released.
     pub(crate) gate: Arc<RwLock<()>>,
     /// Held by the command that changes the catalog.
-    pub(crate) editing: tokio::sync::Mutex<()>,
+    pub(crate) editing: Arc<tokio::sync::Mutex<()>>,
     /// Orders the reads, so that `world` never goes back.
     reading: Arc<tokio::sync::Mutex<()>>,
     /// The start of the first read since the last successful one, and the last error.
     unread: Mutex<Option<(Instant, String)>>,
     /// The offer that is durable, with its file system.
     offered: tokio::sync::Mutex<Option<(cluster::FsId, Offer)>>,
+    /// The newest survey, with its time and its catalog.
+    survey: Mutex<(Survey, Instant, Edition)>,
     has_agent: AtomicBool,
     wake: Notify,
 }
@@ -87,7 +109,8 @@ pub struct Services {
 /// The keepers expect a restart of the daemon until this is dropped.
 pub struct Restarting {
     services: Arc<Services>,
-    _gate: Option<OwnedRwLockWriteGuard<()>>,
+    _editing: OwnedMutexGuard<()>,
+    _gate: OwnedRwLockWriteGuard<()>,
 }
 
 impl Drop for Restarting {
@@ -112,10 +135,11 @@ impl Services {
             seats: watch::Sender::new(BTreeMap::new()),
             plans: watch::Sender::new(Plans::default()),
             gate: Arc::default(),
-            editing: tokio::sync::Mutex::default(),
+            editing: Arc::default(),
             reading: Arc::default(),
             unread: Mutex::default(),
             offered: tokio::sync::Mutex::default(),
+            survey: Mutex::default(),
             has_agent: AtomicBool::new(false),
             wake: Notify::new(),
         });
@@ -147,8 +171,14 @@ impl Services {
         self.node.answer_for_services(Arc::new(move |question| {
             let this = weak.upgrade();
             Box::pin(async move {
-                let (this, (name, part)) = this.zip(serde_json::from_value::<(Name, Part)>(question.get("log")?.clone()).ok())?;
-                serde_json::to_value(this.machine.log(&name, part).await).ok()
+                let this = this?;
+                match serde_json::from_value(question).ok()? {
+                    Question::Log(name, part) => serde_json::to_value(this.machine.log(&name, part).await).ok(),
+                    Question::Survey(specs) if this.machine.means().allowed.iter().any(|user| user == ROOT) => {
+                        serde_json::to_value(this.machine.survey(specs).await).ok()
+                    }
+                    Question::Survey(_) => None,
+                }
             })
         }));
     }
@@ -191,6 +221,27 @@ impl Services {
         self.wake.notify_one();
     }
 
+    /// Asks a node. `None` if it gives no answer.
+    pub(crate) async fn ask<T: serde::de::DeserializeOwned>(&self, node: cluster::NodeId, question: &Question) -> Option<T> {
+        serde_json::from_value(self.node.ask_services(node, serde_json::to_value(question).ok()?).await?).ok()
+    }
+
+    /// The means of this machine, with the newest survey.
+    pub(crate) fn means(&self) -> Means {
+        Means { survey: self.survey.lock().0.clone(), ..self.machine.means() }
+    }
+
+    /// Repeats the survey if the catalog has changed, or if it is older than `age_max`.
+    async fn renew_survey(&self, age_max: Duration) {
+        let (now, (_, taken, edition)) = (self.node.cluster().now(), self.survey.lock().clone());
+        let world = self.world.borrow().clone();
+        let Some(world) = world.filter(|world| world.catalog.edition != edition || now.since(taken) >= age_max) else { return };
+        let specs = world.catalog.services.iter().map(|service| service.spec.clone()).collect();
+        let found = timeout(SURVEY_TIME_MAX, self.machine.survey(specs)).await;
+        let mut last = self.survey.lock();
+        *last = (found.unwrap_or_else(|_| last.0.clone()), now, world.catalog.edition);
+    }
+
     pub(crate) fn set_stage(&self, seat: &Name, stage: Stage) {
         self.seats.send_if_modified(|seats| seats.insert(seat.clone(), stage) != Some(stage));
     }
@@ -225,6 +276,7 @@ impl Services {
 
     async fn renew_offer(&self) {
         if self.has_agent.load(Ordering::Relaxed) {
+            self.renew_survey(Duration::ZERO).await;
             let _ = timeout(OFFER_TIME_MAX, self.offer()).await;
         }
     }
@@ -234,7 +286,7 @@ impl Services {
         let mut offered = self.offered.lock().await;
         let (store, (fs, _)) = (Store::open(&self.node).await?, self.node.filesystem(store::FS_NAME).await?);
         let life = lock::life(&self.node).ok_or_else(|| Failure::new("this node is no member"))?;
-        let offer = Offer { life, means: self.machine.means(), is_closing: self.plans.borrow().closes };
+        let offer = Offer { life, means: self.means(), is_closing: self.plans.borrow().closes };
         if offered.as_ref().is_some_and(|(known, last)| (*known, last) == (fs, &offer)) {
             return Ok(false);
         }
@@ -255,12 +307,9 @@ impl Services {
             if !has_state {
                 self.world.send_replace(Some(Arc::new(World { config: view.config.clone(), ..World::default() })));
             } else if is_recovered(&view) {
-                let offered = self.offer().await;
-                let mut failure = offered.as_ref().err().cloned();
-                if idle >= TICKS_MAX || !free.is_empty() {
-                    idle = 0;
-                    failure = self.refresh().await.map(|world| self.take_seats(&world, &mut free)).err().or(failure);
-                }
+                let must_read = idle >= TICKS_MAX || !free.is_empty();
+                idle = if must_read { 0 } else { idle };
+                let failure = self.take_turn(must_read, &mut free).await.err();
                 if std::mem::replace(&mut said, failure.clone()) != failure {
                     failure.iter().for_each(|failure| tracing::warn!("this node cannot take services now: {failure}"));
                 }
@@ -272,6 +321,18 @@ impl Services {
                 () = sleep(TICK), if has_state => idle + 1,
             };
         }
+    }
+
+    async fn take_turn(self: &Arc<Self>, must_read: bool, free: &mut BTreeMap<(Name, Term), Instant>) -> Outcome<()> {
+        let world = if must_read { Some(self.refresh().await) } else { None };
+        self.renew_survey(SURVEY_AGE_MAX).await;
+        // A new offer wakes this task again, and can change the choice.
+        if !self.offer().await?
+            && let Some(world) = world.transpose()?
+        {
+            self.take_seats(&world, free);
+        }
+        Ok(())
     }
 
     /// `free` remembers since when this node has been a candidate for a seat, and after which term.
@@ -310,18 +371,25 @@ impl Services {
     }
 
     /// Prepares the keepers for a restart of the daemon. Pass the locks on while the result exists.
-    pub async fn expect_restart(self: &Arc<Self>) -> Restarting {
-        let mut restarting = Restarting { services: self.clone(), _gate: None };
-        restarting._gate = Some(self.gate.clone().write_owned().await);
+    ///
+    /// # Errors
+    /// If the node has seats, and cannot mark them.
+    pub async fn expect_restart(self: &Arc<Self>) -> Outcome<Restarting> {
+        if !self.seats.borrow().is_empty() {
+            store::require_within_reach(&self.node.config())?;
+        }
+        // A change that has stopped services must also start them again.
+        let _editing = self.editing.clone().lock_owned().await;
+        let restarting = Restarting { services: self.clone(), _editing, _gate: self.gate.clone().write_owned().await };
         self.plans.send_modify(|plans| plans.restarts = true);
         let _ = self.seats.subscribe().wait_for(|seats| seats.values().all(|stage| *stage != Stage::Held)).await;
-        restarting
+        Ok(restarting)
     }
 
     /// Stops this node's services, so that other nodes take them at once. Call this before the mounts end.
     pub async fn close(&self) {
         self.plans.send_modify(|plans| plans.closes = true);
-        if !self.has_agent.load(Ordering::Relaxed) || !store::exists(&self.node.config()) {
+        if !self.plans.borrow().has_resumed || !store::exists(&self.node.config()) {
             return self.strike_all();
         }
         // Without a permit the programs are frozen, and cannot end.
@@ -332,7 +400,11 @@ impl Services {
             }
         };
         let mut seats = self.seats.subscribe();
-        let ended = async { tokio::join!(self.renew_offer(), seats.wait_for(BTreeMap::is_empty)) };
+        let own = async {
+            let _ = seats.wait_for(|seats| seats.values().all(|stage| *stage == Stage::Cleared)).await;
+            let _ = timeout(OFFER_TIME_MAX, seats.wait_for(BTreeMap::is_empty)).await;
+        };
+        let ended = async { tokio::join!(self.renew_offer(), own, self.outlast_others()) };
         tokio::select! {
             biased;
             _ = timeout(CLOSE_TIME_MAX, ended) => {}
@@ -341,6 +413,23 @@ impl Services {
         let left: Vec<Name> = self.seats.borrow().keys().cloned().collect();
         for seat in &left {
             self.machine.clear(seat).await;
+        }
+    }
+
+    /// Waits while other nodes stop their services. If all nodes stop at once, those still need a majority.
+    async fn outlast_others(&self) {
+        let began = tokio::time::Instant::now();
+        while let Ok(Ok(world)) = timeout(OFFER_TIME_MAX, self.refresh()).await {
+            let mut others = world.holders.iter().filter(|(_, (node, _))| *node != self.node.cluster().local()).peekable();
+            let may_stop = others.peek().is_some() && began.elapsed() < CLOSE_NEWS;
+            let stops = others.any(|(seat, (node, _))| {
+                world.offers.get(node).is_some_and(|offer| offer.is_closing)
+                    || world.live(seat).is_some_and(|record| record.progress.has_given_up)
+            });
+            if !may_stop && !stops {
+                return;
+            }
+            sleep(TICK / 5).await;
         }
     }
 }

@@ -23,8 +23,15 @@ const SETTLE: Duration = Duration::from_secs(1);
 const MEMORY: Duration = Duration::from_secs(600);
 /// A process that survives a kill for this long is stuck.
 pub const STUCK: Duration = Duration::from_secs(10);
+/// The longest pause after all nodes have failed. With the start itself, the attempts are less than a minute apart.
+const PAUSE_MAX: Duration = Duration::from_secs(50);
 /// How long a keeper waits for a daemon. The cluster has given the seat away long before.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The pause before the next attempt, after this many in vain.
+pub(crate) fn pause_after(repeats: u32) -> Duration {
+    Duration::from_secs(2u64.saturating_pow(repeats)).min(PAUSE_MAX)
+}
 
 /// An event in the keeper's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +48,8 @@ pub enum Input {
     Started(Name),
     /// The program has ended, or could not begin. The text continues a sentence about the service.
     Exited(Name, String),
+    /// An address of the service has stopped working, so only another node can help.
+    Unreachable(Name, String),
     /// A check has ended.
     Checked(Name, Result<(), String>),
     /// The service has no process and no address any more.
@@ -115,7 +124,10 @@ pub struct Keeper {
     failures: Failures,
     /// The last failure, or else the keeper's start.
     quiet_since: Instant,
+    /// Nothing starts before this time.
+    paused_until: Instant,
     has_given_up: bool,
+    is_leaving: bool,
     is_frozen: bool,
     has_aborted: bool,
     without_daemon_since: Option<Instant>,
@@ -134,7 +146,9 @@ impl Keeper {
             starts: BTreeMap::new(),
             failures: Failures::default(),
             quiet_since: now,
+            paused_until: now,
             has_given_up: false,
+            is_leaving: false,
             is_frozen: true,
             has_aborted: false,
             without_daemon_since: Some(now),
@@ -164,7 +178,9 @@ impl Keeper {
         self.pass_time(now);
         let has_crashed = input == Input::DaemonGone && !self.permit.expects_restart;
         self.take(input, &mut out);
-        if has_crashed || self.without_daemon_since.is_some_and(|since| now.since(since) >= PATIENCE) {
+        // Frozen programs cannot end in order, and would hold up the shutdown of the last machines.
+        let is_stranded = self.is_leaving && now >= self.permit.until;
+        if has_crashed || is_stranded || self.without_daemon_since.is_some_and(|since| now.since(since) >= PATIENCE) {
             self.has_aborted = true;
             return vec![Action::Abort];
         }
@@ -217,7 +233,7 @@ impl Keeper {
                 orders.into_iter().for_each(|orders| self.obey(orders));
             }
             Input::DaemonGone => self.without_daemon_since = self.without_daemon_since.or(Some(self.now)),
-            Input::Leave => self.has_given_up = true,
+            Input::Leave => (self.has_given_up, self.is_leaving) = (true, true),
             Input::Started(name) => {
                 let calm = self.calm;
                 if let Some(run) = self.run(&name).filter(|run| run.phase == Phase::Launching) {
@@ -226,8 +242,9 @@ impl Keeper {
             }
             Input::Exited(name, why) => {
                 self.run(&name).into_iter().for_each(|run| run.has_exited = true);
-                self.fail(&name, why, out);
+                self.fail(&name, why, true, out);
             }
+            Input::Unreachable(name, why) => self.fail(&name, why, false, out),
             Input::Checked(name, result) => self.checked(&name, result, out),
             Input::Gone(name) => self.runs.retain(|run| run.member.name != name),
         }
@@ -235,7 +252,7 @@ impl Keeper {
 
     fn obey(&mut self, orders: Orders) {
         if orders.basis != self.orders.basis {
-            self.failures = Failures::default();
+            (self.failures, self.paused_until) = (Failures::default(), self.now);
         }
         for member in &orders.members {
             if let Some(run) = self.run(&member.name).filter(|run| run.member.edition == member.edition) {
@@ -267,20 +284,24 @@ impl Keeper {
         run.check = Check::Due(calm + if run.phase == Phase::Ready { CHECK_EVERY } else { CHECK_EARLY });
         if run.phase == Phase::Ready && run.misses >= MISSES_MAX {
             let why = format!("has failed {MISSES_MAX} checks in a row: the last one {}", run.miss);
-            self.fail(name, why, out);
+            self.fail(name, why, true, out);
         }
     }
 
     /// The first failure restarts a service, and a second one ends the term. A restart cannot help a bare address.
-    fn fail(&mut self, name: &Name, why: String, out: &mut Vec<Action>) {
+    fn fail(&mut self, name: &Name, why: String, may_pass: bool, out: &mut Vec<Action>) {
         let has_given_up = self.has_given_up;
         let Some(run) = self.run(name).filter(|run| !run.must_end && !has_given_up) else { return };
         (run.must_end, run.failure) = (true, Some(why.clone()));
-        let can_restart = run.member.spec.has_program();
+        let can_restart = may_pass && run.member.spec.has_program();
         out.push(Action::Note(name.clone(), format!("{name} {why}")));
         self.failures = Failures { count: self.failures.count + 1, last: Some((name.clone(), why)) };
         self.quiet_since = self.now;
-        self.has_given_up = self.failures.count > 1 || !can_restart;
+        if self.failures.count > 1 || !can_restart {
+            let position = self.orders.members.iter().position(|member| member.name == *name);
+            self.has_given_up = self.orders.stays_from.is_none() || position < self.orders.stays_from;
+            self.paused_until = self.now + pause_after(self.failures.count.saturating_sub(2));
+        }
     }
 
     /// Runs the checks that are due, and enforces the time limits.
@@ -312,7 +333,7 @@ impl Keeper {
                 out.push(Action::Check(name.clone(), line.clone(), run.phase == Phase::Ready || run.misses == 0));
             }
         }
-        late.into_iter().for_each(|(name, why)| self.fail(&name, why, out));
+        late.into_iter().for_each(|(name, why)| self.fail(&name, why, true, out));
     }
 
     /// Finds the runs that must end. Each takes those with it that follow it in the orders.
@@ -353,7 +374,11 @@ impl Keeper {
     }
 
     fn start_next(&mut self, out: &mut Vec<Action>) {
-        if self.has_given_up || !self.is_calm() || self.runs.iter().any(|run| run.must_end || run.phase != Phase::Ready) {
+        if self.has_given_up
+            || self.now < self.paused_until
+            || !self.is_calm()
+            || self.runs.iter().any(|run| run.must_end || run.phase != Phase::Ready)
+        {
             return;
         }
         let Some(member) = self.first_unready().filter(|member| member.gate == Gate::Open).cloned() else { return };

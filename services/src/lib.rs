@@ -30,7 +30,7 @@ mod world;
 
 pub use agent::{Restarting, Services};
 pub use lock::has_seats;
-pub use machine::{Excerpt, Link, Machine, Means, Part};
+pub use machine::{Excerpt, Link, Machine, Means, Part, Survey, UnitFault};
 pub use name::Name;
 pub use report::Overview;
 pub use store::FS_NAME;

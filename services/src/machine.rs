@@ -2,8 +2,10 @@
 
 use crate::Name;
 use crate::messages::{Directive, Report};
+use crate::spec::Spec;
 use cluster::BoxFuture;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::mpsc;
 
 /// The things that a machine has for services.
@@ -18,6 +20,43 @@ pub struct Means {
     pub obstacle: Option<String>,
     /// Whether it can run units.
     pub has_systemd: bool,
+    /// Whether the daemon is still restoring its mounts.
+    pub awaits_mounts: bool,
+    /// What it lacks for the services of the catalog.
+    pub survey: Survey,
+}
+
+/// Why a machine must not start a unit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UnitFault {
+    /// It is not installed, or is masked.
+    Missing,
+    /// It starts at boot.
+    Enabled,
+    /// It runs, and no keeper has started it.
+    Active,
+}
+
+impl UnitFault {
+    /// Continues a sentence about a node.
+    pub(crate) fn describe(self, unit: &str) -> String {
+        match self {
+            UnitFault::Missing => format!("has no unit {unit}"),
+            UnitFault::Enabled => format!("starts {unit} at boot (run 'systemctl disable --now {unit}' there)"),
+            UnitFault::Active => format!("runs {unit} by itself (run 'systemctl disable --now {unit}' there)"),
+        }
+    }
+}
+
+/// The findings of a machine about some services.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Survey {
+    /// The users that it does not know.
+    pub missing_users: BTreeSet<String>,
+    /// The units that have a fault.
+    pub units: BTreeMap<String, UnitFault>,
 }
 
 /// A connection to a keeper. The keeper takes its end for the end of the daemon.
@@ -49,8 +88,13 @@ pub struct Excerpt {
 
 /// The machine of a node.
 pub trait Machine: Send + Sync {
-    /// Its means at this moment.
+    /// Its means at this moment, without a survey.
     fn means(&self) -> Means;
+
+    /// Looks for the users and the units of some services.
+    fn survey(&self, _specs: Vec<Spec>) -> BoxFuture<'_, Survey> {
+        Box::pin(std::future::ready(Survey::default()))
+    }
 
     /// The seats of which an earlier daemon has left anything.
     fn leftovers(&self) -> Vec<Name>;

@@ -72,6 +72,8 @@ pub struct Orders {
     pub basis: Edition,
     /// The services, in the order of their starts.
     pub members: Vec<Member>,
+    /// The failures of the members from this position on never end the term, because a move would not help.
+    pub stays_from: Option<usize>,
 }
 
 /// From the daemon to the keeper, five times a second.

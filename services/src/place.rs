@@ -5,7 +5,7 @@
 
 use crate::catalog::{Service, Term};
 use crate::messages::{Gate, Member, Mount, Orders, Progress};
-use crate::spec::ROOT;
+use crate::spec::{ROOT, Spec};
 use crate::world::World;
 use crate::{Means, Name};
 use cluster::NodeId;
@@ -15,39 +15,37 @@ use std::time::Duration;
 
 /// How long each candidate waits for the one before it.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// The longest pause after all nodes have failed. With the start itself, the attempts are less than a minute apart.
-const PAUSE_MAX: Duration = Duration::from_secs(50);
 
 /// Why a node cannot run a service. Each text continues a sentence about the node.
 enum Lack {
     /// It cannot start the service.
-    Mount(String),
+    Start(String),
     /// It must not run it either.
-    Right(String),
+    Run(String),
 }
 
 impl World {
     /// The place of the first entry in a service's `on` that selects a node.
-    fn preference(&self, node: NodeId, service: &Service) -> Option<usize> {
+    pub(crate) fn preference(&self, node: NodeId, spec: &Spec) -> Option<usize> {
         let (info, labels) = (self.config.nodes.get(&node)?, self.config.placement.labels.get(&node));
         let selects = |selector: &String| match selector.split_once('=') {
             Some((key, value)) => labels.and_then(|labels| labels.get(key)).is_some_and(|own| own == value),
             None => *selector == info.name,
         };
-        if service.spec.on.is_empty() { Some(0) } else { service.spec.on.iter().position(selects) }
+        if spec.on.is_empty() { Some(0) } else { spec.on.iter().position(selects) }
     }
 
     /// The mount of a service's directory on a node.
-    fn mount(&self, means: &Means, service: &Service) -> Result<Option<Mount>, Lack> {
+    fn mount(&self, means: &Means, service: &Service) -> Result<Option<Mount>, String> {
         let Some(home) = &service.home else { return Ok(None) };
         let Some(fs) = self.config.filesystems.get(&home.fs) else {
-            return Err(Lack::Mount("cannot mount the file system of its directory, which is deleted".into()));
+            return Err("cannot mount the file system of its directory, which is deleted".into());
         };
         let places = means.mounts.iter().filter(|(name, _)| *name == fs.name).map(|(_, dir)| dir);
         match places.max_by_key(|dir| **dir == home.mount) {
-            None => Err(Lack::Mount(format!("has no writable mount of {}", fs.name))),
+            None => Err(format!("has no writable mount of {}", fs.name)),
             Some(dir) if *dir != home.mount && service.spec.unit.is_some() => {
-                Err(Lack::Mount(format!("mounts {} in another place, and a unit needs the same one", fs.name)))
+                Err(format!("mounts {} in another place, and a unit needs the same one", fs.name))
             }
             Some(dir) => Ok(Some(Mount { here: dir.clone(), expected: home.mount.clone() })),
         }
@@ -55,7 +53,7 @@ impl World {
 
     fn lack(&self, node: NodeId, means: &Means, service: &Service) -> Option<Lack> {
         let user = service.spec.needs_consent_for();
-        let why = if self.preference(node, service).is_none() {
+        let why = if self.preference(node, &service.spec).is_none() {
             format!("is not selected by --on {}", service.spec.on.join(","))
         } else if !means.allowed.iter().any(|allowed| allowed == user || allowed == ROOT) {
             format!("does not allow {user} (run 'pulsar allow {user}' there)")
@@ -63,10 +61,16 @@ impl World {
             obstacle.clone()
         } else if service.spec.unit.is_some() && !means.has_systemd {
             "runs no systemd".into()
+        } else if let Err(why) = self.mount(means, service) {
+            // The mounts of a new daemon appear a moment after its seats.
+            return Some(if means.awaits_mounts { Lack::Start(why) } else { Lack::Run(why) });
+        } else if means.survey.missing_users.contains(service.spec.user()) {
+            return Some(Lack::Start(format!("has no user {}", service.spec.user())));
         } else {
-            return self.mount(means, service).err();
+            let (unit, fault) = means.survey.units.get_key_value(service.spec.unit.as_ref()?)?;
+            return Some(Lack::Start(fault.describe(unit)));
         };
-        Some(Lack::Right(why))
+        Some(Lack::Run(why))
     }
 
     /// Why a node takes no seat at all.
@@ -85,7 +89,7 @@ impl World {
     pub(crate) fn why_not(&self, node: NodeId, service: &Service) -> Option<String> {
         self.absence(node).map(str::to_owned).or_else(|| {
             let nothing = Means::default();
-            let (Lack::Mount(why) | Lack::Right(why)) =
+            let (Lack::Start(why) | Lack::Run(why)) =
                 self.lack(node, self.offers.get(&node).map_or(&nothing, |offer| &offer.means), service)?;
             Some(why)
         })
@@ -117,7 +121,7 @@ impl World {
                 is_passed_over,
                 is_left,
                 failure,
-                self.preference(node, first),
+                self.preference(node, &first.spec),
                 loads.get(&node).copied(),
             )
         });
@@ -146,16 +150,15 @@ impl World {
             return Duration::ZERO;
         }
         let repeats = history.terms.saturating_sub(history.nodes.len() as u32);
-        Duration::from_secs(2u64.saturating_pow(repeats)).min(PAUSE_MAX)
+        crate::keeper::pause_after(repeats)
     }
 
     /// The orders of an owner for its keeper. `None` if the owner must yield the seat. The owner's own `means` decide, whatever the
     /// store says about them.
     pub(crate) fn orders(&self, seat: &Name, (node, term): (NodeId, Term), means: &Means, progress: &Progress) -> Option<Orders> {
-        // The mounts of a new daemon appear a moment after its seats.
         let runs = |service: &Service| progress.members.get(&service.name).is_some_and(|member| member.runs.is_some());
         let can_run = |service: &&Service| match self.lack(node, means, service) {
-            Some(Lack::Mount(_)) => runs(service),
+            Some(Lack::Start(_)) => runs(service),
             lack => lack.is_none(),
         };
         let fit = self.catalog.active(seat).take_while(can_run).count();
@@ -169,8 +172,8 @@ impl World {
             let awaited = service.spec.after.iter().find(|other| !self.is_ready(other));
             let gate = match (self.lack(node, means, service), awaited) {
                 _ if service.is_stopped => Gate::Shut("is stopped".into()),
-                (Some(Lack::Right(why)), _) => Gate::Shut(format!("cannot run beside {seat}: {name} {why}")),
-                (Some(Lack::Mount(why)), _) => Gate::Wait(format!("cannot start: {name} {why}")),
+                (Some(Lack::Run(why)), _) => Gate::Shut(format!("cannot run beside {seat}: {name} {why}")),
+                (Some(Lack::Start(why)), _) => Gate::Wait(format!("cannot start: {name} {why}")),
                 (None, Some(other)) => Gate::Wait(format!("waits for {other}")),
                 (None, None) => Gate::Open,
             };
@@ -178,7 +181,11 @@ impl World {
             Member { name: service.name.clone(), edition: service.edition, gate, spec: service.spec.clone(), mount }
         };
         let members = self.catalog.group(seat).map(member).collect();
-        Some(Orders { term, edition: self.catalog.edition, basis: self.catalog.basis(seat), members })
+        let failed = self.history(seat).nodes;
+        let has_tried_all = self.others_for(seat, node).all(|other| failed.contains(&other));
+        // A follower that fails everywhere must not keep the services before it down.
+        let stays_from = has_tried_all.then_some(1);
+        Some(Orders { term, edition: self.catalog.edition, basis: self.catalog.basis(seat), members, stays_from })
     }
 }
 
@@ -187,6 +194,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::catalog::Move;
     use crate::catalog::tests::catalog;
+    use crate::messages::{Condition, ServiceState};
     use crate::world::{Offer, Record};
     use cluster::Incarnation;
     use std::sync::Arc;
@@ -242,12 +250,24 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_lost_mount_ends_the_term() {
+        let mut world = world("a");
+        world.catalog.services[0].home = Some(crate::catalog::Home { fs: cluster::FsId(1), mount: "/mnt".into() });
+        let runs = Condition { state: ServiceState::Running, reason: String::new(), runs: Some(Default::default()), starts: 1 };
+        let progress = Progress { members: [(a(), runs)].into(), ..Progress::default() };
+        let stays = |awaits_mounts| {
+            world.orders(&a(), (NodeId(1), Term(1)), &Means { awaits_mounts, ..means(ROOT) }, &progress).is_some()
+        };
+        assert!(stays(true) && !stays(false));
+    }
+
+    #[test]
     fn failed_nodes_take_turns_within_a_minute() {
         let mut world = world("a");
         assert_eq!([(); 4].map(|()| fail_once(&mut world)), [1, 2, 3, 1]);
         assert_eq!(world.place(NodeId(2))[&a()], Duration::from_secs(2));
         (0..99).for_each(|_| _ = fail_once(&mut world));
-        assert_eq!(world.place(NodeId(2))[&a()], PAUSE_MAX);
+        assert_eq!(world.place(NodeId(2))[&a()], Duration::from_secs(50));
         world.catalog.services[0].edition.0 += 1;
         assert_eq!(taken(&world), ["a", "", ""], "a change forgets the failures");
     }

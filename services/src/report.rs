@@ -1,10 +1,10 @@
 //! The part of `pulsar status` that concerns services, as a pure function of their state.
 
-use crate::Name;
 use crate::catalog::Service;
 use crate::messages::ServiceState;
 use crate::store::FS_NAME;
 use crate::world::World;
+use crate::{Name, UnitFault};
 use cluster::NodeId;
 use node::report::status::{Level, Problem, ServiceStatus, Status, node_name};
 
@@ -48,6 +48,7 @@ impl World {
     pub(crate) fn overview(&self) -> Overview {
         let services: Vec<ServiceStatus> = self.catalog.services.iter().map(|service| self.status_of(service)).collect();
         let problems = self.catalog.services.iter().zip(&services).filter_map(|(service, status)| self.problem(service, status));
+        let problems = problems.chain(self.catalog.services.iter().filter_map(|service| self.stray(service)));
         let standby = self.catalog.standby.iter().map(|node| node_name(&self.config, *node)).collect();
         Overview { problems: problems.collect(), services, standby }
     }
@@ -144,6 +145,19 @@ impl World {
         }
     }
 
+    /// Finds a node that runs a service's unit outside the cluster's control.
+    fn stray(&self, service: &Service) -> Option<Problem> {
+        let unit = service.spec.unit.as_ref()?;
+        let mut eligible = self.offers.iter().filter(|(node, _)| self.preference(**node, &service.spec).is_some());
+        let node = node_name(
+            &self.config,
+            *eligible.find(|(_, offer)| offer.means.survey.units.get(unit) == Some(&UnitFault::Active))?.0,
+        );
+        let what = format!("node {node} runs the unit of service {} by itself, so two servers may share its files", service.name);
+        let action = format!("run 'systemctl disable --now {unit}' on {node}, and check the files");
+        Some(Problem { code: "unit_not_managed".into(), level: Level::Bad, what, action })
+    }
+
     fn lacks_standby(&self, service: &Service) -> Option<Problem> {
         let (seat, holder) = (&service.seat, self.holder(&service.seat)?);
         if service.name != *seat || self.others_for(seat, holder).next().is_some() {
@@ -185,5 +199,8 @@ mod tests {
         assert!(codes(&world).is_empty());
         world.offers.retain(|node, _| node.0 == 1);
         assert_eq!(codes(&world), ["no_standby_node"]);
+        world.catalog.services[0].spec.unit = Some("db.service".into());
+        world.offers.values_mut().for_each(|offer| offer.means.survey.units = [("db.service".into(), UnitFault::Active)].into());
+        assert_eq!(codes(&world), ["no_standby_node", "unit_not_managed"]);
     }
 }

@@ -12,7 +12,7 @@ use crate::handover::{Mark, Marking, Tenure};
 use crate::keeper::STUCK;
 use crate::lock::{self, Lock};
 use crate::messages::{Directive, Failures, Orders, Progress, Report, ServiceState};
-use crate::store::Store;
+use crate::store::{self, Store};
 use crate::world::Record;
 use crate::{Link, Name};
 use cluster::{Incarnation, watch};
@@ -79,6 +79,7 @@ impl Services {
         if may_have_lock {
             self.set_stage(name, Stage::Passing);
             self.clear(name).await;
+            self.set_stage(name, Stage::Cleared);
             let _gate = self.gate.read().await;
             Lock::of(name).release(&self.node).await;
         }
@@ -212,11 +213,15 @@ impl Seat<'_> {
             }
             if Instant::now() >= next {
                 let world = worlds.borrow_and_update().clone();
-                let (owner, means) = ((cluster.local(), progress.term), services.machine.means());
-                let wanted = world.map(|world| world.orders(self.name, owner, &means, &progress));
+                let (owner, means) = ((cluster.local(), progress.term), services.means());
+                let mut wanted = world.map(|world| world.orders(self.name, owner, &means, &progress));
+                if let Some(Some(orders)) = wanted.as_mut().filter(|_| !store::is_within_reach(&services.node.config())) {
+                    // No other node could take the seat.
+                    orders.stays_from = Some(0);
+                }
                 let is_last = yields.is_some() || plan.closes || wanted == Some(None);
                 let Progress { term, edition, basis, .. } = progress;
-                let orders = if is_last { Some(Orders { term, edition, basis, members: Vec::new() }) } else { wanted.flatten() };
+                let orders = if is_last { Some(Orders { term, edition, basis, ..Orders::default() }) } else { wanted.flatten() };
                 let orders = orders.filter(|orders| sent.as_ref() != Some(orders) && yields.is_none());
                 let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
                 let permit = tenure.permit(lease, is_calm, plan.restarts, *stored.borrow_and_update());
@@ -281,6 +286,7 @@ impl Seat<'_> {
             word.send_replace((marking, last.clone()));
             cleared.await;
         }
+        self.services.set_stage(self.name, Stage::Cleared);
         word.send_replace((Marking::RELEASED, last));
     }
 

@@ -59,11 +59,27 @@ pub(crate) fn exists(config: &Config) -> bool {
     config.fs_named(FS_NAME).is_some_and(|(_, fs)| fs.formatted)
 }
 
+/// Whether each part of the file system has a current copy within reach. Otherwise its calls wait.
+pub(crate) fn is_within_reach(config: &Config) -> bool {
+    let mut mirrors =
+        config.mirrors.values().filter(|mirror| config.filesystems.get(&mirror.fs).is_some_and(|fs| fs.name == FS_NAME));
+    mirrors.all(|mirror| mirror.members.iter().any(|copy| config.is_current(copy)))
+}
+
+/// Fails while the file system is out of reach. A write would stay in the cache, and count as lost if the daemon stopped.
+pub(crate) fn require_within_reach(config: &Config) -> Outcome<()> {
+    if is_within_reach(config) {
+        return Ok(());
+    }
+    Err(Failure::new(format!("the nodes that have file system {FS_NAME} are down; see 'pulsar status'")))
+}
+
 /// The open file system.
 pub(crate) struct Store(Arc<PulsarFs>);
 
 impl Store {
     pub(crate) async fn open(node: &Node) -> Outcome<Store> {
+        require_within_reach(&node.config())?;
         let (_, fs) = Box::pin(node.filesystem(FS_NAME)).await?;
         // Readers would otherwise take the tokens from each other.
         fs.keep_access_times(AccessTimes { policy: AccessPolicy::Never, not_directories: true });

@@ -127,10 +127,11 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
 /// If the daemon cannot be killed, or the state directory takes no note of a loss.
 pub(crate) fn stop_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
     let stopped = end_daemon(settings, limit);
+    let noted = MountHolders::of(settings).give_up();
+    // A killed program can wait for its mount until the holder has ended.
     if !Keepers::beside(&settings.control).clear_all() {
         eprintln!("warning: a process of a service survives SIGKILL; see 'dmesg'");
     }
-    let noted = MountHolders::of(settings).give_up();
     let stopped = stopped?;
     noted.map(|()| stopped).context(|| format!("a crash has lost data, and {} takes no note of it", settings.state_dir.display()))
 }

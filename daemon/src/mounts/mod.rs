@@ -20,6 +20,7 @@ mod inner;
 pub mod loss_notes;
 pub mod restart;
 pub mod table;
+mod writable;
 
 pub(super) use crash::Held;
 pub(super) use holds::Holds;
@@ -186,6 +187,7 @@ pub struct Mounts {
     holds: Arc<tokio::sync::Mutex<BTreeMap<u64, holds::Hold>>>,
     servers: tokio::sync::Mutex<BTreeMap<FsId, Arc<Server<PulsarDisk>>>>,
     bars: Arc<bars::MountBars>,
+    detached: Mutex<writable::Detached>,
 }
 
 #[derive(Default)]
@@ -248,6 +250,7 @@ impl Mounts {
             holds: Arc::default(),
             servers: tokio::sync::Mutex::default(),
             bars,
+            detached: Mutex::default(),
         })
     }
 
@@ -260,17 +263,6 @@ impl Mounts {
     pub fn list(&self) -> Vec<MountInfo> {
         let state = self.state.lock();
         state.live.values().map(|(m, _)| MountInfo { fs: m.fs.clone(), dir: m.dir.display().to_string() }).collect()
-    }
-
-    /// The mounts that a service can write to, each as its file system and its mount point.
-    pub(crate) fn writable(&self) -> Vec<(String, String)> {
-        let is_writable = |mounted: &&Remembered| {
-            mounted.device != ELSEWHERE
-                && table::MountOptions::parse(&mounted.options, true).is_ok_and(|o| !o.parsed.is_read_only())
-        };
-        let state = self.state.lock();
-        let mounts = state.live.values().map(|(mounted, _)| mounted).filter(is_writable);
-        mounts.filter_map(|mounted| Some((mounted.fs.clone(), mounted.dir.to_str()?.to_owned()))).collect()
     }
 
     /// The server for the mounts of a file system. There is one per file system, because it handles revocations.

@@ -186,7 +186,7 @@ impl Commands {
         let life = || self.node.config().nodes.get(&cluster.local()).filter(|node| node.up).map(|node| node.incarnation);
         let (before, mut opens) = (life(), BTreeMap::new());
         self.mounts.resumed().await;
-        let services = self.services.expect_restart().await;
+        let services = self.services.expect_restart().await?;
         let (passing, holds) = self.mounts.pause().await?;
         for Passing { mounted: Remembered { fs, .. }, .. } in &passing {
             opens.insert(fs.clone(), self.node.filesystem(fs).await?.1.save_opens().await);

@@ -5,19 +5,20 @@
 //! - A service ends before another seat gets its name, its address or its unit.
 
 use super::Answers;
+use crate::agent::Question;
 use crate::catalog::{Catalog, Edition, Home, Term};
 use crate::language::Entry;
 use crate::lock::{self, Lock};
-use crate::spec::Mistake;
+use crate::spec::{Mistake, Spec};
 use crate::store::{self, FS_NAME, Store};
 use crate::world::{CATALOG, World};
-use crate::{Name, Services};
+use crate::{Name, Services, Survey, UnitFault};
 use cluster::Incarnation;
 use core::net::SocketAddr;
 use node::admin::{Space, find_node};
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Failure, Outcome};
 use node::report::answer::Answer;
-use node::report::status::MountInfo;
+use node::report::status::{MountInfo, node_name};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -73,7 +74,32 @@ impl Services {
                 Err(mistake) => return Err(refuse(file.as_deref(), &entry.name, Some(&entry), &mistake)),
             }
         }
+        if let Some((entry, mistake)) = self.find_stray_unit(&world, &located).await {
+            return Err(refuse(file.as_deref(), &entry.name, Some(entry), &mistake));
+        }
         Ok(Located { file, entries: located })
+    }
+
+    /// Finds a new unit that an eligible node runs by itself, or would run after a boot. Two servers would then share its files.
+    async fn find_stray_unit<'a>(&self, world: &World, entries: &'a [(Entry, Option<Home>)]) -> Option<(&'a Entry, Mistake)> {
+        let is_new = |entry: &&Entry| world.catalog.services.iter().all(|known| known.spec.unit != entry.spec.unit);
+        let new: Vec<&Entry> =
+            entries.iter().map(|(entry, _)| entry).filter(|entry| entry.spec.unit.is_some()).filter(is_new).collect();
+        let question =
+            Question::Survey(new.iter().map(|entry| Spec { unit: entry.spec.unit.clone(), ..Spec::default() }).collect());
+        for node in world.config.up().into_iter().filter(|_| !new.is_empty()) {
+            let survey: Survey = self.ask(node, &question).await.unwrap_or_default();
+            for entry in new.iter().filter(|entry| world.preference(node, &entry.spec).is_some()) {
+                let found = entry.spec.unit.as_ref().and_then(|unit| survey.units.get_key_value(unit));
+                if let Some((unit, fault)) = found.filter(|(_, fault)| **fault != UnitFault::Missing) {
+                    return Some((
+                        entry,
+                        Mistake::new("unit", format!("{} {}", node_name(&world.config, node), fault.describe(unit))),
+                    ));
+                }
+            }
+        }
+        None
     }
 
     async fn locate_one(&self, world: &World, mounts: &[MountInfo], entry: &mut Entry) -> Result<Option<Home>, Mistake> {
@@ -195,7 +221,10 @@ impl Services {
         if made.is_err() && self.node.config().fs_named(FS_NAME).is_some() && self.node.filesystem(FS_NAME).await.is_ok() {
             return Ok(());
         }
-        made.context(|| format!("cannot create file system {FS_NAME} for the state of the services"))?;
+        let advice = "It needs 64 MiB on each of its disks. A reserved file system gives space back after 'pulsar fs set NAME reserve=none' and 'pulsar fs trim NAME'";
+        made.map_err(|why| {
+            Failure::new(format!("cannot create file system {FS_NAME} for the state of the services: {why}\n{advice}"))
+        })?;
         let _ = answers.send(Answer::Note { text: format!("created file system {FS_NAME} for the state of the services") }).await;
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! `pulsar ha logs`. Each node keeps the output of the programs that it has run, and sends it to the node that asks.
 
 use super::{Answers, find, note};
+use crate::agent::Question;
 use crate::{Excerpt, Name, Part, Services};
 use cluster::NodeId;
 use node::admin::find_node;
@@ -16,7 +17,7 @@ const FOLLOW: Duration = Duration::from_millis(300);
 impl Services {
     /// Reads a service's log on a node. `None` if the node does not answer.
     pub(super) async fn excerpt(&self, node: NodeId, name: &Name, part: Part) -> Option<Excerpt> {
-        serde_json::from_value(self.node.ask_services(node, serde_json::json!({ "log": (name, part) })).await?).ok()
+        self.ask(node, &Question::Log(name.clone(), part)).await
     }
 
     pub(super) async fn logs(

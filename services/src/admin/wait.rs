@@ -49,7 +49,11 @@ impl World {
                 self.catalog.group(seat).map(|other| &other.name).take_while(|name| **name != service.name).collect();
             let mut able = self.offers.keys().filter(|node| self.fit(**node, seat) > before.len()).peekable();
             let is_culprit = failed.failures.last.as_ref().is_none_or(|(name, _)| *name == service.name);
-            let is_lost = able.peek().is_none() || is_culprit && able.all(|node| failed.nodes.contains(node));
+            let stays = self
+                .live(seat)
+                .filter(|record| record.progress.basis == self.catalog.basis(seat) && record.progress.failures.count > 1);
+            let has_failed = |node: &NodeId| failed.nodes.contains(node) || stays.and_then(|record| record.node()) == Some(*node);
+            let is_lost = able.peek().is_none() || is_culprit && able.all(has_failed);
             let is_own = is_lost || self.status_of(service).state == ServiceState::Stuck;
             let inherited = before.into_iter().chain(&service.spec.after).find_map(|name| found.get(name).copied());
             found.extend(inherited.or(is_own.then_some(service)).map(|cause| (&service.name, cause)));

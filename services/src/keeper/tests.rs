@@ -9,6 +9,7 @@ struct Bench {
     keeper: Keeper,
     now: Instant,
     members: Vec<Member>,
+    stays_from: Option<usize>,
     is_calm: bool,
     is_healthy: bool,
     obeys: bool,
@@ -26,7 +27,7 @@ impl Bench {
             |text: &&str| Member { name: name(text), edition: Edition(1), gate: Gate::Open, spec: spec.clone(), mount: None };
         let members = names.iter().map(member).collect();
         let (keeper, now) = (Keeper::new(Instant(0)), Instant(0));
-        Bench { keeper, now, members, is_calm: true, is_healthy: true, obeys: true, done: Vec::new() }
+        Bench { keeper, now, members, stays_from: None, is_calm: true, is_healthy: true, obeys: true, done: Vec::new() }
     }
 
     fn step(&mut self, input: Input) {
@@ -53,7 +54,7 @@ impl Bench {
             let permit = Permit { until: self.now + 30 * STEP, is_calm: self.is_calm, ..Permit::default() };
             self.step(Input::Directive(Directive {
                 permit,
-                orders: Some(Orders { members: self.members.clone(), ..Orders::default() }),
+                orders: Some(Orders { members: self.members.clone(), stays_from: self.stays_from, ..Orders::default() }),
             }));
         }
         std::mem::take(&mut self.done).join(" ")
@@ -102,6 +103,30 @@ fn only_three_calm_misses_are_a_failure() {
     bench.is_calm = true;
     assert_eq!(bench.pass(2), "-a +a");
     assert_eq!((bench.pass(58), bench.pass(2)), (String::new(), "-a".into()), "a start has its own time");
+}
+
+#[test]
+fn a_hopeless_follower_spares_its_leader() {
+    let mut bench = Bench::new(&["a", "b"], None);
+    bench.stays_from = Some(1);
+    bench.pass(5);
+    for _ in 0..20 {
+        bench.exit("b");
+        assert_eq!(bench.pass(55), "!b +b");
+    }
+    bench.exit("b");
+    assert_eq!(bench.pass(45), "!b");
+}
+
+#[test]
+fn a_shutdown_without_a_majority_ends() {
+    let mut bench = Bench::new(&["a"], None);
+    bench.pass(2);
+    bench.obeys = false;
+    bench.step(Input::Leave);
+    bench.now = bench.keeper.until();
+    bench.step(Input::Tick);
+    assert_eq!(bench.pass(0), "-a Abort");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::net::IpAddr;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ const LIFETIME_S: u32 = 2;
 const FIRST_ANNOUNCEMENTS: u32 = 3;
 /// After that, it is announced once in this many renewals. That corrects the neighbours after a split.
 const ANNOUNCE_EVERY: u32 = 10;
+/// An address is lost after this many renewals without effect, or without a carrier. A cut of the cluster shows sooner.
+const MISSES_MAX: u32 = 8;
 
 /// An address on an interface.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -48,15 +50,22 @@ fn bits(ip: IpAddr) -> (u128, u32) {
 }
 
 /// Runs lines of commands through `ip`. It continues after a failed one.
-fn ip(lines: &str) -> io::Result<Vec<u8>> {
+fn run_ip(lines: &str) -> io::Result<Output> {
     let mut command = Command::new("ip");
     command.args(["-json", "-force", "-batch", "-"]).env("PATH", super::launch::PATH);
     let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = started.map_err(failed("cannot run 'ip' of the package iproute2"))?;
     child.stdin.take().map(|mut input| input.write_all(lines.as_bytes())).transpose()?;
-    let output = child.wait_with_output()?;
+    child.wait_with_output()
+}
+
+fn require_success(output: Output) -> io::Result<Vec<u8>> {
     let complaint = String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned();
     if output.status.success() { Ok(output.stdout) } else { Err(io::Error::other(format!("'ip' says: {complaint}"))) }
+}
+
+fn ip(lines: &str) -> io::Result<Vec<u8>> {
+    require_success(run_ip(lines)?)
 }
 
 /// Removes addresses, if the machine has them.
@@ -73,6 +82,14 @@ struct Card {
     interface: Interface,
     #[serde(default)]
     addr_info: Vec<Assigned>,
+    #[serde(default)]
+    flags: Vec<String>,
+}
+
+impl Card {
+    fn has_carrier(&self) -> bool {
+        self.flags.iter().any(|flag| flag == "LOWER_UP")
+    }
 }
 
 #[derive(Deserialize)]
@@ -133,6 +150,9 @@ pub(super) fn place(addresses: &[Address], own: IpAddr) -> io::Result<Vec<Placed
             routes[0]["dev"].as_str().map(str::to_owned)
         };
         let card = choose(&cards, address, own, route).map_err(failed(format!("cannot add {address}")))?;
+        if !card.has_carrier() {
+            return Err(io::Error::other(format!("cannot add {address}: {} has no carrier", card.interface.ifname)));
+        }
         Ok(Placed { ip: address.ip, interface: card.interface.clone() })
     };
     addresses.iter().map(place).collect()
@@ -145,11 +165,19 @@ pub(super) struct Addresses {
     wanted: Mutex<BTreeSet<Placed>>,
     /// The addresses that the machine may have, each with the number of its renewals.
     present: Mutex<BTreeMap<Placed, u32>>,
+    /// The addresses whose last renewals have failed, with the number of those.
+    misses: Mutex<BTreeMap<Placed, u32>>,
 }
 
 impl Addresses {
     pub(super) fn new(clock: Arc<BootClock>) -> Addresses {
-        Addresses { clock, until: Mutex::default(), wanted: Mutex::default(), present: Mutex::default() }
+        Addresses {
+            clock,
+            until: Mutex::default(),
+            wanted: Mutex::default(),
+            present: Mutex::default(),
+            misses: Mutex::default(),
+        }
     }
 
     /// Sets the end of the permit. A keeper that wakes from a pause then renews nothing, whichever of its threads runs first.
@@ -163,6 +191,13 @@ impl Addresses {
         wanted.extend(addresses.iter().filter(|_| are_wanted).cloned());
     }
 
+    /// Finds an address that has stopped working, and says so in a sentence about its service.
+    pub(super) fn loss(&self, addresses: &[Placed]) -> Option<String> {
+        let misses = self.misses.lock();
+        let lost = addresses.iter().find(|placed| misses.get(*placed).is_some_and(|count| *count >= MISSES_MAX))?;
+        Some(format!("has lost its address {}: {} is gone, or has no carrier", lost.ip, lost.interface.ifname))
+    }
+
     /// Adds, renews, announces and removes addresses, until the machine has those that it should. This blocks.
     pub(super) fn settle(&self) -> io::Result<()> {
         let mut present = self.present.lock();
@@ -170,6 +205,7 @@ impl Addresses {
         let wanted = if is_permitted() { self.wanted.lock().clone() } else { BTreeSet::new() };
         remove(&Vec::from_iter(present.keys().filter(|placed| !wanted.contains(*placed)).cloned()));
         present.retain(|placed, _| wanted.contains(placed));
+        self.misses.lock().retain(|placed, _| wanted.contains(placed));
         if wanted.is_empty() {
             return Ok(());
         }
@@ -178,8 +214,13 @@ impl Addresses {
             let flag = if placed.ip.is_ipv6() { " nodad" } else { "" };
             format!("address replace {} valid_lft {LIFETIME_S} preferred_lft 0{flag}\n", placed.words())
         };
-        let added = ip(&String::from_iter(wanted.iter().map(line)));
+        let looks = BTreeSet::from_iter(wanted.iter().map(|placed| format!("address show dev {}\n", placed.interface.ifname)));
+        let output = run_ip(&String::from_iter(wanted.iter().map(line).chain(looks)))?;
+        let lists = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Vec<Card>>();
+        let cards: Vec<Card> = lists.map_while(Result::ok).flatten().filter(Card::has_carrier).collect();
         for placed in wanted {
+            let works = cards.iter().flat_map(|card| &card.addr_info).any(|has| has.local == placed.ip);
+            self.misses.lock().entry(placed.clone()).and_modify(|count| *count = if works { 0 } else { *count + 1 }).or_default();
             let renewals = present.entry(placed.clone()).or_default();
             if (*renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCE_EVERY)) && is_permitted() {
                 // The link may be down, and the next announcement follows soon.
@@ -187,7 +228,7 @@ impl Addresses {
             }
             *renewals = renewals.wrapping_add(1);
         }
-        added.map(drop)
+        require_success(output).map(drop)
     }
 }
 

@@ -11,6 +11,7 @@ mod launch;
 mod log;
 mod process;
 mod program;
+mod survey;
 mod traces;
 mod unit;
 mod wire;
@@ -18,7 +19,8 @@ mod wire;
 pub use traces::Keepers;
 
 use crate::messages::Directive;
-use crate::{Excerpt, Link, Machine, Means, Name, Part};
+use crate::spec::Spec;
+use crate::{Excerpt, Link, Machine, Means, Name, Part, Survey};
 use cluster::{BoxFuture, Cluster};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -83,8 +85,8 @@ struct Setup {
     unit: Option<String>,
 }
 
-/// Lists the writable mounts, as in [`Means::mounts`].
-pub type ListMounts = Box<dyn Fn() -> Vec<(String, String)> + Send + Sync>;
+/// Lists the writable mounts, as in [`Means::mounts`]. The flag is [`Means::awaits_mounts`].
+pub type ListMounts = Box<dyn Fn() -> (Vec<(String, String)>, bool) + Send + Sync>;
 
 /// This machine.
 pub struct Linux {
@@ -109,7 +111,7 @@ impl Linux {
         } else {
             cgroup::check().err().map(|error| format!("cannot make control groups: {error}"))
         };
-        *self.means.lock() = Means { allowed, mounts: Vec::new(), obstacle, has_systemd: unit::has_systemd() };
+        *self.means.lock() = Means { allowed, obstacle, has_systemd: unit::has_systemd(), ..Means::default() };
     }
 
     async fn launch(&self, seat: &Name) -> io::Result<Link> {
@@ -117,7 +119,7 @@ impl Linux {
         let unit = self.site.is_unit.then(|| format!("{KEEPER}-{seat}-{}.service", wire::boot_time().0 / 1_000_000));
         let setup = serde_json::to_string(&Setup { seat: seat.clone(), site: self.site.clone(), unit: unit.clone() })?;
         let mut command = match &unit {
-            Some(unit) => unit::keeper_command(unit, seat, &(self.mounts)(), &setup),
+            Some(unit) => unit::keeper_command(unit, seat, &(self.mounts)().0, &setup),
             None => {
                 let mut command = Command::new(OWN_PROGRAM);
                 command.arg0(KEEPER).args([KEEPER, &setup]);
@@ -151,7 +153,13 @@ impl Linux {
 
 impl Machine for Linux {
     fn means(&self) -> Means {
-        Means { mounts: (self.mounts)(), ..self.means.lock().clone() }
+        let (mounts, awaits_mounts) = (self.mounts)();
+        Means { mounts, awaits_mounts, ..self.means.lock().clone() }
+    }
+
+    fn survey(&self, specs: Vec<Spec>) -> BoxFuture<'_, Survey> {
+        let keepers = self.site.keepers.clone();
+        Box::pin(async move { spawn_blocking(move || survey::survey(&specs, || keepers.units())).await.unwrap_or_default() })
     }
 
     fn leftovers(&self) -> Vec<Name> {

@@ -82,6 +82,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
     let prepared = program.blocking(Program::prepare).await;
     let mut work = JoinSet::new();
     work.spawn(program.clone().live(prepared));
+    work.spawn(program.clone().watch_addresses());
     let mut is_forced = loop {
         while work.try_join_next().is_some() {}
         match tasks.recv().await {
@@ -160,6 +161,17 @@ impl Program {
         }
         let why = ended.unwrap_or_else(|error| format!("cannot start: {}", log::printable(&error.to_string())));
         let _ = self.shared.inputs.send(Input::Exited(self.member.name.clone(), why));
+    }
+
+    async fn watch_addresses(self: Arc<Self>) {
+        let placed = self.taken.lock().0.clone();
+        while !placed.is_empty() {
+            sleep(addresses::RENEW).await;
+            if let Some(why) = self.shared.addresses.loss(&placed) {
+                let _ = self.shared.inputs.send(Input::Unreachable(self.member.name.clone(), why));
+                return;
+            }
+        }
     }
 
     fn tell_started(&self) {

@@ -92,6 +92,11 @@ impl Keepers {
         entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()).collect()
     }
 
+    /// The units that the keepers run.
+    pub(super) fn units(&self) -> Vec<String> {
+        self.seats().iter().filter_map(|seat| self.load(seat)).flat_map(|traces| traces.units).map(|unit| unit.name).collect()
+    }
+
     pub(super) fn save(&self, seat: &Name, traces: &Traces) -> io::Result<()> {
         let new = self.file(seat, "new");
         let saved =

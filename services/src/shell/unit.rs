@@ -5,7 +5,7 @@
 
 use super::cgroup::Cgroup;
 use super::{KEEPER, failed};
-use crate::Name;
+use crate::{Name, UnitFault};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -33,6 +33,9 @@ fn systemctl(args: &[&str]) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
+/// The properties that [`Properties::fault`] needs.
+const FAULT_PROPERTIES: &str = "Id,LoadState,UnitFileState,ActiveState";
+
 /// Some properties of a unit.
 struct Properties(String);
 
@@ -44,6 +47,24 @@ impl Properties {
     fn get(&self, name: &str) -> &str {
         self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
     }
+
+    fn fault(&self) -> Option<UnitFault> {
+        let faults = [
+            (matches!(self.get("ActiveState"), "active" | "reloading"), UnitFault::Active),
+            (self.get("LoadState") != "loaded", UnitFault::Missing),
+            (self.get("UnitFileState").starts_with("enabled"), UnitFault::Enabled),
+        ];
+        faults.into_iter().find_map(|(has, fault)| has.then_some(fault))
+    }
+}
+
+/// The main name and the fault of each unit, in their order.
+pub(super) fn faults(units: &[&str]) -> io::Result<Vec<(String, Option<UnitFault>)>> {
+    if units.is_empty() {
+        return Ok(Vec::new());
+    }
+    let text = systemctl(&[&["show", "--property", FAULT_PROPERTIES, "--"], units].concat())?;
+    Ok(text.split("\n\n").map(|part| Properties(part.into())).map(|found| (found.get("Id").into(), found.fault())).collect())
 }
 
 /// The name of the unit of a mount, as `systemd-escape --path` makes it.
@@ -96,7 +117,7 @@ fn drop_in(keeper: Option<&str>, env: &BTreeMap<String, String>) -> String {
 /// The unit of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Unit {
-    name: String,
+    pub name: String,
     pub cgroup: Cgroup,
     /// Whether the unit stays active without a process, like the kernel's NFS server. Only its own commands can end it.
     remains: bool,
@@ -105,17 +126,9 @@ pub(super) struct Unit {
 impl Unit {
     /// Checks that Pulsar may run a unit.
     pub(super) fn find(name: &str) -> io::Result<Unit> {
-        let found = Properties::of(name, "Id,LoadState,UnitFileState,Slice,Type,RemainAfterExit")?;
-        if found.get("LoadState") != "loaded" {
-            return Err(io::Error::other(format!(
-                "the unit {name} is {} on this node",
-                found.get("LoadState").replace('-', " ")
-            )));
-        }
-        if found.get("UnitFileState").starts_with("enabled") {
-            return Err(io::Error::other(format!(
-                "the unit {name} starts at boot; run 'systemctl disable --now {name}' on each node"
-            )));
+        let found = Properties::of(name, &format!("{FAULT_PROPERTIES},Slice,Type,RemainAfterExit"))?;
+        if let Some(fault) = found.fault() {
+            return Err(io::Error::other(format!("this node {}", fault.describe(name))));
         }
         let root = Properties::of("-.slice", "ControlGroup")?.get("ControlGroup").trim_end_matches('/').to_owned();
         let cgroup = Cgroup::at(&format!("{root}{}/{}", slice_path(found.get("Slice")), found.get("Id")))?;

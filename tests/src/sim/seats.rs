@@ -186,13 +186,13 @@ impl Run<'_> {
     async fn restart(&mut self, node: usize, is_sure: bool) -> Result<(), String> {
         let (running, services) = self.world.node(node).zip(self.services[node].clone()).ok_or("the node is down")?;
         let hand_over = async {
-            let restarting = services.expect_restart().await;
+            let restarting = services.expect_restart().await.ok()?;
             running.announce(node::Notice::Restarting(running.cluster().local())).await;
             let _ = running.cluster().view().wait_for(|view| view.recovered == Layer::Fs).await;
-            (restarting, running.locks().0.bequeath())
+            Some((restarting, running.locks().0.bequeath()))
         };
         let outcome = if is_sure { 9 } else { self.world.rng.below(8) };
-        let Some((_restarting, bequest)) = timeout(RESTART_MAX, hand_over).await.ok().filter(|_| outcome > 0) else {
+        let Some((_restarting, bequest)) = timeout(RESTART_MAX, hand_over).await.ok().flatten().filter(|_| outcome > 0) else {
             return if is_sure { Err(format!("n{} cannot hand over", node + 1)) } else { Ok(()) };
         };
         self.world.cover("restart with seats");

@@ -152,6 +152,8 @@ survive() {
 
 finish() {
     local status=$?
+    set +e
+    trap - ERR
     for node in 1 2 3; do
         [ $status = 0 ] || is_off $node || { echo 0 >"$group/$node/cgroup.freeze"; on $node journalctl -n 15 -o short-precise -g "^(?!.*INFO)"; } || true
     done
@@ -175,10 +177,19 @@ all() {
     on 1 pulsar ha logs db | grep -q 'pulsar: starting db'
     on 1 pulsar ha stop db
     on 1 pg_checksums --check -D /mnt/pg
-    printf '[Service]\nExecStart=sleep 999\n[Install]\nWantedBy=machine.target\n' >root1/etc/systemd/system/early.service
-    on 1 systemctl enable early
-    if on 1 pulsar ha add early --on n1 --unit early 2>refusal; then exit 1; fi
-    grep 'starts at boot' refusal
+    printf '[Service]\nExecStart=sleep 999\n[Install]\nWantedBy=machine.target\n' >root2/etc/systemd/system/early.service
+    on 2 systemctl enable early
+    if on 1 pulsar ha add early --unit early 2>refusal; then exit 1; fi
+    grep 'n2 starts early.service at boot' refusal
+
+    : The last machine shuts down although its service is frozen.
+    on 1 pulsar ha start db
+    local last; last=$(field 1 node)
+    for node in $((last % 3 + 1)) $(((last + 1) % 3 + 1)) "$last"; do
+        kill -RTMIN+4 "$(init_of "$node")"
+        soon is_off "$node"
+        soon eval '[ $node = $((last % 3 + 1)) ] || [ -z "$(running)" ]'
+    done
 }
 
 case $1 in

@@ -245,12 +245,41 @@ fn failures_restart_a_service_then_move_it() {
     let bad = service(&cluster, 3, "bad");
     assert_eq!((bad["state"].as_str(), bad["reason"].as_str()), (Some("failing"), Some("has exited with code 7")));
     assert!(codes(&cluster, 1).contains(&"service_failing".into()));
-    refused(
-        &cluster,
-        2,
-        &words("ha add odd --on n2 --user no-such-user -- true"),
-        "odd cannot start: this node has no user no-such-user",
-    );
+    refused(&cluster, 2, &words("ha add odd --on n2 --user no-such-user -- true"), "n2 has no user no-such-user");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn services_leave_a_node_that_decays() {
+    let cluster = with_network();
+    for node in 1..=3 {
+        inside(&cluster, node, "ip link add public up type veth peer name far; ip link set far up");
+    }
+    add(&cluster, &format!("job --ip 10.99.0.1%public --dir {}", cluster.mount(1).display()), "sh", "exec sleep 999");
+    pulsar(&cluster, 1, &words("ha add job2 --with job -- sleep 999"));
+    inside(&cluster, 1, "ip link set far down");
+    assert_eq!(owner_after(&cluster, 3, "job2", 1), (2, 2), "n1 has lost its carrier");
+    sh(cluster.dir(), "umount -l n2");
+    assert_eq!(owner_after(&cluster, 3, "job2", 2), (3, 3), "n2 has lost its mount");
+
+    inside(&cluster, 1, "ip link set far up");
+    refused(&cluster, 1, &words("ha add typo --with job -- no-such-program"), "cannot run its program");
+    let settled = owner_after(&cluster, 3, "job2", 0);
+    let starts = service(&cluster, 3, "typo")["starts"].as_u64();
+    soon("another attempt", || service(&cluster, 3, "typo")["starts"].as_u64() > starts.map(|starts| starts + 1));
+    assert_eq!(owner_after(&cluster, 3, "job2", 0), settled, "a follower that fails everywhere leaves its group alone");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn services_end_in_order_with_their_cluster() {
+    let cluster = RealCluster::up(&Options::default());
+    let slow = "trap 'sleep 6; echo ended >last; sync last; exit' TERM; sleep 999 & wait";
+    add(&cluster, &format!("slow --dir {}", cluster.mount(1).display()), "sh", slow);
+    cluster.dev(&["down", "--keep"]);
+    cluster.dev(&["up"]);
+    assert_eq!(sh(&cluster.mount(2), "cat last"), "ended\n");
+    owner_after(&cluster, 2, "slow", 1);
 }
 
 #[test]

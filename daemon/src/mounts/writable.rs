@@ -1,0 +1,42 @@
+//! Lists the mounts on which a service can keep its files.
+
+use super::{Mounts, Remembered, table};
+use cluster::Instant;
+use std::time::Duration;
+
+/// The interval between two looks at the kernel's table.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// The mounts that the daemon still serves although no path leads to them, as after `umount -l`.
+#[derive(Default)]
+pub(super) struct Detached {
+    looked: Instant,
+    /// Those that the last look has missed. A table that changes during a look can hide a mount, so it takes two.
+    missed: Vec<u64>,
+    gone: Vec<u64>,
+}
+
+impl Mounts {
+    /// Returns the file system and the mount point of each writable mount, and whether the daemon is still restoring its mounts.
+    pub(crate) fn writable(&self) -> (Vec<(String, String)>, bool) {
+        let (live, has_resumed) = {
+            let state = self.state.lock();
+            (Vec::from_iter(state.live.iter().map(|(id, (mounted, _))| (*id, mounted.clone()))), *state.has_resumed.borrow())
+        };
+        let (now, mut detached) = (self.node.cluster().now(), self.detached.lock());
+        if now.since(detached.looked) >= LOOK
+            && let Ok(all) = table::mounted()
+        {
+            let is_seen = |mounted: &Remembered| all.iter().any(|there| there.dir == mounted.dir && mounted.is(there));
+            let missed: Vec<u64> = live.iter().filter(|(_, mounted)| !is_seen(mounted)).map(|(id, _)| *id).collect();
+            let gone = missed.iter().copied().filter(|id| detached.missed.contains(id)).collect();
+            *detached = Detached { looked: now, missed, gone };
+        }
+        let is_writable = |mounted: &Remembered| {
+            mounted.device != super::ELSEWHERE
+                && table::MountOptions::parse(&mounted.options, true).is_ok_and(|options| !options.parsed.is_read_only())
+        };
+        let usable = live.into_iter().filter(|(id, mounted)| !detached.gone.contains(id) && is_writable(mounted));
+        (usable.filter_map(|(_, mounted)| Some((mounted.fs, mounted.dir.to_str()?.to_owned()))).collect(), !has_resumed)
+    }
+}

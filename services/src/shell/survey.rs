@@ -1,0 +1,20 @@
+//! Finds out whether this machine has the users and the units of the services.
+
+use super::unit;
+use crate::spec::Spec;
+use crate::{Survey, UnitFault};
+use nix::unistd::User;
+
+/// Looks at some services. `own` names the units that this node's keepers run. This blocks.
+pub(super) fn survey(specs: &[Spec], own: impl Fn() -> Vec<String>) -> Survey {
+    // A name service that does not answer proves nothing.
+    let users = specs.iter().map(Spec::user).filter(|user| matches!(User::from_name(user), Ok(None)));
+    let units: Vec<&str> = specs.iter().filter_map(|spec| spec.unit.as_deref()).filter(|_| unit::has_systemd()).collect();
+    // A keeper may start or stop a unit meanwhile.
+    let (before, found, after) = (own(), unit::faults(&units).unwrap_or_default(), own());
+    let is_stray = |id: &String| !before.contains(id) && !after.contains(id);
+    let faults = units.iter().zip(found).filter_map(|(name, (id, fault))| {
+        Some(((*name).to_owned(), fault.filter(|fault| *fault != UnitFault::Active || is_stray(&id))?))
+    });
+    Survey { missing_users: users.map(str::to_owned).collect(), units: faults.collect() }
+}
