@@ -791,7 +791,8 @@ impl Dev {
         let dev = Dev::open(dir)?;
         let mut failures = Vec::new();
         // All daemons get the signal at the same time. Otherwise the last ones would wait for a majority that no longer exists.
-        for process in dev.all().filter_map(|n| dev.process(n)) {
+        let processes: Vec<Process> = dev.all().filter_map(|n| dev.process(n)).collect();
+        for process in &processes {
             let signal = if keep { Signal::SIGTERM } else { Signal::SIGKILL };
             let _ = process.signal(signal);
             let _ = process.signal(Signal::SIGCONT);
@@ -803,6 +804,8 @@ impl Dev {
                 failures.push(e.message);
             }
         }
+        // A daemon removes its PID file a moment before it unlocks its state.
+        processes.iter().for_each(|process| _ = process.wait_gone(Duration::from_secs(5)));
         for mounted in table::mounted()?.iter().rev().filter(|m| m.dir.starts_with(&dev.dir)) {
             if let Err(e) = table::take_away(&mounted.dir) {
                 failures.push(e.message);
