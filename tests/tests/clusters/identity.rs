@@ -192,7 +192,7 @@ fn device(cluster: &RealCluster, node: usize) -> (u64, String) {
 
 /// semantics.md: "`st_dev` is the same on all nodes and after every restart."
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because other clusters take and free the same numbers"]
 fn device_numbers_are_the_same_everywhere() {
     let cluster = RealCluster::up(&Options::default());
     if !sys::has_own_number(&cluster.mount(1)).expect("the root") {
