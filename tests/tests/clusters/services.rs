@@ -131,7 +131,7 @@ fn addresses_follow_their_service() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn an_old_owner_changes_no_file() {
     let cluster = with_network();
     add(&cluster, &format!("writer --dir {}", cluster.mount(1).display()), "python3", WRITER);
@@ -155,7 +155,7 @@ fn an_old_owner_changes_no_file() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn restarts_of_daemons_disturb_no_service() {
     let cluster = with_network();
     add(&cluster, &format!("echo --on n2,n3 --ip 10.77.0.80 --dir {}", cluster.mount(1).display()), "python3", ECHO);
@@ -206,7 +206,7 @@ fn nodes_run_only_what_they_allow() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn failures_restart_a_service_then_move_it() {
     let cluster = RealCluster::up(&Options::default());
     let hooks = cluster.config(1).with_file_name("hooks.d");
@@ -249,7 +249,7 @@ fn failures_restart_a_service_then_move_it() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn services_leave_a_node_that_decays() {
     let cluster = with_network();
     for node in 1..=3 {
@@ -271,7 +271,7 @@ fn services_leave_a_node_that_decays() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn services_end_in_order_with_their_cluster() {
     let cluster = RealCluster::up(&Options::default());
     let slow = "trap 'sleep 6; echo ended >last; sync last; exit' TERM; sleep 999 & wait";
@@ -283,7 +283,7 @@ fn services_end_in_order_with_their_cluster() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn apply_changes_only_what_differs() {
     let cluster = RealCluster::up(&Options::default());
     let (dir, file) = (cluster.mount(1), cluster.dir().join("state/services.toml"));
