@@ -23,6 +23,7 @@ use node::failure::{Context, Failure, Outcome};
 use node::report::events::Kind;
 use node::{Node, Parts, RECORD_FILE, Upkeep};
 use services::Services;
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -97,7 +98,8 @@ pub fn run(config: &Path, detached: bool, before_threads: impl FnOnce() -> Outco
 fn prepare_for_pressure() {
     // With this, the daemon's own allocations do not wait for such a write-back (prctl(2), PR_SET_IO_FLUSHER).
     if let Err(e) = rustix::process::configure_io_flusher_behavior(true) {
-        eprintln!("pulsard: cannot set PR_SET_IO_FLUSHER ({e}); pulsard may hang when memory is short");
+        // `eprintln!` would panic if the log's file system were full.
+        let _ = writeln!(std::io::stderr(), "pulsard: cannot set PR_SET_IO_FLUSHER ({e}); pulsard may hang when memory is short");
     }
     // If the kernel killed the daemon, all programs would lose their mounts. A score that was set on purpose stays.
     let score = "/proc/self/oom_score_adj";

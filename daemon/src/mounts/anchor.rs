@@ -15,6 +15,7 @@ use node::failure::{Context, Failure, Outcome};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use std::io;
+use std::io::Write;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -110,7 +111,7 @@ fn copy(dir: &Path) -> rustix::io::Result<OwnedFd> {
 }
 
 fn report<T>(verb: &str, dir: &Path, result: rustix::io::Result<T>) -> Option<T> {
-    result.inspect_err(|e| eprintln!("{NAME}: cannot {verb} the mount on {dir:?}: {e}")).ok()
+    result.inspect_err(|e| _ = writeln!(std::io::stderr(), "{NAME}: cannot {verb} the mount on {dir:?}: {e}")).ok()
 }
 
 /// The program `pulsar-anchor DIRECTORY SOCKET`.
