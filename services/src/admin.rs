@@ -246,7 +246,10 @@ impl Services {
             }
             let edition = catalog.edition;
             // A slow start must continue.
-            let is_down = matches!(world.status_of(find(catalog, &own)?).state, ServiceState::Failing);
+            let service = find(catalog, &own)?;
+            let member = world.live(&service.seat).and_then(|record| record.progress.members.get(&own));
+            let is_starting = member.is_some_and(|member| member.state == ServiceState::Starting);
+            let is_down = !is_starting && world.status_of(service).state == ServiceState::Failing;
             if let Some(service) = catalog.get_mut(&own).filter(|service| anew || is_down || service.is_stopped) {
                 (service.is_stopped, service.edition) = (false, edition);
             }

@@ -7,7 +7,7 @@
 //!
 //! Excludes: one seat's term (`seat`), and the commands (`admin`).
 
-use crate::catalog::{Edition, Term};
+use crate::catalog::Term;
 use crate::lock::{self, Lock};
 use crate::report::Overview;
 use crate::spec::{ROOT, Spec};
@@ -100,8 +100,8 @@ pub struct Services {
     unread: Mutex<Option<(Instant, String)>>,
     /// The offer that is durable, with its file system.
     offered: tokio::sync::Mutex<Option<(cluster::FsId, Offer)>>,
-    /// The newest survey, with its time and its catalog.
-    survey: Mutex<(Survey, Instant, Edition)>,
+    /// The newest survey, with its time.
+    survey: Mutex<(Survey, Instant)>,
     has_agent: AtomicBool,
     wake: Notify,
 }
@@ -109,7 +109,7 @@ pub struct Services {
 /// The keepers expect a restart of the daemon until this is dropped.
 pub struct Restarting {
     services: Arc<Services>,
-    _editing: OwnedMutexGuard<()>,
+    _editing: Option<OwnedMutexGuard<()>>,
     _gate: OwnedRwLockWriteGuard<()>,
 }
 
@@ -231,15 +231,21 @@ impl Services {
         Means { survey: self.survey.lock().0.clone(), ..self.machine.means() }
     }
 
+    /// Lets this node look at its machine again now.
+    pub(crate) fn survey_soon(&self) {
+        self.survey.lock().1 = Instant(0);
+        self.wake.notify_one();
+    }
+
     /// Repeats the survey if the catalog has changed, or if it is older than `age_max`.
     async fn renew_survey(&self, age_max: Duration) {
-        let (now, (_, taken, edition)) = (self.node.cluster().now(), self.survey.lock().clone());
+        let (now, (Survey { edition, .. }, taken)) = (self.node.cluster().now(), self.survey.lock().clone());
         let world = self.world.borrow().clone();
         let Some(world) = world.filter(|world| world.catalog.edition != edition || now.since(taken) >= age_max) else { return };
         let specs = world.catalog.services.iter().map(|service| service.spec.clone()).collect();
         let found = timeout(SURVEY_TIME_MAX, self.machine.survey(specs)).await;
         let mut last = self.survey.lock();
-        *last = (found.unwrap_or_else(|_| last.0.clone()), now, world.catalog.edition);
+        *last = (Survey { edition: world.catalog.edition, ..found.unwrap_or_else(|_| last.0.clone()) }, now);
     }
 
     pub(crate) fn set_stage(&self, seat: &Name, stage: Stage) {
@@ -274,7 +280,7 @@ impl Services {
         tokio::join!(notices.tell(OFFER), self.renew_offer());
     }
 
-    async fn renew_offer(&self) {
+    pub(crate) async fn renew_offer(&self) {
         if self.has_agent.load(Ordering::Relaxed) {
             self.renew_survey(Duration::ZERO).await;
             let _ = timeout(OFFER_TIME_MAX, self.offer()).await;
@@ -373,16 +379,22 @@ impl Services {
     /// Prepares the keepers for a restart of the daemon. Pass the locks on while the result exists.
     ///
     /// # Errors
-    /// If the node has seats, and cannot mark them.
-    pub async fn expect_restart(self: &Arc<Self>) -> Outcome<Restarting> {
-        if !self.seats.borrow().is_empty() {
-            store::require_within_reach(&self.node.config())?;
-        }
+    /// If the restart would harm a service, unless it `must` happen.
+    pub async fn expect_restart(self: &Arc<Self>, must: bool) -> Outcome<Restarting> {
+        let can_mark = if self.seats.borrow().is_empty() { Ok(()) } else { store::require_within_reach(&self.node.config()) };
         // A change that has stopped services must also start them again.
-        let _editing = self.editing.clone().lock_owned().await;
+        let _editing = timeout(OFFER_TIME_MAX, self.editing.clone().lock_owned()).await.ok();
+        if !must {
+            can_mark.clone()?;
+            _editing
+                .as_ref()
+                .ok_or_else(|| Failure::new("a command on this node is changing the services; try again after it"))?;
+        }
         let restarting = Restarting { services: self.clone(), _editing, _gate: self.gate.clone().write_owned().await };
         self.plans.send_modify(|plans| plans.restarts = true);
-        let _ = self.seats.subscribe().wait_for(|seats| seats.values().all(|stage| *stage != Stage::Held)).await;
+        if can_mark.is_ok() {
+            let _ = self.seats.subscribe().wait_for(|seats| seats.values().all(|stage| *stage != Stage::Held)).await;
+        }
         Ok(restarting)
     }
 
@@ -423,8 +435,8 @@ impl Services {
             let mut others = world.holders.iter().filter(|(_, (node, _))| *node != self.node.cluster().local()).peekable();
             let may_stop = others.peek().is_some() && began.elapsed() < CLOSE_NEWS;
             let stops = others.any(|(seat, (node, _))| {
-                world.offers.get(node).is_some_and(|offer| offer.is_closing)
-                    || world.live(seat).is_some_and(|record| record.progress.has_given_up)
+                world.offers.get(node).is_some_and(Offer::is_stopping)
+                    || world.live(seat).is_some_and(|record| record.progress.is_leaving)
             });
             if !may_stop && !stops {
                 return;

@@ -256,7 +256,10 @@ impl Keeper {
         }
         for member in &orders.members {
             if let Some(run) = self.run(&member.name).filter(|run| run.member.edition == member.edition) {
-                run.member = member.clone();
+                // A program stays on the mount on which it has started.
+                let mounts = run.member.mount.as_ref().zip(member.mount.as_ref());
+                run.must_end |= mounts.is_some_and(|(used, now)| !now.all.is_empty() && !now.all.contains(&used.here));
+                run.member = Member { mount: run.member.mount.take(), ..member.clone() };
             }
         }
         self.orders = orders;
@@ -411,6 +414,7 @@ impl Keeper {
             failures: self.failures.clone(),
             is_steady: self.is_steady(),
             has_given_up: self.has_given_up,
+            is_leaving: self.is_leaving,
         };
         Report { serial: self.permit.serial, progress }
     }

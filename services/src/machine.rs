@@ -1,7 +1,7 @@
 //! The machine below the services. The daemon has the real one, and the simulator its own.
 
 use crate::Name;
-use crate::messages::{Directive, Report};
+use crate::messages::{Directive, Edition, Report};
 use crate::spec::Spec;
 use cluster::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -57,6 +57,10 @@ pub struct Survey {
     pub missing_users: BTreeSet<String>,
     /// The units that have a fault.
     pub units: BTreeMap<String, UnitFault>,
+    /// Whether the machine shuts down. Its daemon stops only after its keepers.
+    pub is_shutting_down: bool,
+    /// The catalog that has named the services.
+    pub edition: Edition,
 }
 
 /// A connection to a keeper. The keeper takes its end for the end of the daemon.

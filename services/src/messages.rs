@@ -43,6 +43,9 @@ pub struct Mount {
     pub here: String,
     /// The mount point that the service expects.
     pub expected: String,
+    /// All mount points of the file system on this node; empty while the daemon does not know them yet.
+    #[serde(default)]
+    pub all: Vec<String>,
 }
 
 /// A service of the seat.
@@ -126,6 +129,8 @@ pub struct Progress {
     pub is_steady: bool,
     /// Whether the keeper starts nothing more, so that the seat can move.
     pub has_given_up: bool,
+    /// Whether a shutdown is the reason for that, and no failure.
+    pub is_leaving: bool,
 }
 
 impl Progress {

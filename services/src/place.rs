@@ -6,9 +6,10 @@
 use crate::catalog::{Service, Term};
 use crate::messages::{Gate, Member, Mount, Orders, Progress};
 use crate::spec::{ROOT, Spec};
-use crate::world::World;
-use crate::{Means, Name};
+use crate::world::{Offer, World};
+use crate::{Means, Name, UnitFault};
 use cluster::NodeId;
+use node::report::status::node_name;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,12 +43,13 @@ impl World {
             return Err("cannot mount the file system of its directory, which is deleted".into());
         };
         let places = means.mounts.iter().filter(|(name, _)| *name == fs.name).map(|(_, dir)| dir);
+        let all = places.clone().filter(|_| !means.awaits_mounts).cloned().collect();
         match places.max_by_key(|dir| **dir == home.mount) {
             None => Err(format!("has no writable mount of {}", fs.name)),
             Some(dir) if *dir != home.mount && service.spec.unit.is_some() => {
                 Err(format!("mounts {} in another place, and a unit needs the same one", fs.name))
             }
-            Some(dir) => Ok(Some(Mount { here: dir.clone(), expected: home.mount.clone() })),
+            Some(dir) => Ok(Some(Mount { here: dir.clone(), expected: home.mount.clone(), all })),
         }
     }
 
@@ -80,7 +82,7 @@ impl World {
             Some(info) if !info.up => Some("is down"),
             Some(info) if info.leaving => Some("is leaving the cluster"),
             _ if self.catalog.standby.contains(&node) => Some("is on standby"),
-            _ if self.offers.get(&node).is_some_and(|offer| offer.is_closing) => Some("is stopping"),
+            _ if self.offers.get(&node).is_some_and(Offer::is_stopping) => Some("is stopping"),
             _ => None,
         }
     }
@@ -93,6 +95,14 @@ impl World {
                 self.lack(node, self.offers.get(&node).map_or(&nothing, |offer| &offer.means), service)?;
             Some(why)
         })
+    }
+
+    /// The name of a node that runs a service's unit outside the cluster's control.
+    pub(crate) fn stray_node(&self, service: &Service) -> Option<String> {
+        let unit = service.spec.unit.as_ref()?;
+        let mut selected = self.offers.iter().filter(|(node, _)| self.preference(**node, &service.spec).is_some());
+        let (node, _) = selected.find(|(_, offer)| offer.means.survey.units.get(unit) == Some(&UnitFault::Active))?;
+        Some(node_name(&self.config, *node))
     }
 
     /// The number of a seat's services that a node could run, from the first one on.
@@ -162,12 +172,15 @@ impl World {
             lack => lack.is_none(),
         };
         let fit = self.catalog.active(seat).take_while(can_run).count();
-        let best = self.offers.keys().filter(|other| **other != node).map(|other| self.fit(*other, seat)).max().unwrap_or(0);
+        // A node that has not looked at the newest services yet may lack the same things.
+        let others =
+            self.offers.iter().filter(|(other, offer)| **other != node && offer.means.survey.edition >= self.catalog.basis(seat));
+        let best = others.map(|(other, _)| self.fit(*other, seat)).max().unwrap_or(0);
         let is_moved = self.catalog.moves.get(seat).is_some_and(|order| order.term == term);
         if fit == 0 || best > fit || best == fit && self.absence(node).is_some() || is_moved {
             return None;
         }
-        let name = node::report::status::node_name(&self.config, node);
+        let name = node_name(&self.config, node);
         let member = |service: &Service| {
             let awaited = service.spec.after.iter().find(|other| !self.is_ready(other));
             let gate = match (self.lack(node, means, service), awaited) {
@@ -175,7 +188,9 @@ impl World {
                 (Some(Lack::Run(why)), _) => Gate::Shut(format!("cannot run beside {seat}: {name} {why}")),
                 (Some(Lack::Start(why)), _) => Gate::Wait(format!("cannot start: {name} {why}")),
                 (None, Some(other)) => Gate::Wait(format!("waits for {other}")),
-                (None, None) => Gate::Open,
+                (None, None) => self
+                    .stray_node(service)
+                    .map_or(Gate::Open, |other| Gate::Wait(format!("cannot start: {other} runs its unit"))),
             };
             let mount = self.mount(means, service).ok().flatten();
             Member { name: service.name.clone(), edition: service.edition, gate, spec: service.spec.clone(), mount }
@@ -195,7 +210,7 @@ pub(crate) mod tests {
     use crate::catalog::Move;
     use crate::catalog::tests::catalog;
     use crate::messages::{Condition, ServiceState};
-    use crate::world::{Offer, Record};
+    use crate::world::Record;
     use cluster::Incarnation;
     use std::sync::Arc;
 
@@ -259,6 +274,23 @@ pub(crate) mod tests {
             world.orders(&a(), (NodeId(1), Term(1)), &Means { awaits_mounts, ..means(ROOT) }, &progress).is_some()
         };
         assert!(stays(true) && !stays(false));
+    }
+
+    #[test]
+    fn no_unit_starts_beside_a_stray_one() {
+        let mut world = world("a");
+        world.catalog.services[0].spec.unit = Some("db.service".into());
+        world.offers.get_mut(&NodeId(2)).unwrap().means.survey.units = [("db.service".into(), UnitFault::Active)].into();
+        let orders = world.orders(&a(), (NodeId(1), Term(1)), &Means { has_systemd: true, ..means(ROOT) }, &Progress::default());
+        assert_eq!(orders.unwrap().members[0].gate, Gate::Wait("cannot start: n2 runs its unit".into()));
+    }
+
+    #[test]
+    fn a_shutdown_is_no_failure() {
+        let mut world = world("a");
+        fail_once(&mut world);
+        world.records.values_mut().for_each(|record| record.progress.is_leaving = true);
+        assert!(world.history(&a()).nodes.is_empty());
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! The part of `pulsar status` that concerns services, as a pure function of their state.
 
+use crate::Name;
 use crate::catalog::Service;
 use crate::messages::ServiceState;
 use crate::store::FS_NAME;
 use crate::world::World;
-use crate::{Name, UnitFault};
 use cluster::NodeId;
 use node::report::status::{Level, Problem, ServiceStatus, Status, node_name};
 
@@ -147,12 +147,7 @@ impl World {
 
     /// Finds a node that runs a service's unit outside the cluster's control.
     fn stray(&self, service: &Service) -> Option<Problem> {
-        let unit = service.spec.unit.as_ref()?;
-        let mut eligible = self.offers.iter().filter(|(node, _)| self.preference(**node, &service.spec).is_some());
-        let node = node_name(
-            &self.config,
-            *eligible.find(|(_, offer)| offer.means.survey.units.get(unit) == Some(&UnitFault::Active))?.0,
-        );
+        let (unit, node) = (service.spec.unit.as_ref()?, self.stray_node(service)?);
         let what = format!("node {node} runs the unit of service {} by itself, so two servers may share its files", service.name);
         let action = format!("run 'systemctl disable --now {unit}' on {node}, and check the files");
         Some(Problem { code: "unit_not_managed".into(), level: Level::Bad, what, action })
@@ -177,6 +172,7 @@ impl World {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::UnitFault;
     use crate::catalog::Term;
     use crate::messages::Condition;
     use crate::place::tests::world;

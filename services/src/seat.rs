@@ -250,6 +250,9 @@ impl Seat<'_> {
                     // The reports before the first orders know no term.
                     if report.progress.term == progress.term {
                         self.tell(&progress, &report.progress);
+                        if report.progress.is_leaving && !progress.is_leaving {
+                            services.survey_soon();
+                        }
                         progress = report.progress;
                     }
                     continue;
@@ -285,6 +288,10 @@ impl Seat<'_> {
             }
             word.send_replace((marking, last.clone()));
             cleared.await;
+        }
+        if last.is_leaving {
+            // The seat would otherwise come back to this machine.
+            self.services.renew_offer().await;
         }
         self.services.set_stage(self.name, Stage::Cleared);
         word.send_replace((Marking::RELEASED, last));

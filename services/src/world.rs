@@ -25,6 +25,10 @@ pub(crate) struct Offer {
 }
 
 impl Offer {
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_closing || self.means.survey.is_shutting_down
+    }
+
     pub(crate) fn key(node: NodeId) -> String {
         format!("node.{}", node.0)
     }
@@ -73,7 +77,7 @@ impl Record {
             count: history.failures.count.saturating_add(own.count),
             last: own.last.clone().or(history.failures.last),
         };
-        if let Some(node) = self.node().filter(|_| self.progress.has_given_up) {
+        if let Some(node) = self.node().filter(|_| self.progress.has_given_up && !self.progress.is_leaving) {
             history.nodes.retain(|other| *other != node);
             history.nodes.push(node);
             history.terms = history.terms.saturating_add(1);

@@ -149,7 +149,7 @@ impl Commands {
     pub(crate) async fn restart(&self) -> Outcome<std::convert::Infallible> {
         self.check_settings()?;
         let program = successor().await?;
-        let handover = self.hand_over().await?;
+        let handover = self.hand_over(false).await?;
         Err(descriptors::exec(&program, &handover.fds)).context(|| format!("cannot run {}", program.display()))
     }
 
@@ -157,7 +157,7 @@ impl Commands {
     /// holders get the mounts if the next daemon cannot take them.
     pub(crate) async fn leave_to_systemd(&self) -> Outcome<std::convert::Infallible> {
         let successor = successor().await;
-        let handover = self.hand_over().await?;
+        let handover = self.hand_over(true).await?;
         match successor {
             Ok(_) => descriptors::store(&handover.fds).context(|| "cannot pass the mounts to systemd".into())?,
             // In systemd's store, nothing would limit the time that programs wait.
@@ -167,7 +167,8 @@ impl Commands {
         std::process::exit(0)
     }
 
-    async fn hand_over(&self) -> Outcome<Handover> {
+    /// `must`: whether a refusal would turn the restart into a stop.
+    async fn hand_over(&self, must: bool) -> Outcome<Handover> {
         // Wrong settings may be what keeps this daemon out of its cluster, so this restart needs no majority.
         if let Some(holds) = self.mounts.leave_untouched().await {
             tracing::info!("pulsard is restarting, and leaves its mounts with their holders");
@@ -178,15 +179,15 @@ impl Commands {
         tokio::time::timeout(PAUSE_MAX, self.node.write_back()).await.map_err(|_| late())?;
         // A disk that hangs must not prevent the restart.
         let _ = tokio::time::timeout(PAUSE_MAX, self.node.mirror().checkpoint()).await;
-        tokio::time::timeout(PAUSE_MAX, self.pause_and_save()).await.map_err(|_| late())?
+        tokio::time::timeout(PAUSE_MAX, self.pause_and_save(must)).await.map_err(|_| late())?
     }
 
-    async fn pause_and_save(&self) -> Outcome<Handover> {
+    async fn pause_and_save(&self, must: bool) -> Outcome<Handover> {
         let (cluster, what) = (self.node.cluster(), || "cannot save the mounts".to_owned());
         let life = || self.node.config().nodes.get(&cluster.local()).filter(|node| node.up).map(|node| node.incarnation);
         let (before, mut opens) = (life(), BTreeMap::new());
         self.mounts.resumed().await;
-        let services = self.services.expect_restart().await?;
+        let services = self.services.expect_restart(must).await?;
         let (passing, holds) = self.mounts.pause().await?;
         for Passing { mounted: Remembered { fs, .. }, .. } in &passing {
             opens.insert(fs.clone(), self.node.filesystem(fs).await?.1.save_opens().await);

@@ -1,5 +1,5 @@
 use super::*;
-use crate::messages::Edition;
+use crate::messages::{Edition, Mount};
 use crate::spec::Spec;
 
 const STEP: Duration = Duration::from_millis(100);
@@ -127,6 +127,17 @@ fn a_shutdown_without_a_majority_ends() {
     bench.now = bench.keeper.until();
     bench.step(Input::Tick);
     assert_eq!(bench.pass(0), "-a Abort");
+}
+
+#[test]
+fn programs_restart_when_their_mount_vanishes() {
+    let mut bench = Bench::new(&["a"], None);
+    let mut with_mounts = |all: &[&str]| {
+        let (here, all) = (all.last().copied().unwrap_or("/b").into(), all.iter().map(|dir| (*dir).into()).collect());
+        bench.members[0].mount = Some(Mount { here, expected: "/a".into(), all });
+        bench.pass(2)
+    };
+    assert_eq!([&["/a"][..], &["/a", "/b"], &[], &["/b"]].map(&mut with_mounts), ["Thaw +a", "", "", "-a +a"]);
 }
 
 #[test]

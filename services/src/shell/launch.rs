@@ -83,7 +83,7 @@ pub(super) fn require_mounted(dir: &str) -> io::Result<()> {
 }
 
 /// Shows this node's mount in the place that the service expects, to this process and its children only.
-fn bind(Mount { here, expected }: &Mount) -> io::Result<()> {
+fn bind(Mount { here, expected, .. }: &Mount) -> io::Result<()> {
     const NOTHING: Option<&str> = None;
     if here == expected {
         return Ok(());

@@ -16,5 +16,6 @@ pub(super) fn survey(specs: &[Spec], own: impl Fn() -> Vec<String>) -> Survey {
     let faults = units.iter().zip(found).filter_map(|(name, (id, fault))| {
         Some(((*name).to_owned(), fault.filter(|fault| *fault != UnitFault::Active || is_stray(&id))?))
     });
-    Survey { missing_users: users.map(str::to_owned).collect(), units: faults.collect() }
+    let is_shutting_down = !specs.is_empty() && unit::has_systemd() && unit::is_shutting_down();
+    Survey { missing_users: users.map(str::to_owned).collect(), units: faults.collect(), is_shutting_down, ..Survey::default() }
 }

@@ -186,7 +186,7 @@ impl Run<'_> {
     async fn restart(&mut self, node: usize, is_sure: bool) -> Result<(), String> {
         let (running, services) = self.world.node(node).zip(self.services[node].clone()).ok_or("the node is down")?;
         let hand_over = async {
-            let restarting = services.expect_restart().await.ok()?;
+            let restarting = services.expect_restart(false).await.ok()?;
             running.announce(node::Notice::Restarting(running.cluster().local())).await;
             let _ = running.cluster().view().wait_for(|view| view.recovered == Layer::Fs).await;
             Some((restarting, running.locks().0.bequeath()))
