@@ -31,8 +31,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The version of the hand-over, with everything in it. Version 1 passes no holders, and version 2 no ledgers.
-const VERSION: u8 = 3;
+/// The version of the hand-over, with everything in it. Version 1 passes no holders, and version 2 no ledgers. In
+/// version 3 the ledgers have no names.
+const VERSION: u8 = 4;
 /// How long programs may wait before the daemon gives up.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
@@ -83,7 +84,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
     let known = bytes.split_first().filter(|(version, _)| can_inherit(**version));
     let (version, body) = known.ok_or_else(|| io::Error::other("its version is too different"))?;
     let missing = || io::Error::other("a descriptor is missing");
-    let (locks, opens, saved) = if *version == VERSION {
+    let (locks, opens, saved) = if *version >= 3 {
         let Saved::<Farewell> { locks, opens, mounts } = postcard::from_bytes(body).map_err(io::Error::other)?;
         let with_ledger = |(number, (mounted, farewell))| {
             let (_, ledger) = take(&|name| name == format!("ledger-{number}")).ok_or_else(missing)?;

@@ -94,7 +94,8 @@ impl<D: Disk> FileSystem<D> {
         permit: Permit<'_>,
     ) -> Result<Attributes> {
         if let Some(size) = set.size {
-            self.truncate_with(ino, size, Terms { kill: terms.kill || set.kill, ..terms }).await?;
+            let terms = if set.kill { Terms { kill: true, is_privileged: &|| false, ..terms } } else { terms };
+            self.truncate_with(ino, size, terms).await?;
         }
         // The truncation may be lost, so a retry must not build on it.
         let is_sized = set.size.is_some();

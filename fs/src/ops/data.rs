@@ -49,6 +49,8 @@ pub type Allowed<'a> = &'a (dyn Fn() -> bool + Sync);
 pub struct Terms<'a> {
     /// Clears set-user-id and set-group-id, as a change by an ordinary user does.
     pub kill: bool,
+    /// Decides whether the caller may keep both bits after all. The operation asks only if the file has one.
+    pub is_privileged: Allowed<'a>,
     /// Decides whether a file that its group cannot execute then keeps set-group-id.
     pub is_in_group: IsInGroup<'a>,
     /// Returns whether the change is still allowed.
@@ -57,18 +59,22 @@ pub struct Terms<'a> {
 
 impl Terms<'static> {
     /// Always allows the change, and clears nothing.
-    pub const NONE: Terms<'static> = Terms { kill: false, is_in_group: &|_| true, allowed: &|| true };
+    pub const NONE: Terms<'static> = Terms { kill: false, is_privileged: &|| false, is_in_group: &|_| true, allowed: &|| true };
 }
 
 impl Terms<'_> {
+    fn clear_set_ids(&self, inode: &mut Inode) {
+        if self.kill && inode.mode & (nix::libc::S_ISUID | nix::libc::S_ISGID) != 0 && !(self.is_privileged)() {
+            inode.kill_set_ids(self.is_in_group);
+        }
+    }
+
     /// Call this before changing anything.
     fn apply(&self, inode: &mut Inode) -> Result<()> {
         if !(self.allowed)() {
             return Err(FsError::Disk(sld::DiskError::Lost));
         }
-        if self.kill {
-            inode.kill_set_ids(self.is_in_group);
-        }
+        self.clear_set_ids(inode);
         Ok(())
     }
 }

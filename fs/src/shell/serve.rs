@@ -3,30 +3,35 @@
 //! Invariants:
 //! - Dropping the handle disconnects the kernel and ends every thread and task of the mount.
 //! - When this node gives up a token, all mounts of the file system invalidate what it covered.
-//! - Mounts of one file system on one node change the same files without moving a token. So while there is more than one, the
-//!   kernel may cache nothing. (A bind mount of the first is better: the kernel then has one view.)
+//! - Other mounts on this node, and the node's upkeep, change inodes without moving a token. Each of their commits acts on a
+//!   mount as a revocation.
 
 use super::caller::loss_reports::Reports;
 use super::fence::{BarredProgram, Fence};
 use super::kernel::Lifetime;
 use super::kernel::cached::KernelCache;
 use super::kernel::invalidate::Invalidator;
+use super::kernel::missing_names::Trials;
+use super::kernel::notifier::Notifier;
 use super::kernel::page_twins::Twins;
+use super::kernel::walkers::Walkers;
 use super::mount;
 use super::mount::{Unmount, device_number};
 use super::outlive::handover::{Pausable, Paused};
 use super::outlive::ledger::Fact;
 use super::outlive::{Ledger, Remains};
 use super::requests::context::Context;
+use super::requests::door::Door;
 use super::requests::fuse::Fuse;
 use super::requests::handles::Handles;
 use super::requests::lock_limit::LockLimit;
 use super::requests::lost_files::LostFiles;
 use super::requests::peer::{Peer, SiblingMounts};
+use super::requests::publish::LEASE_FOR_WARMTH;
 use super::requests::rename_race::Renames;
 use super::requests::translate::Identity;
 use super::requests::vanished::Vanished;
-use crate::store::author;
+use crate::store::author::{self, MountId};
 use crate::{AccessTimes, FileSystem, Ino};
 use fuser::{Config, Session, SessionACL};
 use parking_lot::Mutex;
@@ -34,7 +39,7 @@ use sld::{CommitMark, Disk, Locks, Mode, Notices, ObjectId, Upcalls};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -157,16 +162,12 @@ impl<D: Disk> Server<D> {
     pub fn resume(&self, fuse: OwnedFd, options: ServeOptions, predecessor: Option<Remains>) -> io::Result<(MountHandle, Delay)> {
         let runtime = Handle::current();
         self.keep_access_times(options.access_times);
-        let (cache, gate) = (Arc::new(KernelCache::new(options.ledger.clone())), Arc::default());
-        let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &gate, options.directory.clone(), runtime.clone())?;
+        let (cache, door) = (Arc::new(KernelCache::new(options.ledger.clone())), Arc::<Door>::default());
+        let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &door, options.directory.clone(), runtime.clone())?;
         let (stop, stopped) = watch::channel(false);
         let (state, states) = watch::channel(State::Starting);
         let identity = Identity::new(self.fs.root(), cache.clone());
         let siblings = SiblingMounts::join(&self.mounts.live);
-        // The other mounts must stop caching before this one can change anything.
-        let mut cached = Duration::ZERO;
-        self.mounts.each(|peer| cached = cached.max(peer.distrust()));
-        let not_before = tokio::time::Instant::now() + cached;
         let handles = Arc::new(Handles::new(options.ledger.clone()));
         if let Some((locks, _)) = &options.locks {
             *self.mounts.locks.lock() = Arc::downgrade(locks);
@@ -188,6 +189,12 @@ impl<D: Disk> Server<D> {
         let fence = Arc::new(Fence::new(&options.ledger));
         self.mounts.fences.lock().push(Arc::downgrade(&fence));
         let cx = Arc::new(Context {
+            id: MountId(self.mounts.made.fetch_add(1, Ordering::Relaxed)),
+            notifier: Notifier::new(invalidator.device(), door.clone()),
+            trials: Trials::default(),
+            walkers: Walkers::new(),
+            waits: Arc::default(),
+            abilities: OnceLock::new(),
             ledger: options.ledger,
             handles,
             lost_files: LostFiles::default(),
@@ -202,7 +209,7 @@ impl<D: Disk> Server<D> {
             siblings,
             cache: cache.clone(),
             invalidator,
-            gate,
+            door,
             greeting: OnceLock::new(),
             lifetime: options.lifetime,
             stuck: options.stuck,
@@ -223,12 +230,14 @@ impl<D: Disk> Server<D> {
         });
         let mount = Arc::downgrade(&cx);
 
+        let cached = mount.clone();
         let (tending, mut ended) = (cx.fence.clone().tend(self.fs.disk().clone(), cx.stuck.clone()), stopped.clone());
         runtime.spawn(async move {
             tokio::select! {
                 biased;
                 _ = ended.wait_for(|stopped| *stopped) => {}
                 () = tending => {}
+                () = tend_cache(cached) => {}
             }
         });
         runtime.spawn(free(self.fs.clone(), stopped.clone()));
@@ -238,7 +247,7 @@ impl<D: Disk> Server<D> {
         config.acl = SessionACL::All;
         let processors = std::thread::available_parallelism().map_or(2, usize::from);
         config.n_threads = Some(if options.threads == 0 { processors.clamp(2, THREADS_MAX) } else { options.threads });
-        cx.gate.readers.set_count(config.n_threads.unwrap_or(1));
+        cx.door.readers.set_count(config.n_threads.unwrap_or(1));
         // All threads read one descriptor. The kernel would fail the requests of a clone as soon as this process ends.
         config.clone_fd = false;
 
@@ -248,10 +257,11 @@ impl<D: Disk> Server<D> {
         let (delay, delayed) = std::sync::mpsc::channel();
         let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
             let session = match greeting {
-                Some(greeting) => greeting.resume(Fuse(cx.clone()), fuse, config),
-                None => Session::from_fd(Fuse(cx.clone()), fuse, SessionACL::All, config),
+                Some(greeting) => greeting.resume(Fuse(cx.clone(), Some(greeting)), fuse, config),
+                None => Session::from_fd(Fuse(cx.clone(), None), fuse, SessionACL::All, config),
             };
             let result = session.and_then(|session| {
+                cx.greeting.get().map(|greeting| cx.abilities.set(greeting.abilities(&cx.invalidator.device())));
                 state.send_replace(State::Ready);
                 if let Some(directory) = directory {
                     let (device, cx) = (device.clone(), cx.clone());
@@ -283,7 +293,7 @@ impl<D: Disk> Server<D> {
             }
             result
         })?;
-        Ok((MountHandle { mount, directory: options.directory, states, not_before, thread: Some(thread) }, Delay { _end: delay }))
+        Ok((MountHandle { mount, directory: options.directory, states, thread: Some(thread) }, Delay { _end: delay }))
     }
 }
 
@@ -307,6 +317,13 @@ async fn tend<D: Disk>(fs: Weak<FileSystem<D>>, mounts: Weak<Mounts>, mut stop: 
             changed.into_iter().for_each(|ino| mounts.each(|peer| peer.changed(ino.0)));
             mounts.each(|peer| peer.note_epoch());
         }
+    }
+}
+
+/// Regular upkeep of the record of a kernel's cache.
+async fn tend_cache<D: Disk>(mount: Weak<Context<D>>) {
+    while let Some(()) = mount.upgrade().map(|mount| mount.tend_cache()) {
+        tokio::time::sleep(LEASE_FOR_WARMTH / 2).await;
     }
 }
 
@@ -349,8 +366,6 @@ pub struct MountHandle {
     mount: Weak<dyn Pausable>,
     directory: Option<PathBuf>,
     states: watch::Receiver<State>,
-    /// Until then the kernel may still use replies that the node's other mounts sent before this mount existed.
-    not_before: tokio::time::Instant,
     thread: Option<JoinHandle<io::Result<()>>>,
 }
 
@@ -366,7 +381,6 @@ impl MountHandle {
     /// # Errors
     /// The session ended instead.
     pub async fn ready(&self) -> io::Result<()> {
-        tokio::time::sleep_until(self.not_before).await;
         let mut states = self.states.clone();
         match states.wait_for(|s| *s != State::Starting).await.as_deref() {
             Ok(State::Ended(reason)) => Err(io::Error::other(reason.clone().unwrap_or_else(|| "the mount is gone".to_owned()))),
@@ -406,6 +420,12 @@ impl MountHandle {
     pub async fn give_up_stores(&self) {
         self.mount.upgrade().into_iter().for_each(|mount| mount.refuse_stores());
         self.fetch_stores().await;
+    }
+
+    /// Whether an older version has made the mount, so that it lacks features until somebody mounts it again.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.mount.upgrade().and_then(|mount| mount.greeting()).is_some_and(|greeting| !greeting.is_recent)
     }
 
     /// Whether the mount is gone.
@@ -457,6 +477,7 @@ struct Mounts {
     ledgers: Mutex<Vec<Weak<Ledger>>>,
     fences: Mutex<Vec<Weak<Fence>>>,
     live: Arc<AtomicUsize>,
+    made: AtomicU64,
     locks: Mutex<Weak<Locks>>,
     losses: OnceLock<Box<OnLoss>>,
     reports: Arc<Reports>,
@@ -547,6 +568,17 @@ impl Upcalls for Mounts {
 
     fn committed(&self, objects: &[ObjectId], mark: CommitMark) {
         author::committed(objects, mark);
+        let mount = author::mount();
+        if mount.is_some() && self.live.load(Ordering::SeqCst) <= 1 {
+            return;
+        }
+        for peer in self.peers().iter().filter(|peer| Some(peer.id()) != mount) {
+            for object in objects {
+                if let ObjectId::Inode(ino) = object {
+                    peer.revoked(*ino, None);
+                }
+            }
+        }
     }
 
     fn undone(&self, objects: &[ObjectId]) {

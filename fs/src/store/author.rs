@@ -23,21 +23,30 @@ pub(crate) trait Author: Send {
 }
 
 tokio::task_local! {
-    static AUTHOR: OnceCell<Box<dyn Author>>;
+    static AUTHOR: (MountId, OnceCell<Box<dyn Author>>);
 }
 
-/// Runs an operation that can have an author.
-pub(crate) fn scope<F: Future>(operation: F) -> impl Future<Output = F::Output> {
-    AUTHOR.scope(OnceCell::new(), operation)
+/// Tells the mounts of a file system on this node apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct MountId(pub(crate) u64);
+
+/// Runs an operation for a request to a mount. It can have an author.
+pub(crate) fn scope<F: Future>(mount: MountId, operation: F) -> impl Future<Output = F::Output> {
+    AUTHOR.scope((mount, OnceCell::new()), operation)
+}
+
+/// The mount whose request runs the current operation. `None` for upkeep.
+pub(crate) fn mount() -> Option<MountId> {
+    AUTHOR.try_with(|(mount, _)| *mount).ok()
 }
 
 /// Sets the author of the current operation.
 pub(crate) fn set(author: impl Author + 'static) {
-    let _ = AUTHOR.try_with(|cell| cell.set(Box::new(author)));
+    let _ = AUTHOR.try_with(|(_, cell)| cell.set(Box::new(author)));
 }
 
 fn ask<T>(question: impl FnOnce(&dyn Author) -> T) -> Option<T> {
-    AUTHOR.try_with(|cell| cell.get().map(|author| question(&**author))).ok().flatten()
+    AUTHOR.try_with(|(_, cell)| cell.get().map(|author| question(&**author))).ok().flatten()
 }
 
 /// Fails if the author refuses a commit. Upkeep that an operation does for other objects always passes.

@@ -265,6 +265,15 @@ impl Locks {
         lost
     }
 
+    /// Whether `owner` holds any lock on an object, or has asked for one.
+    #[must_use]
+    pub fn involves(&self, object: ObjectId, owner: u64) -> bool {
+        let state = self.node.state.lock();
+        let holds = |space| state.client.holds(LockTarget { object, space }, owner).is_some();
+        let asks = |waiter: &Waiter| (waiter.target.object, waiter.owner) == (object, owner);
+        holds(LockSpace::Flock) || holds(LockSpace::Record) || state.waiters.values().any(asks)
+    }
+
     /// The strongest lock that `owner` holds on the target.
     #[must_use]
     pub fn holds(&self, target: LockTarget, owner: u64) -> Option<LockKind> {

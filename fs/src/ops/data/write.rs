@@ -123,9 +123,7 @@ impl<D: Disk> FileSystem<D> {
         let mut tx = self.transaction();
         let mut after = put(&mut tx, &mut inode, offset, end, fill).await?;
         inode.size = inode.size.max(end);
-        if terms.kill {
-            inode.kill_set_ids(terms.is_in_group);
-        }
+        terms.clear_set_ids(&mut inode);
         let powerless = drop_capability(&mut tx, &mut inode).await?;
         after.extend(&powerless.after);
         self.changed(&mut inode);

@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// The unit of start times in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
+/// The field of `stat` with that time.
+const START_TIME: usize = 22;
 /// The list of processes may always grow to this length before exited ones are removed.
 const FEW: usize = 64;
 
@@ -33,20 +35,13 @@ struct Process {
 impl Process {
     /// The process that a thread belongs to.
     fn of(thread: u32) -> Option<Process> {
-        let status = super::procfs::read(thread, "status")?;
-        let id = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?.trim().parse().ok()?;
-        let stat = super::procfs::read(id, "stat")?;
-        Some(Process { id, started: started(&stat)? })
+        let Thread(id) = Thread(thread).process()?;
+        Some(Process { id, started: super::procfs::stat_field(id, START_TIME)?.into() })
     }
 
     fn is_there(&self) -> bool {
         Process::of(self.id).unwrap_or_default() == *self
     }
-}
-
-/// When a process was started, from its `/proc/PID/stat`. The name in brackets may contain any characters.
-fn started(stat: &str) -> Option<u128> {
-    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
 /// The newest loss.
@@ -129,18 +124,5 @@ mod tests {
             assert!(loss.reported.len() <= FEW + 1);
         }
         assert!((1..10).all(|id| !loss.owes(process(id), |_| true)));
-    }
-
-    #[test]
-    fn a_start_time_identifies_a_process() {
-        let stat = "42 (a) S 1 (b) S 1 42 42 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 31415 1 1";
-        assert_eq!(started(stat), Some(31415));
-        assert_eq!((started("42 (a"), started("")), (None, None));
-        let me = Process::of(std::process::id()).expect("this process can be seen");
-        let thread = std::thread::spawn(|| Process::of(nix::unistd::gettid().as_raw() as u32)).join().expect("no panic");
-        assert!(me.is_there() && thread == Some(me) && !Process { started: me.started + 1, ..me }.is_there());
-        let reports = Reports::default();
-        reports.lose();
-        assert!(reports.0.lock().as_ref().is_some_and(|loss| loss.at >= me.started), "both use the same clock");
     }
 }

@@ -1,17 +1,18 @@
 //! Inspects the programs that make requests.
 //!
-//! The kernel says little about the purpose of a request, and the FUSE library passes on neither the kind of a lock nor
-//! INTERRUPT. [`Thread`] reads the missing facts from `/proc`.
+//! The kernel says little about the purpose of a request, or about its caller. [`Thread`] reads the missing facts from `/proc`.
 
 pub(super) mod loss_reports;
 pub(super) mod permissions;
+mod polling;
 mod process;
-pub(super) mod procfs;
-mod signal;
+mod procfs;
+mod rights;
 mod syscall;
 
 pub(super) use process::{Fate, SessionId, Ticks};
-pub(super) use syscall::LockCall;
+pub(super) use rights::Rights;
+pub(super) use syscall::Purpose;
 
 /// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads in other process namespaces.
 #[derive(Clone, Copy, Debug)]

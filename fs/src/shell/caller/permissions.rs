@@ -2,41 +2,42 @@
 //!
 //! The kernel checks permissions before it sends a request, but against the owner and mode that it has cached. Another node may
 //! have changed the file's owner since, and the kernel does not ask again for a descriptor that is already open. So this module
-//! checks owner-only operations again, against the inode itself.
+//! checks owner-only operations again, against the inode itself. That is necessary only if the kernel may have had another owner.
 //!
 //! Excludes: reading, writing and looking up, for which a descriptor or a path is enough.
 
-use super::signal::{has_capability, is_in_group};
-use crate::{Attributes, Caller, FileKind, FsError, Result, SetAttributes};
+use super::Rights;
+use super::rights::Capability::{Chown, Fowner, Fsetid, SysAdmin};
+use crate::{Attributes, FileKind, FsError, Result, SetAttributes};
 use nix::libc::{S_ISGID, S_ISUID};
 
-/// Capabilities by their numbers.
-const CHOWN: u32 = 0;
-const FOWNER: u32 = 3;
-const FSETID: u32 = 4;
-const SYS_ADMIN: u32 = 21;
-
-fn has(caller: &Caller, capability: u32) -> bool {
-    caller.uid == 0 || has_capability(caller, capability)
-}
-
-fn is_owner(caller: &Caller, found: &Attributes) -> bool {
-    caller.uid == found.uid || has(caller, FOWNER)
+fn is_owner(caller: &Rights, found: &Attributes) -> bool {
+    caller.user() == Some(found.uid) || caller.has_for(Fowner, found)
 }
 
 /// Whether the caller may set the set-group-id bit of a file of this group, or keep it when changing the file.
-pub(crate) fn acts_as_group(caller: &Caller, gid: u32) -> bool {
-    is_in_group(caller, gid) || has(caller, FSETID)
+pub(crate) fn acts_as_group(caller: &Rights, gid: u32) -> bool {
+    caller.is_in_group(gid) || caller.has(Fsetid)
 }
 
 /// Whether the caller can see `trusted.` attributes.
-pub(crate) fn sees_trusted(caller: &Caller) -> bool {
-    has(caller, SYS_ADMIN)
+pub(crate) fn sees_trusted(caller: &Rights) -> bool {
+    caller.has(SysAdmin)
 }
 
-/// Whether a file loses its set-id bits when the caller changes its data.
-pub(crate) fn loses_set_ids(caller: &Caller) -> bool {
-    !has(caller, FSETID)
+/// Whether a file keeps its set-id bits when the caller changes its data.
+pub(crate) fn keeps_set_ids(caller: &Rights) -> bool {
+    caller.has(Fsetid)
+}
+
+/// Checks a change that sets nothing. It clears the file's set-id bits, as a `chown` that keeps the owner. The kernel passes it on
+/// without any check.
+///
+/// # Errors
+/// `NotPermitted`.
+pub(crate) fn empty_change(caller: &Rights, found: &Attributes) -> Result<()> {
+    let clears = found.kind != FileKind::Directory && found.mode & (S_ISUID | S_ISGID) != 0;
+    if clears && !is_owner(caller, found) { Err(FsError::NotPermitted) } else { Ok(()) }
 }
 
 /// Checks a change of attributes. Returns it without the set-group-id bit if the caller may not set that. `exact_times`: the
@@ -44,19 +45,12 @@ pub(crate) fn loses_set_ids(caller: &Caller) -> bool {
 ///
 /// # Errors
 /// `NotPermitted`.
-pub(crate) fn change(caller: &Caller, exact_times: bool, found: &Attributes, set: SetAttributes) -> Result<SetAttributes> {
+pub(crate) fn change(caller: &Rights, exact_times: bool, found: &Attributes, set: SetAttributes) -> Result<SetAttributes> {
     let mut set = set;
-    // An empty change is a `chown` that keeps the owner. It clears the file's set-id bits, so only the owner may make it.
-    if set == SetAttributes::default()
-        && found.kind != FileKind::Directory
-        && found.mode & (S_ISUID | S_ISGID) != 0
-        && !is_owner(caller, found)
-    {
-        return Err(FsError::NotPermitted);
-    }
-    let gives_away = set.uid.is_some_and(|uid| caller.uid != found.uid || uid != found.uid);
-    let regroups = set.gid.is_some_and(|gid| caller.uid != found.uid || gid != found.gid && !is_in_group(caller, gid));
-    if (gives_away || regroups) && !has(caller, CHOWN) {
+    let owns = caller.user() == Some(found.uid);
+    let gives_away = set.uid.is_some_and(|uid| !owns || uid != found.uid);
+    let regroups = set.gid.is_some_and(|gid| !owns || gid != found.gid && !caller.is_in_group(gid));
+    if (gives_away || regroups) && !caller.has_for(Chown, found) {
         return Err(FsError::NotPermitted);
     }
     if exact_times && !is_owner(caller, found) {
@@ -69,22 +63,24 @@ pub(crate) fn change(caller: &Caller, exact_times: bool, found: &Attributes, set
         if !only_loses_set_ids && !is_owner(caller, found) {
             return Err(FsError::NotPermitted);
         }
-        if mode & S_ISGID != 0 && found.mode & S_ISGID == 0 && !acts_as_group(caller, set.gid.unwrap_or(found.gid)) {
+        let may_set = || caller.is_in_group(set.gid.unwrap_or(found.gid)) || caller.has_for(Fsetid, found);
+        if mode & S_ISGID != 0 && found.mode & S_ISGID == 0 && !may_set() {
             set.mode = Some(mode & !S_ISGID);
         }
     }
     Ok(set)
 }
 
-/// Checks a change of access control lists. Returns whether it clears the set-group-id bit.
+/// Checks a change of access control lists. Returns whether it clears the set-group-id bit. `is_checked`: the kernel has
+/// checked it against this owner.
 ///
 /// # Errors
 /// `NotPermitted`.
-pub(crate) fn change_list(caller: &Caller, found: &Attributes) -> Result<bool> {
-    if !is_owner(caller, found) {
+pub(crate) fn change_list(caller: &Rights, is_checked: bool, found: &Attributes) -> Result<bool> {
+    if !is_checked && !is_owner(caller, found) {
         return Err(FsError::NotPermitted);
     }
-    Ok(found.mode & S_ISGID != 0 && !acts_as_group(caller, found.gid))
+    Ok(found.mode & S_ISGID != 0 && !caller.is_in_group(found.gid) && !caller.has_for(Fsetid, found))
 }
 
 #[cfg(test)]
@@ -93,8 +89,8 @@ mod tests {
     use crate::{FileKind, Ino};
 
     /// A caller without a thread: it has no capabilities, and no group but `gid`.
-    fn caller(uid: u32, gid: u32) -> Caller {
-        Caller { uid, gid, ..Caller::default() }
+    fn caller(uid: u32, gid: u32) -> &'static Rights {
+        Box::leak(Box::new(Rights::new(crate::shell::caller::Thread(0), Some((uid, gid)))))
     }
 
     fn found(mode: u32) -> Attributes {
@@ -111,13 +107,13 @@ mod tests {
         let file = found(0o644);
         assert_eq!(file.kind, FileKind::File);
         let mode = |mode| SetAttributes { mode: Some(mode), ..SetAttributes::default() };
-        let ask = |who: Caller, set| change(&who, false, &file, set);
+        let ask = |who: &Rights, set| change(who, false, &file, set);
         let (owner, other, root) = (caller(10, 20), caller(11, 20), caller(0, 0));
         for (who, right) in [(owner, true), (other, false), (root, true)] {
             assert_eq!(ask(who, mode(0o4755)).is_ok(), right);
-            assert_eq!(change(&who, true, &file, SetAttributes::default()).is_ok(), right, "times");
+            assert_eq!(change(who, true, &file, SetAttributes::default()).is_ok(), right, "times");
             assert!(ask(who, SetAttributes::default()).is_ok(), "any writer may set the current time");
-            assert_eq!(change_list(&who, &file).is_ok(), right);
+            assert_eq!(change_list(who, false, &file).is_ok(), right);
         }
         let owned = |uid, gid| SetAttributes { uid, gid, ..SetAttributes::default() };
         for (who, set, right) in [
@@ -139,20 +135,20 @@ mod tests {
         let program = found(0o6775);
         let mode = |mode| SetAttributes { mode: Some(mode), ..SetAttributes::default() };
         let writer = caller(11, 20);
-        assert!(change(&writer, false, &program, mode(0o775)).is_ok());
-        assert!(change(&writer, false, &program, mode(0o2775)).is_ok());
-        assert!(change(&writer, false, &program, mode(0o755)).is_err());
-        assert!(change(&writer, false, &found(0o775), mode(0o4775)).is_err());
+        assert!(change(writer, false, &program, mode(0o775)).is_ok());
+        assert!(change(writer, false, &program, mode(0o2775)).is_ok());
+        assert!(change(writer, false, &program, mode(0o755)).is_err());
+        assert!(change(writer, false, &found(0o775), mode(0o4775)).is_err());
     }
 
     #[test]
     fn only_group_members_keep_set_group_id() {
         let set = SetAttributes { mode: Some(0o2755), ..SetAttributes::default() };
-        let given = |who: Caller| change(&who, false, &found(0o755), set).unwrap().mode;
+        let given = |who: &Rights| change(who, false, &found(0o755), set).unwrap().mode;
         assert_eq!(given(caller(10, 20)), Some(0o2755));
         assert_eq!(given(caller(10, 21)), Some(0o755));
         assert_eq!(given(caller(0, 0)), Some(0o2755));
-        assert_eq!(change_list(&caller(10, 21), &found(0o2755)), Ok(true));
-        assert_eq!(change_list(&caller(10, 20), &found(0o2755)), Ok(false));
+        assert_eq!(change_list(caller(10, 21), false, &found(0o2755)), Ok(true));
+        assert_eq!(change_list(caller(10, 20), false, &found(0o2755)), Ok(false));
     }
 }

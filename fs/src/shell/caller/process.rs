@@ -6,7 +6,7 @@
 //! Excludes: processes in another process namespace. They have no session here.
 
 use super::Thread;
-use super::procfs::read;
+use super::procfs::{self, Status, stat_field};
 use nix::time::{ClockId, clock_gettime};
 use nix::unistd::{Pid, getsid};
 use std::time::Duration;
@@ -32,15 +32,6 @@ pub(crate) enum Fate {
     Gone,
 }
 
-fn status_field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
-}
-
-/// A field of `/proc/PID/stat`, by its number in proc_pid_stat(5).
-fn stat_field(id: u32, number: usize) -> Option<u64> {
-    read(id, "stat")?.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
-}
-
 impl Thread {
     /// The thread's session. `None` for kernel threads, and for threads that are gone or cannot be seen.
     pub(crate) fn session(self) -> Option<SessionId> {
@@ -50,12 +41,12 @@ impl Thread {
 
     /// The first thread of this thread's process, whose id is that of the process.
     pub(crate) fn process(self) -> Option<Thread> {
-        status_field(&read(self.0, "status")?, "Tgid")?.parse().ok().map(Thread)
+        Status::of(self.0)?.number("Tgid", 0).map(Thread)
     }
 
     /// The name of the thread's program.
     pub(crate) fn program(self) -> Option<String> {
-        read(self.0, "comm").map(|name| name.strip_suffix('\n').unwrap_or(&name).to_owned())
+        procfs::read(self.0, "comm").map(|name| String::from_utf8_lossy(name.strip_suffix(b"\n").unwrap_or(&name)).into_owned())
     }
 
     /// A thread that cannot be seen counts as alive.
@@ -64,17 +55,17 @@ impl Thread {
         if self.0 == 0 {
             return Fate::Alive;
         }
-        let Some(status) = read(self.0, "status") else {
+        let Some(status) = Status::of(self.0) else {
             // The daemon may also lack a descriptor, or the right to look.
             return if self.exists() { Fate::Alive } else { Fate::Gone };
         };
-        let field = |name| status_field(&status, name);
+        let field = |name| status.field(name).next();
         if field("State").is_some_and(|state| state.starts_with(['Z', 'X'])) && field("Threads") == Some("1") {
             return Fate::Gone;
         }
         // An exiting thread first gives up its memory, and then writes its mappings back.
         let exits_by_signal = || field("VmSize").is_none() && stat_field(self.0, EXIT_CODE).is_some_and(|code| code & 0x7f != 0);
-        if exits_by_signal() || self.is_killed() { Fate::Killed } else { Fate::Alive }
+        if exits_by_signal() || super::polling::is_killed(&status) { Fate::Killed } else { Fate::Alive }
     }
 
     /// Whether the id is in use, also by a process that waits for its parent.
@@ -97,8 +88,7 @@ impl SessionId {
 
     /// All processes that have a session. `None` if `/proc` cannot be read.
     pub(crate) fn members() -> Option<Vec<(SessionId, Thread)>> {
-        let ids = std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        Some(ids.map(Thread).filter_map(|process| Some((process.session()?, process))).collect())
+        Some(procfs::processes()?.map(Thread).filter_map(|process| Some((process.session()?, process))).collect())
     }
 }
 

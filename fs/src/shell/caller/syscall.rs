@@ -1,8 +1,7 @@
 //! Finds out which system call a thread is in while it waits for a reply.
 //!
 //! Some requests do not say enough:
-//! - A lock is for `flock`, or for `fcntl` by a process or an open file. The kernel says whether it is a flock, but the FUSE
-//!   library does not pass that on.
+//! - A wait for a record lock is for a process, or for an open file.
 //! - A file's size is set by a program, or by the kernel after an asynchronous write has failed. The kernel then sets the size
 //!   that it has cached, which is wrong if other nodes have written.
 //! - Several different calls can cause a look-up, a request for attributes or a full flush.
@@ -14,18 +13,18 @@
 //! Excludes: threads that cannot be seen from here (in another process namespace, or if the daemon may not look at other
 //! processes).
 
-use super::Thread;
+use super::{Thread, procfs};
 use nix::libc;
 use std::time::Duration;
 
-/// How a thread asks for a lock.
+/// What a call does with the names in its paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LockCall {
-    Flock,
-    /// `fcntl`, for the process.
-    Process,
-    /// `fcntl`, for the open file (`F_OFD_SETLK`).
-    OpenFile,
+pub(crate) enum Purpose {
+    /// It holds a directory's lock for a while, and the kernel restarts it after `ESTALE`.
+    ChangesNames,
+    /// It only follows them.
+    Reads,
+    Other,
 }
 
 /// Where a thread is executing, from `/proc/TID/syscall`.
@@ -35,18 +34,15 @@ enum Place {
     Running,
     /// A kernel thread.
     Kernel,
-    /// In the call with this number, with this second argument.
-    Call(i64, u64),
+    /// In the call with this number, with this second and third argument.
+    Call(i64, [u64; 2]),
     /// The thread is not in a system call.
     Nowhere,
 }
 
 /// Numbers of calls on 32-bit x86 and ARM, for such processes under a 64-bit kernel. The 64-bit calls with the same numbers do
 /// not lock anything.
-const FLOCK_32: i64 = 143;
 const FCNTL_32: [i64; 2] = [55, 221];
-/// `F_SETLK64` and `F_SETLKW64` of 32-bit processes.
-const SETLK_32: [u64; 2] = [13, 14];
 /// How many times the daemon checks whether a thread sleeps, once a millisecond. `SURELY`: it can only be waiting for this reply.
 /// `PERHAPS`: the request may be asynchronous, and the thread may continue without a reply. `SHORTLY`: the reply should not be
 /// delayed for long.
@@ -66,6 +62,19 @@ const RENAME: [i64; 4] = [libc::SYS_rename, 38, 302, 353];
 const STAT: [i64; 2] = [libc::SYS_stat, libc::SYS_lstat];
 #[cfg(not(target_arch = "x86_64"))]
 const RENAME: [i64; 0] = [];
+#[cfg(target_arch = "x86_64")]
+const OLD_CHANGES: [i64; 7] =
+    [libc::SYS_creat, libc::SYS_mkdir, libc::SYS_mknod, libc::SYS_link, libc::SYS_symlink, libc::SYS_unlink, libc::SYS_rmdir];
+#[cfg(not(target_arch = "x86_64"))]
+const OLD_CHANGES: [i64; 0] = [];
+#[cfg(target_arch = "x86_64")]
+const OLD_OPEN: Option<i64> = Some(libc::SYS_open);
+#[cfg(not(target_arch = "x86_64"))]
+const OLD_OPEN: Option<i64> = None;
+#[cfg(target_arch = "x86_64")]
+const OLD_CHOWN: [i64; 2] = [libc::SYS_chown, libc::SYS_lchown];
+#[cfg(not(target_arch = "x86_64"))]
+const OLD_CHOWN: [i64; 0] = [];
 #[cfg(not(target_arch = "x86_64"))]
 const STAT: [i64; 0] = [];
 /// The numbers of `syncfs` for 32-bit processes.
@@ -74,8 +83,8 @@ const SYNCFS_32: [i64; 2] = [344, 373];
 const TRUNCATE_32: [i64; 4] = [92, 93, 193, 194];
 
 impl Place {
-    fn parse(text: &str) -> Place {
-        let mut words = text.split_whitespace();
+    fn parse(text: impl AsRef<[u8]>) -> Place {
+        let mut words = procfs::words(text.as_ref());
         let first = words.next().unwrap_or_default();
         if first == "running" {
             return Place::Running;
@@ -83,7 +92,7 @@ impl Place {
         let numbers: Vec<u64> = words.filter_map(|w| u64::from_str_radix(w.trim_start_matches("0x"), 16).ok()).collect();
         match first.parse::<i64>() {
             Ok(_) if numbers.len() > 2 && numbers.iter().all(|n| *n == 0) => Place::Kernel,
-            Ok(call) if call >= 0 && numbers.len() > 2 => Place::Call(call & !X32, numbers[1]),
+            Ok(call) if call >= 0 && numbers.len() > 2 => Place::Call(call & !X32, [numbers[1], numbers[2]]),
             _ => Place::Nowhere,
         }
     }
@@ -93,9 +102,8 @@ impl Place {
         if thread == 0 {
             return None;
         }
-        let path = format!("/proc/{thread}/syscall");
         for _ in 0..looks {
-            match Place::parse(&std::fs::read_to_string(&path).ok()?) {
+            match Place::parse(procfs::read(thread, "syscall")?) {
                 // The thread is about to sleep.
                 Place::Running => tokio::time::sleep(Duration::from_millis(1)).await,
                 place => return Some(place),
@@ -105,32 +113,31 @@ impl Place {
         Some(Place::Running)
     }
 
-    /// The call that asks for this lock (`F_RDLCK` …); `None` if there is none, and so another thread must have asked.
-    fn lock_call(self, request: i32) -> Option<LockCall> {
-        let (call, second) = match self {
-            Place::Call(call, second) => (call, second),
-            // A file server in the kernel locks for one of its clients, and knows byte ranges only.
-            Place::Kernel => return Some(LockCall::Process),
-            Place::Running | Place::Nowhere => return None,
-        };
-        if call == libc::SYS_flock || call == FLOCK_32 {
-            let wanted = match second as i32 & !libc::LOCK_NB {
-                libc::LOCK_SH => libc::F_RDLCK,
-                libc::LOCK_EX => libc::F_WRLCK,
-                libc::LOCK_UN => libc::F_UNLCK,
-                _ => return None,
-            };
-            return (wanted == request).then_some(LockCall::Flock);
+    /// Whether this call waits for a lock of an open file.
+    fn locks_open_file(self) -> bool {
+        let Place::Call(call, [command, _]) = self else { return false };
+        (call == libc::SYS_fcntl || FCNTL_32.contains(&call)) && command as i32 == libc::F_OFD_SETLKW
+    }
+
+    fn purpose(self) -> Purpose {
+        let Place::Call(call, [second, third]) = self else { return Purpose::Other };
+        let changes = [libc::SYS_mkdirat, libc::SYS_mknodat, libc::SYS_linkat, libc::SYS_symlinkat, libc::SYS_unlinkat];
+        let reads = [libc::SYS_execve, libc::SYS_faccessat, libc::SYS_faccessat2, libc::SYS_readlinkat, libc::SYS_chdir];
+        let flags = (call == libc::SYS_openat).then_some(third).or((Some(call) == OLD_OPEN).then_some(second));
+        let creates = flags.map(|flags| flags as i32 & libc::O_CREAT != 0);
+        // The numbers that `renames` knows for 32-bit processes belong to calls without a path in other processes.
+        if creates == Some(true) || self.renames() || changes.contains(&call) || OLD_CHANGES.contains(&call) {
+            Purpose::ChangesNames
+        } else if creates.is_some() || self.stats() || reads.contains(&call) {
+            Purpose::Reads
+        } else {
+            Purpose::Other
         }
-        if call != libc::SYS_fcntl && !FCNTL_32.contains(&call) {
-            return None;
-        }
-        match second as i32 {
-            libc::F_SETLK | libc::F_SETLKW => Some(LockCall::Process),
-            libc::F_OFD_SETLK | libc::F_OFD_SETLKW => Some(LockCall::OpenFile),
-            _ if SETLK_32.contains(&second) => Some(LockCall::Process),
-            _ => None,
-        }
+    }
+
+    /// Whether this call changes a file's owner.
+    fn chowns(self) -> bool {
+        matches!(self, Place::Call(call, _) if [libc::SYS_fchown, libc::SYS_fchownat].contains(&call) || OLD_CHOWN.contains(&call))
     }
 
     /// Whether this call writes and waits for the result.
@@ -166,9 +173,18 @@ impl Place {
 }
 
 impl Thread {
-    /// The call with which the thread asks for a lock (`F_RDLCK` …); `None` if that cannot be seen.
-    pub(crate) async fn lock_call(self, request: i32) -> Option<LockCall> {
-        Place::of(self.0, SURELY).await?.lock_call(request)
+    /// Whether `/proc` shows the thread in `F_OFD_SETLKW`.
+    pub(crate) async fn locks_open_file(self) -> bool {
+        Place::of(self.0, SURELY).await.is_some_and(Place::locks_open_file)
+    }
+
+    pub(crate) async fn purpose(self) -> Purpose {
+        Place::of(self.0, SHORTLY).await.map_or(Purpose::Other, Place::purpose)
+    }
+
+    /// Whether `/proc` shows the thread in a call that changes a file's owner.
+    pub(crate) async fn chowns(self) -> bool {
+        Place::of(self.0, SURELY).await.is_some_and(Place::chowns)
     }
 
     /// Whether `/proc` shows the thread in a rename.
@@ -198,7 +214,7 @@ impl Thread {
 
     /// Whether this is a kernel thread, such as one of the kernel's file server.
     pub(crate) fn is_kernel(self) -> bool {
-        std::fs::read(format!("/proc/{}/cmdline", self.0)).is_ok_and(|line| line.is_empty())
+        procfs::read(self.0, "cmdline").is_some_and(|line| line.is_empty())
     }
 
     /// Whether the thread belongs to the program `umount`.
@@ -208,11 +224,11 @@ impl Thread {
 
     /// The command line, with a NUL after each word, if the thread belongs to this program.
     pub(crate) fn arguments_of(self, program: &str) -> Option<Vec<u8>> {
-        self.runs(program).then(|| std::fs::read(format!("/proc/{}/cmdline", self.0)).ok())?
+        self.runs(program).then(|| procfs::read(self.0, "cmdline"))?
     }
 
     fn runs(self, program: &str) -> bool {
-        std::fs::read(format!("/proc/{}/comm", self.0)).is_ok_and(|name| name.strip_suffix(b"\n") == Some(program.as_bytes()))
+        procfs::read(self.0, "comm").is_some_and(|name| name.strip_suffix(b"\n") == Some(program.as_bytes()))
     }
 }
 
@@ -223,33 +239,34 @@ mod tests {
     #[test]
     fn number_and_argument_identify_a_call() {
         let line = |call: i64, second: i32| format!("{call} 0x4 {second:#x} 0x1 0x0 0x7eff 0x0 0x7fff12 0x7eff50");
-        let seen = |call, second, request| Place::parse(&line(call, second)).lock_call(request);
-        let (flock, fcntl) = (libc::SYS_flock, libc::SYS_fcntl);
-        assert_eq!(seen(flock, libc::LOCK_EX | libc::LOCK_NB, libc::F_WRLCK), Some(LockCall::Flock));
-        assert_eq!(seen(flock, libc::LOCK_UN, libc::F_UNLCK), Some(LockCall::Flock));
-        assert_eq!(seen(143, libc::LOCK_SH, libc::F_RDLCK), Some(LockCall::Flock));
-        assert_eq!(seen(flock, libc::LOCK_SH, libc::F_WRLCK), None, "another thread with that number");
-        assert_eq!(seen(fcntl, libc::F_SETLKW, libc::F_WRLCK), Some(LockCall::Process));
-        assert_eq!(seen(fcntl | X32, libc::F_SETLK, libc::F_UNLCK), Some(LockCall::Process));
-        assert_eq!(seen(221, 14, libc::F_WRLCK), Some(LockCall::Process));
-        assert_eq!(seen(fcntl, libc::F_OFD_SETLK, libc::F_UNLCK), Some(LockCall::OpenFile));
-        assert_eq!(seen(fcntl, libc::F_GETFL, libc::F_WRLCK), None);
-        assert_eq!(seen(libc::SYS_read, 0x7eff, libc::F_WRLCK), None);
+        let is_open_file = |call, second| Place::parse(line(call, second)).locks_open_file();
+        assert!(is_open_file(libc::SYS_fcntl, libc::F_OFD_SETLKW) && is_open_file(221, libc::F_OFD_SETLKW));
+        assert!(!is_open_file(libc::SYS_fcntl | X32, libc::F_SETLKW) && !is_open_file(libc::SYS_read, libc::F_OFD_SETLKW));
         let kernel = Place::parse("0 0x0 0x0 0x0 0x0 0x0 0x0 0x0 0x0");
-        assert_eq!((kernel.lock_call(libc::F_WRLCK), kernel.sets_size()), (Some(LockCall::Process), false));
+        assert_eq!((kernel.locks_open_file(), kernel.sets_size(), kernel.purpose()), (false, false, Purpose::Other));
+        let purpose = |call, third: i32| Place::Call(call, [0, third as u64]).purpose();
+        assert_eq!(
+            [libc::O_CREAT, libc::O_RDWR].map(|flags| purpose(libc::SYS_openat, flags)),
+            [Purpose::ChangesNames, Purpose::Reads]
+        );
+        let calls = [libc::SYS_unlinkat, libc::SYS_renameat2, libc::SYS_statx, libc::SYS_fsetxattr];
+        assert_eq!(
+            calls.map(|call| purpose(call, 0)),
+            [Purpose::ChangesNames, Purpose::ChangesNames, Purpose::Reads, Purpose::Other]
+        );
         assert_eq!(Place::parse("running\n"), Place::Running);
         for garbage in ["", "-1 0x7fff 0x7eff 0x1", "-1 0x0 0x0", "x 0x0 0x0 0x0", "73"] {
             assert_eq!(Place::parse(garbage), Place::Nowhere, "{garbage}");
         }
-        let writes = |call| Place::parse(&line(call, 0)).writes();
+        let writes = |call| Place::parse(line(call, 0)).writes();
         assert!(writes(libc::SYS_pwrite64) && writes(libc::SYS_writev | X32) && writes(4));
         assert!(!writes(libc::SYS_io_submit) && !writes(libc::SYS_io_uring_enter) && !kernel.writes());
-        let (renames, stats) = (|call| Place::parse(&line(call, 0)).renames(), |call| Place::parse(&line(call, 0)).stats());
+        let (renames, stats) = (|call| Place::parse(line(call, 0)).renames(), |call| Place::parse(line(call, 0)).stats());
         assert!(renames(libc::SYS_renameat2) && renames(libc::SYS_renameat) && !renames(libc::SYS_unlinkat) && !kernel.renames());
         assert!(stats(libc::SYS_statx) && stats(libc::SYS_fstat) && !stats(libc::SYS_openat) && !stats(libc::SYS_execve));
-        let syncs_one = |call| Place::parse(&line(call, 0)).syncs_one();
+        let syncs_one = |call| Place::parse(line(call, 0)).syncs_one();
         assert!(syncs_one(libc::SYS_syncfs) && syncs_one(344) && !syncs_one(libc::SYS_sync) && !kernel.syncs_one());
-        let sets_size = |call| Place::parse(&line(call, 0)).sets_size();
+        let sets_size = |call| Place::parse(line(call, 0)).sets_size();
         assert!(sets_size(libc::SYS_ftruncate) && sets_size(libc::SYS_truncate | X32) && sets_size(194));
         assert!(!sets_size(libc::SYS_io_submit) && !sets_size(libc::SYS_io_uring_enter) && !sets_size(libc::SYS_pwrite64));
     }

@@ -37,7 +37,7 @@ impl Drop for Program {
 async fn change_after(fence: &Arc<Fence>, source: Source, meanwhile: impl FnOnce()) -> Result<(), FsError> {
     let (block, object, class) = (FILE.block(), FILE.object(), WriteClass::Metadata);
     let write = Write { block, len: 1, object, content: Content::Zeros, tag: Tag::default(), class, after: Vec::new() };
-    author::scope(async {
+    author::scope(author::MountId::default(), async {
         fence.admit(source, FILE).await?;
         meanwhile();
         author::check(&Operation { writes: vec![write] })?;

@@ -1,12 +1,13 @@
 //! A record of what the kernel may have cached for one mount.
 //!
 //! For each inode that the kernel knows, this table records how often the kernel looked it up. It records whether the kernel may
-//! have cached attributes under a token, and when its cached names expire. It also records the last data version observed in
+//! have cached attributes under a token. It also records the last data version observed in
 //! the kernel, and how old the kernel's pages may be.
 //!
 //! Invariants:
-//! - `attributes` and `Names::sent_at` are set before the daemon sends a cacheable reply. Only code that then invalidates (or
-//!   waits) clears them. So a revocation never misses a reply.
+//! - `attributes` is set before the daemon sends a cacheable reply. Only code that then invalidates clears it. So a revocation
+//!   never misses a reply.
+//! - While a directory's gate is shut, the kernel may not cache its attributes (`names`).
 //! - An operation that began before an inode's last revocation replies with a lifetime of zero, because its token may be gone.
 //! - After a revocation the kernel may cache an inode again only when it has definitely applied a later reply (`settled`).
 //! - The kernel may cache a file's attributes only while its pages are as new, and while no thread on this node changes the data.
@@ -16,8 +17,8 @@
 //!   the same.
 //!
 //! Why replies need no lock: the kernel notes its attribute version when it *sends* LOOKUP, GETATTR and READDIRPLUS. If an
-//! invalidation overtakes the reply, the kernel drops the attributes in it. It does not do so for SETATTR, CREATE, MKDIR and the
-//! like, so their replies carry attributes with a lifetime of zero.
+//! invalidation overtakes the reply, the kernel drops the attributes in it. It does not do so for SETATTR and LINK, so their
+//! replies carry attributes with a lifetime of zero. The reply about a new inode is like that to a first look-up.
 //!
 //! If the kernel drops the attributes that a `read()` has asked for, the read continues with the size that the kernel had before.
 //! That is right only if this size was valid when the `read()` began. So an invalidation must never overtake the first reply
@@ -32,18 +33,22 @@
 //! Excludes: notifications (`invalidate`), the requests themselves (`fuse`), and which replies may still be in flight
 //! (`replies`).
 
+pub(crate) mod naming;
+mod owners;
 pub(crate) mod saved;
+mod warmth;
 
-use super::name_leases;
-use super::name_leases::{Found, Names};
+use self::warmth::Cached;
+use super::found::Found;
+use super::names::{LATE, Names};
 pub(crate) use super::replies::{Data, Reach};
 use super::replies::{Kind, RepliesInFlight};
 use crate::Attributes;
 use crate::shell::outlive::ledger::{Ledger, Slot};
+use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -62,11 +67,16 @@ const BUSY: Duration = Duration::from_millis(3);
 pub(crate) struct Moment(u64);
 
 /// A reply with attributes that is about to be sent.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Answer {
     /// The thread that asked; 0: unknown.
     pub(crate) thread: u32,
     pub(crate) generation: u64,
+    /// The user and the group.
+    pub(crate) owner: (u32, u32),
+    pub(crate) is_directory: bool,
+    /// Another mount on this node can change the inode, and does not wait until this kernel has instantiated it.
+    pub(crate) has_siblings: bool,
     /// The version of the data; `None` if the inode is not a file.
     pub(crate) version: Option<u64>,
     /// The request was a look-up, or counts as one for the kernel.
@@ -88,14 +98,17 @@ pub(crate) enum NextStep {
 }
 
 /// How the kernel processes a reply (see `replies`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ReplyKind {
     /// It drops the reply if something has overtaken it: LOOKUP, GETATTR, READDIRPLUS.
+    #[default]
     Ordinary,
     /// It treats the reply the same way, but the request came from one of our probe threads.
     Probe,
-    /// It always applies the reply: SETATTR, CREATE, LINK and the like.
+    /// It always applies the reply: SETATTR and LINK.
     Forced,
+    /// It always applies the reply, which is the first about a new inode: CREATE, MKDIR and the like.
+    New,
 }
 
 /// A timestamp, in units of 10 ms since the table was created; 0: never.
@@ -124,7 +137,8 @@ struct Inode {
     /// The count saturates at its maximum, and the table then keeps the inode forever.
     lookups: u32,
     slot: Option<Slot>,
-    revoked_at: Stamp,
+    /// A hash of the owner in the last reply.
+    owner: u32,
     asked_at: Stamp,
     /// When the kernel may last have received a name that leads to the inode.
     found_at: Stamp,
@@ -132,7 +146,9 @@ struct Inode {
     sent: u32,
     is_confirmed: bool,
     has_pages: bool,
-    attributes: bool,
+    attributes: Cached,
+    /// This mount has made the inode, and nobody else has had its token.
+    is_private: bool,
     is_file: bool,
     /// The kernel has definitely applied a reply since the last revocation. (For a file: a probe confirmed the attributes.)
     settled: bool,
@@ -143,15 +159,13 @@ struct Inode {
 /// Fields that only some inodes need.
 #[derive(Debug, Default)]
 struct Rest {
-    /// For directories in which the kernel got names.
-    names: Option<Box<Names>>,
+    /// When the kernel last got an owner that it had not set itself.
+    reowned_at: Option<Instant>,
     replies: RepliesInFlight,
     /// How many of our threads are asking the kernel about the inode.
     asked: u8,
     /// Look-ups in this directory that are in flight.
     looking: u16,
-    /// Names that are being moved from this directory to others.
-    moving: u16,
     /// The attributes that the inode had when it was removed. A process may still hold it without having it open (as its working
     /// directory, or by `O_PATH`), and ask for them.
     remains: Option<Box<Attributes>>,
@@ -159,18 +173,9 @@ struct Rest {
 
 impl Rest {
     fn is_empty(&self) -> bool {
-        let Rest { names, replies, asked, looking, moving, remains } = self;
-        names.is_none() && replies.is_empty() && *asked == 0 && *looking == 0 && *moving == 0 && remains.is_none()
+        let Rest { reowned_at, replies, asked, looking, remains } = self;
+        reowned_at.is_none() && replies.is_empty() && *asked == 0 && *looking == 0 && remains.is_none()
     }
-}
-
-/// A change that appends data.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Append {
-    /// Where the kernel expects the data to end.
-    pub(crate) end: u64,
-    /// No other mount on this node could have changed the file behind this mount's cache.
-    pub(crate) alone: bool,
 }
 
 /// A change of a file's data that is in flight.
@@ -179,13 +184,14 @@ pub(crate) struct Changing<'a> {
     cache: &'a KernelCache,
     ino: u64,
     thread: u32,
-    reach: Reach,
+    /// `None` until the change is applied.
+    reach: Option<Reach>,
 }
 
 impl Changing<'_> {
     /// Records that the change is applied. From now on its reply may undo what another node does.
     pub(crate) fn reach(&mut self, reach: Reach) {
-        self.reach = reach;
+        self.reach = Some(reach);
         if let Some(rest) = self.cache.shard(self.ino).lock().get_mut(&self.ino).and_then(|inode| inode.rest.as_mut()) {
             rest.replies.reach(self.thread, reach);
         }
@@ -216,8 +222,13 @@ impl Changing<'_> {
 impl Drop for Changing<'_> {
     fn drop(&mut self) {
         let mut shard = self.cache.shard(self.ino).lock();
-        if let Some(rest) = shard.get_mut(&self.ino).and_then(|inode| inode.rest.as_mut()) {
-            rest.replies.end_change(self.thread, self.reach);
+        let Some(inode) = shard.get_mut(&self.ino) else { return };
+        if self.reach.is_none() || self.thread == 0 {
+            // The kernel does not hear of a part that was applied, or nothing shows when it does.
+            inode.set_confirmed(None);
+        }
+        if let Some(replies) = inode.replies_mut() {
+            replies.end_change(self.thread, self.reach.unwrap_or_default());
         }
     }
 }
@@ -225,14 +236,6 @@ impl Drop for Changing<'_> {
 impl Inode {
     fn rest(&mut self) -> &mut Rest {
         self.rest.get_or_insert_default()
-    }
-
-    fn names(&self) -> Option<&Names> {
-        self.rest.as_ref()?.names.as_deref()
-    }
-
-    fn names_mut(&mut self) -> Option<&mut Names> {
-        self.rest.as_mut()?.names.as_deref_mut()
     }
 
     fn replies(&self) -> Option<&RepliesInFlight> {
@@ -270,7 +273,10 @@ impl Inode {
     /// Whether we must ask the kernel before we can rely on it to have these attributes of a file, or newer ones.
     fn is_doubtful(&self, sent: Data) -> bool {
         let may_be_undone = self.replies().is_some_and(|replies| replies.may_undo(sent));
-        !self.settled || self.confirmed() < Some(sent.version) || may_be_undone
+        // Since the inode has settled, each change went through this kernel. It follows the size by itself when it gets the reply.
+        let has_followed = self.replies().is_none_or(RepliesInFlight::is_empty);
+        let has_version = self.confirmed().is_some_and(|version| version >= sent.version || has_followed);
+        !self.settled || !has_version || may_be_undone
     }
 
     /// Records that a thread has processed its last reply, as its new request proves.
@@ -280,6 +286,7 @@ impl Inode {
         }
         if self.sent == thread {
             self.sent = 0;
+            self.attributes.process();
         }
         let Some(rest) = &mut self.rest else { return };
         let done = rest.replies.processed(thread);
@@ -309,7 +316,7 @@ impl Inode {
             (None, _) => Kind::Directory,
             (Some(_), ReplyKind::Ordinary) => return,
             (Some(version), ReplyKind::Probe) => Kind::Asked { version },
-            (Some(version), ReplyKind::Forced) => Kind::Forced { version },
+            (Some(version), ReplyKind::Forced | ReplyKind::New) => Kind::Forced { version },
         };
         if answer.thread != 0 {
             self.rest().replies.send(answer.thread, kind, current);
@@ -326,13 +333,9 @@ impl Inode {
     }
 
     fn revoke(&mut self, number: u64) -> Forgotten {
-        let forgotten = Forgotten {
-            attributes: self.attributes,
-            names: self.names_mut().map_or(Duration::ZERO, Names::revoke),
-            pages: self.has_pages,
-            revocation: Revocation(number),
-        };
-        self.attributes = false;
+        let (is_warm, attributes) = (self.attributes.is_warm(), self.attributes.take());
+        let forgotten = Forgotten { attributes, is_warm, pages: self.has_pages, revocation: Revocation(number) };
+        self.is_private = false;
         self.sent = 0;
         self.unsettle(number);
         forgotten
@@ -348,8 +351,8 @@ pub(crate) struct Revocation(u64);
 pub(crate) struct Forgotten {
     /// Invalidate its attributes.
     pub(crate) attributes: bool,
-    /// Wait until the names in this directory have expired.
-    pub(crate) names: Duration,
+    /// Their lifetime exceeds the node's lease.
+    pub(crate) is_warm: bool,
     /// The kernel has pages, which memory mappings keep using until they are purged.
     pub(crate) pages: bool,
     pub(crate) revocation: Revocation,
@@ -389,17 +392,6 @@ impl Drop for Looking<'_> {
     }
 }
 
-/// Guard for a running rename out of a directory.
-#[derive(Debug)]
-pub(crate) struct Moving<'a>(&'a KernelCache, u64);
-
-impl Drop for Moving<'_> {
-    fn drop(&mut self) {
-        let Moving(cache, directory) = *self;
-        cache.lower(directory, |rest| rest.moving = rest.moving.saturating_sub(1));
-    }
-}
-
 /// Guard for an in-flight request whose reply carries attributes.
 #[derive(Debug)]
 pub(crate) struct Asking<'a>(&'a AtomicUsize);
@@ -415,12 +407,41 @@ pub(crate) fn spread(ino: u64, count: usize) -> usize {
     (ino ^ (ino >> 32)) as usize % count
 }
 
-/// Boxed, so that spare room costs little when the table grows.
-type Shard = HashMap<u64, Box<Inode>>;
+#[derive(Debug, Default)]
+struct Shard {
+    /// Boxed, so that spare room costs little when the table grows.
+    inodes: HashMap<u64, Box<Inode>>,
+    /// The last revocation of any inode that is not in the table.
+    revoked: u64,
+}
+
+impl Shard {
+    fn get(&self, ino: &u64) -> Option<&Inode> {
+        self.inodes.get(ino).map(|inode| &**inode)
+    }
+
+    fn get_mut(&mut self, ino: &u64) -> Option<&mut Inode> {
+        self.inodes.get_mut(ino).map(|inode| &mut **inode)
+    }
+
+    /// The record of an inode that is being revoked.
+    fn revoking(&mut self, ino: u64, number: u64) -> Option<&mut Inode> {
+        let inode = self.inodes.get_mut(&ino);
+        if inode.is_none() {
+            self.revoked = self.revoked.max(number);
+        }
+        inode.map(|inode| &mut **inode)
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct KernelCache {
     shards: Vec<Mutex<Shard>>,
+    /// Lock this before a shard.
+    names: Mutex<Names>,
+    /// Whether any attributes may outlive the node's lease.
+    has_warm: AtomicBool,
+    owners: foldhash::quality::RandomState,
     since: Instant,
     moments: AtomicU64,
     asking: AtomicUsize,
@@ -432,6 +453,9 @@ pub(crate) struct KernelCache {
 impl KernelCache {
     pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
         KernelCache {
+            names: Names::new(ledger.clone()).into(),
+            has_warm: AtomicBool::new(false),
+            owners: Default::default(),
             ledger,
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             since: Instant::now(),
@@ -478,17 +502,17 @@ impl KernelCache {
         self.moments.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    fn is_current(&self, start: Moment, inode: &Inode, was_known: bool) -> bool {
-        // An unknown inode has no mark of its revocation, so any revocation counts.
-        if was_known { inode.revoked <= start.0 } else { self.begin() == start }
-    }
-
     /// Call this before attributes of an inode are sent. Returns how long the kernel may cache them, at most `ttl`.
     pub(crate) fn record(&self, start: Moment, ino: u64, answer: Answer, ttl: Duration) -> Duration {
+        let is_shut = answer.is_directory && self.names().is_shut(ino);
         let mut shard = self.shard(ino).lock();
-        let was_known = shard.contains_key(&ino);
-        // The kernel creates a new inode from the first reply, whatever was invalidated in the meantime.
-        let inode = shard.entry(ino).or_insert_with(|| Box::new(Inode { settled: true, ..Inode::default() }));
+        let (was_known, revoked) = (shard.inodes.contains_key(&ino), shard.revoked);
+        let inode = shard.inodes.entry(ino).or_insert_with(|| {
+            // The kernel creates a new inode from the first reply, whatever was invalidated in the meantime.
+            let settled = revoked <= start.0 && !answer.has_siblings;
+            let (is_private, owner) = (settled && answer.how == ReplyKind::New, self.owner_hash(answer.owner));
+            Box::new(Inode { revoked, settled, is_private, owner, ..Inode::default() })
+        });
         if !was_known || inode.generation != answer.generation {
             if was_known && !answer.looked_up {
                 // Only look-ups give the kernel a generation.
@@ -504,23 +528,21 @@ impl KernelCache {
         }
         inode.lookups = inode.lookups.saturating_add(u32::from(answer.looked_up));
         inode.is_file = answer.version.is_some();
-        if answer.looked_up {
-            inode.found_at = self.stamp();
-        }
+        let (now, before) = (self.stamp(), inode.found_at.max(inode.asked_at));
+        *if answer.looked_up { &mut inode.found_at } else { &mut inode.asked_at } = now;
         inode.found = answer.found.unwrap_or(inode.found);
-        let current = self.is_current(start, inode, was_known);
+        let current = inode.revoked <= start.0;
         inode.processed(answer.thread);
-        if !answer.looked_up {
-            inode.asked_at = self.stamp();
-        }
+        self.record_owner(inode, answer);
         inode.send(answer, current);
         let has_other_pages = answer.version.is_some_and(|version| inode.has_other_pages(version));
         let may_cache = inode.settled && !has_other_pages && !inode.replies().is_some_and(RepliesInFlight::is_under_change);
-        let lifetime = if current && may_cache { ttl } else { Duration::ZERO };
+        let is_forced = answer.how == ReplyKind::Forced || answer.how == ReplyKind::New && was_known;
+        let lifetime = if current && may_cache && !is_shut && !is_forced { ttl } else { Duration::ZERO };
         if !lifetime.is_zero() {
-            inode.attributes = true;
             // If `sent` is set, it is another thread: `processed` has just cleared this one.
             inode.sent = if inode.sent == 0 && answer.thread != 0 { answer.thread } else { SEVERAL };
+            self.record_lifetime(inode, answer.thread, lifetime, STAMP * (now.0 - before.0.min(now.0)) > LATE + STAMP);
         }
         if inode.lookups == 0 && !was_known {
             // This was not a look-up, but concerns the root, or raced with FORGET. Keep the entry: the root's is never forgotten,
@@ -548,11 +570,15 @@ impl KernelCache {
         shard.get(&ino).is_some_and(|inode| inode.is_doubtful(sent) || has_older(inode))
     }
 
-    /// Whether the kernel may have pages of a file that another node has changed since, or another mount if there are `others`.
-    /// (When this mount changes a file, the kernel drops the pages by itself.)
-    pub(crate) fn may_have_old_pages(&self, ino: u64, others: bool) -> bool {
-        let is_old = |inode: &Inode| inode.has_pages && (others || !inode.settled) || inode.purging > 0;
-        self.shard(ino).lock().get(&ino).is_some_and(|inode| is_old(inode))
+    /// Whether the kernel may have pages of a file that another node has changed since. (When this mount changes a file, the
+    /// kernel drops the pages by itself.)
+    pub(crate) fn may_have_old_pages(&self, ino: u64) -> bool {
+        self.shard(ino).lock().get(&ino).is_some_and(|inode| inode.has_pages && !inode.settled || inode.purging > 0)
+    }
+
+    /// Whether the kernel may have pages of a file.
+    pub(crate) fn has_pages(&self, ino: u64) -> bool {
+        self.shard(ino).lock().get(&ino).is_some_and(|inode| inode.has_pages)
     }
 
     /// Hold this guard while one of our threads asks the kernel about an inode. It delays replies to changes of the inode.
@@ -638,19 +664,20 @@ impl KernelCache {
 
     /// Records that a thread starts to change a file's data. Drop the returned guard just before the reply, or the thread's next
     /// request would find it. `None`: the kernel does not know the file. True: the attributes that the kernel has cached must be
-    /// invalidated first, since others may see the change before the thread processes the reply.
-    pub(crate) fn change(&self, ino: u64, thread: u32, append: Option<Append>) -> (Option<Changing<'_>>, bool) {
+    /// invalidated first, since others may see the change before the thread processes the reply. `append`: where the kernel expects
+    /// the appended data to end.
+    pub(crate) fn change(&self, ino: u64, thread: u32, append: Option<u64>) -> (Option<Changing<'_>>, bool) {
         let mut shard = self.shard(ino).lock();
         let Some(inode) = shard.get_mut(&ino) else { return (None, false) };
         inode.processed(thread);
         let settled = inode.settled;
         let replies = &mut inode.rest().replies;
         replies.begin_change();
-        if let Some(Append { end, alone }) = append {
-            replies.append(thread, end, settled && alone);
+        if let Some(end) = append {
+            replies.append(thread, end, settled);
         }
-        let cached = std::mem::take(&mut inode.attributes);
-        (Some(Changing { cache: self, ino, thread, reach: Reach::default() }), cached)
+        let cached = inode.attributes.take();
+        (Some(Changing { cache: self, ino, thread, reach: None }), cached)
     }
 
     /// Records that a local thread has changed attributes that its reply does not carry. Returns what the kernel must refresh
@@ -667,69 +694,6 @@ impl KernelCache {
     pub(crate) fn processed(&self, ino: u64, thread: u32) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             inode.processed(thread);
-        }
-    }
-
-    /// Call this before a name in a directory is sent. Returns how long the kernel may cache it, at most `ttl`.
-    pub(crate) fn record_name(&self, start: Moment, directory: u64, ttl: Duration) -> Duration {
-        let mut shard = self.shard(directory).lock();
-        let Some(inode) = shard.get_mut(&directory) else { return Duration::ZERO };
-        let is_moving = inode.rest.as_ref().is_some_and(|rest| rest.moving > 0);
-        if ttl.is_zero() || is_moving || self.is_contended(inode) || !self.is_current(start, inode, true) {
-            return Duration::ZERO;
-        }
-        inode.revoked_at = Stamp::default();
-        inode.rest().names.get_or_insert_default().record_sent();
-        ttl.min(name_leases::LIFETIME)
-    }
-
-    /// Hold this guard while a name is moved from one directory to another, until the reply. Until then no names in the first
-    /// directory may be cached, because a moved name keeps its lifetime in the second one.
-    pub(crate) fn move_name(&self, from: u64, to: u64) -> Option<Moving<'_>> {
-        if from == to {
-            return None;
-        }
-        {
-            let mut shard = self.shard(from).lock();
-            let moving = &mut shard.get_mut(&from)?.rest().moving;
-            *moving = moving.saturating_add(1);
-        }
-        self.carry_names(from, to);
-        Some(Moving(self, from))
-    }
-
-    fn carry_names(&self, from: u64, to: u64) {
-        let sent_at = |inode: &mut Box<Inode>| inode.names().and_then(Names::sent_at);
-        let Some(sent_at) = self.shard(from).lock().get_mut(&from).and_then(sent_at) else { return };
-        let is_contended = {
-            let mut shard = self.shard(to).lock();
-            let Some(inode) = shard.get_mut(&to) else { return };
-            let is_contended = self.is_contended(inode);
-            inode.rest().names.get_or_insert_default().take_over(sent_at);
-            is_contended
-        };
-        let mut shard = self.shard(from).lock();
-        if let Some(names) =
-            shard.get_mut(&from).and_then(|inode| inode.names_mut()).filter(|names| is_contended && !names.are_shared())
-        {
-            // Otherwise other nodes would have to wait whenever a name is moved there.
-            names.contend();
-        }
-    }
-
-    /// Whether names in a directory must not be cached, because other nodes change it.
-    fn is_contended(&self, inode: &Inode) -> bool {
-        let recently = self.elapsed(inode.revoked_at).is_some_and(|time| time < name_leases::SHARED);
-        recently || inode.names().is_some_and(Names::are_shared)
-    }
-
-    /// A directory was found in another one. If other nodes change that one, they will soon change this one as well. So the
-    /// kernel caches no names of this one either, and no node has to wait for them.
-    pub(crate) fn inherit(&self, from: u64, to: u64) {
-        let is_contended = self.shard(from).lock().get(&from).is_some_and(|inode| self.is_contended(inode));
-        // Lock only now, since both directories may be in the same shard.
-        if is_contended && let Some(inode) = self.shard(to).lock().get_mut(&to).filter(|inode| !inode.is_file) {
-            inode.revoked_at = self.stamp();
         }
     }
 
@@ -755,8 +719,10 @@ impl KernelCache {
         let mut shard = self.shard(ino).lock();
         let Some(inode) = shard.get_mut(&ino) else { return self.begin() == start };
         inode.processed(thread);
-        let current = self.is_current(start, inode, true);
-        inode.attributes |= current;
+        let current = inode.revoked <= start.0;
+        if current && inode.attributes == Cached::No {
+            inode.attributes = Cached::Briefly;
+        }
         current
     }
 
@@ -811,18 +777,19 @@ impl KernelCache {
 
     /// Rolls back look-ups whose reply was never sent.
     pub(crate) fn take_back(&self, ino: u64, lookups: u64) {
-        let mut shard = self.shard(ino).lock();
-        if let Some(inode) = shard.get_mut(&ino) {
-            if inode.lookups != u32::MAX {
-                inode.lookups = inode.lookups.saturating_sub(u32::try_from(lookups).unwrap_or(u32::MAX));
-            }
-            if inode.lookups == 0 {
-                self.ledger.vacate(inode.slot);
-                shard.remove(&ino);
-            } else {
-                self.note(ino, inode);
-            }
+        let (mut names, mut shard) = (self.names(), self.shard(ino).lock());
+        let Some(inode) = shard.get_mut(&ino) else { return };
+        if inode.lookups != u32::MAX {
+            inode.lookups = inode.lookups.saturating_sub(u32::try_from(lookups).unwrap_or(u32::MAX));
         }
+        if inode.lookups > 0 {
+            return self.note(ino, inode);
+        }
+        self.ledger.vacate(inode.slot);
+        let revoked = inode.revoked;
+        shard.revoked = shard.revoked.max(revoked);
+        shard.inodes.remove(&ino);
+        names.forget(ino);
     }
 
     /// The generation that the kernel has cached for an inode.
@@ -841,18 +808,9 @@ impl KernelCache {
         let is_in = |inode: &Inode| inode.found != Found::default() && directories.contains(&inode.found.directory());
         let mut found = Vec::new();
         for shard in &self.shards {
-            found.extend(shard.lock().iter().filter(|(_, inode)| is_in(inode)).map(|(node, _)| *node));
+            found.extend(shard.lock().inodes.iter().filter(|(_, inode)| is_in(inode)).map(|(node, _)| *node));
         }
         found
-    }
-
-    /// The name of an inode that the kernel may have cached, now or at `moment`.
-    pub(crate) fn cached_name(&self, ino: u64, moment: Instant) -> Option<Found> {
-        let shard = self.shard(ino).lock();
-        let inode = shard.get(&ino)?;
-        let since = moment.elapsed() + name_leases::RUN_OUT + STAMP;
-        let is_fresh = self.elapsed(inode.found_at).is_some_and(|time| time < since);
-        Some(inode.found).filter(|found| is_fresh && *found != Found::default())
     }
 
     /// Records that this node has moved an inode. The kernel moves its name when it gets the reply.
@@ -866,8 +824,9 @@ impl KernelCache {
     /// cached. This can happen if the inode is open, or if a name that leads to it is cached or may be in flight. It can also
     /// happen with a directory, since a process may be in it.
     pub(crate) fn is_within_reach(&self, ino: u64, is_open: bool) -> bool {
+        let is_cached = self.names().lead_to(ino);
         self.shard(ino).lock().get(&ino).is_some_and(|inode| {
-            let is_named = self.elapsed(inode.found_at).is_some_and(|time| time < name_leases::RUN_OUT + STAMP);
+            let is_named = is_cached || self.elapsed(inode.found_at).is_some_and(|time| time < LATE + STAMP);
             let is_sought = self.asking.load(Ordering::SeqCst) > 0;
             is_open || is_named || is_sought || !inode.is_file
         })
@@ -875,29 +834,44 @@ impl KernelCache {
 
     /// Whether the kernel knows the inode.
     pub(crate) fn contains(&self, ino: u64) -> bool {
-        self.shard(ino).lock().contains_key(&ino)
+        self.shard(ino).lock().inodes.contains_key(&ino)
     }
 
     /// Records the revocation of an inode's token. Returns what to invalidate before this is acknowledged.
     pub(crate) fn revoke(&self, ino: u64) -> Forgotten {
+        let mut names = self.names();
         let number = self.next_moment();
+        names.revoke(Instant::now(), ino);
+        self.shard(ino).lock().revoking(ino, number).map(|inode| inode.revoke(number)).unwrap_or_default()
+    }
+
+    /// Records that another node may read an inode. Returns whether its attributes must be invalidated.
+    pub(crate) fn share(&self, ino: u64) -> bool {
+        let mut names = self.names();
+        let number = self.next_moment();
+        let has_shut = names.share(Instant::now(), ino);
         let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.get_mut(&ino) else { return Forgotten::default() };
-        inode.revoked_at = self.stamp();
-        if let Some(names) = inode.names_mut() {
-            names.contend();
+        let Some(inode) = shard.revoking(ino, number) else { return false };
+        inode.is_private = false;
+        if has_shut {
+            inode.revoked = number;
         }
-        inode.revoke(number)
+        has_shut && inode.attributes.take()
+    }
+
+    /// Whether no other kernel can know an inode.
+    pub(crate) fn is_private(&self, ino: u64) -> bool {
+        self.shard(ino).lock().get(&ino).is_some_and(|inode| inode.is_private)
     }
 
     /// Attributes of an inode changed on this node, and no reply carries them. Returns what to invalidate.
     pub(crate) fn changed(&self, ino: u64) -> Forgotten {
         let number = self.next_moment();
         let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.get_mut(&ino) else { return Forgotten::default() };
+        let Some(inode) = shard.revoking(ino, number) else { return Forgotten::default() };
         // Replies that are in flight may be older.
         inode.revoked = number;
-        let attributes = std::mem::take(&mut inode.attributes);
+        let attributes = inode.attributes.take();
         inode.sent = 0;
         Forgotten {
             attributes,
@@ -918,14 +892,14 @@ impl KernelCache {
         inode.revoked = number;
         let by_others = inode.sent != 0 && inode.sent != thread;
         inode.sent = 0;
-        by_others && std::mem::take(&mut inode.attributes)
+        by_others && inode.attributes.take()
     }
 
     /// Whether to purge an inode's pages now for mappings, if this was its last revocation. If programs keep asking about the
     /// inode, it needs no purge, and a purge would disturb them.
     pub(crate) fn refresh(&self, ino: u64, revocation: Revocation, is_quiet: impl FnOnce() -> bool) -> Refresh {
         let mut shard = self.shard(ino).lock();
-        let wanted = |i: &&mut Box<Inode>| i.revoked == revocation.0 && i.has_pages && !i.settled;
+        let wanted = |i: &&mut Inode| i.revoked == revocation.0 && i.has_pages && !i.settled;
         let Some(inode) = shard.get_mut(&ino).filter(wanted) else { return Refresh::Needless };
         let asked = self.elapsed(inode.asked_at).map_or(Duration::ZERO, |time| ASKS_AGAIN.saturating_sub(time));
         match asked {
@@ -938,22 +912,25 @@ impl KernelCache {
         }
     }
 
-    /// Records the loss of all tokens. Returns every inode for which the kernel may have something cached.
-    pub(crate) fn revoke_all(&self) -> Vec<(u64, Forgotten)> {
+    /// Records the loss of all tokens. Calls `act` for every inode of which the kernel may have something cached. No gate opens
+    /// before the last call has returned.
+    pub(crate) fn revoke_all(&self, mut act: impl FnMut(u64, Forgotten)) {
+        let mut names = self.names();
         let number = self.next_moment();
-        let mut all = Vec::new();
+        names.revoke_all();
         for shard in &self.shards {
-            for (ino, inode) in shard.lock().iter_mut() {
+            let (mut shard, mut some) = (shard.lock(), Vec::new());
+            shard.revoked = number;
+            for (ino, inode) in &mut shard.inodes {
                 let forgotten = inode.revoke(number);
                 // This node may have lost changes of its own, and other nodes now give the same versions to other data.
                 inode.set_confirmed(None);
                 inode.pages = 0;
-                if forgotten.attributes || forgotten.pages || !forgotten.names.is_zero() {
-                    all.push((*ino, forgotten));
-                }
+                some.extend((forgotten.attributes || forgotten.pages).then_some((*ino, forgotten)));
             }
+            drop(shard);
+            some.into_iter().for_each(|(ino, forgotten)| act(ino, forgotten));
         }
-        all
     }
 }
 

@@ -3,7 +3,7 @@
 //! There are two kinds of notification. An invalidation of attributes never waits for a lock in the kernel. It is sent at once
 //! wherever this node gives up a token, before that is acknowledged. A purge of pages waits for page locks. The kernel holds
 //! those during READ and WRITE requests, which may in turn wait for a token. So separate threads purge, and only requests that
-//! hold no page lock (GETATTR, for example) ever wait for them. Names are never invalidated; they expire (`name_leases`).
+//! hold no page lock (GETATTR, for example) ever wait for them. Notifications about names have threads of their own (`notifier`).
 //!
 //! A purge makes the kernel drop replies in flight, even the reply to the GETATTR that triggered it. So the kernel must first
 //! have the attributes that this GETATTR will return. One of our threads asks for them through the mount until it finds them in
@@ -18,17 +18,16 @@
 
 use super::cached::{Data, KernelCache, NextStep, Refresh, Revocation, spread};
 use super::own_fds::use_own_fds;
-use super::probe;
 use super::probe::{Device as Number, Probe, ProbeError};
 use crate::shell::caller::Thread;
-use crate::shell::requests::gate::Gate;
+use crate::shell::requests::door::Door;
 use fuser::{FileAttr, INodeNo};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::gettid;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -60,7 +59,7 @@ const ROWS_MAX: usize = 1000;
 
 /// The kernel may still be about to process a reply that was sent just before a revocation. So the invalidation is repeated after
 /// these delays, in milliseconds. They exceed any scheduling delay on a healthy machine.
-const AGAIN_MS: [u64; 8] = [1, 2, 5, 10, 20, 50, 100, 300];
+const AGAIN_MS: [u64; 14] = [1, 2, 5, 10, 20, 50, 100, 300, 500, 1000, 2000, 4000, 8000, 16000];
 /// How long a node should wait before it gives up a token: until the first few of these delays have passed.
 const AGAIN_SOON: Duration = Duration::from_millis(10);
 
@@ -68,6 +67,7 @@ const AGAIN_SOON: Duration = Duration::from_millis(10);
 const REFRESH_AFTER: Duration = Duration::from_millis(30);
 
 const FUSE_NOTIFY_INVAL_INODE: i32 = 2;
+const FUSE_NOTIFY_INVAL_ENTRY: i32 = 3;
 const FUSE_NOTIFY_RESEND: i32 = 7;
 const FUSE_NOTIFY_PRUNE: i32 = 9;
 /// Maximum number of inodes in one notification.
@@ -87,26 +87,44 @@ impl Device {
         (&self.0).read(buffer).map(|length| &buffer[..length])
     }
 
+    pub(crate) fn number(&self) -> RawFd {
+        self.0.as_raw_fd()
+    }
+
     /// Answers a request without data.
     pub(crate) fn answer(&self, request: u64, error: Option<Errno>) -> io::Result<()> {
-        self.reply(request, error.map_or(0, |error| -(error as i32)), &[])
+        self.reply(request, error.map_or(0, |error| -(error as i32)), &[], &[])
     }
 
     /// A notification is a reply to request 0, with its code in place of the error.
     fn send(&self, code: i32, body: &[u64]) -> io::Result<()> {
-        self.reply(0, code, body)
+        self.reply(0, code, body, &[])
     }
 
-    fn reply(&self, request: u64, code: i32, body: &[u64]) -> io::Result<()> {
-        let mut message = Vec::with_capacity(16 + body.len() * 8);
-        let length = u32::try_from(16 + body.len() * 8).unwrap_or(u32::MAX);
-        message.extend_from_slice(&length.to_ne_bytes());
+    fn reply(&self, request: u64, code: i32, body: &[u64], tail: &[u8]) -> io::Result<()> {
+        let length = 16 + body.len() * 8 + tail.len();
+        let mut message = Vec::with_capacity(length);
+        message.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_ne_bytes());
         message.extend_from_slice(&code.to_ne_bytes());
         message.extend_from_slice(&request.to_ne_bytes());
         for word in body {
             message.extend_from_slice(&word.to_ne_bytes());
         }
+        message.extend_from_slice(tail);
         (&self.0).write(&message).map(|_| ())
+    }
+
+    /// Drops a name, or only lets it expire, so that it keeps its path and its mounts. Waits for the directory's lock. Returns
+    /// whether the kernel has the name.
+    pub(crate) fn forget_name(&self, directory: u64, name: &[u8], expire_only: bool) -> io::Result<bool> {
+        // `struct fuse_notify_inval_entry_out`: the directory, the name's length and the flags; then the name.
+        let head = [name.len() as u32, u32::from(expire_only)].map(u32::to_ne_bytes);
+        has_inode(self.reply(0, FUSE_NOTIFY_INVAL_ENTRY, &[directory], &[head.as_flattened(), name, &[0]].concat()))
+    }
+
+    /// Whether the kernel knows the notification of `forget_unused`, as Linux does from 6.18 on.
+    pub(crate) fn can_prune(&self) -> bool {
+        self.send(FUSE_NOTIFY_PRUNE, &[0, 0]).is_ok()
     }
 
     /// Makes the kernel ask for the attributes again. Never waits. Returns whether the kernel has the inode.
@@ -215,7 +233,7 @@ impl Invalidator {
     pub(crate) fn new(
         fd: OwnedFd,
         cache: &Arc<KernelCache>,
-        gate: &Arc<Gate>,
+        door: &Arc<Door>,
         directory: Option<PathBuf>,
         runtime: Handle,
     ) -> io::Result<Self> {
@@ -226,7 +244,7 @@ impl Invalidator {
             let (sender, jobs) = mpsc::channel(QUEUE_MAX);
             let (ready, started) = std::sync::mpsc::channel();
             let (fd, cache, probe, threads) = (device.0.as_raw_fd(), cache.clone(), probe.clone(), threads.clone());
-            let gate = gate.clone();
+            let door = door.clone();
             std::thread::Builder::new().name(name.to_owned()).spawn(move || {
                 let thread = gettid().as_raw() as u32;
                 if let Some(number) = number {
@@ -235,7 +253,7 @@ impl Invalidator {
                 match use_own_fds(fd) {
                     Ok(own) => {
                         let _ = ready.send(Ok(()));
-                        Lane { device: Device::new(own), cache, probe, thread }.run(jobs, &gate);
+                        Lane { device: Device::new(own), cache, probe, thread }.run(jobs, &door);
                     }
                     Err(error) => _ = ready.send(Err(error)),
                 }
@@ -469,9 +487,9 @@ struct Lane {
 }
 
 impl Lane {
-    fn run(&self, mut jobs: mpsc::Receiver<Job>, gate: &Gate) {
+    fn run(&self, mut jobs: mpsc::Receiver<Job>, door: &Door) {
         while let Some(job) = jobs.blocking_recv() {
-            let _pass = gate.enter_blocking();
+            let _pass = door.enter_blocking();
             match job {
                 Job::Renew(renewal, done) => {
                     let _ = done.send(self.renew(renewal));
@@ -497,8 +515,8 @@ impl Lane {
                     // The kernel creates the root itself, with generation 0.
                     let _ = done.send(self.probe.ask(INodeNo::ROOT.0, 0).map(drop));
                 }
-                // A purge could wait for the page of a request at the gate, in each attempt to shut it.
-                Job::Refresh(.., answer) if gate.is_wanted_shut.load(std::sync::atomic::Ordering::SeqCst) => {
+                // A purge could wait for the page of a request at the door, in each attempt to shut it.
+                Job::Refresh(.., answer) if door.is_wanted_shut.load(std::sync::atomic::Ordering::SeqCst) => {
                     let _ = answer.send(Refresh::Later(REFRESH_AFTER));
                 }
                 Job::Refresh(ino, revocation, answer) => {
@@ -531,7 +549,7 @@ impl Lane {
                 if !patient || !self.cache.may_be_forced(ino) {
                     return Ok(true);
                 }
-                self.cache.processed_by_ended(ino, probe::is_gone);
+                self.cache.processed_by_ended(ino, |thread| !Thread(thread).exists());
             }
             std::thread::yield_now();
         }
@@ -561,7 +579,7 @@ impl Lane {
                         self.purge(ino);
                         return Ok(true);
                     }
-                    NextStep::Retry => self.cache.processed_by_ended(ino, probe::is_gone),
+                    NextStep::Retry => self.cache.processed_by_ended(ino, |thread| !Thread(thread).exists()),
                 }
             }
             std::thread::yield_now();

@@ -1,14 +1,18 @@
-//! Decides what the kernel may cache (`cached`, `name_leases`), and invalidates that when this node gives up a token
+//! Decides what the kernel may cache (`cached`, `names`), and invalidates that when this node gives up a token
 //! (`invalidate`).
 
 pub(super) mod cached;
+pub(super) mod found;
 pub(super) mod invalidate;
-pub(super) mod name_leases;
+pub(super) mod missing_names;
+pub(super) mod names;
+pub(super) mod notifier;
 pub(super) mod own_fds;
 pub(super) mod page_twins;
 pub(super) mod probe;
 pub(super) mod replies;
 pub(super) mod resume;
+pub(super) mod walkers;
 
 use std::sync::Arc;
 use std::time::Duration;

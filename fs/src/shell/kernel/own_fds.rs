@@ -7,7 +7,7 @@
 //! is ever read (`FUSE_DEV_IOC_CLONE`).
 //!
 //! Invariants:
-//! - The thread keeps no other device, no file and no socket open, so what its process closes is really closed.
+//! - The thread keeps no other device, no file, no pipe and no socket open, so what its process closes is really closed.
 //! - All other descriptors are copies. No owned descriptor may be sent to the thread or from it.
 //! - The thread handles no signals, because the runtime needs a socket for them.
 
@@ -43,9 +43,10 @@ pub(crate) fn use_own_fds(device: RawFd) -> io::Result<OwnedFd> {
     SigSet::all().thread_block()?;
     unshare(CloneFlags::CLONE_FILES)?;
     let own = clone_device(device, OFlag::empty())?;
+    let is_channel = |to: &[u8]| to.starts_with(b"socket:") || to.starts_with(b"pipe:");
     let is_others = |fd: RawFd| {
         let to = std::fs::read_link(format!("/proc/thread-self/fd/{fd}")).unwrap_or_default();
-        fd > 2 && fd != own.as_raw_fd() && (to.is_absolute() || to.as_os_str().as_bytes().starts_with(b"socket:"))
+        fd > 2 && fd != own.as_raw_fd() && (to.is_absolute() || is_channel(to.as_os_str().as_bytes()))
     };
     let numbers =
         std::fs::read_dir("/proc/thread-self/fd")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());

@@ -22,10 +22,9 @@ use nix::sys::stat::Mode;
 use nix::unistd::{fchownat, gettid};
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::io::ErrorKind;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::UNIX_EPOCH;
 
@@ -145,11 +144,6 @@ impl Probe {
             }
         })
     }
-}
-
-/// Whether a thread has exited.
-pub(crate) fn is_gone(thread: u32) -> bool {
-    Path::new("/proc").join(thread.to_string()).symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 /// Opens an inode that the kernel has, by the numbers that it got from us (fs/fuse/inode.c, `fuse_fh_to_dentry`). The descriptor

@@ -3,6 +3,7 @@
 //! The kernel sends `INIT` only once, but `fuser` begins every session with it. So `fuser` gets a copy from a socket, and the
 //! real descriptor then takes the socket's number.
 
+use super::invalidate::Device;
 use fuser::{Config, Filesystem, InitFlags, KernelConfig, Session, SessionACL};
 use nix::errno::Errno;
 use nix::libc;
@@ -18,12 +19,29 @@ const FUSE_INIT: u32 = 26;
 pub(crate) struct Greeting {
     pub(crate) version: (u32, u32),
     pub(crate) flags: u64,
+    /// False if a daemon up to 0.2.0 has answered `INIT`. It has asked for fewer features, and has switched INTERRUPT off.
+    #[serde(skip)]
+    pub(crate) is_recent: bool,
+}
+
+/// The notifications that the kernel knows.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Abilities {
+    /// It can let a name expire without dropping it.
+    pub(crate) expires: bool,
+    /// It can forget an unused inode without taking a lock.
+    pub(crate) prunes: bool,
 }
 
 impl Greeting {
     pub(crate) fn of(config: &KernelConfig) -> Greeting {
         let version = config.kernel_abi();
-        Greeting { version: (version.0, version.1), flags: (config.capabilities() | InitFlags::FUSE_INIT_EXT).bits() }
+        let flags = (config.capabilities() | InitFlags::FUSE_INIT_EXT).bits();
+        Greeting { version: (version.0, version.1), flags, is_recent: true }
+    }
+
+    pub(crate) fn abilities(self, device: &Device) -> Abilities {
+        Abilities { expires: self.flags & InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0, prunes: device.can_prune() }
     }
 
     /// Whether the kernel can send requests a second time, as Linux can since 6.9.

@@ -1,6 +1,6 @@
 //! Passes a mount to another process, with its open files. Programs notice only a pause.
 //!
-//! 1. The old process stops its `readers` if it can, and shuts the mount's `gate`. It invalidates cached attributes, makes all writes
+//! 1. The old process stops its `readers` if it can, and shuts the mount's `door`. It invalidates cached attributes, makes all writes
 //!    durable, and adds a [`Farewell`] to the ledger.
 //! 2. The new process inherits the ledger and the descriptor of /dev/fuse, and calls [`requeue`].
 //! 3. It reads the mount's `remains` as after a crash, and serves the requests that have waited.
@@ -14,7 +14,7 @@ use crate::shell::kernel::invalidate::Device;
 use crate::shell::kernel::probe;
 use crate::shell::kernel::resume::Greeting;
 use crate::shell::requests::context::Context;
-use crate::shell::requests::gate::Gate;
+use crate::shell::requests::door::Door;
 use crate::shell::requests::peer::Peer;
 use serde::{Deserialize, Serialize};
 use sld::Disk;
@@ -49,7 +49,7 @@ pub struct Passed {
 
 /// A mount, whatever its type of disk.
 pub(in crate::shell) trait Pausable: Peer {
-    fn gate(&self) -> &Gate;
+    fn door(&self) -> &Door;
     fn greeting(&self) -> Option<Greeting>;
     /// A descriptor of /dev/fuse and the mount's device, if the mount is visible from here.
     fn device(&self) -> Option<(OwnedFd, probe::Device)>;
@@ -57,8 +57,8 @@ pub(in crate::shell) trait Pausable: Peer {
 }
 
 impl<D: Disk> Pausable for Context<D> {
-    fn gate(&self) -> &Gate {
-        &self.gate
+    fn door(&self) -> &Door {
+        &self.door
     }
 
     fn greeting(&self) -> Option<Greeting> {
@@ -89,14 +89,14 @@ impl Paused {
             return Err(io::Error::other("this needs Linux 6.9 or newer"));
         }
         let paused = Paused(mount);
-        let gate = paused.0.gate();
-        gate.is_wanted_shut.store(true, SeqCst);
+        let door = paused.0.door();
+        door.is_wanted_shut.store(true, SeqCst);
         if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)
-            && gate.shut_unread(|| gate.readers.wake(fuse.as_raw_fd(), device, directory.to_owned())).await
+            && door.shut_unread(|| door.readers.wake(fuse.as_raw_fd(), device, directory.to_owned())).await
         {
             tracing::info!("new requests to {} stay in the kernel's queue", directory.display());
         } else {
-            gate.shut().await;
+            door.shut().await;
         }
         // The next daemon starts without tokens, so nothing would protect what the kernel has cached.
         tokio::time::sleep(paused.0.distrust()).await;
@@ -114,8 +114,8 @@ impl Paused {
 
 impl Drop for Paused {
     fn drop(&mut self) {
-        self.0.gate().is_wanted_shut.store(false, SeqCst);
-        self.0.gate().open();
+        self.0.door().is_wanted_shut.store(false, SeqCst);
+        self.0.door().open();
     }
 }
 

@@ -8,15 +8,20 @@
 //!
 //! Excludes: what the next daemon concludes from the facts (`remains`).
 
+mod names;
+
+pub(crate) use names::CachedName;
+
 use super::slots;
 use super::slots::{Slots, Words};
 use crate::shell::kernel::resume::Greeting;
 use cluster::Epoch;
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use sld::locks::{LockKind, LockRange, LockSpace, LockTarget};
 use sld::{Claim, ObjectId};
+use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::num::NonZeroU32;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -95,7 +100,10 @@ const KNOWN: u64 = 9;
 impl Fact {
     pub(crate) fn encode(self) -> Words {
         match self {
-            Fact::Greeted(Greeting { version: (major, minor), flags }) => [1, major.into(), minor.into(), flags, 0],
+            // An older daemon does not know the second kind. So it replaces such a mount, whose requests it would misread.
+            Fact::Greeted(Greeting { version: (major, minor), flags, is_recent }) => {
+                [if is_recent { 14 } else { 1 }, major.into(), minor.into(), flags, 0]
+            }
             Fact::Open { handle, node } => [2, handle, node, 0, 0],
             Fact::Owner { handle, owner } => [3, handle, owner, 0, 0],
             Fact::Owes { handle } => [4, handle, 0, 0, 0],
@@ -119,7 +127,7 @@ impl Fact {
 
     pub(crate) fn decode([head, a, b, c, d]: Words) -> Option<Fact> {
         Some(match head as u8 {
-            1 => Fact::Greeted(Greeting { version: (a as u32, b as u32), flags: c }),
+            kind @ (1 | 14) => Fact::Greeted(Greeting { version: (a as u32, b as u32), flags: c, is_recent: kind == 14 }),
             2 => Fact::Open { handle: a, node: b },
             3 => Fact::Owner { handle: a, owner: b },
             4 => Fact::Owes { handle: a },

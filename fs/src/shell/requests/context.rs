@@ -1,32 +1,33 @@
-//! The state that the requests of one mount share, and the common parts of their replies.
+//! The state that the requests of one mount share, and their common steps.
 //!
-//! Invariants:
-//! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this can be
-//!   invalidated.
-//!
-//! Excludes: the requests (`fuse`), what the kernel has cached (`cached`), notifications (`invalidate`).
+//! Excludes: the requests (`fuse`), replies with inodes (`publish`), what the kernel has cached (`cached`), notifications (`invalidate`).
 
-use super::gate::Gate;
-use super::handles::Handles;
+use super::door::Door;
+use super::handles::{self, Handles};
 use super::lock_limit::LockLimit;
 use super::lost_files::LostFiles;
-use super::peer::SiblingMounts;
+use super::peer::{Peer, SiblingMounts};
+use super::publish;
 use super::rename_race::Renames;
 use super::translate;
-use super::translate::{Identity, errno};
+use super::translate::Identity;
 use super::vanished::Vanished;
+use super::waits::Waits;
 use crate::acl;
 use crate::shell::caller::loss_reports::Reports;
 use crate::shell::fence::Fence;
 use crate::shell::kernel::Lifetime;
-use crate::shell::kernel::cached::{Answer, Append, Changing, Data, KernelCache, Moment, ReplyKind};
+use crate::shell::kernel::cached::{Changing, Data, KernelCache};
 use crate::shell::kernel::invalidate::Invalidator;
-use crate::shell::kernel::name_leases::Found;
+use crate::shell::kernel::missing_names::Trials;
+use crate::shell::kernel::notifier::Notifier;
 use crate::shell::kernel::page_twins::Twins;
-use crate::shell::kernel::resume::Greeting;
+use crate::shell::kernel::resume::{Abilities, Greeting};
+use crate::shell::kernel::walkers::Walkers;
 use crate::shell::outlive::Ledger;
+use crate::store::author::MountId;
 use crate::{Attributes, DirEntry, FileSystem, FsError, Ino};
-use fuser::{Errno, FileHandle, FopenFlags, Generation, INodeNo, OpenAccMode, OpenFlags, ReplyAttr, ReplyCreate, ReplyEntry};
+use fuser::{Errno, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags};
 use sld::{Disk, Locks, Notices};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -40,12 +41,18 @@ const STUCK: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(100);
 
 pub(crate) struct Context<D: Disk> {
+    pub(crate) id: MountId,
     pub(crate) fs: Arc<FileSystem<D>>,
     pub(crate) cache: Arc<KernelCache>,
     pub(crate) invalidator: Invalidator,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) notifier: Notifier,
+    pub(crate) trials: Trials,
+    pub(crate) walkers: Walkers,
+    pub(crate) waits: Arc<Waits>,
+    pub(crate) door: Arc<Door>,
     pub(crate) ledger: Arc<Ledger>,
     pub(crate) greeting: OnceLock<Greeting>,
+    pub(crate) abilities: OnceLock<Abilities>,
     pub(crate) lifetime: Lifetime,
     /// How long this node has been unable to make anything durable.
     pub(crate) stuck: Lifetime,
@@ -74,100 +81,14 @@ pub(crate) struct Context<D: Disk> {
 }
 
 impl<D: Disk> Context<D> {
-    /// How long the kernel may cache attributes that are sent now.
-    pub(crate) fn lifetime(&self) -> Duration {
-        if self.siblings.has_others() { Duration::ZERO } else { (self.lifetime)() }
+    /// The notifications that the kernel knows.
+    pub(crate) fn abilities(&self) -> Abilities {
+        self.abilities.get().copied().unwrap_or_default()
     }
 
-    /// How long the kernel may cache the attributes of this inode.
-    pub(crate) fn lifetime_of(&self, ino: u64) -> Duration {
-        // A reader whose handle has lost its locks must get an error, so the kernel must ask each time.
-        if self.handles.have_lost_locks(ino) { Duration::ZERO } else { self.lifetime() }
-    }
-
-    /// Describes a reply about an inode that is about to be sent to a thread.
-    pub(crate) fn answer(&self, thread: u32, attributes: &Attributes, looked_up: bool, how: ReplyKind) -> Answer {
-        let data = Self::data(attributes);
-        if let Some(data) = data {
-            self.twins.cut(self.identity.node(attributes.ino), data);
-        }
-        let version = data.map(|data| data.version);
-        Answer { thread, generation: attributes.generation, version, looked_up, found: None, how }
-    }
-
-    /// Replies to a thread with an inode that was looked up or created. `place`: its directory and name, if it was found by name.
-    pub(crate) async fn entry(
-        &self,
-        start: Moment,
-        place: Option<(INodeNo, &[u8])>,
-        result: Result<Attributes, FsError>,
-        thread: u32,
-        how: ReplyKind,
-        reply: ReplyEntry,
-    ) {
-        match self.introduce(thread, result).await {
-            Ok(attributes) => {
-                let node = self.identity.node(attributes.ino);
-                let names = place.map_or(Duration::ZERO, |(parent, _)| self.cache.record_name(start, parent.0, self.lifetime()));
-                let found = place.map(|(parent, name)| Found::new(parent.0, name));
-                let ttl = if how == ReplyKind::Forced { Duration::ZERO } else { self.lifetime_of(node) };
-                // The kernel creates the root itself, with generation 0, and does not count look-ups of it.
-                let is_root = node == INodeNo::ROOT.0;
-                let answer = Answer { found, ..self.answer(thread, &attributes, !is_root, how) };
-                let ttl = self.cache.record(start, node, answer, ttl);
-                if let Some((parent, _)) = place {
-                    self.cache.inherit(parent.0, node);
-                }
-                let generation = Generation(if is_root { 0 } else { attributes.generation });
-                if how == ReplyKind::Forced
-                    && let Some((parent, _)) = place
-                {
-                    self.overtake(parent, thread);
-                }
-                reply.entry_with_ttls(&ttl, &names, &self.identity.attributes(&attributes), generation);
-            }
-            Err(error) => reply.error(errno(&error)),
-        }
-    }
-
-    /// Answers SETATTR. The kernel applies these attributes even if an invalidation has overtaken them, so their lifetime is
-    /// zero.
-    pub(crate) fn changed(&self, start: Moment, thread: u32, result: Result<Attributes, FsError>, reply: ReplyAttr) {
-        match result {
-            Ok(attributes) => {
-                let node = self.identity.node(attributes.ino);
-                self.cache.record(start, node, self.answer(thread, &attributes, false, ReplyKind::Forced), Duration::ZERO);
-                reply.attr(&Duration::ZERO, &self.identity.attributes(&attributes));
-            }
-            Err(error) => reply.error(errno(&error)),
-        }
-    }
-
-    /// Answers a request that has created a file in a directory and opened it, with a name or without one.
-    pub(crate) fn created(
-        &self,
-        start: Moment,
-        (parent, name): (INodeNo, Option<&[u8]>),
-        attributes: &Attributes,
-        flags: i32,
-        thread: u32,
-        reply: ReplyCreate,
-    ) {
-        let direct = OpenFlags(flags).acc_mode() != OpenAccMode::O_RDONLY;
-        let node = self.identity.node(attributes.ino);
-        // The reply has one lifetime for the name and the attributes. It is zero, because an invalidation may overtake the
-        // attributes.
-        let found = name.map(|name| Found::new(parent.0, name));
-        let answer = Answer { found, ..self.answer(thread, attributes, true, ReplyKind::Forced) };
-        self.cache.record(start, node, answer, Duration::ZERO);
-        self.overtake(parent, thread);
-        reply.created(
-            &Duration::ZERO,
-            &self.identity.attributes(attributes),
-            Generation(attributes.generation),
-            self.handles.open(node, direct, flags),
-            self.open_flags(thread, attributes, OpenFlags(flags)),
-        );
+    /// Whether the mount has all features that this version asks the kernel for.
+    pub(crate) fn is_recent(&self) -> bool {
+        self.greeting.get().is_some_and(|greeting| greeting.is_recent)
     }
 
     /// Makes everything durable that any node has written.
@@ -222,7 +143,9 @@ impl<D: Disk> Context<D> {
             let unlocked = self.close_locks(INodeNo(node), self.handles.released(node, handle));
             let (fs, ino) = (self.fs.clone(), self.identity.ino(INodeNo(node)));
             self.runtime.spawn(async move {
-                unlocked.await;
+                if let Some(unlocked) = unlocked {
+                    unlocked.await;
+                }
                 if let Err(error) = fs.close(ino).await {
                     tracing::debug!(%ino, %error, "the collector must free this file if it was removed");
                 }
@@ -270,6 +193,9 @@ impl<D: Disk> Context<D> {
     pub(crate) async fn announce(&self, ino: INodeNo) {
         let Some(notices) = self.notices.clone() else { return };
         let (object, has_others) = (self.identity.ino(ino).object(), self.siblings.has_others());
+        if self.cache.is_private(ino.0) && !has_others {
+            return;
+        }
         // A separate task does this, because the change stands even if the caller is killed.
         let sent = self.runtime.spawn(async move {
             if has_others {
@@ -289,7 +215,6 @@ impl<D: Disk> Context<D> {
     /// Hold this guard while a thread changes a file's data, until just before the reply. `append`: where the kernel expects the
     /// appended data to end.
     pub(crate) fn change(&self, ino: u64, thread: u32, append: Option<u64>) -> Option<Changing<'_>> {
-        let append = append.map(|end| Append { end, alone: !self.siblings.has_others() });
         let (changing, cached) = self.cache.change(ino, thread, append);
         if cached {
             self.forget_attributes(ino);
@@ -297,10 +222,15 @@ impl<D: Disk> Context<D> {
         changing
     }
 
+    /// Whether the kernel may have pages with data that only it knows.
+    pub(crate) fn may_hide_stores(&self, ino: u64) -> bool {
+        self.handles.may_be_mapped(ino) && self.cache.has_pages(ino)
+    }
+
     /// Makes the kernel write back the data that programs have stored through mappings of a file. Written back later, it would
     /// look like a newer change.
     pub(crate) async fn write_back(&self, ino: INodeNo, thread: u32) {
-        if !self.twins.has(ino.0) {
+        if !self.twins.has(ino.0) && !self.may_hide_stores(ino.0) {
             return;
         }
         let attributes = self.fs.attributes(self.identity.ino(ino)).await;
@@ -337,11 +267,19 @@ impl<D: Disk> Context<D> {
         !self.maps_direct.load(Ordering::Relaxed) && flags.acc_mode() == OpenAccMode::O_RDWR && flags.0 & others == 0
     }
 
-    pub(crate) fn open_flags(&self, thread: u32, attributes: &Attributes, flags: OpenFlags) -> FopenFlags {
-        let writes = flags.acc_mode() != OpenAccMode::O_RDONLY;
+    /// Prepares the reply about a file that a thread has opened.
+    pub(crate) fn opened(&self, thread: u32, attributes: &Attributes, flags: OpenFlags) -> (FileHandle, FopenFlags) {
+        let (node, writes) = (self.identity.node(attributes.ino), flags.acc_mode() != OpenAccMode::O_RDONLY);
+        let handle = self.handles.open(node, writes, flags.0);
+        self.walkers.opens(thread);
+        if self.cache.cool(node, thread) {
+            self.forget_attributes(node);
+        } else if handles::reads_and_writes(handle) && publish::looks_empty(attributes) {
+            self.changed(attributes.ino.0);
+        }
         let direct = writes && !self.writes_pages(flags);
         let mut flags = FopenFlags::empty();
-        if self.cache.keeps_pages(self.identity.node(attributes.ino), thread, attributes.data_version) {
+        if self.cache.keeps_pages(node, thread, attributes.data_version) {
             flags |= FopenFlags::FOPEN_KEEP_CACHE;
         }
         if direct {
@@ -350,7 +288,7 @@ impl<D: Disk> Context<D> {
             // Closing a read-only handle reports no loss and releases no locks.
             flags |= FopenFlags::FOPEN_NOFLUSH;
         }
-        flags
+        (handle, flags)
     }
 }
 

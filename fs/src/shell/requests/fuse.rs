@@ -13,15 +13,17 @@
 //!
 //! Excludes: error numbers (`translate`), what the kernel has cached (`cached`), notifications (`invalidate`).
 
-use super::change::Change;
+use super::change::{AttributeChange, Change, SetIds};
 use super::context::{Context, is_list};
+use super::locks::{self, LockCall};
 use super::peer::Peer;
+use super::publish::Occasion;
 use super::translate::errno;
 use super::{handles, translate};
-use crate::ops::data::{Allocate, At, Payload, Seek, Terms};
+use crate::ops::data::{Allocate, At, Payload, Seek};
 use crate::ops::expected_generation;
 use crate::ops::xattr::SetMode;
-use crate::shell::caller::{Thread, permissions};
+use crate::shell::caller::{Rights, Thread, permissions};
 use crate::shell::fence::Source;
 use crate::shell::kernel::cached::{Reach, ReplyKind};
 use crate::shell::kernel::resume::Greeting;
@@ -33,20 +35,20 @@ use crate::{Attributes, Caller, DirEntry, FsError, NewNode, SetAttributes};
 use fuser::{
     Errno, FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, Owner, RenameFlags,
     ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
-    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
+    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow,
+    WriteFlags,
 };
 use sld::Disk;
+use sld::locks::{LockRange, LockSpace};
 use std::ffi::OsStr;
-use std::future::Future;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 use std::time::SystemTime;
-use tokio::time::Instant;
 
 /// Maximum number of requests that the kernel may have in flight in the background (read-ahead, write-back of mappings,
 /// asynchronous I/O).
@@ -62,17 +64,41 @@ const UNNOTICED: u64 = 2;
 /// The higher bits count the mount's crashes. The ledger omits directories, so a crash closes them for the file system.
 const CRASHES: u32 = 2;
 
-/// The file system as `fuser` sees it.
-pub(crate) struct Fuse<D: Disk>(pub(crate) Arc<Context<D>>);
+/// The file system as `fuser` sees it, with the greeting of a session that another daemon has begun.
+pub(crate) struct Fuse<D: Disk>(pub(crate) Arc<Context<D>>, pub(crate) Option<Greeting>);
+
+/// What happens to an operation that waits while its caller is killed. One that stops does so between two steps: committed steps
+/// stay, and the rest never runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OnKill {
+    Stop,
+    /// The same for a request that may run in the background. The kernel interrupts no such request.
+    StopUnasked,
+    Continue,
+}
+
+/// How a request waits.
+#[derive(Clone, Copy, Debug)]
+struct Manner {
+    on_kill: OnKill,
+    /// The directories whose locks its caller holds.
+    locked: [Option<INodeNo>; 2],
+}
+
+impl Manner {
+    const PLAIN: Manner = Manner { on_kill: OnKill::Stop, locked: [None; 2] };
+    const BACKGROUND: Manner = Manner { on_kill: OnKill::StopUnasked, ..Manner::PLAIN };
+    /// For a close, whose caller may be dying.
+    const TO_THE_END: Manner = Manner { on_kill: OnKill::Continue, ..Manner::PLAIN };
+
+    fn within(directory: INodeNo) -> Manner {
+        Manner { locked: [Some(directory), None], ..Manner::PLAIN }
+    }
+}
 
 impl<D: Disk> Fuse<D> {
-    /// Runs an operation: here if it can complete at once, otherwise on the runtime. If its caller (`thread`) is killed while it
-    /// waits, the operation stops between two steps: committed steps stay, and the rest never runs.
-    fn drive<F>(&self, name: &'static str, thread: u32, operation: F)
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        let mut operation = Box::pin(operation);
+    /// Runs an operation: here if it can complete at once, otherwise on the runtime.
+    fn drive(&self, name: &'static str, request: &Request, manner: Manner, mut operation: cluster::BoxFuture<'static, ()>) {
         let runtime = &self.0.runtime;
         let polled = {
             let _entered = runtime.enter();
@@ -83,16 +109,27 @@ impl<D: Disk> Fuse<D> {
         match polled {
             Ok(Poll::Ready(())) => {}
             Ok(Poll::Pending) => {
-                let mut stop = self.0.stop.clone();
+                let (id, thread, waits) = (request.request_id(), Thread(request.pid()), self.0.waits.clone());
+                let (waiting, is_told) = (waits.add(id, manner.locked), self.0.is_recent());
+                let killed = async move {
+                    match manner.on_kill {
+                        OnKill::Continue => std::future::pending().await,
+                        OnKill::Stop if is_told => waits.interrupted(id).await,
+                        OnKill::Stop | OnKill::StopUnasked => {}
+                    }
+                    thread.killed().await;
+                };
                 let operation: cluster::BoxFuture<'static, ()> = match self.0.fs.disk().calls() {
-                    Some(calls) => Box::pin(calls.watch(name, operation as cluster::BoxFuture<'static, ()>)),
+                    Some(calls) => Box::pin(calls.watch(name, operation)),
                     None => operation,
                 };
+                let mut stop = self.0.stop.clone();
                 runtime.spawn(async move {
+                    let _waiting = waiting;
                     tokio::select! {
                         biased;
                         () = operation => {}
-                        () = Thread(thread).killed() => {}
+                        () = killed => {}
                         _ = stop.wait_for(|stopped| *stopped) => {}
                     }
                 });
@@ -100,14 +137,17 @@ impl<D: Disk> Fuse<D> {
             // Dropping the request has already sent EIO.
             Err(_) => tracing::error!("a file operation failed with an internal error; its caller got EIO"),
         }
-        self.0.gate.readers.rest_if_asked();
+        self.0.door.readers.rest_if_asked();
     }
 }
 
-fn caller(request: &Request) -> Caller {
-    // Only a mount with mapped users omits the ids, and we do not ask for such a mount. No user has this number.
-    let id = |id: Option<u32>| id.unwrap_or(u32::MAX);
-    Caller { uid: id(request.uid()), gid: id(request.gid()), pid: request.pid(), umask: 0 }
+/// The kernel sends no ids if it allows id-mapped mounts. It names the owner of each new inode instead.
+fn rights(request: &Request) -> Rights {
+    Rights::new(Thread(request.pid()), request.uid().zip(request.gid()))
+}
+
+fn maker(owner: Owner, pid: u32, umask: u32) -> Caller {
+    Caller { uid: owner.uid, gid: owner.gid, pid, umask }
 }
 
 fn empty(result: Result<(), FsError>, reply: ReplyEmpty) {
@@ -134,46 +174,56 @@ fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
     }
 }
 
-/// Gives each request the shared state, the moment at which it began, and its caller. Measures it.
+/// Gives each request the shared state, the moment at which it began, and its thread. Measures it.
 macro_rules! operation {
-    ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $caller:ident| $body:block) => {
-        operation!($self, $request, $meter, $request.pid(), |$cx, $start, $caller| $body)
+    ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $thread:ident| $body:block) => {
+        operation!($self, $request, $meter, Manner::PLAIN, |$cx, $start, $thread| $body)
     };
     // A change passes the fence first. `$ino` is the file, or the directory that gets or loses the name.
-    ($self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident), |$cx:ident, $start:ident, $caller:ident| $body:block) => {
-        operation!($self, $request, $meter, |$cx, $start, $caller| {
-            if let Err(error) = $cx.fence.admit(Source::Thread(Thread($caller.pid)), $cx.identity.ino($ino)).await {
+    ($self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident), |$cx:ident, $start:ident, $thread:ident| $body:block) => {
+        operation!($self, $request, $meter, Manner::within($ino), |$cx, $start, $thread| {
+            if let Err(error) = $cx.fence.admit(Source::Thread(Thread($thread)), $cx.identity.ino($ino)).await {
                 return $reply.error(errno(&error));
             }
             $body
         })
     };
-    // Closing runs to completion whatever happens to the caller, which may be dying.
-    ($self:ident, $request:ident, $meter:ident, to_the_end, |$cx:ident, $start:ident, $caller:ident| $body:block) => {
-        operation!($self, $request, $meter, 0, |$cx, $start, $caller| $body)
-    };
-    ($self:ident, $request:ident, $meter:ident, $thread:expr, |$cx:ident, $start:ident, $caller:ident| $body:block) => {{
+    ($self:ident, $request:ident, $meter:ident, $manner:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
         let _on_thread = $self.0.fs.disk().calls().map(|calls| calls.on_thread());
-        let $cx = $self.0.clone();
-        let $caller = caller($request);
+        let ($cx, $thread) = ($self.0.clone(), $request.pid());
         let $start = $cx.cache.begin();
         let running = meters::$meter.begin();
-        $self.drive(
-            meters::$meter.name(),
-            $thread,
-            expected_generation::scope(author::scope(async move {
-                let _running = running;
-                let _pass = $cx.gate.enter(|| $cx.invalidator.recognise($caller.pid)).await;
-                let _ = &$start;
-                $body
-            })),
-        );
+        let operation = expected_generation::scope(author::scope($cx.id, async move {
+            let _running = running;
+            let _pass = $cx.door.enter(|| $cx.invalidator.recognise($thread)).await;
+            let _ = &$start;
+            $body
+        }));
+        $self.drive(meters::$meter.name(), $request, $manner, Box::pin(operation));
     }};
+}
+
+impl<D: Disk> Fuse<D> {
+    fn lock(&self, request: &Request, file: (INodeNo, FileHandle), owner: LockOwner, call: LockCall, reply: ReplyEmpty) {
+        if call.typ != nix::libc::F_UNLCK && self.0.handles.has_lost_locks(file.0.0, file.1) {
+            return reply.error(Errno::EIO);
+        }
+        let (caller, id) = (rights(request), request.request_id());
+        // Runs to completion even if the caller is being killed. Only the master knows then which locks are held, and an open
+        // file's locks may belong to other processes as well. Any signal ends the wait itself.
+        operation!(self, request, LOCK, Manner::TO_THE_END, |cx, start, thread| {
+            match cx.set_lock(&caller, id, file, owner, call).await {
+                Ok(()) => reply.ok(),
+                Err(error) => reply.error(error),
+            }
+        });
+    }
 }
 
 impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        self.0.ledger.note(Fact::Greeted(*self.0.greeting.get_or_init(|| Greeting::of(config))));
+        let greeting = *self.0.greeting.get_or_init(|| self.1.unwrap_or_else(|| Greeting::of(config)));
+        self.0.ledger.note(Fact::Greeted(greeting));
         // Not `FUSE_ATOMIC_O_TRUNC`: some time after the reply the kernel would set the size to 0 once more.
         let required = InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_MAX_PAGES
@@ -199,6 +249,12 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 tracing::info!(?wished, "this kernel does not support these features");
             }
         }
+        if greeting.is_recent {
+            // The first saves a request for each `chown`. The second takes the ids from all requests.
+            [InitFlags::FUSE_HANDLE_KILLPRIV_V2, InitFlags::FUSE_ALLOW_IDMAP]
+                .into_iter()
+                .for_each(|flag| _ = config.add_capabilities(flag));
+        }
         if self.0.locks.is_some() {
             let locks = InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS;
             config
@@ -214,32 +270,38 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         Ok(())
     }
 
+    fn interrupt(&self, _request: &Request, id: RequestId) -> Result<(), Errno> {
+        // The library repeats the call for a request that is still on its FUSE thread.
+        if self.0.waits.interrupt(id) { Ok(()) } else { Err(Errno::EAGAIN) }
+    }
+
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, LOOKUP, |cx, start, caller| {
+        operation!(self, request, LOOKUP, Manner::within(parent), |cx, start, thread| {
             let _asking = cx.cache.ask();
-            let dir = cx.identity.ino(parent);
+            let (dir, nameless) = (cx.identity.ino(parent), Occasion::entry(start, thread, ReplyKind::Ordinary, None));
             if name == b"." || name == b".." {
                 // `.` and `..` arrive only for file handles: the caller wants the inode itself, or its parent. The kernel caches
-                // no name for these.
-                return cx.entry(start, None, cx.fs.lookup(dir, &name).await, caller.pid, ReplyKind::Ordinary, reply).await;
+                // no name for these. No directory would guard a long lifetime.
+                cx.walkers.opens(thread);
+                return Box::pin(async { cx.entry(nameless, cx.fs.lookup(dir, &name).await, reply).await }).await;
             }
             let _looking = cx.cache.look_in(parent.0);
-            let arrived = Instant::now();
-            let result = cx.find(caller.pid, dir, &name).await;
-            let result = cx.beside_renames(arrived, caller.pid, parent, &name, result).await;
-            if let Ok(found) = &result {
-                cx.make_way(found, parent, &name).await;
-            }
-            if let Err(error) = &result
-                && error.is_damage()
-                && let Ok(Some(stand_in)) = cx.fs.lookup_damaged(dir, &name).await
-            {
+            let result = cx.find(thread, dir, &name).await;
+            match cx.beside_renames(thread, parent, &name, result).await {
+                Ok(found) => {
+                    cx.make_way(&found, parent, &name).await;
+                    cx.entry(Occasion { place: Some((parent, &name)), ..nameless }, Ok(found), reply).await;
+                }
+                Err(FsError::NotFound) => cx.missing(start, parent, &name, reply),
                 // A damaged inode can be removed or replaced only if the look-up succeeds. The kernel caches nothing of this
                 // reply, so that reading attributes and opening fail.
-                return cx.entry(start, None, Ok(stand_in), 0, ReplyKind::Forced, reply).await;
+                Err(error) if error.is_damage() => {
+                    let stand_in = Box::pin(cx.fs.lookup_damaged(dir, &name)).await.ok().flatten().ok_or(error);
+                    Box::pin(cx.entry(Occasion::entry(start, 0, ReplyKind::Forced, None), stand_in, reply)).await;
+                }
+                Err(error) => reply.error(errno(&error)),
             }
-            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Ordinary, reply).await;
         });
     }
 
@@ -257,9 +319,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if self.0.invalidator.is_retiring(request.pid(), ino.0) {
             return reply.attr(&std::time::Duration::ZERO, &self.0.identity.impossible(ino));
         }
-        operation!(self, request, STAT, |cx, start, caller| {
-            match cx.current_attributes(start, caller.pid, ino, handle).await {
-                Ok((ttl, attributes)) => reply.attr(&ttl, &cx.identity.attributes(&attributes)),
+        operation!(self, request, STAT, |cx, start, thread| {
+            match cx.current_attributes(start, thread, ino, handle).await {
+                Ok((ttl, attributes)) => reply.attr(&ttl, &attributes),
                 Err(error) => reply.error(error),
             }
         });
@@ -274,9 +336,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
-        operation!(self, request, STAT, |cx, start, caller| {
-            match cx.current_attributes(start, caller.pid, ino, handle).await {
-                Ok((ttl, attributes)) => reply.statx(&ttl, &cx.extended(&attributes)),
+        operation!(self, request, STAT, |cx, start, thread| {
+            match cx.current_attributes(start, thread, ino, handle).await {
+                Ok((ttl, attributes)) => reply.statx(&ttl, &StatxAttr { btime: Some(attributes.crtime), ..attributes.into() }),
                 Err(error) => reply.error(error),
             }
         });
@@ -298,17 +360,17 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<fuser::BsdFileFlags>,
-        _kill: bool,
+        kill: bool,
         reply: ReplyAttr,
     ) {
-        // When an executable changes owner or is truncated, the kernel also sends a mode without its set-id bits. The mode may
-        // have changed since, so only those bits are cleared.
+        // When an executable changes owner or is truncated, the kernel sends an older daemon's mount a mode without its set-id
+        // bits. The mode may have changed since, so only those bits are cleared.
         let along = mode.is_some() && (size.is_some() || uid.is_some() || gid.is_some());
         let exact = |time: Option<TimeOrNow>| matches!(time, Some(TimeOrNow::SpecificTime(_)));
         let exact_times = exact(atime) || exact(mtime);
         let change = SetAttributes {
             mode: mode.filter(|_| !along),
-            kill: along,
+            kill: along || kill && size.is_some(),
             uid,
             gid,
             size,
@@ -316,46 +378,20 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             mtime: mtime.map(translate::set_time),
             ..SetAttributes::default()
         };
-        operation!(self, request, SETATTR, changes(ino, reply), |cx, start, caller| {
-            if change.size.is_some()
-                && handle.is_some_and(|handle| cx.handles.has_failed(handle))
-                && !Thread(caller.pid).sets_size().await
-            {
-                // After a failed asynchronous write the kernel truncates the file, and would discard data that other nodes have
-                // written.
-                return reply.error(Errno::EIO);
+        let (caller, checked) = (rights(request), self.0.cache.checked_owner(ino.0));
+        operation!(self, request, SETATTR, changes(ino, reply), |cx, start, thread| {
+            let asked = AttributeChange { caller: &caller, ino, handle, change, exact_times, checked };
+            match cx.set_attributes(asked).await {
+                Some(result) => cx.attributes_set(start, thread, result.map_err(|error| cx.vanished.note(thread, error)), reply),
+                None => reply.error(Errno::EIO),
             }
-            // A new size comes with a new time, and the kernel writes nothing back while it sets a size.
-            if change.mtime.is_some() && change.size.is_none() {
-                cx.write_back(ino, caller.pid).await;
-            }
-            let changing = change.size.and_then(|_| cx.change(ino.0, caller.pid, None));
-            let allowed = || !handle.is_some_and(|handle| cx.handles.has_lost_locks(ino.0, handle));
-            let kill = change.size.is_some() && permissions::loses_set_ids(&caller);
-            let is_in_group = |gid| permissions::acts_as_group(&caller, gid);
-            let terms = Terms { kill, is_in_group: &is_in_group, allowed: &allowed };
-            let matters = AtomicBool::new(false);
-            let permit = |found: &Attributes, set: SetAttributes| {
-                let is_other = |to: Option<u32>, from| to.is_some_and(|to| to != from);
-                // Before most permission checks the kernel asks for the mode again. It uses its cached mode to decide who may
-                // link to a program, or set attributes of a sticky directory.
-                let special = set.mode.is_some_and(|mode| (mode ^ found.mode) & 0o7000 != 0);
-                matters.store(is_other(set.uid, found.uid) || is_other(set.gid, found.gid) || special, Ordering::Relaxed);
-                permissions::change(&caller, exact_times, found, set)
-            };
-            let result = cx.fs.set_attributes_with(cx.identity.ino(ino), change, terms, &permit).await;
-            drop(changing);
-            if matters.into_inner() && result.is_ok() {
-                cx.announce(ino).await;
-            }
-            cx.changed(start, caller.pid, result.map_err(|error| cx.vanished.note(caller.pid, error)), reply);
         });
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
-        operation!(self, request, READLINK, |cx, start, caller| {
+        operation!(self, request, READLINK, |cx, start, thread| {
             let target = cx.fs.read_link(cx.identity.ino(ino)).await;
-            match target.map_err(|error| cx.vanished.error(caller.pid, error)) {
+            match target.map_err(|error| cx.vanished.error(thread, error)) {
                 Ok(target) => reply.data(&target),
                 Err(error) => reply.error(errno(&error)),
             }
@@ -370,51 +406,47 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         mode: u32,
         umask: u32,
         rdev: u32,
-        _owner: Owner,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
+        let Some(node) = translate::new_node(mode, rdev) else { return reply.error(Errno::EINVAL) };
         let name = name.as_bytes().to_vec();
-        operation!(self, request, MKNOD, changes(parent, reply), |cx, start, caller| {
-            let Some(node) = translate::new_node(mode, rdev) else { return reply.error(Errno::EINVAL) };
-            let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
-            let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, node, mode & 0o7777)).await;
-            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
+        operation!(self, request, MKNOD, changes(parent, reply), |cx, start, thread| {
+            cx.make(start, maker(owner, thread, umask), (parent, &name), node, mode & 0o7777, reply).await;
         });
     }
 
-    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _owner: Owner, reply: ReplyEntry) {
+    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, owner: Owner, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, MKDIR, changes(parent, reply), |cx, start, caller| {
-            let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
-            let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, NewNode::Directory, mode & 0o7777)).await;
-            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
+        operation!(self, request, MKDIR, changes(parent, reply), |cx, start, thread| {
+            cx.make(start, maker(owner, thread, umask), (parent, &name), NewNode::Directory, mode & 0o7777, reply).await;
         });
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, _owner: Owner, reply: ReplyEntry) {
+    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
         let target = target.as_os_str().as_bytes().to_vec();
-        operation!(self, request, SYMLINK, changes(parent, reply), |cx, start, caller| {
-            let dir = cx.identity.ino(parent);
-            let result = cx.by_name(caller.pid, cx.fs.make(&caller, dir, &name, NewNode::Symlink(&target), 0o777)).await;
-            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
+        operation!(self, request, SYMLINK, changes(parent, reply), |cx, start, thread| {
+            cx.make(start, maker(owner, thread, 0), (parent, &name), NewNode::Symlink(&target), 0o777, reply).await;
         });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, UNLINK, changes(parent, reply), |cx, start, caller| {
-            let result = cx.by_name(caller.pid, cx.fs.unlink(&caller, cx.identity.ino(parent), &name)).await;
-            cx.overtake(parent, caller.pid);
+        operation!(self, request, UNLINK, changes(parent, reply), |cx, start, thread| {
+            let _changing = cx.change_name(parent, &name);
+            let result = cx.by_name(thread, cx.fs.unlink(&Caller::default(), cx.identity.ino(parent), &name)).await;
+            cx.removed_name(thread, parent, &name, &result);
             empty(result, reply);
         });
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, RMDIR, changes(parent, reply), |cx, start, caller| {
-            let result = cx.by_name(caller.pid, cx.fs.rmdir(&caller, cx.identity.ino(parent), &name)).await;
-            cx.overtake(parent, caller.pid);
+        operation!(self, request, RMDIR, changes(parent, reply), |cx, start, thread| {
+            let _changing = cx.change_name(parent, &name);
+            let result = cx.by_name(thread, cx.fs.rmdir(&Caller::default(), cx.identity.ino(parent), &name)).await;
+            cx.removed_name(thread, parent, &name, &result);
             empty(result, reply);
         });
     }
@@ -427,45 +459,35 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
-        _owner: Option<Owner>,
+        owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
+        self.0.renames.end(request.pid());
+        let Some(flags) = translate::rename_flags(flags) else { return reply.error(Errno::EINVAL) };
         let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
-        operation!(self, request, RENAME, changes(new_parent, reply), |cx, start, caller| {
-            let Some(flags) = translate::rename_flags(flags) else { return reply.error(Errno::EINVAL) };
-            let (from, to) = (cx.identity.ino(parent), cx.identity.ino(new_parent));
-            if let Err(error) = cx.warn_at_rename(from, &name).await {
-                return reply.error(errno(&error));
-            }
-            let _moving = cx.cache.move_name(parent.0, new_parent.0);
-            let is_exchange = flags == crate::RenameFlags::Exchange;
-            let _back = is_exchange.then(|| cx.cache.move_name(new_parent.0, parent.0));
-            let renaming = cx.fs.rename_returning(&caller, from, &name, to, &new_name, flags);
-            let result = cx.by_name(caller.pid, renaming).await;
-            cx.renamed(&result, (parent, &name), (new_parent, &new_name));
-            cx.overtake(parent, caller.pid);
-            cx.overtake(new_parent, caller.pid);
-            empty(result.map(drop), reply);
+        let manner = Manner { locked: [Some(parent), Some(new_parent)], ..Manner::PLAIN };
+        operation!(self, request, RENAME, manner, |cx, start, thread| {
+            // Only a whiteout needs an owner.
+            let caller = maker(owner.unwrap_or(Owner { uid: 0, gid: 0 }), thread, 0);
+            empty(cx.rename(start, caller, [(parent, &name), (new_parent, &new_name)], flags).await, reply);
         });
     }
 
     fn link(&self, request: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, LINK, changes(parent, reply), |cx, start, caller| {
-            let result = cx.by_name(caller.pid, cx.fs.link(cx.identity.ino(ino), cx.identity.ino(parent), &name)).await;
-            cx.entry(start, Some((parent, &name)), result, caller.pid, ReplyKind::Forced, reply).await;
+        operation!(self, request, LINK, changes(parent, reply), |cx, start, thread| {
+            let _changing = cx.change_name(parent, &name);
+            let result = cx.by_name(thread, cx.fs.link(cx.identity.ino(ino), cx.identity.ino(parent), &name)).await;
+            cx.entry(Occasion::entry(start, thread, ReplyKind::Forced, Some((parent, &name))), result, reply).await;
         });
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _kill: bool, reply: ReplyOpen) {
-        let direct = flags.acc_mode() != OpenAccMode::O_RDONLY;
-        operation!(self, request, OPEN, |cx, start, caller| {
-            let Some(reply) = cx.serve_sync_command(caller.pid, flags, reply).await else { return };
-            let result = cx.open_found(caller.pid, cx.identity.ino(ino), translate::open_flags(flags)).await;
-            match result {
-                Ok(attributes) => {
-                    reply.opened(cx.handles.open(ino.0, direct, flags.0), cx.open_flags(caller.pid, &attributes, flags));
-                }
+        operation!(self, request, OPEN, |cx, start, thread| {
+            let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else { return };
+            let result = cx.open_found(thread, cx.identity.ino(ino), translate::open_flags(flags)).await;
+            match result.map(|attributes| cx.opened(thread, &attributes, flags)) {
+                Ok((handle, flags)) => reply.opened(handle, flags),
                 Err(error) => reply.error(errno(&error)),
             }
         });
@@ -480,20 +502,20 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         umask: u32,
         flags: i32,
         _kill: bool,
-        _owner: Owner,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
-        let name = name.as_bytes().to_vec();
-        operation!(self, request, CREATE, changes(parent, reply), |cx, start, caller| {
+        let (name, flags) = (name.as_bytes().to_vec(), OpenFlags(flags));
+        operation!(self, request, CREATE, changes(parent, reply), |cx, start, thread| {
+            let _changing = cx.change_name(parent, &name);
             let result = async {
-                let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
-                let is_exclusive = flags & nix::libc::O_EXCL != 0;
-                let made = cx.make_file(&caller, dir, &name, mode & 0o7777, is_exclusive).await;
-                cx.open_found(caller.pid, cx.introduce(caller.pid, made).await?.ino, translate::open_flags(OpenFlags(flags)))
-                    .await
+                let (made, how) =
+                    cx.make_file(&maker(owner, thread, umask), cx.identity.ino(parent), &name, mode & 0o7777, flags).await?;
+                let made = cx.introduce(thread, Ok(made)).await?;
+                Ok((cx.open_found(thread, made.ino, translate::open_flags(flags)).await?, how))
             };
             match result.await {
-                Ok(attributes) => cx.created(start, (parent, Some(&name)), &attributes, flags, caller.pid, reply),
+                Ok((made, how)) => cx.created(Occasion::entry(start, thread, how, Some((parent, &name))), &made, flags, reply),
                 Err(error) => reply.error(errno(&error)),
             }
         });
@@ -507,13 +529,13 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         umask: u32,
         flags: i32,
         _kill: bool,
-        _owner: Owner,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
-        operation!(self, request, TMPFILE, changes(parent, reply), |cx, start, caller| {
-            let (caller, dir) = (Caller { umask, ..caller }, cx.identity.ino(parent));
-            match cx.introduce(caller.pid, cx.fs.make_nameless(&caller, dir, mode & 0o7777).await).await {
-                Ok(attributes) => cx.created(start, (parent, None), &attributes, flags, caller.pid, reply),
+        operation!(self, request, TMPFILE, changes(parent, reply), |cx, start, thread| {
+            let made = cx.fs.make_nameless(&maker(owner, thread, umask), cx.identity.ino(parent), mode & 0o7777).await;
+            match cx.introduce(thread, made).await {
+                Ok(made) => cx.created(Occasion::entry(start, thread, ReplyKind::Forced, None), &made, OpenFlags(flags), reply),
                 Err(error) => reply.error(errno(&error)),
             }
         });
@@ -533,7 +555,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         // A read that bypasses the page cache has an owner (fs/fuse/file.c, `fuse_send_read`). A direct handle also fills pages
         // if the file is mapped.
         let fills_pages = owner.is_none();
-        operation!(self, request, READ, |cx, start, caller| {
+        operation!(self, request, READ, Manner::BACKGROUND, |cx, start, thread| {
             let (node, size, began) = (cx.identity.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
             let read = match handles::is_unnoticed(handle) {
                 true => cx.fs.read_unnoticed(node, offset, size).await,
@@ -543,9 +565,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 Ok(_) if cx.handles.has_lost_locks(ino.0, handle) => reply.error(Errno::EIO),
                 Ok(data) => {
                     if fills_pages {
-                        cx.cache.record_pages(ino.0, caller.pid, data.version());
+                        cx.cache.record_pages(ino.0, thread, data.version());
                         if handles::reads_and_writes(handle) {
-                            cx.fence.mapped(ino.0, handle.0, Thread(caller.pid));
+                            cx.fence.mapped(ino.0, handle.0, Thread(thread));
                         }
                         if cx.handles.may_be_mapped(ino.0) {
                             cx.twins.got(began, ino.0, offset, size.into(), data.clone());
@@ -589,8 +611,8 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         let payload = Payload::new(offset, data);
         meters::WRITE.moved(data.len());
         // No program gets the error of a mapped page. So `modify` decides when to give one up, and records that.
-        let waiter = if stored { 0 } else { request.pid() };
-        operation!(self, request, WRITE, waiter, |cx, start, caller| {
+        let (manner, caller) = (if stored { Manner::TO_THE_END } else { Manner::BACKGROUND }, rights(request));
+        operation!(self, request, WRITE, manner, |cx, start, thread| {
             let node = cx.identity.ino(ino);
             let pages = stored.then(|| (cx.twins.begin(), payload.clone()));
             let payload = if stored { payload.with_twins(cx.twins.of(ino.0, offset, length)) } else { payload };
@@ -600,7 +622,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 caller: &caller,
                 target: (ino, handle),
                 source: None,
-                kill,
+                set_ids: if kill { SetIds::Clear } else { SetIds::Keep },
                 append,
                 stored,
                 sync: synchronous.then_some(data_only),
@@ -610,7 +632,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 if !stored && cx.writes_pages(flags) {
                     // The kernel has put the data into its pages, perhaps beside data that other nodes have changed. So these
                     // pages count as old.
-                    cx.cache.record_pages(ino.0, caller.pid, 0);
+                    cx.cache.record_pages(ino.0, thread, 0);
                 }
                 let (_, written) = result?;
                 if let Some((began, pages)) = pages.filter(|_| cx.handles.may_be_mapped(ino.0)) {
@@ -622,7 +644,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             let result = match result.await {
                 // A short count would lose the rest. The kernel never retries a mapped page, and after an asynchronous write the
                 // kernel returns EIO and truncates the file.
-                Ok(written) if written < length && (stored || !Thread(caller.pid).writes().await) => Err(FsError::NoSpace),
+                Ok(written) if written < length && (stored || !Thread(thread).writes().await) => Err(FsError::NoSpace),
                 result => result,
             };
             // Record this before the reply, because the kernel acts on the reply.
@@ -635,14 +657,15 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        operation!(self, request, CLOSE, to_the_end, |cx, start, caller| {
-            cx.cache.processed(ino.0, caller.pid);
+        operation!(self, request, CLOSE, Manner::TO_THE_END, |cx, start, thread| {
+            cx.cache.processed(ino.0, thread);
             cx.handles.flushed(handle, owner);
             if super::handles::is_direct(handle) {
                 cx.fs.disk().hasten();
             }
-            let closing = cx.clone();
-            cx.close_with(async move { closing.close_locks(ino, [owner]).await }).await;
+            if let Some(unlocking) = cx.close_locks(ino, [owner]) {
+                cx.close_with(unlocking).await;
+            }
             empty(cx.warn_at_close(cx.identity.ino(ino), handle), reply);
         });
     }
@@ -657,10 +680,12 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        operation!(self, request, RELEASE, to_the_end, |cx, start, caller| {
+        operation!(self, request, RELEASE, Manner::TO_THE_END, |cx, start, thread| {
             let closing = cx.clone();
             let closed = cx.close_with(async move {
-                closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)).await;
+                if let Some(unlocking) = closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)) {
+                    unlocking.await;
+                }
                 closing.fence.released(ino.0, handle.0);
                 closing.twins.forget(ino.0, || closing.handles.may_be_mapped(ino.0));
                 if closing.handles.claim(handle) { closing.fs.close(closing.identity.ino(ino)).await } else { Ok(()) }
@@ -670,7 +695,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn fsync(&self, request: &Request, ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) {
-        operation!(self, request, FSYNC, |cx, start, caller| {
+        operation!(self, request, FSYNC, |cx, start, thread| {
             let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
             empty(cx.sync(node, Some(handle), data_only).await, reply);
         });
@@ -692,7 +717,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             return reply.error(Errno::EIO);
         }
         let (first, last) = (start, end);
-        operation!(self, request, LOCK, |cx, start, caller| { cx.get_lock(ino, owner, first, last, typ, reply).await });
+        operation!(self, request, LOCK, |cx, start, thread| { cx.get_lock(ino, owner, first, last, typ, reply).await });
     }
 
     fn setlk(
@@ -708,23 +733,31 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        if typ != nix::libc::F_UNLCK && self.0.handles.has_lost_locks(ino.0, handle) {
-            return reply.error(Errno::EIO);
-        }
-        let (first, last) = (start, end);
-        // Runs to completion even if the caller is being killed. Only the master knows then which locks are held, and an open
-        // file's locks may belong to other processes as well. Any signal ends the wait itself.
-        operation!(self, request, LOCK, to_the_end, |cx, start, caller| {
-            cx.set_lock(&caller, ino, handle, owner, first, last, typ, pid, sleep, reply).await;
-        });
+        let call = LockCall { space: LockSpace::Record, range: locks::range(start, end), typ, pid, waits: sleep };
+        self.lock(request, (ino, handle), owner, call, reply);
+    }
+
+    fn flock(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let call = LockCall { space: LockSpace::Flock, range: LockRange::ALL, typ, pid, waits: sleep };
+        self.lock(request, (ino, handle), owner, call, reply);
     }
 
     fn opendir(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        operation!(self, request, OPENDIR, |cx, start, caller| {
-            if cx.invalidator.recognise(caller.pid) {
+        operation!(self, request, OPENDIR, |cx, start, thread| {
+            if cx.invalidator.recognise(thread) {
                 return reply.opened(ASIDE, FopenFlags::empty());
             }
-            let Some(reply) = cx.serve_sync_command(caller.pid, flags, reply).await else { return };
+            let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else { return };
             // After an open directory was removed, it still has attributes, and is empty.
             match cx.fs.open(cx.identity.ino(ino), translate::open_flags(flags)).await {
                 Ok(_) => {
@@ -733,7 +766,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 }
                 // A working directory that was removed can be opened, but the kernel lets no program list it.
                 Err(FsError::Stale) if cx.cache.remains(ino.0).is_some() => reply.opened(ASIDE, FopenFlags::empty()),
-                Err(error) => reply.error(errno(&cx.vanished.note(caller.pid, error))),
+                Err(error) => reply.error(errno(&cx.vanished.note(thread, error))),
             }
         });
     }
@@ -742,7 +775,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if handle == ASIDE || handle.0 >> CRASHES != self.0.handles.crashes() {
             return reply.ok();
         }
-        operation!(self, request, RELEASE, to_the_end, |cx, start, caller| {
+        operation!(self, request, RELEASE, Manner::TO_THE_END, |cx, start, thread| {
             let closing = cx.clone();
             let closed = cx.close_with(async move { closing.fs.close(closing.identity.ino(ino)).await });
             empty(closed.await.unwrap_or(Ok(())), reply);
@@ -750,7 +783,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        operation!(self, request, READDIR, |cx, start, caller| {
+        operation!(self, request, READDIR, Manner::within(ino), |cx, start, thread| {
             let identity = &cx.identity;
             let mut list = |entry: DirEntry| {
                 let node = INodeNo(identity.node(entry.ino));
@@ -764,27 +797,27 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn readdirplus(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
-        operation!(self, request, READDIR, |cx, start, caller| {
-            cx.list_with_attributes(start, caller.pid, ino, handle.0 & UNNOTICED != 0, offset, reply).await;
+        operation!(self, request, READDIR, Manner::within(ino), |cx, start, thread| {
+            cx.list_with_attributes(start, thread, ino, handle.0 & UNNOTICED != 0, offset, reply).await;
         });
     }
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
-        operation!(self, request, FSYNC, |cx, start, caller| {
+        operation!(self, request, FSYNC, |cx, start, thread| {
             let node = cx.identity.ino(ino);
             empty(cx.sync(node, None, false).await, reply);
         });
     }
 
     fn syncfs(&self, request: &Request, _ino: INodeNo, reply: ReplyEmpty) {
-        operation!(self, request, SYNCFS, |cx, start, caller| {
-            empty(cx.sync_all(caller.pid).await, reply);
+        operation!(self, request, SYNCFS, |cx, start, thread| {
+            empty(cx.sync_all(thread).await, reply);
         });
     }
 
     fn statfs(&self, request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        operation!(self, request, STATFS, |cx, start, caller| {
-            cx.serve_umount_command(caller.pid).await;
+        operation!(self, request, STATFS, |cx, start, thread| {
+            cx.serve_umount_command(thread).await;
             match cx.fs.stat_fs().await {
                 Ok(s) => reply.statfs(s.blocks, s.free, s.available, s.blocks, s.free, s.block_size, s.name_max, s.block_size),
                 Err(error) => reply.error(errno(&error)),
@@ -811,12 +844,13 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             BOTH => SetMode::Both,
             _ => return reply.error(Errno::EINVAL),
         };
-        operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, caller| {
-            let permit = |found: &Attributes| permissions::change_list(&caller, found);
+        let (caller, checked) = (rights(request), self.0.cache.checked_owner(ino.0));
+        operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, thread| {
+            let permit = |found: &Attributes| permissions::change_list(&caller, cx.is_checked(checked, found), found);
             if name.starts_with(b"security.") {
-                cx.write_back(ino, caller.pid).await;
+                cx.write_back(ino, thread).await;
             }
-            let changing = cx.change_list(&name, ino, caller.pid);
+            let changing = cx.change_list(&name, ino, thread);
             let node = cx.identity.ino(ino);
             let result = cx.fs.set_xattr_with(node, &name, &value, mode, &permit).await;
             cx.listed(ino, changing);
@@ -828,36 +862,38 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let name = name.as_bytes().to_vec();
         let is_list = is_list(&name);
-        operation!(self, request, GETXATTR, |cx, start, caller| {
+        operation!(self, request, GETXATTR, |cx, start, thread| {
             let mut began = start;
             let value = loop {
                 let value = cx.fs.get_xattr(cx.identity.ino(ino), &name).await;
                 // The kernel caches access lists, and their absence, until it gets an invalidation.
-                if !is_list || cx.cache.record_list(began, caller.pid, ino.0) {
+                if !is_list || cx.cache.record_list(began, thread, ino.0) {
                     break value;
                 }
                 began = cx.cache.begin();
             };
-            sized(value.map_err(|error| cx.vanished.note(caller.pid, error)), size, reply);
-            if is_list && cx.siblings.has_others() {
-                // Another mount may change the list without moving a token. An invalidation makes the kernel drop the list even
-                // if the reply is still in flight.
-                cx.forget_attributes(ino.0);
-            }
+            sized(value.map_err(|error| cx.vanished.note(thread, error)), size, reply);
         });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        operation!(self, request, GETXATTR, |cx, start, caller| {
-            sized(cx.fs.list_xattr(cx.identity.ino(ino), permissions::sees_trusted(&caller)).await, size, reply);
+        let caller = rights(request);
+        operation!(self, request, GETXATTR, |cx, start, thread| {
+            let mut names = cx.fs.list_xattr(cx.identity.ino(ino), true).await;
+            let has_trusted = |names: &Vec<u8>| names.split(|byte| *byte == 0).any(|name| name.starts_with(b"trusted."));
+            if names.as_ref().is_ok_and(has_trusted) && !permissions::sees_trusted(&caller) {
+                names = cx.fs.list_xattr(cx.identity.ino(ino), false).await;
+            }
+            sized(names, size, reply);
         });
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, caller| {
-            let permit = |found: &Attributes| permissions::change_list(&caller, found);
-            let changing = cx.change_list(&name, ino, caller.pid);
+        let (caller, checked) = (rights(request), self.0.cache.checked_owner(ino.0));
+        operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, thread| {
+            let permit = |found: &Attributes| permissions::change_list(&caller, cx.is_checked(checked, found), found);
+            let changing = cx.change_list(&name, ino, thread);
             let node = cx.identity.ino(ino);
             let result = cx.fs.remove_xattr_with(node, &name, &permit).await;
             cx.listed(ino, changing);
@@ -888,7 +924,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if !translate::asks_for_generation(command) {
             return reply.error(Errno::ENOTTY);
         }
-        operation!(self, request, IOCTL, |cx, start, caller| {
+        operation!(self, request, IOCTL, |cx, start, thread| {
             let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
             match cx.fs.attributes(node).await {
                 // The reply is an `int`, although the command's number stands for a `long`.
@@ -911,11 +947,19 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if self.0.handles.has_lost_locks(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
-        operation!(self, request, FALLOCATE, |cx, start, caller| {
+        let caller = rights(request);
+        operation!(self, request, FALLOCATE, |cx, start, thread| {
             let Some((what, keep_size)) = translate::allocation(mode) else { return reply.error(Errno::EOPNOTSUPP) };
-            let kill = permissions::loses_set_ids(&caller);
             let sync = handles::is_synchronous(handle).then_some(false);
-            let change = Change { caller: &caller, target: (ino, handle), source: None, kill, append: None, stored: false, sync };
+            let change = Change {
+                caller: &caller,
+                target: (ino, handle),
+                source: None,
+                set_ids: SetIds::Depend,
+                append: None,
+                stored: false,
+                sync,
+            };
             let result = cx.modify(change, async |terms| {
                 cx.fs.allocate_with(cx.identity.ino(ino), what, offset, length, keep_size, terms).await?;
                 let end = offset.saturating_add(length);
@@ -931,7 +975,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn lseek(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        operation!(self, request, LSEEK, |cx, start, caller| {
+        operation!(self, request, LSEEK, |cx, start, thread| {
             let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
             let seek = match whence {
                 nix::libc::SEEK_DATA => Seek::Data,
@@ -939,6 +983,10 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 _ => return reply.error(Errno::EINVAL),
             };
             let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
+            if cx.may_hide_stores(ino.0) {
+                // `cp` skips holes, and the extents lack the stores into mappings.
+                cx.write_back(ino, thread).await;
+            }
             match cx.fs.seek(node, offset, seek).await {
                 Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
                 Err(error) => reply.error(errno(&error)),
@@ -962,19 +1010,19 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if self.0.handles.has_lost_locks(from.0, from_handle) || self.0.handles.has_lost_locks(to.0, to_handle) {
             return reply.error(Errno::EIO);
         }
-        operation!(self, request, COPY_FILE_RANGE, |cx, start, caller| {
+        let caller = rights(request);
+        operation!(self, request, COPY_FILE_RANGE, |cx, start, thread| {
             let length = if cx.handles.may_be_mapped(to.0) { translate::whole_blocks(to_offset, length) } else { length };
             if length == 0 {
                 // The kernel then copies by itself.
                 return reply.error(Errno::EXDEV);
             }
-            let kill = permissions::loses_set_ids(&caller);
             let sync = handles::is_synchronous(to_handle).then_some(false);
             let change = Change {
                 caller: &caller,
                 target: (to, to_handle),
                 source: Some((from, from_handle)),
-                kill,
+                set_ids: SetIds::Depend,
                 append: None,
                 stored: false,
                 sync,

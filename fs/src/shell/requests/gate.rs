@@ -1,179 +1,260 @@
-//! The gate that all work of a mount passes. It shuts before another process takes the mount over.
+//! Holds a request for a directory's attributes back until the kernel has lost the names that others have changed there.
 //!
-//! Invariant: while the gate is shut, no request is half done, and no thread of this process waits for the mount in the kernel.
+//! The notification about a name needs the directory's lock. A thread that creates or removes a name holds that lock, and checks
+//! the directory's permissions once more. If it waited here, both would wait for each other. So it gets `ESTALE`. The kernel then
+//! restarts its call without the lock, and without any cached name.
+//!
+//! Invariants:
+//! - A check notes the revocations first, and then acquires the token. Otherwise the change that has caused the last one may still
+//!   be to come.
+//! - No wait holds a token.
+//! - A name that has not changed keeps its place in the kernel, so working directories and mounts stay intact.
+//!
+//! Excludes: the record of names (`kernel::names`).
 
-use super::readers::Readers;
+use super::context::Context;
+use crate::FsError;
+use crate::shell::caller::{Purpose, Thread};
+use crate::shell::kernel::cached::Moment;
+use crate::shell::kernel::invalidate::Device;
+use crate::shell::kernel::missing_names;
+use crate::shell::kernel::names::{Check, Event, Gate, LATE, LONG, Name, OwnChange, Record, SHORT, Target};
+use fuser::{Errno, INodeNo};
+use sld::Disk;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::thread::JoinHandle;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// Only the daemon's own threads pass, because running requests wait for them.
-const CLOSING: u64 = 1 << 62;
-const SHUT: u64 = 1 << 63;
-const POLL: Duration = Duration::from_millis(2);
+/// A notification that takes longer than this probably waits for a thread at the gate.
+const BLOCKED: Duration = Duration::from_millis(5);
+/// The pause between two looks at a gate that stays blocked.
+const LOOK: Duration = Duration::from_millis(20);
+/// With more suspects than this, the kernel forgets their files. Otherwise each check would have to judge them again.
+const SUSPECTS_MANY: usize = 64;
+/// A name that no directory has. A notification about it only waits for the lock.
+const NO_NAME: &[u8] = b"/";
 
-#[derive(Debug, Default)]
-pub(crate) struct Gate {
-    /// The two flags, and the number of passes.
-    state: AtomicU64,
-    opened: Notify,
-    /// Whether a restart tries to shut the gate, or has shut it. Work that can wait must not begin then.
-    pub(crate) is_wanted_shut: AtomicBool,
-    pub(crate) readers: Arc<Readers>,
+/// A name that the kernel must lose.
+#[derive(Clone)]
+struct Wrong {
+    name: Name,
+    record: Record,
+    /// It leads to a directory that has moved. A dropped one would have no path, and `getcwd` would fail in it.
+    must_keep_path: bool,
 }
 
-/// Keeps the gate from shutting.
-pub(crate) struct Pass<'a>(&'a Gate);
+/// The result of a check.
+#[derive(Clone)]
+struct Verdict {
+    event: Event,
+    wrong: Vec<Wrong>,
+    own_change: Option<OwnChange>,
+}
 
-impl Drop for Pass<'_> {
-    fn drop(&mut self) {
-        self.0.state.fetch_sub(1, SeqCst);
+impl Verdict {
+    /// When no reply can renew the wrong names any more.
+    fn settled(&self, counts: impl Fn(&Wrong) -> bool) -> Instant {
+        self.wrong.iter().filter(|wrong| counts(wrong)).map(|wrong| wrong.record.sent + LATE).fold(Instant::now(), Instant::max)
+    }
+
+    /// When the kernel is right without any notification.
+    fn expiry(&self) -> Instant {
+        let processed = self.own_change.as_ref().map(|change| change.until.unwrap_or_else(|| Instant::now() + LONG));
+        self.wrong.iter().map(|wrong| wrong.record.until).chain(processed).fold(Instant::now(), Instant::max)
     }
 }
 
-/// Stands for a pass whose holder waits outside.
-struct Outside<'a>(&'a Gate);
-
-impl Drop for Outside<'_> {
-    fn drop(&mut self) {
-        self.0.state.fetch_add(1, SeqCst);
-    }
-}
-
-impl Gate {
-    fn try_enter(&self, is_ours: impl Fn() -> bool) -> Option<Pass<'_>> {
-        let may_pass = |state| state & SHUT == 0 && (state & CLOSING == 0 || is_ours());
-        self.state.fetch_update(SeqCst, SeqCst, |state| may_pass(state).then_some(state + 1)).ok().map(|_| Pass(self))
-    }
-
-    /// Lets a request in. `is_ours` says whether one of the daemon's threads has made it.
-    pub(crate) async fn enter(&self, is_ours: impl Fn() -> bool) -> Pass<'_> {
+impl<D: Disk> Context<D> {
+    /// Returns when the thread can use no name in the directory that is wrong now.
+    ///
+    /// # Errors
+    /// `ESTALE` if the kernel must restart the thread's call.
+    pub(crate) async fn pass_gate(self: &Arc<Self>, thread: u32, directory: INodeNo) -> Result<(), Errno> {
+        let arrival = self.cache.names().last();
         loop {
-            let opened = self.opened.notified();
-            match self.try_enter(&is_ours) {
-                Some(pass) => return pass,
-                None => opened.await,
+            let gate = self.cache.names().gate(directory.0, arrival);
+            match gate {
+                Gate::Open => return Ok(()),
+                Gate::Unchecked(event) => self.begin_check(directory, event).await,
+                Gate::Checking(check) if self.wait_for(thread, directory, check.clone()).await? => {}
+                Gate::Checking(_) => return Ok(()),
             }
         }
     }
 
-    /// Lets one of the daemon's threads in.
-    pub(crate) fn enter_blocking(&self) -> Pass<'_> {
-        loop {
-            match self.try_enter(|| true) {
-                Some(pass) => return pass,
-                None => std::thread::sleep(POLL),
-            }
+    /// Waits for a check. Returns false if the thread may hold the directory's lock, and has to pass without the check.
+    async fn wait_for(&self, thread: u32, directory: INodeNo, mut check: Check) -> Result<bool, Errno> {
+        if timeout_at(check.since + BLOCKED, check.over.changed()).await.is_ok() {
+            return Ok(true);
         }
-    }
-
-    /// Lets the gate shut during a wait that has no limit. The caller must have a pass, and its request must be repeatable.
-    pub(crate) async fn wait_outside<T>(&self, wait: impl Future<Output = T>) -> T {
-        self.state.fetch_sub(1, SeqCst);
-        let outside = Outside(self);
-        let result = wait.await;
-        let _pass = self.enter(|| false).await;
-        drop(outside);
-        result
-    }
-
-    /// Tries to shut the gate with no request waiting at it. That fails while the running requests need further ones. `wake`
-    /// starts a waker for the readers. A caller that stops waiting must open the gate.
-    pub(crate) async fn shut_unread<T>(&self, wake: impl Fn() -> io::Result<JoinHandle<T>>) -> bool {
-        for polls in [20, 40, 80, 160, 320] {
-            self.readers.ask_to_rest();
-            let Ok(waker) = wake() else { break };
-            for _ in 0..polls {
-                if self.readers.all_rest() && self.state.compare_exchange(0, SHUT, SeqCst, SeqCst).is_ok() {
-                    return true;
-                }
-                tokio::time::sleep(POLL).await;
+        let purpose = Thread(thread).purpose().await;
+        if purpose == Purpose::ChangesNames && self.vanished.restart(thread) {
+            if Thread(thread).renames().await {
+                self.renames.restart(thread, directory, None);
             }
-            self.open();
-            tokio::time::sleep(5 * POLL).await;
-            while !waker.is_finished() {
-                tokio::time::sleep(POLL).await;
-            }
+            return Err(Errno::ESTALE);
         }
-        self.open();
-        false
-    }
-
-    /// Returns when the gate is shut. A caller that stops waiting must open it.
-    pub(crate) async fn shut(&self) {
-        for polls in (20..).step_by(20) {
-            self.state.fetch_or(CLOSING, SeqCst);
-            for _ in 0..polls {
-                if self.state.compare_exchange(CLOSING, SHUT, SeqCst, SeqCst).is_ok() {
-                    return;
-                }
-                tokio::time::sleep(POLL).await;
+        // By then all names have expired, except those of warm files that are in use. The holder of the lock has passed this gate
+        // before, or uses no name. Nothing shows which thread that is, so readers go last.
+        let mut at = check.since + SHORT + LATE;
+        let mut turns = if purpose == Purpose::Reads { 3 } else { 1 };
+        while turns > 0 {
+            if timeout_at(at, check.over.changed()).await.is_ok() {
+                return Ok(true);
             }
-            // A purge may need a page that a waiting request has locked.
-            self.open();
-            tokio::time::sleep(POLL).await;
+            turns -= u32::from(!self.waits.hold_lock_of(directory));
+            at = Instant::now() + LOOK;
         }
+        Ok(false)
     }
 
-    pub(crate) fn open(&self) {
-        self.state.fetch_and(!(CLOSING | SHUT), SeqCst);
-        self.opened.notify_waiters();
-        self.readers.resume();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    async fn ends(work: impl Future) -> bool {
-        tokio::time::timeout(Duration::from_secs(1), work).await.is_ok()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn resting_readers_leave_requests_in_the_queue() {
-        let (gate, (kernel, queue)) = (Arc::new(Gate::default()), std::sync::mpsc::channel());
-        gate.readers.set_count(1);
-        let reader = std::thread::spawn({
-            let gate = gate.clone();
-            move || {
-                queue.iter().all(|()| {
-                    let has_passed = gate.try_enter(|| false).is_some();
-                    gate.readers.rest_if_asked();
-                    has_passed
-                })
+    /// Opens the gate, or starts a task that will.
+    async fn begin_check(self: &Arc<Self>, directory: INodeNo, event: Event) {
+        let mut verdict = self.judge(directory, event).await;
+        self.prune(directory, &mut verdict.wrong);
+        if verdict.wrong.is_empty() && verdict.own_change.is_none() {
+            return self.cache.names().open(directory.0, event, None);
+        }
+        let (running, over) = watch::channel(());
+        if !self.cache.names().begin_check(directory.0, Check { since: Instant::now(), over }) {
+            return;
+        }
+        let (cx, mut stop) = (self.clone(), self.stop.clone());
+        self.runtime.spawn(async move {
+            tokio::select! {
+                biased;
+                () = cx.correct(directory, verdict) => {}
+                _ = stop.wait_for(|stopped| *stopped) => {}
             }
+            cx.cache.names().end_check(directory.0);
+            drop(running);
         });
-        let wake = || {
-            kernel.send(()).unwrap();
-            while !gate.readers.all_rest() {
-                std::thread::yield_now();
-            }
-            Ok(std::thread::spawn(|| ()))
-        };
-        let pass = gate.enter(|| false).await;
-        assert!(!gate.shut_unread(wake).await, "a request is running");
-        drop(pass);
-        assert!(gate.shut_unread(wake).await);
-        kernel.send(()).unwrap();
-        std::thread::sleep(Duration::from_millis(20));
-        gate.open();
-        drop(kernel);
-        assert!(reader.join().unwrap(), "no request has met the shut gate");
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn the_gate_shuts_only_between_requests() {
-        let gate = Gate::default();
-        let _pass = gate.enter(|| false).await;
-        assert!(!ends(gate.shut()).await);
-        let mut waiting = Box::pin(gate.wait_outside(gate.shut()));
-        assert!(!ends(&mut waiting).await && !ends(gate.enter(|| true)).await);
-        gate.open();
-        assert!(ends(waiting).await);
-        assert_eq!(gate.state.load(SeqCst), 1);
+    /// Compares the suspects with the directory. A name that the directory cannot confirm counts as wrong.
+    async fn judge(&self, directory: INodeNo, event: Event) -> Verdict {
+        let dir = self.identity.ino(directory);
+        // This waits for the change that has caused the revocation. All its names are suspects afterwards.
+        let _ = self.fs.attributes(dir).await;
+        let (suspects, own_change) = self.cache.names().suspects(Instant::now(), directory.0);
+        let (mut wrong, mut right) = (Vec::new(), Vec::new());
+        for (name, record) in suspects {
+            let Target { node, generation, is_directory } = record.target;
+            let found = self.fs.leads_to(dir, &name).await.map(|found| found.map(|(ino, of)| (self.identity.node(ino), of)));
+            if found == Ok((record.target != Target::MISSING).then_some((node, generation))) {
+                right.push(Wrong { name, record, must_keep_path: false });
+                continue;
+            }
+            let is_gone = async || match self.fs.attributes(crate::Ino(node)).await {
+                Ok(now) => now.generation != generation || now.nlink == 0,
+                Err(error) => error == FsError::Stale,
+            };
+            wrong.push(Wrong { name, record, must_keep_path: is_directory && !is_gone().await });
+        }
+        if right.len() > SUSPECTS_MANY {
+            self.prune(directory, &mut right);
+        }
+        if wrong.iter().any(|wrong| wrong.record.target == Target::MISSING || wrong.record.sent.elapsed() < LATE) {
+            // The lock is due anyway. A restarted call should not meet the next missing name that another node creates.
+            wrong.extend(right.into_iter().filter(|right| right.record.target == Target::MISSING));
+        }
+        Verdict { event, wrong, own_change }
+    }
+
+    /// Makes the kernel forget the inodes of these names, which needs no lock. Keeps the names of those that are in use.
+    fn prune(&self, directory: INodeNo, names: &mut Vec<Wrong>) {
+        let device = self.invalidator.device();
+        names.retain(|Wrong { name, record, .. }| {
+            // Before then, a reply that is on its way can bring the inode back.
+            let is_old = record.target != Target::MISSING && record.sent.elapsed() >= LATE;
+            let is_lost = is_old && self.abilities().prunes && !device.forget_unused(&[record.target.node]);
+            if is_lost {
+                self.cache.names().lost(directory.0, name, record);
+            }
+            !is_lost
+        });
+    }
+
+    /// Opens the gate as soon as the kernel has lost the wrong names, in whichever way.
+    async fn correct(&self, directory: INodeNo, verdict: Verdict) {
+        let notified = async {
+            // A late reply gives an expired name a new lifetime. It cannot revive a dropped one.
+            let moved = verdict.wrong.iter().filter(|wrong| wrong.must_keep_path);
+            let mut ready = match self.abilities().expires {
+                true => verdict.settled(|wrong| wrong.must_keep_path),
+                false => moved.map(|wrong| wrong.record.until).fold(Instant::now(), Instant::max),
+            };
+            loop {
+                if ready > Instant::now() {
+                    sleep_until(ready).await;
+                }
+                match self.notify(directory, verdict.clone()).await {
+                    Ok(true) => return,
+                    Ok(false) => ready = verdict.settled(|_| true),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot start a thread that corrects the kernel's names");
+                        ready = Instant::now() + SHORT;
+                    }
+                }
+            }
+        };
+        let expired = async {
+            sleep_until(verdict.settled(|_| true)).await;
+            let mut left = verdict.clone();
+            self.prune(directory, &mut left.wrong);
+            sleep_until(left.expiry()).await;
+        };
+        tokio::select! {
+            biased;
+            () = notified => {}
+            () = expired => {}
+        }
+        self.cache.names().open(directory.0, verdict.event, verdict.own_change.as_ref());
+    }
+
+    /// Tells the kernel about the wrong names. Returns false if a reply that is on its way may still bring one of them.
+    async fn notify(&self, directory: INodeNo, verdict: Verdict) -> io::Result<bool> {
+        let (cache, expires) = (self.cache.clone(), self.abilities().expires);
+        let work = move |device: &Device| {
+            // The holders of the lock go first. They may replace a wrong name with a right one, which should stay.
+            let first = verdict.own_change.iter().map(|change| &change.name).chain(verdict.wrong.iter().map(|wrong| &wrong.name));
+            let _ = device.forget_name(directory.0, first.map(|name| &**name).find(|_| expires).unwrap_or(NO_NAME), true);
+            let mut is_done = true;
+            for Wrong { name, record, must_keep_path } in verdict.wrong {
+                if cache.names().get(directory.0, &name) != Some(record) || must_keep_path && !expires {
+                    continue;
+                }
+                let is_old = record.sent.elapsed() >= LATE;
+                // Some kernels look for the name before they take the lock.
+                match device.forget_name(directory.0, &name, expires && is_old).unwrap_or(true) || is_old || !expires {
+                    true => cache.names().lost(directory.0, &name, &record),
+                    false => is_done = false,
+                }
+            }
+            is_done
+        };
+        self.notifier.run(work).await
+    }
+
+    /// Whether the kernel may cache missing names. Until that is certain, a look-up that has found nothing may start a trial.
+    pub(crate) fn caches_missing(self: &Arc<Self>, start: Moment, directory: INodeNo, name: &[u8]) -> bool {
+        if self.trials.have_passed() {
+            return true;
+        }
+        if self.trials.is_due() {
+            let (cx, name) = (self.clone(), Name::from(name));
+            self.runtime.spawn(async move {
+                sleep(missing_names::DELAY).await;
+                // After a change the name may exist, and any kernel would find it.
+                let is_missing = || cx.cache.is_undisturbed(start, directory.0);
+                let try_it = move |device: &Device| device.forget_name(directory.0, &name, true).unwrap_or(false);
+                if is_missing() && cx.notifier.run(try_it).await.unwrap_or(false) && is_missing() {
+                    cx.trials.pass();
+                }
+            });
+        }
+        false
     }
 }

@@ -3,13 +3,15 @@
 //! Excludes: what the kernel may cache afterwards (`cached`), and refreshing its cache (`invalidate`).
 
 use super::context::Context;
+use super::publish::Occasion;
 use super::translate;
 use super::translate::errno;
 use crate::shell::caller::Thread;
 use crate::shell::kernel::cached::{Moment, ReplyKind};
-use crate::{Attributes, FsError};
-use fuser::{Errno, FileHandle, INodeNo, StatxAttr};
+use crate::{FileKind, FsError};
+use fuser::{Errno, FileAttr, FileHandle, INodeNo};
 use sld::Disk;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The longest time that `umount` waits for the attributes of the mount.
@@ -28,12 +30,12 @@ impl<D: Disk> Context<D> {
     /// Returns an inode's attributes for a thread whose request began at `start`, and how long the kernel may cache them.
     /// Requests on behalf of a `read()` carry a handle.
     pub(crate) async fn current_attributes(
-        &self,
+        self: &Arc<Self>,
         start: Moment,
         thread: u32,
         ino: INodeNo,
         handle: Option<FileHandle>,
-    ) -> Result<(Duration, Attributes), Errno> {
+    ) -> Result<(Duration, FileAttr), Errno> {
         let _asking = self.cache.ask();
         let found = tokio::select! {
             biased;
@@ -45,7 +47,7 @@ impl<D: Disk> Context<D> {
             Err(error) => {
                 let remains = self.cache.remains(ino.0).filter(|_| error == FsError::Stale);
                 return remains
-                    .map(|attributes| (Duration::ZERO, attributes))
+                    .map(|attributes| (Duration::ZERO, self.identity.attributes(&attributes)))
                     .ok_or_else(|| errno(&self.vanished.note(thread, error)));
             }
         };
@@ -56,32 +58,37 @@ impl<D: Disk> Context<D> {
         if is_ours {
             self.invalidator.note_reply(thread, self.identity.attributes(&attributes));
         }
-        let mut ttl = self.lifetime_of(ino.0);
-        if let Some(sent) = Self::data(&attributes) {
-            // Another mount on this node may have changed the mode, which moves no token.
-            let again = handle.is_none() && self.siblings.has_others();
-            if is_ours {
-                ttl = Duration::ZERO;
-            } else if again || self.cache.doubt(ino.0, thread, sent) {
-                // Waiting is safe here: the caller holds no page lock, this operation has released its tokens, and the probe
-                // needs no other lock.
-                let renewed = self.invalidator.renew(ino.0, sent, again, handle.is_some(), thread).await;
-                if renewed.is_err() && handle.is_some() {
+        let how = if is_ours { ReplyKind::Probe } else { ReplyKind::Ordinary };
+        let mut occasion = Occasion::attributes(start, thread, how);
+        match Self::data(&attributes) {
+            Some(_) if is_ours => occasion.may_cache = false,
+            Some(sent) => {
+                occasion.walks = handle.is_none() && self.walkers.looks(thread);
+                // Waiting is safe here: the caller holds no page lock, this operation has released its tokens, and the probe needs
+                // no other lock.
+                let renew = || Box::pin(self.invalidator.renew(ino.0, sent, false, handle.is_some(), thread));
+                if self.cache.doubt(ino.0, thread, sent) && renew().await.is_err() && handle.is_some() {
                     // The last resort is an mtime that the kernel cannot have: it purges the pages, unless it drops this reply.
                     // No program sees the attributes that a `read()` asked for, and with a lifetime of zero the kernel does not
                     // rely on them.
                     attributes.mtime = translate::another_time(attributes.mtime);
-                    ttl = Duration::ZERO;
+                    occasion.may_cache = false;
                 }
             }
+            // Our own threads use no name, and a thread at the gate may wait for them.
+            None if attributes.kind == FileKind::Directory && !is_ours => {
+                self.renames.walked(thread);
+                if self.cache.names().is_shut(ino.0) {
+                    tokio::select! {
+                        biased;
+                        passed = Box::pin(self.pass_gate(thread, ino)) => passed?,
+                        () = does_without(thread, ino) => return Err(Errno::EAGAIN),
+                    }
+                }
+            }
+            None => {}
         }
-        let answer = self.answer(thread, &attributes, false, if is_ours { ReplyKind::Probe } else { ReplyKind::Ordinary });
-        Ok((self.cache.record(start, ino.0, answer, ttl), attributes))
-    }
-
-    /// The reply to STATX.
-    pub(crate) fn extended(&self, attributes: &Attributes) -> StatxAttr {
-        let attr = self.identity.attributes(attributes);
-        StatxAttr { btime: Some(attr.crtime), ..StatxAttr::from(attr) }
+        let published = self.publish(occasion, &attributes);
+        Ok((published.lifetime, published.attributes))
     }
 }

@@ -25,10 +25,11 @@
 //! Excludes: the locks themselves (`sld::Locks`).
 
 use crate::shell::outlive::ledger::{Fact, Ledger};
+use foldhash::{HashMap, HashSet};
 use fuser::{FileHandle, LockOwner};
 use parking_lot::Mutex;
 use sld::Claim;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -5,9 +5,9 @@
 //! - A request that adds no lock always passes.
 //! - An unlock in the middle of a range adds a lock. It passes up to twice the limit.
 
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use sld::locks::{LockKind, LockRange};
-use std::collections::HashMap;
 
 /// The kernel's numbers of a file and of an owner.
 type Key = (u64, u64);
@@ -42,16 +42,20 @@ impl LockLimit {
     pub(crate) fn admits(
         &self,
         key: Key,
-        user: u32,
+        user: impl FnOnce() -> u32,
         (range, kind): (LockRange, Option<LockKind>),
         held: impl FnOnce() -> Vec<(LockRange, LockKind)>,
     ) -> bool {
-        let count = {
-            let counts = self.counts.lock();
-            let user = counts.owners.get(&key).map_or(user, |(first, _)| *first);
-            counts.users.get(&user).copied().unwrap_or(0)
-        };
         let max = if kind.is_some() { self.max } else { self.max.saturating_mul(2) };
+        let first = {
+            let counts = self.counts.lock();
+            if counts.users.values().all(|count| *count < max) {
+                return true;
+            }
+            counts.owners.get(&key).map(|(first, _)| *first)
+        };
+        let user = first.unwrap_or_else(user);
+        let count = self.counts.lock().users.get(&user).copied().unwrap_or(0);
         count < max || !adds(&held(), range, kind)
     }
 
@@ -95,7 +99,7 @@ mod tests {
     fn each_user_has_a_limit() {
         let limit = LockLimit::new(3);
         let byte = LockRange { start: 5, end: 5 };
-        let admits = |key, user, kind| limit.admits(key, user, (byte, kind), || vec![(LockRange::ALL, Read)]);
+        let admits = |key, user, kind| limit.admits(key, || user, (byte, kind), || vec![(LockRange::ALL, Read)]);
         limit.note((1, 1), 2, || 1000);
         assert!(admits((2, 1), 1000, Some(Write)));
         limit.note((2, 1), 1, || 1000);

@@ -1,16 +1,13 @@
 //! File locks of processes on this node: from the kernel to the cluster-wide lock service.
 //!
-//! Record locks (`fcntl`) and flock are two separate spaces. The system call of the requesting thread shows which one a request
-//! is for. If the call cannot be seen, a request for the whole file locks both spaces, so it excludes everything that it may have
-//! to.
+//! Record locks (`fcntl`) and flock are two separate spaces.
 //!
-//! Any signal ends a wait for a lock. On a local file system the kernel restarts the call if the signal handler has SA_RESTART.
-//! FUSE has no reply that makes the kernel do so.
+//! Any signal ends a wait for a lock. The kernel restarts the call if the signal's handler has `SA_RESTART`.
 
 use super::context::Context;
-use crate::shell::caller::{LockCall, Thread, procfs};
-use crate::{Caller, Ino};
-use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock};
+use crate::Ino;
+use crate::shell::caller::{Rights, Thread};
+use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyLock, RequestId};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
 use sld::calls::{Cause, waiting_for};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
@@ -18,13 +15,27 @@ use sld::{Disk, Locks, ObjectId};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 /// The kernel's "to the end of the file" (the largest `loff_t`).
 const TO_END: u64 = i64::MAX as u64;
-/// Has the locks from before a restart whose process the daemon cannot see.
+/// Has the locks of the processes that the daemon cannot see.
 const NO_USER: u32 = u32::MAX;
+/// How long a call with a signal still waits for the master's answer.
+const PATIENCE: Duration = Duration::from_millis(20);
 
-fn range(start: u64, end: u64) -> LockRange {
+/// A request to take or release a lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LockCall {
+    pub(crate) space: LockSpace,
+    pub(crate) range: LockRange,
+    /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
+    pub(crate) typ: i32,
+    pub(crate) pid: u32,
+    pub(crate) waits: bool,
+}
+
+pub(crate) fn range(start: u64, end: u64) -> LockRange {
     LockRange { start, end: if end >= TO_END { u64::MAX } else { end } }
 }
 
@@ -65,107 +76,76 @@ impl<D: Disk> Context<D> {
     }
 
     /// `F_SETLK`, `F_SETLKW` and `flock`.
-    #[allow(clippy::too_many_arguments, reason = "they are the kernel's request")]
     pub(crate) async fn set_lock(
         &self,
-        caller: &Caller,
-        node: INodeNo,
-        handle: FileHandle,
+        caller: &Rights,
+        request: RequestId,
+        (node, handle): (INodeNo, FileHandle),
         owner: LockOwner,
-        start: u64,
-        end: u64,
-        typ: i32,
-        pid: u32,
-        wait: bool,
-        reply: ReplyEmpty,
-    ) {
-        let locks = match self.lock_service() {
-            Ok(locks) => locks,
-            Err(e) => return reply.error(e),
-        };
-        let (thread, range, kind) = (caller.pid, range(start, end), kind(typ));
-        let call = match range {
-            // A lock on a part of a file is always a record lock. There the call matters only to a wait, for the deadlock check.
-            LockRange::ALL => Thread(thread).lock_call(typ).await,
-            _ if wait && kind.is_some() => Thread(thread).lock_call(typ).await.or(Some(LockCall::Process)),
-            _ => Some(LockCall::Process),
-        };
-        let spaces = match call {
-            Some(LockCall::Flock) => &[LockSpace::Flock][..],
-            Some(LockCall::Process | LockCall::OpenFile) => &[LockSpace::Record],
-            // Always in this order, so that two such requests do not wait for each other.
-            None => &[LockSpace::Flock, LockSpace::Record],
-        };
+        call: LockCall,
+    ) -> Result<(), Errno> {
+        let LockCall { space, range, typ, pid, waits } = call;
+        let (locks, target, kind, thread) = (self.lock_service()?, self.target(node, space), kind(typ), caller.thread);
         let held = || {
             let claims = locks.claims(ObjectId::Inode(node.0), owner.0).into_iter();
-            claims.filter(|claim| spaces.contains(&claim.target.space)).map(|claim| (claim.range, claim.kind)).collect()
+            claims.filter(|claim| claim.target.space == space).map(|claim| (claim.range, claim.kind)).collect()
         };
-        if !self.lock_limit.admits((node.0, owner.0), caller.uid, (range, kind), held) {
-            return reply.error(Errno::ENOLCK);
+        if !self.lock_limit.admits((node.0, owner.0), || caller.user().unwrap_or(NO_USER), (range, kind), held) {
+            return Err(Errno::ENOLCK);
         }
-        let Some(kind) = kind else {
-            for space in spaces {
-                if locks.unlock(self.target(node, *space), owner.0, range).await.is_err() {
-                    return reply.error(Errno::EIO);
-                }
-            }
-            self.note_locks(node, owner, Some(caller.uid));
-            return reply.ok();
+        // A shared flock is released before it becomes exclusive, even if the exclusive one is then refused. So two such upgrades at
+        // the same time do not wait for each other. See flock(2).
+        let upgrades =
+            space == LockSpace::Flock && kind == Some(LockKind::Write) && locks.holds(target, owner.0) == Some(LockKind::Read);
+        if kind.is_none() || upgrades {
+            locks.unlock(target, owner.0, range).await.map_err(|_| Errno::EIO)?;
+            self.note_locks(node, owner, Some(caller));
+        }
+        let Some(kind) = kind else { return Ok(()) };
+        let wait = match waits {
+            false => Wait::No,
+            // No deadlock check, as on other file systems: any process can release such a lock, so a cycle of waits may still resolve.
+            true if space == LockSpace::Flock || thread.locks_open_file().await => Wait::Forever,
+            true => Wait::UnlessDeadlock,
         };
-        if spaces.len() > 1 {
-            // If the process is killed between the two, it may hold one of them, until the handle is released.
-            self.handles.locked(handle, owner);
-        }
-        for space in spaces {
-            let target = self.target(node, *space);
-            let wait = match (wait, space, call) {
-                (false, ..) => Wait::No,
-                // No deadlock check, as on other file systems: any process can release such a lock, so a cycle of waits may still
-                // resolve.
-                (true, LockSpace::Flock, _) | (true, _, Some(LockCall::OpenFile)) => Wait::Forever,
-                (true, LockSpace::Record, _) => Wait::UnlessDeadlock,
-            };
-            // A shared flock is released before it becomes exclusive, even if the exclusive one is then refused. So two such
-            // upgrades at the same time do not wait for each other. See flock(2).
-            if *space == LockSpace::Flock && kind == LockKind::Write && locks.holds(target, owner.0) == Some(LockKind::Read) {
-                let _ = locks.unlock(target, owner.0, range).await;
-                self.note_locks(node, owner, Some(caller.uid));
+        let interrupted = async {
+            if !self.is_recent() {
+                return thread.interrupted().await;
             }
-            let asking = locks.lock(target, owner.0, range, kind, pid, wait, Thread(thread).interrupted());
-            let answer = match wait {
-                Wait::No => asking.await,
-                _ => self.gate.wait_outside(waiting_for(Cause::Lock, std::pin::pin!(asking))).await,
-            };
-            let error = match answer {
-                Ok(LockAnswer::Done) => continue,
-                Ok(LockAnswer::Cancelled) => Errno::EINTR,
-                Ok(LockAnswer::Deadlock) => Errno::EDEADLK,
-                Ok(_) => Errno::EAGAIN,
-                Err(_) => Errno::EIO,
-            };
-            if spaces.len() > 1 && *space == LockSpace::Record {
-                // The caller gets both locks or none.
-                let _ = locks.unlock(self.target(node, LockSpace::Flock), owner.0, range).await;
-            }
-            return reply.error(error);
+            self.waits.interrupted(request).await;
+            // On a local file system, no signal makes a call fail that gets its lock at once.
+            tokio::time::sleep(PATIENCE).await;
+        };
+        let asking = locks.lock(target, owner.0, range, kind, pid, wait, interrupted);
+        let answer = match wait {
+            Wait::No => asking.await,
+            _ => self.door.wait_outside(waiting_for(Cause::Lock, std::pin::pin!(asking))).await,
+        };
+        match answer {
+            Ok(LockAnswer::Done) => {}
+            Ok(LockAnswer::Cancelled) => return Err(Errno::EINTR),
+            Ok(LockAnswer::Deadlock) => return Err(Errno::EDEADLK),
+            Ok(_) => return Err(Errno::EAGAIN),
+            Err(_) => return Err(Errno::EIO),
         }
         self.handles.locked(handle, owner);
-        self.note_locks(node, owner, Some(caller.uid));
+        self.note_locks(node, owner, Some(caller));
         if self.fs.has_new_name(Ino(node.0)) {
             // If a crash lost the new file, the next program would create another one and lock that.
             let fs = self.fs.clone();
             self.runtime.spawn(async move { fs.secure_names(Ino(node.0)).await });
         }
-        self.refresh_mappings(thread, node).await;
-        reply.ok();
+        self.refresh_mappings(thread.0, node).await;
+        Ok(())
     }
 
-    /// Notes an owner's locks on a file in the ledger, and counts them. Without a user, it asks their process.
-    fn note_locks(&self, node: INodeNo, owner: LockOwner, user: Option<u32>) {
+    /// Notes an owner's locks on a file in the ledger, and counts them. Without a caller, it asks their process.
+    fn note_locks(&self, node: INodeNo, owner: LockOwner, caller: Option<&Rights>) {
         let Some(locks) = &self.locks else { return };
         self.handles.note_locks(node.0, owner, || {
             let claims = locks.claims(ObjectId::Inode(node.0), owner.0);
-            let user = || user.or_else(|| procfs::user(claims.first()?.pid)).unwrap_or(NO_USER);
+            let of_process = || Rights::new(Thread(claims.first()?.pid), None).user();
+            let user = || caller.map_or_else(of_process, Rights::user).unwrap_or(NO_USER);
             self.lock_limit.note((node.0, owner.0), claims.len(), user);
             claims
         });
@@ -180,7 +160,7 @@ impl<D: Disk> Context<D> {
     /// Drops outdated pages after a thread acquires a lock, because it will read the previous holder's writes. Loads from a
     /// mapping send no request, so pages that another node has changed must go now.
     async fn refresh_mappings(&self, thread: u32, node: INodeNo) {
-        if !self.cache.may_have_old_pages(node.0, self.siblings.has_others()) {
+        if !self.cache.may_have_old_pages(node.0) {
             return;
         }
         let attributes = self.fs.attributes(self.identity.ino(node)).await;
@@ -191,25 +171,28 @@ impl<D: Disk> Context<D> {
         }
     }
 
-    /// Releases all locks of these owners on a file that was closed.
-    pub(crate) fn close_locks<O>(&self, node: INodeNo, owners: O) -> impl Future<Output = ()> + use<D, O>
+    /// Releases all locks of these owners on a file that was closed. Returns the work that is left, if any.
+    pub(crate) fn close_locks<O>(&self, node: INodeNo, owners: O) -> Option<impl Future<Output = ()> + use<D, O>>
     where
         O: IntoIterator<Item = LockOwner>,
     {
-        let (locks, targets) = (self.locks.clone(), [LockSpace::Flock, LockSpace::Record].map(|space| self.target(node, space)));
-        let (handles, limit) = (self.handles.clone(), self.lock_limit.clone());
-        async move {
-            let Some(locks) = locks else { return };
-            let owners = owners.into_iter().inspect(|owner| handles.note_locks(node.0, *owner, Vec::new));
-            let owners = owners.inspect(|owner| limit.note((node.0, owner.0), 0, || NO_USER));
+        let (locks, object) = (self.locks.as_ref()?, ObjectId::Inode(node.0));
+        let owners = owners.into_iter().inspect(|owner| {
+            self.handles.note_locks(node.0, *owner, Vec::new);
+            self.lock_limit.note((node.0, owner.0), 0, || NO_USER);
+        });
+        let owners: Vec<LockOwner> = owners.filter(|owner| locks.involves(object, owner.0)).collect();
+        let locks = (!owners.is_empty()).then(|| locks.clone())?;
+        Some(async move {
+            let targets = [LockSpace::Flock, LockSpace::Record].map(|space| LockTarget { object, space });
             let each = |owner: LockOwner| targets.map(|target| Box::pin(locks.unlock(target, owner.0, LockRange::ALL)));
             // Send all requests before waiting for the first reply: an owner's number may soon be reused, or take a new lock.
-            let mut asked: Vec<_> = owners.flat_map(each).collect();
+            let mut asked: Vec<_> = owners.into_iter().flat_map(each).collect();
             poll_fn(|context| {
                 asked.retain_mut(|unlocked| unlocked.as_mut().poll(context).is_pending());
                 if asked.is_empty() { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
-        }
+        })
     }
 }

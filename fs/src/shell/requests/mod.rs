@@ -2,14 +2,17 @@
 
 pub(super) mod change;
 pub(super) mod context;
+pub(super) mod door;
 pub(super) mod fuse;
-pub(super) mod gate;
+mod gate;
 pub(super) mod getattr;
 pub(super) mod handles;
 pub(super) mod lock_limit;
 pub(super) mod locks;
 pub(super) mod lost_files;
+mod naming;
 pub(super) mod peer;
+pub(super) mod publish;
 pub(super) mod readdirplus;
 mod readers;
 pub(super) mod rename_race;
@@ -18,3 +21,4 @@ pub(super) mod sync_command;
 pub(super) mod translate;
 mod umount_command;
 pub(super) mod vanished;
+pub(super) mod waits;

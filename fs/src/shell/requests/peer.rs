@@ -1,6 +1,9 @@
 //! The news that a mount gets from its disk, and from the file system's other mounts on this node.
 
 use super::context::Context;
+use super::publish::LEASE_FOR_WARMTH;
+use crate::shell::kernel::cached::Forgotten;
+use crate::store::author::MountId;
 use crate::{Attributes, Ino};
 use cluster::BoxFuture;
 use sld::{Disk, Mode};
@@ -10,8 +13,8 @@ use std::time::Duration;
 
 /// One mount, as the upcalls see it.
 pub(crate) trait Peer: Send + Sync {
-    /// This node gives up an inode's token. `keep`: the mode that it keeps, if any. Returns how long the kernel may still use
-    /// what the token covered.
+    /// This node gives up an inode's token, or has changed the inode past this mount. `keep`: the mode that it keeps, if any.
+    /// Returns how long the kernel may still use what the token covered.
     fn revoked(&self, ino: u64, keep: Option<Mode>) -> Duration;
     /// Attributes of an inode changed on this node, and no reply carries them.
     fn changed(&self, ino: u64);
@@ -30,26 +33,24 @@ pub(crate) trait Peer: Send + Sync {
     fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
     /// All tokens are lost, and the node's lease has already expired.
     fn reset(&self);
-    /// Another mount or an accepted loss may change things without moving a token. Returns how long the kernel may still use what it
+    /// A restart or an accepted loss may change things without moving a token. Returns how long the kernel may still use what it
     /// has cached.
     fn distrust(&self) -> Duration;
+    fn id(&self) -> MountId;
     /// Notes in the ledger that this node still holds its locks.
     fn note_epoch(&self);
 }
 
 impl<D: Disk> Peer for Context<D> {
     fn revoked(&self, ino: u64, keep: Option<Mode>) -> Duration {
+        let node = self.identity.node(crate::Ino(ino));
         if keep.is_some() {
             // Data that was read under the token stays valid while no other node may write.
-            return Duration::ZERO;
+            return if self.cache.share(node) { self.forget_attributes(node) } else { Duration::ZERO };
         }
-        let node = self.identity.node(crate::Ino(ino));
         self.twins.share(Some(node));
         let forgotten = self.cache.revoke(node);
-        let mut wait = forgotten.names;
-        if forgotten.attributes {
-            wait = wait.max(self.forget_attributes(node));
-        }
+        let wait = if forgotten.attributes { self.forget_attributes(node) } else { Duration::ZERO };
         if forgotten.pages {
             self.invalidator.refresh(node, forgotten.revocation);
         }
@@ -98,12 +99,9 @@ impl<D: Disk> Peer for Context<D> {
     }
 
     fn reset(&self) {
-        // The names and attributes that the kernel has cached expired with the node's lease. Invalidating them now would make the
-        // kernel drop replies to requests that have waited for the cluster.
-        self.twins.share(None);
-        let inodes = self.cache.revoke_all();
-        let pages = inodes.into_iter().filter(|(_, forgotten)| forgotten.pages).map(|(ino, f)| (ino, f.revocation));
-        self.invalidator.refresh_all(pages.collect());
+        // All attributes but the warm ones have expired with the node's lease. Invalidating them now would make the kernel drop
+        // replies to requests that have waited for the cluster.
+        self.revoke_all(|forgotten| forgotten.is_warm);
         // This node got no notices of new owners while it was cut off, so it checks all open inodes.
         if let Some(notices) = self.notices.clone() {
             let open = self.fs.open_inodes();
@@ -116,23 +114,41 @@ impl<D: Disk> Peer for Context<D> {
     }
 
     fn distrust(&self) -> Duration {
-        let (mut wait, mut pages) = (Duration::ZERO, Vec::new());
-        self.twins.share(None);
-        for (ino, forgotten) in self.cache.revoke_all() {
-            wait = wait.max(forgotten.names);
-            if forgotten.attributes {
-                wait = wait.max(self.forget_attributes(ino));
-            }
-            pages.extend(forgotten.pages.then_some((ino, forgotten.revocation)));
-        }
-        self.invalidator.refresh_all(pages);
-        wait
+        self.revoke_all(|forgotten| forgotten.attributes)
+    }
+
+    fn id(&self) -> MountId {
+        self.id
     }
 
     fn note_epoch(&self) {
         // Until the session starts, the ledger may have locks that are lost.
         if let Some(locks) = self.locks.as_ref().filter(|_| self.greeting.get().is_some()) {
             self.ledger.note_epoch(locks.epoch());
+        }
+    }
+}
+
+impl<D: Disk> Context<D> {
+    /// Returns how long the kernel may still use the attributes that this invalidates.
+    fn revoke_all(&self, invalidates: impl Fn(Forgotten) -> bool) -> Duration {
+        let (mut wait, mut pages) = (Duration::ZERO, Vec::new());
+        self.twins.share(None);
+        self.cache.revoke_all(|ino, forgotten| {
+            if invalidates(forgotten) {
+                wait = wait.max(self.forget_attributes(ino));
+            }
+            pages.extend(forgotten.pages.then_some((ino, forgotten.revocation)));
+        });
+        self.invalidator.refresh_all(pages);
+        wait
+    }
+
+    /// Forgets the names that have expired, and cools all files before the node's lease ends.
+    pub(crate) fn tend_cache(&self) {
+        self.cache.names().sweep(tokio::time::Instant::now());
+        if self.cache.has_warm() && self.lease() < LEASE_FOR_WARMTH {
+            self.cache.cool_all(|ino| _ = self.forget_attributes(ino));
         }
     }
 }

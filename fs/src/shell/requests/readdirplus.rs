@@ -1,15 +1,16 @@
 //! Lists a directory together with the attributes of its entries (READDIRPLUS).
 //!
 //! Invariants:
-//! - All waiting happens before the kernel gets any name, because names expire within moments.
+//! - All waiting happens before the kernel gets any name, because the record of a name counts from then.
 //!
 //! Excludes: what the kernel may cache afterwards (`cached`); making way for a directory that was moved (`rename_race`).
 
 use super::context::Context;
+use super::publish::{Occasion, Published};
 use super::translate::errno;
-use crate::DirEntry;
 use crate::shell::kernel::cached::{Answer, Moment, ReplyKind};
-use crate::shell::kernel::name_leases::Found;
+use crate::shell::kernel::found::Found;
+use crate::{DirEntry, FileKind};
 use fuser::{Generation, INodeNo, ReplyDirectoryPlus};
 use sld::Disk;
 use std::ffi::OsStr;
@@ -54,33 +55,36 @@ impl<D: Disk> Context<D> {
             }
         }
         // Nothing below waits: the lifetime of the names begins now.
-        let names = self.cache.record_name(start, ino.0, self.lifetime());
+        let has_files = listed.iter().any(|entry| entry.kind == FileKind::File);
+        let (walks, may_cache) = (has_files && self.walkers.looks(thread), !self.cache.is_looked_in(ino.0));
         for entry in listed {
-            // The kernel gets only the type of a damaged inode, with a lifetime of zero. Any use of the inode fails with EIO.
-            let unknown = || identity.unknown(entry.ino, entry.kind);
-            let mut attributes = entry.attributes.as_ref().map_or_else(unknown, |a| identity.attributes(a));
-            let generation = generation_of(&entry);
-            let in_time = entry.attributes.is_some() && !self.cache.is_looked_in(ino.0);
-            let node = attributes.ino;
-            let lifetime = if in_time { names.min(self.lifetime_of(node.0)) } else { Duration::ZERO };
+            let (node, generation) = (INodeNo(identity.node(entry.ino)), generation_of(&entry));
+            let attributes = identity.unknown(entry.ino, entry.kind);
+            let mut shown = Published { attributes, lifetime: Duration::ZERO, name_lifetime: Duration::ZERO };
+            // The kernel takes only the names of `.` and `..`.
             let mut counts = entry.name != ".".as_bytes() && entry.name != "..".as_bytes();
             if counts && self.other_generation(entry.ino, generation).is_some_and(|other| !retired.contains(&(entry.ino, other)))
             {
                 // The inode was removed meanwhile, and the kernel has its successor. With the number 0 it takes only the name.
-                (attributes.ino, counts) = (INodeNo(0), false);
+                (shown.attributes.ino, counts) = (INodeNo(0), false);
             }
-            // The kernel takes only the names of `.` and `..`.
-            let mut ttl = Duration::ZERO;
-            if counts {
-                let found = Some(Found::new(ino.0, &entry.name));
-                let answer = match &entry.attributes {
-                    Some(attributes) => Answer { found, ..self.answer(thread, attributes, true, ReplyKind::Ordinary) },
-                    None => Answer { thread, generation, version: None, looked_up: true, found, how: ReplyKind::Ordinary },
-                };
-                ttl = self.cache.record(start, node.0, answer, lifetime);
+            let place = Some((ino, &*entry.name));
+            match &entry.attributes {
+                _ if !counts => {}
+                Some(attributes) => {
+                    let occasion = Occasion { walks, may_cache, ..Occasion::entry(start, thread, ReplyKind::Ordinary, place) };
+                    shown = self.publish(occasion, attributes);
+                }
+                // The kernel gets only the type of a damaged inode, with a lifetime of zero. Any use of the inode fails with EIO.
+                None => {
+                    let found = Some(Found::new(ino.0, &entry.name));
+                    let answer = Answer { thread, generation, looked_up: true, found, ..Answer::default() };
+                    self.cache.record(start, node.0, answer, Duration::ZERO);
+                }
             }
-            let name = OsStr::from_bytes(&entry.name);
-            if reply.add(node, entry.next_cookie, name, &ttl.min(lifetime), &attributes, Generation(generation)) {
+            let (name, Published { attributes, lifetime, name_lifetime }) = (OsStr::from_bytes(&entry.name), shown);
+            if reply.add_with_ttls(node, entry.next_cookie, name, &lifetime, &name_lifetime, &attributes, Generation(generation))
+            {
                 // The reply is full, and this entry is not in it.
                 if counts {
                     self.cache.take_back(node.0, 1);

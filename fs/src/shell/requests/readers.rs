@@ -3,7 +3,7 @@
 //! A request that stays in the kernel's queue needs no `FUSE_NOTIFY_RESEND`, which can race with signals in the kernel. `fuser`
 //! cannot stop its threads. So each of them rests after its next request, and a *waker* makes requests for the idle ones.
 //!
-//! Invariant: no request of a waker waits at a shut gate. The process could neither end nor replace its program then.
+//! Invariant: no request of a waker waits at a shut door. The process could neither end nor replace its program then.
 
 use crate::shell::kernel::own_fds::use_own_fds;
 use crate::shell::kernel::probe::Device;

@@ -7,10 +7,12 @@
 //! So look-ups by threads in such a call get special care. If a look-up finds an inode that the kernel has just got under another
 //! name, the reply is `ESTALE`. The kernel then restarts the call, and looks up every name without its cache.
 //!
-//! In this retry the kernel looks up the first name before the second. If neither that nor any other look-up found the inode, the
-//! second name gets a normal reply. If one of them did, other nodes are moving the inode back and forth. Then the second name is
-//! looked up again until the moves stop, for a limited time. (On the first try the kernel may look up the second name twice in a
-//! row, if it had something else cached under that name.)
+//! In this retry the kernel looks up the first name just before the second. If both lead to one inode again, other nodes are moving
+//! it back and forth. Then the second name is looked up again until the moves stop, for a limited time. Nothing else gets `ESTALE`,
+//! because the kernel restarts a call only once.
+//!
+//! On the first try the kernel looks a name up twice in a row, if it had something else cached there. The retry looks different:
+//! it asks for the directory's attributes first, because they have no lifetime meanwhile.
 //!
 //! Invariants:
 //! - When this node renames an inode, the new name is recorded here as in the kernel. So renaming a file again and again causes
@@ -25,8 +27,9 @@
 //! - The names in the call itself. They are in the process's memory, and a process could make the reader wait.
 
 use super::context::Context;
+use super::peer::Peer;
 use crate::shell::caller::Thread;
-use crate::shell::kernel::name_leases::Found;
+use crate::shell::kernel::found::Found;
 use crate::{Attributes, FileKind, FsError, Ino};
 use fuser::INodeNo;
 use parking_lot::Mutex;
@@ -52,21 +55,28 @@ const AGAIN: Duration = Duration::from_millis(1);
 struct Mark {
     thread: u32,
     at: Instant,
-    /// The inode, and the name by which it was found.
-    node: u64,
-    found: Found,
-    /// How many times in a row the thread got this reply.
-    retries: u32,
-    /// Another name was looked up since, and (`still`) one of those led to the same inode.
-    second_turn: bool,
-    still: bool,
+    directory: INodeNo,
+    /// The name whose look-up has got `ESTALE`.
+    refused: Option<Found>,
+    stage: Stage,
+    /// The retry's last look-up, with its inode.
+    previous: Option<(Found, u64)>,
 }
 
-/// How to answer a look-up that finds an inode under a second name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SecondReply {
-    /// With `ESTALE`, so that the kernel restarts the call.
+enum Stage {
+    /// The first try, in which the thread has got `ESTALE` this often.
+    First(u32),
     Retry,
+    /// The retry has looked the refused name up. The next walk belongs to another call.
+    Last,
+}
+
+/// How to answer a look-up of a marked thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reply {
+    /// With `ESTALE`, so that the kernel restarts the call.
+    Restart,
     /// With the inode.
     Inode,
     /// With the name's new target, once the name leads elsewhere.
@@ -81,77 +91,112 @@ pub(crate) struct Renames {
 }
 
 impl Renames {
-    /// A thread has looked up a name, which leads to `node`.
-    fn looked_up(&self, thread: u32, found: Found, node: Option<u64>) {
+    /// Works on the marks, unless there are none.
+    fn with<T: Default>(&self, work: impl FnOnce(&mut VecDeque<Mark>) -> T) -> T {
         if self.count.load(Ordering::SeqCst) == 0 {
-            return;
+            return T::default();
         }
         let mut marks = self.marks.lock();
         marks.retain(|mark| mark.at.elapsed() < MARK_LASTS);
-        if let Some(mark) = marks.iter_mut().find(|mark| mark.thread == thread && mark.found != found) {
-            mark.second_turn = true;
-            mark.still |= node == Some(mark.node);
+        let result = work(&mut marks);
+        self.count.store(marks.len(), Ordering::SeqCst);
+        result
+    }
+
+    /// A thread in a rename is about to get `ESTALE`, for a name or for a directory's attributes.
+    pub(crate) fn restart(&self, thread: u32, directory: INodeNo, refused: Option<Found>) {
+        let mut marks = self.marks.lock();
+        marks.retain(|mark| mark.thread != thread);
+        if marks.len() == MARKS_MAX {
+            marks.pop_front();
         }
+        let stage = if refused.is_some() { Stage::First(1) } else { Stage::Retry };
+        marks.push_back(Mark { thread, at: Instant::now(), directory, refused, stage, previous: None });
         self.count.store(marks.len(), Ordering::SeqCst);
     }
 
-    /// A look-up has found an inode under a name other than the one that the kernel has for it.
-    fn second(&self, thread: u32, found: Found, node: u64) -> SecondReply {
-        let mut marks = self.marks.lock();
-        let old = marks.iter().position(|m| m.thread == thread).and_then(|at| marks.remove(at));
-        let old = old.filter(|old| old.node == node && old.found == found && old.at.elapsed() < MARK_LASTS);
-        let (reply, retries) = match old {
-            Some(old) if old.second_turn && old.still => (SecondReply::Other, 0),
-            Some(old) if old.second_turn || old.retries == IN_A_ROW_MAX => (SecondReply::Inode, 0),
-            old => (SecondReply::Retry, old.map_or(0, |old| old.retries) + 1),
-        };
-        if reply == SecondReply::Retry {
-            if marks.len() == MARKS_MAX {
-                marks.pop_front();
+    /// Whether the kernel must ask for a directory's attributes on each walk.
+    pub(crate) fn watch(&self, directory: u64) -> bool {
+        self.with(|marks| marks.iter().any(|mark| mark.directory.0 == directory))
+    }
+
+    /// A thread has asked for a directory's attributes.
+    pub(crate) fn walked(&self, thread: u32) {
+        self.with(|marks| {
+            marks.retain(|mark| mark.thread != thread || mark.stage != Stage::Last);
+            marks
+                .iter_mut()
+                .filter(|mark| mark.thread == thread)
+                .for_each(|mark| (mark.stage, mark.previous) = (Stage::Retry, None));
+        });
+    }
+
+    /// A thread's call looks up no more names.
+    pub(crate) fn end(&self, thread: u32) {
+        self.with(|marks| marks.retain(|mark| mark.thread != thread));
+    }
+
+    /// A thread has found an inode. `None` if the thread has no mark.
+    fn looked_up(&self, thread: u32, found: Found, node: u64) -> Option<Reply> {
+        self.with(|marks| {
+            let mark = marks.iter_mut().find(|mark| mark.thread == thread)?;
+            mark.stage = match (mark.stage, mark.refused == Some(found)) {
+                (Stage::First(times), true) if times < IN_A_ROW_MAX => {
+                    mark.stage = Stage::First(times + 1);
+                    return Some(Reply::Restart);
+                }
+                (Stage::Last, _) | (_, true) => Stage::Last,
+                (_, false) => Stage::Retry,
+            };
+            let is_second_name = mark.previous.is_some_and(|(name, of)| name != found && of == node);
+            if !is_second_name {
+                mark.previous = Some((found, node));
             }
-            marks.push_back(Mark { thread, at: Instant::now(), node, found, retries, second_turn: false, still: false });
-        }
-        self.count.store(marks.len(), Ordering::SeqCst);
-        reply
+            Some(if is_second_name { Reply::Other } else { Reply::Inode })
+        })
     }
 }
 
 impl<D: Disk> Context<D> {
-    /// Returns how to answer a thread that has looked up a name. `arrived`: when the request came.
+    /// Returns how to answer a thread that has looked up a name.
     pub(crate) async fn beside_renames(
         &self,
-        arrived: Instant,
         thread: u32,
         directory: INodeNo,
         name: &[u8],
         result: Result<Attributes, FsError>,
     ) -> Result<Attributes, FsError> {
-        let found = Found::new(directory.0, name);
-        let node_of = |result: &Result<Attributes, FsError>| result.as_ref().ok().map(|a| self.identity.node(a.ino));
-        self.renames.looked_up(thread, found, node_of(&result));
-        let Some(node) = node_of(&result) else { return result };
-        let is_confusing = |cached: Found| match &result {
-            Ok(a) if a.kind == FileKind::Directory => cached != found && cached.is_beside(&found),
-            Ok(a) => cached != found && a.nlink <= 1,
-            Err(_) => false,
+        let attributes = result.inspect_err(|_| self.renames.end(thread))?;
+        let (found, node) = (Found::new(directory.0, name), self.identity.node(attributes.ino));
+        let is_directory = attributes.kind == FileKind::Directory;
+        let is_confusing = |cached: Found| {
+            let has_one_name = if is_directory { cached.is_beside(&found) } else { attributes.nlink <= 1 };
+            cached != found && has_one_name && self.cache.generation(node) == Some(attributes.generation)
         };
-        if !self.cache.cached_name(node, arrived).is_some_and(is_confusing) || !Thread(thread).renames().await {
-            return result;
+        match self.renames.looked_up(thread, found, node) {
+            None if self.cache.name_of(node).is_some_and(is_confusing) && Thread(thread).renames().await => {
+                self.renames.restart(thread, directory, Some(found));
+                self.changed(self.identity.ino(directory).0);
+                Err(self.vanished.note(thread, FsError::Stale))
+            }
+            Some(Reply::Restart) => Err(FsError::Stale),
+            Some(Reply::Other) if is_directory || attributes.nlink <= 1 => {
+                Box::pin(self.find_other(directory, name, attributes.ino)).await
+            }
+            None | Some(Reply::Inode | Reply::Other) => Ok(attributes),
         }
-        match self.renames.second(thread, found, node) {
-            SecondReply::Inode => result,
-            SecondReply::Retry => Err(FsError::Stale),
-            SecondReply::Other => {
-                for _ in 0..AGAIN_MAX {
-                    tokio::time::sleep(AGAIN).await;
-                    let result = self.fs.lookup(self.identity.ino(directory), name).await;
-                    if node_of(&result) != Some(node) {
-                        return result;
-                    }
-                }
-                Err(FsError::Stale)
+    }
+
+    /// Looks up a name until it no longer leads to an inode.
+    async fn find_other(&self, directory: INodeNo, name: &[u8], ino: Ino) -> Result<Attributes, FsError> {
+        for _ in 0..AGAIN_MAX {
+            tokio::time::sleep(AGAIN).await;
+            let result = self.fs.lookup(self.identity.ino(directory), name).await;
+            if !result.as_ref().is_ok_and(|found| found.ino == ino) {
+                return result;
             }
         }
+        Err(FsError::Stale)
     }
 
     /// Call this before the kernel gets an inode at this place. The kernel can have a directory in one place only. If another
@@ -181,57 +226,46 @@ impl<D: Disk> Context<D> {
         });
         let _ = forgotten.await;
     }
-
-    /// Call this before the reply to a rename, upon which the kernel moves its names as well.
-    pub(crate) fn renamed(
-        &self,
-        result: &Result<Option<(Ino, Option<Ino>)>, FsError>,
-        from: (INodeNo, &[u8]),
-        to: (INodeNo, &[u8]),
-    ) {
-        let Ok(Some((moved, back))) = result else { return };
-        let place = |(directory, name): (INodeNo, &[u8])| Found::new(directory.0, name);
-        self.cache.moved(self.identity.node(*moved), place(to));
-        if let Some(back) = back {
-            self.cache.moved(self.identity.node(*back), place(from));
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const HERE: INodeNo = INodeNo(1);
+
     #[tokio::test(start_paused = true)]
     async fn a_repeated_rename_lookup_is_exact() {
-        let (a, b, dir) = (Found::new(1, b"a"), Found::new(2, b"b"), Found::new(3, b"dir"));
+        let (a, b, dir) = (Found::new(1, b"a"), Found::new(1, b"b"), Found::new(3, b"dir"));
         let renames = Renames::default();
         let looked_up = |found, node| renames.looked_up(7, found, node);
-        // The name is looked up twice in a row. Then the first name is gone (and the kernel asks no more), or leads to something
-        // else.
-        assert_eq!((renames.second(7, b, 9), renames.second(7, b, 9)), (SecondReply::Retry, SecondReply::Retry));
-        looked_up(dir, Some(5));
-        looked_up(a, Some(8));
-        assert_eq!(renames.second(7, b, 9), SecondReply::Inode);
-        assert_eq!(renames.count.load(Ordering::SeqCst), 0);
-        // Both names lead to the inode again.
-        assert_eq!(renames.second(7, b, 9), SecondReply::Retry);
-        looked_up(a, Some(9));
-        assert_eq!(renames.second(7, b, 9), SecondReply::Other);
-        // The look-ups were for the first name, in a path without directories.
-        assert_eq!(
-            (renames.second(7, a, 9), renames.second(7, a, 9), renames.second(7, a, 9)),
-            (SecondReply::Retry, SecondReply::Retry, SecondReply::Inode)
-        );
-        // Other threads, other names, and marks that have expired.
-        assert_eq!(
-            (renames.second(7, b, 9), renames.second(8, b, 9), renames.second(7, a, 9)),
-            (SecondReply::Retry, SecondReply::Retry, SecondReply::Retry)
-        );
+        // The name is looked up twice in a row. Then the first name leads to something else.
+        renames.restart(7, HERE, Some(b));
+        assert_eq!(looked_up(b, 9), Some(Reply::Restart));
+        assert_eq!([looked_up(dir, 5), looked_up(a, 8), looked_up(b, 9)], [Some(Reply::Inode); 3]);
+        assert!(renames.watch(1) && !renames.watch(3));
+        renames.walked(7);
+        assert_eq!((looked_up(b, 9), renames.watch(1)), (None, false), "that call has ended");
+        // Both names lead to one inode again.
+        renames.restart(7, HERE, Some(b));
+        assert_eq!([looked_up(a, 9), looked_up(b, 9)], [Some(Reply::Inode), Some(Reply::Other)]);
+        // Other threads, and marks that have expired.
+        assert_eq!(renames.looked_up(8, b, 9), None);
         tokio::time::advance(MARK_LASTS).await;
-        looked_up(b, Some(1));
-        assert_eq!(renames.count.load(Ordering::SeqCst), 0);
-        (0..200).for_each(|thread| _ = renames.second(thread, a, 9));
+        assert_eq!(looked_up(b, 9), None);
+        (0..200).for_each(|thread| renames.restart(thread, HERE, None));
         assert_eq!(renames.marks.lock().len(), MARKS_MAX);
+    }
+
+    #[test]
+    fn a_retry_never_restarts_again() {
+        let (a, b) = (Found::new(1, b"a"), Found::new(1, b"b"));
+        for refused in [Some(a), Some(b), None] {
+            let renames = Renames::default();
+            renames.restart(7, HERE, refused);
+            renames.walked(7);
+            // Another node has replaced the target since.
+            assert_eq!([renames.looked_up(7, a, 8), renames.looked_up(7, b, 10)], [Some(Reply::Inode); 2]);
+        }
     }
 }

@@ -11,7 +11,9 @@
 
 use super::context::Context;
 use crate::shell::caller::Thread;
-use crate::{Attributes, Caller, FsError, Ino, NewNode, OpenFlags};
+use crate::shell::kernel::cached::ReplyKind;
+use crate::{Attributes, Caller, FileKind, FsError, Ino, NewNode, OpenFlags};
+use nix::libc;
 use parking_lot::Mutex;
 use sld::Disk;
 use std::collections::VecDeque;
@@ -47,6 +49,11 @@ impl Vanished {
             self.is_second(thread);
         }
         error
+    }
+
+    /// Whether the kernel would restart the thread's call after `ESTALE`. The caller must then reply with that.
+    pub(crate) fn restart(&self, thread: u32) -> bool {
+        thread != 0 && !self.is_second(thread)
     }
 
     /// Forgets a thread whose call has succeeded.
@@ -121,24 +128,31 @@ impl<D: Disk> Context<D> {
     }
 
     /// Creates a file for a call that found none. Another node may have made it since. Unless the call is exclusive, the kernel
-    /// must then restart it, check the permissions of that file and open it.
+    /// must then restart it, check the permissions of that file and open it. Returns the kind of the reply as well.
     pub(crate) async fn make_file(
         &self,
         caller: &Caller,
         dir: Ino,
         name: &[u8],
         mode: u32,
-        exclusive: bool,
-    ) -> Result<Attributes, FsError> {
+        flags: fuser::OpenFlags,
+    ) -> Result<(Attributes, ReplyKind), FsError> {
         for turn in 0..=TRIES_MAX {
             match self.by_name(caller.pid, self.fs.make(caller, dir, name, NewNode::File, mode)).await {
-                Err(FsError::Exists) if !exclusive => {}
-                made => return made,
+                Err(FsError::Exists) if flags.0 & libc::O_EXCL == 0 => {}
+                made => return made.map(|made| (made, ReplyKind::New)),
             }
             if turn == 0 && !self.vanished.is_second(caller.pid) {
                 return Err(FsError::Stale);
             }
-            // Since the first attempt, other nodes have removed and recreated the file. Nothing signals that the name is free.
+            // The kernel has restarted the call already. It checks and truncates nothing of a file that it believes to be new.
+            if let Ok(found) = Box::pin(self.fs.lookup(dir, name)).await
+                && (found.kind, found.uid, found.mode & 0o600) == (FileKind::File, caller.uid, 0o600)
+                && (flags.0 & libc::O_TRUNC == 0 || found.size == 0)
+            {
+                return Ok((found, ReplyKind::Forced));
+            }
+            // Nothing signals that the name is free.
             tokio::time::sleep(PAUSE).await;
         }
         Err(FsError::Stale)

@@ -1,9 +1,10 @@
 //! The part of the record that the next daemon needs. It treats every inode as revoked.
 
-use super::{Inode, KernelCache};
+use super::{Cached, Inode, KernelCache};
 use crate::Attributes;
 use crate::shell::outlive::ledger::Known;
 use std::collections::BTreeMap;
+use tokio::time::Instant;
 
 /// The last attributes of the removed inodes that the kernel still knows.
 pub(crate) type Removed = BTreeMap<u64, Attributes>;
@@ -12,7 +13,9 @@ impl KernelCache {
     pub(crate) fn all_removed(&self) -> Removed {
         let mut all = Removed::new();
         for shard in &self.shards {
-            all.extend(shard.lock().iter().filter_map(|(node, inode)| Some((*node, **inode.rest.as_ref()?.remains.as_ref()?))));
+            all.extend(
+                shard.lock().inodes.iter().filter_map(|(node, inode)| Some((*node, **inode.rest.as_ref()?.remains.as_ref()?))),
+            );
         }
         all
     }
@@ -24,14 +27,16 @@ impl KernelCache {
         self.ledger.know(&mut inode.slot, Known { node, generation, lookups, is_file, has_pages });
     }
 
-    /// Takes over the inodes in the ledger. `attributes` says whether the kernel may still have cached theirs.
+    /// Takes over the inodes and names in the ledger. `attributes` says whether the kernel may still have cached theirs.
     pub(crate) fn revive(&self, attributes: bool, removed: &Removed) {
+        let attributes = if attributes { Cached::Briefly } else { Cached::No };
         for (slot, Known { node, generation, lookups, is_file, has_pages }) in self.ledger.known() {
             let mut inode = Inode { generation, lookups, is_file, has_pages, slot: Some(slot), attributes, ..Inode::default() };
             if let Some(last) = removed.get(&node) {
                 inode.rest().remains = Some(Box::new(*last));
             }
-            self.shard(node).lock().insert(node, Box::new(inode));
+            self.shard(node).lock().inodes.insert(node, Box::new(inode));
         }
+        self.names().revive(Instant::now(), |node| self.generation(node));
     }
 }

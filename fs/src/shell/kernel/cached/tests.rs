@@ -6,7 +6,7 @@ const TTL: Duration = Duration::from_secs(1);
 
 /// The reply to a thread about a file with data of this version.
 fn answer(thread: u32, version: u64) -> Answer {
-    Answer { thread, generation: 1, version: Some(version), looked_up: false, found: None, how: ReplyKind::Ordinary }
+    Answer { thread, generation: 1, version: Some(version), ..Answer::default() }
 }
 
 fn look_up(thread: u32, version: u64) -> Answer {
@@ -189,10 +189,10 @@ async fn changes_wait_for_a_running_probe() {
 #[test]
 fn a_read_waits_after_a_remote_truncation() {
     let cache = KernelCache::new(Arc::default());
-    let append = |alone| cache.change(7, 2, Some(Append { end: 15, alone })).0.expect("it is known");
+    let append = || cache.change(7, 2, Some(15)).0.expect("it is known");
     let doubtful = || cache.doubt(7, 1, data(1));
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-    let first = append(true);
+    let first = append();
     assert!(!doubtful(), "the append ends where the kernel expects");
     cache.revoke(7);
     assert_eq!(ask(&cache, 1, true), NextStep::Retry);
@@ -200,8 +200,9 @@ fn a_read_waits_after_a_remote_truncation() {
     assert!(doubtful());
     assert_eq!(ask(&cache, 1, true), NextStep::Done, "it has failed");
     assert!(!doubtful());
-    let _second = append(false);
-    assert!(doubtful(), "another mount may have truncated the file");
+    cache.revoke(7);
+    let _second = append();
+    assert_eq!(ask(&cache, 1, true), NextStep::Retry, "the kernel has computed the end from an old size");
 }
 
 #[test]
@@ -269,7 +270,7 @@ fn lost_tokens_invalidate_all_versions() {
     cache.record(cache.begin(), 7, look_up(1, 3), TTL);
     cache.record_pages(7, 1, 3);
     assert!(!cache.is_behind(7, data(3)));
-    cache.revoke_all();
+    cache.revoke_all(|_, _| ());
     assert!(cache.is_behind(7, data(3)) && !cache.keeps_pages(7, 2, 3));
 }
 
@@ -334,83 +335,6 @@ fn a_new_generation_starts_fresh() {
     assert!(cache.contains(7));
     cache.forget(7, 1);
     assert!(!cache.contains(7));
-}
-
-#[tokio::test(start_paused = true)]
-async fn names_expire_in_shared_directories() {
-    let cache = KernelCache::new(Arc::default());
-    let send = || cache.record_name(cache.begin(), 1, TTL);
-    cache.record(cache.begin(), 1, Answer { version: None, ..look_up(0, 0) }, TTL);
-    assert_eq!(send(), name_leases::LIFETIME);
-    tokio::time::advance(name_leases::LIFETIME).await;
-    assert_eq!(cache.revoke(1).names, name_leases::RUN_OUT - name_leases::LIFETIME);
-    assert_eq!(cache.revoke(1).names, Duration::ZERO);
-    assert_eq!(send(), Duration::ZERO);
-    tokio::time::advance(name_leases::SHARED * 2).await;
-    assert_eq!(send(), name_leases::LIFETIME);
-    assert_eq!(cache.revoke(1).names, name_leases::RUN_OUT);
-    // The pause was too short again.
-    tokio::time::advance(name_leases::SHARED * 3).await;
-    assert_eq!(send(), Duration::ZERO);
-    tokio::time::advance(name_leases::SHARED).await;
-    assert_eq!(send(), name_leases::LIFETIME);
-    // No node has to wait for names that were sent long ago.
-    tokio::time::advance(name_leases::SHARED_MAX).await;
-    assert_eq!(cache.revoke(1).names, Duration::ZERO);
-    tokio::time::advance(name_leases::SHARED).await;
-    assert_eq!(send(), name_leases::LIFETIME);
-}
-
-#[tokio::test(start_paused = true)]
-async fn shared_directories_disable_name_caching() {
-    let cache = KernelCache::new(Arc::default());
-    for directory in [1, 2, 3] {
-        cache.record(cache.begin(), directory, Answer { version: None, ..look_up(0, 0) }, TTL);
-    }
-    let send = |directory| cache.record_name(cache.begin(), directory, TTL);
-    cache.inherit(1, 2);
-    assert_eq!(send(2), name_leases::LIFETIME, "nobody changes the first one");
-    cache.revoke(1);
-    cache.inherit(1, 3);
-    assert_eq!((send(3), cache.revoke(3).names), (Duration::ZERO, Duration::ZERO), "nobody has to wait");
-    tokio::time::advance(name_leases::SHARED * 2).await;
-    cache.inherit(1, 3);
-    assert_eq!(send(3), name_leases::LIFETIME, "other nodes have stopped changing the parent");
-}
-
-#[tokio::test(start_paused = true)]
-async fn cached_names_follow_renames() {
-    let cache = KernelCache::new(Arc::default());
-    for directory in [1, 2, 3] {
-        cache.record(cache.begin(), directory, Answer { version: None, ..look_up(0, 0) }, TTL);
-    }
-    let send = |directory| cache.record_name(cache.begin(), directory, TTL);
-    drop(cache.move_name(1, 2));
-    assert_eq!(cache.revoke(2).names, Duration::ZERO, "nothing was sent");
-    tokio::time::advance(name_leases::SHARED).await;
-    assert_eq!(send(1), name_leases::LIFETIME);
-    tokio::time::advance(name_leases::LIFETIME).await;
-    assert!(cache.move_name(1, 1).is_none());
-    drop(cache.move_name(1, 2));
-    assert_eq!(cache.revoke(2).names, name_leases::RUN_OUT - name_leases::LIFETIME);
-    // Other nodes use the second directory. From now on no names are cached in the first one, from where they would be moved to
-    // the second.
-    drop(cache.move_name(1, 2));
-    assert_eq!(cache.revoke(2).names, name_leases::RUN_OUT - name_leases::LIFETIME);
-    assert_eq!(send(1), Duration::ZERO);
-    // This lasts for a while, however many names are moved.
-    (0..3).for_each(|_| drop(cache.move_name(1, 2)));
-    tokio::time::advance(name_leases::RUN_OUT).await;
-    cache.revoke(2);
-    drop(cache.move_name(1, 2));
-    assert_eq!(cache.revoke(2).names, Duration::ZERO);
-    tokio::time::advance(name_leases::SHARED * 2).await;
-    assert_eq!(send(1), name_leases::LIFETIME);
-    // No names are cached until the reply to a move.
-    let moving = cache.move_name(1, 3);
-    assert_eq!(send(1), Duration::ZERO);
-    drop(moving);
-    assert_eq!(send(1), name_leases::LIFETIME);
 }
 
 #[test]

@@ -1,0 +1,45 @@
+//! Finds out whether the kernel may cache that a name is missing.
+//!
+//! Some versions of Linux ignore a notification about such a name, and say that they have not found it. The kernel remembers a
+//! missing name even without a lifetime. So the first look-ups that find nothing serve as trials.
+
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// One trial can succeed by chance, if it meets a name that another node has just removed.
+const PROOFS: u8 = 2;
+/// The pause between two trials begins with this time, and grows by it.
+const PAUSE: Duration = Duration::from_millis(3);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The time that the kernel gets for the reply, before the trial.
+pub(crate) const DELAY: Duration = Duration::from_millis(2);
+
+#[derive(Debug, Default)]
+pub(crate) struct Trials {
+    proofs: AtomicU8,
+    /// When the last trial began, and the pause after it.
+    last: Mutex<Option<(Instant, Duration)>>,
+}
+
+impl Trials {
+    pub(crate) fn have_passed(&self) -> bool {
+        self.proofs.load(Relaxed) >= PROOFS
+    }
+
+    /// Whether the caller should make a trial now.
+    pub(crate) fn is_due(&self) -> bool {
+        let mut last = self.last.lock();
+        let is_due = last.is_none_or(|(began, pause)| began.elapsed() >= pause);
+        if is_due {
+            *last = Some((Instant::now(), last.map_or(PAUSE, |(_, pause)| PAUSE_MAX.min(pause + PAUSE))));
+        }
+        is_due
+    }
+
+    /// The kernel has found a missing name.
+    pub(crate) fn pass(&self) {
+        let _ = self.proofs.fetch_update(Relaxed, Relaxed, |proofs| proofs.checked_add(1));
+    }
+}
