@@ -61,7 +61,7 @@ impl Commands {
     async fn answer(self: &Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: &mpsc::Sender<Answer>) -> Outcome<Answer> {
         self.guard_services(&request).await?;
         match request {
-            Request::Ping => Ok(Answer::done("")),
+            Request::Ping | Request::KnowsHiddenRoots => Ok(Answer::done("")),
             Request::Status => Ok(Answer::Status(Box::new(self.status().await))),
             Request::Events { since, follow } => {
                 self.events(since, follow, answers).await;
@@ -113,10 +113,10 @@ impl Commands {
             Request::Mkfs(order) => self.mkfs(order, None).await.map(Answer::done),
             Request::MkfsWithSpread(order, key) => self.mkfs(order, Some(key)).await.map(Answer::done),
             Request::NodeLabel { node, labels } => self.node.label(&node, &labels, answers).await.map(Answer::done),
-            Request::Mount { fs, dir, options } => {
+            Request::Mount { fs, dir, options, hidden_root } => {
                 let fd = fd.ok_or_else(|| Failure::new("the mount request came without a file descriptor of /dev/fuse"))?;
                 let mounts = self.mounts.clone();
-                let served = in_full(async move { mounts.mount(&fs, &dir, options, fd).await });
+                let served = in_full(async move { mounts.mount(&fs, &dir, options, fd, hidden_root).await });
                 tokio::pin!(served);
                 loop {
                     tokio::select! {

@@ -26,6 +26,11 @@ check() {
     [ "$(cat /tmp/wal)" = wal ] || return 1
     [ "$(sqlite3 $dir/n2/base 'select count(*) from t')" = 3 ] || return 1
     echo "mappings (SQLite in WAL mode): good"
+    # Each kernel needs its own way to attach a mount, and to replace a dead one.
+    pulsar dev stop 1 --dir $dir >/dev/null && pulsar dev start 1 --dir $dir >/dev/null || return 1
+    grep $dir/n1 /proc/self/mountinfo
+    [ "$(cat $dir/n1/file)" = hello ] && [ "$(stat -c %i $dir/n1)" = 1 ] || return 1
+    echo "stop and start: good"
     pulsar dev down --dir $dir >/dev/null
 }
 if check; then echo "all is well"; else tail -n 20 $dir/state/n1/data/pulsard.log; fi

@@ -175,7 +175,12 @@ pub enum Request {
         dir: PathBuf,
         /// Its mount options. The next daemon mounts it again with these.
         options: Vec<String>,
+        /// Whether the mount has a hidden root. The command attaches such a mount while it waits for the answer.
+        #[serde(default)]
+        hidden_root: bool,
     },
+    /// Check that the daemon knows hidden roots, and the prefix in the source of a mount. Older daemons answer with an error.
+    KnowsHiddenRoots,
     /// Report that the options of a mount have changed.
     Remount {
         /// The mount point.

@@ -91,7 +91,7 @@ impl Mounts {
         let mut lost = self.node.locks().0.reclaim(claims, self.node.grants_after(remains.epoch())).await;
         lost.extend(remains.spoiled());
         let _recorded = Inherited::new(&self.node, &mounted.fs, ledger.unsaved().into_keys().collect());
-        let session = Session { fuse: parcel.fuse, predecessor: Some(remains), ledger, holder: Some(holder) };
+        let session = Session { fuse: parcel.fuse, predecessor: Some(remains), ledger, holder: Some(holder), hidden_root: None };
         self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await.map(|()| lost.len())
     }
 }

@@ -11,7 +11,9 @@
 //! - A record from before the last boot is stale, because fstab mounts again at boot.
 
 pub mod anchor;
+pub mod attacher;
 mod bars;
+pub mod binds;
 mod crash;
 pub(crate) mod descriptors;
 pub mod holder;
@@ -20,6 +22,7 @@ mod inner;
 pub mod loss_notes;
 pub mod restart;
 pub mod table;
+pub mod utab;
 mod writable;
 
 pub(super) use crash::Held;
@@ -31,7 +34,7 @@ use crate::settings::{LOCKS_PER_USER, Settings, write_atomically};
 use cluster::config::Config;
 use cluster::{BoxFuture, FsId, Layer};
 use fs::ops::Opens;
-use fs::shell::{Ledger, MountHandle, Paused, Remains, ServeOptions, Server, Unmount};
+use fs::shell::{Begun, HiddenRoot, Ledger, MountHandle, Paused, Remains, ServeOptions, Server, Unmount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node::failure::{Context, Failure, Outcome};
 use node::report::events::{EventLog, Kind};
@@ -93,12 +96,20 @@ struct Session {
     ledger: Arc<Ledger>,
     /// The holder that a previous daemon has started. It keeps the mount if this daemon fails to start.
     holder: Option<MountHolder>,
+    /// For a new mount that another process has yet to put on its directory.
+    hidden_root: Option<HiddenRoot>,
 }
 
 impl Session {
-    fn new(fuse: OwnedFd) -> Session {
+    fn new(fuse: OwnedFd, is_detached: bool) -> Session {
         let ledger = Ledger::create().inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
-        Session { fuse, predecessor: None, ledger: Arc::new(ledger.unwrap_or_default()), holder: None }
+        Session {
+            fuse,
+            predecessor: None,
+            ledger: Arc::new(ledger.unwrap_or_default()),
+            holder: None,
+            hidden_root: is_detached.then(HiddenRoot::default),
+        }
     }
 }
 
@@ -299,13 +310,20 @@ impl Mounts {
     ///
     /// # Errors
     /// If there is no such file system, or it cannot be opened.
-    pub async fn mount(self: &Arc<Self>, fs: &str, dir: &Path, options: Vec<String>, fuse: OwnedFd) -> Outcome<()> {
+    pub async fn mount(
+        self: &Arc<Self>,
+        fs: &str,
+        dir: &Path,
+        options: Vec<String>,
+        fuse: OwnedFd,
+        is_detached: bool,
+    ) -> Outcome<()> {
         if self.node.is_leaving() {
             return Err(Failure::new("this node is leaving its cluster: 'pulsar node remove NAME --cancel' keeps it"));
         }
         // An earlier mount in this place must not come back, unless this one fails.
         let before: Vec<Remembered> = self.state.lock().missing.extract_if(.., |missing| missing.dir == dir).collect();
-        let served = self.serve(fs, dir, options, Session::new(fuse)).await;
+        let served = self.serve(fs, dir, options, Session::new(fuse, is_detached)).await;
         match served {
             Ok(()) => self.anchor(dir).dismiss(),
             Err(_) => self.state.lock().missing.extend(before),
@@ -314,7 +332,7 @@ impl Mounts {
     }
 
     async fn serve(self: &Arc<Self>, fs: &str, dir: &Path, options: Vec<String>, session: Session) -> Outcome<()> {
-        let Session { fuse, predecessor, ledger, holder } = session;
+        let Session { fuse, predecessor, ledger, holder, hidden_root } = session;
         let server = self.server(fs).await?;
         // That may have taken long, and the user may have unmounted it meanwhile.
         if predecessor.is_none() && is_unmounted(&fuse) {
@@ -331,6 +349,7 @@ impl Mounts {
             locks_per_user: self.locks_per_user,
             notices: Some(self.node.notices()),
             ledger: ledger.clone(),
+            hidden_root: hidden_root.clone(),
             ..ServeOptions::default()
         };
         let for_holder = fuse.try_clone().context(|| format!("cannot serve {fs}"))?;
@@ -343,15 +362,23 @@ impl Mounts {
         };
         if greeted.is_err() {
             drop(delay);
-            end(dir, None, handle).await;
+            // A detached mount ends with its last descriptor. A mount on its directory is another one.
+            if hidden_root.is_none() {
+                end(dir, None, handle).await;
+            }
             return greeted;
+        }
+        let (mut holds, mut delay) = (self.holds().await, Some(delay));
+        if let Some(hidden_root) = hidden_root {
+            // The mount needs replies before it can reach its directory.
+            delay = None;
+            until_attached(&hidden_root, &handle).await.context(|| format!("cannot mount {fs} on {}", dir.display()))?;
         }
         let mut here: Vec<_> =
             table::mounted()?.into_iter().filter(|m| m.dir == dir && m.source == fs).map(|m| m.device).collect();
         let device = table::mounted_at(dir)?.map_or_else(|| ELSEWHERE.into(), |m| m.device);
         here.retain(|other| *other != device);
         let mounted = Remembered { fs: fs.into(), dir: dir.to_path_buf(), options, device, below: here.pop() };
-        let mut holds = self.holds().await;
         let hold = self.hold(&mounted, for_holder, ledger.clone(), holder, has_crashed);
         let id = {
             let mut state = self.state.lock();
@@ -575,8 +602,17 @@ impl Mounts {
             Some(_) => table::replace_dead(&fs, &dir, &at_first),
             None => table::mount_kernel(&fs, &dir, &at_first),
         });
-        let fuse = mounting.await.context(|| "the daemon is stopping".into())??;
-        self.serve(&mounted.fs, &mounted.dir, options.kept.clone(), Session::new(fuse)).await?;
+        let Begun { fuse, detached } = mounting.await.context(|| "the daemon is stopping".into())??;
+        let cover = there()?.map(|cover| cover.device);
+        let attacher = detached.map(|mount| attacher::start(mount, &mounted.dir, cover.as_deref())).transpose()?;
+        self.serve(&mounted.fs, &mounted.dir, options.kept.clone(), Session::new(fuse, attacher.is_some())).await?;
+        if let Some(mut attacher) = attacher {
+            // It keeps the mount busy.
+            let _ = attacher.wait().await;
+        }
+        if let Err(e) = tokio::task::block_in_place(|| utab::note(&mounted.dir, &options.kept)) {
+            tracing::warn!("cannot note the option _netdev of {}: {e}", mounted.dir.display());
+        }
         self.restore_inner(&mounted.dir, &options, inner).await
     }
 
@@ -599,6 +635,16 @@ impl Mounts {
             });
         }
         while ending.join_next().await.is_some() {}
+    }
+}
+
+/// Waits until another process has put a detached mount on its directory.
+async fn until_attached(hidden_root: &HiddenRoot, handle: &Served) -> Result<(), &'static str> {
+    tokio::select! {
+        biased;
+        () = hidden_root.attached() => Ok(()),
+        _ = handle.ended() => Err("the process that mounts has given up"),
+        () = tokio::time::sleep(GREETING) => Err("the process that mounts did not finish in time"),
     }
 }
 

@@ -105,7 +105,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
         let holder =
             take(&|name| name.starts_with(&holder)).and_then(|(name, fd)| MountHolder::inherit(&name[holder.len()..], fd));
         let predecessor = Some(Remains::after_restart(&ledger, farewell)?);
-        mounts.push(Handed { mounted, session: Session { fuse, predecessor, ledger: ledger.into(), holder } });
+        mounts.push(Handed { mounted, session: Session { fuse, predecessor, ledger: ledger.into(), holder, hidden_root: None } });
     }
     Ok(Inherited { locks, opens, mounts })
 }

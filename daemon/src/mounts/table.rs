@@ -3,10 +3,9 @@
 //!
 //! Excludes: the meaning of each option (`fs::shell::MountOptions`).
 
-use fs::shell::Unmount;
+use fs::shell::{Begun, SOURCE_PREFIX, Unmount};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use std::collections::BTreeSet;
-use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
@@ -70,13 +69,12 @@ pub fn check_possible() -> Outcome<()> {
     }
 }
 
-/// Mounts in this process's namespace. Returns the descriptor on which the file system must be served. Until it is served,
-/// every program that touches the mount waits.
+/// Begins a mount in this process's namespace.
 ///
 /// # Errors
 /// If the kernel refuses.
-pub fn mount_kernel(fs: &str, dir: &Path, options: &MountOptions) -> Outcome<OwnedFd> {
-    fs::shell::mount(fs, dir, &options.parsed).map_err(|e| {
+pub fn mount_kernel(fs: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
+    fs::shell::begin(fs, dir, &options.parsed).map_err(|e| {
         let hint = match e.raw_os_error() {
             Some(nix::libc::ENOENT) => "; create the directory first",
             Some(nix::libc::ENOTDIR) => "; choose a directory",
@@ -92,7 +90,7 @@ pub fn mount_kernel(fs: &str, dir: &Path, options: &MountOptions) -> Outcome<Own
 ///
 /// # Errors
 /// If the kernel refuses.
-pub fn replace_dead(fs: &str, dir: &Path, options: &MountOptions) -> Outcome<OwnedFd> {
+pub fn replace_dead(fs: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
     let replaced = fs::shell::replace(fs, dir, &options.parsed, true);
     replaced.context(|| format!("cannot replace the dead mount of {fs} on {}", dir.display()))
 }
@@ -105,8 +103,6 @@ pub fn take_away(dir: &Path) -> Outcome<()> {
     // With `Lazy`, the kernel would send the daemon a last request and wait for the reply.
     fs::shell::unmount(dir, Unmount::Abort).context(|| format!("cannot unmount {}", dir.display()))
 }
-
-const MOUNTS: &str = "/proc/thread-self/mountinfo";
 
 /// Runs `body` in another mount namespace, if one is given as a file like /proc/PID/ns/mnt.
 ///
@@ -133,21 +129,27 @@ pub struct Mounted {
     pub ids: (u32, u32),
     /// `major:minor` of the mounted device.
     pub device: String,
+    /// The directory of its file system that it shows.
+    pub root: PathBuf,
     /// The directory on which it is mounted.
     pub dir: PathBuf,
     /// The file system type, such as `fuse.pulsarfs`.
     pub fs_type: String,
-    /// Its source, which is the name of our file system.
+    /// Its source, without our prefix. For our mounts that is the name of the file system.
     pub source: String,
     /// Its flags, as options of `mount -o`.
     pub flags: Vec<String>,
+    /// The group of mounts with which it shares new inner mounts.
+    pub shared: Option<u32>,
+    /// The group from which it only receives them.
+    pub master: Option<u32>,
 }
 
 impl Mounted {
     /// The mount's present flags, and those of its earlier options that are no flags.
     #[must_use]
     pub fn options(&self, earlier: &[String]) -> Vec<String> {
-        earlier.iter().filter(|option| option.contains("context=")).chain(&self.flags).cloned().collect()
+        earlier.iter().filter(|option| option.contains("context=") || *option == "_netdev").chain(&self.flags).cloned().collect()
     }
 
     /// The directories in this mount that have mounts, also those in inner mounts. Each comes after its ancestors.
@@ -180,7 +182,13 @@ pub fn mounted() -> Outcome<Vec<Mounted>> {
 
 fn all_mounts() -> Outcome<Vec<Mounted>> {
     // These are the mounts of this thread, which may have entered another namespace.
-    let text = std::fs::read(MOUNTS).context(|| format!("cannot read {MOUNTS}"))?;
+    mounts_of(Path::new("/proc/thread-self"))
+}
+
+/// All mounts that a process or a thread sees, given its directory in /proc.
+pub(super) fn mounts_of(process: &Path) -> Outcome<Vec<Mounted>> {
+    let file = process.join("mountinfo");
+    let text = std::fs::read(&file).context(|| format!("cannot read {}", file.display()))?;
     Ok(text.split(|b| *b == b'\n').filter_map(parse_mountinfo).collect())
 }
 
@@ -199,17 +207,21 @@ fn parse_mountinfo(line: &[u8]) -> Option<Mounted> {
     let mut number = || std::str::from_utf8(words.next()?).ok()?.parse().ok();
     let ids = (number()?, number()?);
     let device = String::from_utf8(words.next()?.to_vec()).ok()?;
-    let dir = PathBuf::from(std::ffi::OsString::from_vec(unescape(words.nth(1)?)));
+    let mut path = || Some(PathBuf::from(std::ffi::OsString::from_vec(unescape(words.next()?))));
+    let (root, dir) = (path()?, path()?);
     let own = String::from_utf8_lossy(words.next()?);
-    let mut rest = words.skip_while(|w| *w != b"-").skip(1);
-    let fs_type = String::from_utf8(rest.next()?.to_vec()).ok()?;
-    let source = String::from_utf8_lossy(&unescape(rest.next()?)).into_owned();
-    let shared = String::from_utf8_lossy(rest.next()?);
+    let tags: Vec<_> = words.by_ref().take_while(|w| *w != b"-").map(String::from_utf8_lossy).collect();
+    let group = |kind: &str| tags.iter().find_map(|tag| tag.strip_prefix(kind)?.parse().ok());
+    let fs_type = String::from_utf8(words.next()?.to_vec()).ok()?;
+    let source = String::from_utf8_lossy(&unescape(words.next()?)).into_owned();
+    // The mounts of older versions have no prefix.
+    let source = source.strip_prefix(SOURCE_PREFIX).unwrap_or(&source).to_owned();
+    let shared = String::from_utf8_lossy(words.next()?);
     // The kernel shows some flags for the mount, and some for its file system. It has no word for `strictatime`.
     let shared = shared.split(',').filter(|flag| ["ro", "lazytime"].contains(flag));
     let strict = own.split(',').all(|flag| !["relatime", "noatime"].contains(&flag)).then_some("strictatime");
     let flags = own.split(',').chain(shared).chain(strict).map(String::from).collect();
-    Some(Mounted { ids, device, dir, fs_type, source, flags })
+    Some(Mounted { ids, device, root, dir, fs_type, source, flags, shared: group("shared:"), master: group("master:") })
 }
 
 /// Decodes octal escapes such as `\040`, which the kernel uses for whitespace.
@@ -262,6 +274,8 @@ mod tests {
         let line = br"36 35 0:98 / /mnt/a\040b rw,noatime shared:1 master:2 - fuse.pulsarfs data rw,user_id=0";
         let m = parse_mountinfo(line).unwrap();
         assert_eq!((m.device.as_str(), m.dir.to_str(), m.source.as_str()), ("0:98", Some("/mnt/a b"), "data"));
+        assert_eq!((m.shared, m.master), (Some(1), Some(2)));
+        assert_eq!(parse_mountinfo(b"2 1 0:9 /root /m rw - t pulsar:data rw").unwrap().source, "data");
         assert!(parse_mountinfo(b"").is_none());
     }
 

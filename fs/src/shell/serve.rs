@@ -24,6 +24,7 @@ use super::requests::context::Context;
 use super::requests::door::Door;
 use super::requests::fuse::Fuse;
 use super::requests::handles::Handles;
+use super::requests::hidden_root::HiddenRoot;
 use super::requests::lock_limit::LockLimit;
 use super::requests::lost_files::LostFiles;
 use super::requests::peer::{Peer, SiblingMounts};
@@ -74,6 +75,8 @@ pub struct ServeOptions {
     pub access_times: AccessTimes,
     /// Keeps what the next daemon needs.
     pub ledger: Arc<Ledger>,
+    /// For a new mount that is still [`Detached`](super::Detached).
+    pub hidden_root: Option<HiddenRoot>,
 }
 
 impl Default for ServeOptions {
@@ -88,6 +91,7 @@ impl Default for ServeOptions {
             stuck: Arc::new(|| Duration::ZERO),
             access_times: AccessTimes::default(),
             ledger: Arc::default(),
+            hidden_root: None,
         }
     }
 }
@@ -163,10 +167,12 @@ impl<D: Disk> Server<D> {
         let runtime = Handle::current();
         self.keep_access_times(options.access_times);
         let (cache, door) = (Arc::new(KernelCache::new(options.ledger.clone())), Arc::<Door>::default());
-        let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &door, options.directory.clone(), runtime.clone())?;
+        let hidden = HiddenRoot::of(options.hidden_root, &options.ledger);
+        let identity = Identity::new(self.fs.root(), hidden.clone(), cache.clone());
+        let root = identity.root_node();
+        let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &door, options.directory.clone(), root, runtime.clone())?;
         let (stop, stopped) = watch::channel(false);
         let (state, states) = watch::channel(State::Starting);
-        let identity = Identity::new(self.fs.root(), cache.clone());
         let siblings = SiblingMounts::join(&self.mounts.live);
         let handles = Arc::new(Handles::new(options.ledger.clone()));
         if let Some((locks, _)) = &options.locks {
@@ -267,6 +273,9 @@ impl<D: Disk> Server<D> {
                     let (device, cx) = (device.clone(), cx.clone());
                     // This runs in a separate thread, because it accesses the mount.
                     std::thread::Builder::new().name("pulsar-tune".to_owned()).spawn(move || {
+                        if hidden.is_some_and(|hidden| !cx.runtime.block_on(hidden.attached_before(cx.stop.clone()))) {
+                            return;
+                        }
                         let Some(found) = mount::device(&directory) else { return };
                         cx.invalidator.found(found);
                         mount::raise_read_ahead(found);

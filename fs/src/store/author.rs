@@ -92,7 +92,7 @@ mod tests {
         let f = fixture(&[1000]).await;
         let (root, caller) = (f.fs.root(), Caller::default());
         let other = f.fs.make(&caller, root, b"other", NewNode::Directory, 0o755).await.unwrap().ino;
-        let made = scope(async {
+        let made = scope(MountId::default(), async {
             set(Refuses(root));
             let make = async |dir| f.fs.make(&caller, dir, b"new", NewNode::File, 0o644).await.map(drop);
             [make(root).await, make(other).await]

@@ -18,6 +18,19 @@ fn uninstall_removes_what_install_wrote() {
 
 #[test]
 #[ignore = "needs the built program"]
+fn install_keeps_updatedb_out() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let list = |line: &str| sh(dir.path(), &format!("P='{}'; {line} >&2; cat etc/updatedb.conf", pulsar().display()));
+    let before = list("mkdir etc; echo 'PRUNEFS=\"nfs afs\"' > etc/updatedb.conf; $P install --root . --dry-run");
+    assert_eq!(before, "PRUNEFS=\"nfs afs\"\n");
+    for line in ["$P install --root . --package --only-updatedb", "test ! -e usr; $P install --root ."] {
+        assert_eq!(list(line), "PRUNEFS=\"nfs afs fuseblk.pulsarfs fuse.pulsarfs\"\n");
+    }
+    assert_eq!(list("$P uninstall --root ."), before);
+}
+
+#[test]
+#[ignore = "needs the built program"]
 fn the_link_for_users_replaces_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let sh = |line: &str| sh(dir.path(), &format!("P='{}'; {line}", pulsar().display()));

@@ -65,6 +65,8 @@ inside() {
     echo 'data /data pulsarfs _netdev 0 0' > /etc/fstab
     mount -a
     mount -a
+    is_remote() { systemctl show --value -p After data.mount | grep -w network-online.target; }
+    eventually is_remote
     exec 9>>/data/file
 
     : Programs keep their files across restarts, even if the next daemon cannot start.

@@ -3,8 +3,10 @@
 use crate::common::*;
 use crate::holders::until;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use tests::cluster::{Options, RealCluster, sh};
+use tests::sys;
 
 /// Removes a tree of mounts, even after a panic.
 struct Tree(PathBuf);
@@ -64,8 +66,8 @@ fn a_name_may_also_be_a_directory() {
     let path = dir.join("files").canonicalize().expect("a directory");
     let mount = format!("'{}' --config state/n1/pulsar.toml mount '{1}' '{1}'", cluster.program().display(), path.display());
     assert_eq!(
-        sh(dir, &format!("{mount} >&2; {mount} >&2; findmnt -no SOURCE --mountpoint files; cat dev/file; umount files")),
-        "dev\nhere\n"
+        sh(dir, &format!("{mount} >&2; {mount} >&2; findmnt -vno SOURCE --mountpoint files; cat dev/file; umount files")),
+        "pulsar:dev\nhere\n"
     );
 }
 
@@ -90,4 +92,104 @@ fn the_helper_waits_for_a_starting_daemon() {
         sh(&state, "exec 3>disks.json; mv saved disks.json; cat disks.json >&3");
     });
     sh(dir, "mountpoint n1");
+}
+
+/// How many access lists the kernel asks for in one second, while an ordinary user walks through the root.
+fn lists_per_second(cluster: &RealCluster) -> f64 {
+    let (program, config) = (cluster.program().display(), cluster.config(1));
+    let line = format!(
+        "chmod 755 .; touch file
+         setpriv --reuid 65534 --regid 65534 --clear-groups sh -c 'while test -e file; do :; done' &
+         '{program}' --config '{}' top --json -d 1 -n 1; kill $!",
+        config.display()
+    );
+    let report: serde_json::Value = serde_json::from_str(&sh(&cluster.mount(1), &line)).expect("JSON");
+    let rows = report["work"].as_array().expect("rows").iter();
+    rows.filter(|row| row["name"] == "getxattr").map(|row| row["per_s"].as_f64().expect("a rate")).sum()
+}
+
+/// This holds for each way in which a daemon gets a mount. The root also keeps the number 1 and its file handle.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_root_costs_users_no_request() {
+    let cluster = single();
+    let root = cluster.mount(1);
+    let handle = sys::handle(&root).expect("a handle");
+    fs::create_dir(root.join("below")).expect("a directory");
+    for steps in [&[][..], &["restart"], &["crash", "start"], &["stop", "start"]] {
+        for step in steps {
+            if *step == "restart" { drop(pulsar(&cluster, 1, &[step])) } else { cluster.verb(step, &[1]) }
+        }
+        let rate = lists_per_second(&cluster);
+        assert!(rate < 20.0, "{rate} requests a second after {steps:?}");
+        let opened = sys::open_handle(&fs::File::open(&root).expect("the root"), &handle).expect("the root's handle");
+        assert_eq!(opened.metadata().expect("attributes").ino(), 1);
+        for (dir, name) in [(root.clone(), "."), (root.clone(), ".."), (root.join("below"), "..")] {
+            let mut listing = sys::Directory::open(&dir).expect("a directory");
+            let mut entries = std::iter::from_fn(|| listing.next_entry().expect("an entry"));
+            assert_eq!(entries.find(|entry| entry.0 == name.as_bytes()).map(|entry| entry.1), Some(1), "{name} in {dir:?}");
+        }
+    }
+}
+
+/// The kernel caches the root's access list, so another node's change must reach it.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_roots_access_list_stays_coherent() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(&cluster.mount(1), "chmod 755 .; touch file");
+    let line = "setpriv --reuid 65534 --regid 65534 --clear-groups test -e file && echo yes || echo no";
+    for (bits, answer) in [(5, "yes\n"), (0, "no\n")].repeat(5) {
+        // The tags of the owner, a user, the group, the mask and the others. The mode stays the same.
+        let entries = [(1u16, 7u16, u32::MAX), (2, bits, 65534), (4, 5, u32::MAX), (16, 5, u32::MAX), (32, 5, u32::MAX)];
+        let bytes = entries.map(|(tag, bits, id)| [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat());
+        let list = [2u32.to_le_bytes().to_vec(), bytes.concat()].concat();
+        sys::set_xattr(&cluster.mount(2), "system.posix_acl_access", &list).expect("a list");
+        assert_eq!(sh(&cluster.mount(1), line), answer);
+    }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+fn system_tools_see_a_remote_mount() {
+    let cluster = single();
+    let script = format!(
+        r#"export PULSAR_CONFIG=$PWD/state/n1/pulsar.toml
+        mkdir sbin 'a b'; ln -s '{}' sbin/mount.pulsarfs
+        mount -n --bind sbin /sbin; mount -n -t tmpfs none /run
+        printf '%s\n' "dev $PWD/a\\040b pulsarfs _netdev,noexec 0 0" > fstab
+        mount -a -T fstab; trap 'umount "a b"' EXIT
+        mount -a -T fstab
+        mount -T fstab "$PWD/a b" && exit 1
+        findmnt -vno SOURCE --mountpoint "$PWD/a b"
+        findmnt -mno OPTIONS --mountpoint "$PWD/a b" | tr , '\n' | grep -x -e noexec -e _netdev
+        df -l | grep -F "$PWD/" || echo remote"#,
+        cluster.program().display()
+    );
+    fs::write(cluster.dir().join("script"), script).expect("a script");
+    assert_eq!(sh(cluster.dir(), "unshare --mount sh -eux script"), "pulsar:dev\nnoexec\n_netdev\nremote\n");
+}
+
+/// A namespace that receives the new mount by itself is no reason for a warning.
+#[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+fn stop_names_the_containers_that_suffer() {
+    let cluster = single();
+    let _tree = Tree(cluster.dir().join("shared"));
+    let script = format!(
+        r#"on() {{ '{}' --config state/n1/pulsar.toml "$@"; }}
+        box=$(printf 'box\033[2J'); mkdir shared "$box" n1/volume; umount n1
+        mount -t tmpfs none shared; mount --make-shared shared; mkdir shared/m; on mount dev shared/m >&2
+        unshare -m sh -c 'mount --bind shared/m/volume "$0"; umount -i shared/m; touch 1; exec sleep 60' "$box" >&2 & container=$!
+        unshare -m --propagation slave sh -c 'touch 2; exec sleep 60' >&2 & service=$!
+        trap 'kill $container $service' EXIT
+        until [ -e 1 ] && [ -e 2 ]; do sleep 0.05; done
+        on stop 2>&1 | sed "s/process $container/the container/"
+        on start >&2
+        until nsenter -m -t $service test -d "$PWD/shared/m/volume"; do sleep 0.05; done"#,
+        cluster.program().display()
+    );
+    let said = sh(cluster.dir(), &script);
+    let named: Vec<&str> = said.lines().filter(|line| line.starts_with("  ")).collect();
+    assert!(matches!(named[..], [one] if one.contains(r"box\u{1b}[2J") && one.ends_with("(the container)")), "{said}");
 }

@@ -45,8 +45,8 @@ fn interrupted_mount_leaves_no_mount() {
     let cluster = RealCluster::up(&Options::default());
     let sh = |line: &str| on_first(&cluster, line);
     cluster.kill(&[1, 2, 3]);
-    let code = sh("\"$P\" start >/dev/null; mkdir late; \"$P\" mount dev late >/dev/null &
-        until grep -qF \"$PWD/late\" /proc/mounts; do sleep 0.05; done; kill $!; wait $! || echo $?");
+    let code = sh("\"$P\" start >/dev/null; mkdir late; \"$P\" mount -v dev late >said &
+        until grep -q 'to serve' said; do sleep 0.05; done; kill $!; wait $! || echo $?");
     assert_eq!(code, "143\n");
     cluster.start(&[2, 3]);
     cluster.wait_healthy();

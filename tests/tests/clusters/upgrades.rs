@@ -46,6 +46,33 @@ fn nodes_upgrade_under_their_programs() {
     }
 }
 
+/// The old release knows no hidden root. Each daemon also continues or restores the mounts that the other helper has made.
+#[test]
+#[ignore = "long: builds an old release"]
+fn helpers_and_daemons_of_both_versions_agree() {
+    let Some(previous) = release(VERSION_0_2) else { return };
+    let installed = tempfile::tempdir_in(tests::cluster::base()).expect("a directory");
+    let program = installed.path().join("pulsar").display().to_string();
+    sh(installed.path(), &format!("cp '{previous}' pulsar"));
+    let cluster = RealCluster::stored(3, |dir| drop(sh(dir, &format!("'{program}' dev up --disk-size 1G --dir \"$PWD\""))));
+    let (dir, new) = (cluster.dir(), cluster.program().display().to_string());
+    let mount = |helper: &str| sh(dir, &format!("umount n1; '{helper}' --config state/n1/pulsar.toml mount dev n1"));
+    let works = |step: &str| assert_eq!(sh(dir, &format!("touch n2/{step}; rm n1/{step}; stat -c %i n1")), "1\n");
+    mount(&new);
+    works("old-daemon");
+    sh(installed.path(), &format!("rm pulsar; cp '{new}' pulsar"));
+    pulsar(&cluster, 1, &["restart"]);
+    works("restarted");
+    mount(&previous);
+    works("old-helper");
+    for end in ["crash", "stop"] {
+        cluster.verb(end, &[1]);
+        cluster.start(&[1]);
+        works(end);
+    }
+    assert_eq!(sh(dir, "findmnt -vno SOURCE --mountpoint n1"), "pulsar:dev\n");
+}
+
 #[test]
 #[ignore = "long: builds an old release"]
 fn nodes_upgrade_one_by_one() {

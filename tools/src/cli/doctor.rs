@@ -44,7 +44,8 @@ pub(super) fn run(place: &Place, args: &DoctorArgs) -> Outcome<u8> {
     if place.named().is_some() && !config.exists() {
         return settings.map(|_| 0);
     }
-    let warnings = settings.as_ref().map_or_else(|e| vec![e.to_string()], |settings| warnings::find(&config, settings));
+    let mut warnings = settings.as_ref().map_or_else(|e| vec![e.to_string()], |settings| warnings::find(&config, settings));
+    warnings.extend(super::install::updatedb::warning());
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let report = hide_tokens(&(section("warnings", &warnings.join("\n")) + &collect(&config, settings.ok())?));
     let default = || format!("pulsar-doctor-{}.txt", cluster::shell::clock::unix_seconds()).into();

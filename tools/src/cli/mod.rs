@@ -31,7 +31,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use cluster::{DiskArg, DiskOptions};
 use daemon::control::Request;
 use daemon::control::client::Client;
-use daemon::mounts::{anchor, holder};
+use daemon::mounts::{anchor, attacher, holder};
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
 use node::failure::{EXIT_USAGE, Failure, Outcome};
 use node::report::answer::{DrainTarget, FsSetting, TaskAction};
@@ -449,6 +449,11 @@ pub fn main_as(name: &str) -> ExitCode {
     if args.first().is_some_and(|own| own == holder::NAME) {
         return holder::main()
             .inspect_err(|e| eprintln!("{}: {e}", holder::NAME))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    if args.first().is_some_and(|own| own == attacher::NAME) {
+        return attacher::main()
+            .inspect_err(|e| eprintln!("{}: {e}", attacher::NAME))
             .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if args.first().is_some_and(|own| own == anchor::NAME) {

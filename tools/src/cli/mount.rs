@@ -1,5 +1,5 @@
 //! `mount.pulsarfs NAME DIR`: mounts in the caller's namespace and passes the descriptor of /dev/fuse to the daemon. It returns
-//! when the daemon serves the root. If that fails, it unmounts again.
+//! when the daemon serves the root. If that fails, it leaves no mount.
 
 use super::Place;
 use super::cluster::unexpected;
@@ -10,10 +10,14 @@ use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::mounts::table::{
     MountOptions, check_possible, in_namespace, kernel_lacks, mount_kernel, mount_point, mounted_at, take_away,
 };
+use daemon::mounts::utab;
+use fs::shell::{Begun, Detached, SOURCE_PREFIX};
 use nix::sys::signal::{SigSet, Signal};
 use node::failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome};
 use node::report::answer::Answer;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// `mount.pulsarfs`.
@@ -69,6 +73,12 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     if options.parsed.is_remount() && !args.fake {
         return remount(place, &args.dir, options, namespace);
     }
+    // Users copy the source from `df` and `findmnt`.
+    let args = &MountArgs { name: args.name.strip_prefix(SOURCE_PREFIX).unwrap_or(&args.name).to_owned(), ..args.clone() };
+    let is_there = || in_namespace(namespace, || mounted_at(&mount_point(&args.dir)?));
+    if is_for_all() && is_there()?.is_some_and(|there| there.source == args.name) {
+        return Ok(());
+    }
     let client = place.client()?;
     wait_for_daemon(place, &client)?;
     check_possible()?;
@@ -94,12 +104,19 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         );
         return Err(Failure::new(text));
     }
+    let mut options = options.clone();
+    // After an upgrade, the previous daemon runs until its restart.
+    options.parsed.is_for_old_daemon = matches!(client.try_call(Request::KnowsHiddenRoots, SERVED)?, Answer::Error { .. });
     let signals = Signal::SIGINT | Signal::SIGTERM;
     signals.thread_block().context(|| "cannot set up signal handling".into())?;
-    let fd = in_namespace(namespace, || mount_kernel(&args.name, &dir, options))?;
-    unmount_at(signals, dir.clone(), args.namespace.clone());
-    say(format!("mounted on {}, waiting for pulsard to serve it", dir.display()));
-    let request = Request::Mount { fs: args.name.clone(), dir: dir.clone(), options: options.kept.clone() };
+    let Begun { fuse, detached } = in_namespace(namespace, || mount_kernel(&args.name, &dir, &options))?;
+    let hidden_root = detached.is_some();
+    let stage = Mutex::new(if hidden_root { Stage::Detached } else { Stage::Attached });
+    let attempt = Arc::new(Attempt { name: args.name.clone(), dir: dir.clone(), namespace: args.namespace.clone(), stage });
+    attempt.clone().give_up_at(signals);
+    let attaching = detached.map(|detached| attempt.clone().attach(detached));
+    say(format!("waiting for pulsard to serve {}", dir.display()));
+    let request = Request::Mount { fs: args.name.clone(), dir: dir.clone(), options: options.kept.clone(), hidden_root };
     let mut told = false;
     let wait = |answer| {
         if let Answer::Progress { text, .. } = answer
@@ -108,7 +125,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
             say!("mount.pulsarfs: {text}, which needs a majority of its nodes (see 'pulsar status')");
         }
     };
-    let served = client.call_with(request, Some(fd), SERVED, wait).and_then(|answer| match answer {
+    let served = client.call_with(request, Some(fuse), SERVED, wait).and_then(|answer| match answer {
         Answer::Done { .. } => Ok(()),
         other => Err(unexpected(&other)),
     });
@@ -119,8 +136,14 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         })
     });
     if let Err(e) = served {
-        let _ = in_namespace(namespace, || take_away(&dir));
-        return Err(e);
+        return Err(attempt.give_up().unwrap_or(e));
+    }
+    // The thread keeps the mount busy.
+    let _ = attaching.map(std::thread::JoinHandle::join);
+    if let Err(e) =
+        in_namespace(namespace, || utab::note(&dir, &options.kept).context(|| "cannot note the option _netdev".into()))
+    {
+        eprintln!("mount.pulsarfs: {e}");
     }
     say("pulsard serves it".into());
     kernel_lacks().iter().for_each(|lack| say!("mount.pulsarfs: on this kernel, {lack}"));
@@ -130,6 +153,21 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         say!("mount.pulsarfs: in a container or without loop devices, plain 'sync' and syncfs(2) do nothing; run 'sync -f PATH'");
     }
     Ok(())
+}
+
+/// Whether `mount -a` runs this helper. It looks for the name and the root `/` among the mounts, and the kernel shows others for
+/// Pulsar. So it cannot tell that it has nothing to do.
+fn is_for_all() -> bool {
+    let parent = std::os::unix::process::parent_id();
+    std::fs::read(format!("/proc/{parent}/cmdline")).is_ok_and(|line| asks_for_all(&String::from_utf8_lossy(&line)))
+}
+
+fn asks_for_all(command_line: &str) -> bool {
+    let mut words = command_line.split('\0');
+    // The rest of a word is a value after any of these letters.
+    let flags = |word: &str| word.split(['o', 'O', 't', 'T', 'L', 'U', 'N', 'm']).next().is_some_and(|flags| flags.contains('a'));
+    words.next().is_some_and(|program| Path::new(program).ends_with("mount"))
+        && words.any(|word| word == "--all" || word.starts_with('-') && !word.starts_with("--") && flags(word))
 }
 
 /// Waits for a daemon that is starting, or that systemd is about to start. systemd never repeats a mount that has failed.
@@ -187,15 +225,83 @@ fn choose_name<'a>(path: &'a Path, here: &Path, known: impl Iterator<Item = &'a 
     }
 }
 
-/// Unmounts and exits when one of the blocked signals arrives. Otherwise an interrupted command would leave a mount that hangs.
-fn unmount_at(signals: SigSet, dir: PathBuf, namespace: Option<PathBuf>) {
-    std::thread::spawn(move || {
-        let Ok(signal) = signals.wait() else { return };
-        if let Err(e) = in_namespace(namespace.as_deref(), || take_away(&dir)) {
-            eprintln!("mount.pulsarfs: {e}");
+/// How far a new mount has come.
+enum Stage {
+    Detached,
+    Attached,
+    /// It will never be attached, perhaps for a reason that the daemon does not know.
+    Over(Option<Failure>),
+}
+
+/// A new mount that the daemon has yet to confirm.
+struct Attempt {
+    name: String,
+    dir: PathBuf,
+    namespace: Option<PathBuf>,
+    stage: Mutex<Stage>,
+}
+
+impl Attempt {
+    /// Starts a thread that puts the mount on its directory as soon as the daemon serves it.
+    fn attach(self: Arc<Self>, detached: Detached) -> std::thread::JoinHandle<Outcome<()>> {
+        std::thread::spawn(move || {
+            in_namespace(self.namespace.as_deref(), || {
+                self.attach_here(detached);
+                Ok(())
+            })
+        })
+    }
+
+    fn attach_here(&self, detached: Detached) {
+        let what = || format!("cannot mount {} on {}", self.name, self.dir.display());
+        let child = detached.wait(&self.dir);
+        let mut stage = self.stage.lock().unwrap_or_else(PoisonError::into_inner);
+        // If the daemon has refused the mount, its answer says why.
+        let is_refused = |e: &std::io::Error| {
+            matches!(e.kind(), ErrorKind::NotConnected | ErrorKind::ConnectionAborted | ErrorKind::ConnectionRefused)
+        };
+        if !matches!(*stage, Stage::Detached) || child.as_ref().is_err_and(is_refused) {
+            return;
         }
-        std::process::exit(128 + signal as i32);
-    });
+        let attached = child.context(what).and_then(|child| {
+            if mounted_at(&self.dir)?.is_some_and(|there| there.source == self.name) {
+                return Err(Failure::new(format!("{}: another command has mounted it meanwhile", what())));
+            }
+            child.attach(&self.dir).context(what).map(|()| child)
+        });
+        match attached {
+            Ok(child) => {
+                *stage = Stage::Attached;
+                drop(stage);
+                child.announce();
+            }
+            Err(e) => *stage = Stage::Over(Some(e)),
+        }
+    }
+
+    /// Leaves no mount. Returns the reason if this process could not attach it.
+    fn give_up(&self) -> Option<Failure> {
+        let mut stage = self.stage.lock().unwrap_or_else(PoisonError::into_inner);
+        match std::mem::replace(&mut *stage, Stage::Over(None)) {
+            Stage::Detached => None,
+            Stage::Attached => {
+                if let Err(e) = in_namespace(self.namespace.as_deref(), || take_away(&self.dir)) {
+                    eprintln!("mount.pulsarfs: {e}");
+                }
+                None
+            }
+            Stage::Over(why) => why,
+        }
+    }
+
+    /// Gives up and exits when one of the blocked signals arrives. Otherwise an interrupted command could leave a mount that hangs.
+    fn give_up_at(self: Arc<Self>, signals: SigSet) {
+        std::thread::spawn(move || {
+            let Ok(signal) = signals.wait() else { return };
+            self.give_up();
+            std::process::exit(128 + signal as i32);
+        });
+    }
 }
 
 /// Changes the options of a mount. Making a mount read-only must work even without the daemon, because a machine does that when
@@ -216,6 +322,13 @@ fn remount(place: &Place, dir: &Path, options: &MountOptions, namespace: Option<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_option_asks_for_all() {
+        let asks = |line: &str| asks_for_all(&line.replace(' ', "\0"));
+        assert!(["mount -a", "/bin/mount -va -O _netdev", "mount --all", "mount -at pulsarfs"].into_iter().all(asks));
+        assert!(!["mount data /a", "mount -tpulsarfs -onoatime data /a", "mount --fake /a", "sh -a"].into_iter().any(asks));
+    }
 
     #[test]
     fn a_path_turns_back_into_its_name() {

@@ -235,6 +235,7 @@ impl Invalidator {
         cache: &Arc<KernelCache>,
         door: &Arc<Door>,
         directory: Option<PathBuf>,
+        root: INodeNo,
         runtime: Handle,
     ) -> io::Result<Self> {
         let probe = Arc::new(Probe::new(directory));
@@ -253,7 +254,7 @@ impl Invalidator {
                 match use_own_fds(fd) {
                     Ok(own) => {
                         let _ = ready.send(Ok(()));
-                        Lane { device: Device::new(own), cache, probe, thread }.run(jobs, &door);
+                        Lane { device: Device::new(own), cache, probe, thread, root }.run(jobs, &door);
                     }
                     Err(error) => _ = ready.send(Err(error)),
                 }
@@ -484,6 +485,8 @@ struct Lane {
     cache: Arc<KernelCache>,
     probe: Arc<Probe>,
     thread: u32,
+    /// The file system's root, which the kernel has with generation 0.
+    root: INodeNo,
 }
 
 impl Lane {
@@ -512,8 +515,7 @@ impl Lane {
                     let _ = done.send(());
                 }
                 Job::Greet(done) => {
-                    // The kernel creates the root itself, with generation 0.
-                    let _ = done.send(self.probe.ask(INodeNo::ROOT.0, 0).map(drop));
+                    let _ = done.send(self.probe.ask(self.root.0, 0).map(drop));
                 }
                 // A purge could wait for the page of a request at the door, in each attempt to shut it.
                 Job::Refresh(.., answer) if door.is_wanted_shut.load(std::sync::atomic::Ordering::SeqCst) => {
@@ -537,8 +539,7 @@ impl Lane {
     }
 
     fn look(&self, ino: u64, patient: bool) -> Result<bool, ProbeError> {
-        // The kernel creates the root itself, with generation 0.
-        let is_root = ino == INodeNo::ROOT.0;
+        let is_root = ino == self.root.0;
         let Some(generation) = self.cache.generation(ino).map(|generation| if is_root { 0 } else { generation }) else {
             return Ok(true);
         };

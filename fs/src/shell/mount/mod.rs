@@ -1,7 +1,8 @@
 //! Creates and removes mounts, for the mount helper, and passes /dev/fuse to the daemon.
 //!
 //! The helper opens /dev/fuse and mounts in its caller's namespace. Then it passes the descriptor to `pulsard` over a Unix
-//! socket. Requests to the mount wait until the daemon serves it.
+//! socket. A mount with a hidden root reaches its directory once the daemon serves it (`detached`). Any other one is there at once,
+//! and its requests wait.
 //!
 //! Excludes: serving (`serve`); the device number of a mount (`device_number`).
 
@@ -21,17 +22,21 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+mod detached;
 pub(crate) mod device_number;
 mod kernel_lacks;
 mod options;
 mod replace;
 
+pub use detached::{Child, Detached};
 pub use kernel_lacks::kernel_lacks;
 pub use options::{MountOptions, UnknownOption, split_options};
 pub use replace::replace;
 
 /// The types that the kernel lists for mounts: with a device number of the file system's own, and with one that the kernel chose.
 pub const MOUNT_TYPES: [&str; 2] = ["fuseblk.pulsarfs", "fuse.pulsarfs"];
+/// Comes before the file system's name in the source of a mount. `df -l` takes a mount for remote if its source has a colon.
+pub const SOURCE_PREFIX: &str = "pulsar:";
 /// Maximum number of bytes in one READ or WRITE.
 pub const TRANSFER_MAX: u32 = 1024 * 1024;
 
@@ -57,6 +62,31 @@ fn data(fuse: &OwnedFd, options: &MountOptions) -> String {
     data
 }
 
+/// A new mount that no daemon serves yet.
+#[derive(Debug)]
+pub struct Begun {
+    /// The descriptor on which a daemon must serve it.
+    pub fuse: OwnedFd,
+    /// The mount, if it has a hidden root. Otherwise it is on its directory already, and programs that touch it wait.
+    pub detached: Option<Detached>,
+}
+
+/// Like [`mount`], but with a hidden root if this kernel needs one and permits it.
+///
+/// # Errors
+/// Those of [`mount`].
+pub fn begin(name: &str, directory: &Path, options: &MountOptions) -> io::Result<Begun> {
+    // A wrong directory should fail now, not after the wait for the cluster. Opening it this way sends a dead mount no request.
+    open(directory, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+    match detached::create(name, options) {
+        Ok((fuse, detached)) => Ok(Begun { fuse, detached: Some(detached) }),
+        Err(error) => {
+            tracing::debug!(%error, "the mount of {name} gets no hidden root");
+            Ok(Begun { fuse: mount(name, directory, options)?, detached: None })
+        }
+    }
+}
+
 /// Opens /dev/fuse and mounts the file system `name` on a directory, in the caller's mount namespace. All users can use the
 /// mount; the kernel checks permissions. Needs CAP_SYS_ADMIN.
 ///
@@ -65,17 +95,14 @@ fn data(fuse: &OwnedFd, options: &MountOptions) -> String {
 /// # Errors
 /// Those of opening /dev/fuse and of `mount(2)`.
 pub fn mount(name: &str, directory: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
-    let fuse = open_fuse()?;
+    let (fuse, source) = (open_fuse()?, options.source(name));
     let data = format!("{},blksize={}", data(&fuse, options), device_number::BLOCK_BYTES);
     let directory = std::path::absolute(directory)?;
-    let with_number = || mount_device(&device_number::claim(name)?, name, &directory, MOUNT_TYPES[0], options.flags, &data);
-    // Another mount may hold the device for a moment, to see whether it is in use.
-    let mounted = with_number().or_else(|error| if error.kind() == ErrorKind::ResourceBusy { with_number() } else { Err(error) });
-    if let Err(error) = mounted {
-        tracing::info!(%error, "cannot give {name} its own st_dev on this machine");
-        return mount_plain(name, &directory, options);
+    let mount = || Ok(nix::mount::mount(Some(&*source), &directory, Some(MOUNT_TYPES[0]), options.flags, Some(&*data))?);
+    match with_number(name, |device| beside_link(device, &source, mount)) {
+        Some(()) => Ok(fuse),
+        None => mount_plain(name, &directory, options),
     }
-    Ok(fuse)
 }
 
 /// Mounts like [`mount`], with a device number that the kernel chooses.
@@ -83,26 +110,36 @@ pub fn mount(name: &str, directory: &Path, options: &MountOptions) -> io::Result
 /// # Errors
 /// Those of [`mount`].
 pub(crate) fn mount_plain(name: &str, directory: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
-    let fuse = open_fuse()?;
-    nix::mount::mount(Some(name), directory, Some(MOUNT_TYPES[1]), options.flags, Some(data(&fuse, options).as_str()))?;
+    let (fuse, source) = (open_fuse()?, options.source(name));
+    nix::mount::mount(Some(&*source), directory, Some(MOUNT_TYPES[1]), options.flags, Some(data(&fuse, options).as_str()))?;
     Ok(fuse)
 }
 
-/// Mounts a device under a name other than its path. The kernel shows a mount's source as it was given, and `mount -a` compares
-/// that with /etc/fstab. So a link of that name exists for a moment, in the working directory of a separate thread.
-fn mount_device(device: &Numbered, name: &str, directory: &Path, kind: &str, flags: MsFlags, data: &str) -> io::Result<()> {
-    if name.contains('/') {
+/// Calls `mount` with the device that has the file system's own number. `None` if that fails.
+fn with_number<T>(name: &str, mount: impl Fn(&Numbered) -> io::Result<T>) -> Option<T> {
+    let attempt = || mount(&device_number::claim(name)?);
+    // Another mount may hold the device for a moment, to see whether it is in use.
+    let mounted = attempt().or_else(|error| if error.kind() == ErrorKind::ResourceBusy { attempt() } else { Err(error) });
+    mounted.inspect_err(|error| tracing::info!(%error, "cannot give {name} its own st_dev on this machine")).ok()
+}
+
+/// Lets `mount` name a device by `source` instead of its path, because the kernel shows a mount's source as it was given. A link of
+/// that name exists for a moment, in the working directory of a separate thread.
+fn beside_link<T: Send>(device: &Numbered, source: &str, mount: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    if source.contains('/') {
         return Err(ErrorKind::InvalidInput.into());
     }
     let links = tempfile::tempdir()?;
-    symlink(&device.path, links.path().join(name))?;
-    let mount = || {
+    symlink(&device.path, links.path().join(source))?;
+    in_thread(|| {
         unshare(CloneFlags::CLONE_FS)?;
         nix::unistd::chdir(links.path())?;
-        nix::mount::mount(Some(name), directory, Some(kind), flags, Some(data))
-    };
-    let mounted = std::thread::scope(|scope| scope.spawn(mount).join());
-    Ok(mounted.map_err(|_| io::Error::other("the thread that mounts panicked"))??)
+        mount()
+    })
+}
+
+fn in_thread<T: Send>(body: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    std::thread::scope(|scope| scope.spawn(body).join()).map_err(|_| io::Error::other("the thread that mounts panicked"))?
 }
 
 /// A line of mountinfo.

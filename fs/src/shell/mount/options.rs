@@ -2,6 +2,7 @@
 
 use crate::{AccessPolicy, AccessTimes};
 use nix::mount::MsFlags;
+use rustix::mount::MountAttrFlags;
 
 /// Options of a mount, from `mount -o`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,6 +11,8 @@ pub struct MountOptions {
     pub(super) flags: MsFlags,
     /// SELinux labels, in the form that the kernel takes.
     pub(super) labels: Vec<String>,
+    /// Whether the daemon knows neither a hidden root nor the prefix of the source.
+    pub is_for_old_daemon: bool,
 }
 
 /// An unknown mount option.
@@ -22,7 +25,7 @@ pub struct UnknownOption {
 
 impl Default for MountOptions {
     fn default() -> Self {
-        MountOptions { flags: MsFlags::MS_NODEV | MsFlags::MS_NOSUID, labels: Vec::new() }
+        MountOptions { flags: MsFlags::MS_NODEV | MsFlags::MS_NOSUID, labels: Vec::new(), is_for_old_daemon: false }
     }
 }
 
@@ -100,7 +103,36 @@ impl MountOptions {
                 other => return Err(UnknownOption { option: other.to_owned() }),
             }
         }
-        Ok(MountOptions { flags, labels })
+        Ok(MountOptions { flags, labels, is_for_old_daemon: false })
+    }
+
+    /// The source that the kernel shows for a mount of this file system.
+    pub(super) fn source(&self, name: &str) -> String {
+        if self.is_for_old_daemon { name.to_owned() } else { format!("{}{name}", super::SOURCE_PREFIX) }
+    }
+
+    /// The flags for `fsconfig(2)`.
+    pub(super) fn superblock_flags(&self) -> impl Iterator<Item = &str> {
+        let flags = [(MsFlags::MS_RDONLY, "ro"), (MsFlags::MS_LAZYTIME, "lazytime")];
+        flags.into_iter().filter(|(flag, _)| self.flags.contains(*flag)).map(|(_, name)| name)
+    }
+
+    /// The flags for `fsmount(2)`.
+    pub(super) fn attributes(&self) -> MountAttrFlags {
+        // `mount(2)` lets `strictatime` win, and `fsmount(2)` refuses both together.
+        let overruled = if self.flags.contains(MsFlags::MS_STRICTATIME) { MsFlags::MS_NOATIME } else { MsFlags::empty() };
+        let all = [
+            (MsFlags::MS_RDONLY, MountAttrFlags::MOUNT_ATTR_RDONLY),
+            (MsFlags::MS_NOSUID, MountAttrFlags::MOUNT_ATTR_NOSUID),
+            (MsFlags::MS_NODEV, MountAttrFlags::MOUNT_ATTR_NODEV),
+            (MsFlags::MS_NOEXEC, MountAttrFlags::MOUNT_ATTR_NOEXEC),
+            (MsFlags::MS_NOATIME, MountAttrFlags::MOUNT_ATTR_NOATIME),
+            (MsFlags::MS_STRICTATIME, MountAttrFlags::MOUNT_ATTR_STRICTATIME),
+            (MsFlags::MS_NODIRATIME, MountAttrFlags::MOUNT_ATTR_NODIRATIME),
+            (NO_SYMFOLLOW, MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW),
+        ];
+        let is_set = |flag| self.flags.contains(flag) && flag != overruled;
+        all.into_iter().filter(|(flag, _)| is_set(*flag)).map(|(_, attribute)| attribute).collect()
     }
 
     /// Whether the mount is read-only.

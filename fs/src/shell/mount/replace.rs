@@ -10,19 +10,20 @@
 //! - Older kernels cannot move a mount beneath another one. There one dead mount stays below the new one. The next restart reuses
 //!   it, so dead mounts never pile up.
 
-use super::{MountOptions, Unmount, count, mount, mount_plain, unmount};
+use super::detached::put;
+use super::{Begun, Child, MountOptions, Unmount, begin, count, mount_plain, unmount};
 use rustix::fs::CWD;
-use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, open_tree};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// Mounts like [`mount`], in the place of the dead mount on that directory. Without `beneath` it does so in the way that older
-/// kernels need.
+/// Mounts like [`begin`], in the place of the dead mount on that directory. A dead mount covers the directory until a detached one
+/// takes its place ([`Child::replace`]). Without `beneath` it works in the way that older kernels need.
 ///
 /// # Errors
-/// Those of [`mount`]. A dead mount still covers the directory then.
-pub fn replace(name: &str, directory: &Path, options: &MountOptions, beneath: bool) -> io::Result<OwnedFd> {
+/// Those of [`begin`]. A dead mount still covers the directory then.
+pub fn replace(name: &str, directory: &Path, options: &MountOptions, beneath: bool) -> io::Result<Begun> {
     // The descriptor is closed at once, so every access to this mount fails with ENOTCONN.
     drop(mount_plain(name, directory, &MountOptions::default())?);
     if !(beneath && lower(directory)?) {
@@ -30,11 +31,21 @@ pub fn replace(name: &str, directory: &Path, options: &MountOptions, beneath: bo
             unmount(directory, Unmount::Abort)?;
         }
     }
-    let fuse = mount(name, directory, options)?;
-    if beneath {
+    let begun = begin(name, directory, options)?;
+    if beneath && begun.detached.is_none() {
         lower(directory)?;
     }
-    Ok(fuse)
+    Ok(begun)
+}
+
+impl Child {
+    /// Like [`Child::attach`], but in the place of the dead mount that [`replace`] has left on the directory.
+    ///
+    /// # Errors
+    /// Those of `move_mount(2)` and `umount2(2)`.
+    pub fn replace(&self, directory: &Path) -> io::Result<()> {
+        put_beneath(&self.mount, directory).map(drop)
+    }
 }
 
 /// Puts the visible mount on a directory in the place of the one that it hides, which it unmounts. Returns whether the kernel can
@@ -42,12 +53,16 @@ pub fn replace(name: &str, directory: &Path, options: &MountOptions, beneath: bo
 fn lower(directory: &Path) -> io::Result<bool> {
     let upper = open_tree(CWD, directory, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
     unmount(directory, Unmount::Lazy)?;
-    let put = |how| move_mount(&upper, "", CWD, directory, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | how);
-    match put(MoveMountFlags::MOVE_MOUNT_BENEATH) {
+    put_beneath(&upper, directory)
+}
+
+/// Puts a mount in the place of the visible one on a directory. Returns whether the kernel can do this; if not, it goes on top.
+fn put_beneath(mount: &OwnedFd, directory: &Path) -> io::Result<bool> {
+    match put(mount, directory, MoveMountFlags::MOVE_MOUNT_BENEATH) {
         Ok(()) => unmount(directory, Unmount::Abort).map(|()| true),
         Err(error) => {
             tracing::debug!(%error, "the kernel cannot move a mount beneath another");
-            put(MoveMountFlags::empty())?;
+            put(mount, directory, MoveMountFlags::empty())?;
             Ok(false)
         }
     }

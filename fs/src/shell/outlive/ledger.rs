@@ -71,6 +71,8 @@ pub(crate) enum Fact {
     Barred { session: u32, at: u64 },
     /// A process may store into the pages of a file.
     Mapper { node: u64, handle: u64, process: u32 },
+    /// Node 1 is a hidden root, and the file system's root has its own number.
+    HiddenRoot,
 }
 
 /// A mount's record of a loss that no `fsync` has reported.
@@ -122,6 +124,7 @@ impl Fact {
             Fact::Author { ino, session, at } => [11, ino, session.into(), at, 0],
             Fact::Barred { session, at } => [12, session.into(), at, 0, 0],
             Fact::Mapper { node, handle, process } => [13, node, handle, process.into(), 0],
+            Fact::HiddenRoot => [20, 0, 0, 0, 0],
         }
     }
 
@@ -147,6 +150,7 @@ impl Fact {
             11 => Fact::Author { ino: a, session: b as u32, at: c },
             12 => Fact::Barred { session: a as u32, at: b },
             13 => Fact::Mapper { node: a, handle: b, process: c as u32 },
+            20 => Fact::HiddenRoot,
             _ => return None,
         })
     }
@@ -346,7 +350,8 @@ mod tests {
             Fact::Lock(Claim { target, owner: 3, range: LockRange { start: 4, end: u64::MAX }, kind, pid: u32::MAX })
         };
         let facts = [
-            Fact::Greeted(Greeting { version: (7, 45), flags: u64::MAX }),
+            Fact::Greeted(Greeting { version: (7, 45), flags: u64::MAX, is_recent: false }),
+            Fact::Greeted(Greeting { version: (7, 45), flags: 1, is_recent: true }),
             Fact::Open { handle: 1, node: 2 },
             Fact::Owner { handle: 1, owner: 2 },
             Fact::Owes { handle: 1 },
@@ -360,6 +365,7 @@ mod tests {
             Fact::Author { ino: 1, session: 2, at: 3 },
             Fact::Barred { session: 1, at: 2 },
             Fact::Mapper { node: 1, handle: 2, process: 3 },
+            Fact::HiddenRoot,
         ];
         let (ledger, mut slot) = (Ledger::create().unwrap(), None);
         facts.iter().chain(&facts).for_each(|fact| ledger.note(*fact));

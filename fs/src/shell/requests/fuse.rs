@@ -33,7 +33,7 @@ use crate::shell::outlive::ledger::Fact;
 use crate::store::author;
 use crate::{Attributes, Caller, DirEntry, FsError, NewNode, SetAttributes};
 use fuser::{
-    Errno, FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, Owner, RenameFlags,
+    Errno, FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags,
     ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
     ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow,
     WriteFlags,
@@ -276,6 +276,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        if let Some(hidden) = self.0.identity.hidden(parent) {
+            return hidden.lookup(&self.0.identity, name.as_bytes(), reply);
+        }
         let name = name.as_bytes().to_vec();
         operation!(self, request, LOOKUP, Manner::within(parent), |cx, start, thread| {
             let _asking = cx.cache.ask();
@@ -307,7 +310,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn forget(&self, _request: &Request, ino: INodeNo, lookups: u64) {
         let _on_thread = self.0.fs.disk().calls().map(|calls| calls.on_thread());
-        if ino != INodeNo::ROOT {
+        if !self.0.identity.is_root(ino) {
             self.0.cache.forget(ino.0, lookups);
             if !self.0.cache.contains(ino.0) {
                 self.0.handles.forget(ino.0);
@@ -316,6 +319,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
+        if let Some(hidden) = self.0.identity.hidden(ino) {
+            return hidden.getattr(&self.0.identity, reply);
+        }
         if self.0.invalidator.is_retiring(request.pid(), ino.0) {
             return reply.attr(&std::time::Duration::ZERO, &self.0.identity.impossible(ino));
         }
@@ -786,7 +792,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         operation!(self, request, READDIR, Manner::within(ino), |cx, start, thread| {
             let identity = &cx.identity;
             let mut list = |entry: DirEntry| {
-                let node = INodeNo(identity.node(entry.ino));
+                let node = identity.shown(entry.ino);
                 !reply.add(node, entry.next_cookie, translate::kind(entry.kind), OsStr::from_bytes(&entry.name))
             };
             match cx.list(ino, handle.0 & UNNOTICED != 0, offset, &mut list, false).await {

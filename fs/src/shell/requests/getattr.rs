@@ -19,8 +19,8 @@ const UMOUNT_MAX: Duration = Duration::from_secs(2);
 
 /// Returns when the thread should get an error instead of waiting any longer. `umount` asks for the attributes of the mount, and
 /// works without them. If it waited for the cluster, a machine that has lost the other nodes could not shut down.
-async fn does_without(thread: u32, ino: INodeNo) {
-    if ino != INodeNo::ROOT || !Thread(thread).is_umount() {
+async fn does_without(thread: u32, is_root: bool) {
+    if !is_root || !Thread(thread).is_umount() {
         return std::future::pending().await;
     }
     tokio::time::sleep(UMOUNT_MAX).await;
@@ -40,7 +40,7 @@ impl<D: Disk> Context<D> {
         let found = tokio::select! {
             biased;
             found = self.fs.attributes(self.identity.ino(ino)) => found,
-            () = does_without(thread, ino) => return Err(Errno::EAGAIN),
+            () = does_without(thread, self.identity.is_root(ino)) => return Err(Errno::EAGAIN),
         };
         let mut attributes = match found {
             Ok(attributes) => attributes,

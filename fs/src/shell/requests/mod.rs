@@ -7,6 +7,7 @@ pub(super) mod fuse;
 mod gate;
 pub(super) mod getattr;
 pub(super) mod handles;
+pub(super) mod hidden_root;
 pub(super) mod lock_limit;
 pub(super) mod locks;
 pub(super) mod lost_files;

@@ -96,8 +96,8 @@ impl<D: Disk> Context<D> {
             is_directory,
             has_siblings: self.siblings.has_others(),
             version: data.map(|data| data.version),
-            // The kernel does not count look-ups of its root.
-            looked_up: is_entry && node != INodeNo::ROOT.0,
+            // The kernel keeps the root as long as the mount.
+            looked_up: is_entry && !self.identity.is_root(INodeNo(node)),
             found: place.map(|(parent, name)| Found::new(parent.0, name)),
             how,
         };
@@ -134,10 +134,10 @@ impl<D: Disk> Context<D> {
                 self.publish(Occasion { walks, ..occasion }, &attributes)
             }
         };
-        // The kernel creates its root itself, with generation 0.
-        let is_root = self.identity.node(attributes.ino) == INodeNo::ROOT.0;
-        let generation = Generation(if is_root { 0 } else { attributes.generation });
-        reply.entry_with_ttls(&published.lifetime, &published.name_lifetime, &published.attributes, generation);
+        // The kernel has the root with generation 0.
+        let generation = Generation(if attributes.ino == self.fs.root() { 0 } else { attributes.generation });
+        let (shown, lifetime) = self.identity.entry(published.attributes, attributes.ino, published.lifetime);
+        reply.entry_with_ttls(&lifetime, &published.name_lifetime, &shown, generation);
     }
 
     /// Replies to a look-up that has found nothing.

@@ -23,7 +23,7 @@ const RETIRE_MAX: Duration = Duration::from_secs(3);
 impl<D: Disk> Context<D> {
     /// The generation that the kernel has for an inode's number, if it is another one.
     pub(crate) fn other_generation(&self, ino: Ino, generation: u64) -> Option<u64> {
-        let node = Some(self.identity.node(ino)).filter(|node| *node != INodeNo::ROOT.0)?;
+        let node = Some(self.identity.node(ino)).filter(|node| !self.identity.is_root(INodeNo(*node)))?;
         self.cache.generation(node).filter(|known| *known != generation)
     }
 

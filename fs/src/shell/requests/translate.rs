@@ -1,5 +1,6 @@
 //! Translates between the types of the file system and those of `fuser`.
 
+use super::hidden_root::HiddenRoot;
 use crate::ops::data::Allocate;
 use crate::ops::expected_generation;
 use crate::shell::kernel::cached::KernelCache;
@@ -12,22 +13,38 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Translates inode numbers: the kernel calls the root 1, the file system uses the number of its block.
+/// Translates inode numbers. The kernel and programs use those of the file system, except for the root. Its `st_ino` is 1, and so is
+/// its number in requests unless the mount has a hidden root.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     root: Ino,
+    hidden: Option<HiddenRoot>,
     cache: Arc<KernelCache>,
 }
 
 impl Identity {
-    pub(crate) fn new(root: Ino, cache: Arc<KernelCache>) -> Self {
-        Identity { root, cache }
+    pub(crate) fn new(root: Ino, hidden: Option<HiddenRoot>, cache: Arc<KernelCache>) -> Self {
+        Identity { root, hidden, cache }
+    }
+
+    /// The kernel's number of the file system's root. The kernel has it with generation 0, and keeps it as long as the mount.
+    pub(crate) fn root_node(&self) -> INodeNo {
+        if self.hidden.is_some() { INodeNo(self.root.0) } else { INodeNo::ROOT }
+    }
+
+    pub(crate) fn is_root(&self, node: INodeNo) -> bool {
+        node == self.root_node()
+    }
+
+    /// The hidden root, if the kernel means that by this number.
+    pub(crate) fn hidden(&self, node: INodeNo) -> Option<&HiddenRoot> {
+        self.hidden.as_ref().filter(|_| node == INodeNo::ROOT)
     }
 
     /// Converts the kernel's inode number to the file system's. The running operation then accepts only the generation that the
     /// kernel has.
     pub(crate) fn ino(&self, node: INodeNo) -> Ino {
-        if node == INodeNo::ROOT {
+        if self.is_root(node) {
             return self.root;
         }
         if let Some(generation) = self.cache.generation(node.0) {
@@ -36,9 +53,21 @@ impl Identity {
         Ino(node.0)
     }
 
-    /// Converts the file system's inode number to the kernel's, which is also `st_ino`.
+    /// Converts the file system's inode number to the kernel's.
     pub(crate) fn node(&self, ino: Ino) -> u64 {
-        if ino == self.root { INodeNo::ROOT.0 } else { ino.0 }
+        if ino == self.root { self.root_node().0 } else { ino.0 }
+    }
+
+    /// The number that programs see, in `st_ino` and in listings.
+    pub(crate) fn shown(&self, ino: Ino) -> INodeNo {
+        if ino == self.root { INodeNo::ROOT } else { INodeNo(ino.0) }
+    }
+
+    /// The attributes for a reply to LOOKUP, and their lifetime. `fuser` sends one number as both the kernel's and `st_ino`. Where
+    /// these differ, the kernel must ask again before it shows the attributes.
+    pub(crate) fn entry(&self, shown: FileAttr, ino: Ino, lifetime: Duration) -> (FileAttr, Duration) {
+        let ino = INodeNo(self.node(ino));
+        (FileAttr { ino, ..shown }, if ino == shown.ino { lifetime } else { Duration::ZERO })
     }
 
     /// The kernel's number of an object, if that is an inode.
@@ -48,7 +77,7 @@ impl Identity {
 
     pub(crate) fn attributes(&self, a: &Attributes) -> FileAttr {
         FileAttr {
-            ino: INodeNo(self.node(a.ino)),
+            ino: self.shown(a.ino),
             size: a.size,
             blocks: a.blocks512,
             atime: system_time(a.atime),
@@ -76,7 +105,7 @@ impl Identity {
     /// Attributes of an inode that cannot be read: only its number and type.
     pub(crate) fn unknown(&self, ino: Ino, of: FileKind) -> FileAttr {
         FileAttr {
-            ino: INodeNo(self.node(ino)),
+            ino: self.shown(ino),
             size: 0,
             blocks: 0,
             atime: UNIX_EPOCH,

@@ -1,6 +1,7 @@
 //! `pulsar install` and `pulsar uninstall`. Neither changes a node's settings, state or disks.
 
 mod files;
+pub(super) mod updatedb;
 
 use crate::daemons;
 use clap::Args;
@@ -27,6 +28,9 @@ pub(super) struct InstallArgs {
     /// Leave the daemon running, because the machine's policy forbids packages to stop it
     #[arg(long, hide = true, requires = "package")]
     no_stop: bool,
+    /// Only keep updatedb out of the mounts, because the package manager has installed the files
+    #[arg(long, hide = true, requires = "package")]
+    only_updatedb: bool,
 }
 
 impl InstallArgs {
@@ -55,6 +59,10 @@ impl InstallArgs {
 
 pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
     args.check("apt install ./pulsarfs_VERSION.deb")?;
+    updatedb::set(&args.root, true, args.dry_run);
+    if args.only_updatedb {
+        return Ok(0);
+    }
     // All users read the manual, whatever root's mask is.
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
     for (path, contents) in files::all(args.package) {
@@ -101,11 +109,13 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
     }
     if args.dry_run {
         paths.iter().for_each(|path| say!("would remove {}", path.display()));
+        updatedb::set(&args.root, false, true);
         return Ok(0);
     }
     if args.is_live() && Path::new(CONFIG_FILE).exists() {
         stop_node(args)?;
     }
+    updatedb::set(&args.root, false, false);
     if !args.package {
         args.systemctl("disable --quiet pulsard.service");
         for path in &paths {

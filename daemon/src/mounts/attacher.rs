@@ -1,0 +1,42 @@
+//! `pulsar-attach`: a short process that puts a restored mount on its directory.
+//!
+//! The daemon cannot do that itself. The step needs replies of the mount, and so does closing the mount's last descriptor. A
+//! daemon that is killed meanwhile would wait for its own reply forever.
+
+use super::table;
+use fs::shell::Detached;
+use node::failure::{Context, Failure, Outcome};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use tokio::process::{Child, Command};
+
+/// The name of the process.
+pub const NAME: &str = "pulsar-attach";
+
+/// Starts the process, which waits until the daemon serves the mount. `cover`: the device of the dead mount that it replaces.
+/// Dropping the result kills the process.
+pub(super) fn start(mount: Detached, dir: &Path, cover: Option<&str>) -> Outcome<Child> {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(NAME).arg(dir).args(cover).stdin(mount.0).stdout(Stdio::null()).kill_on_drop(true);
+    command.spawn().context(|| format!("cannot start {NAME}"))
+}
+
+/// The program `pulsar-attach DIRECTORY [DEVICE]`. Its standard input is the mount.
+///
+/// # Errors
+/// If the daemon does not serve the mount, or a user has changed the mounts on the directory meanwhile.
+pub fn main() -> Outcome<()> {
+    let mut args = std::env::args_os().skip(1);
+    let dir = PathBuf::from(args.next().ok_or_else(|| Failure::new("only pulsard starts this program"))?);
+    let cover = args.next().map(|device| device.to_string_lossy().into_owned());
+    let what = || format!("cannot mount on {}", dir.display());
+    let mount = std::io::stdin().as_fd().try_clone_to_owned().context(what)?;
+    let child = Detached(mount).wait(&dir).context(what)?;
+    if table::mounted_at(&dir)?.map(|there| there.device) != cover {
+        return Err(Failure::new(format!("a user has changed the mounts on {} meanwhile", dir.display())));
+    }
+    if cover.is_some() { child.replace(&dir) } else { child.attach(&dir) }.context(what)?;
+    child.announce();
+    Ok(())
+}
