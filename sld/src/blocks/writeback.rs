@@ -31,7 +31,7 @@ mod runs;
 
 use crate::api::{After, Block, Content, Extent, FlushTarget, ObjectId, Operation, WriteClass};
 use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId};
-use mirror::{BlockWrite, Ownership, Tag, WriteGroup};
+use mirror::{BlockWrite, Kind, Ownership, Tag, WriteGroup};
 use runs::Runs;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -155,7 +155,7 @@ pub struct Submission {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settled {
     /// Newest contents that are durable now. They go to the cache.
-    pub clean: Vec<(BlockNo, ObjectId, Block)>,
+    pub clean: Vec<(BlockNo, ObjectId, Kind, Block)>,
     /// Blocks of which a version has become durable.
     pub durable: Vec<BlockNo>,
     /// Blocks that are free and may be allocated again, each with the object that owned it.
@@ -914,7 +914,7 @@ impl WriteBack {
             settled.durable.extend(v.extent().blocks());
             let current = v.extent().blocks().filter(|block| self.newest(*block).is_none());
             match &v.content {
-                Content::Data(data) => settled.clean.extend(current.map(|block| (block, v.object, data.clone()))),
+                Content::Data(data) => settled.clean.extend(current.map(|block| (block, v.object, v.tag.kind, data.clone()))),
                 // Such blocks are rarely read, so they must not displace others from the cache.
                 Content::Zeros => {}
                 Content::Free => {

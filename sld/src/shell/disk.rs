@@ -558,7 +558,7 @@ impl Drop for TokenSet {
 pub struct Status {
     /// Number of bytes that are not durable yet.
     pub dirty_bytes: u64,
-    /// Number of bytes in clean blocks.
+    /// The memory of the clean blocks, in bytes.
     pub cached_bytes: u64,
     /// Number of tokens that this node holds, over all its file systems.
     pub tokens: u64,
@@ -968,8 +968,8 @@ impl State {
             self.allocator.durable(block, outcome);
         }
         settled.kept.into_iter().for_each(|block| self.allocator.stays(block));
-        for (block, object, data) in settled.clean {
-            self.cache.insert(object, block, data);
+        for (block, object, kind, data) in settled.clean {
+            self.cache.insert(object, block, kind, data);
         }
         (settled.freed, settled.flushed.iter().filter_map(|flush| self.flushes.remove(flush)).collect())
     }

@@ -23,15 +23,15 @@ pub(super) fn disk_error(error: MirrorError) -> DiskError {
     }
 }
 
-/// Returns the data that was read for an object, if the block's tag names that object as the owner. A wrong pointer must
+/// Returns the kind and the data that were read for an object, if the block's tag names that object as the owner. A wrong pointer must
 /// not expose data of other objects. (A free block has no owner.)
-fn owned(object: ObjectId, block: BlockNo, read: BlockRead) -> Result<Block, DiskError> {
+fn owned(object: ObjectId, block: BlockNo, read: BlockRead) -> Result<(Kind, Block), DiskError> {
     match object {
         ObjectId::Inode(number) if !matches!(read.tag.kind, Kind::Free | Kind::Super) && read.tag.owner != number => {
             // The block held the object itself, which no longer exists.
             Err(if block.pack() == number { DiskError::NoSuchBlock(block) } else { DiskError::Corrupt(block) })
         }
-        _ => Ok(read.data),
+        _ => Ok((read.tag.kind, read.data)),
     }
 }
 
@@ -44,7 +44,7 @@ impl DiskShared {
             meters::FETCH.moved(wanted.len() * BLOCK_SIZE);
             let blocks: Vec<BlockNo> = wanted.iter().map(|w| w.0).collect();
             let many = disk.node.mirrors.read(blocks).await;
-            let mut results: Vec<Result<Block, DiskError>> = Vec::with_capacity(wanted.len());
+            let mut results: Vec<Result<(Kind, Block), DiskError>> = Vec::with_capacity(wanted.len());
             match many {
                 Ok(reads) if reads.len() == wanted.len() => {
                     results.extend(reads.into_iter().zip(&wanted).map(|(read, (block, _))| owned(object, *block, read)));
@@ -65,7 +65,7 @@ impl DiskShared {
                 let mut state = disk.state.lock();
                 for ((block, id), result) in wanted.into_iter().zip(results) {
                     let waiters = state.cache.fetched(object, block, id, result.as_ref().ok().cloned());
-                    told.push((waiters, result));
+                    told.push((waiters, result.map(|(_, data)| data)));
                 }
             }
             for (waiters, result) in told {

@@ -45,7 +45,7 @@ pub async fn with_last_known<T>(reading: impl Future<Output = T>) -> T {
 /// Limits and times. Sizes in bytes apply to each file system.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Maximum size of the clean blocks in memory, in bytes.
+    /// Maximum memory of the clean blocks and their bookkeeping, in bytes.
     pub cache_bytes: usize,
     /// `Disk::admit` waits while there are more bytes than this in dirty blocks.
     pub dirty_bytes: usize,

@@ -187,7 +187,7 @@ impl Model {
     }
 
     fn settled(&mut self, s: Settled) {
-        for (b, _, data) in &s.clean {
+        for (b, _, _, data) in &s.clean {
             let newest = self.log.iter().rposition(|l| l.block == *b && l.cancelled.is_none()).unwrap();
             assert_eq!(*data, content(newest), "{b}: what goes to the cache is the newest");
         }
@@ -569,7 +569,8 @@ fn late_acknowledgements_keep_the_newest_contents() {
     assert_eq!(wb.acked(second), Settled::default(), "nothing is settled before what was submitted earlier");
     assert_eq!(wb.newest(block), Some(&Content::Data(content(2))));
     let settled = wb.acked(first);
-    assert_eq!(settled.clean, vec![(block, ObjectId::Inode(block.pack()), content(2))]);
+    let clean: Vec<_> = settled.clean.into_iter().map(|(block, object, _, data)| (block, object, data)).collect();
+    assert_eq!(clean, vec![(block, ObjectId::Inode(block.pack()), content(2))]);
     assert_eq!(settled.flushed.len(), 2);
     assert!(wb.is_empty());
     wb.check_invariants();
