@@ -11,6 +11,7 @@ ifconfig lo 127.0.0.1 up
 echo "Linux $(uname -r)"
 
 dir=/var/tmp/cluster
+export N1=$dir/n1 N2=$dir/n2 N3=$dir/n3
 check() {
     pulsar dev up --dir $dir --disk-size 256M >/tmp/up 2>&1 || { cat /tmp/up; return 1; }
     pulsar --config $dir/state/n1/pulsar.toml status
@@ -31,7 +32,14 @@ check() {
     grep $dir/n1 /proc/self/mountinfo
     [ "$(cat $dir/n1/file)" = hello ] && [ "$(stat -c %i $dir/n1)" = 1 ] || return 1
     echo "stop and start: good"
-    pulsar dev down --dir $dir >/dev/null
+    # A boot takes long, so one program's failure does not keep the others from running.
+    failed=0
+    while read -r command; do
+        began=$(date +%s)
+        if sh -c "$command" </dev/null; then result=good; else result=BAD failed=1; fi
+        echo "${command#/programs/}: $result after $(($(date +%s) - began)) s"
+    done </commands
+    pulsar dev down --dir $dir >/dev/null && [ $failed = 0 ]
 }
 if check; then echo "all is well"; else tail -n 20 $dir/state/n1/data/pulsard.log; fi
 poweroff -f

@@ -15,6 +15,7 @@ pub mod op;
 pub mod reference;
 pub mod sim;
 pub mod sys;
+pub mod trees;
 
 /// The exit code of a comparing program (`coherence`, `fsx2`, `linear`, `oracle`, `rounds`) that has found a difference.
 /// Other failures have other codes: 1 for a test that cannot run, 2 for a wrong argument, 101 for a panic. So a test knows

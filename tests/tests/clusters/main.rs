@@ -32,6 +32,7 @@ mod pool;
 mod posix;
 mod programs;
 mod reach;
+mod requests;
 mod restarts;
 mod rounds;
 mod salvage;

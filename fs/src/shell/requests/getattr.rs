@@ -82,7 +82,7 @@ impl<D: Disk> Context<D> {
                     tokio::select! {
                         biased;
                         passed = Box::pin(self.pass_gate(thread, ino)) => passed?,
-                        () = does_without(thread, ino) => return Err(Errno::EAGAIN),
+                        () = does_without(thread, self.identity.is_root(ino)) => return Err(Errno::EAGAIN),
                     }
                 }
             }

@@ -1,19 +1,40 @@
 //! The jobs that call the file system directly.
 
-use crate::programs::SourceTree;
 use crate::{Effort, Place};
 use cluster::prng::Prng;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tests::cluster::clock;
+use tests::trees::{SourceTree, WideTree, outwait_lifetimes};
+
+pub(crate) type Jobs = fn(&Work) -> io::Result<Vec<Figure>>;
 
 /// Jobs that need the same preparation.
 pub(crate) struct Suite {
     pub(crate) name: &'static str,
-    pub(crate) run: fn(&Work) -> io::Result<Vec<Figure>>,
+    pub(crate) run: Jobs,
+    /// Jobs that return to the files of `run` after the pause.
+    pub(crate) later: Option<Jobs>,
+    /// Whether `--everyday` selects the suite.
+    pub(crate) is_everyday: bool,
+}
+
+impl Suite {
+    pub(crate) const fn new(name: &'static str, run: Jobs) -> Suite {
+        Suite { name, run, later: None, is_everyday: false }
+    }
+
+    pub(crate) const fn everyday(self) -> Suite {
+        Suite { is_everyday: true, ..self }
+    }
+
+    pub(crate) const fn after_pause(self, later: Jobs) -> Suite {
+        Suite { later: Some(later), ..self }
+    }
 }
 
 /// One measured figure.
@@ -28,15 +49,20 @@ pub(crate) enum Unit {
     MegabytesPerSecond,
     PerSecond,
     Seconds,
+    Milliseconds,
 }
 
 pub(crate) const SUITES: &[Suite] = &[
-    Suite { name: "large file", run: large_file },
-    Suite { name: "blocks", run: blocks },
-    Suite { name: "names", run: names },
-    Suite { name: "small files", run: small_files },
-    Suite { name: "other node", run: other_node },
-    Suite { name: "two nodes", run: two_nodes },
+    Suite::new("large file", large_file),
+    Suite::new("blocks", blocks),
+    Suite::new("names", names).everyday(),
+    Suite::new("names of directories", directories),
+    Suite::new("small files", small_files).everyday(),
+    Suite::new("small files with fsync", durable_files),
+    Suite::new("wide tree", wide_tree).everyday().after_pause(wide_tree_after_pause),
+    Suite::new("first change", first_change).everyday(),
+    Suite::new("other node", other_node),
+    Suite::new("two nodes", two_nodes),
 ];
 
 const BLOCK: usize = 4096;
@@ -53,7 +79,8 @@ pub(crate) struct Work<'a> {
 
 impl<'a> Work<'a> {
     pub(crate) fn new(place: &Place, effort: Effort, tree: &'a SourceTree) -> Result<Work<'a>, String> {
-        let name = format!("bench-{}", std::process::id());
+        static MADE: AtomicU32 = AtomicU32::new(0);
+        let name = format!("bench-{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
         let dir = place.dir.join(&name);
         fs::create_dir(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
         Ok(Work { dir, other: place.other.as_ref().map(|other| other.join(name)), effort, tree })
@@ -195,14 +222,17 @@ fn names(work: &Work) -> io::Result<Vec<Figure>> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => fs::remove_file(path("a", i)),
         done => done,
     })?;
-    let mkdir = work.rate(FILES_MAX, |i| fs::create_dir(path("d", i)))?;
     Ok(vec![
         Figure { job: "create", value: create, unit },
         Figure { job: "stat", value: stat, unit },
         Figure { job: "rename", value: rename, unit },
         Figure { job: "unlink", value: unlink, unit },
-        Figure { job: "mkdir", value: mkdir, unit },
     ])
+}
+
+fn directories(work: &Work) -> io::Result<Vec<Figure>> {
+    let value = work.rate(FILES_MAX, |i| fs::create_dir(work.dir.join(format!("d{i}"))))?;
+    Ok(vec![Figure { job: "mkdir", value, unit: Unit::PerSecond }])
 }
 
 fn small_files(work: &Work) -> io::Result<Vec<Figure>> {
@@ -214,22 +244,79 @@ fn small_files(work: &Work) -> io::Result<Vec<Figure>> {
         count.set(i + 1);
         File::create_new(path("a", i))?.write_all(&block)
     })?;
-    let read = work.rate(count.get(), |i| match fs::read(path("a", i))? == block {
-        true => Ok(()),
-        false => Err(io::Error::other("a file has wrong contents")),
-    })?;
+    let made = count.get();
+    let read = |i| {
+        count.set(i + 1);
+        if fs::read(path("a", i))? == block { Ok(()) } else { Err(io::Error::other("a file has wrong contents")) }
+    };
+    let first = work.rate(made, read)?;
+    // The first pass may have run out of time before the last files.
+    let again = work.rate(count.get(), read)?;
+    Ok(vec![
+        Figure { job: "create a file of 4 KiB", value: create, unit },
+        Figure { job: "open and read a file of 4 KiB", value: first, unit },
+        Figure { job: "open and read a file of 4 KiB again", value: again, unit },
+    ])
+}
+
+fn durable_files(work: &Work) -> io::Result<Vec<Figure>> {
+    let block = random(BLOCK, 3);
     let dir = File::open(&work.dir)?;
-    let durable = work.rate(FILES_MAX, |i| {
-        let mut file = File::create_new(path("s", i))?;
+    let value = work.rate(FILES_MAX, |i| {
+        let mut file = File::create_new(work.dir.join(format!("s{i}")))?;
         file.write_all(&block)?;
         file.sync_all()?;
         dir.sync_all()
     })?;
-    Ok(vec![
-        Figure { job: "create a file of 4 KiB", value: create, unit },
-        Figure { job: "open and read a file of 4 KiB", value: read, unit },
-        Figure { job: "create a file of 4 KiB + fsync + fsync of its directory", value: durable, unit },
-    ])
+    Ok(vec![Figure { job: "create a file of 4 KiB + fsync + fsync of its directory", value, unit: Unit::PerSecond }])
+}
+
+const WIDE_FILES: usize = 20_000;
+
+fn stat_pass(job: &'static str, tree: &WideTree) -> io::Result<Figure> {
+    let begun = clock();
+    tree.stat()?;
+    Ok(Figure { job, value: WIDE_FILES as f64 / seconds_since(begun), unit: Unit::PerSecond })
+}
+
+fn wide_tree(work: &Work) -> io::Result<Vec<Figure>> {
+    let tree = WideTree::new(&work.dir, WIDE_FILES);
+    tree.create()?;
+    outwait_lifetimes();
+    Ok(vec![stat_pass("stat 20,000 files", &tree)?, stat_pass("stat 20,000 files again at once", &tree)?])
+}
+
+fn wide_tree_after_pause(work: &Work) -> io::Result<Vec<Figure>> {
+    Ok(vec![stat_pass("stat 20,000 files after the pause", &WideTree::new(&work.dir, WIDE_FILES))?])
+}
+
+/// Creates, renames and removes names in directories that another node has just read. Each trial has its own directory, because
+/// a node may cache less in one that has changed before.
+fn first_change(work: &Work) -> io::Result<Vec<Figure>> {
+    const TRIALS: usize = 15;
+    const FILES: usize = 10;
+    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    for trial in 0..TRIALS {
+        fs::create_dir(work.dir.join(trial.to_string()))?;
+        (0..FILES).try_for_each(|i| fs::write(work.dir.join(format!("{trial}/f{i}")), "text"))?;
+    }
+    outwait_lifetimes();
+    let mut waits = Vec::new();
+    for trial in 0..TRIALS {
+        list(&other.join(trial.to_string()))?;
+        (0..FILES).try_for_each(|i| fs::metadata(other.join(format!("{trial}/f{i}"))).map(drop))?;
+        let [old, new] = ["f0", "new"].map(|name| work.dir.join(format!("{trial}/{name}")));
+        let begun = clock();
+        match trial % 3 {
+            0 => File::create_new(new).map(drop),
+            1 => fs::rename(old, new),
+            _ => fs::remove_file(old),
+        }?;
+        waits.push(seconds_since(begun) * 1e3);
+    }
+    waits.sort_by(f64::total_cmp);
+    let job = "first change in a directory that another node has just read";
+    Ok(vec![Figure { job, value: waits[TRIALS / 2], unit: Unit::Milliseconds }])
 }
 
 /// Works on files that another node has just created.

@@ -1,50 +1,18 @@
 //! The jobs that run real programs.
 
 use crate::jobs::{Figure, Suite, Unit, Work, seconds_since};
-use cluster::prng::Prng;
-use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use tests::cluster::clock;
 use tests::sys::is_installed;
+use tests::trees::outwait_lifetimes;
 
-pub(crate) const SUITES: &[Suite] = &[Suite { name: "source tree", run: source_tree }, Suite { name: "sqlite", run: sqlite }];
+pub(crate) const SUITES: &[Suite] =
+    &[Suite::new("source tree", source_tree).everyday().after_pause(status_after_pause), Suite::new("sqlite", sqlite)];
 
-const FILES: u64 = 2000;
-const FILES_PER_DIR: u64 = 12;
 const COMMITS: u64 = 500;
-
-/// An archive of a synthetic source tree, the same on each run.
-pub(crate) struct SourceTree {
-    dir: tempfile::TempDir,
-}
-
-impl SourceTree {
-    pub(crate) fn new() -> Result<SourceTree, String> {
-        let make = || -> io::Result<SourceTree> {
-            let dir = tempfile::tempdir()?;
-            let mut prng = Prng::new(1);
-            for i in 0..FILES {
-                let place = i / FILES_PER_DIR;
-                let sub = dir.path().join(format!("src/part{}/module{place}", place / 8));
-                fs::create_dir_all(&sub)?;
-                // Most files are small, and a few are large.
-                let most = 8 << prng.below(8);
-                let lines = 4 + prng.below(most);
-                let mut text = String::new();
-                for _ in 0..lines {
-                    text.push_str(&format!("let value_{:x} = {};\n", prng.below(4096), prng.below(1_000_000)));
-                }
-                fs::write(sub.join(format!("file{i}.rs")), text)?;
-            }
-            run(dir.path(), "tar", &["cf", "tree.tar", "src"])?;
-            fs::remove_dir_all(dir.path().join("src"))?;
-            Ok(SourceTree { dir })
-        };
-        make().map_err(|e| format!("cannot make a source tree for the tests: {e}"))
-    }
-}
+const STATUS: &[&str] = &["status", "--porcelain", "src"];
 
 /// Runs a program, and returns how many seconds it took.
 fn run(dir: &Path, program: &str, args: &[&str]) -> io::Result<f64> {
@@ -64,8 +32,10 @@ fn run(dir: &Path, program: &str, args: &[&str]) -> io::Result<f64> {
 }
 
 fn source_tree(work: &Work) -> io::Result<Vec<Figure>> {
-    let archive = work.tree.dir.path().join("tree.tar");
-    let archive = archive.to_str().unwrap_or_default();
+    let paths = [work.tree.archive(), work.dir.join("src"), work.dir.join("copy")];
+    let [archive, source, copy] =
+        paths.each_ref().map(|path| path.to_str().ok_or_else(|| io::Error::other("a path is not UTF-8")));
+    let (archive, source, copy) = (archive?, source?, copy?);
     let unit = Unit::Seconds;
     let mut figures = Vec::new();
     let mut timed = |job, program: &str, args: &[&str]| -> io::Result<()> {
@@ -73,19 +43,31 @@ fn source_tree(work: &Work) -> io::Result<Vec<Figure>> {
         Ok(())
     };
     timed("tar x", "tar", &["xf", archive])?;
-    timed("cp -r", "cp", &["-r", "src", "copy"])?;
-    timed("grep -r", "grep", &["-r", "-c", "value_", "copy"])?;
+    timed("cp -r", "cp", &["-r", source, copy])?;
+    timed("grep -r", "grep", &["-r", "-c", "value_", copy])?;
     if is_installed("git") {
         run(&work.dir, "git", &["init", "-q"])?;
         timed("git add", "git", &["-c", "gc.auto=0", "add", "-A", "src"])?;
         let identity = ["-c", "user.name=bench", "-c", "user.email=bench@localhost", "-c", "gc.auto=0"];
         timed("git commit", "git", &[&identity[..], &["commit", "-q", "-m", "all"]].concat())?;
-        timed("git status", "git", &["status", "--porcelain", "src"])?;
+        timed("git status", "git", STATUS)?;
     } else {
         eprintln!("no jobs with git, because it is not installed");
     }
-    timed("rm -r", "rm", &["-r", "copy"])?;
+    timed("rm -r", "rm", &["-r", copy])?;
+    if is_installed("git") {
+        // The last run before the pause must ask the server itself, as it does for a user who returns to a tree.
+        outwait_lifetimes();
+        run(&work.dir, "git", STATUS)?;
+    }
     Ok(figures)
+}
+
+fn status_after_pause(work: &Work) -> io::Result<Vec<Figure>> {
+    if !is_installed("git") {
+        return Ok(Vec::new());
+    }
+    Ok(vec![Figure { job: "git status after the pause", value: run(&work.dir, "git", STATUS)?, unit: Unit::Seconds }])
 }
 
 fn sqlite(work: &Work) -> io::Result<Vec<Figure>> {

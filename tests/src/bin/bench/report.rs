@@ -32,7 +32,7 @@ impl Job {
     /// A file system's speed relative to the baseline.
     fn ratio(&self, label: &str, base: &str) -> Option<f64> {
         let (value, base) = (self.median(label)?, self.median(base)?);
-        Some(if self.unit == Unit::Seconds { base / value } else { value / base })
+        Some(if matches!(self.unit, Unit::Seconds | Unit::Milliseconds) { base / value } else { value / base })
     }
 }
 
@@ -41,6 +41,7 @@ fn unit(unit: Unit) -> &'static str {
         Unit::MegabytesPerSecond => "MB/s",
         Unit::PerSecond => "per s",
         Unit::Seconds => "s",
+        Unit::Milliseconds => "ms",
     }
 }
 
@@ -49,7 +50,8 @@ fn short(value: f64) -> String {
     match value {
         v if v >= 100.0 => format!("{v:.0}"),
         v if v >= 10.0 => format!("{v:.1}"),
-        v => format!("{v:.2}"),
+        v if v >= 0.1 => format!("{v:.2}"),
+        v => format!("{v:.3}"),
     }
 }
 
