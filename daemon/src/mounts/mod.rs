@@ -273,7 +273,12 @@ impl Mounts {
     #[must_use]
     pub fn list(&self) -> Vec<MountInfo> {
         let state = self.state.lock();
-        state.live.values().map(|(m, _)| MountInfo { fs: m.fs.clone(), dir: m.dir.display().to_string() }).collect()
+        let describe = |(mount, served): &(Remembered, Arc<Served>)| MountInfo {
+            fs: mount.fs.clone(),
+            dir: mount.dir.display().to_string(),
+            is_outdated: served.is_outdated(),
+        };
+        state.live.values().map(describe).collect()
     }
 
     /// The server for the mounts of a file system. There is one per file system, because it handles revocations.

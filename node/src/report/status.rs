@@ -109,6 +109,9 @@ pub struct MountInfo {
     pub fs: String,
     /// The mount point.
     pub dir: String,
+    /// An older version has made the mount, so it lacks features until somebody mounts it again.
+    #[serde(default)]
+    pub is_outdated: bool,
 }
 
 /// Progress of bringing one copy up to date.

@@ -63,7 +63,13 @@ fn helpers_and_daemons_of_both_versions_agree() {
     sh(installed.path(), &format!("rm pulsar; cp '{new}' pulsar"));
     pulsar(&cluster, 1, &["restart"]);
     works("restarted");
+    let advises = || pulsar(&cluster, 1, &["status"]).contains("mount it again");
+    assert!(advises());
+    // The old daemon has switched INTERRUPT off, so only polling can end this wait.
+    let _lock = crate::handover::locked(&cluster.mount(2).join("lock"));
+    sh(dir, "flock -w 0.2 n1/lock true || [ $? = 1 ]");
     mount(&previous);
+    assert!(!advises());
     works("old-helper");
     for end in ["crash", "stop"] {
         cluster.verb(end, &[1]);

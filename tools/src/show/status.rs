@@ -171,6 +171,9 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     lines.extend(status.page.iter().map(|page| format!("status page: {page}")));
     for m in &status.mounts {
         lines.push(format!("mounted here: {} on {}", m.fs, m.dir));
+        if m.is_outdated {
+            lines.push("  an older version has made this mount: unmount it and mount it again to get all features".into());
+        }
     }
     if !status.mounts.is_empty() {
         lines.extend(daemon::mounts::table::kernel_lacks().iter().map(|lack| format!("  on this kernel, {lack}")));
