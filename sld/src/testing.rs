@@ -423,6 +423,10 @@ impl Disk for MemoryDisk {
                 }
             }
         }
+        if let Some(upcalls) = &state.upcalls {
+            let objects: BTreeSet<ObjectId> = operation.writes.iter().map(|write| write.object).collect();
+            upcalls.committed(&Vec::from_iter(objects), self.last_commit());
+        }
         match &mut state.recorded {
             Some(recorded) => recorded.push(operation),
             None => _ = state.come_back(),

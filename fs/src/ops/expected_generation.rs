@@ -11,16 +11,19 @@
 
 use crate::error::{FsError, Result};
 use crate::store::inode::Ino;
+use smallvec::SmallVec;
 use std::cell::RefCell;
 
+/// An operation names at most three inodes.
+type Expected = RefCell<SmallVec<[(Ino, u64); 3]>>;
+
 tokio::task_local! {
-    /// An operation names at most three inodes.
-    static EXPECTED: RefCell<Vec<(Ino, u64)>>;
+    static EXPECTED: Expected;
 }
 
 /// Runs an operation that can note inodes.
 pub fn scope<F: Future>(operation: F) -> impl Future<Output = F::Output> {
-    EXPECTED.scope(RefCell::new(Vec::new()), operation)
+    EXPECTED.scope(Expected::default(), operation)
 }
 
 /// Notes which generation of an inode the current operation refers to, if there is one.
@@ -30,7 +33,7 @@ pub fn note(ino: Ino, generation: u64) {
 
 /// Fails if the current operation refers to another generation of this inode.
 pub(crate) fn check(ino: Ino, generation: u64) -> Result<()> {
-    let other = |expected: &RefCell<Vec<(Ino, u64)>>| expected.borrow().iter().any(|(i, g)| *i == ino && *g != generation);
+    let other = |expected: &Expected| expected.borrow().iter().any(|(i, g)| *i == ino && *g != generation);
     if EXPECTED.try_with(other).unwrap_or(false) { Err(FsError::Stale) } else { Ok(()) }
 }
 

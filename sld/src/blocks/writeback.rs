@@ -187,11 +187,12 @@ pub enum Planted {
 /// The versions of one disk that are not durable yet.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBack {
-    versions: BTreeMap<VersionId, Version>,
+    /// Boxed, because a tree moves its values.
+    versions: BTreeMap<VersionId, Box<Version>>,
     /// Versions of each block, oldest first.
     chains: BTreeMap<BlockNo, VecDeque<VersionId>>,
     runs: Runs,
-    objects: BTreeMap<ObjectId, Object>,
+    objects: foldhash::HashMap<ObjectId, Object>,
     /// Weight of the dirty (not submitted) versions for each mirror and level, without fresh data.
     batches: BTreeMap<(MirrorId, u64), usize>,
     /// Versions that are wanted and not submitted, without fresh data.
@@ -279,7 +280,9 @@ impl WriteBack {
     /// Objects with data that is not durable yet.
     #[must_use]
     pub fn dirty_objects(&self) -> Vec<ObjectId> {
-        self.objects.iter().filter(|(_, o)| !o.all.is_empty()).map(|(object, _)| *object).collect()
+        let dirty = self.objects.iter().filter(|(_, o)| !o.all.is_empty()).map(|(object, _)| *object);
+        // The simulator needs the same order in each run.
+        dirty.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Mirrors with writes that are not durable yet.
@@ -407,7 +410,7 @@ impl WriteBack {
             o.data_unwanted += 1;
         }
         self.edges(id, &v.deps, &v.data_of);
-        self.versions.insert(id, v);
+        self.versions.insert(id, Box::new(v));
         id
     }
 
@@ -543,7 +546,7 @@ impl WriteBack {
 
     /// Removes a version that is durable or cancelled.
     fn remove(&mut self, id: VersionId, settled: &mut Settled) -> Option<Version> {
-        let v = self.versions.remove(&id)?;
+        let v = *self.versions.remove(&id)?;
         self.bytes -= v.bytes();
         self.frees -= v.frees();
         if !v.wanted {
@@ -834,7 +837,7 @@ impl WriteBack {
             let chain = self.versions.get(id).and_then(|v| self.chains.get(&v.block));
             chain.is_none_or(|chain| chain.len() == 1)
         };
-        let weight: usize = others.iter().filter_map(|id| self.versions.get(id)).map(Version::weight).sum();
+        let weight: usize = others.iter().filter_map(|id| self.versions.get(id)).map(|v| v.weight()).sum();
         fresh.len() <= FRESH_LOGGED && fresh.len() + weight <= WriteGroup::BLOCKS_MAX && fresh.iter().all(is_only)
     }
 

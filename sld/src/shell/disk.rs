@@ -538,11 +538,14 @@ async fn flushed(done: oneshot::Receiver<()>) -> bool {
     waiting_for(Cause::Writes, done).await.inspect(|()| calls::step()).is_ok()
 }
 
+/// Most operations need so few tokens that their list needs no allocation.
+type Wants = smallvec::SmallVec<[Want; 3]>;
+
 /// Tokens in use by one operation. Dropping the set ends that use.
 pub struct TokenSet {
     disk: Arc<DiskShared>,
     pub(super) generation: u64,
-    held: Vec<Want>,
+    held: Wants,
 }
 
 impl Drop for TokenSet {
@@ -576,8 +579,8 @@ pub struct PulsarDisk {
     pub(super) shared: Arc<DiskShared>,
 }
 
-fn sorted(wants: &[Want]) -> Vec<Want> {
-    let mut wants = wants.to_vec();
+fn sorted(wants: &[Want]) -> Wants {
+    let mut wants = Wants::from_slice(wants);
     wants.sort_by(|a, b| a.0.cmp(&b.0).then(b.1.cmp(&a.1)));
     wants.dedup_by_key(|w| w.0);
     wants
@@ -718,7 +721,7 @@ impl PulsarDisk {
             return None;
         }
         let generation = self.shared.node.look(|t| t.holder.try_acquire(wants).then(|| t.holder.generation()))?;
-        Some(TokenSet { disk: self.shared.clone(), generation, held: wants.to_vec() })
+        Some(TokenSet { disk: self.shared.clone(), generation, held: Wants::from_slice(wants) })
     }
 }
 
@@ -738,7 +741,7 @@ impl Disk for PulsarDisk {
                 // The requests are sent together, although this operation takes the tokens one after the other.
                 self.ask_ahead(&shared);
             }
-            let mut tokens = TokenSet { disk: self.shared.clone(), generation, held: Vec::with_capacity(wants.len()) };
+            let mut tokens = TokenSet { disk: self.shared.clone(), generation, held: Wants::new() };
             for (object, mode) in &wants {
                 if node.wait_token(*object, *mode, generation).await.is_none() {
                     drop(tokens);
@@ -783,7 +786,7 @@ impl Disk for PulsarDisk {
             (t.holder.generation(), adopted)
         });
         self.shared.outcome(outcome);
-        let held = if adopted { vec![(object, Mode::Exclusive)] } else { Vec::new() };
+        let held = if adopted { Wants::from_slice(&[(object, Mode::Exclusive)]) } else { Wants::new() };
         TokenSet { disk: self.shared.clone(), generation, held }
     }
 

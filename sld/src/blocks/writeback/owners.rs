@@ -31,7 +31,7 @@ impl WriteBack {
     fn versions_of(&self, block: BlockNo) -> impl Iterator<Item = &Version> {
         let runs = std::iter::once_with(move || self.runs.over(block, 1).collect::<BTreeSet<_>>().into_iter().rev());
         let own = self.chains.get(&block).into_iter().flatten().rev().copied();
-        own.chain(runs.flatten()).filter_map(|id| self.versions.get(&id))
+        own.chain(runs.flatten()).filter_map(|id| self.versions.get(&id).map(Box::as_ref))
     }
 
     /// Like `newest`, without the claims of other objects.
