@@ -25,6 +25,7 @@ use super::requests::door::Door;
 use super::requests::fuse::Fuse;
 use super::requests::handles::Handles;
 use super::requests::hidden_root::HiddenRoot;
+use super::requests::linger::Linger;
 use super::requests::lock_limit::LockLimit;
 use super::requests::lost_files::LostFiles;
 use super::requests::peer::{Peer, SiblingMounts};
@@ -199,6 +200,7 @@ impl<D: Disk> Server<D> {
             notifier: Notifier::new(invalidator.device(), door.clone()),
             trials: Trials::default(),
             walkers: Walkers::new(),
+            linger: Linger::default(),
             waits: Arc::default(),
             abilities: OnceLock::new(),
             ledger: options.ledger,

@@ -4,6 +4,7 @@
 
 use super::door::Door;
 use super::handles::{self, Handles};
+use super::linger::Linger;
 use super::lock_limit::LockLimit;
 use super::lost_files::LostFiles;
 use super::peer::{Peer, SiblingMounts};
@@ -48,6 +49,7 @@ pub(crate) struct Context<D: Disk> {
     pub(crate) notifier: Notifier,
     pub(crate) trials: Trials,
     pub(crate) walkers: Walkers,
+    pub(crate) linger: Linger,
     pub(crate) waits: Arc<Waits>,
     pub(crate) door: Arc<Door>,
     pub(crate) ledger: Arc<Ledger>,

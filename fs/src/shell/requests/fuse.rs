@@ -1,20 +1,16 @@
 //! The FUSE interface of a file system: takes requests and sends replies. Thin: `ops` decides what an operation does.
 //!
-//! Each request becomes a future, which is polled once on the FUSE thread. If the operation has its tokens and blocks at hand, it
-//! completes there without a thread switch. Otherwise it moves to the runtime and replies from there. The kernel bounds the
-//! number of requests: one per waiting thread, and `BACKGROUND_MAX` of its own.
-//!
 //! Invariants:
-//! - A FUSE thread never waits, except during a hand-over (`readers`).
 //! - Handles opened for writing bypass the page cache, except for some on older kernels (`Context::writes_pages`). The kernel never
 //!   owns a size, a time or unwritten data, except for pages written through a shared mapping.
 //! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this can be
 //!   invalidated.
 //!
-//! Excludes: error numbers (`translate`), what the kernel has cached (`cached`), notifications (`invalidate`).
+//! Excludes: where an operation runs (`drive`), error numbers (`translate`), what the kernel has cached (`kernel`).
 
 use super::change::{AttributeChange, Change, SetIds};
 use super::context::{Context, is_list};
+use super::drive::{Manner, operation};
 use super::locks::{self, LockCall};
 use super::peer::Peer;
 use super::publish::Occasion;
@@ -42,11 +38,9 @@ use sld::locks::{LockRange, LockSpace};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Poll, Waker};
 use std::time::SystemTime;
 
 /// Maximum number of requests that the kernel may have in flight in the background (read-ahead, write-back of mappings,
@@ -65,80 +59,6 @@ const CRASHES: u32 = 2;
 
 /// The file system as `fuser` sees it, with the greeting of a session that another daemon has begun.
 pub(crate) struct Fuse<D: Disk>(pub(crate) Arc<Context<D>>, pub(crate) Option<Greeting>);
-
-/// What happens to an operation that waits while its caller is killed. One that stops does so between two steps: committed steps
-/// stay, and the rest never runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum OnKill {
-    Stop,
-    /// The same for a request that may run in the background. The kernel interrupts no such request.
-    StopUnasked,
-    Continue,
-}
-
-/// How a request waits.
-#[derive(Clone, Copy, Debug)]
-struct Manner {
-    on_kill: OnKill,
-    /// The directories whose locks its caller holds.
-    locked: [Option<INodeNo>; 2],
-}
-
-impl Manner {
-    const PLAIN: Manner = Manner { on_kill: OnKill::Stop, locked: [None; 2] };
-    const BACKGROUND: Manner = Manner { on_kill: OnKill::StopUnasked, ..Manner::PLAIN };
-    /// For a close, whose caller may be dying.
-    const TO_THE_END: Manner = Manner { on_kill: OnKill::Continue, ..Manner::PLAIN };
-
-    fn within(directory: INodeNo) -> Manner {
-        Manner { locked: [Some(directory), None], ..Manner::PLAIN }
-    }
-}
-
-impl<D: Disk> Fuse<D> {
-    /// Runs an operation: here if it can complete at once, otherwise on the runtime.
-    fn drive(&self, name: &'static str, request: &Request, manner: Manner, mut operation: cluster::BoxFuture<'static, ()>) {
-        let runtime = &self.0.runtime;
-        let polled = {
-            let _entered = runtime.enter();
-            std::panic::catch_unwind(AssertUnwindSafe(|| {
-                operation.as_mut().poll(&mut std::task::Context::from_waker(Waker::noop()))
-            }))
-        };
-        match polled {
-            Ok(Poll::Ready(())) => {}
-            Ok(Poll::Pending) => {
-                let (id, thread, waits) = (request.request_id(), Thread(request.pid()), self.0.waits.clone());
-                let (waiting, is_told) = (waits.add(id, manner.locked), self.0.is_recent());
-                let killed = async move {
-                    match manner.on_kill {
-                        OnKill::Continue => std::future::pending().await,
-                        OnKill::Stop if is_told => waits.interrupted(id).await,
-                        OnKill::Stop | OnKill::StopUnasked => {}
-                    }
-                    thread.killed().await;
-                };
-                let operation: cluster::BoxFuture<'static, ()> = match self.0.fs.disk().calls() {
-                    Some(calls) => Box::pin(calls.watch(name, operation)),
-                    None => operation,
-                };
-                let mut stop = self.0.stop.clone();
-                runtime.spawn(async move {
-                    let _waiting = waiting;
-                    tokio::select! {
-                        biased;
-                        () = operation => {}
-                        () = killed => {}
-                        _ = stop.wait_for(|stopped| *stopped) => {}
-                    }
-                });
-            }
-            // Dropping the request has already sent EIO.
-            Err(_) => tracing::error!("a file operation failed with an internal error; its caller got EIO"),
-        }
-        self.0.door.readers.rest_if_asked();
-    }
-}
 
 /// The kernel sends no ids if it allows id-mapped mounts. It names the owner of each new inode instead.
 fn rights(request: &Request) -> Rights {
@@ -171,35 +91,6 @@ fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
         Ok(bytes) => reply.data(&bytes),
         Err(error) => reply.error(errno(&error)),
     }
-}
-
-/// Gives each request the shared state, the moment at which it began, and its thread. Measures it.
-macro_rules! operation {
-    ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $thread:ident| $body:block) => {
-        operation!($self, $request, $meter, Manner::PLAIN, |$cx, $start, $thread| $body)
-    };
-    // A change passes the fence first. `$ino` is the file, or the directory that gets or loses the name.
-    ($self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident), |$cx:ident, $start:ident, $thread:ident| $body:block) => {
-        operation!($self, $request, $meter, Manner::within($ino), |$cx, $start, $thread| {
-            if let Err(error) = $cx.fence.admit(Source::Thread(Thread($thread)), $cx.identity.ino($ino)).await {
-                return $reply.error(errno(&error));
-            }
-            $body
-        })
-    };
-    ($self:ident, $request:ident, $meter:ident, $manner:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
-        let _on_thread = $self.0.fs.disk().calls().map(|calls| calls.on_thread());
-        let ($cx, $thread) = ($self.0.clone(), $request.pid());
-        let $start = $cx.cache.begin();
-        let running = meters::$meter.begin();
-        let operation = expected_generation::scope(author::scope($cx.id, async move {
-            let _running = running;
-            let _pass = $cx.door.enter(|| $cx.invalidator.recognise($thread)).await;
-            let _ = &$start;
-            $body
-        }));
-        $self.drive(meters::$meter.name(), $request, $manner, Box::pin(operation));
-    }};
 }
 
 impl<D: Disk> Fuse<D> {

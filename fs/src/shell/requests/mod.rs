@@ -3,11 +3,13 @@
 pub(super) mod change;
 pub(super) mod context;
 pub(super) mod door;
+mod drive;
 pub(super) mod fuse;
 mod gate;
 pub(super) mod getattr;
 pub(super) mod handles;
 pub(super) mod hidden_root;
+pub(super) mod linger;
 pub(super) mod lock_limit;
 pub(super) mod locks;
 pub(super) mod lost_files;

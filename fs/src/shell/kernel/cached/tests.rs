@@ -261,7 +261,9 @@ fn without_probes_one_reply_is_enough() {
     assert!(cache.doubt(7, 1, data(2)));
     cache.assume(7, 2);
     assert!(!cache.doubt(7, 1, data(2)));
-    assert!(cache.doubt(7, 1, data(3)));
+    assert!(!cache.doubt(7, 1, data(3)), "only this kernel's own change can have made that version");
+    cache.revoke(7);
+    assert!(cache.doubt(7, 1, data(4)));
 }
 
 #[test]
