@@ -47,3 +47,27 @@ fn a_user_exhausts_only_its_own_locks() {
     drop(first);
     crate::holders::until("the release", || lock(1001, &second, F_WRLCK, (10, 1)).is_ok());
 }
+
+/// Any thread can take a signal of its process. Only the one that does may return from its wait.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn signals_end_only_their_threads_wait() {
+    let cluster = RealCluster::up(&Options::default());
+    let program = "import ctypes, fcntl, os, signal, threading, time
+libc, ended = ctypes.CDLL(None, use_errno=True), []
+signal.signal(signal.SIGUSR1, lambda *_: None)
+held = open('n2/lock', 'w'); fcntl.flock(held, fcntl.LOCK_EX)
+def wait(): ended.append(libc.flock(os.open('n1/lock', os.O_RDWR), fcntl.LOCK_EX) and ctypes.get_errno())
+waiters = [threading.Thread(target=wait) for _ in range(2)]
+for waiter in waiters: waiter.start()
+# The main thread takes this signal, but only after its own request.
+os.system('(while kill -USR1 %d && [ ! -e over ]; do sleep 0.001; done) &' % os.getpid())
+for _ in range(100):
+    with open('n1/work', 'w') as work: work.write('x' * 100000); work.flush(); os.fsync(work.fileno())
+open('over', 'w'); time.sleep(0.2)
+if waiters[0].is_alive(): signal.pthread_kill(waiters[0].ident, signal.SIGUSR1)
+waiters[0].join(); held.close(); waiters[1].join()
+print(*ended)";
+    let ended = sh(cluster.dir(), &format!("python3 -c \"{program}\""));
+    assert!(["4 0\n", "4 4\n"].contains(&&*ended), "the waits have ended with {ended}");
+}

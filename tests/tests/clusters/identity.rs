@@ -216,8 +216,8 @@ fn device_numbers_are_the_same_everywhere() {
         }
         unmount(node);
     }
-    // The mount shows the name from /etc/fstab as its source, so `mount -a` recognizes it.
-    assert!(own.len() == 1 && own.iter().all(|(_, source)| source == "dev"), "{own:?}");
+    // The source is no path of a device.
+    assert!(own.len() == 1 && own.iter().all(|(_, source)| source == "pulsar:dev"), "{own:?}");
 }
 
 /// The kernel removes the mounts of a namespace when its last process ends. It must not wait for a reply of that process

@@ -461,3 +461,17 @@ fn stores_never_undo_a_truncation() {
     }
     drop(s.cluster);
 }
+
+/// `cp` and `tar --sparse` copy only the parts of a file that are no holes.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn stores_leave_no_hole_for_copiers() {
+    let s = Shared::new(0);
+    s.files[0].set_len(64 * PAGE as u64).expect("a size");
+    let mut map = Mapping::new(&s.files[0], 64 * PAGE, true).expect("mmap succeeds");
+    let blocks = || nix::sys::stat::stat(&s.paths[0]).expect("attributes").st_blocks;
+    assert_eq!(blocks(), 0);
+    map.store(40 * PAGE, b"data").expect("a store");
+    assert!(blocks() > 0);
+    assert_eq!(sys::seek(&s.files[0], 0, libc::SEEK_DATA).expect("data"), 40 * PAGE as u64);
+}

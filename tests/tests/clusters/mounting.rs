@@ -158,7 +158,7 @@ fn system_tools_see_a_remote_mount() {
         mkdir sbin 'a b'; ln -s '{}' sbin/mount.pulsarfs
         mount -n --bind sbin /sbin; mount -n -t tmpfs none /run
         printf '%s\n' "dev $PWD/a\\040b pulsarfs _netdev,noexec 0 0" > fstab
-        mount -a -T fstab; trap 'umount "a b"' EXIT
+        mount -a -T fstab >/dev/null; trap 'umount "a b"' EXIT
         mount -a -T fstab
         mount -T fstab "$PWD/a b" && exit 1
         findmnt -vno SOURCE --mountpoint "$PWD/a b"

@@ -24,7 +24,7 @@ const RENEWALS: f64 = 10.0;
 /// On a busy machine, the lifetimes of all files can end between two jobs. That only adds requests, so the best attempt counts.
 const ATTEMPTS: usize = 3;
 
-fn linux_is_at_least(version: [u32; 2]) -> bool {
+pub(crate) fn linux_is_at_least(version: [u32; 2]) -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("the kernel's version");
     release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok()).ge(version)
 }
@@ -148,4 +148,22 @@ fn root_sends_few_requests() {
 #[ignore = "needs root and /dev/fuse"]
 fn an_ordinary_user_sends_few_requests() {
     check(1001);
+}
+
+/// Neither a second mount on the node nor another node's change of the directory above ends the caching.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn neighbours_leave_the_cache_alone() {
+    let cluster = RealCluster::up(&Options::default());
+    let (second, file) = (cluster.dir().join("second"), cluster.mount(1).join("dir/below/file"));
+    sh(cluster.dir(), "mkdir -p second n1/dir/below; touch n1/dir/below/file");
+    crate::common::pulsar(&cluster, 1, &["mount", "dev", second.to_str().expect("a path")]);
+    sh(cluster.dir(), "touch n2/dir/beside; ls n1/dir second/dir/below");
+    let below = File::open(file.with_file_name("")).expect("a directory");
+    let look = || nix::sys::stat::fstatat(&below, "file", nix::fcntl::AtFlags::empty()).expect("attributes").st_size;
+    let mut counter = Counter { cluster: &cluster, user: 0, best: Vec::new() };
+    counter.count("stat", 1000, 0.0, |_| (0..1000).for_each(|_| _ = look()));
+    sh(cluster.dir(), "echo new >second/dir/below/file; umount second");
+    assert!(counter.best[0].excess <= 0.0, "{}", counter.best[0].report);
+    assert_eq!(look(), 4);
 }

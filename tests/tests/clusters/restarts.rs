@@ -223,7 +223,10 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
                 }
                 seen
             });
-            let replaced = (0..20).try_for_each(|_| replace("replaced", &path, &MountOptions::default(), beneath).map(drop));
+            // Only a daemon can attach a mount with a hidden root. The next test has one.
+            let mut options = MountOptions::default();
+            options.is_for_old_daemon = true;
+            let replaced = (0..20).try_for_each(|_| replace("replaced", &path, &options, beneath).map(drop));
             done.store(true, Ordering::Relaxed);
             assert_eq!(looking.join().expect("it ends"), 0, "the directory below was seen");
             replaced.expect("it can be replaced");
@@ -234,6 +237,22 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
         (0..left).for_each(|_| unmount(&path, Unmount::Abort).expect("it can be unmounted"));
         assert!(path.join("below").exists());
     }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_start_never_uncovers_the_directory() {
+    let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
+    let line = format!(
+        "pulsar() {{ '{}' --config state/n1/pulsar.toml \"$@\" >/dev/null; }}
+        umount n1; touch n1/below; pulsar mount dev n1; touch n1/above
+        (until [ -e over ]; do [ ! -e n1/below ]; done) & trap 'touch over' EXIT
+        for _ in 1 2 3; do pulsar stop; pulsar start; until [ -e n1/above ]; do sleep 0.05; done; done
+        touch over; wait $!; grep -c \" $PWD/n1 \" /proc/self/mountinfo
+        while mountpoint -q n1 || [ ! -e n1/below ]; do umount n1; done; rm n1/below",
+        cluster.program().display()
+    );
+    assert_eq!(sh(cluster.dir(), &line), if crate::requests::linux_is_at_least([6, 5]) { "1\n" } else { "2\n" });
 }
 
 #[test]

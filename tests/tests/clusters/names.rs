@@ -1,0 +1,181 @@
+//! The kernel caches names, missing names and warm files. No node may see an old one.
+
+use crate::common::pulsar;
+use nix::errno::Errno;
+use nix::sys::stat::stat;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::thread::scope;
+use std::time::Duration;
+use tests::cluster::{Options, RealCluster, clock, sh};
+use tests::trees::outwait_lifetimes;
+
+/// The inode number and the size behind a name.
+fn look(path: &Path) -> Option<(u64, i64)> {
+    match stat(path) {
+        Ok(found) => Some((found.st_ino, found.st_size)),
+        Err(Errno::ENOENT | Errno::ENOTDIR) => None,
+        Err(error) => panic!("stat {}: {error}", path.display()),
+    }
+}
+
+const CHANGES: [&str; 9] = [
+    "rm x",
+    "mv x new",
+    "mv y x",
+    "mkdir new",
+    "mv sub new",
+    "rm -r sub; mkdir sub",
+    "mv x sub/z",
+    "echo longer >x",
+    "ln y new; rm y",
+];
+/// The first names make the thread a walker, so that the others get warm.
+const NAMES: [&str; 10] = ["1", "2", "3", "4", "x", "y", "sub", "sub/z", "new", "new/z"];
+
+fn look_at_all(dir: &Path) -> [Option<(u64, i64)>; NAMES.len()] {
+    NAMES.map(|name| look(&dir.join(name)))
+}
+
+/// Node 1 caches all names of one directory for each change. `pause` runs, and node 2 changes them.
+fn changes_are_seen(cluster: &RealCluster, round: &str, pause: impl FnOnce(), resume: impl FnOnce()) {
+    let dir = |node: usize, change: usize| cluster.mount(node).join(format!("{round}-{change}"));
+    for change in 0..CHANGES.len() {
+        fs::create_dir(dir(3, change)).expect("a directory");
+        sh(&dir(3, change), "mkdir sub; touch 1 2 3 4 x y sub/z; sync . sub");
+    }
+    (0..CHANGES.len()).for_each(|change| _ = [0, 1].map(|_| look_at_all(&dir(1, change))));
+    pause();
+    CHANGES.iter().enumerate().for_each(|(change, line)| _ = sh(&dir(2, change), line));
+    resume();
+    for (change, line) in CHANGES.iter().enumerate() {
+        assert_eq!(look_at_all(&dir(1, change)), look_at_all(&dir(2, change)), "after '{line}' ({round})");
+    }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn cached_names_follow_other_nodes() {
+    let cluster = RealCluster::up(&Options::default());
+    changes_are_seen(&cluster, "fresh", || {}, || {});
+    changes_are_seen(&cluster, "warm", outwait_lifetimes, || {});
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn warm_names_follow_changes_across_faults() {
+    let cluster = RealCluster::up(&Options::default());
+    changes_are_seen(&cluster, "restart", || _ = pulsar(&cluster, 1, &["restart"]), || {});
+    for (fault, remedy) in [("crash", "start"), ("pause", "resume")] {
+        cluster.wait_healthy();
+        changes_are_seen(&cluster, fault, || cluster.verb(fault, &[1]), || cluster.verb(remedy, &[1]));
+    }
+}
+
+/// semantics.md: "A node that is cut off waits instead of reading old data."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn frozen_daemons_serve_no_warm_file() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(&cluster.mount(3), "touch 1 2 3 4 x y; sync .");
+    let line = format!(
+        "dev() {{ '{}' dev --dir . $1 1 >/dev/null; }}
+        mkfifo ready go
+        python3 -c \"import os, threading
+def walk(): [os.stat('n1/' + name) for name in '1234xy']
+walk(); opened = os.open('n1/y', os.O_RDONLY); walk(); open('ready', 'w').close(); open('go').close()
+threading.Thread(target=lambda: os.write(1, b'%d' % os.stat('n1/x').st_size)).start()
+os.write(1, b'%d' % os.fstat(opened).st_size)\" &
+        : <ready; dev pause; echo longer | tee n2/x >n2/y; : >go; sleep 0.3; dev resume; wait $!",
+        cluster.program().display()
+    );
+    assert_eq!(sh(cluster.dir(), &line), "77");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn changes_leave_paths_and_inner_mounts_alone() {
+    let cluster = RealCluster::up(&Options::default());
+    let line = "top=$PWD; cd n1; mkdir cwd over; touch open x; mount -t tmpfs none over; touch over/mark; exec 7<open; cd cwd
+        stat ../x ../open ../over >/dev/null; chmod 700 $top/n2/cwd $top/n2/over $top/n2/open; rm $top/n2/x
+        [ ! -e ../x ]; [ -e ../over/mark ]; readlink /proc/self/cwd /proc/self/fd/7
+        mv $top/n2/cwd $top/n2/moved; [ -e $top/n1/open ]; readlink /proc/self/cwd";
+    let (seen, top) = (sh(cluster.dir(), &format!("unshare -m sh -ec '{line}'")), cluster.mount(1));
+    assert_eq!(seen.lines().map(PathBuf::from).collect::<Vec<_>>(), ["cwd", "open", "cwd"].map(|name| top.join(name)));
+}
+
+/// Runs each job again and again in a thread of its own, until `main` returns.
+fn beside<T>(jobs: &[&(dyn Fn(u64) + Sync)], main: impl FnOnce() -> T) -> T {
+    struct Stop<'a>(&'a AtomicBool);
+    impl Drop for Stop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, SeqCst);
+        }
+    }
+    let is_over = &AtomicBool::new(false);
+    scope(|scope| {
+        let _stop = Stop(is_over);
+        jobs.iter().for_each(|job| _ = scope.spawn(move || (0..).take_while(|_| !is_over.load(SeqCst)).for_each(job)));
+        main()
+    })
+}
+
+/// Keeps taking the kernel's lock of a directory.
+fn churn(dir: &Path) {
+    let path = dir.join(format!("by-{}", nix::unistd::gettid()));
+    File::create_new(&path).and_then(|_| fs::remove_file(&path)).expect("no program sees ESTALE");
+}
+
+/// The notification about a name needs the directory's lock, and its holder may wait at the gate.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn lock_holders_get_past_a_gate() {
+    let cluster = RealCluster::up(&Options::default());
+    for trial in 0..20 {
+        let [here, there] = [1, 2].map(|node| cluster.mount(node).join(trial.to_string()));
+        fs::create_dir(&here).expect("a directory");
+        let _in_use = File::create_new(here.join("x")).expect("a file");
+        beside(&[&|_| churn(&here), &|_| churn(&here), &|_| churn(&here), &|_| churn(&here)], || {
+            assert!(look(&here.join("x")).is_some());
+            fs::rename(there.join("x"), there.join("y")).expect("a rename");
+            assert_eq!(look(&here.join("x")), None);
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn busy_directories_show_no_old_name() {
+    let cluster = RealCluster::up(&Options::default());
+    let path = |node: usize, step: u64| cluster.mount(node).join(format!("step{step}"));
+    File::create_new(path(1, 0)).expect("a file");
+    let reached = AtomicU64::new(0);
+    let check = |node: usize| {
+        let step = reached.load(SeqCst);
+        let is_there = (step..step + 3).map(|step| look(&path(node, step))).filter(Option::is_some).count() > 0;
+        assert!(is_there || reached.load(SeqCst) > step, "node {node} misses step {step}");
+        assert!(step == 0 || look(&path(node, step - 1)).is_none(), "node {node} sees the name before step {step}");
+    };
+    beside(&[&|_| check(1), &|_| check(2), &|_| check(3), &|_| churn(&cluster.mount(1))], || {
+        let begun = clock();
+        for step in (1..).take_while(|_| clock().saturating_sub(begun) < Duration::from_secs(5)) {
+            let node = 1 + step as usize / 7 % 2;
+            fs::rename(path(node, step - 1), path(node, step)).expect("a rename");
+            reached.store(step, SeqCst);
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn saving_by_rename_never_fails() {
+    let cluster = RealCluster::up(&Options::default());
+    let save = |node: usize| {
+        let dir = cluster.mount(node);
+        let own = dir.join(format!("new-{node}"));
+        fs::write(&own, "text").and_then(|()| fs::rename(&own, dir.join("saved"))).expect("a save");
+        fs::read_dir(&dir).expect("a listing").for_each(drop);
+    };
+    beside(&[&|_| save(2), &|_| save(3)], || (0..300).for_each(|_| save(1)));
+}
