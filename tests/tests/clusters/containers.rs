@@ -25,14 +25,21 @@ fn id_mapped_mounts_translate_owners() {
         return println!("skipped: this kernel maps no ids for FUSE");
     }
     let cluster = RealCluster::up(&Options::default());
-    // The calls are `open_tree` and `mount_setattr`. Debian's `mount` does not know them yet.
+    // The calls are `open_tree`, `mount_setattr` and `move_mount`. Debian's `mount` does not know them yet.
     let program = "import ctypes, os, struct, sys
 call = ctypes.CDLL(None).syscall
 tree = call(428, -100, b'n1', 1)
 wish = struct.pack('4Q', 0x100000, 0, 0, os.open(sys.argv[1], os.O_RDONLY))
 assert call(442, tree, b'', 0x1000, wish, ctypes.c_size_t(len(wish))) == 0
-os.setgid(200000); os.setuid(200000)
-os.mkdir('made', dir_fd=tree); os.chmod('made', 0o700, dir_fd=tree); print(os.stat('made', dir_fd=tree).st_uid)";
-    let line = format!("{BOX}\npython3 -c \"{program}\" /proc/$box/ns/user; stat -c '%u %a' n2/made");
-    assert_eq!(sh(cluster.dir(), &line), "200000\n0 700\n");
+assert call(429, tree, b'', -100, b'state/mapped', 4) == 0";
+    let line = format!(
+        "mkdir state/mapped; chmod 755 state; python3 -c \"{program}\" /proc/$box/ns/user; trap 'kill $box; umount state/mapped' EXIT
+        inside() {{ nsenter -U -t $box sh -ec \"cd state/mapped; $1\"; }}
+        inside 'mkdir -m 2775 made; chgrp 8 made; touch file; chown 7:8 file'
+        '{}' dev --dir . on 1 restart >/dev/null
+        inside 'chmod 600 file; setfacl -m u:9:r made'; chown 5 n2/file; inside 'touch -d @1 file; stat -c %u file'
+        stat -c '%u:%g %a' n2/made n2/file",
+        cluster.program().display()
+    );
+    assert_eq!(sh(cluster.dir(), &format!("{BOX}\n{line}")), "5\n0:8 2775\n5:8 600\n");
 }

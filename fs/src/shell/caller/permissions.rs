@@ -12,7 +12,7 @@ use crate::{Attributes, FileKind, FsError, Result, SetAttributes};
 use nix::libc::{S_ISGID, S_ISUID};
 
 fn is_owner(caller: &Rights, found: &Attributes) -> bool {
-    caller.user() == Some(found.uid) || caller.has_for(Fowner, found)
+    caller.is_user(found.uid) || caller.has_for(Fowner, found)
 }
 
 /// Whether the caller may set the set-group-id bit of a file of this group, or keep it when changing the file.
@@ -47,7 +47,7 @@ pub(crate) fn empty_change(caller: &Rights, found: &Attributes) -> Result<()> {
 /// `NotPermitted`.
 pub(crate) fn change(caller: &Rights, exact_times: bool, found: &Attributes, set: SetAttributes) -> Result<SetAttributes> {
     let mut set = set;
-    let owns = caller.user() == Some(found.uid);
+    let owns = caller.is_user(found.uid);
     let gives_away = set.uid.is_some_and(|uid| !owns || uid != found.uid);
     let regroups = set.gid.is_some_and(|gid| !owns || gid != found.gid && !caller.is_in_group(gid));
     if (gives_away || regroups) && !caller.has_for(Chown, found) {
@@ -90,7 +90,7 @@ mod tests {
 
     /// A caller without a thread: it has no capabilities, and no group but `gid`.
     fn caller(uid: u32, gid: u32) -> &'static Rights {
-        Box::leak(Box::new(Rights::new(crate::shell::caller::Thread(0), Some((uid, gid)))))
+        Box::leak(Box::new(Rights::new(crate::shell::caller::Thread(0), Some((uid, gid)), None)))
     }
 
     fn found(mode: u32) -> Attributes {

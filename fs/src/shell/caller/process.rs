@@ -33,6 +33,12 @@ pub(crate) enum Fate {
 }
 
 impl Thread {
+    /// Whether the daemon runs in the machine's initial process namespace, and so can see all callers.
+    pub(crate) fn are_all_seen() -> bool {
+        // The kernel gives that namespace a fixed number (`PID_NS_INIT_INO`).
+        procfs::link(std::process::id(), "ns/pid").is_some_and(|link| link.as_os_str() == "pid:[4026531836]")
+    }
+
     /// The thread's session. `None` for kernel threads, and for threads that are gone or cannot be seen.
     pub(crate) fn session(self) -> Option<SessionId> {
         let id = i32::try_from(self.0).ok().filter(|id| *id != 0)?;

@@ -1,10 +1,14 @@
 //! The user, the groups and the capabilities of a caller.
 //!
 //! A mount that allows id-mapped mounts gets no ids with its requests. So this reads `/proc`, but only when somebody asks.
+//!
+//! No request says that it comes through an id-mapped mount. If the caller can see one, it probably has the map of the caller's user
+//! namespace. So each id of a file then counts in both forms.
 
 use super::Thread;
 use super::procfs::{self, Status};
 use crate::Attributes;
+use crate::shell::kernel::probe::Device;
 use std::sync::OnceLock;
 
 /// Capabilities, with their numbers.
@@ -24,18 +28,47 @@ pub(crate) struct Rights {
     pub(crate) thread: Thread,
     /// The user and the group, if the kernel has sent them.
     ids: Option<(u32, u32)>,
+    /// The device of the mount, if it is known.
+    device: Option<Device>,
     status: OnceLock<Option<Status>>,
 }
 
-/// Whether the text of `uid_map` or `gid_map` gives an id of this namespace a number inside the other one.
-fn maps(map: &[u8], id: u32) -> bool {
+/// The ranges in the text of `uid_map` or `gid_map`: the first id inside the other namespace, the first id here, and their number.
+fn ranges(map: &[u8]) -> Vec<[u64; 3]> {
     let numbers: Vec<u64> = procfs::words(map).map_while(|word| word.parse().ok()).collect();
-    numbers.as_chunks().0.iter().any(|[_, first, count]| (*first..first + count).contains(&id.into()))
+    numbers.as_chunks().0.to_vec()
+}
+
+/// Whether a map gives an id of this namespace a number inside the other one.
+fn maps(map: &[u8], id: u32) -> bool {
+    ranges(map).iter().any(|[_, first, count]| (*first..first + count).contains(&id.into()))
+}
+
+/// The id that a mount with this map shows for an id on the disk. Any user can write a map for a single id, so that does not count.
+fn shift(map: &[u8], id: u32) -> Option<u32> {
+    let is_for_id = |[inside, _, count]: &[u64; 3]| *count > 1 && (*inside..inside + count).contains(&id.into());
+    ranges(map).into_iter().find(is_for_id).and_then(|[inside, first, _]| (first + u64::from(id) - inside).try_into().ok())
+}
+
+/// Whether the text of `mountinfo` lists an id-mapped mount of a device.
+fn has_id_mapped(mounts: &[u8], (major, minor): Device) -> bool {
+    let number = format!("{major}:{minor}");
+    mounts.split(|byte| *byte == b'\n').any(|line| {
+        let mut fields = procfs::words(line);
+        fields.nth(2) == Some(&number) && fields.nth(2).is_some_and(|flags| flags.split(',').any(|flag| flag == "idmapped"))
+    })
 }
 
 impl Rights {
-    pub(crate) fn new(thread: Thread, ids: Option<(u32, u32)>) -> Rights {
-        Rights { thread, ids, status: OnceLock::new() }
+    pub(crate) fn new(thread: Thread, ids: Option<(u32, u32)>, device: Option<Device>) -> Rights {
+        Rights { thread, ids, device, status: OnceLock::new() }
+    }
+
+    /// Whether a test holds for an id on the disk, or for the form that an id-mapped mount gives it.
+    fn in_either_form(&self, map: &str, id: u32, test: impl Fn(u32) -> bool) -> bool {
+        let read = |file| procfs::read(self.thread.0, file);
+        let sees_mapped = |device| read("mountinfo").is_some_and(|mounts| has_id_mapped(&mounts, device));
+        test(id) || read(map).and_then(|map| shift(&map, id)).is_some_and(test) && self.device.is_some_and(sees_mapped)
     }
 
     fn status(&self) -> Option<&Status> {
@@ -47,9 +80,14 @@ impl Rights {
         self.ids.map(|(user, _)| user).or_else(|| self.status()?.number("Uid", FOR_FILES))
     }
 
+    pub(crate) fn is_user(&self, user: u32) -> bool {
+        self.in_either_form("uid_map", user, |user| self.user() == Some(user))
+    }
+
     pub(crate) fn is_in_group(&self, group: u32) -> bool {
         let own = self.ids.map(|(_, group)| group).or_else(|| self.status()?.number("Gid", FOR_FILES));
-        own == Some(group) || self.status().is_some_and(|status| status.field("Groups").any(|number| number.parse() == Ok(group)))
+        let others = || self.status().into_iter().flat_map(|status| status.field("Groups")).flat_map(str::parse::<u32>);
+        self.in_either_form("gid_map", group, |group| own == Some(group) || others().any(|other| other == group))
     }
 
     fn has_anywhere(&self, capability: Capability) -> bool {
@@ -65,7 +103,8 @@ impl Rights {
 
     /// Whether the caller has a capability for a file. One of another user namespace counts if that maps the file's owner.
     pub(crate) fn has_for(&self, capability: Capability, file: &Attributes) -> bool {
-        let is_mapped = |map, id| procfs::read(self.thread.0, map).is_some_and(|map| maps(&map, id));
+        let is_mapped =
+            |map, id| self.in_either_form(map, id, |id| procfs::read(self.thread.0, map).is_some_and(|map| maps(&map, id)));
         self.has(capability)
             || self.has_anywhere(capability)
                 && is_mapped("uid_map", file.uid)
@@ -82,5 +121,12 @@ mod tests {
         let map = b"         0       1000          1\n         1     231072      65536\n";
         assert_eq!([0, 1000, 1001, 231_072, 296_607, 296_608].map(|id| maps(map, id)), [false, true, false, true, true, false]);
         assert!(maps(b"0 0 4294967295", u32::MAX - 1) && !maps(b"", 0));
+        assert_eq!([0, 1, 8, 65_537].map(|id| shift(map, id)), [None, Some(231_072), Some(231_079), None]);
+    }
+
+    #[test]
+    fn only_flags_make_a_mount_mapped() {
+        let mounts = b"1 2 7:9 /root /a rw,idmapped - t s rw\n3 2 7:8 /root idmapped rw - t s rw\n";
+        assert_eq!([(7, 9), (7, 8)].map(|device| has_id_mapped(mounts, device)), [true, false]);
     }
 }

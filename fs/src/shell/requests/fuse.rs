@@ -60,11 +60,6 @@ const CRASHES: u32 = 2;
 /// The file system as `fuser` sees it, with the greeting of a session that another daemon has begun.
 pub(crate) struct Fuse<D: Disk>(pub(crate) Arc<Context<D>>, pub(crate) Option<Greeting>);
 
-/// The kernel sends no ids if it allows id-mapped mounts. It names the owner of each new inode instead.
-fn rights(request: &Request) -> Rights {
-    Rights::new(Thread(request.pid()), request.uid().zip(request.gid()))
-}
-
 fn maker(owner: Owner, pid: u32, umask: u32) -> Caller {
     Caller { uid: owner.uid, gid: owner.gid, pid, umask }
 }
@@ -94,11 +89,16 @@ fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
 }
 
 impl<D: Disk> Fuse<D> {
+    /// The kernel sends no ids if it allows id-mapped mounts. It names the owner of each new inode instead.
+    fn rights(&self, request: &Request) -> Rights {
+        Rights::new(Thread(request.pid()), request.uid().zip(request.gid()), self.0.invalidator.device_number())
+    }
+
     fn lock(&self, request: &Request, file: (INodeNo, FileHandle), owner: LockOwner, call: LockCall, reply: ReplyEmpty) {
         if call.typ != nix::libc::F_UNLCK && self.0.handles.has_lost_locks(file.0.0, file.1) {
             return reply.error(Errno::EIO);
         }
-        let (caller, id) = (rights(request), request.request_id());
+        let (caller, id) = (self.rights(request), request.request_id());
         // Runs to completion even if the caller is being killed. Only the master knows then which locks are held, and an open
         // file's locks may belong to other processes as well. Any signal ends the wait itself.
         operation!(self, request, LOCK, Manner::TO_THE_END, |cx, start, thread| {
@@ -140,10 +140,11 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             }
         }
         if greeting.is_recent {
-            // The first saves a request for each `chown`. The second takes the ids from all requests.
-            [InitFlags::FUSE_HANDLE_KILLPRIV_V2, InitFlags::FUSE_ALLOW_IDMAP]
-                .into_iter()
-                .for_each(|flag| _ = config.add_capabilities(flag));
+            let _ = config.add_capabilities(InitFlags::FUSE_HANDLE_KILLPRIV_V2);
+        }
+        // This takes the ids from all requests, so `/proc` must have them.
+        if greeting.is_recent && Thread::are_all_seen() {
+            let _ = config.add_capabilities(InitFlags::FUSE_ALLOW_IDMAP);
         }
         if self.0.locks.is_some() {
             let locks = InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS;
@@ -274,7 +275,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             mtime: mtime.map(translate::set_time),
             ..SetAttributes::default()
         };
-        let (caller, checked) = (rights(request), self.0.cache.checked_owner(ino.0));
+        let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
         operation!(self, request, SETATTR, changes(ino, reply), |cx, start, thread| {
             let asked = AttributeChange { caller: &caller, ino, handle, change, exact_times, checked };
             match cx.set_attributes(asked).await {
@@ -507,7 +508,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         let payload = Payload::new(offset, data);
         meters::WRITE.moved(data.len());
         // No program gets the error of a mapped page. So `modify` decides when to give one up, and records that.
-        let (manner, caller) = (if stored { Manner::TO_THE_END } else { Manner::BACKGROUND }, rights(request));
+        let (manner, caller) = (if stored { Manner::TO_THE_END } else { Manner::BACKGROUND }, self.rights(request));
         operation!(self, request, WRITE, manner, |cx, start, thread| {
             let node = cx.identity.ino(ino);
             let pages = stored.then(|| (cx.twins.begin(), payload.clone()));
@@ -740,7 +741,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             BOTH => SetMode::Both,
             _ => return reply.error(Errno::EINVAL),
         };
-        let (caller, checked) = (rights(request), self.0.cache.checked_owner(ino.0));
+        let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
         operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, thread| {
             let permit = |found: &Attributes| permissions::change_list(&caller, cx.is_checked(checked, found), found);
             if name.starts_with(b"security.") {
@@ -773,7 +774,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let caller = rights(request);
+        let caller = self.rights(request);
         operation!(self, request, GETXATTR, |cx, start, thread| {
             let mut names = cx.fs.list_xattr(cx.identity.ino(ino), true).await;
             let has_trusted = |names: &Vec<u8>| names.split(|byte| *byte == 0).any(|name| name.starts_with(b"trusted."));
@@ -786,7 +787,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        let (caller, checked) = (rights(request), self.0.cache.checked_owner(ino.0));
+        let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
         operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, thread| {
             let permit = |found: &Attributes| permissions::change_list(&caller, cx.is_checked(checked, found), found);
             let changing = cx.change_list(&name, ino, thread);
@@ -843,7 +844,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if self.0.handles.has_lost_locks(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
-        let caller = rights(request);
+        let caller = self.rights(request);
         operation!(self, request, FALLOCATE, |cx, start, thread| {
             let Some((what, keep_size)) = translate::allocation(mode) else { return reply.error(Errno::EOPNOTSUPP) };
             let sync = handles::is_synchronous(handle).then_some(false);
@@ -906,7 +907,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if self.0.handles.has_lost_locks(from.0, from_handle) || self.0.handles.has_lost_locks(to.0, to_handle) {
             return reply.error(Errno::EIO);
         }
-        let caller = rights(request);
+        let caller = self.rights(request);
         operation!(self, request, COPY_FILE_RANGE, |cx, start, thread| {
             let length = if cx.handles.may_be_mapped(to.0) { translate::whole_blocks(to_offset, length) } else { length };
             if length == 0 {

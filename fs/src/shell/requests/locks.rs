@@ -144,7 +144,7 @@ impl<D: Disk> Context<D> {
         let Some(locks) = &self.locks else { return };
         self.handles.note_locks(node.0, owner, || {
             let claims = locks.claims(ObjectId::Inode(node.0), owner.0);
-            let of_process = || Rights::new(Thread(claims.first()?.pid), None).user();
+            let of_process = || Rights::new(Thread(claims.first()?.pid), None, None).user();
             let user = || caller.map_or_else(of_process, Rights::user).unwrap_or(NO_USER);
             self.lock_limit.note((node.0, owner.0), claims.len(), user);
             claims
