@@ -377,7 +377,14 @@ impl Mounts {
         if let Some(hidden_root) = hidden_root {
             // The mount needs replies before it can reach its directory.
             delay = None;
-            until_attached(&hidden_root, &handle).await.context(|| format!("cannot mount {fs} on {}", dir.display()))?;
+            let attached = until_attached(&hidden_root, &handle).await;
+            // The process may have died between attaching and saying so.
+            let is_ours = |there: Mounted| there.source == fs && there.root != Path::new("/");
+            if attached.is_err() && !handle.is_ended() && table::mounted_at(dir)?.is_some_and(is_ours) {
+                hidden_root.attach();
+            } else {
+                attached.context(|| format!("cannot mount {fs} on {}", dir.display()))?;
+            }
         }
         let mut here: Vec<_> =
             table::mounted()?.into_iter().filter(|m| m.dir == dir && m.source == fs).map(|m| m.device).collect();
@@ -601,7 +608,8 @@ impl Mounts {
         self.remember();
         let inner = dead.as_ref().map(Mounted::inner).transpose()?.unwrap_or_default();
         let read_only = self.anchor(&mounted.dir).was_started().then(|| "ro".to_owned());
-        let at_first = table::MountOptions::parse(&Vec::from_iter(options.kept.iter().cloned().chain(read_only)), true)?;
+        let mut at_first = table::MountOptions::parse(&Vec::from_iter(options.kept.iter().cloned().chain(read_only)), true)?;
+        at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
         let (fs, dir) = (mounted.fs.clone(), mounted.dir.clone());
         let mounting = tokio::task::spawn_blocking(move || match dead {
             Some(_) => table::replace_dead(&fs, &dir, &at_first),

@@ -193,3 +193,25 @@ fn stop_names_the_containers_that_suffer() {
     let named: Vec<&str> = said.lines().filter(|line| line.starts_with("  ")).collect();
     assert!(matches!(named[..], [one] if one.contains(r"box\u{1b}[2J") && one.ends_with("(the container)")), "{said}");
 }
+
+/// The new mount is read-only until its inner mounts are back. Its copies must not stay so.
+#[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+fn followers_can_write_after_a_start() {
+    let cluster = single();
+    let _tree = Tree(cluster.dir().join("shared"));
+    let script = format!(
+        r#"on() {{ '{}' --config state/n1/pulsar.toml "$@"; }}
+        mkdir shared n1/inner; umount n1
+        mount -t tmpfs none shared; mount --make-shared shared; mkdir shared/m; on mount dev shared/m
+        mount -t tmpfs none shared/m/inner
+        unshare -m --propagation slave sh -c 'touch ready; exec sleep 60' >&2 & service=$!
+        trap 'kill $service' EXIT
+        until [ -e ready ]; do sleep 0.05; done
+        on stop; on start
+        until touch shared/m/file; do sleep 0.05; done
+        nsenter -m -t $service rm "$PWD/shared/m/file""#,
+        cluster.program().display()
+    );
+    sh(cluster.dir(), &script);
+}

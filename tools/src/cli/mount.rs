@@ -107,7 +107,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     let mut options = options.clone();
     // After an upgrade, the previous daemon runs until its restart.
     options.parsed.is_for_old_daemon = matches!(client.try_call(Request::KnowsHiddenRoots, SERVED)?, Answer::Error { .. });
-    let signals = Signal::SIGINT | Signal::SIGTERM;
+    let signals = Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP;
     signals.thread_block().context(|| "cannot set up signal handling".into())?;
     let Begun { fuse, detached } = in_namespace(namespace, || mount_kernel(&args.name, &dir, &options))?;
     let hidden_root = detached.is_some();

@@ -14,6 +14,7 @@ use nix::mount::{MntFlags, MsFlags};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use nix::sys::stat::Mode;
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
@@ -76,8 +77,12 @@ pub struct Begun {
 /// # Errors
 /// Those of [`mount`].
 pub fn begin(name: &str, directory: &Path, options: &MountOptions) -> io::Result<Begun> {
-    // A wrong directory should fail now, not after the wait for the cluster. Opening it this way sends a dead mount no request.
-    open(directory, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+    // A wrong directory should fail now, not after the wait for the cluster. These flags send a dead mount no request, and trigger
+    // no automount.
+    let found = statx(CWD, directory, AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT, StatxFlags::TYPE)?;
+    if !FileType::from_raw_mode(found.stx_mode.into()).is_dir() {
+        return Err(nix::errno::Errno::ENOTDIR.into());
+    }
     match detached::create(name, options) {
         Ok((fuse, detached)) => Ok(Begun { fuse, detached: Some(detached) }),
         Err(error) => {

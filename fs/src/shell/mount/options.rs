@@ -13,6 +13,8 @@ pub struct MountOptions {
     pub(super) labels: Vec<String>,
     /// Whether the daemon knows neither a hidden root nor the prefix of the source.
     pub is_for_old_daemon: bool,
+    /// Whether `ro` lasts only until a remount. That would not reach the flags of the mount's copies in other namespaces.
+    pub is_read_only_at_first: bool,
 }
 
 /// An unknown mount option.
@@ -25,7 +27,12 @@ pub struct UnknownOption {
 
 impl Default for MountOptions {
     fn default() -> Self {
-        MountOptions { flags: MsFlags::MS_NODEV | MsFlags::MS_NOSUID, labels: Vec::new(), is_for_old_daemon: false }
+        MountOptions {
+            flags: MsFlags::MS_NODEV | MsFlags::MS_NOSUID,
+            labels: Vec::new(),
+            is_for_old_daemon: false,
+            is_read_only_at_first: false,
+        }
     }
 }
 
@@ -103,7 +110,7 @@ impl MountOptions {
                 other => return Err(UnknownOption { option: other.to_owned() }),
             }
         }
-        Ok(MountOptions { flags, labels, is_for_old_daemon: false })
+        Ok(MountOptions { flags, labels, is_for_old_daemon: false, is_read_only_at_first: false })
     }
 
     /// The source that the kernel shows for a mount of this file system.
@@ -131,7 +138,8 @@ impl MountOptions {
             (MsFlags::MS_NODIRATIME, MountAttrFlags::MOUNT_ATTR_NODIRATIME),
             (NO_SYMFOLLOW, MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW),
         ];
-        let is_set = |flag| self.flags.contains(flag) && flag != overruled;
+        let passing = if self.is_read_only_at_first { MsFlags::MS_RDONLY } else { MsFlags::empty() };
+        let is_set = |flag| (self.flags - overruled - passing).contains(flag);
         all.into_iter().filter(|(flag, _)| is_set(*flag)).map(|(_, attribute)| attribute).collect()
     }
 

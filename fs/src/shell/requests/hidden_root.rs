@@ -37,6 +37,11 @@ impl HiddenRoot {
         new.or_else(|| ledger.facts().contains(&Fact::HiddenRoot).then(|| HiddenRoot { is_attached: watch::Sender::new(true) }))
     }
 
+    /// Records that the mount is on its directory.
+    pub fn attach(&self) {
+        self.is_attached.send_replace(true);
+    }
+
     /// Returns when the mount is on its directory. That needs a daemon that takes requests.
     pub async fn attached(&self) {
         let _ = self.is_attached.subscribe().wait_for(|is| *is).await;
@@ -65,7 +70,7 @@ impl HiddenRoot {
             return reply.entry_with_ttls(&Duration::ZERO, &forever, &directory(identity, identity.root_node()), Generation(0));
         }
         if name == ATTACHED.as_bytes() {
-            self.is_attached.send_replace(true);
+            self.attach();
         }
         reply.error(Errno::ENOENT);
     }
