@@ -4,6 +4,7 @@ use crate::common::pulsar;
 use nix::errno::Errno;
 use nix::sys::stat::stat;
 use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::scope;
@@ -142,6 +143,56 @@ fn lock_holders_get_past_a_gate() {
             assert_eq!(look(&here.join("x")), None);
         });
     }
+}
+
+/// The kernel cannot forget a warm file that is in use, and would not restart this holder of the lock.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn blocked_gates_leak_no_warm_name() {
+    let cluster = RealCluster::up(&Options::default());
+    let [here, there] = [1, 2].map(|node| cluster.mount(node));
+    sh(&cluster.mount(3), "touch 1 2 3 4 x y; sync .");
+    look_at_all(&here);
+    let (_in_use, dir) = (File::open(here.join("x")).expect("a file"), File::open(&here).expect("the root"));
+    outwait_lifetimes();
+    fs::rename(there.join("y"), there.join("x")).expect("a rename");
+    scope(|scope| {
+        scope.spawn(|| tests::sys::set_xattr_of(&dir, "user.any", b"1").expect("no program sees ESTALE"));
+        std::thread::sleep(Duration::from_millis(50));
+        fs::set_permissions(here.join("x"), PermissionsExt::from_mode(0o604)).expect("a mode");
+    });
+    assert_eq!(sh(&there, "stat -c %a x"), "604\n");
+}
+
+/// The entry that does not fit into a reply keeps its long lifetime.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn listings_hide_no_warm_file() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(&cluster.mount(3), "touch $(seq 100); sync .");
+    let line = format!(
+        "dev() {{ '{}' dev --dir . $1 1 >/dev/null; }}
+        mkfifo ready go; stat -c %s $(seq -f n1/%g 100) >/dev/null; sleep 0.5
+        python3 -c \"import ctypes, os, threading
+root = os.open('n1', os.O_RDONLY)
+while ctypes.CDLL(None).getdents64(root, ctypes.create_string_buffer(2048), 2048) > 0: pass
+files = [os.open('n1/%d' % (n + 1), os.O_RDONLY) for n in range(100)]; open('ready', 'w').close(); open('go').close()
+for file in files: threading.Thread(target=lambda file: os.write(1, b'%d' % os.fstat(file).st_size), args=[file]).start()\" &
+        : <ready; dev pause; echo | tee n2/[0-9]* >/dev/null; : >go; sleep 0.5; dev resume; wait $!",
+        cluster.program().display()
+    );
+    assert_eq!(sh(cluster.dir(), &line), "1".repeat(100));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn removed_directories_keep_no_names() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(cluster.dir(), "mkdir second n1/dir; touch n1/dir/file");
+    pulsar(&cluster, 1, &["mount", "dev", cluster.dir().join("second").to_str().expect("a path")]);
+    let line = "top=$PWD; trap 'cd /; umount $top/second' EXIT; cd n1/dir; [ -e file ]; exec 7<file
+        mv $top/second/dir/file $top/second/; rmdir $top/second/dir; [ ! -e file ]";
+    sh(cluster.dir(), line);
 }
 
 #[test]

@@ -24,6 +24,8 @@ pub(crate) enum Purpose {
     ChangesNames,
     /// It only follows them.
     Reads,
+    /// It has no path, and may hold the lock of the directory that it has open.
+    UsesDescriptor,
     Other,
 }
 
@@ -77,6 +79,17 @@ const OLD_CHOWN: [i64; 2] = [libc::SYS_chown, libc::SYS_lchown];
 const OLD_CHOWN: [i64; 0] = [];
 #[cfg(not(target_arch = "x86_64"))]
 const STAT: [i64; 0] = [];
+/// The calls without a path that ask for a directory's attributes.
+const PATHLESS: [i64; 8] = [
+    libc::SYS_fsetxattr,
+    libc::SYS_fgetxattr,
+    libc::SYS_fremovexattr,
+    libc::SYS_fchmod,
+    libc::SYS_fchown,
+    libc::SYS_fchdir,
+    libc::SYS_fstat,
+    libc::SYS_getdents64,
+];
 /// The numbers of `syncfs` for 32-bit processes.
 const SYNCFS_32: [i64; 2] = [344, 373];
 /// The numbers of `truncate`, `ftruncate` and their 64-bit forms for 32-bit processes.
@@ -130,6 +143,8 @@ impl Place {
             Purpose::ChangesNames
         } else if creates.is_some() || self.stats() || reads.contains(&call) {
             Purpose::Reads
+        } else if PATHLESS.contains(&call) || call == libc::SYS_utimensat && second == 0 {
+            Purpose::UsesDescriptor
         } else {
             Purpose::Other
         }

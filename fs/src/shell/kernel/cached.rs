@@ -286,7 +286,6 @@ impl Inode {
         }
         if self.sent == thread {
             self.sent = 0;
-            self.attributes.process();
         }
         let Some(rest) = &mut self.rest else { return };
         let done = rest.replies.processed(thread);
@@ -528,8 +527,7 @@ impl KernelCache {
         }
         inode.lookups = inode.lookups.saturating_add(u32::from(answer.looked_up));
         inode.is_file = answer.version.is_some();
-        let (now, before) = (self.stamp(), inode.found_at.max(inode.asked_at));
-        *if answer.looked_up { &mut inode.found_at } else { &mut inode.asked_at } = now;
+        *if answer.looked_up { &mut inode.found_at } else { &mut inode.asked_at } = self.stamp();
         inode.found = answer.found.unwrap_or(inode.found);
         let current = inode.revoked <= start.0;
         inode.processed(answer.thread);
@@ -542,7 +540,7 @@ impl KernelCache {
         if !lifetime.is_zero() {
             // If `sent` is set, it is another thread: `processed` has just cleared this one.
             inode.sent = if inode.sent == 0 && answer.thread != 0 { answer.thread } else { SEVERAL };
-            self.record_lifetime(inode, answer.thread, lifetime, STAMP * (now.0 - before.0.min(now.0)) > LATE + STAMP);
+            self.record_lifetime(inode, lifetime);
         }
         if inode.lookups == 0 && !was_known {
             // This was not a look-up, but concerns the root, or raced with FORGET. Keep the entry: the root's is never forgotten,

@@ -7,12 +7,14 @@
 //! Invariants:
 //! - A check notes the revocations first, and then acquires the token. Otherwise the change that has caused the last one may still
 //!   be to come.
+//! - No thread that may use a name passes before the kernel has lost the wrong ones.
 //! - No wait holds a token.
 //! - A name that has not changed keeps its place in the kernel, so working directories and mounts stay intact.
 //!
 //! Excludes: the record of names (`kernel::names`).
 
 use super::context::Context;
+use super::translate::errno;
 use crate::FsError;
 use crate::shell::caller::{Purpose, Thread};
 use crate::shell::kernel::cached::Moment;
@@ -31,7 +33,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 const BLOCKED: Duration = Duration::from_millis(5);
 /// The pause between two looks at a gate that stays blocked.
 const LOOK: Duration = Duration::from_millis(20);
-/// With more suspects than this, the kernel forgets their files. Otherwise each check would have to judge them again.
+/// With more suspects than this, the kernel forgets their files. Judging them could take a round trip for each.
 const SUSPECTS_MANY: usize = 64;
 /// A name that no directory has. A notification about it only waits for the lock.
 const NO_NAME: &[u8] = b"/";
@@ -84,30 +86,32 @@ impl<D: Disk> Context<D> {
         }
     }
 
-    /// Waits for a check. Returns false if the thread may hold the directory's lock, and has to pass without the check.
+    /// Waits for a check. Returns false if the thread uses no name, and so needs no check.
     async fn wait_for(&self, thread: u32, directory: INodeNo, mut check: Check) -> Result<bool, Errno> {
         if timeout_at(check.since + BLOCKED, check.over.changed()).await.is_ok() {
             return Ok(true);
         }
         let purpose = Thread(thread).purpose().await;
-        if purpose == Purpose::ChangesNames && self.vanished.restart(thread) {
-            if Thread(thread).renames().await {
-                self.renames.restart(thread, directory, None);
-            }
-            return Err(Errno::ESTALE);
+        if purpose == Purpose::UsesDescriptor {
+            return Ok(false);
         }
-        // By then all names have expired, except those of warm files that are in use. The holder of the lock has passed this gate
-        // before, or uses no name. Nothing shows which thread that is, so readers go last.
-        let mut at = check.since + SHORT + LATE;
-        let mut turns = if purpose == Purpose::Reads { 3 } else { 1 };
-        while turns > 0 {
-            if timeout_at(at, check.over.changed()).await.is_ok() {
-                return Ok(true);
+        if purpose != Purpose::ChangesNames || !self.vanished.restart(thread) {
+            // By then all names have expired, except those of warm files that are in use.
+            let at = check.since + SHORT + LATE;
+            loop {
+                if timeout_at(at.max(Instant::now()) + LOOK, check.over.changed()).await.is_ok() {
+                    return Ok(true);
+                }
+                // Nothing shows which thread at the gate holds the lock. So all that may do so must start again.
+                if purpose != Purpose::Reads && !self.waits.hold_lock_of(directory) {
+                    break;
+                }
             }
-            turns -= u32::from(!self.waits.hold_lock_of(directory));
-            at = Instant::now() + LOOK;
         }
-        Ok(false)
+        if Thread(thread).renames().await {
+            self.renames.restart(thread, directory, None);
+        }
+        Err(errno(&self.vanished.note(thread, FsError::Stale)))
     }
 
     /// Opens the gate, or starts a task that will.
@@ -139,8 +143,13 @@ impl<D: Disk> Context<D> {
         // This waits for the change that has caused the revocation. All its names are suspects afterwards.
         let _ = self.fs.attributes(dir).await;
         let (suspects, own_change) = self.cache.names().suspects(Instant::now(), directory.0);
+        let mut suspects =
+            Vec::from_iter(suspects.into_iter().map(|(name, record)| Wrong { name, record, must_keep_path: false }));
+        if suspects.len() > SUSPECTS_MANY {
+            self.prune(directory, &mut suspects);
+        }
         let (mut wrong, mut right) = (Vec::new(), Vec::new());
-        for (name, record) in suspects {
+        for Wrong { name, record, .. } in suspects.into_iter().filter(|suspect| Instant::now() < suspect.record.until) {
             let Target { node, generation, is_directory } = record.target;
             let found = self.fs.leads_to(dir, &name).await.map(|found| found.map(|(ino, of)| (self.identity.node(ino), of)));
             if found == Ok((record.target != Target::MISSING).then_some((node, generation))) {
@@ -152,9 +161,6 @@ impl<D: Disk> Context<D> {
                 Err(error) => error == FsError::Stale,
             };
             wrong.push(Wrong { name, record, must_keep_path: is_directory && !is_gone().await });
-        }
-        if right.len() > SUSPECTS_MANY {
-            self.prune(directory, &mut right);
         }
         if wrong.iter().any(|wrong| wrong.record.target == Target::MISSING || wrong.record.sent.elapsed() < LATE) {
             // The lock is due anyway. A restarted call should not meet the next missing name that another node creates.

@@ -46,9 +46,12 @@ impl<D: Disk> Context<D> {
             Ok(attributes) => attributes,
             Err(error) => {
                 let remains = self.cache.remains(ino.0).filter(|_| error == FsError::Stale);
-                return remains
-                    .map(|attributes| (Duration::ZERO, self.identity.attributes(&attributes)))
-                    .ok_or_else(|| errno(&self.vanished.note(thread, error)));
+                let remains = remains.ok_or_else(|| errno(&self.vanished.note(thread, error)))?;
+                // If another mount has removed a directory, this kernel still has the names in it.
+                if !self.invalidator.recognise(thread) {
+                    Box::pin(self.pass_gate(thread, ino)).await?;
+                }
+                return Ok((Duration::ZERO, self.identity.attributes(&remains)));
             }
         };
         if handle.is_some_and(|handle| self.handles.has_lost_locks(ino.0, handle)) {

@@ -15,41 +15,29 @@ pub(super) enum Cached {
     No,
     /// Within the lease.
     Briefly,
+    /// Only an invalidation ends this. A reply with a short lifetime may never arrive.
     Warm,
-    /// They are warm until the thread in `Inode::sent` has processed a reply with a short lifetime.
-    Cooling,
 }
 
 impl Cached {
     pub(super) fn is_warm(self) -> bool {
-        matches!(self, Cached::Warm | Cached::Cooling)
+        self == Cached::Warm
     }
 
     /// Returns whether the caller must invalidate the attributes.
     pub(super) fn take(&mut self) -> bool {
         std::mem::take(self) != Cached::No
     }
-
-    /// The thread in `Inode::sent` has processed its reply.
-    pub(super) fn process(&mut self) {
-        if *self == Cached::Cooling {
-            *self = Cached::Briefly;
-        }
-    }
 }
 
 impl KernelCache {
-    /// Records a reply with a lifetime. `is_alone`: the kernel has processed all earlier replies.
-    pub(super) fn record_lifetime(&self, inode: &mut Inode, thread: u32, lifetime: Duration, is_alone: bool) {
+    /// Records a reply with a lifetime.
+    pub(super) fn record_lifetime(&self, inode: &mut Inode, lifetime: Duration) {
         if lifetime > SHORT {
             inode.attributes = Cached::Warm;
             self.has_warm.store(true, SeqCst);
         } else if !inode.attributes.is_warm() {
             inode.attributes = Cached::Briefly;
-        } else if is_alone && thread != 0 {
-            (inode.attributes, inode.sent) = (Cached::Cooling, thread);
-        } else {
-            inode.attributes = Cached::Warm;
         }
     }
 
