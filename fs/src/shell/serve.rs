@@ -14,7 +14,6 @@ use super::kernel::invalidate::Invalidator;
 use super::kernel::missing_names::Trials;
 use super::kernel::notifier::Notifier;
 use super::kernel::page_twins::Twins;
-use super::kernel::walkers::Walkers;
 use super::mount;
 use super::mount::{Unmount, device_number};
 use super::outlive::handover::{Pausable, Paused};
@@ -29,7 +28,6 @@ use super::requests::linger::Linger;
 use super::requests::lock_limit::LockLimit;
 use super::requests::lost_files::LostFiles;
 use super::requests::peer::{Peer, SiblingMounts};
-use super::requests::publish::LEASE_FOR_WARMTH;
 use super::requests::rename_race::Renames;
 use super::requests::translate::Identity;
 use super::requests::vanished::Vanished;
@@ -199,7 +197,6 @@ impl<D: Disk> Server<D> {
             id: MountId(self.mounts.made.fetch_add(1, Ordering::Relaxed)),
             notifier: Notifier::new(invalidator.device(), door.clone()),
             trials: Trials::default(),
-            walkers: Walkers::new(),
             linger: Linger::default(),
             waits: Arc::default(),
             abilities: OnceLock::new(),
@@ -245,7 +242,7 @@ impl<D: Disk> Server<D> {
                 biased;
                 _ = ended.wait_for(|stopped| *stopped) => {}
                 () = tending => {}
-                () = tend_cache(cached) => {}
+                () = sweep_names(cached) => {}
             }
         });
         runtime.spawn(free(self.fs.clone(), stopped.clone()));
@@ -331,10 +328,10 @@ async fn tend<D: Disk>(fs: Weak<FileSystem<D>>, mounts: Weak<Mounts>, mut stop: 
     }
 }
 
-/// Regular upkeep of the record of a kernel's cache.
-async fn tend_cache<D: Disk>(mount: Weak<Context<D>>) {
-    while let Some(()) = mount.upgrade().map(|mount| mount.tend_cache()) {
-        tokio::time::sleep(LEASE_FOR_WARMTH / 2).await;
+/// Forgets the kernel's names when they have expired.
+async fn sweep_names<D: Disk>(mount: Weak<Context<D>>) {
+    while let Some(()) = mount.upgrade().map(|mount| mount.cache.names().sweep(tokio::time::Instant::now())) {
+        tokio::time::sleep(TEND).await;
     }
 }
 

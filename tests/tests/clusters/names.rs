@@ -1,4 +1,4 @@
-//! The kernel caches names, missing names and warm files. No node may see an old one.
+//! The kernel caches names, also missing ones. No node may see an old one.
 
 use crate::common::pulsar;
 use nix::errno::Errno;
@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::scope;
 use std::time::Duration;
 use tests::cluster::{Options, RealCluster, clock, sh};
-use tests::trees::outwait_lifetimes;
 
 /// The inode number and the size behind a name.
 fn look(path: &Path) -> Option<(u64, i64)> {
@@ -32,8 +31,7 @@ const CHANGES: [&str; 9] = [
     "echo longer >x",
     "ln y new; rm y",
 ];
-/// The first names make the thread a walker, so that the others get warm.
-const NAMES: [&str; 10] = ["1", "2", "3", "4", "x", "y", "sub", "sub/z", "new", "new/z"];
+const NAMES: [&str; 6] = ["x", "y", "sub", "sub/z", "new", "new/z"];
 
 fn look_at_all(dir: &Path) -> [Option<(u64, i64)>; NAMES.len()] {
     NAMES.map(|name| look(&dir.join(name)))
@@ -44,7 +42,7 @@ fn changes_are_seen(cluster: &RealCluster, round: &str, pause: impl FnOnce(), re
     let dir = |node: usize, change: usize| cluster.mount(node).join(format!("{round}-{change}"));
     for change in 0..CHANGES.len() {
         fs::create_dir(dir(3, change)).expect("a directory");
-        sh(&dir(3, change), "mkdir sub; touch 1 2 3 4 x y sub/z; sync . sub");
+        sh(&dir(3, change), "mkdir sub; touch x y sub/z; sync . sub");
     }
     (0..CHANGES.len()).for_each(|change| _ = [0, 1].map(|_| look_at_all(&dir(1, change))));
     pause();
@@ -60,12 +58,11 @@ fn changes_are_seen(cluster: &RealCluster, round: &str, pause: impl FnOnce(), re
 fn cached_names_follow_other_nodes() {
     let cluster = RealCluster::up(&Options::default());
     changes_are_seen(&cluster, "fresh", || {}, || {});
-    changes_are_seen(&cluster, "warm", outwait_lifetimes, || {});
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn warm_names_follow_changes_across_faults() {
+fn names_follow_changes_across_faults() {
     let cluster = RealCluster::up(&Options::default());
     changes_are_seen(&cluster, "restart", || _ = pulsar(&cluster, 1, &["restart"]), || {});
     for (fault, remedy) in [("crash", "start"), ("pause", "resume")] {
@@ -77,14 +74,14 @@ fn warm_names_follow_changes_across_faults() {
 /// semantics.md: "A node that is cut off waits instead of reading old data."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn frozen_daemons_serve_no_warm_file() {
+fn frozen_daemons_serve_no_old_size() {
     let cluster = RealCluster::up(&Options::default());
-    sh(&cluster.mount(3), "touch 1 2 3 4 x y; sync .");
+    sh(&cluster.mount(3), "touch x y; sync .");
     let line = format!(
         "dev() {{ '{}' dev --dir . $1 1 >/dev/null; }}
         mkfifo ready go
         python3 -c \"import os, threading
-def walk(): [os.stat('n1/' + name) for name in '1234xy']
+def walk(): [os.stat('n1/' + name) for name in 'xy']
 walk(); opened = os.open('n1/y', os.O_RDONLY); walk(); open('ready', 'w').close(); open('go').close()
 threading.Thread(target=lambda: os.write(1, b'%d' % os.stat('n1/x').st_size)).start()
 os.write(1, b'%d' % os.fstat(opened).st_size)\" &
@@ -145,16 +142,15 @@ fn lock_holders_get_past_a_gate() {
     }
 }
 
-/// The kernel cannot forget a warm file that is in use, and would not restart this holder of the lock.
+/// The kernel cannot forget a file that is in use, and would not restart this holder of the lock.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn blocked_gates_leak_no_warm_name() {
+fn blocked_gates_leak_no_old_name() {
     let cluster = RealCluster::up(&Options::default());
     let [here, there] = [1, 2].map(|node| cluster.mount(node));
-    sh(&cluster.mount(3), "touch 1 2 3 4 x y; sync .");
+    sh(&cluster.mount(3), "touch x y; sync .");
     look_at_all(&here);
     let (_in_use, dir) = (File::open(here.join("x")).expect("a file"), File::open(&here).expect("the root"));
-    outwait_lifetimes();
     fs::rename(there.join("y"), there.join("x")).expect("a rename");
     scope(|scope| {
         scope.spawn(|| tests::sys::set_xattr_of(&dir, "user.any", b"1").expect("no program sees ESTALE"));
@@ -164,24 +160,23 @@ fn blocked_gates_leak_no_warm_name() {
     assert_eq!(sh(&there, "stat -c %a x"), "604\n");
 }
 
-/// The entry that does not fit into a reply keeps its long lifetime.
+/// Each of them must restart its call, and none may do so twice.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn listings_hide_no_warm_file() {
+fn hundreds_of_threads_pass_one_gate() {
     let cluster = RealCluster::up(&Options::default());
-    sh(&cluster.mount(3), "touch $(seq 100); sync .");
-    let line = format!(
-        "dev() {{ '{}' dev --dir . $1 1 >/dev/null; }}
-        mkfifo ready go; stat -c %s $(seq -f n1/%g 100) >/dev/null; sleep 0.5
-        python3 -c \"import ctypes, os, threading
-root = os.open('n1', os.O_RDONLY)
-while ctypes.CDLL(None).getdents64(root, ctypes.create_string_buffer(2048), 2048) > 0: pass
-files = [os.open('n1/%d' % (n + 1), os.O_RDONLY) for n in range(100)]; open('ready', 'w').close(); open('go').close()
-for file in files: threading.Thread(target=lambda file: os.write(1, b'%d' % os.fstat(file).st_size), args=[file]).start()\" &
-        : <ready; dev pause; echo | tee n2/[0-9]* >/dev/null; : >go; sleep 0.5; dev resume; wait $!",
-        cluster.program().display()
-    );
-    assert_eq!(sh(cluster.dir(), &line), "1".repeat(100));
+    let [here, there] = [1, 2].map(|node| cluster.mount(node));
+    let start = std::sync::Barrier::new(601);
+    scope(|scope| {
+        for thread in 0..600 {
+            let (start, path) = (&start, here.join(thread.to_string()));
+            scope.spawn(move || (start.wait(), File::create(path).expect("no program sees ESTALE")).0);
+        }
+        let _in_use = fs::create_dir(here.join("old")).and_then(|()| File::open(here.join("old")));
+        let moved = fs::rename(there.join("old"), there.join("new"));
+        start.wait();
+        moved.expect("a rename");
+    });
 }
 
 #[test]

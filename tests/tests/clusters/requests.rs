@@ -17,8 +17,6 @@ use tests::trees::{SourceTree, WideTree, outwait_lifetimes};
 /// So few that a job ends before the lifetimes from the previous one do.
 const FILES: usize = 300;
 const WIDE_FILES: usize = 1000;
-/// Longer than the node lease, so the kernel is in the same state as after a minute.
-const PAUSE: Duration = Duration::from_secs(3);
 /// Each second, the kernel asks again for the names and the attributes of the directories above the files.
 const RENEWALS: f64 = 10.0;
 /// On a busy machine, the lifetimes of all files can end between two jobs. That only adds requests, so the best attempt counts.
@@ -110,17 +108,6 @@ impl Counter<'_> {
         self.count("grep -r", SourceTree::FILES, 4.4, |counter| counter.program(&repository, &grep));
         self.call(|| wide.stat());
         self.count("stat again at once", WIDE_FILES, 0.0, |counter| counter.call(|| wide.stat()));
-
-        // Only these kernels get lifetimes beyond the lease.
-        if linux_is_at_least([6, 18]) {
-            self.program(&repository, "sh -ec 'git init -q; git add src; git -c gc.auto=0 commit -qm all'");
-            outwait_lifetimes();
-            let status = |counter: &Self| counter.program(&repository, "git status --porcelain");
-            status(self);
-            sleep(PAUSE);
-            self.count("stat after a pause", WIDE_FILES, 0.1, |counter| counter.call(|| wide.stat()));
-            self.count("git status after a pause", SourceTree::FILES, 0.6, status);
-        }
     }
 }
 

@@ -22,8 +22,6 @@ use std::time::Duration;
 pub(crate) enum Purpose {
     /// It holds a directory's lock for a while, and the kernel restarts it after `ESTALE`.
     ChangesNames,
-    /// It only follows them.
-    Reads,
     /// It has no path, and may hold the lock of the directory that it has open.
     UsesDescriptor,
     Other,
@@ -135,14 +133,11 @@ impl Place {
     fn purpose(self) -> Purpose {
         let Place::Call(call, [second, third]) = self else { return Purpose::Other };
         let changes = [libc::SYS_mkdirat, libc::SYS_mknodat, libc::SYS_linkat, libc::SYS_symlinkat, libc::SYS_unlinkat];
-        let reads = [libc::SYS_execve, libc::SYS_faccessat, libc::SYS_faccessat2, libc::SYS_readlinkat, libc::SYS_chdir];
         let flags = (call == libc::SYS_openat).then_some(third).or((Some(call) == OLD_OPEN).then_some(second));
         let creates = flags.map(|flags| flags as i32 & libc::O_CREAT != 0);
         // The numbers that `renames` knows for 32-bit processes belong to calls without a path in other processes.
         if creates == Some(true) || self.renames() || changes.contains(&call) || OLD_CHANGES.contains(&call) {
             Purpose::ChangesNames
-        } else if creates.is_some() || self.stats() || reads.contains(&call) {
-            Purpose::Reads
         } else if PATHLESS.contains(&call) || call == libc::SYS_utimensat && second == 0 {
             Purpose::UsesDescriptor
         } else {
@@ -262,12 +257,12 @@ mod tests {
         let purpose = |call, third: i32| Place::Call(call, [0, third as u64]).purpose();
         assert_eq!(
             [libc::O_CREAT, libc::O_RDWR].map(|flags| purpose(libc::SYS_openat, flags)),
-            [Purpose::ChangesNames, Purpose::Reads]
+            [Purpose::ChangesNames, Purpose::Other]
         );
         let calls = [libc::SYS_unlinkat, libc::SYS_renameat2, libc::SYS_statx, libc::SYS_fsetxattr];
         assert_eq!(
             calls.map(|call| purpose(call, 0)),
-            [Purpose::ChangesNames, Purpose::ChangesNames, Purpose::Reads, Purpose::Other]
+            [Purpose::ChangesNames, Purpose::ChangesNames, Purpose::Other, Purpose::Other]
         );
         assert_eq!(Place::parse("running\n"), Place::Running);
         for garbage in ["", "-1 0x7fff 0x7eff 0x1", "-1 0x0 0x0", "x 0x0 0x0 0x0", "73"] {

@@ -36,9 +36,7 @@
 pub(crate) mod naming;
 mod owners;
 pub(crate) mod saved;
-mod warmth;
 
-use self::warmth::Cached;
 use super::found::Found;
 use super::names::{LATE, Names};
 pub(crate) use super::replies::{Data, Reach};
@@ -47,8 +45,9 @@ use crate::Attributes;
 use crate::shell::outlive::ledger::{Ledger, Slot};
 use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
+use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -146,7 +145,8 @@ struct Inode {
     sent: u32,
     is_confirmed: bool,
     has_pages: bool,
-    attributes: Cached,
+    /// The kernel may have cached the attributes.
+    attributes: bool,
     /// This mount has made the inode, and nobody else has had its token.
     is_private: bool,
     is_file: bool,
@@ -332,8 +332,8 @@ impl Inode {
     }
 
     fn revoke(&mut self, number: u64) -> Forgotten {
-        let (is_warm, attributes) = (self.attributes.is_warm(), self.attributes.take());
-        let forgotten = Forgotten { attributes, is_warm, pages: self.has_pages, revocation: Revocation(number) };
+        let attributes = take(&mut self.attributes);
+        let forgotten = Forgotten { attributes, pages: self.has_pages, revocation: Revocation(number) };
         self.is_private = false;
         self.sent = 0;
         self.unsettle(number);
@@ -350,8 +350,6 @@ pub(crate) struct Revocation(u64);
 pub(crate) struct Forgotten {
     /// Invalidate its attributes.
     pub(crate) attributes: bool,
-    /// Their lifetime exceeds the node's lease.
-    pub(crate) is_warm: bool,
     /// The kernel has pages, which memory mappings keep using until they are purged.
     pub(crate) pages: bool,
     pub(crate) revocation: Revocation,
@@ -438,8 +436,6 @@ pub(crate) struct KernelCache {
     shards: Vec<Mutex<Shard>>,
     /// Lock this before a shard.
     names: Mutex<Names>,
-    /// Whether any attributes may outlive the node's lease.
-    has_warm: AtomicBool,
     owners: foldhash::quality::RandomState,
     since: Instant,
     moments: AtomicU64,
@@ -453,7 +449,6 @@ impl KernelCache {
     pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
         KernelCache {
             names: Names::new(ledger.clone()).into(),
-            has_warm: AtomicBool::new(false),
             owners: Default::default(),
             ledger,
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
@@ -540,7 +535,7 @@ impl KernelCache {
         if !lifetime.is_zero() {
             // If `sent` is set, it is another thread: `processed` has just cleared this one.
             inode.sent = if inode.sent == 0 && answer.thread != 0 { answer.thread } else { SEVERAL };
-            self.record_lifetime(inode, lifetime);
+            inode.attributes = true;
         }
         if inode.lookups == 0 && !was_known {
             // This was not a look-up, but concerns the root, or raced with FORGET. Keep the entry: the root's is never forgotten,
@@ -674,7 +669,7 @@ impl KernelCache {
         if let Some(end) = append {
             replies.append(thread, end, settled);
         }
-        let cached = inode.attributes.take();
+        let cached = take(&mut inode.attributes);
         (Some(Changing { cache: self, ino, thread, reach: None }), cached)
     }
 
@@ -718,9 +713,7 @@ impl KernelCache {
         let Some(inode) = shard.get_mut(&ino) else { return self.begin() == start };
         inode.processed(thread);
         let current = inode.revoked <= start.0;
-        if current && inode.attributes == Cached::No {
-            inode.attributes = Cached::Briefly;
-        }
+        inode.attributes |= current;
         current
     }
 
@@ -854,7 +847,7 @@ impl KernelCache {
         if has_shut {
             inode.revoked = number;
         }
-        has_shut && inode.attributes.take()
+        has_shut && take(&mut inode.attributes)
     }
 
     /// Whether no other kernel can know an inode.
@@ -869,14 +862,13 @@ impl KernelCache {
         let Some(inode) = shard.revoking(ino, number) else { return Forgotten::default() };
         // Replies that are in flight may be older.
         inode.revoked = number;
-        let attributes = inode.attributes.take();
+        let attributes = take(&mut inode.attributes);
         inode.sent = 0;
         Forgotten {
             attributes,
             // A purge that an earlier revocation requested now uses this number.
             pages: inode.has_pages && !inode.settled,
             revocation: Revocation(number),
-            ..Forgotten::default()
         }
     }
 
@@ -890,7 +882,7 @@ impl KernelCache {
         inode.revoked = number;
         let by_others = inode.sent != 0 && inode.sent != thread;
         inode.sent = 0;
-        by_others && inode.attributes.take()
+        by_others && take(&mut inode.attributes)
     }
 
     /// Whether to purge an inode's pages now for mappings, if this was its last revocation. If programs keep asking about the

@@ -12,7 +12,6 @@ pub(super) mod page_twins;
 pub(super) mod probe;
 pub(super) mod replies;
 pub(super) mod resume;
-pub(super) mod walkers;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -24,13 +24,9 @@ use tokio::time::Instant;
 /// ticks of up to 10 ms.
 pub(crate) const LATE: Duration = Duration::from_millis(240);
 /// The longest lifetime that a node's lease allows.
-pub(crate) const SHORT: Duration = Duration::from_secs(1);
-/// The lifetime of a warm file's name and attributes.
-pub(crate) const LONG: Duration = Duration::from_secs(600);
+pub(crate) const LIFETIME_MAX: Duration = Duration::from_secs(1);
 /// After a revocation the kernel gets no new names in the directory for this long. Another node probably goes on changing it.
 const SHARED: Duration = Duration::from_secs(2);
-/// Beyond this number of records, no name gets a long lifetime.
-const LONG_MAX: usize = 1 << 18;
 
 pub(crate) type Name = Arc<[u8]>;
 
@@ -68,7 +64,7 @@ pub(crate) struct OwnChange {
     event: Event,
     pub(crate) name: Name,
     /// When the kernel has certainly processed the reply; `None` while the change runs.
-    pub(crate) until: Option<Instant>,
+    until: Option<Instant>,
 }
 
 /// The work that opens a gate. The sender's end tells the waiters that it is over.
@@ -128,7 +124,6 @@ pub(crate) struct Names {
     directories: HashMap<u64, Directory>,
     /// The directories and names that lead to each inode.
     places: HashMap<u64, SmallVec<[(u64, Name); 1]>>,
-    count: usize,
     last: Event,
     ledger: Arc<Ledger>,
 }
@@ -152,10 +147,6 @@ impl Names {
         self.directories.get(&directory).is_none_or(|directory| !directory.is_shut() && !directory.is_shared(now))
     }
 
-    pub(crate) fn has_room_for_long(&self) -> bool {
-        self.count < LONG_MAX
-    }
-
     /// Whether the kernel may have cached a name that leads to an inode.
     pub(crate) fn lead_to(&self, node: u64) -> bool {
         self.places.contains_key(&node)
@@ -177,8 +168,7 @@ impl Names {
 
     fn insert(&mut self, (directory, name): (u64, &[u8]), record: Record, is_suspect: bool) {
         let Target { node, is_directory, .. } = record.target;
-        let is_long = record.until > record.sent + SHORT + LATE;
-        let slot = self.ledger.note_name(&CachedName { directory, name: name.into(), node, is_directory, is_long });
+        let slot = self.ledger.note_name(&CachedName { directory, name: name.into(), node, is_directory });
         let (name, within) = (Name::from(name), self.directories.entry(directory).or_default());
         if is_suspect || record.target == Target::MISSING {
             within.suspects.insert(name.clone());
@@ -188,7 +178,6 @@ impl Names {
         }
         within.sweep_at = Some(within.sweep_at.map_or(record.until, |at| at.min(record.until)));
         within.records.insert(name, Record { slot, ..record });
-        self.count += 1;
     }
 
     /// Forgets a name that the kernel loses. Returns its record, and whether it was a suspect.
@@ -203,7 +192,6 @@ impl Names {
             }
         }
         self.ledger.erase_name(record.slot);
-        self.count -= 1;
         Some((record, is_suspect))
     }
 
@@ -278,7 +266,7 @@ impl Names {
                 let old = within.records.iter().filter(|(_, record)| record.until <= now);
                 expired.extend(old.map(|(name, _)| (*directory, name.clone())));
                 let next = within.records.values().map(|record| record.until).filter(|until| *until > now).min();
-                within.sweep_at = next.map(|next| next.max(now + SHORT));
+                within.sweep_at = next.map(|next| next.max(now + LIFETIME_MAX));
                 within.records.shrink_to(2 * within.records.len());
                 within.suspects.shrink_to(2 * within.suspects.len());
             }
@@ -309,6 +297,11 @@ impl Names {
         (records.filter(|(_, record)| now < record.until).collect(), within.own_change(now).cloned())
     }
 
+    /// Whether the kernel may still lack a change of this mount.
+    pub(crate) fn is_pending(&self, now: Instant, directory: u64, change: &OwnChange) -> bool {
+        self.directories.get(&directory).and_then(|within| within.own_change(now)).is_some_and(|last| last.event == change.event)
+    }
+
     /// Notes that a check runs, unless another one does.
     pub(crate) fn begin_check(&mut self, directory: u64, check: Check) -> bool {
         let within = self.directories.get_mut(&directory).filter(|within| within.check.is_none());
@@ -336,10 +329,10 @@ impl Names {
 
     /// Takes over the names in the ledger, behind shut gates. `generation` says what the kernel has for an inode.
     pub(crate) fn revive(&mut self, now: Instant, generation: impl Fn(u64) -> Option<u64>) {
-        for (slot, CachedName { directory, name, node, is_directory, is_long }) in self.ledger.names() {
+        for (slot, CachedName { directory, name, node, is_directory }) in self.ledger.names() {
             let target = Target { node, generation: generation(node).unwrap_or(0), is_directory };
             // The old slot goes last, because this daemon can crash as well.
-            self.tell(now, (directory, &name), target, if is_long { LONG } else { SHORT }, true);
+            self.tell(now, (directory, &name), target, LIFETIME_MAX, true);
             self.ledger.erase_name(Some(slot));
         }
         self.revoke_all();

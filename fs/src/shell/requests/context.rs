@@ -24,7 +24,6 @@ use crate::shell::kernel::missing_names::Trials;
 use crate::shell::kernel::notifier::Notifier;
 use crate::shell::kernel::page_twins::Twins;
 use crate::shell::kernel::resume::{Abilities, Greeting};
-use crate::shell::kernel::walkers::Walkers;
 use crate::shell::outlive::Ledger;
 use crate::store::author::MountId;
 use crate::{Attributes, DirEntry, FileSystem, FsError, Ino};
@@ -48,7 +47,6 @@ pub(crate) struct Context<D: Disk> {
     pub(crate) invalidator: Invalidator,
     pub(crate) notifier: Notifier,
     pub(crate) trials: Trials,
-    pub(crate) walkers: Walkers,
     pub(crate) linger: Linger,
     pub(crate) waits: Arc<Waits>,
     pub(crate) door: Arc<Door>,
@@ -273,10 +271,7 @@ impl<D: Disk> Context<D> {
     pub(crate) fn opened(&self, thread: u32, attributes: &Attributes, flags: OpenFlags) -> (FileHandle, FopenFlags) {
         let (node, writes) = (self.identity.node(attributes.ino), flags.acc_mode() != OpenAccMode::O_RDONLY);
         let handle = self.handles.open(node, writes, flags.0);
-        self.walkers.opens(thread);
-        if self.cache.cool(node, thread) {
-            self.forget_attributes(node);
-        } else if handles::reads_and_writes(handle) && publish::looks_empty(attributes) {
+        if handles::reads_and_writes(handle) && publish::looks_empty(attributes) {
             self.changed(attributes.ino.0);
         }
         let direct = writes && !self.writes_pages(flags);

@@ -8,7 +8,7 @@
 
 use super::fuse::Fuse;
 use crate::shell::caller::Thread;
-use fuser::{INodeNo, Request};
+use fuser::Request;
 use sld::Disk;
 use std::panic::AssertUnwindSafe;
 use std::task::{Poll, Waker};
@@ -21,26 +21,8 @@ pub(super) enum OnKill {
     Stop,
     /// The same for a request that may run in the background. The kernel interrupts no such request.
     StopUnasked,
-    Continue,
-}
-
-/// How a request waits.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Manner {
-    pub(super) on_kill: OnKill,
-    /// The directories whose locks its caller holds.
-    pub(super) locked: [Option<INodeNo>; 2],
-}
-
-impl Manner {
-    pub(super) const PLAIN: Manner = Manner { on_kill: OnKill::Stop, locked: [None; 2] };
-    pub(super) const BACKGROUND: Manner = Manner { on_kill: OnKill::StopUnasked, ..Manner::PLAIN };
     /// For a close, whose caller may be dying.
-    pub(super) const TO_THE_END: Manner = Manner { on_kill: OnKill::Continue, ..Manner::PLAIN };
-
-    pub(super) fn within(directory: INodeNo) -> Manner {
-        Manner { locked: [Some(directory), None], ..Manner::PLAIN }
-    }
+    Continue,
 }
 
 impl<D: Disk> Fuse<D> {
@@ -49,7 +31,7 @@ impl<D: Disk> Fuse<D> {
         &self,
         name: &'static str,
         request: &Request,
-        manner: Manner,
+        on_kill: OnKill,
         mut operation: cluster::BoxFuture<'static, ()>,
     ) {
         let runtime = &self.0.runtime;
@@ -64,9 +46,9 @@ impl<D: Disk> Fuse<D> {
             Ok(Poll::Ready(())) => {}
             Ok(Poll::Pending) => {
                 let (id, thread, waits) = (request.request_id(), Thread(request.pid()), self.0.waits.clone());
-                let (waiting, is_told) = (waits.add(id, manner.locked), self.0.is_recent());
+                let (waiting, is_told) = (waits.add(id), self.0.is_recent());
                 let killed = async move {
-                    match manner.on_kill {
+                    match on_kill {
                         OnKill::Continue => std::future::pending().await,
                         OnKill::Stop if is_told => waits.interrupted(id).await,
                         OnKill::Stop | OnKill::StopUnasked => {}
@@ -102,18 +84,18 @@ impl<D: Disk> Fuse<D> {
 /// Gives each request the shared state, the moment at which it began, and its thread. Measures it.
 macro_rules! operation {
     ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $thread:ident| $body:block) => {
-        operation!($self, $request, $meter, Manner::PLAIN, |$cx, $start, $thread| $body)
+        operation!($self, $request, $meter, OnKill::Stop, |$cx, $start, $thread| $body)
     };
     // A change passes the fence first. `$ino` is the file, or the directory that gets or loses the name.
     ($self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident), |$cx:ident, $start:ident, $thread:ident| $body:block) => {
-        operation!($self, $request, $meter, Manner::within($ino), |$cx, $start, $thread| {
+        operation!($self, $request, $meter, |$cx, $start, $thread| {
             if let Err(error) = $cx.fence.admit(Source::Thread(Thread($thread)), $cx.identity.ino($ino)).await {
                 return $reply.error(errno(&error));
             }
             $body
         })
     };
-    ($self:ident, $request:ident, $meter:ident, $manner:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
+    ($self:ident, $request:ident, $meter:ident, $on_kill:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
         let _on_thread = $self.0.fs.disk().calls().map(|calls| calls.on_thread());
         let ($cx, $thread) = ($self.0.clone(), $request.pid());
         let $start = $cx.cache.begin();
@@ -124,7 +106,7 @@ macro_rules! operation {
             let _ = &$start;
             $body
         }));
-        $self.drive(meters::$meter.name(), $request, $manner, Box::pin(operation));
+        $self.drive(meters::$meter.name(), $request, $on_kill, Box::pin(operation));
     }};
 }
 pub(super) use operation;

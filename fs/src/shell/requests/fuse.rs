@@ -10,7 +10,7 @@
 
 use super::change::{AttributeChange, Change, SetIds};
 use super::context::{Context, is_list};
-use super::drive::{Manner, operation};
+use super::drive::{OnKill, operation};
 use super::locks::{self, LockCall};
 use super::peer::Peer;
 use super::publish::Occasion;
@@ -101,7 +101,7 @@ impl<D: Disk> Fuse<D> {
         let (caller, id) = (self.rights(request), request.request_id());
         // Runs to completion even if the caller is being killed. Only the master knows then which locks are held, and an open
         // file's locks may belong to other processes as well. Any signal ends the wait itself.
-        operation!(self, request, LOCK, Manner::TO_THE_END, |cx, start, thread| {
+        operation!(self, request, LOCK, OnKill::Continue, |cx, start, thread| {
             match cx.set_lock(&caller, id, file, owner, call).await {
                 Ok(()) => reply.ok(),
                 Err(error) => reply.error(error),
@@ -171,13 +171,12 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
             return hidden.lookup(&self.0.identity, name.as_bytes(), reply);
         }
         let name = name.as_bytes().to_vec();
-        operation!(self, request, LOOKUP, Manner::within(parent), |cx, start, thread| {
+        operation!(self, request, LOOKUP, |cx, start, thread| {
             let _asking = cx.cache.ask();
             let (dir, nameless) = (cx.identity.ino(parent), Occasion::entry(start, thread, ReplyKind::Ordinary, None));
             if name == b"." || name == b".." {
                 // `.` and `..` arrive only for file handles: the caller wants the inode itself, or its parent. The kernel caches
-                // no name for these. No directory would guard a long lifetime.
-                cx.walkers.opens(thread);
+                // no name for these.
                 return Box::pin(async { cx.entry(nameless, cx.fs.lookup(dir, &name).await, reply).await }).await;
             }
             let _looking = cx.cache.look_in(parent.0);
@@ -362,8 +361,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         self.0.renames.end(request.pid());
         let Some(flags) = translate::rename_flags(flags) else { return reply.error(Errno::EINVAL) };
         let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
-        let manner = Manner { locked: [Some(parent), Some(new_parent)], ..Manner::PLAIN };
-        operation!(self, request, RENAME, manner, |cx, start, thread| {
+        operation!(self, request, RENAME, |cx, start, thread| {
             // Only a whiteout needs an owner.
             let caller = maker(owner.unwrap_or(Owner { uid: 0, gid: 0 }), thread, 0);
             empty(cx.rename(start, caller, [(parent, &name), (new_parent, &new_name)], flags).await, reply);
@@ -452,7 +450,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         // A read that bypasses the page cache has an owner (fs/fuse/file.c, `fuse_send_read`). A direct handle also fills pages
         // if the file is mapped.
         let fills_pages = owner.is_none();
-        operation!(self, request, READ, Manner::BACKGROUND, |cx, start, thread| {
+        operation!(self, request, READ, OnKill::StopUnasked, |cx, start, thread| {
             let (node, size, began) = (cx.identity.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
             let read = match handles::is_unnoticed(handle) {
                 true => cx.fs.read_unnoticed(node, offset, size).await,
@@ -508,8 +506,8 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         let payload = Payload::new(offset, data);
         meters::WRITE.moved(data.len());
         // No program gets the error of a mapped page. So `modify` decides when to give one up, and records that.
-        let (manner, caller) = (if stored { Manner::TO_THE_END } else { Manner::BACKGROUND }, self.rights(request));
-        operation!(self, request, WRITE, manner, |cx, start, thread| {
+        let (on_kill, caller) = (if stored { OnKill::Continue } else { OnKill::StopUnasked }, self.rights(request));
+        operation!(self, request, WRITE, on_kill, |cx, start, thread| {
             let node = cx.identity.ino(ino);
             let pages = stored.then(|| (cx.twins.begin(), payload.clone()));
             let payload = if stored { payload.with_twins(cx.twins.of(ino.0, offset, length)) } else { payload };
@@ -554,7 +552,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        operation!(self, request, CLOSE, Manner::TO_THE_END, |cx, start, thread| {
+        operation!(self, request, CLOSE, OnKill::Continue, |cx, start, thread| {
             cx.cache.processed(ino.0, thread);
             cx.handles.flushed(handle, owner);
             if super::handles::is_direct(handle) {
@@ -577,7 +575,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        operation!(self, request, RELEASE, Manner::TO_THE_END, |cx, start, thread| {
+        operation!(self, request, RELEASE, OnKill::Continue, |cx, start, thread| {
             let closing = cx.clone();
             let closed = cx.close_with(async move {
                 if let Some(unlocking) = closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)) {
@@ -672,7 +670,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         if handle == ASIDE || handle.0 >> CRASHES != self.0.handles.crashes() {
             return reply.ok();
         }
-        operation!(self, request, RELEASE, Manner::TO_THE_END, |cx, start, thread| {
+        operation!(self, request, RELEASE, OnKill::Continue, |cx, start, thread| {
             let closing = cx.clone();
             let closed = cx.close_with(async move { closing.fs.close(closing.identity.ino(ino)).await });
             empty(closed.await.unwrap_or(Ok(())), reply);
@@ -680,7 +678,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        operation!(self, request, READDIR, Manner::within(ino), |cx, start, thread| {
+        operation!(self, request, READDIR, |cx, start, thread| {
             let identity = &cx.identity;
             let mut list = |entry: DirEntry| {
                 let node = identity.shown(entry.ino);
@@ -694,7 +692,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     }
 
     fn readdirplus(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
-        operation!(self, request, READDIR, Manner::within(ino), |cx, start, thread| {
+        operation!(self, request, READDIR, |cx, start, thread| {
             cx.list_with_attributes(start, thread, ino, handle.0 & UNNOTICED != 0, offset, reply).await;
         });
     }

@@ -14,13 +14,12 @@
 //! Excludes: the record of names (`kernel::names`).
 
 use super::context::Context;
-use super::translate::errno;
 use crate::FsError;
 use crate::shell::caller::{Purpose, Thread};
 use crate::shell::kernel::cached::Moment;
 use crate::shell::kernel::invalidate::Device;
 use crate::shell::kernel::missing_names;
-use crate::shell::kernel::names::{Check, Event, Gate, LATE, LONG, Name, OwnChange, Record, SHORT, Target};
+use crate::shell::kernel::names::{Check, Event, Gate, LATE, LIFETIME_MAX, Name, OwnChange, Record, Target};
 use fuser::{Errno, INodeNo};
 use sld::Disk;
 use std::io;
@@ -31,7 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// A notification that takes longer than this probably waits for a thread at the gate.
 const BLOCKED: Duration = Duration::from_millis(5);
-/// The pause between two looks at a gate that stays blocked.
+/// The pause between two looks at a change of this mount that is still running.
 const LOOK: Duration = Duration::from_millis(20);
 /// With more suspects than this, the kernel forgets their files. Judging them could take a round trip for each.
 const SUSPECTS_MANY: usize = 64;
@@ -60,12 +59,6 @@ impl Verdict {
     fn settled(&self, counts: impl Fn(&Wrong) -> bool) -> Instant {
         self.wrong.iter().filter(|wrong| counts(wrong)).map(|wrong| wrong.record.sent + LATE).fold(Instant::now(), Instant::max)
     }
-
-    /// When the kernel is right without any notification.
-    fn expiry(&self) -> Instant {
-        let processed = self.own_change.as_ref().map(|change| change.until.unwrap_or_else(|| Instant::now() + LONG));
-        self.wrong.iter().map(|wrong| wrong.record.until).chain(processed).fold(Instant::now(), Instant::max)
-    }
 }
 
 impl<D: Disk> Context<D> {
@@ -91,27 +84,20 @@ impl<D: Disk> Context<D> {
         if timeout_at(check.since + BLOCKED, check.over.changed()).await.is_ok() {
             return Ok(true);
         }
-        let purpose = Thread(thread).purpose().await;
-        if purpose == Purpose::UsesDescriptor {
-            return Ok(false);
-        }
-        if purpose != Purpose::ChangesNames || !self.vanished.restart(thread) {
-            // By then all names have expired, except those of warm files that are in use.
-            let at = check.since + SHORT + LATE;
-            loop {
-                if timeout_at(at.max(Instant::now()) + LOOK, check.over.changed()).await.is_ok() {
-                    return Ok(true);
+        match Thread(thread).purpose().await {
+            Purpose::UsesDescriptor => Ok(false),
+            Purpose::ChangesNames if self.vanished.restart(thread) => {
+                if Thread(thread).renames().await {
+                    self.renames.restart(thread, directory, None);
                 }
-                // Nothing shows which thread at the gate holds the lock. So all that may do so must start again.
-                if purpose != Purpose::Reads && !self.waits.hold_lock_of(directory) {
-                    break;
-                }
+                Err(Errno::ESTALE)
+            }
+            // If this thread holds the lock, the check ends when the names expire.
+            Purpose::ChangesNames | Purpose::Other => {
+                let _ = check.over.changed().await;
+                Ok(true)
             }
         }
-        if Thread(thread).renames().await {
-            self.renames.restart(thread, directory, None);
-        }
-        Err(errno(&self.vanished.note(thread, FsError::Stale)))
     }
 
     /// Opens the gate, or starts a task that will.
@@ -201,16 +187,20 @@ impl<D: Disk> Context<D> {
                     Ok(false) => ready = verdict.settled(|_| true),
                     Err(error) => {
                         tracing::warn!(%error, "cannot start a thread that corrects the kernel's names");
-                        ready = Instant::now() + SHORT;
+                        ready = Instant::now() + LIFETIME_MAX;
                     }
                 }
             }
         };
         let expired = async {
             sleep_until(verdict.settled(|_| true)).await;
-            let mut left = verdict.clone();
-            self.prune(directory, &mut left.wrong);
-            sleep_until(left.expiry()).await;
+            let mut left = verdict.wrong.clone();
+            self.prune(directory, &mut left);
+            sleep_until(left.iter().map(|wrong| wrong.record.until).fold(Instant::now(), Instant::max)).await;
+            let is_pending = |change| self.cache.names().is_pending(Instant::now(), directory.0, change);
+            while verdict.own_change.as_ref().is_some_and(is_pending) {
+                sleep(LOOK).await;
+            }
         };
         tokio::select! {
             biased;

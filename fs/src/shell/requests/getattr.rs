@@ -66,7 +66,6 @@ impl<D: Disk> Context<D> {
         match Self::data(&attributes) {
             Some(_) if is_ours => occasion.may_cache = false,
             Some(sent) => {
-                occasion.walks = handle.is_none() && self.walkers.looks(thread);
                 // Waiting is safe here: the caller holds no page lock, this operation has released its tokens, and the probe needs
                 // no other lock.
                 let renew = || Box::pin(self.invalidator.renew(ino.0, sent, false, handle.is_some(), thread));

@@ -1,8 +1,6 @@
 //! The news that a mount gets from its disk, and from the file system's other mounts on this node.
 
 use super::context::Context;
-use super::publish::LEASE_FOR_WARMTH;
-use crate::shell::kernel::cached::Forgotten;
 use crate::store::author::MountId;
 use crate::{Attributes, Ino};
 use cluster::BoxFuture;
@@ -99,9 +97,9 @@ impl<D: Disk> Peer for Context<D> {
     }
 
     fn reset(&self) {
-        // All attributes but the warm ones have expired with the node's lease. Invalidating them now would make the kernel drop
+        // All attributes have expired with the node's lease. Invalidating them now would make the kernel drop
         // replies to requests that have waited for the cluster.
-        self.revoke_all(|forgotten| forgotten.is_warm);
+        self.revoke_all(false);
         // This node got no notices of new owners while it was cut off, so it checks all open inodes.
         if let Some(notices) = self.notices.clone() {
             let open = self.fs.open_inodes();
@@ -114,7 +112,7 @@ impl<D: Disk> Peer for Context<D> {
     }
 
     fn distrust(&self) -> Duration {
-        self.revoke_all(|forgotten| forgotten.attributes)
+        self.revoke_all(true)
     }
 
     fn id(&self) -> MountId {
@@ -131,25 +129,17 @@ impl<D: Disk> Peer for Context<D> {
 
 impl<D: Disk> Context<D> {
     /// Returns how long the kernel may still use the attributes that this invalidates.
-    fn revoke_all(&self, invalidates: impl Fn(Forgotten) -> bool) -> Duration {
+    fn revoke_all(&self, invalidates: bool) -> Duration {
         let (mut wait, mut pages) = (Duration::ZERO, Vec::new());
         self.twins.share(None);
         self.cache.revoke_all(|ino, forgotten| {
-            if invalidates(forgotten) {
+            if invalidates && forgotten.attributes {
                 wait = wait.max(self.forget_attributes(ino));
             }
             pages.extend(forgotten.pages.then_some((ino, forgotten.revocation)));
         });
         self.invalidator.refresh_all(pages);
         wait
-    }
-
-    /// Forgets the names that have expired, and cools all files before the node's lease ends.
-    pub(crate) fn tend_cache(&self) {
-        self.cache.names().sweep(tokio::time::Instant::now());
-        if self.cache.has_warm() && self.lease() < LEASE_FOR_WARMTH {
-            self.cache.cool_all(|ino| _ = self.forget_attributes(ino));
-        }
     }
 }
 

@@ -7,15 +7,13 @@ use super::context::Context;
 use super::translate::errno;
 use crate::shell::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::shell::kernel::found::Found;
-use crate::shell::kernel::names::{LONG, SHORT, Target};
+use crate::shell::kernel::names::{LIFETIME_MAX, Target};
 use crate::{Attributes, FileKind, FsError};
 use fuser::{Errno, FileAttr, Generation, INodeNo, OpenFlags, ReplyAttr, ReplyCreate, ReplyEntry};
 use sld::Disk;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// No file stays warm with less than this left of the node's lease.
-pub(crate) const LEASE_FOR_WARMTH: Duration = Duration::from_millis(400);
 /// The lifetime of a directory's name, if a gate has to wait until it expires.
 const BRIEF: Duration = Duration::from_millis(60);
 
@@ -30,15 +28,13 @@ pub(crate) struct Occasion<'a> {
     pub(crate) is_entry: bool,
     /// The directory and the name by which the kernel gets the inode.
     pub(crate) place: Option<(INodeNo, &'a [u8])>,
-    /// The thread walks a tree (`walkers`).
-    pub(crate) walks: bool,
     /// If false, the kernel may cache nothing of the reply.
     pub(crate) may_cache: bool,
 }
 
 impl<'a> Occasion<'a> {
     pub(crate) fn attributes(start: Moment, thread: u32, how: ReplyKind) -> Self {
-        Occasion { start, thread, how, is_entry: false, place: None, walks: false, may_cache: true }
+        Occasion { start, thread, how, is_entry: false, place: None, may_cache: true }
     }
 
     pub(crate) fn entry(start: Moment, thread: u32, how: ReplyKind, place: Option<(INodeNo, &'a [u8])>) -> Self {
@@ -62,25 +58,17 @@ pub(crate) fn looks_empty(attributes: &Attributes) -> bool {
 impl<D: Disk> Context<D> {
     /// How long the kernel may cache what is sent now.
     pub(crate) fn lease(&self) -> Duration {
-        (self.lifetime)().min(SHORT)
-    }
-
-    fn may_be_warm(&self, attributes: &Attributes) -> bool {
-        let is_plain = attributes.kind == FileKind::File && attributes.nlink == 1;
-        let can_end = self.is_recent() && self.abilities().prunes && self.abilities().expires;
-        is_plain && can_end && !self.fs.is_open(attributes.ino) && self.cache.names().has_room_for_long()
+        (self.lifetime)().min(LIFETIME_MAX)
     }
 
     /// Records a reply with an inode that is about to be sent.
     pub(crate) fn publish(&self, occasion: Occasion<'_>, attributes: &Attributes) -> Published {
-        let Occasion { start, thread, how, is_entry, place, walks, may_cache } = occasion;
+        let Occasion { start, thread, how, is_entry, place, may_cache } = occasion;
         let (node, mut shown) = (self.identity.node(attributes.ino), self.identity.attributes(attributes));
         let (is_directory, generation, data) =
             (attributes.kind == FileKind::Directory, attributes.generation, Self::data(attributes));
         data.into_iter().for_each(|data| self.twins.cut(node, data));
         let lease = if may_cache { self.lease() } else { Duration::ZERO };
-        let is_warm = walks && lease >= LEASE_FOR_WARMTH && self.may_be_warm(attributes);
-        let mut longest = if is_warm { LONG } else { lease };
 
         // A store into a mapping fills a hole without any request.
         let may_fill = looks_empty(attributes) && self.handles.may_be_mapped(node);
@@ -101,16 +89,12 @@ impl<D: Disk> Context<D> {
             found: place.map(|(parent, name)| Found::new(parent.0, name)),
             how,
         };
-        let lifetime = self.cache.record(start, node, answer, if must_ask { Duration::ZERO } else { longest });
-        if is_warm && self.fs.is_open(attributes.ino) {
-            // The open has come before the record, and has found nothing to cool.
-            longest = lease;
-        }
+        let lifetime = self.cache.record(start, node, answer, if must_ask { Duration::ZERO } else { lease });
 
-        let for_name = if is_directory && !self.abilities().expires { longest.min(BRIEF) } else { longest };
+        let for_name = if is_directory && !self.abilities().expires { lease.min(BRIEF) } else { lease };
         let target = Target { node, generation, is_directory };
         let name_lifetime = place.map(|(parent, name)| self.cache.record_name(start, (parent.0, name), target, for_name));
-        Published { attributes: shown, lifetime: lifetime.min(longest), name_lifetime: name_lifetime.unwrap_or_default() }
+        Published { attributes: shown, lifetime, name_lifetime: name_lifetime.unwrap_or_default() }
     }
 
     /// Like `publish`, for a name that a thread has just made. It replaces a missing one.
@@ -129,10 +113,7 @@ impl<D: Disk> Context<D> {
         };
         let published = match occasion.how {
             ReplyKind::New | ReplyKind::Forced => self.publish_made(occasion, &attributes),
-            ReplyKind::Ordinary | ReplyKind::Probe => {
-                let walks = attributes.kind == FileKind::File && self.walkers.looks(occasion.thread);
-                self.publish(Occasion { walks, ..occasion }, &attributes)
-            }
+            ReplyKind::Ordinary | ReplyKind::Probe => self.publish(occasion, &attributes),
         };
         // The kernel has the root with generation 0.
         let generation = Generation(if attributes.ino == self.fs.root() { 0 } else { attributes.generation });
@@ -165,7 +146,6 @@ impl<D: Disk> Context<D> {
         let Published { attributes: shown, lifetime, name_lifetime } = self.publish_made(occasion, attributes);
         // Thread 0 stands for none. The caller has not processed this reply yet.
         let (handle, flags) = self.opened(0, attributes, flags);
-        self.walkers.opens(occasion.thread);
         reply.created_with_ttls(&lifetime, &name_lifetime, &shown, Generation(attributes.generation), handle, flags);
     }
 

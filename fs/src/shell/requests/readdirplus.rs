@@ -8,9 +8,9 @@
 use super::context::Context;
 use super::publish::{Occasion, Published};
 use super::translate::errno;
+use crate::DirEntry;
 use crate::shell::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::shell::kernel::found::Found;
-use crate::{DirEntry, FileKind};
 use fuser::{Generation, INodeNo, ReplyDirectoryPlus};
 use sld::Disk;
 use std::ffi::OsStr;
@@ -55,8 +55,7 @@ impl<D: Disk> Context<D> {
             }
         }
         // Nothing below waits: the lifetime of the names begins now.
-        let has_files = listed.iter().any(|entry| entry.kind == FileKind::File);
-        let (walks, may_cache) = (has_files && self.walkers.looks(thread), !self.cache.is_looked_in(ino.0));
+        let may_cache = !self.cache.is_looked_in(ino.0);
         for entry in listed {
             let (node, generation) = (INodeNo(identity.node(entry.ino)), generation_of(&entry));
             let attributes = identity.unknown(entry.ino, entry.kind);
@@ -72,7 +71,7 @@ impl<D: Disk> Context<D> {
             match &entry.attributes {
                 _ if !counts => {}
                 Some(attributes) => {
-                    let occasion = Occasion { walks, may_cache, ..Occasion::entry(start, thread, ReplyKind::Ordinary, place) };
+                    let occasion = Occasion { may_cache, ..Occasion::entry(start, thread, ReplyKind::Ordinary, place) };
                     shown = self.publish(occasion, attributes);
                 }
                 // The kernel gets only the type of a damaged inode, with a lifetime of zero. Any use of the inode fails with EIO.

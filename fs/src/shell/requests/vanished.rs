@@ -20,8 +20,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Limits on how many threads with a restarted call the daemon tracks, and for how long.
-const THREADS_MAX: usize = 256;
+/// How long the daemon tracks a thread with a restarted call. It must track them all, because no call survives a second `ESTALE`.
 const TURN_LASTS: Duration = Duration::from_secs(5);
 /// Maximum attempts of a restarted call to create a file that other nodes keep creating and removing, and the pause between them.
 const TRIES_MAX: u32 = 50;
@@ -78,9 +77,6 @@ impl Vanished {
         // the list.
         if threads.iter().any(|(other, _)| *other == thread) {
             return true;
-        }
-        if threads.len() == THREADS_MAX {
-            threads.pop_front();
         }
         threads.push_back((thread, Instant::now()));
         false
@@ -174,6 +170,8 @@ mod tests {
         vanished.forget(7);
         assert!(!is_second(7) && !is_second(0) && !is_second(0));
         (0..1000).for_each(|thread| _ = is_second(thread));
-        assert_eq!(vanished.threads.lock().len(), THREADS_MAX);
+        assert!((1..1000).all(is_second));
+        tokio::time::advance(TURN_LASTS).await;
+        assert!(!is_second(7) && vanished.threads.lock().len() == 1);
     }
 }

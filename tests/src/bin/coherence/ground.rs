@@ -1,9 +1,8 @@
 //! Directories in which changes are made and looked at. Only one thread at a time uses each.
 //!
-//! A node's kernel normally caches the names in a directory. If another node recently had to wait for such names to expire,
-//! the kernel caches none there for a while. That time doubles if it was too short (`fs::shell`). Without cached names,
-//! nothing could be stale. So a changed directory rests until its names are cached again, and there are as many directories
-//! as necessary.
+//! A node's kernel normally caches the names in a directory. After another node has changed it, the kernel caches none there for
+//! 2 s (`fs::shell`). Without cached names, nothing could be stale. So a changed directory rests until its names are cached again,
+//! and there are as many directories as necessary.
 
 use crate::changes;
 use crate::looks::View;
@@ -16,9 +15,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tests::cluster::clock;
 
-/// The time after which a directory is treated as if it had never been shared. It is eight times the shortest time without
-/// cached names.
-const REST: Duration = Duration::from_secs(17);
+/// The time after which a directory is treated as if it had never been shared.
+const REST: Duration = Duration::from_secs(3);
 
 /// One directory, as each node sees it.
 pub(crate) struct Ground {

@@ -12,9 +12,9 @@
 //! the change, and every cell must then be stale. Only then does the program end as if it had found a difference. The number
 //! of cells is known, so none can get lost unnoticed.
 //!
-//! Many cells run at the same time, each on a thread with its own directory. So waiting costs no time, although a
-//! changed directory waits until no kernel caches its names. The thread that makes a change also does the first look, with
-//! nothing in between. The looks of other nodes have their own threads, which wait for the change.
+//! Many cells run at the same time, each on a thread with its own directory. So waiting costs no time. The thread that
+//! makes a change also does the first look, with nothing in between. The looks of other nodes have their own threads, which wait
+//! for the change.
 //!
 //! No promise covers the results that the kernel returns without asking (`looks::truth`, docs/semantics.md). Such looks are
 //! run in only a few rounds, and counted separately.

@@ -1,6 +1,6 @@
 //! The part of the record that the next daemon needs. It treats every inode as revoked.
 
-use super::{Cached, Inode, KernelCache};
+use super::{Inode, KernelCache};
 use crate::Attributes;
 use crate::shell::outlive::ledger::Known;
 use std::collections::BTreeMap;
@@ -29,7 +29,6 @@ impl KernelCache {
 
     /// Takes over the inodes and names in the ledger. `attributes` says whether the kernel may still have cached theirs.
     pub(crate) fn revive(&self, attributes: bool, removed: &Removed) {
-        let attributes = if attributes { Cached::Briefly } else { Cached::No };
         for (slot, Known { node, generation, lookups, is_file, has_pages }) in self.ledger.known() {
             let mut inode = Inode { generation, lookups, is_file, has_pages, slot: Some(slot), attributes, ..Inode::default() };
             if let Some(last) = removed.get(&node) {

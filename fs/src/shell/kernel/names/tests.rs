@@ -1,5 +1,6 @@
 use super::*;
 
+const SHORT: Duration = Duration::from_millis(60);
 const HERE: u64 = 10;
 const OTHER: u64 = 11;
 
@@ -11,7 +12,7 @@ fn file(node: u64) -> Target {
 fn filled(now: Instant, ledger: Arc<Ledger>) -> Names {
     let mut names = Names::new(ledger);
     names.tell(now, (HERE, b"a"), file(1), SHORT, false);
-    names.tell(now, (HERE, b"b"), file(2), LONG, false);
+    names.tell(now, (HERE, b"b"), file(2), LIFETIME_MAX, false);
     names.tell(now, (HERE, b"gone"), Target::MISSING, SHORT, true);
     names
 }
@@ -71,6 +72,8 @@ fn readers_shut_a_gate_during_changes() {
     names.end_change(now, HERE);
     assert!(!names.share(now + LATE, HERE));
     assert!(names.share(now, HERE) && names.is_shut(HERE));
+    let change = names.suspects(now, HERE).1.unwrap();
+    assert_eq!([now, now + LATE].map(|now| names.is_pending(now, HERE, &change)), [true, false]);
 }
 
 #[test]
@@ -78,7 +81,7 @@ fn a_short_reply_shortens_no_record() {
     let now = Instant::now();
     let mut names = filled(now, Arc::default());
     names.tell(now, (HERE, b"b"), file(2), SHORT, false);
-    assert_eq!(names.get(HERE, b"b").map(|record| record.until), Some(now + LONG + LATE));
+    assert_eq!(names.get(HERE, b"b").map(|record| record.until), Some(now + LIFETIME_MAX + LATE));
 }
 
 #[test]
@@ -86,21 +89,21 @@ fn records_end_with_lifetime_or_inode() {
     let (now, ledger) = (Instant::now(), Arc::new(Ledger::create().unwrap()));
     let mut names = filled(now, ledger.clone());
     names.sweep(now + SHORT + LATE);
-    assert_eq!((names.count, names.lead_to(1), names.lead_to(2)), (1, false, true));
+    assert_eq!((ledger.names().len(), names.lead_to(1), names.lead_to(2)), (1, false, true));
     names.forget(2);
     names.sweep(now + SHORT + LATE);
-    assert!(names.count == 0 && names.directories.is_empty() && names.places.is_empty() && ledger.names().is_empty());
+    assert!(names.directories.is_empty() && names.places.is_empty() && ledger.names().is_empty());
 }
 
 #[test]
 fn the_next_daemon_suspects_all_names() {
     let (now, ledger) = (Instant::now(), Arc::new(Ledger::create().unwrap()));
     let long = "n".repeat(255);
-    filled(now, ledger.clone()).tell(now, (HERE, long.as_bytes()), file(3), LONG, false);
+    filled(now, ledger.clone()).tell(now, (HERE, long.as_bytes()), file(3), LIFETIME_MAX, false);
     let mut next = Names::new(ledger.clone());
     next.revive(now, |_| Some(1));
     assert!(next.is_shut(HERE));
     assert_eq!(suspects(&next, now), ["a", "b", "gone", &long]);
-    assert_eq!(suspects(&next, now + SHORT + LATE), ["b", &long]);
+    assert!(suspects(&next, now + LIFETIME_MAX + LATE).is_empty());
     assert_eq!((next.get(HERE, b"b").map(|record| record.target), ledger.names().len()), (Some(file(2)), 4));
 }

@@ -23,8 +23,6 @@ pub(crate) struct CachedName<'a> {
     /// 0 if the name is missing.
     pub(crate) node: u64,
     pub(crate) is_directory: bool,
-    /// Its lifetime exceeds the node's lease.
-    pub(crate) is_long: bool,
 }
 
 fn pack(bytes: &[u8]) -> [u64; 4] {
@@ -41,8 +39,7 @@ impl Ledger {
             let [a, b, c, d] = pack(bytes);
             self.add([link(FURTHER, next), a, b, c, d])
         });
-        let facts =
-            u64::from(cached.name.len() as u8) << 8 | u64::from(cached.is_directory) << 16 | u64::from(cached.is_long) << 17;
+        let facts = u64::from(cached.name.len() as u8) << 8 | u64::from(cached.is_directory) << 16;
         let [a, b, ..] = pack(first);
         self.add([link(FIRST, next) | facts, cached.directory, cached.node, a, b])
     }
@@ -65,7 +62,7 @@ impl Ledger {
         let decode = |(slot, [head, directory, node, a, b]): (Slot, Words)| {
             let rest = self.chain(Some(slot)).skip(1).flat_map(|(_, [_, words @ ..])| words);
             let name = [a, b].into_iter().chain(rest).flat_map(u64::to_le_bytes).take(usize::from((head >> 8) as u8)).collect();
-            (slot, CachedName { directory, name, node, is_directory: head & 1 << 16 != 0, is_long: head & 1 << 17 != 0 })
+            (slot, CachedName { directory, name, node, is_directory: head & 1 << 16 != 0 })
         };
         self.slots.iter().flat_map(used).filter(|(_, words)| words[0] as u8 == FIRST).map(decode).collect()
     }
@@ -83,7 +80,6 @@ mod tests {
             name: (1..=length).collect(),
             node: length.into(),
             is_directory: length % 2 == 1,
-            is_long: length % 3 == 1,
         };
         let noted: Vec<_> = (1..=255).map(|length| (ledger.note_name(&name(length)).unwrap(), name(length))).collect();
         assert_eq!(ledger.reopen().unwrap().names(), noted);
