@@ -59,8 +59,8 @@ struct Mark {
     /// The name whose look-up has got `ESTALE`.
     refused: Option<Found>,
     stage: Stage,
-    /// The retry's last look-up, with its inode.
-    previous: Option<(Found, u64)>,
+    /// The last two names that the retry has looked up, with their inodes. The kernel may ask for each twice, and get two inodes.
+    previous: [Option<(Found, u64)>; 2],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ impl Renames {
             marks.pop_front();
         }
         let stage = if refused.is_some() { Stage::First(1) } else { Stage::Retry };
-        marks.push_back(Mark { thread, at: Instant::now(), directory, refused, stage, previous: None });
+        marks.push_back(Mark { thread, at: Instant::now(), directory, refused, stage, previous: [None; 2] });
         self.count.store(marks.len(), Ordering::SeqCst);
     }
 
@@ -127,7 +127,7 @@ impl Renames {
             marks
                 .iter_mut()
                 .filter(|mark| mark.thread == thread)
-                .for_each(|mark| (mark.stage, mark.previous) = (Stage::Retry, None));
+                .for_each(|mark| (mark.stage, mark.previous) = (Stage::Retry, [None; 2]));
         });
     }
 
@@ -148,10 +148,10 @@ impl Renames {
                 (Stage::Last, _) | (_, true) => Stage::Last,
                 (_, false) => Stage::Retry,
             };
-            let is_second_name = mark.previous.is_some_and(|(name, of)| name != found && of == node);
-            if !is_second_name {
-                mark.previous = Some((found, node));
-            }
+            let [before, last] = mark.previous;
+            let other = if last.is_some_and(|(name, _)| name == found) { before } else { last };
+            mark.previous = [other, Some((found, node))];
+            let is_second_name = other.is_some_and(|(_, of)| of == node);
             Some(if is_second_name { Reply::Other } else { Reply::Inode })
         })
     }
@@ -255,6 +255,14 @@ mod tests {
         assert_eq!(looked_up(b, 9), None);
         (0..200).for_each(|thread| renames.restart(thread, HERE, None));
         assert_eq!(renames.marks.lock().len(), MARKS_MAX);
+    }
+
+    #[test]
+    fn an_exchange_between_two_lookups_is_seen() {
+        let (a, b, renames) = (Found::new(1, b"a"), Found::new(1, b"b"), Renames::default());
+        renames.restart(7, HERE, None);
+        let replies = [(a, 8), (b, 9), (b, 8)].map(|(name, node)| renames.looked_up(7, name, node));
+        assert_eq!(replies, [Reply::Inode, Reply::Inode, Reply::Other].map(Some));
     }
 
     #[test]
