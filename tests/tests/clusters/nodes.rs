@@ -170,7 +170,7 @@ fn locker(file: &Path) -> Worker {
 
 /// semantics.md: "`flock` and `fcntl` locks exclude programs on all nodes, and end with their process or their node."
 /// semantics.md: "`F_SETLKW` returns `EDEADLK` to one process in a deadlock, even across nodes."
-/// semantics.md: "A signal ends a wait with `EINTR`, even with `SA_RESTART`."
+/// semantics.md: "A signal ends a wait with `EINTR`, or restarts it with `SA_RESTART`."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn locks_hold_between_nodes() {

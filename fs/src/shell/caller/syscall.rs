@@ -262,7 +262,7 @@ mod tests {
         let calls = [libc::SYS_unlinkat, libc::SYS_renameat2, libc::SYS_statx, libc::SYS_fsetxattr];
         assert_eq!(
             calls.map(|call| purpose(call, 0)),
-            [Purpose::ChangesNames, Purpose::ChangesNames, Purpose::Other, Purpose::Other]
+            [Purpose::ChangesNames, Purpose::ChangesNames, Purpose::Other, Purpose::UsesDescriptor]
         );
         assert_eq!(Place::parse("running\n"), Place::Running);
         for garbage in ["", "-1 0x7fff 0x7eff 0x1", "-1 0x0 0x0", "x 0x0 0x0 0x0", "73"] {
