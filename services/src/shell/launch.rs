@@ -7,7 +7,7 @@
 
 use super::failed;
 use crate::messages::Mount;
-use nix::mount::{MsFlags, mount};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
@@ -91,7 +91,11 @@ fn bind(Mount { here, expected, .. }: &Mount) -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(NOTHING, "/", NOTHING, MsFlags::MS_REC | MsFlags::MS_SLAVE, NOTHING)?;
     let bind = || mount(Some(&**here), &**expected, NOTHING, MsFlags::MS_BIND | MsFlags::MS_REC, NOTHING);
-    // On one machine, that place holds the mount of another node. A look at it would wait while that node is frozen.
+    // On one machine, that place holds the mount of another node. While that node is frozen, a look at it would wait. So would a
+    // mount on top of it, if a program there holds the directory's lock.
+    if !Path::new(here).starts_with(expected) {
+        let _ = umount2(&**expected, MntFlags::MNT_DETACH);
+    }
     match bind() {
         Err(nix::errno::Errno::ENOENT) => std::fs::create_dir_all(expected).and_then(|()| Ok(bind()?)),
         bound => Ok(bound?),
