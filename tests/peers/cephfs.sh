@@ -1,0 +1,73 @@
+#!/bin/bash
+# CephFS with two copies: an OSD on each node. Monitor, manager and metadata server are on node 3, equally far from both mounts.
+set -euo pipefail
+# shellcheck source-path=SCRIPTDIR source=common.sh
+. "$(dirname "$0")/common.sh"
+dir=${WORK:-}/fs/cephfs
+export CEPH_CONF=$dir/ceph.conf
+
+cli() { on 3 ceph --connect-timeout 60 "$@"; }
+key() { ceph-authtool keyring --gen-key --name "$@"; }
+has_osds() { cli osd stat | grep '3 up' >/dev/null; }
+has_mds() { cli mds stat | grep up:active >/dev/null; }
+# The count covers at least the two pools of the file system, so that an early report does not pass.
+is_clean() { cli pg stat | grep -E '^(6[4-9]|[7-9][0-9]|[0-9]{3,}) pgs: \1 active\+clean;' >/dev/null; }
+
+up() {
+    local node uuid
+    mkdir -p "$dir"/{n1,n2,run,mon.a,mgr.a,mds.a,osd.0,osd.1,osd.2}
+    cd "$dir"
+    cat >ceph.conf <<CONF
+[global]
+fsid = $(</proc/sys/kernel/random/uuid)
+mon_host = 10.77.0.3
+public_network = 10.77.0.0/24
+osd_pool_default_size = 2
+# As large as Pulsar's disks, and sparse too.
+bluestore_block_size = 8G
+# By default, the monitor stops when less than 5 % of its disk is free, however large that is.
+mon_data_avail_crit = 0
+keyring = $dir/keyring
+run_dir = $dir/run
+admin_socket = $dir/run/\$name.\$pid
+crash_dir = $dir/crash
+log_file = $WORK/logs/cephfs-\$name.own.log
+mon_cluster_log_file = $WORK/logs/cephfs-cluster.log
+mon_data = $dir/\$name
+mgr_data = $dir/\$name
+mds_data = $dir/\$name
+osd_data = $dir/\$name
+CONF
+    key mon. --create-keyring --cap mon 'allow *'
+    key client.admin --cap mon 'allow *' --cap mgr 'allow *' --cap osd 'allow *' --cap mds 'allow *'
+    key mgr.a --cap mon 'allow profile mgr' --cap osd 'allow *' --cap mds 'allow *'
+    key mds.a --cap mon 'allow profile mds' --cap mgr 'allow profile mds' --cap osd 'allow *' --cap mds 'allow *'
+    for node in 0 1 2; do key "osd.$node" --cap mon 'allow profile osd' --cap mgr 'allow profile osd' --cap osd 'allow *'; done
+
+    on 3 ceph-mon --id a --mkfs
+    serve cephfs-mon 3 ceph-mon --id a -f
+    for node in 1 2 3; do
+        uuid=$(</proc/sys/kernel/random/uuid)
+        cli osd new "$uuid" $((node - 1))
+        on "$node" ceph-osd --id $((node - 1)) --mkfs --osd-uuid "$uuid"
+        # All nodes have one host name, and copies must go to different hosts.
+        serve "cephfs-osd$node" "$node" ceph-osd --id $((node - 1)) -f --crush-location "root=default host=n$node"
+    done
+    serve cephfs-mgr 3 ceph-mgr --id a -f
+    serve cephfs-mds 3 ceph-mds --id a -f
+    within 120 has_osds
+    cli osd pool create metadata
+    cli osd pool create data
+    cli fs new bench metadata data
+    within 120 has_mds
+    within 120 is_clean
+
+    for node in 1 2; do
+        serve "cephfs-client$node" "$node" ceph-fuse -f "$dir/n$node"
+        within 60 is_mounted "$dir/n$node"
+    done
+}
+
+down() { remove cephfs; }
+
+peer_main "$@"

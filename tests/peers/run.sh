@@ -1,0 +1,230 @@
+#!/bin/bash
+# Sets up MooseFS, GlusterFS and CephFS beside Pulsar, measures all of them with `bench`, and removes them again.
+set -euo pipefail
+here=$(dirname "$(realpath "$0")")
+# shellcheck source-path=SCRIPTDIR source=common.sh
+. "$here/common.sh"
+
+usage() {
+    cat <<USAGE
+usage: $0 [--ram] [--delay MS] [--only PEER,...] [--fio] [--keep] [-- BENCH OPTIONS]
+       $0 --down
+
+Measures Pulsar and its peers on the same three nodes, with two copies. Needs root.
+Writes speed.svg and speed.json into the current directory. Installs missing Debian packages.
+
+  --ram            Put all disks on a tmpfs
+  --delay MS       Delay the network while bench runs
+  --only PEER,...  Set up only these of moosefs, glusterfs and cephfs
+  --fio            Also run tests/fio/run.sh on each file system, into fio-NAME.json
+  --keep           Leave everything up afterwards
+  --down           Remove what --keep has left
+
+  PULSAR, BENCH    The binaries [default: built with 'cargo build --profile dist']
+  PEERS_DIR        The work directory, new or empty [default: /var/tmp/pulsar-peers]
+
+A peer that cannot start is left out, and the exit status is then 1.
+USAGE
+}
+
+say() { echo "run.sh: $*" >&2; }
+fail() { say "$@"; exit 1; }
+misuse() { say "$*; try --help"; exit 2; }
+
+declare -A packages=(
+    [moosefs]='moosefs-master moosefs-chunkserver moosefs-client'
+    [glusterfs]='glusterfs-server glusterfs-client'
+    [cephfs]='ceph-mon ceph-mgr ceph-mds ceph-osd ceph-fuse ceph-common'
+)
+declare -A programs=(
+    [moosefs]='mfsmaster mfschunkserver mfsmount'
+    [glusterfs]='glusterd gluster glusterfs'
+    [cephfs]='ceph-mon ceph-mgr ceph-mds ceph-osd ceph-fuse ceph'
+)
+preset=/run/systemd/system-preset/00-pulsar-peers.preset
+
+# provide PROGRAMS PACKAGES: installs the packages if one of the programs is missing.
+provide() {
+    local wanted debs
+    read -ra wanted <<<"$1"
+    read -ra debs <<<"$2"
+    hash "${wanted[@]}" 2>/dev/null && return
+    command -v apt-get >/dev/null || { say "install these programs first: $1"; return 1; }
+    say "installing $2"
+    # policy-rc.d forbids services to start. If the machine has its own, a bind mount hides that from this installation alone.
+    printf '#!/bin/sh\nexit 101\n' >"$WORK/policy-rc.d"
+    chmod +x "$WORK/policy-rc.d"
+    [ -e /usr/sbin/policy-rc.d ] || ln -sf "$WORK/policy-rc.d" /usr/sbin/policy-rc.d
+    # The preset keeps them from starting at the next boot.
+    echo 'disable *' >"$WORK/preset"
+    mkdir -p "${preset%/*}"
+    ln -sf "$WORK/preset" "$preset"
+    # shellcheck disable=SC2016
+    DEBIAN_FRONTEND=noninteractive unshare --mount sh -ec '
+        mount -n --bind "$0" /usr/sbin/policy-rc.d
+        apt-get update || true
+        apt-get install --yes --no-remove --no-install-recommends -o DPkg::Lock::Timeout=120 "$@"
+    ' "$WORK/policy-rc.d" "${debs[@]}" >"$WORK/logs/apt.log" 2>&1 </dev/null || tail -n 10 "$WORK/logs/apt.log" >&2
+    allow_services
+    hash "${wanted[@]}" 2>/dev/null || { say "cannot install $2"; return 1; }
+}
+
+allow_services() {
+    local link
+    for link in /usr/sbin/policy-rc.d "$preset"; do
+        if [[ $(readlink "$link") == "$WORK"/* ]]; then rm "$link"; fi
+    done
+}
+
+# Runs a long command. Bash handles a signal at once only in `wait`.
+step() {
+    spawn step "$@"
+    wait $!
+}
+
+# Shows why a peer has not started, before its logs are removed.
+explain() {
+    local log
+    for log in "$WORK/logs/$1"-*.log "$WORK/logs/$1.log"; do
+        if [ -s "$log" ]; then echo "--- ${log##*/}"; tail -n 5 "$log" | cut -c -300; fi
+    done >&2
+}
+
+# A peer counts as up when node 2 reads what node 1 has written.
+start_peer() {
+    # shellcheck disable=SC2016
+    step timeout 600 bash -ec '"$0" up; echo shared >"$1/n1/probe"; sync "$1/n1/probe"; grep shared "$1/n2/probe"; rm "$1/n1/probe"' \
+        "$here/$1.sh" "$WORK/fs/$1" >"$WORK/logs/$1.log" 2>&1
+}
+
+is_ours() { [ -O "$WORK" ] && [ -O "$WORK/made-by-run.sh" ]; }
+
+remove_all() {
+    local peer
+    set +e
+    allow_services
+    stop step TERM
+    for peer in "${!packages[@]}"; do "$here/$peer.sh" down; done
+    if [ -e "$WORK/fs/pulsar/dev.json" ] && ! "${PULSAR:-$WORK/pulsar}" dev down --dir "$WORK/fs/pulsar" >/dev/null; then
+        fail "cannot remove Pulsar's cluster; try again with: $down_command"
+    fi
+    if is_mounted "$WORK/fs"; then umount --lazy "$WORK/fs"; fi
+    rm -rf --one-file-system "$WORK" || exit 1
+}
+
+show_kept() {
+    local name
+    stop step TERM
+    echo "These mounts stay up:"
+    for name in "${up[@]}"; do echo "  $name=$WORK/fs/$name/n1,$WORK/fs/$name/n2"; done
+    echo "The switch is $NETNS-switch. Remove everything with: $down_command"
+}
+
+# Ends the run. A second Ctrl-C, or a closed terminal or pipe, must not cut this short. Signals call it directly, because an
+# `exit` in their handler would abort an EXIT trap that has just begun.
+finish() {
+    trap '' HUP INT PIPE TERM
+    trap - EXIT
+    if [ "$kept" ]; then show_kept; else remove_all; fi
+    exit "$1"
+}
+
+kept='' ram='' delay='' fio='' keep='' down='' peers=(moosefs glusterfs cephfs) words=$#
+while (($#)); do
+    case $1 in
+        --ram) ram=1 ;;
+        --fio) fio=1 ;;
+        --keep) keep=1 ;;
+        --down) down=1; ((words == 1)) || misuse "--down takes no other options" ;;
+        --delay)
+            [[ ${2:-} =~ ^[0-9]+(\.[0-9]+)?$ ]] || misuse "--delay needs a number of milliseconds"
+            delay=$2
+            shift ;;
+        --only)
+            [[ ${2:-}, =~ ^((moosefs|glusterfs|cephfs),)+$ ]] || misuse "--only needs a list of moosefs, glusterfs and cephfs"
+            mapfile -t peers < <(tr , '\n' <<<"$2" | awk '!seen[$0]++')
+            shift ;;
+        -h | --help) usage; exit ;;
+        --) shift; break ;;
+        *) misuse "unknown option '$1' (options of bench come after --)" ;;
+    esac
+    shift
+done
+((EUID == 0)) || fail "mounts and network namespaces need root; try with sudo"
+
+PATH=$PATH:/usr/sbin:/sbin
+WORK=$(realpath -m -- "${PEERS_DIR:-/var/tmp/pulsar-peers}")
+export WORK
+down_command="${PEERS_DIR:+PEERS_DIR=$WORK }$0 --down"
+if [ "$down" ]; then
+    is_ours || fail "nothing is set up in $WORK"
+    finish 0
+fi
+
+# The path goes into configuration files and the names of sockets.
+[[ $WORK =~ ^[A-Za-z0-9_./-]{1,60}$ ]] || fail "PEERS_DIR must be a path of at most 60 letters, digits and _ . / -"
+! is_ours || fail "$WORK is in use; if no other run needs it, remove it with: $down_command"
+
+if [ -z "${PULSAR:-}" ] || [ -z "${BENCH:-}" ]; then
+    command -v cargo >/dev/null || fail "cargo is not on root's PATH; name the binaries with PULSAR and BENCH"
+    (cd "$here/../.." && cargo build --profile dist --workspace --bin pulsar --bin bench)
+    built=$(cd "$here/../.." && realpath "${CARGO_TARGET_DIR:-target}/dist")
+    : "${PULSAR:=$built/pulsar}" "${BENCH:=$built/bench}"
+fi
+for program in "$PULSAR" "$BENCH"; do
+    [ -x "$(type -P "$program")" ] || fail "$program is not a program; check PULSAR and BENCH"
+done
+
+mkdir -p "$WORK"
+if [ ! -O "$WORK" ] || [ -n "$(ls -A "$WORK")" ]; then fail "$WORK is removed at the end, so it must be new, or empty and root's"; fi
+# Only one of two simultaneous runs can make this directory.
+mkdir "$WORK/made-by-run.sh"
+trap 'finish $?' EXIT
+trap 'finish 129' HUP
+trap 'finish 130' INT
+trap 'finish 141' PIPE
+trap 'finish 143' TERM
+mkdir "$WORK"/{pids,logs,fs}
+ln -s "$(realpath "$(type -P "$PULSAR")")" "$WORK/pulsar"
+if [ "$ram" ]; then mount -t tmpfs -o mode=755 peers "$WORK/fs"; fi
+
+provide 'ip ss pgrep' 'iproute2 procps'
+if [ "$fio" ]; then provide 'fio python3' 'fio python3'; fi
+
+began=$SECONDS
+"$PULSAR" dev up --netns --dir "$WORK/fs/pulsar" >/dev/null
+NETNS=$("$PULSAR" dev exec --dir "$WORK/fs/pulsar" 1 -- ip netns identify)
+export NETNS=/run/netns/${NETNS%-n1}
+[ -e "$NETNS-switch" ] || fail "cannot find the network of Pulsar's nodes"
+say "pulsar is up after $((SECONDS - began)) s"
+
+up=(pulsar) left_out=()
+for peer in "${peers[@]}"; do
+    if provide "${programs[$peer]}" "${packages[$peer]}" && began=$SECONDS && start_peer "$peer"; then
+        say "$peer is up after $((SECONDS - began)) s"
+        up+=("$peer")
+    else
+        explain "$peer"
+        say "$peer cannot run here, for the reason above; continuing without it"
+        "$here/$peer.sh" down
+        left_out+=("$peer")
+    fi
+done
+kept=$keep
+
+# bench refuses an option that comes twice, so the caller's own replace these.
+options=()
+for default in --base=pulsar --plot=speed.svg --json=speed.json; do
+    [[ " $* " == *" ${default%=*}"[\ =]* ]] || options+=("${default%=*}" "${default#*=}")
+done
+if [ "$delay" ]; then options+=(--delay "$delay" --switch "$NETNS-switch"); fi
+for name in "${up[@]}"; do options+=("$name=$WORK/fs/$name/n1,$WORK/fs/$name/n2"); done
+step "$BENCH" "${options[@]}" "$@"
+
+if [ "$fio" ]; then
+    for name in "${up[@]}"; do
+        printf '\nfio on %s\n' "$name"
+        step "$here/../fio/run.sh" "$WORK/fs/$name/n1" "fio-$name"
+    done
+fi
+((${#left_out[@]} == 0)) || fail "the results lack ${left_out[*]}, which could not run here"
