@@ -142,7 +142,7 @@ fn lock_holders_get_past_a_gate() {
     }
 }
 
-/// The kernel cannot forget a file that is in use, and would not restart this holder of the lock.
+/// The kernel cannot forget a file that is in use, and this holder of the lock blocks the notification.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn blocked_gates_leak_no_old_name() {
@@ -160,7 +160,26 @@ fn blocked_gates_leak_no_old_name() {
     assert_eq!(sh(&there, "stat -c %a x"), "604\n");
 }
 
-/// Each of them must restart its call, and none may do so twice.
+/// This call takes the directory's lock before it meets the gate.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn lock_holders_wait_for_no_expiry() {
+    let cluster = RealCluster::up(&Options::default());
+    let wait = |trial: u32| {
+        let [here, there] = [1, 2].map(|node| cluster.mount(node).join(trial.to_string()));
+        let _in_use = fs::create_dir(&here).and_then(|()| File::create_new(here.join("x"))).expect("a file");
+        fs::remove_file(there.join("x")).expect("a removal");
+        let begun = clock();
+        tests::sys::set_xattr(&here, "user.any", b"1").expect("an attribute");
+        let waited = clock().saturating_sub(begun);
+        assert_eq!(look(&here.join("x")), None);
+        waited
+    };
+    // A busy machine can delay single trials.
+    assert!((0..5).map(wait).filter(|waited| *waited > Duration::from_millis(700)).count() < 3);
+}
+
+/// Each of them holds the directory's lock in turn.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn hundreds_of_threads_pass_one_gate() {

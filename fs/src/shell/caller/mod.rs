@@ -12,7 +12,6 @@ mod syscall;
 
 pub(super) use process::{Fate, SessionId, Ticks};
 pub(super) use rights::Rights;
-pub(super) use syscall::Purpose;
 
 /// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads in other process namespaces.
 #[derive(Clone, Copy, Debug)]

@@ -17,16 +17,6 @@ use super::{Thread, procfs};
 use nix::libc;
 use std::time::Duration;
 
-/// What a call does with the names in its paths.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// It holds a directory's lock for a while, and the kernel restarts it after `ESTALE`.
-    ChangesNames,
-    /// It has no path, and may hold the lock of the directory that it has open.
-    UsesDescriptor,
-    Other,
-}
-
 /// Where a thread is executing, from `/proc/TID/syscall`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
@@ -34,8 +24,8 @@ enum Place {
     Running,
     /// A kernel thread.
     Kernel,
-    /// In the call with this number, with this second and third argument.
-    Call(i64, [u64; 2]),
+    /// In the call with this number, with this second argument.
+    Call(i64, u64),
     /// The thread is not in a system call.
     Nowhere,
 }
@@ -63,35 +53,27 @@ const STAT: [i64; 2] = [libc::SYS_stat, libc::SYS_lstat];
 #[cfg(not(target_arch = "x86_64"))]
 const RENAME: [i64; 0] = [];
 #[cfg(target_arch = "x86_64")]
-const OLD_CHANGES: [i64; 7] =
-    [libc::SYS_creat, libc::SYS_mkdir, libc::SYS_mknod, libc::SYS_link, libc::SYS_symlink, libc::SYS_unlink, libc::SYS_rmdir];
-#[cfg(not(target_arch = "x86_64"))]
-const OLD_CHANGES: [i64; 0] = [];
-#[cfg(target_arch = "x86_64")]
-const OLD_OPEN: Option<i64> = Some(libc::SYS_open);
-#[cfg(not(target_arch = "x86_64"))]
-const OLD_OPEN: Option<i64> = None;
-#[cfg(target_arch = "x86_64")]
 const OLD_CHOWN: [i64; 2] = [libc::SYS_chown, libc::SYS_lchown];
 #[cfg(not(target_arch = "x86_64"))]
 const OLD_CHOWN: [i64; 0] = [];
 #[cfg(not(target_arch = "x86_64"))]
 const STAT: [i64; 0] = [];
-/// The calls without a path that ask for a directory's attributes.
-const PATHLESS: [i64; 8] = [
-    libc::SYS_fsetxattr,
-    libc::SYS_fgetxattr,
-    libc::SYS_fremovexattr,
-    libc::SYS_fchmod,
-    libc::SYS_fchown,
-    libc::SYS_fchdir,
-    libc::SYS_fstat,
-    libc::SYS_getdents64,
-];
+/// How the names of the kernel's functions begin that check permissions after a call has followed its paths. Some compilers put
+/// `lookup_open` into `path_openat`. The walk along a path is never part of these: it has `link_path_walk`.
+const LAST_CHECKS: &str = "lookup_open path_openat may_o_create may_create may_delete may_setattr notify_change xattr_permission
+    __vfs_setxattr __vfs_removexattr vfs_create vfs_link vfs_mkdir vfs_mknod vfs_rename vfs_rmdir vfs_symlink vfs_unlink";
 /// The numbers of `syncfs` for 32-bit processes.
 const SYNCFS_32: [i64; 2] = [344, 373];
 /// The numbers of `truncate`, `ftruncate` and their 64-bit forms for 32-bit processes.
 const TRUNCATE_32: [i64; 4] = [92, 93, 193, 194];
+
+/// Whether `/proc/TID/stack` shows one of the `LAST_CHECKS`. Only the nearest caller counts: below overlayfs, a change
+/// looks further names up.
+fn is_last_check(stack: &[u8]) -> bool {
+    let mut functions = procfs::words(stack).filter(|word| word.contains('+'));
+    functions.any(|function| function.starts_with("inode_permission"))
+        && functions.next().is_some_and(|caller| LAST_CHECKS.split_whitespace().any(|check| caller.starts_with(check)))
+}
 
 impl Place {
     fn parse(text: impl AsRef<[u8]>) -> Place {
@@ -103,7 +85,7 @@ impl Place {
         let numbers: Vec<u64> = words.filter_map(|w| u64::from_str_radix(w.trim_start_matches("0x"), 16).ok()).collect();
         match first.parse::<i64>() {
             Ok(_) if numbers.len() > 2 && numbers.iter().all(|n| *n == 0) => Place::Kernel,
-            Ok(call) if call >= 0 && numbers.len() > 2 => Place::Call(call & !X32, [numbers[1], numbers[2]]),
+            Ok(call) if call >= 0 && numbers.len() > 2 => Place::Call(call & !X32, numbers[1]),
             _ => Place::Nowhere,
         }
     }
@@ -126,23 +108,8 @@ impl Place {
 
     /// Whether this call waits for a lock of an open file.
     fn locks_open_file(self) -> bool {
-        let Place::Call(call, [command, _]) = self else { return false };
+        let Place::Call(call, command) = self else { return false };
         (call == libc::SYS_fcntl || FCNTL_32.contains(&call)) && command as i32 == libc::F_OFD_SETLKW
-    }
-
-    fn purpose(self) -> Purpose {
-        let Place::Call(call, [second, third]) = self else { return Purpose::Other };
-        let changes = [libc::SYS_mkdirat, libc::SYS_mknodat, libc::SYS_linkat, libc::SYS_symlinkat, libc::SYS_unlinkat];
-        let flags = (call == libc::SYS_openat).then_some(third).or((Some(call) == OLD_OPEN).then_some(second));
-        let creates = flags.map(|flags| flags as i32 & libc::O_CREAT != 0);
-        // The numbers that `renames` knows for 32-bit processes belong to calls without a path in other processes.
-        if creates == Some(true) || self.renames() || changes.contains(&call) || OLD_CHANGES.contains(&call) {
-            Purpose::ChangesNames
-        } else if PATHLESS.contains(&call) || call == libc::SYS_utimensat && second == 0 {
-            Purpose::UsesDescriptor
-        } else {
-            Purpose::Other
-        }
     }
 
     /// Whether this call changes a file's owner.
@@ -188,8 +155,11 @@ impl Thread {
         Place::of(self.0, SURELY).await.is_some_and(Place::locks_open_file)
     }
 
-    pub(crate) async fn purpose(self) -> Purpose {
-        Place::of(self.0, SHORTLY).await.map_or(Purpose::Other, Place::purpose)
+    /// Whether `/proc` shows that the thread's call uses no further name. It may hold a directory's lock then.
+    pub(crate) async fn has_used_names(self) -> bool {
+        // Only a thread that sleeps has a reliable stack.
+        Place::of(self.0, SURELY).await.is_some_and(|place| place != Place::Running)
+            && procfs::read(self.0, "stack").is_some_and(|stack| is_last_check(&stack))
     }
 
     /// Whether `/proc` shows the thread in a call that changes a file's owner.
@@ -247,23 +217,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_the_nearest_caller_counts() {
+        let is_last = |functions: &str| {
+            is_last_check(functions.split(' ').map(|name| format!("[<0>] {name}+0x1/0x9\n")).collect::<String>().as_bytes())
+        };
+        assert!(is_last("fuse_permission inode_permission may_delete_dentry vfs_unlink"));
+        assert!(is_last("inode_permission lookup_open.isra.0 path_openat"));
+        assert!(!is_last("inode_permission link_path_walk.part.0 path_openat"));
+        assert!(!is_last("inode_permission lookup_one ovl_do_remove vfs_unlink") && !is_last("vfs_unlink"));
+    }
+
+    #[test]
     fn number_and_argument_identify_a_call() {
         let line = |call: i64, second: i32| format!("{call} 0x4 {second:#x} 0x1 0x0 0x7eff 0x0 0x7fff12 0x7eff50");
         let is_open_file = |call, second| Place::parse(line(call, second)).locks_open_file();
         assert!(is_open_file(libc::SYS_fcntl, libc::F_OFD_SETLKW) && is_open_file(221, libc::F_OFD_SETLKW));
         assert!(!is_open_file(libc::SYS_fcntl | X32, libc::F_SETLKW) && !is_open_file(libc::SYS_read, libc::F_OFD_SETLKW));
         let kernel = Place::parse("0 0x0 0x0 0x0 0x0 0x0 0x0 0x0 0x0");
-        assert_eq!((kernel.locks_open_file(), kernel.sets_size(), kernel.purpose()), (false, false, Purpose::Other));
-        let purpose = |call, third: i32| Place::Call(call, [0, third as u64]).purpose();
-        assert_eq!(
-            [libc::O_CREAT, libc::O_RDWR].map(|flags| purpose(libc::SYS_openat, flags)),
-            [Purpose::ChangesNames, Purpose::Other]
-        );
-        let calls = [libc::SYS_unlinkat, libc::SYS_renameat2, libc::SYS_statx, libc::SYS_fsetxattr];
-        assert_eq!(
-            calls.map(|call| purpose(call, 0)),
-            [Purpose::ChangesNames, Purpose::ChangesNames, Purpose::Other, Purpose::UsesDescriptor]
-        );
+        assert!(!kernel.locks_open_file() && !kernel.sets_size());
         assert_eq!(Place::parse("running\n"), Place::Running);
         for garbage in ["", "-1 0x7fff 0x7eff 0x1", "-1 0x0 0x0", "x 0x0 0x0 0x0", "73"] {
             assert_eq!(Place::parse(garbage), Place::Nowhere, "{garbage}");

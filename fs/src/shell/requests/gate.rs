@@ -1,8 +1,8 @@
 //! Holds a request for a directory's attributes back until the kernel has lost the names that others have changed there.
 //!
 //! The notification about a name needs the directory's lock. A thread that creates or removes a name holds that lock, and checks
-//! the directory's permissions once more. If it waited here, both would wait for each other. So it gets `ESTALE`. The kernel then
-//! restarts its call without the lock, and without any cached name.
+//! the directory's permissions once more. If it waited here, both would wait for each other. But it has used its names by then,
+//! so it passes. Only its stack in the kernel tells it from a thread that still follows a path.
 //!
 //! Invariants:
 //! - A check notes the revocations first, and then acquires the token. Otherwise the change that has caused the last one may still
@@ -15,12 +15,12 @@
 
 use super::context::Context;
 use crate::FsError;
-use crate::shell::caller::{Purpose, Thread};
+use crate::shell::caller::Thread;
 use crate::shell::kernel::cached::Moment;
 use crate::shell::kernel::invalidate::Device;
 use crate::shell::kernel::missing_names;
 use crate::shell::kernel::names::{Check, Event, Gate, LATE, LIFETIME_MAX, Name, OwnChange, Record, Target};
-use fuser::{Errno, INodeNo};
+use fuser::INodeNo;
 use sld::Disk;
 use std::io;
 use std::sync::Arc;
@@ -61,41 +61,30 @@ impl Verdict {
     }
 }
 
+/// Waits for a check. Returns false if the thread uses no further name, and so needs no check.
+async fn wait_for(thread: u32, mut check: Check) -> bool {
+    if timeout_at(check.since + BLOCKED, check.over.changed()).await.is_ok() {
+        return true;
+    }
+    if Thread(thread).has_used_names().await {
+        return false;
+    }
+    // If this thread holds the lock nevertheless, the check ends when the names expire.
+    let _ = check.over.changed().await;
+    true
+}
+
 impl<D: Disk> Context<D> {
     /// Returns when the thread can use no name in the directory that is wrong now.
-    ///
-    /// # Errors
-    /// `ESTALE` if the kernel must restart the thread's call.
-    pub(crate) async fn pass_gate(self: &Arc<Self>, thread: u32, directory: INodeNo) -> Result<(), Errno> {
+    pub(crate) async fn pass_gate(self: &Arc<Self>, thread: u32, directory: INodeNo) {
         let arrival = self.cache.names().last();
         loop {
             let gate = self.cache.names().gate(directory.0, arrival);
             match gate {
-                Gate::Open => return Ok(()),
+                Gate::Open => return,
                 Gate::Unchecked(event) => self.begin_check(directory, event).await,
-                Gate::Checking(check) if self.wait_for(thread, directory, check.clone()).await? => {}
-                Gate::Checking(_) => return Ok(()),
-            }
-        }
-    }
-
-    /// Waits for a check. Returns false if the thread uses no name, and so needs no check.
-    async fn wait_for(&self, thread: u32, directory: INodeNo, mut check: Check) -> Result<bool, Errno> {
-        if timeout_at(check.since + BLOCKED, check.over.changed()).await.is_ok() {
-            return Ok(true);
-        }
-        match Thread(thread).purpose().await {
-            Purpose::UsesDescriptor => Ok(false),
-            Purpose::ChangesNames if self.vanished.restart(thread) => {
-                if Thread(thread).renames().await {
-                    self.renames.restart(thread, directory, None);
-                }
-                Err(Errno::ESTALE)
-            }
-            // If this thread holds the lock, the check ends when the names expire.
-            Purpose::ChangesNames | Purpose::Other => {
-                let _ = check.over.changed().await;
-                Ok(true)
+                Gate::Checking(check) if wait_for(thread, check.clone()).await => {}
+                Gate::Checking(_) => return,
             }
         }
     }
@@ -134,12 +123,11 @@ impl<D: Disk> Context<D> {
         if suspects.len() > SUSPECTS_MANY {
             self.prune(directory, &mut suspects);
         }
-        let (mut wrong, mut right) = (Vec::new(), Vec::new());
+        let mut wrong = Vec::new();
         for Wrong { name, record, .. } in suspects.into_iter().filter(|suspect| Instant::now() < suspect.record.until) {
             let Target { node, generation, is_directory } = record.target;
             let found = self.fs.leads_to(dir, &name).await.map(|found| found.map(|(ino, of)| (self.identity.node(ino), of)));
             if found == Ok((record.target != Target::MISSING).then_some((node, generation))) {
-                right.push(Wrong { name, record, must_keep_path: false });
                 continue;
             }
             let is_gone = async || match self.fs.attributes(crate::Ino(node)).await {
@@ -147,10 +135,6 @@ impl<D: Disk> Context<D> {
                 Err(error) => error == FsError::Stale,
             };
             wrong.push(Wrong { name, record, must_keep_path: is_directory && !is_gone().await });
-        }
-        if wrong.iter().any(|wrong| wrong.record.target == Target::MISSING || wrong.record.sent.elapsed() < LATE) {
-            // The lock is due anyway. A restarted call should not meet the next missing name that another node creates.
-            wrong.extend(right.into_iter().filter(|right| right.record.target == Target::MISSING));
         }
         Verdict { event, wrong, own_change }
     }

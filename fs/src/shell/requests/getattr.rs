@@ -49,7 +49,7 @@ impl<D: Disk> Context<D> {
                 let remains = remains.ok_or_else(|| errno(&self.vanished.note(thread, error)))?;
                 // If another mount has removed a directory, this kernel still has the names in it.
                 if !self.invalidator.recognise(thread) {
-                    Box::pin(self.pass_gate(thread, ino)).await?;
+                    Box::pin(self.pass_gate(thread, ino)).await;
                 }
                 return Ok((Duration::ZERO, self.identity.attributes(&remains)));
             }
@@ -83,7 +83,7 @@ impl<D: Disk> Context<D> {
                 if self.cache.names().is_shut(ino.0) {
                     tokio::select! {
                         biased;
-                        passed = Box::pin(self.pass_gate(thread, ino)) => passed?,
+                        () = Box::pin(self.pass_gate(thread, ino)) => {}
                         () = does_without(thread, self.identity.is_root(ino)) => return Err(Errno::EAGAIN),
                     }
                 }

@@ -57,7 +57,7 @@ struct Mark {
     at: Instant,
     directory: INodeNo,
     /// The name whose look-up has got `ESTALE`.
-    refused: Option<Found>,
+    refused: Found,
     stage: Stage,
     /// The last two names that the retry has looked up, with their inodes. The kernel may ask for each twice, and get two inodes.
     previous: [Option<(Found, u64)>; 2],
@@ -103,15 +103,14 @@ impl Renames {
         result
     }
 
-    /// A thread in a rename is about to get `ESTALE`, for a name or for a directory's attributes.
-    pub(crate) fn restart(&self, thread: u32, directory: INodeNo, refused: Option<Found>) {
+    /// A thread in a rename is about to get `ESTALE` for a name.
+    fn restart(&self, thread: u32, directory: INodeNo, refused: Found) {
         let mut marks = self.marks.lock();
         marks.retain(|mark| mark.thread != thread);
         if marks.len() == MARKS_MAX {
             marks.pop_front();
         }
-        let stage = if refused.is_some() { Stage::First(1) } else { Stage::Retry };
-        marks.push_back(Mark { thread, at: Instant::now(), directory, refused, stage, previous: [None; 2] });
+        marks.push_back(Mark { thread, at: Instant::now(), directory, refused, stage: Stage::First(1), previous: [None; 2] });
         self.count.store(marks.len(), Ordering::SeqCst);
     }
 
@@ -140,7 +139,7 @@ impl Renames {
     fn looked_up(&self, thread: u32, found: Found, node: u64) -> Option<Reply> {
         self.with(|marks| {
             let mark = marks.iter_mut().find(|mark| mark.thread == thread)?;
-            mark.stage = match (mark.stage, mark.refused == Some(found)) {
+            mark.stage = match (mark.stage, mark.refused == found) {
                 (Stage::First(times), true) if times < IN_A_ROW_MAX => {
                     mark.stage = Stage::First(times + 1);
                     return Some(Reply::Restart);
@@ -175,7 +174,7 @@ impl<D: Disk> Context<D> {
         };
         match self.renames.looked_up(thread, found, node) {
             None if self.cache.name_of(node).is_some_and(is_confusing) && Thread(thread).renames().await => {
-                self.renames.restart(thread, directory, Some(found));
+                self.renames.restart(thread, directory, found);
                 self.changed(self.identity.ino(directory).0);
                 Err(self.vanished.note(thread, FsError::Stale))
             }
@@ -240,27 +239,28 @@ mod tests {
         let renames = Renames::default();
         let looked_up = |found, node| renames.looked_up(7, found, node);
         // The name is looked up twice in a row. Then the first name leads to something else.
-        renames.restart(7, HERE, Some(b));
+        renames.restart(7, HERE, b);
         assert_eq!(looked_up(b, 9), Some(Reply::Restart));
         assert_eq!([looked_up(dir, 5), looked_up(a, 8), looked_up(b, 9)], [Some(Reply::Inode); 3]);
         assert!(renames.watch(1) && !renames.watch(3));
         renames.walked(7);
         assert_eq!((looked_up(b, 9), renames.watch(1)), (None, false), "that call has ended");
         // Both names lead to one inode again.
-        renames.restart(7, HERE, Some(b));
+        renames.restart(7, HERE, b);
         assert_eq!([looked_up(a, 9), looked_up(b, 9)], [Some(Reply::Inode), Some(Reply::Other)]);
         // Other threads, and marks that have expired.
         assert_eq!(renames.looked_up(8, b, 9), None);
         tokio::time::advance(MARK_LASTS).await;
         assert_eq!(looked_up(b, 9), None);
-        (0..200).for_each(|thread| renames.restart(thread, HERE, None));
+        (0..200).for_each(|thread| renames.restart(thread, HERE, b));
         assert_eq!(renames.marks.lock().len(), MARKS_MAX);
     }
 
     #[test]
     fn an_exchange_between_two_lookups_is_seen() {
         let (a, b, renames) = (Found::new(1, b"a"), Found::new(1, b"b"), Renames::default());
-        renames.restart(7, HERE, None);
+        renames.restart(7, HERE, b);
+        renames.walked(7);
         let replies = [(a, 8), (b, 9), (b, 8)].map(|(name, node)| renames.looked_up(7, name, node));
         assert_eq!(replies, [Reply::Inode, Reply::Inode, Reply::Other].map(Some));
     }
@@ -268,7 +268,7 @@ mod tests {
     #[test]
     fn a_retry_never_restarts_again() {
         let (a, b) = (Found::new(1, b"a"), Found::new(1, b"b"));
-        for refused in [Some(a), Some(b), None] {
+        for refused in [a, b] {
             let renames = Renames::default();
             renames.restart(7, HERE, refused);
             renames.walked(7);

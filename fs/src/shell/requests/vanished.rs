@@ -50,11 +50,6 @@ impl Vanished {
         error
     }
 
-    /// Whether the kernel would restart the thread's call after `ESTALE`. The caller must then reply with that.
-    pub(crate) fn restart(&self, thread: u32) -> bool {
-        thread != 0 && !self.is_second(thread)
-    }
-
     /// Forgets a thread whose call has succeeded.
     fn forget(&self, thread: u32) {
         self.threads.lock().retain(|(other, _)| *other != thread);
