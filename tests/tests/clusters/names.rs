@@ -232,6 +232,31 @@ fn busy_directories_show_no_old_name() {
     });
 }
 
+/// A rename passes the gates, and then waits for the kernel's lock for renames between directories.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_waiting_rename_wins_no_claim() {
+    let cluster = RealCluster::up(&Options::default());
+    let [here, there] = [1, 2].map(|node| cluster.mount(node));
+    sh(&there, "mkdir jobs taken from to; touch jobs/x from/slow; sync . jobs from");
+    sh(cluster.dir(), "ls n1/from n1/to; echo token >n3/from/slow");
+    look(&here.join("jobs/x"));
+    let pause = || std::thread::sleep(Duration::from_millis(30));
+    let claim = |mount: &Path| fs::rename(mount.join("jobs/x"), mount.join("taken/x")).is_ok();
+    cluster.verb("pause", &[3]);
+    let wins = scope(|scope| {
+        scope.spawn(|| fs::rename(here.join("from/slow"), here.join("to/slow")));
+        pause();
+        let first = scope.spawn(|| claim(&here));
+        pause();
+        let second = scope.spawn(|| (claim(&there), look(&here.join("taken/x"))).0);
+        std::thread::sleep(Duration::from_millis(150));
+        cluster.verb("resume", &[3]);
+        [first, second].map(|thread| thread.join().expect("a claim"))
+    });
+    assert_ne!(wins[0], wins[1]);
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn saving_by_rename_never_fails() {

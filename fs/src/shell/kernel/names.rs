@@ -152,6 +152,11 @@ impl Names {
         self.places.contains_key(&node)
     }
 
+    /// A name besides this one by which the kernel may still find an inode.
+    pub(crate) fn other(&self, node: u64, place: (u64, &[u8])) -> Option<(u64, Name)> {
+        self.places.get(&node)?.iter().find(|other| (other.0, &*other.1) != place).cloned()
+    }
+
     pub(crate) fn get(&self, directory: u64, name: &[u8]) -> Option<Record> {
         self.directories.get(&directory)?.records.get(name).copied()
     }

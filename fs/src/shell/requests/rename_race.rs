@@ -172,8 +172,11 @@ impl<D: Disk> Context<D> {
             let has_one_name = if is_directory { cached.is_beside(&found) } else { attributes.nlink <= 1 };
             cached != found && has_one_name && self.cache.generation(node) == Some(attributes.generation)
         };
+        // Another thread may have found the new name, while this one still has the old one from the cache.
+        let cached = self.cache.names().other(node, (directory.0, name)).map(|(within, other)| Found::new(within, &other));
+        let is_confused = self.cache.name_of(node).into_iter().chain(cached).any(is_confusing);
         match self.renames.looked_up(thread, found, node) {
-            None if self.cache.name_of(node).is_some_and(is_confusing) && Thread(thread).renames().await => {
+            None if is_confused && Thread(thread).renames().await => {
                 self.renames.restart(thread, directory, found);
                 self.changed(self.identity.ino(directory).0);
                 Err(self.vanished.note(thread, FsError::Stale))
