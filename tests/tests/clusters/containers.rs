@@ -38,8 +38,12 @@ assert call(429, tree, b'', -100, b'state/mapped', 4) == 0";
         inside 'mkdir -m 2775 made; chgrp 8 made; touch file; chown 7:8 file'
         '{}' dev --dir . on 1 restart >/dev/null
         inside 'chmod 600 file; setfacl -m u:9:r made'; chown 5 n2/file; inside 'touch -d @1 file; stat -c %u file'
-        stat -c '%u:%g %a' n2/made n2/file",
+        setpriv --reuid 1000 --regid 1000 --clear-groups unshare -U sleep 9 >/dev/null 2>&1 & own=$!
+        while [ $(readlink /proc/$own/ns/user) = $(readlink /proc/self/ns/user) ]; do sleep 0.01; done
+        for map in uid gid; do printf '0 1000 1\\n1 100000 65536\\n' | cat >/proc/$own/$map'_map'; done
+        install -m 2644 -o 1000 -g 1001 /dev/null n1/foreign; nsenter -U -t $own setfacl -m g::rx,u:5:r n1/foreign; kill $own
+        stat -c '%u:%g %a' n2/made n2/file n2/foreign",
         cluster.program().display()
     );
-    assert_eq!(sh(cluster.dir(), &format!("{BOX}\n{line}")), "5\n0:8 2775\n5:8 600\n");
+    assert_eq!(sh(cluster.dir(), &format!("{BOX}\n{line}")), "5\n0:8 2775\n5:8 600\n1000:1001 654\n");
 }

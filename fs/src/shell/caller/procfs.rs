@@ -1,6 +1,12 @@
 //! Reads the files of threads in `/proc`, as bytes. A program's name need not be UTF-8: the kernel even cuts it inside a character.
 
+use std::os::fd::AsRawFd;
 use std::path::PathBuf;
+
+mod ioctl {
+    // include/uapi/linux/nsfs.h: `NS_GET_OWNER_UID`.
+    nix::ioctl_read_bad!(owner, 0xb704, u32);
+}
 
 /// `None` if the thread cannot be seen.
 pub(super) fn read(thread: u32, file: &str) -> Option<Vec<u8>> {
@@ -10,6 +16,13 @@ pub(super) fn read(thread: u32, file: &str) -> Option<Vec<u8>> {
 /// The target of a link.
 pub(super) fn link(thread: u32, file: &str) -> Option<PathBuf> {
     std::fs::read_link(format!("/proc/{thread}/{file}")).ok()
+}
+
+/// The user who has made the thread's user namespace.
+pub(super) fn namespace_owner(thread: u32) -> Option<u32> {
+    let (namespace, mut owner) = (std::fs::File::open(format!("/proc/{thread}/ns/user")).ok()?, u32::MAX);
+    // SAFETY: the kernel writes one user id there.
+    unsafe { ioctl::owner(namespace.as_raw_fd(), &raw mut owner) }.ok().map(|_| owner)
 }
 
 /// The ids of all processes.

@@ -3,7 +3,7 @@
 //! A mount that allows id-mapped mounts gets no ids with its requests. So this reads `/proc`, but only when somebody asks.
 //!
 //! No request says that it comes through an id-mapped mount. If the caller can see one, it probably has the map of the caller's user
-//! namespace. So each id of a file then counts in both forms.
+//! namespace. So each id of a file then counts in both forms. Users choose their maps, so root must have made that namespace.
 
 use super::Thread;
 use super::procfs::{self, Status};
@@ -68,7 +68,10 @@ impl Rights {
     fn in_either_form(&self, map: &str, id: u32, test: impl Fn(u32) -> bool) -> bool {
         let read = |file| procfs::read(self.thread.0, file);
         let sees_mapped = |device| read("mountinfo").is_some_and(|mounts| has_id_mapped(&mounts, device));
-        test(id) || read(map).and_then(|map| shift(&map, id)).is_some_and(test) && self.device.is_some_and(sees_mapped)
+        test(id)
+            || read(map).and_then(|map| shift(&map, id)).is_some_and(test)
+                && procfs::namespace_owner(self.thread.0) == Some(0)
+                && self.device.is_some_and(sees_mapped)
     }
 
     fn status(&self) -> Option<&Status> {
