@@ -344,7 +344,7 @@ impl<D: Disk> FileSystem<D> {
                 }
             }
             if work.free_small(ino, &[]).await? {
-                work.commit()?;
+                work.commit_expendable()?;
                 return Ok(Some(true));
             }
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
@@ -360,7 +360,7 @@ impl<D: Disk> FileSystem<D> {
             } else {
                 free_entries(&mut work.tx, inode).await?;
             }
-            work.commit()?;
+            work.commit_expendable()?;
             locks = Locks::new([(ino.object(), Mode::Exclusive)]);
             operations -= 1;
         }

@@ -377,7 +377,16 @@ impl<'a, D: Disk> Work<'a, D> {
 
     /// Commits the transaction. The tokens stay held until the caller drops the result.
     pub(crate) fn commit(self) -> Result<Held<D>> {
-        self.tx.commit()?;
+        self.commit_by(Transaction::commit)
+    }
+
+    /// Like `commit`, for changes that no program would miss after a crash.
+    pub(crate) fn commit_expendable(self) -> Result<Held<D>> {
+        self.commit_by(Transaction::commit_expendable)
+    }
+
+    fn commit_by(self, commit: impl FnOnce(Transaction<'a, D>) -> Result<()>) -> Result<Held<D>> {
+        commit(self.tx)?;
         if self.changes_names {
             self.fs.disk.hasten();
         }

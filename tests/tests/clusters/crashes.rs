@@ -28,6 +28,21 @@ fn append_only(path: &Path, flags: i32) -> File {
     File::options().append(true).create(true).custom_flags(flags).open(path).expect("a file")
 }
 
+/// The last node that closes a replaced file frees it.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn readers_lose_nothing_in_a_crash() {
+    let cluster = RealCluster::up(&tests::cluster::Options::default());
+    sh(&cluster.mount(2), "echo old >file; sync file .");
+    let old = File::open(cluster.mount(1).join("file")).expect("a file");
+    sh(&cluster.mount(2), "echo new >next; mv next file; sync file .");
+    drop(old);
+    std::thread::sleep(Duration::from_millis(200));
+    crash_at_once(&cluster, 1);
+    cluster.start(&[1]);
+    assert_eq!(pulsar(&cluster, 1, &["losses"]).trim(), "no losses");
+}
+
 /// semantics.md: "Descriptors and working directories survive `pulsar restart` and a crash of `pulsard`."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
