@@ -511,7 +511,9 @@ impl Mounts {
                     return;
                 }
                 let ObjectId::Inode(ino) = object else { return };
-                for peer in mounts.peers() {
+                // The mount that has made the change gives its kernel the owner in the reply.
+                let own = author::mount();
+                for peer in mounts.peers().into_iter().filter(|peer| Some(peer.id()) != own) {
                     peer.given(ino).await;
                 }
             }))

@@ -8,6 +8,19 @@ use nix::unistd::{Uid, setfsuid};
 use std::fs::File;
 use tests::cluster::{Options, RealCluster, sh};
 
+/// Overlayfs copies a file as root, but `/proc` shows the user who has opened it.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn overlays_keep_times_beside_second_mounts() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(cluster.dir(), "chmod 755 .; mkdir second lower merged n1/upper n1/work; install -m 666 -o 5 /dev/null lower/file");
+    crate::common::pulsar(&cluster, 1, &["mount", "dev", cluster.dir().join("second").to_str().expect("a path")]);
+    let line = "trap 'umount merged second' EXIT; touch -d @1000 lower/file
+        mount -t overlay none -o lowerdir=lower,upperdir=n1/upper,workdir=n1/work merged
+        setpriv --reuid 9 --regid 9 --clear-groups sh -c ': >>merged/file'; stat -c %Y merged/file";
+    assert_eq!(sh(cluster.dir(), line), "1000\n");
+}
+
 /// The kernel cuts these names after 15 bytes, inside a character.
 #[test]
 #[ignore = "needs root and /dev/fuse"]

@@ -25,7 +25,7 @@ use crate::shell::kernel::notifier::Notifier;
 use crate::shell::kernel::page_twins::Twins;
 use crate::shell::kernel::resume::{Abilities, Greeting};
 use crate::shell::outlive::Ledger;
-use crate::store::author::MountId;
+use crate::store::author::{self, MountId};
 use crate::{Attributes, DirEntry, FileSystem, FsError, Ino};
 use fuser::{Errno, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags};
 use sld::{Disk, Locks, Notices};
@@ -197,12 +197,12 @@ impl<D: Disk> Context<D> {
             return;
         }
         // A separate task does this, because the change stands even if the caller is killed.
-        let sent = self.runtime.spawn(async move {
+        let sent = self.runtime.spawn(author::scope(self.id, async move {
             if has_others {
                 notices.heed(object).await;
             }
             notices.tell(object).await;
-        });
+        }));
         let _ = sent.await;
     }
 
