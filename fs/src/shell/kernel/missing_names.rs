@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// One trial can succeed by chance, if it meets a name that another node has just removed.
-const PROOFS: u8 = 2;
+/// So many trials must pass in a row. One can do so by chance, if it meets a name that another node has just removed.
+const PROOFS: u8 = 4;
 /// The pause between two trials begins with this time, and grows by it.
 const PAUSE: Duration = Duration::from_millis(3);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -38,8 +38,24 @@ impl Trials {
         is_due
     }
 
-    /// The kernel has found a missing name.
-    pub(crate) fn pass(&self) {
-        let _ = self.proofs.fetch_update(Relaxed, Relaxed, |proofs| proofs.checked_add(1));
+    /// Records whether the kernel has found a missing name.
+    pub(crate) fn note(&self, has_found: bool) {
+        let next = |proofs: u8| (proofs < PROOFS).then(|| if has_found { proofs + 1 } else { 0 });
+        let _ = self.proofs.fetch_update(Relaxed, Relaxed, next);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chances_do_not_add_up() {
+        let trials = Trials::default();
+        (0..100).for_each(|trial| trials.note(trial % 2 == 0));
+        assert!(!trials.have_passed());
+        (0..PROOFS).for_each(|_| trials.note(true));
+        trials.note(false);
+        assert!(trials.have_passed());
     }
 }

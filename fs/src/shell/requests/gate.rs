@@ -230,8 +230,9 @@ impl<D: Disk> Context<D> {
                 // After a change the name may exist, and any kernel would find it.
                 let is_missing = || cx.cache.is_undisturbed(start, directory.0);
                 let try_it = move |device: &Device| device.forget_name(directory.0, &name, true).unwrap_or(false);
-                if is_missing() && cx.notifier.run(try_it).await.unwrap_or(false) && is_missing() {
-                    cx.trials.pass();
+                let has_found = is_missing() && cx.notifier.run(try_it).await.unwrap_or(false);
+                if is_missing() {
+                    cx.trials.note(has_found);
                 }
             });
         }
