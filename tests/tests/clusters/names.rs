@@ -103,6 +103,24 @@ fn changes_leave_paths_and_inner_mounts_alone() {
     assert_eq!(seen.lines().map(PathBuf::from).collect::<Vec<_>>(), ["cwd", "open", "cwd"].map(|name| top.join(name)));
 }
 
+/// The record that the name was missing has expired, but may still be in the ledger.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn restarts_leave_new_inner_mounts_alone() {
+    let cluster = RealCluster::up(&Options::default());
+    let line = format!(
+        "for i in $(seq 30); do [ ! -e n1/trial$i ]; sleep 0.01; done; all=$(seq 12)
+        for i in $all; do mkdir n1/$i; [ ! -e n1/$i/early ]; sleep 0.08; done
+        for i in $all; do [ ! -e n1/$i/new ]; done; sleep 1.25
+        for i in $all; do mkdir n2/$i/new; mount -t tmpfs none n1/$i/new; done
+        while sleep 0.02; do for i in $all; do [ -d n1/$i/. ]; done; done >/dev/null 2>&1 & trap 'kill $!' EXIT
+        \"{}\" dev --dir . on 1 restart >/dev/null
+        for i in $all; do umount n1/$i/new; done",
+        cluster.program().display()
+    );
+    sh(cluster.dir(), &line);
+}
+
 /// Runs each job again and again in a thread of its own, until `main` returns.
 fn beside<T>(jobs: &[&(dyn Fn(u64) + Sync)], main: impl FnOnce() -> T) -> T {
     struct Stop<'a>(&'a AtomicBool);

@@ -37,6 +37,10 @@ impl KernelCache {
     pub(crate) fn record_name(&self, start: Moment, place: Place<'_>, target: Target, ttl: Duration) -> Duration {
         let (mut names, now) = (self.names(), Instant::now());
         if ttl.is_zero() || !names.admits(now, place.0) || !self.is_undisturbed(start, place.0) {
+            // The next daemon would revive an expired record, and take this name for the wrong one.
+            if names.get(place.0, place.1).is_some_and(|old| old.until <= now) {
+                names.remove(place.0, place.1);
+            }
             return Duration::ZERO;
         }
         let is_suspect = target == Target::MISSING || !self.is_undisturbed(start, target.node);
