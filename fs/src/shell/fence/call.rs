@@ -43,12 +43,8 @@ impl Call {
             return false;
         }
         let is_late = match self.source {
-            Source::Thread(thread) | Source::Synchronous(thread) => match thread.fate() {
-                Fate::Alive => false,
-                Fate::Killed => true,
-                // A thread that never had a session here belongs to another process namespace.
-                Fate::Gone => !self.sessions.is_empty(),
-            },
+            // An asynchronous write can outlive its thread, and arrive when that is gone.
+            Source::Thread(thread) | Source::Synchronous(thread) => thread.fate() != Fate::Alive,
             Source::Mappings => self.fence.has_dead_mapper(self.ino),
         };
         if is_late {

@@ -120,6 +120,14 @@ async fn only_a_death_stops_killed_programs() {
 }
 
 #[tokio::test]
+async fn a_write_that_outlives_its_thread_fails() {
+    let (fence, gone) = (fence(), Program::start().source());
+    assert!(passes(&fence, gone).await);
+    fence.declared_dead();
+    assert!(!passes(&fence, gone).await);
+}
+
+#[tokio::test]
 async fn stores_after_the_return_outlive_a_kill() {
     let (fence, old, new) = (fence(), Program::start(), Program::start());
     fence.mapped(FILE.0, 1, old.thread());
