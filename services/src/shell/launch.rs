@@ -13,6 +13,8 @@ use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, SFlag, fstat, umask};
 use nix::unistd::{User, fchown, initgroups, setgid, setsid, setuid};
+use rustix::fs::CWD;
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -69,7 +71,7 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).env_clear().env("HOME", &user.dir);
     command.envs([("PATH", PATH), ("USER", &user.name), ("LOGNAME", &user.name)]).envs(&plan.env);
-    Err(failed("cannot run its program")(command.exec()))
+    Err(failed(format!("cannot run its program {program:?} in {dir:?}"))(command.exec()))
 }
 
 /// After `umount -l`, the daemon still serves a mount that no path reaches. A program would then write to the local disk.
@@ -90,14 +92,16 @@ fn bind(Mount { here, expected, .. }: &Mount) -> io::Result<()> {
     }
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(NOTHING, "/", NOTHING, MsFlags::MS_REC | MsFlags::MS_SLAVE, NOTHING)?;
-    let bind = || mount(Some(&**here), &**expected, NOTHING, MsFlags::MS_BIND | MsFlags::MS_REC, NOTHING);
+    // The copy comes first, because a link can lead from that place to this very mount.
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+    let copy = open_tree(CWD, &**here, flags)?;
     // On one machine, that place holds the mount of another node. While that node is frozen, a look at it would wait. So would a
     // mount on top of it, if a program there holds the directory's lock.
-    if !Path::new(here).starts_with(expected) {
-        let _ = umount2(&**expected, MntFlags::MNT_DETACH);
-    }
+    let _ = umount2(&**expected, MntFlags::MNT_DETACH);
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
+    let bind = || move_mount(&copy, "", CWD, &**expected, flags);
     match bind() {
-        Err(nix::errno::Errno::ENOENT) => std::fs::create_dir_all(expected).and_then(|()| Ok(bind()?)),
+        Err(rustix::io::Errno::NOENT) => std::fs::create_dir_all(expected).and_then(|()| Ok(bind()?)),
         bound => Ok(bound?),
     }
 }

@@ -29,6 +29,13 @@ while True:
     os.rename('new', 'renamed')
     time.sleep(9999 if os.path.exists('rest') else 0.01)
 ";
+/// Sends each request with the lock of its directory held. A call with a path could wait for its look-up instead, without the lock.
+const LOCKER: &str = "
+import os, time
+directory = os.open('.', os.O_RDONLY)
+while True:
+    os.fchmod(directory, 0o755); time.sleep(0.01)
+";
 
 fn with_network() -> RealCluster {
     RealCluster::up(&Options { netns: true, ..Options::default() })
@@ -156,6 +163,17 @@ fn an_old_owner_changes_no_file() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+fn services_start_beside_a_frozen_mount() {
+    let cluster = RealCluster::up(&Options::default());
+    add(&cluster, &format!("locker --on n1,n2 --dir {}", cluster.mount(1).display()), "python3", LOCKER);
+    assert_eq!(owner_after(&cluster, 2, "locker", 0), (1, 1));
+    cluster.verb("pause", &[1]);
+    assert_eq!(owner_after(&cluster, 2, "locker", 1), (2, 2));
+    cluster.verb("resume", &[1]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn restarts_of_daemons_disturb_no_service() {
     let cluster = with_network();
     add(&cluster, &format!("echo --on n2,n3 --ip 10.77.0.80 --dir {}", cluster.mount(1).display()), "python3", ECHO);
@@ -268,6 +286,20 @@ fn services_leave_a_node_that_decays() {
     let starts = service(&cluster, 3, "typo")["starts"].as_u64();
     soon("another attempt", || service(&cluster, 3, "typo")["starts"].as_u64() > starts.map(|starts| starts + 1));
     assert_eq!(owner_after(&cluster, 3, "job2", 0), settled, "a follower that fails everywhere leaves its group alone");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+fn a_link_may_replace_the_mount_point() {
+    let cluster = RealCluster::up(&Options::default());
+    let place = cluster.dir().join("state/place");
+    fs::create_dir(&place).unwrap();
+    on(&cluster, 1, &format!("mount dev {}", place.display()));
+    add(&cluster, &format!("job --on n2 --dir {}", place.display()), "sh", "echo start >>diary; exec sleep 999");
+    on(&cluster, 1, "ha stop job");
+    sh(cluster.dir(), "umount -l state/place; rmdir state/place; ln -s ../n2 state/place");
+    on(&cluster, 1, "ha start job");
+    assert_eq!(sh(&cluster.mount(3), "cat diary"), "start\nstart\n");
 }
 
 #[test]
