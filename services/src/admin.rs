@@ -244,6 +244,11 @@ impl Services {
                     "service {own} keeps running, because it could not start again until {other} is ready"
                 )));
             }
+            if let Some(other) = world.stray_node(find(catalog, &own)?).filter(|_| anew && is_up) {
+                return Err(Failure::new(format!(
+                    "service {own} keeps running, because it could not start again while {other} runs its unit"
+                )));
+            }
             let edition = catalog.edition;
             // A slow start must continue.
             let service = find(catalog, &own)?;

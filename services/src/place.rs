@@ -89,12 +89,13 @@ impl World {
 
     /// Why a node cannot take a service now, as the end of a sentence about the node.
     pub(crate) fn why_not(&self, node: NodeId, service: &Service) -> Option<String> {
-        self.absence(node).map(str::to_owned).or_else(|| {
+        let own = self.absence(node).map(str::to_owned).or_else(|| {
             let nothing = Means::default();
             let (Lack::Start(why) | Lack::Run(why)) =
                 self.lack(node, self.offers.get(&node).map_or(&nothing, |offer| &offer.means), service)?;
             Some(why)
-        })
+        });
+        own.or_else(|| Some(format!("must wait until {} stops the unit", self.stray_node(service)?)))
     }
 
     /// The name of a node that runs a service's unit outside the cluster's control.

@@ -54,7 +54,7 @@ impl World {
                 .filter(|record| record.progress.basis == self.catalog.basis(seat) && record.progress.failures.count > 1);
             let has_failed = |node: &NodeId| failed.nodes.contains(node) || stays.and_then(|record| record.node()) == Some(*node);
             let is_lost = able.peek().is_none() || is_culprit && able.all(has_failed);
-            let is_own = is_lost || self.stray_node(service).is_some() || self.status_of(service).state == ServiceState::Stuck;
+            let is_own = is_lost || self.status_of(service).state == ServiceState::Stuck;
             let inherited = before.into_iter().chain(&service.spec.after).find_map(|name| found.get(name).copied());
             found.extend(inherited.or(is_own.then_some(service)).map(|cause| (&service.name, cause)));
         }
