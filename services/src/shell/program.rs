@@ -4,7 +4,7 @@ use super::addresses::{self, Placed};
 use super::cgroup::Cgroup;
 use super::launch::{self, Plan};
 use super::process::Shared;
-use super::unit::{self, Unit};
+use super::unit::{self, Activity, Unit};
 use super::{OWN_PROGRAM, log};
 use crate::keeper::Input;
 use crate::messages::{Member, Term};
@@ -201,12 +201,17 @@ impl Program {
             return Err(io::Error::other("the start of its unit has failed"));
         }
         self.tell_started();
+        let mut away = Duration::ZERO;
         loop {
             sleep(UNIT_LOOK).await;
             let unit = unit.clone();
             // systemd does not answer while it reloads itself.
-            if let Ok(Some(result)) = spawn_blocking(move || unit.result()).await? {
-                return Ok(format!("has lost its unit, with the result {result}"));
+            match spawn_blocking(move || unit.activity()).await? {
+                Ok(Activity::Active) | Err(_) => away = Duration::ZERO,
+                // The upgrade of a package restarts its unit, and a kill would interrupt the shutdown.
+                Ok(Activity::Restarting) if away < self.member.spec.stop_time() => away += UNIT_LOOK,
+                Ok(Activity::Restarting) => return Ok("has lost its unit, whose restart takes too long".into()),
+                Ok(Activity::Ended(result)) => return Ok(format!("has lost its unit, with the result {result}")),
             }
         }
     }

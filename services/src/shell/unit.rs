@@ -123,6 +123,14 @@ pub(super) struct Unit {
     remains: bool,
 }
 
+pub(super) enum Activity {
+    Active,
+    /// An administrator or a package has asked systemd to stop the unit, and perhaps to start it again.
+    Restarting,
+    /// With the result in systemd's words.
+    Ended(String),
+}
+
 impl Unit {
     /// Checks that Pulsar may run a unit.
     pub(super) fn find(name: &str) -> io::Result<Unit> {
@@ -168,10 +176,13 @@ impl Unit {
         command
     }
 
-    /// The result of the unit if it is no longer active.
-    pub(super) fn result(&self) -> io::Result<Option<String>> {
-        let found = Properties::of(&self.name, "ActiveState,Result")?;
-        Ok((!matches!(found.get("ActiveState"), "active" | "reloading" | "refreshing")).then(|| found.get("Result").into()))
+    pub(super) fn activity(&self) -> io::Result<Activity> {
+        let found = Properties::of(&self.name, "ActiveState,Result,Job")?;
+        Ok(match found.get("ActiveState") {
+            "active" | "reloading" | "refreshing" => Activity::Active,
+            _ if found.get("Result") == "success" && !found.get("Job").is_empty() => Activity::Restarting,
+            _ => Activity::Ended(found.get("Result").into()),
+        })
     }
 
     pub(super) fn stop(&self) {
