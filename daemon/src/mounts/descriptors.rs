@@ -13,19 +13,22 @@ const VARIABLE: &str = "PULSAR_INHERITED";
 
 pub(crate) type Named = Vec<(String, OwnedFd)>;
 
-/// Closes the files of Pulsar's mounts that this process has inherited by accident, such as those of a shell. They would keep the
-/// mounts busy, and each later `close` of a copy would wait for this daemon.
+/// Closes the files that this process has inherited by accident, such as those of a shell. Services of other users would get them.
+/// Files of Pulsar's mounts would also keep the mounts busy, and each later `close` of a copy would wait for this daemon.
 pub(crate) fn close_strays() {
+    let has_heritage = [VARIABLE, "LISTEN_FDS"].iter().any(|name| std::env::var_os(name).is_some());
     let mounts: Vec<String> =
         crate::mounts::table::mounted().unwrap_or_default().iter().map(|m| format!("mnt_id:\t{}", m.ids.0)).collect();
     let is_stray = |number: &RawFd| {
         let info = std::fs::read(format!("/proc/self/fdinfo/{number}")).unwrap_or_default();
-        *number > 2 && String::from_utf8_lossy(&info).lines().any(|line| mounts.iter().any(|mount| mount == line))
+        let is_in_mount = || String::from_utf8_lossy(&info).lines().any(|line| mounts.iter().any(|mount| mount == line));
+        *number > 2 && !info.is_empty() && (!has_heritage || is_in_mount())
     };
     let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-    let strays: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_stray).collect();
-    for number in strays {
-        // SAFETY: the descriptor is open, and the daemon has opened no file of a mount yet. So nothing here owns it.
+    // The listing's own descriptor is closed after this line.
+    let numbers: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    for number in numbers.into_iter().filter(is_stray) {
+        // SAFETY: the descriptor is open, and the daemon has kept no file open yet. So nothing here owns it.
         drop(unsafe { OwnedFd::from_raw_fd(number) });
     }
 }
