@@ -20,6 +20,7 @@ use std::time::Duration;
 
 /// The daemon tells of its progress each second, but first waits for the cluster and for other commands.
 const SILENCE_MAX: Duration = Duration::from_secs(3 * CHANGE.as_secs());
+const TOO_OLD: &str = "the running pulsard knows no services; 'pulsar restart' starts the installed version";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum HaCommand {
@@ -152,7 +153,23 @@ impl AddArgs {
         let spec =
             Spec { command, unit, ip, dir, check, with, after, on, user, env: env.into_iter().collect(), start_time, stop_time };
         let spec = spec.complete().map_err(|mistake| Failure::new(format!("service {name}: {}", mistake.text)))?;
+        warn_of_container(&name, &spec);
         Ok(Order::Add(name, spec.into()))
+    }
+}
+
+/// Whether a command starts a container outside its own control group.
+fn leaves_its_group(command: &[String]) -> bool {
+    let words: Vec<&str> = command.iter().flat_map(|word| word.split([' ', '/', '='])).collect();
+    let runs = |program| words.windows(2).any(|pair| pair == [program, "run"]);
+    runs("docker") || runs("podman") && !words.windows(2).any(|pair| pair == ["--cgroups", "split"])
+}
+
+fn warn_of_container(name: &Name, spec: &Spec) {
+    if leaves_its_group(&spec.command) {
+        eprintln!(
+            "warning: Pulsar cannot stop the container of {name}, so it may write beside its successor; use 'podman run --cgroups=split'"
+        );
     }
 }
 
@@ -190,7 +207,7 @@ fn ask(place: &Place, order: Order) -> Outcome<Answer> {
     });
     bar.clear();
     answer.map_err(|failure| match failure.message.contains("unknown variant `services`") {
-        true => Failure::new("the running pulsard knows no services; 'pulsar restart' starts the installed version"),
+        true => Failure::new(TOO_OLD),
         false => failure,
     })
 }
@@ -253,12 +270,19 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
     source.take(language::BYTES_MAX as u64 + 1).read_to_end(&mut bytes).context(what)?;
     let entries =
         language::read(&bytes).map_err(|(line, why)| Failure::new(format!("{file}, line {line}: {why}; nothing was changed")))?;
+    entries.iter().for_each(|entry| warn_of_container(&entry.name, &entry.spec));
     carry_out(place, Order::Apply { file, entries, dry_run: args.dry_run, prune: args.prune })
 }
 
 pub(super) fn allow(place: &Place, args: &AllowArgs) -> Outcome<u8> {
     let (client, file) = (place.client()?, place.config_file());
     if args.none || !args.users.is_empty() {
+        // An older daemon could not read its settings afterwards, and so could not restart.
+        if let Ok(Answer::Error { message }) = client.try_call(Request::RenewConsent, CHANGE)
+            && message.contains("unknown variant")
+        {
+            return Err(Failure::new(TOO_OLD));
+        }
         let before = Settings::load(&file)?.allow;
         set_allowed(&file, &args.users)?;
         before.iter().filter(|user| !args.users.contains(user)).for_each(|user| say!("{user} has left the list"));
@@ -275,4 +299,16 @@ pub(super) fn allow(place: &Place, args: &AllowArgs) -> Outcome<u8> {
         Settings { name, allow, .. } => say!("{name} runs services as: {}", allow.join(", ")),
     }
     Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn containers_outside_the_group_are_seen() {
+        let leaves = |line: &str| leaves_its_group(&Vec::from_iter(line.split(',').map(String::from)));
+        assert!(leaves("podman,run,image") && leaves("sh,-c,exec /bin/docker run image"));
+        assert!(!leaves("podman,run,--cgroups=split,image") && !leaves("cargo,run"));
+    }
 }
