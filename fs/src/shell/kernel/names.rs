@@ -30,7 +30,7 @@ const SHARED: Duration = Duration::from_secs(2);
 
 pub(crate) type Name = Arc<[u8]>;
 
-/// What a name leads to.
+/// The inode that a name leads to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) node: u64,
@@ -42,7 +42,7 @@ impl Target {
     pub(crate) const MISSING: Target = Target { node: 0, generation: 0, is_directory: false };
 }
 
-/// What the kernel has heard about a name.
+/// The daemon's last answer to the kernel about a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) target: Target,

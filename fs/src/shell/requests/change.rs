@@ -10,7 +10,7 @@ use fuser::{FileHandle, INodeNo};
 use sld::Disk;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// What a change of the data does to a file's set-id bits.
+/// The effect of a change of the data on a file's set-id bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SetIds {
     Keep,

@@ -14,7 +14,7 @@ use std::panic::AssertUnwindSafe;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-/// What happens to an operation that waits while its caller is killed. One that stops does so between two steps: committed steps
+/// The fate of an operation that waits while its caller is killed. One that stops does so between two steps: committed steps
 /// stay, and the rest never runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnKill {
