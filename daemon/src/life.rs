@@ -269,6 +269,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
     }
 
     failed_handover.into_iter().for_each(|text| mounts.note_failed_handover(text));
+    mounts.note_holders(&handed, &held);
     let restore = tokio::spawn({
         let (mounts, services, calls) = (mounts.clone(), services.clone(), node.sld().calls().clone());
         async move {

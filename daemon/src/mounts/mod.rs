@@ -514,6 +514,12 @@ impl Mounts {
         self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await
     }
 
+    /// Notes whether holders have all that the previous daemon has left. Call this before any wait for the cluster.
+    pub(super) fn note_holders(&self, handed: &[Handed], held: &[Held]) {
+        self.state.lock().came_with_holders =
+            handed.len() + held.len() > 0 && handed.iter().all(|mount| mount.session.holder.is_some());
+    }
+
     /// Continues the mounts that the previous daemon has handed over or left to holders, and replaces its other ones.
     pub(super) async fn restore(
         self: &Arc<Self>,
@@ -524,8 +530,6 @@ impl Mounts {
     ) {
         let record = Record::read(&self.file).unwrap_or_default();
         self.state.lock().missing = record.mounts;
-        self.state.lock().came_with_holders =
-            handed.len() + held.len() > 0 && handed.iter().all(|mount| mount.session.holder.is_some());
         for mount in handed {
             let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(&mount.mounted.fs));
             let holder = mount.session.holder.as_ref().map(MountHolder::process);

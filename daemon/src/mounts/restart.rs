@@ -36,6 +36,8 @@ use std::time::Duration;
 const VERSION: u8 = 4;
 /// How long programs may wait before the daemon gives up.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How long a restart waits until the previous one has ended.
+const JOIN_MAX: Duration = Duration::from_secs(3);
 
 /// Whether this program understands a version of the hand-over.
 #[must_use]
@@ -170,6 +172,8 @@ impl Commands {
 
     /// `must`: whether a refusal would turn the restart into a stop.
     async fn hand_over(&self, must: bool) -> Outcome<Handover> {
+        // A daemon that is about to join can still pass its locks and its services on.
+        let _ = tokio::time::timeout(JOIN_MAX, self.mounts.resumed()).await;
         // Wrong settings may be what keeps this daemon out of its cluster, so this restart needs no majority.
         if let Some(holds) = self.mounts.leave_untouched().await {
             tracing::info!("pulsard is restarting, and leaves its mounts with their holders");
@@ -186,8 +190,10 @@ impl Commands {
     async fn pause_and_save(&self, must: bool) -> Outcome<Handover> {
         let (cluster, what) = (self.node.cluster(), || "cannot save the mounts".to_owned());
         let life = || self.node.config().nodes.get(&cluster.local()).filter(|node| node.up).map(|node| node.incarnation);
-        let (before, mut opens) = (life(), BTreeMap::new());
         self.mounts.resumed().await;
+        // A new daemon knows only the incarnation of its predecessor at first.
+        self.node.until_member().await?;
+        let (before, mut opens) = (life(), BTreeMap::new());
         let services = self.services.expect_restart(must).await?;
         let (passing, holds) = self.mounts.pause().await?;
         for Passing { mounted: Remembered { fs, .. }, .. } in &passing {
