@@ -39,6 +39,7 @@
 //! The simulator calls `shell::driver::start` with its own transport, clock and a `store::MemoryStore` that outlives the node.
 //! `raft::bootstrap` fills the store of the first node. Joining nodes start with an empty one.
 
+pub mod buffer;
 pub mod config;
 pub mod ids;
 pub mod machine;

@@ -18,7 +18,6 @@ use cluster::Cluster;
 use cluster::raft::Quorum;
 use cluster::shell::driver::ClusterNode;
 use cluster::shell::{launch, state};
-use mirror::MirrorOptions;
 use node::failure::{Context, Failure, Outcome};
 use node::report::events::Kind;
 use node::{Node, Parts, RECORD_FILE, Upkeep};
@@ -209,8 +208,8 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
         deciders,
         devices: opened.devices,
         host: Arc::new(Machine::new(&settings.state_dir)),
-        mirror_options: MirrorOptions { silence_max: settings.disk_timeout(), ..MirrorOptions::default() },
-        sld_options: node::cache_of(usize::try_from(settings.cache_mib).unwrap_or(usize::MAX).saturating_mul(1 << 20)),
+        mirror_options: settings.mirror_options(),
+        sld_options: node::cache_of(settings.cache_bytes()),
         between: |mirrors| mirrors,
         inherited: (locks, open_files),
     })

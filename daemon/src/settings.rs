@@ -179,6 +179,15 @@ fn default_cache_mib() -> u32 {
 }
 
 impl Settings {
+    /// The memory of each file system's block cache, in bytes.
+    pub(crate) fn cache_bytes(&self) -> usize {
+        usize::try_from(self.cache_mib).unwrap_or(usize::MAX).saturating_mul(1 << 20)
+    }
+
+    pub(crate) fn mirror_options(&self) -> mirror::MirrorOptions {
+        mirror::MirrorOptions { silence_max: self.disk_timeout(), ..node::tags_beside(self.cache_bytes()) }
+    }
+
     /// How long a disk may take for a call.
     #[must_use]
     pub fn disk_timeout(&self) -> Duration {

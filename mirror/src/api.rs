@@ -1,7 +1,7 @@
 //! The interface for the layer above: reads and writes of blocks, with their tags.
 
 use bytes::Bytes;
-use cluster::{BlockNo, BoxFuture, MirrorId};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -73,17 +73,35 @@ impl Tag {
     }
 }
 
-/// A new version of a block, or of a run of blocks without contents.
+/// A new version of a block, or of a run of blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockWrite {
     /// The block to write. All writes of a group are in one mirror.
     pub block: BlockNo,
-    /// Number of blocks from `block` on. It must be 1 if the write has contents.
+    /// Number of blocks from `block` on.
     pub len: u32,
     /// The new tag of the first block.
     pub tag: Tag,
-    /// The new contents, 4096 bytes. `None` if the block has none: it is freed, or reads as zeros.
+    /// The new contents, 4096 bytes for each block. `None` if the blocks have none: they are freed, or read as zeros.
     pub data: Option<Bytes>,
+}
+
+impl BlockWrite {
+    /// The write of some of its blocks, which count from 0.
+    #[must_use]
+    pub fn part(&self, blocks: Range<u32>) -> BlockWrite {
+        BlockWrite {
+            block: BlockNo::new(self.block.mirror, self.block.index + blocks.start),
+            len: blocks.end - blocks.start,
+            tag: self.tag.nth(blocks.start),
+            data: self.data.as_ref().map(|data| data.slice(blocks.start as usize * BLOCK_SIZE..blocks.end as usize * BLOCK_SIZE)),
+        }
+    }
+
+    /// The write of each block.
+    pub fn singles(&self) -> impl Iterator<Item = BlockWrite> {
+        (0..self.len).map(|n| self.part(n..n + 1))
+    }
 }
 
 /// Writes that become durable together. If a crash comes first, none of them does.
@@ -91,9 +109,8 @@ pub struct BlockWrite {
 pub struct WriteGroup {
     /// The writes. No block occurs twice.
     pub writes: Vec<BlockWrite>,
-    /// The group holds file data that nothing durable refers to yet.
-    /// So it may bypass the log where the blocks have no contents, and need not be atomic.
-    /// Groups that are submitted later are still durable only after it.
+    /// The group holds much file data that nothing durable refers to yet. That data may bypass the log where its blocks have no
+    /// contents. Below `Level::SHORTCUTS`, such a group must hold no structures.
     pub fresh_data: bool,
 }
 
@@ -101,7 +118,7 @@ impl WriteGroup {
     /// Maximum weight of a group: 4 MiB of contents, or runs of 256 MiB.
     pub const BLOCKS_MAX: usize = 1024;
 
-    /// The weight of a write of `len` blocks. A run counts as the blocks that its tags fill.
+    /// The weight of a write of `len` blocks without contents: the blocks that their tags fill.
     #[must_use]
     pub fn weight_of(len: u32) -> usize {
         len.div_ceil(crate::format::TAGS_PER_BLOCK) as usize
@@ -110,7 +127,7 @@ impl WriteGroup {
     /// The weight of all writes.
     #[must_use]
     pub fn weight(&self) -> usize {
-        self.writes.iter().map(|write| Self::weight_of(write.len)).sum()
+        self.writes.iter().map(|write| if write.data.is_some() { write.len as usize } else { Self::weight_of(write.len) }).sum()
     }
 }
 
@@ -245,6 +262,11 @@ pub trait Mirrors: Send + Sync + 'static {
 
     /// Returns the space of a mirror, as one of its in-sync copies counts it.
     fn space(&self, mirror: MirrorId) -> BoxFuture<'static, Result<Space, MirrorError>>;
+
+    /// Counts the free blocks of mirrors, with one request to each node. Returns `None` if some count is missing.
+    fn free_counts(&self, _mirrors: Vec<MirrorId>) -> BoxFuture<'_, Option<Vec<(MirrorId, u64)>>> {
+        Box::pin(std::future::ready(None))
+    }
 
     /// Advances the node's logical clock to at least `seen`, which comes from a token message, and returns it. Versions
     /// made from now on are greater than any that the sender had made.

@@ -23,8 +23,9 @@ use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Maximum number of bytes in flight per mirror. A single group may exceed it.
-pub(crate) const WINDOW_BYTES: usize = 8 << 20;
+/// Maximum number of bytes in flight per mirror. A single group may exceed it. A hard disk needs one full batch that waits while
+/// it writes another.
+pub(crate) const WINDOW_BYTES: usize = 20 << 20;
 /// Maximum number of groups in flight per mirror.
 pub(crate) const WINDOW_GROUPS: usize = 128;
 /// The lowest counter that clients use. Lower ones are for writes that need no order among themselves.
@@ -74,7 +75,8 @@ enum Attempt {
 struct Group {
     ticket: u64,
     writes: WriteGroup,
-    digests: Vec<Option<Digest>>,
+    /// The digests of the writes with contents. The group and all later ones wait while this is `None`.
+    digests: Option<Vec<Digest>>,
     /// The approximate size of its message.
     bytes: usize,
     wseq: u64,
@@ -92,7 +94,8 @@ fn bytes_of(group: &WriteGroup) -> usize {
 impl Group {
     fn head(&self, mirror: MirrorId, writer: Writer, epoch: Epoch, completed_upto: u64, clock: u64) -> WriteHead {
         let version = Version::new(epoch, self.counter);
-        let slots = self.writes.writes.iter().zip(&self.digests);
+        let mut digests = self.digests.iter().flatten();
+        let slots = self.writes.writes.iter().map(|w| (w, w.data.as_ref().and_then(|_| digests.next())));
         WriteHead {
             mirror,
             mode: WriteMode::Normal,
@@ -109,7 +112,7 @@ impl Group {
                     version,
                     has_data: w.data.is_some(),
                     lost: false,
-                    checksum: seal(mirror, w.block.index, version, &w.tag, digest.as_ref()),
+                    checksum: seal(mirror, w.block.index, version, &w.tag, digest),
                 })
                 .collect(),
         }
@@ -150,12 +153,12 @@ pub(crate) struct ClientCore {
 }
 
 impl ClientCore {
-    /// Queues a group. The caller must call `pump` to send it.
+    /// Queues a group, whose writes with contents have one block each. The caller must call `pump` to send it.
     pub(crate) fn submit(
         &mut self,
         mirror: MirrorId,
         writes: WriteGroup,
-        digests: Vec<Option<Digest>>,
+        digests: Option<Vec<Digest>>,
         ticket: u64,
         out: &mut Vec<Output>,
     ) {
@@ -167,6 +170,13 @@ impl ClientCore {
         queue.last_wseq += 1;
         let (wseq, bytes) = (queue.last_wseq, bytes_of(&writes));
         queue.groups.push_back(Group { ticket, writes, digests, bytes, wseq, counter: 0, waiting: BTreeMap::new() });
+    }
+
+    /// Adds the digests that a group lacked. The caller must then call `pump`.
+    pub(crate) fn hashed(&mut self, mirror: MirrorId, ticket: u64, digests: Vec<Digest>) {
+        if let Some(group) = self.queues.get_mut(&mirror).and_then(|q| q.groups.iter_mut().find(|g| g.ticket == ticket)) {
+            group.digests = Some(digests);
+        }
     }
 
     /// Sends the groups that may be sent. `clock` returns a new, higher counter. `lease` says whether the node lease is valid.
@@ -208,7 +218,7 @@ impl ClientCore {
         while let Some(group) = queue.groups.get_mut(queue.sent) {
             let bytes = group.bytes;
             let is_full = queue.sent > 0 && (queue.in_flight + bytes > WINDOW_BYTES || queue.sent >= WINDOW_GROUPS);
-            if is_full || !take_room(targets, bytes) {
+            if is_full || group.digests.is_none() || !take_room(targets, bytes) {
                 break;
             }
             if group.counter == 0 {
@@ -220,8 +230,8 @@ impl ClientCore {
             queue.in_flight += bytes;
             queue.announced = queue.completed;
             let group = &queue.groups[queue.sent - 1];
-            for target in targets {
-                let head = group.head(mirror, writer, epoch, queue.completed, self.last_counter);
+            let head = group.head(mirror, writer, epoch, queue.completed, self.last_counter);
+            for (target, head) in targets.iter().zip(std::iter::repeat_n(head, targets.len())) {
                 out.push(Output::Send { target: *target, epoch, head, data: group.data(), bytes });
             }
         }

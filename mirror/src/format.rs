@@ -30,9 +30,11 @@ pub const LABEL_MAGIC: [u8; 8] = *b"PULSARDK";
 pub const FORMAT_VERSION: u32 = 3;
 /// Format versions that this program reads. docs/format.md describes their differences.
 pub const FORMATS_READ: std::ops::RangeInclusive<u32> = 1..=FORMAT_VERSION;
+/// A feature: the log can have records that share their flush with their contents at home (`log::Record::is_hasty`).
+pub const FEATURE_ONE_FLUSH: u64 = 1;
 /// Known feature bits. Each stands for something on the disk that an older program of the same format version would not
 /// understand. A program refuses a disk with an unknown bit.
-pub const FEATURES_KNOWN: u64 = 0;
+pub const FEATURES_KNOWN: u64 = FEATURE_ONE_FLUSH;
 /// The lowest first block of the log.
 pub const LOG_START: u64 = 8;
 /// Minimum size of the log: 16 MiB, so that a few of the largest records fit.
@@ -217,6 +219,8 @@ pub struct Label {
     pub cluster: [u8; 16],
     /// The disk's identity.
     pub uuid: [u8; 16],
+    /// The features that the disk may use.
+    pub features: u64,
     /// Number of times that the label was written.
     pub generation: u64,
     /// The disk's areas.
@@ -309,7 +313,7 @@ impl Label {
             put(&mut b, 48 + 8 * i, &word.to_le_bytes());
         }
         put(&mut b, 160, &self.tail_chain);
-        put(&mut b, 176, &FEATURES_KNOWN.to_le_bytes());
+        put(&mut b, 176, &self.features.to_le_bytes());
         put(&mut b, 184, &self.epoch.0.to_le_bytes());
         put(&mut b, 192, &self.copies.to_le_bytes());
         put(&mut b, 200, &self.cleared.to_le_bytes());
@@ -336,7 +340,8 @@ impl Label {
             return Err(OpenError::Version { found: version });
         }
         // Both words are zero in version 1.
-        let (unknown, epoch) = (get_u64(b, 176) & !FEATURES_KNOWN, Epoch(get_u64(b, 184)));
+        let (features, epoch) = (get_u64(b, 176), Epoch(get_u64(b, 184)));
+        let unknown = features & !FEATURES_KNOWN;
         if unknown != 0 {
             return Err(OpenError::Features { unknown });
         }
@@ -349,6 +354,7 @@ impl Label {
         let label = Label {
             cluster: get(b, 16),
             uuid: get(b, 32),
+            features,
             generation: word(0),
             geometry,
             tail_pos: word(10),
@@ -403,6 +409,7 @@ pub async fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8;
     let label = Label {
         cluster,
         uuid,
+        features: 0,
         generation: 1,
         geometry,
         tail_pos: 0,
@@ -624,6 +631,7 @@ mod tests {
         Label {
             cluster: [1; 16],
             uuid: [2; 16],
+            features: FEATURES_KNOWN,
             generation: 7,
             geometry,
             tail_pos: 17,

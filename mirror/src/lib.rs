@@ -11,6 +11,7 @@
 pub mod api;
 mod bitmap;
 mod client;
+mod digests;
 mod events;
 pub mod format;
 mod log;

@@ -9,6 +9,7 @@
 //!   the record before it. Every payload block must also match the checksum in its slot.
 //! - `durable`, in each record, is the highest sequence number that was durable when the record was written. An invalid
 //!   record up to that number is damage, and the log continues after it.
+//! - A *hasty* record of the last batch is valid only if its blocks at home match their checksums too.
 //! - Any other invalid record is a torn end. Later records are not part of the log, even if they look intact: the chain
 //!   excludes the remains of an earlier end.
 //! - Records are applied in order. For each block, the last slot marked `applied` wins. So a replay is harmless if the
@@ -66,6 +67,8 @@ pub(crate) struct Record {
     pub sequence: u64,
     /// Everything up to this number was durable before this record was written.
     pub durable: u64,
+    /// Whether no flush came between its contents at home and the record. No later record of its batch changes these blocks.
+    pub is_hasty: bool,
     pub mirror: MirrorId,
     /// First block of the mirror's copy in the disk's data area.
     pub base: Addr,
@@ -114,6 +117,11 @@ impl Record {
         })
     }
 
+    /// The slots whose contents went directly home.
+    pub(crate) fn direct(&self) -> impl Iterator<Item = &Slot> {
+        self.slots.iter().filter(|s| s.applied && s.slot.has_data && !s.in_log).map(|s| &s.slot)
+    }
+
     /// Number of payload blocks.
     #[must_use]
     pub(crate) fn payload_blocks(&self) -> usize {
@@ -134,6 +142,7 @@ impl Record {
         put(&mut b, 0, &MAGIC.to_le_bytes());
         put(&mut b, 4, &VERSION.to_le_bytes());
         b[6] = self.kind as u8;
+        b[7] = u8::from(self.is_hasty);
         put(&mut b, 8, &self.sequence.to_le_bytes());
         put(&mut b, 16, chain);
         put(&mut b, 32, &(self.blocks() as u32).to_le_bytes());
@@ -224,6 +233,7 @@ impl Record {
             kind,
             sequence: get_u64(b, 8),
             durable: get_u64(b, 88),
+            is_hasty: b[7] & 1 != 0,
             mirror: MirrorId(get_u32(b, 40)),
             base: u64::from(get_u32(b, 60)) << 32 | u64::from(get_u32(b, 44)),
             epoch: Epoch(get_u64(b, 48)),
@@ -358,6 +368,7 @@ mod tests {
             kind: RecordKind::Write,
             sequence,
             durable: sequence - 1,
+            is_hasty: n % 2 == 1,
             mirror: MirrorId(2),
             base: 5 << 32 | 100,
             epoch: Epoch(7),

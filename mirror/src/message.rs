@@ -174,6 +174,8 @@ pub(crate) enum Request {
     Knows(MirrorId),
     /// Asks whether the disk's storage has room. Only a cluster with revisions knows it. Reply: `Written` or `Refused`.
     HasRoom,
+    /// Counts the free blocks of copies on any disks of the node. It needs `Level::SHORTCUTS`. Reply: `Counts`.
+    CountFree(Vec<(MirrorId, DiskId)>),
 }
 
 /// A block as a server has it. The message's parts hold its contents, if any.
@@ -281,6 +283,8 @@ pub(crate) enum Reply {
     Index(u32),
     /// The blocks whose tags do not confirm their claims, each with whether its tag is intact.
     Owners(Vec<(u32, bool)>),
+    /// Numbers of blocks, in the order of the request.
+    Counts(Vec<u64>),
 }
 
 /// A request or a reply, as it is sent.

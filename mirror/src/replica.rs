@@ -1,7 +1,7 @@
 //! State machine of one disk: the version of each block, the place of its contents, and the contents of the log.
 //!
 //! The shell (`shell::disk`) does the I/O between the steps. For writes the steps are: `missing`, load tag blocks,
-//! `plan`, write home blocks, flush, append records, flush, `commit`. For a checkpoint they are: `checkpoint_begin`,
+//! `plan`, write home blocks, flush unless the plan is hasty, append records, flush, `commit`. For a checkpoint they are: `checkpoint_begin`,
 //! write, flush, `checkpoint_end`, write the label, flush, `release`.
 //!
 //! Invariants:
@@ -17,7 +17,7 @@
 
 use crate::api::{Kind, Version};
 use crate::bitmap::Bitmap;
-use crate::format::{Addr, Checksum, Geometry, Label, TAG_BYTES, TagEntry, Zones, tag_block_of, tag_bytes_of};
+use crate::format::{Addr, Checksum, FEATURE_ONE_FLUSH, Geometry, Label, TAG_BYTES, TagEntry, Zones, tag_block_of, tag_bytes_of};
 use crate::log::{LogSlot, LogState, Mark, Record, RecordKind, SKIPPED_MAX, Skipped};
 use crate::message::{Damage, Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
@@ -72,6 +72,11 @@ impl Incoming {
         self.kind == RecordKind::Write && self.head.slots.iter().any(Slot::is_run)
     }
 
+    /// Whether a slot's contents may bypass the log. A recovery needs a writer's structures exactly as they were sent.
+    fn may_bypass(&self, slot: &Slot) -> bool {
+        self.head.fresh_data && slot.has_data && (slot.tag.kind == Kind::Data || self.head.mode != WriteMode::Normal)
+    }
+
     fn tag_blocks(&self) -> impl Iterator<Item = u32> {
         self.head.slots.iter().flat_map(|slot| slot.tag_blocks(self.base))
     }
@@ -94,6 +99,8 @@ pub(crate) struct Uncertain {
 pub(crate) struct Plan {
     /// Blocks that go directly to their place, before the log: (data block, contents).
     pub home: Vec<(Addr, Bytes)>,
+    /// Whether the records may follow these blocks without a flush, because a replay checks them.
+    pub is_hasty: bool,
     /// Position of the records in the log.
     pub pos: u64,
     /// The records with their payload.
@@ -174,6 +181,12 @@ pub(crate) struct DiskCore {
     clock: u64,
     /// Set on open if part of the log cannot be read. The disk may then lack acknowledged writes.
     pub is_doubtful: bool,
+    /// Set on open if an intact record at the end of the log lacks its contents at home. The caller must erase it before any
+    /// write. Otherwise the same contents could arrive later, and revive it.
+    pub has_torn_record: bool,
+    /// A planted bug: hasty records do not say so.
+    #[cfg(test)]
+    pub hides_haste: bool,
     /// See `MirrorOptions::is_offline`.
     pub is_offline: bool,
     /// Number of writes that were skipped because their counter was unexpectedly lower than the block's.
@@ -216,6 +229,9 @@ impl DiskCore {
             clock: label.clock,
             label,
             is_doubtful: false,
+            has_torn_record: false,
+            #[cfg(test)]
+            hides_haste: false,
             is_offline: false,
             conflicts: 0,
         }
@@ -238,6 +254,10 @@ impl DiskCore {
 
     pub(crate) fn has_tags(&self, block: u32) -> bool {
         self.tags.contains(&block)
+    }
+
+    pub(crate) fn tags_max(&self) -> usize {
+        self.tags_max
     }
 
     /// Callers save this before they read a tag block, and pass it to `install_tags`, which then recognises outdated reads.
@@ -418,6 +438,22 @@ impl DiskCore {
         batch.get(&addr).copied().or_else(|| self.entry(addr).flatten())
     }
 
+    /// Whether a batch with fresh data needs only one flush. If one of its groups freed such a block again, the next batch could
+    /// reuse the block before its own record is durable. A replay would then take this batch for a torn one.
+    fn may_hurry(&self, writes: &[Incoming]) -> bool {
+        if self.label.features & FEATURE_ONE_FLUSH == 0 || !writes.iter().any(|write| write.head.fresh_data) {
+            return false;
+        }
+        let mut fresh = BTreeSet::new();
+        writes.iter().all(|write| {
+            let blocks = |slot: &Slot| slot.addr(write.base)..slot.addr(write.base) + u64::from(slot.len);
+            let is_apart = fresh.is_empty() || write.head.slots.iter().all(|slot| fresh.range(blocks(slot)).next().is_none());
+            let direct = write.head.slots.iter().filter(|slot| write.may_bypass(slot));
+            fresh.append(&mut direct.map(|slot| slot.addr(write.base)).collect());
+            is_apart
+        })
+    }
+
     /// Decides what each incoming group changes, and lays out the writes.
     /// The log must have room, and `missing` must return nothing.
     pub(crate) fn plan(&mut self, writes: Vec<Incoming>) -> Plan {
@@ -425,7 +461,10 @@ impl DiskCore {
         let start = self.log.head();
         let (mut sequence, mut chain) = (start.sequence, start.chain);
         let mut batch: BTreeMap<Addr, TagEntry> = BTreeMap::new();
-        let mut plan = Plan { home: Vec::new(), pos: start.pos, parts: Vec::new(), records: Vec::new() };
+        let is_hasty = self.may_hurry(&writes);
+        let mut plan = Plan { home: Vec::new(), is_hasty, pos: start.pos, parts: Vec::new(), records: Vec::new() };
+        #[cfg(test)]
+        let is_hasty = is_hasty && !self.hides_haste;
         let count = writes.len();
         for (number, write) in (1..).zip(writes) {
             let (mut skipped, mut bits) = (Skipped::default(), 0..);
@@ -466,7 +505,7 @@ impl DiskCore {
                 // Contents go directly home only if they overwrite nothing durable there, and if no older contents are
                 // being written there.
                 let is_empty = now.is_some_and(|now| !now.has_data && !now.lost);
-                let direct = write.head.fresh_data
+                let direct = write.may_bypass(&slot)
                     && !batch.contains_key(&addr)
                     && (is_empty || !self.is_allocated(addr))
                     && !self.overlay.contains_key(&addr)
@@ -494,6 +533,7 @@ impl DiskCore {
                 kind: write.kind,
                 sequence,
                 durable: self.durable,
+                is_hasty,
                 mirror: write.head.mirror,
                 base: write.base,
                 epoch: write.epoch,

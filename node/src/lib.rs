@@ -39,4 +39,4 @@ pub use node::{Deciders, Node, PulsarFs, in_full, time};
 pub use notice::Notice;
 pub use peers::ServicesAnswerer;
 pub use shutdown::Written;
-pub use start::{Parts, Upkeep, cache_of};
+pub use start::{Parts, Upkeep, cache_of, tags_beside};

@@ -55,6 +55,12 @@ pub fn cache_of(cache_bytes: usize) -> sld::Options {
     sld::Options { cache_bytes, dirty_bytes: (cache_bytes / 4).max(16 << 20), ..sld::Options::default() }
 }
 
+/// The settings of the mirror layer beside a block cache of this size. Each disk's tags take an eighth as much.
+#[must_use]
+pub fn tags_beside(cache_bytes: usize) -> MirrorOptions {
+    MirrorOptions { tag_blocks_max: (cache_bytes / 8 / cluster::BLOCK_SIZE).max(4096), ..MirrorOptions::default() }
+}
+
 impl Node {
     /// Composes and starts the layers. Must be called within a tokio runtime.
     ///

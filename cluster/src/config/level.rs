@@ -21,8 +21,10 @@ impl Level {
     pub const PLANNER: Level = Level(4);
     /// Growth and trims begin no epoch, and a pooled file system can have a reserve.
     pub const REVISIONS: Level = Level(5);
+    /// Fresh data needs no flush of its own, masters lend locks, and grants carry inodes.
+    pub const SHORTCUTS: Level = Level(6);
     /// The level of this program.
-    pub const OWN: Level = Level::REVISIONS;
+    pub const OWN: Level = Level::SHORTCUTS;
 
     /// The level after this one.
     #[must_use]

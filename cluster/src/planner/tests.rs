@@ -426,13 +426,14 @@ fn plans_are_safe_and_end() {
 #[test]
 fn each_level_keeps_its_encoding() {
     let pool = [1, 1, 1, 7, 1, 1, 2, 5];
-    let golden: [&[u8]; 6] = [
+    let golden: [&[u8]; 7] = [
         &[],
         &pool,
         &[1, 2, 1, 3],
         &[1, 4, 6, 0],
         &[4, 3, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2],
         &[5, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
+        &[6, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
     ];
     let mut config = Config::default();
     for (level, _) in golden.iter().enumerate() {

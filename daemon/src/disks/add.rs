@@ -8,8 +8,8 @@ use crate::settings::{DiskSetting, Settings, add_disk, remove_disk};
 use cluster::config::{Applied, Command, Config};
 use cluster::shell::identity;
 use cluster::{DiskId, NodeId};
+use mirror::OpenDisk;
 use mirror::format::Label;
-use mirror::{MirrorOptions, OpenDisk};
 use node::Device;
 use node::failure::{Context, Failure, Outcome};
 use std::path::{Path, PathBuf};
@@ -98,7 +98,7 @@ impl Commands {
         let (path, blocks, size) = (disk.path.clone(), disk.data_blocks(), disk.size());
         let name = path.display().to_string();
         self.node.disk_forgotten(&name);
-        let options = MirrorOptions { silence_max: settings.disk_timeout(), ..MirrorOptions::default() };
+        let options = settings.mirror_options();
         let added = async {
             let disk = OpenDisk::open(disk.keep(), config.cluster, options).await.context(what)?;
             self.node.add_device(Device { name, uuid, blocks, disk }).await

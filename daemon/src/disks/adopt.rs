@@ -5,7 +5,7 @@ use super::{backing, labels};
 use crate::commands::Commands;
 use crate::settings::{Settings, add_disk, remove_disk};
 use cluster::config::{Applied, Command, Config};
-use mirror::{FileDevice, MirrorOptions, OpenDisk};
+use mirror::{FileDevice, OpenDisk};
 use node::Device;
 use node::admin::How;
 use node::failure::{Context, Failure, Outcome};
@@ -45,7 +45,7 @@ impl Commands {
         }
         // The disk must be open before the cluster relies on it.
         let settings = Settings::load(&self.config)?;
-        let options = MirrorOptions { silence_max: settings.disk_timeout(), ..MirrorOptions::default() };
+        let options = settings.mirror_options();
         let device = FileDevice::open(path).context(what)?;
         let disk = OpenDisk::open(Arc::new(device), config.cluster, options).await.context(what)?;
         let mut labels = Labels::load(&settings.state_dir);

@@ -80,7 +80,7 @@ pub(crate) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wa
     {
         tracing::warn!("pulsard will not find its disks if their device names change: {e}");
     }
-    let options = MirrorOptions { silence_max: settings.disk_timeout(), ..MirrorOptions::default() };
+    let options = settings.mirror_options();
     // The logs are replayed in parallel, because a hard disk may take a minute for its log.
     let replays: Vec<_> =
         found.into_iter().map(|disk| (disk.name.clone(), tokio::spawn(replay(disk, cluster, options)))).collect();

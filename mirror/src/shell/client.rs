@@ -8,8 +8,9 @@
 
 use crate::api::{BlockRead, Kind, MirrorError, Mirrors, Ownership, RegionFree, Space, Tag, Version, WriteGroup};
 use crate::client::{ClientCore, FIRST_COUNTER, Facts, Output, Target};
+use crate::digests::digests;
 use crate::events::{MirrorEvent, show};
-use crate::format::{Checksum, block_checksum, digest};
+use crate::format::{Checksum, Digest, seal};
 use crate::message::{Damage, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode, Writer};
 use crate::replica::counter;
 use crate::shell::backlog::Backlog;
@@ -35,6 +36,8 @@ const RETRY: Duration = Duration::from_millis(20);
 const NEWER_TRIES: u32 = 50;
 /// Number of pieces of one read that are fetched in parallel.
 const READ_PARALLEL: usize = 8;
+/// A group with this many blocks gets its digests in a task of its own, so that one caller can keep several processors busy.
+const HASH_ASIDE_MIN: usize = 64;
 
 #[derive(Default)]
 struct Outbox {
@@ -425,7 +428,7 @@ impl Client {
                 all_answered = false;
                 continue;
             }
-            let mut parts = parts.into_iter();
+            let mut parts = with_digests(parts);
             let mut rest = Vec::new();
             for ((i, index), found) in std::mem::take(&mut wanted).into_iter().zip(found) {
                 match check_found(mirror, index, found, &mut parts) {
@@ -648,6 +651,16 @@ impl Client {
     }
 }
 
+fn digests_of(blocks: &[Bytes]) -> Vec<Digest> {
+    digests(&Vec::from_iter(blocks.iter().map(|block| &block[..])))
+}
+
+/// Prepares the contents in a reply for `check_found`.
+pub(crate) fn with_digests(parts: Vec<Bytes>) -> impl Iterator<Item = (Bytes, Digest)> {
+    let digests = digests_of(&parts);
+    parts.into_iter().zip(digests)
+}
+
 /// Checks a block that was read, and returns it. Also returns its checksum and whether it has contents, unless the block
 /// was never written.
 #[allow(clippy::type_complexity, reason = "one private use")]
@@ -655,17 +668,17 @@ pub(crate) fn check_found(
     mirror: MirrorId,
     index: u32,
     found: Found,
-    parts: &mut impl Iterator<Item = Bytes>,
+    parts: &mut impl Iterator<Item = (Bytes, Digest)>,
 ) -> Result<(BlockRead, Option<(Checksum, bool)>), Damage> {
     match found {
         Found::Damaged(damage) => Err(damage),
         Found::Block { tag, version, has_data, checksum, .. } => {
             let damage = Damage { version, tag: Some(tag) };
-            let data = if has_data { Some(parts.next().ok_or(damage)?) } else { None };
+            let (data, digest) = has_data.then(|| parts.next().ok_or(damage)).transpose()?.unzip();
             if version == Version(0) {
                 return Ok((BlockRead { data: zeros(), tag: Tag::default(), version }, None));
             }
-            if block_checksum(mirror, index, version, &tag, data.as_deref()) != checksum {
+            if seal(mirror, index, version, &tag, digest.as_ref()) != checksum {
                 return Err(damage);
             }
             let data = match data {
@@ -719,14 +732,13 @@ pub(crate) fn facts(view: &View) -> Facts {
 }
 
 impl Mirrors for Client {
-    fn submit(&self, mirror: MirrorId, group: WriteGroup) -> BoxFuture<'static, Result<Version, MirrorError>> {
+    fn submit(&self, mirror: MirrorId, mut group: WriteGroup) -> BoxFuture<'static, Result<Version, MirrorError>> {
         let bad = {
             let view = self.cluster.view().borrow().clone();
             let mut bad = None;
             for write in &group.writes {
-                let right =
-                    write.block.mirror == mirror && write.data.as_ref().is_none_or(|d| d.len() == BLOCK_SIZE && write.len == 1);
-                assert!(right, "a group's writes are whole blocks of one mirror");
+                let is_whole = write.data.as_ref().is_none_or(|data| data.len() == write.len as usize * BLOCK_SIZE);
+                assert!(is_whole && write.block.mirror == mirror, "a group's writes are whole blocks of one mirror");
                 let last = BlockNo::new(mirror, write.block.index.saturating_add(write.len - 1));
                 if let Err(e) = Self::check_block(&view, last) {
                     bad = Some(e);
@@ -742,9 +754,17 @@ impl Mirrors for Client {
             return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
         }
         let running = meters::WRITE.begin();
-        meters::WRITE.moved(group.writes.iter().filter_map(|w| w.data.as_ref()).map(Bytes::len).sum());
-        // Digests are computed outside the lock, because they are the only expensive step of a write.
-        let digests = group.writes.iter().map(|w| w.data.as_ref().map(|d| digest(d))).collect();
+        // Each block has a checksum of its own.
+        for write in std::mem::take(&mut group.writes) {
+            match write.data {
+                Some(_) if write.len > 1 => group.writes.extend(write.singles()),
+                _ => group.writes.push(write),
+            }
+        }
+        let contents: Vec<Bytes> = group.writes.iter().filter_map(|write| write.data.clone()).collect();
+        meters::WRITE.moved(contents.len() * BLOCK_SIZE);
+        let digests = (contents.len() < HASH_ASIDE_MIN).then(|| digests_of(&contents));
+        let is_hashed = digests.is_some();
         let (tx, rx) = oneshot::channel();
         let ticket = {
             let mut tickets = self.tickets.lock();
@@ -760,6 +780,16 @@ impl Mirrors for Client {
         });
         if !lease {
             self.wake.notify_one();
+        }
+        if !is_hashed {
+            let client = self.weak.clone();
+            tokio::spawn(async move {
+                let digests = digests_of(&contents);
+                let Some(client) = client.upgrade() else { return };
+                client.core.lock().hashed(mirror, ticket, digests);
+                client.pump(mirror);
+                client.wake.notify_one();
+            });
         }
         Box::pin(async move {
             let _running = running;
@@ -835,6 +865,31 @@ impl Mirrors for Client {
                 _ => None,
             };
             client.ask_any(mirror, || Request::Space { mirror }, accept).await
+        })
+    }
+
+    fn free_counts(&self, mirrors: Vec<MirrorId>) -> BoxFuture<'_, Option<Vec<(MirrorId, u64)>>> {
+        Box::pin(async move {
+            let view = self.ready().await.ok().filter(|view| view.config.level >= Level::SHORTCUTS)?;
+            let mut by_node: BTreeMap<NodeId, Vec<(MirrorId, DiskId)>> = BTreeMap::new();
+            for mirror in mirrors {
+                let source = *self.sources(&view, mirror, 0).first()?;
+                by_node.entry(source.node).or_default().push((mirror, source.disk));
+            }
+            let ask = |(node, copies): (&NodeId, &Vec<_>)| -> BoxFuture<'_, _> {
+                Box::pin(self.ask(view.epoch(), *node, DiskId(0), Request::CountFree(copies.clone())))
+            };
+            let asked: Vec<_> = by_node.iter().map(ask).collect();
+            let mut all = Vec::new();
+            for (reply, copies) in parallel(usize::MAX, asked).await.into_iter().zip(by_node.into_values()) {
+                match reply? {
+                    (Reply::Counts(counts), _) if counts.len() == copies.len() => {
+                        all.extend(copies.into_iter().map(|(mirror, _)| mirror).zip(counts));
+                    }
+                    _ => return None,
+                }
+            }
+            Some(all)
         })
     }
 

@@ -12,12 +12,12 @@ use crate::api::BlockDevice;
 use crate::shell::meters::disks as meters;
 use crate::shell::patient::is_no_room;
 use bytes::Bytes;
+use cluster::buffer::Buffer;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use nix::unistd::{Whence, lseek};
-use std::cell::Cell;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Seek, Write};
+use std::io::{self, IoSlice, Seek};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,48 +25,22 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 
-/// Maximum number of reads in flight.
-const READERS: usize = 4;
+/// Maximum number of small reads in flight.
+const READERS: usize = 16;
+/// The same for large reads. More would overtake each other, and a hard disk would seek between them.
+const STREAMERS: usize = 2;
+/// A read of this many blocks counts as large.
+const STREAM_BLOCKS: usize = 64;
 /// Maximum number of writes and flushes in flight. `disk` never needs more, so none waits here for others.
 const WRITERS: usize = 10;
 /// Indices into `FileDevice::lanes`.
 const READ: usize = 0;
-const WRITE: usize = 1;
+const STREAM: usize = 1;
+const WRITE: usize = 2;
+/// Maximum number of parts in one system call (`IOV_MAX`).
+const SLICES_MAX: usize = 1024;
 /// Maximum time that dropping a device waits for calls in flight. A disk that hangs must not block its owner.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// Memory aligned for direct I/O.
-#[derive(Clone, Copy)]
-#[repr(C, align(4096))]
-struct Page([u8; BLOCK_SIZE]);
-
-struct Aligned(Vec<Page>);
-
-impl Aligned {
-    fn zeroed(blocks: usize) -> Aligned {
-        Aligned(vec![Page([0; BLOCK_SIZE]); blocks])
-    }
-
-    fn bytes_mut(&mut self) -> &mut [u8] {
-        // SAFETY: `Page` is exactly BLOCK_SIZE plain bytes without padding. So the pages are one run of initialised
-        // bytes, borrowed as long as `self` is.
-        unsafe { std::slice::from_raw_parts_mut(self.0.as_mut_ptr().cast::<u8>(), self.0.len() * BLOCK_SIZE) }
-    }
-}
-
-impl AsRef<[u8]> for Aligned {
-    fn as_ref(&self) -> &[u8] {
-        // SAFETY: as in `bytes_mut`.
-        unsafe { std::slice::from_raw_parts(self.0.as_ptr().cast::<u8>(), self.0.len() * BLOCK_SIZE) }
-    }
-}
-
-/// Maximum size of a buffer that a thread keeps for its next write.
-const SPARE_BYTES_MAX: usize = 1 << 20;
-
-thread_local! {
-    static SPARE: Cell<Option<Aligned>> = const { Cell::new(None) };
-}
 
 type Job = Box<dyn FnOnce(&File) + Send>;
 
@@ -105,8 +79,8 @@ pub struct FileDevice {
     blocks: u64,
     direct: bool,
     sector_bytes: Option<usize>,
-    /// One lane for reads, and one for writes and flushes. `None` only while the device is being dropped.
-    lanes: Option<[Lane; 2]>,
+    /// Two lanes for reads, and one for writes and flushes. `None` only while the device is being dropped.
+    lanes: Option<[Lane; 3]>,
     /// Whether a flush has failed permanently. The kernel reports a loss only once, so every later flush must report it again.
     has_lost: Arc<AtomicBool>,
     /// Disconnected once all threads have closed the file.
@@ -183,7 +157,11 @@ impl FileDevice {
         let sector_bytes = storage::sector_bytes(&file);
         let file = Arc::new(file);
         let (open, closed) = mpsc::channel::<()>();
-        let lanes = [Lane::start("disk-read", READERS, &file, &open)?, Lane::start("disk-write", WRITERS, &file, &open)?];
+        let lanes = [
+            Lane::start("disk-read", READERS, &file, &open)?,
+            Lane::start("disk-stream", STREAMERS, &file, &open)?,
+            Lane::start("disk-write", WRITERS, &file, &open)?,
+        ];
         let blocks = bytes / BLOCK_SIZE as u64;
         let closed = Mutex::new(closed);
         Ok(FileDevice {
@@ -242,16 +220,15 @@ impl FileDevice {
             }
             let _running = meters::WRITE.begin();
             meters::WRITE.moved(length);
-            // Direct I/O needs aligned memory, and blocks from the network are not aligned. So they are copied here once.
-            let mut pages = SPARE
-                .take()
-                .filter(|spare| spare.as_ref().len() >= length)
-                .unwrap_or_else(|| Aligned::zeroed(length / BLOCK_SIZE));
-            let mut to = pages.bytes_mut();
-            parts.iter().try_for_each(|part| to.write_all(part))?;
-            let written = file.write_all_at(&pages.as_ref()[..length], offset?);
-            SPARE.set((length <= SPARE_BYTES_MAX).then_some(pages));
-            written
+            // Direct I/O needs aligned memory, and only the buffers of streams are aligned.
+            if parts.len() <= SLICES_MAX
+                && parts.iter().all(|part| part.as_ptr().addr().is_multiple_of(BLOCK_SIZE))
+                && length > BLOCK_SIZE
+            {
+                write_parts(file, &parts, offset?)
+            } else {
+                file.write_all_at(&Buffer::joined(&parts), offset?)
+            }
         }
     }
 
@@ -290,6 +267,23 @@ impl Drop for FileDevice {
     }
 }
 
+fn write_parts(file: &File, parts: &[Bytes], mut offset: u64) -> io::Result<()> {
+    let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        match nix::sys::uio::pwritev(file, rest, offset.cast_signed()) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) => {
+                IoSlice::advance_slices(&mut rest, written);
+                offset += written as u64;
+            }
+            Err(nix::errno::Errno::EINTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
 fn in_use(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, format!("{} is in use (mounted, or opened by another program)", path.display()))
 }
@@ -318,8 +312,7 @@ fn zero_quickly(file: &File, offset: i64, length: i64) -> io::Result<bool> {
 
 /// Whether direct reads work. Some file systems accept the flag, but refuse the read.
 fn works(file: &File) -> bool {
-    let mut page = Aligned::zeroed(1);
-    file.read_at(page.bytes_mut(), 0).is_ok()
+    file.read_at(&mut Buffer::dirty(BLOCK_SIZE), 0).is_ok()
 }
 
 impl BlockDevice for FileDevice {
@@ -332,12 +325,12 @@ impl BlockDevice for FileDevice {
             Ok(offset) => offset,
             Err(e) => return Box::pin(std::future::ready(Err(e))),
         };
-        self.run(READ, move |file| {
+        self.run(if count >= STREAM_BLOCKS { STREAM } else { READ }, move |file| {
             let _running = meters::READ.begin();
             meters::READ.moved(count * BLOCK_SIZE);
-            let mut pages = Aligned::zeroed(count);
-            file.read_exact_at(pages.bytes_mut(), offset)?;
-            Ok(Bytes::from_owner(pages))
+            let mut buffer = Buffer::dirty(count * BLOCK_SIZE);
+            file.read_exact_at(&mut buffer, offset)?;
+            Ok(buffer.freeze())
         })
     }
 

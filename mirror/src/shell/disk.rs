@@ -11,16 +11,15 @@
 //!   are written only under `labelling`.
 
 mod discards;
+mod reads;
 
 use crate::api::BlockDevice;
 use crate::events::DiskErrors;
-use crate::format::{
-    Addr, Digest, Label, OpenError, TAG_BYTES, TagEntry, digest, first_in_tag_block, tag_block_of, tag_bytes_of, upgrade_labels,
-};
+use crate::format::{Addr, Label, OpenError, TagEntry, first_in_tag_block, upgrade_labels};
 use crate::log::{BATCH_BLOCKS_MAX, RecordKind};
 use crate::message::{Damage, WriteHead, WriteMode, Writer};
-use crate::replica::{Checkpoint, DiskCore, Incoming, Lookup, has_lost};
-use crate::shell::open::{Expected, open_core, read_scattered};
+use crate::replica::{Checkpoint, DiskCore, Incoming, has_lost};
+use crate::shell::open::{Expected, open_core};
 use crate::shell::patient::{Condition, PatientDevice, is_no_room};
 use crate::shell::tasks::{Tasks, parallel};
 use bytes::Bytes;
@@ -36,8 +35,6 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 
 /// Maximum number of blocks in one read or write of the device.
 const RUN_BLOCKS_MAX: usize = 256;
-/// Number of parallel reads for one request.
-const READ_PARALLEL: usize = 8;
 /// Number of parallel writes that send fresh contents home, before the log records them.
 const FRESH_PARALLEL: usize = 4;
 /// Number of parallel writes of a checkpoint.
@@ -120,6 +117,8 @@ pub(crate) struct Disk {
     checkpointing: tokio::sync::Mutex<()>,
     /// Held from the creation of a label until it is written.
     labelling: Arc<tokio::sync::Mutex<()>>,
+    /// Held while a stream's tags are read ahead.
+    reading_ahead: tokio::sync::Mutex<()>,
     pub questions: Semaphore,
     /// Whether the disk has dropped out, and must not return yet.
     pub is_held_out: AtomicBool,
@@ -151,6 +150,9 @@ impl Disk {
             if core.is_doubtful {
                 doubt(&**device, &mut core).await?;
             }
+            if core.has_torn_record {
+                device.write_and_flush(core.geometry.log_start + core.log().head().pos, vec![vec![0; BLOCK_SIZE].into()]).await?;
+            }
             Ok::<_, OpenError>(core)
         };
         let mut condition = device.condition();
@@ -176,6 +178,7 @@ impl Disk {
             on_news,
             checkpointing: tokio::sync::Mutex::new(()),
             labelling: Arc::default(),
+            reading_ahead: tokio::sync::Mutex::new(()),
             questions: Semaphore::new(QUESTIONS_MAX),
             is_held_out: AtomicBool::new(false),
             discards: watch::Sender::new(Vec::new()),
@@ -452,6 +455,7 @@ impl Disk {
 
     async fn log_writes(&self, writes: Vec<Incoming>) -> io::Result<()> {
         self.after_discards(&writes).await;
+        let is_stream = writes.iter().any(|write| write.head.fresh_data && write.head.slots.len() >= reads::STREAM_BLOCKS);
         let mut writes = Some(writes);
         let plan = loop {
             let missing = {
@@ -462,7 +466,7 @@ impl Disk {
                 }
                 missing
             };
-            self.load_tags(missing).await;
+            self.load_tags_for(is_stream, missing).await;
             if self.is_faulted() {
                 return Err(io::Error::other("the disk has failed"));
             }
@@ -473,7 +477,9 @@ impl Disk {
             let start = self.with(|c| c.geometry.data_start);
             let writes = runs(start, home).map(|(at, run)| -> BoxFuture<'_, _> { Box::pin(self.device.write_now(at, run)) });
             parallel(FRESH_PARALLEL, writes.collect()).await.into_iter().collect::<io::Result<()>>()?;
-            self.device.flush().await?;
+            if !plan.is_hasty {
+                self.device.flush().await?;
+            }
         }
         let (start, blocks) = self.with(|c| (c.geometry.log_start, c.geometry.log_blocks));
         let mut first = Vec::new();
@@ -584,6 +590,11 @@ impl Disk {
             || self.relabel(move |core| core.label_with(|label| label.newest = label.newest.max(mirror))).await
     }
 
+    /// Lets the disk use a feature of its format. Returns false if the disk has failed.
+    pub(crate) async fn note_feature(self: &Arc<Self>, feature: u64) -> bool {
+        self.relabel(move |core| core.label_with(|label| label.features |= feature)).await
+    }
+
     async fn relabel(self: &Arc<Self>, next: impl FnOnce(&mut DiskCore) -> Option<Label> + Send + 'static) -> bool {
         let disk = Arc::clone(self);
         // This runs in a task of its own, because the caller may stop waiting. The result of a flush that is in flight
@@ -625,237 +636,6 @@ impl Disk {
         drop(queue);
         self.checkpoint.notify_one();
         self.wake.notify_one();
-    }
-
-    // --- reading ---
-
-    /// Reads one block. If the read fails, tests whether only this sector is bad or the whole disk has dropped out, and
-    /// reads again. A disk that fails the test is faulted, so the caller must check for that.
-    async fn read_one(&self, at: u64) -> io::Result<Bytes> {
-        if let Ok(data) = self.device.read(at, 1).await {
-            return Ok(data);
-        }
-        if let Err(e) = self.try_out().await {
-            self.fault(&e);
-        }
-        self.device.read(at, 1).await
-    }
-
-    /// Tests the disk: writes the current label over the older copy, and reads it.
-    async fn try_out(&self) -> io::Result<()> {
-        let labelling = Arc::clone(&self.labelling).lock_owned().await;
-        let (device, label) = (Arc::clone(&self.device), self.with(|c| c.label().clone()));
-        // This runs in a task of its own, as in `relabel`.
-        let tried = tokio::spawn(async move {
-            let _labelling = labelling;
-            let at = (label.generation + 1) % 2;
-            device.write(at, vec![label.encode()]).await?;
-            device.flush().await?;
-            device.read(at, 1).await.map(drop)
-        });
-        tried.await.unwrap_or_else(|e| Err(io::Error::other(e)))
-    }
-
-    /// Loads tag blocks. If a tag block cannot be read, all its tags count as damaged.
-    async fn load_tags(&self, blocks: BTreeSet<u32>) {
-        let (start, generation) = self.with(|c| (c.geometry.tags_start, c.generation()));
-        let list: Vec<u32> = blocks.into_iter().collect();
-        let read = read_scattered(&*self.device, start, &list, |at| Box::pin(self.read_one(at))).await;
-        if self.is_faulted() {
-            return;
-        }
-        let lost = {
-            let mut core = self.core.lock();
-            for (block, read) in read {
-                if let Ok(tags) = &read
-                    && !core.has_tags(block)
-                    && core.generation() == generation
-                {
-                    // Sweeps skip regions that the bitmap calls empty, so they would not find this error.
-                    core.mend_bitmap(first_in_tag_block(block), tags);
-                }
-                core.install_tags(block, read, generation);
-            }
-            core.take_tags_lost()
-        };
-        self.tell_tags_lost(lost);
-    }
-
-    /// Reads data blocks, in order.
-    pub(crate) async fn read(&self, addrs: &[Addr]) -> Result<Vec<Got>, Faulted> {
-        let mut got: Vec<Option<Got>> = vec![None; addrs.len()];
-        loop {
-            if self.is_faulted() {
-                return Err(Faulted);
-            }
-            let mut missing = BTreeSet::new();
-            let mut home: Vec<(usize, Addr, TagEntry)> = Vec::new();
-            let start = {
-                let mut core = self.core.lock();
-                for (i, addr) in addrs.iter().enumerate() {
-                    if got[i].is_some() {
-                        continue;
-                    }
-                    match core.lookup(*addr) {
-                        Lookup::NeedTags(block) => {
-                            missing.insert(block);
-                        }
-                        Lookup::Damaged(damage) => got[i] = Some(Got::Damaged(damage)),
-                        Lookup::Entry(entry, Some(data)) => got[i] = Some(Got::Block(entry, Some(data))),
-                        Lookup::Entry(entry, None) if entry.has_data => home.push((i, *addr, entry)),
-                        Lookup::Entry(entry, None) => got[i] = Some(Got::Block(entry, None)),
-                    }
-                }
-                core.geometry.data_start
-            };
-            if !missing.is_empty() {
-                self.load_tags(missing).await;
-                continue;
-            }
-            if home.is_empty() {
-                break;
-            }
-            let contents = self.read_home(start, &home).await;
-            if self.is_faulted() {
-                return Err(Faulted);
-            }
-            let mut core = self.core.lock();
-            for ((i, addr, entry), data) in home.into_iter().zip(contents) {
-                // If the block was overwritten in the meantime, the data may mix both versions. The loop then reads it again.
-                if core.lookup(addr) == Lookup::Entry(entry, None) {
-                    got[i] = Some(data.map_or(Got::Damaged(Damage::of(&entry)), |d| Got::Block(entry, Some(d))));
-                }
-            }
-            if got.iter().all(Option::is_some) {
-                break;
-            }
-        }
-        self.with(DiskCore::evict_tags);
-        Ok(got.into_iter().flatten().collect())
-    }
-
-    /// Returns those of the blocks whose tags do not name the given owners, each with whether its tag is intact. The tags stay in
-    /// memory for the write that follows.
-    pub(crate) async fn not_owned(&self, mut blocks: Vec<(Addr, u64)>) -> Result<Vec<(Addr, bool)>, Faulted> {
-        let mut others = Vec::new();
-        while !self.is_faulted() {
-            self.with(|core| {
-                blocks.retain(|(addr, owner)| {
-                    let Some(tag) = core.tag_block(tag_block_of(*addr)).map(|tags| &tags[tag_bytes_of(*addr)]) else {
-                        return true;
-                    };
-                    if !TagEntry::names(tag, *owner) {
-                        others.push((*addr, core.entry_from(tag, *addr).is_some()));
-                    }
-                    false
-                });
-            });
-            if blocks.is_empty() {
-                self.with(DiskCore::evict_tags);
-                return Ok(others);
-            }
-            self.load_tags(blocks.iter().map(|(addr, _)| tag_block_of(*addr)).collect()).await;
-        }
-        Err(Faulted)
-    }
-
-    /// Returns a digest of the data at a block's home, whatever its tag says. The outer `None` means that the
-    /// home cannot be read, the inner one that the block is free.
-    pub(crate) async fn contents(&self, addr: Addr) -> Result<Option<Option<Digest>>, Faulted> {
-        let (start, allocated) = self.with(|c| (c.geometry.data_start, c.is_allocated(addr)));
-        if !allocated {
-            return Ok(Some(None));
-        }
-        let data = self.read_one(start + addr).await;
-        if self.is_faulted() { Err(Faulted) } else { Ok(data.ok().map(|data| Some(digest(&data)))) }
-    }
-
-    /// Reads contents from their homes. `None` stands for blocks that the device cannot read.
-    async fn read_home(&self, start: u64, blocks: &[(usize, Addr, TagEntry)]) -> Vec<Option<Bytes>> {
-        let mut runs: Vec<(Addr, usize)> = Vec::new();
-        for (_, addr, _) in blocks {
-            match runs.last_mut() {
-                Some((first, len)) if *first + *len as u64 == *addr && *len < RUN_BLOCKS_MAX => *len += 1,
-                _ => runs.push((*addr, 1)),
-            }
-        }
-        let reads: Vec<BoxFuture<'_, Vec<Option<Bytes>>>> = runs
-            .into_iter()
-            .map(|(first, len)| -> BoxFuture<'_, Vec<Option<Bytes>>> {
-                Box::pin(async move {
-                    let at = start + first;
-                    match self.device.read(at, len).await {
-                        Ok(all) if all.len() == len * BLOCK_SIZE => {
-                            (0..len).map(|i| Some(all.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE))).collect()
-                        }
-                        _ => {
-                            // Read the blocks one by one, so that a bad sector does not hide its neighbours.
-                            let mut each = Vec::with_capacity(len);
-                            for i in 0..len as u64 {
-                                let one = self.read_one(at + i).await.ok();
-                                each.push(one.filter(|b| b.len() == BLOCK_SIZE));
-                            }
-                            each
-                        }
-                    }
-                })
-            })
-            .collect();
-        parallel(READ_PARALLEL, reads).await.into_iter().flatten().collect()
-    }
-
-    /// Returns the tag entries of consecutive data blocks; `None` for damaged ones. Bypasses the cache.
-    pub(crate) async fn tags(&self, first: Addr, count: u32) -> Result<Vec<Option<TagEntry>>, Faulted> {
-        let mut out = Vec::with_capacity(count as usize);
-        let mut at = first;
-        let end = first.saturating_add(count.into());
-        while at < end {
-            let block = tag_block_of(at);
-            let blocks = (tag_block_of(end - 1) - block + 1).min(RUN_BLOCKS_MAX as u32);
-            let bytes = self.tag_run(block, blocks).await?;
-            let core = self.core.lock();
-            while at < end && tag_block_of(at) < block + blocks {
-                let offset = (at - first_in_tag_block(block)) as usize * TAG_BYTES;
-                out.push(bytes.get(offset..offset + TAG_BYTES).and_then(|b| core.entry_from(b, at)));
-                at += 1;
-            }
-        }
-        Ok(out)
-    }
-
-    /// Returns the current contents of tag blocks: from memory if they are there, otherwise from the disk.
-    async fn tag_run(&self, block: u32, blocks: u32) -> Result<Vec<u8>, Faulted> {
-        loop {
-            if self.is_faulted() {
-                return Err(Faulted);
-            }
-            let (start, generation) = self.with(|c| (c.geometry.tags_start, c.generation()));
-            let all_here = self.with(|c| (block..block + blocks).all(|b| c.has_tags(b)));
-            let mut bytes = if all_here {
-                vec![0; blocks as usize * BLOCK_SIZE]
-            } else {
-                match self.device.read(start + u64::from(block), blocks as usize).await {
-                    Ok(bytes) => bytes.to_vec(),
-                    // Load the blocks one by one. Those that cannot be read count as damaged.
-                    Err(_) => {
-                        let missing = self.with(|c| (block..block + blocks).filter(|b| !c.has_tags(*b)).collect());
-                        self.load_tags(missing).await;
-                        continue;
-                    }
-                }
-            };
-            let mut core = self.core.lock();
-            if core.generation() != generation || (all_here && !(block..block + blocks).all(|b| core.has_tags(b))) {
-                continue;
-            }
-            for (b, to) in (block..block + blocks).zip(bytes.chunks_exact_mut(BLOCK_SIZE)) {
-                if let Some(from) = core.tag_block(b) {
-                    to.copy_from_slice(from);
-                }
-            }
-            core.mend_bitmap(first_in_tag_block(block), &bytes);
-            return Ok(bytes);
-        }
     }
 
     // --- uncertain groups ---

@@ -4,7 +4,7 @@
 
 use crate::api::{BlockDevice, Mirrors, Tag, Version};
 use crate::events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ScrubReport};
-use crate::format::{OpenError, TagEntry, hex};
+use crate::format::{FEATURE_ONE_FLUSH, OpenError, TagEntry, hex};
 use crate::message::{Reply, Wire, WriteHead, WriteMode, Writer};
 use crate::replica::DiskCore;
 use crate::shell::client::Client;
@@ -17,7 +17,7 @@ use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
 use crate::shell::tasks::Tasks;
 use crate::shell::{clear, full, recovery, resync, scrub};
-use cluster::config::MemberState;
+use cluster::config::{Level, MemberState};
 use cluster::{BlockNo, Channel, Cluster, DiskId, Epoch, Layer, Message, NodeId, Peer, Receiver, View};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -282,6 +282,13 @@ impl Mirror {
                         disk.note_epoch(view.epoch(), copies).await;
                     });
                 }
+                let (mut views, upgraded) = (self.cluster.view(), Arc::clone(&disk));
+                tasks.spawn(async move {
+                    // Until then, the node may go back to an older program.
+                    if views.wait_for(|view| view.config.level >= Level::SHORTCUTS).await.is_ok() {
+                        upgraded.note_feature(FEATURE_ONE_FLUSH).await;
+                    }
+                });
                 tasks.spawn(clear::check_free_space(Arc::clone(&self.client), id, Arc::clone(&disk)));
                 let (server, client) = (Arc::clone(&self.server), Arc::clone(&self.client));
                 tasks.spawn(async move {

@@ -140,17 +140,24 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
     let mut state = core.log().clone();
     loop {
         // Many records are replayed together, so that their tags can be read in disk order.
-        let (mut records, mut bytes) = (Vec::new(), 0);
-        while bytes < REPLAY_BYTES {
+        let (mut records, mut bytes, mut is_end) = (Vec::new(), 0, false);
+        loop {
             let head = state.head();
             let next = log.record(head.pos, state.free(), &uuid).await;
             let next = next.filter(|(r, chain, ..)| r.sequence == head.sequence && *chain == head.chain && core.fits(r));
             let next = match next {
-                Some((record, _, sum, payload)) if record.payload_is_right(&payload) => (record.blocks(), record, sum, payload),
-                // Replay the records before the damage first.
-                _ if !records.is_empty() => break,
+                Some((record, _, sum, payload)) if record.payload_is_right(&payload) => {
+                    // The last batch must stay together, for its check.
+                    if bytes >= REPLAY_BYTES && record.durable + 1 == record.sequence {
+                        break;
+                    }
+                    (record.blocks(), record, sum, payload)
+                }
                 damaged => {
-                    let Some(later) = later_record(&mut log, &state, &uuid).await else { break };
+                    let later = later_record(&mut log, &state, &uuid).await;
+                    is_end = later.is_none();
+                    // Replay the records before the damage first.
+                    let Some(later) = later.filter(|_| records.is_empty()) else { break };
                     core.is_doubtful = true;
                     let Some((record, _, sum, payload)) = damaged else {
                         tracing::error!(
@@ -172,18 +179,44 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
             bytes += BLOCK_SIZE + next.3.len();
             records.push(next);
         }
-        if records.is_empty() {
-            break;
+        if is_end && let Some(torn) = first_torn(device, &mut core, &Vec::from_iter(records.iter().map(|read| &read.1))).await {
+            records.truncate(torn);
+            core.has_torn_record = true;
         }
         load_tags(device, &mut core, records.iter().flat_map(|(_, record, ..)| tag_blocks(record)).collect()).await;
         for (blocks, record, sum, payload) in records {
             core.replay(&record, blocks, sum, &payload);
+        }
+        if is_end {
+            break;
         }
     }
     // A record that cannot be read may follow the apparent end of the log.
     let (end, blocks) = (core.log().head().pos, core.log().blocks());
     core.is_doubtful |= log.unreadable.iter().any(|pos| (pos + blocks - end) % blocks < LOOK_AHEAD);
     Ok(core)
+}
+
+/// Finds the first hasty record of the last batch whose contents have not reached their home.
+async fn first_torn(device: &dyn BlockDevice, core: &mut DiskCore, records: &[&Record]) -> Option<usize> {
+    let durable = records.last()?.durable;
+    for (at, record) in records.iter().enumerate().filter(|(_, record)| record.is_hasty && record.sequence > durable) {
+        let slots: Vec<&Slot> = record.direct().collect();
+        for run in slots.chunk_by(|a, b| a.index + 1 == b.index) {
+            let Ok(home) = device.read(core.geometry.data_start + run[0].addr(record.base), run.len()).await else {
+                // The batch may have been acknowledged.
+                core.is_doubtful = true;
+                return Some(at);
+            };
+            let is_right = |(slot, data): (&&Slot, &[u8])| {
+                block_checksum(record.mirror, slot.index, slot.version, &slot.tag, Some(data)) == slot.checksum
+            };
+            if !run.iter().zip(home.chunks(BLOCK_SIZE)).all(is_right) {
+                return Some(at);
+            }
+        }
+    }
+    None
 }
 
 /// Passes the records of a replayed log to `each`, with their places on the disk.

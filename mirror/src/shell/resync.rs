@@ -17,7 +17,7 @@ use crate::format::{block_checksum, digest};
 use crate::log::RecordKind;
 use crate::message::{Change, Damage, Found, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode, Writer};
 use crate::replica::{Incoming, counter};
-use crate::shell::client::{Client, check_found, sources};
+use crate::shell::client::{Client, check_found, sources, with_digests};
 use crate::shell::disk::{Got, Outcome};
 use crate::shell::pace::Pace;
 use crate::shell::progress::{Attempt, Job};
@@ -272,7 +272,7 @@ async fn fetch(client: &Client, view: &View, mirror: MirrorId, copy: &Copy, bloc
             all_answered = false;
             continue;
         };
-        let mut parts = parts.into_iter();
+        let mut parts = with_digests(parts);
         let (mut slots, mut data, mut rest) = (Vec::new(), Vec::new(), Vec::new());
         for (index, found) in std::mem::take(&mut wanted).into_iter().zip(found) {
             if let Found::Block { uncertain: true, version, has_data, .. } = found {

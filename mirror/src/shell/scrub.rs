@@ -7,7 +7,7 @@ use crate::events::{MirrorEvent, ScrubReport};
 use crate::format::{Checksum, TAGS_PER_BLOCK};
 use crate::message::{Damage, Found, READ_BLOCKS_MAX, Reply, Request};
 use crate::replica::counter;
-use crate::shell::client::{Client, Source, check_found, sources};
+use crate::shell::client::{Client, Source, check_found, sources, with_digests};
 use crate::shell::pace::Pace;
 use cluster::config::MemberState;
 use cluster::{BlockNo, DiskId, MirrorId, View};
@@ -111,7 +111,7 @@ pub(crate) async fn stretch(client: &Client, mirror: MirrorId, mut blocks: Vec<u
             else {
                 continue;
             };
-            let mut parts = parts.into_iter();
+            let mut parts = with_digests(parts);
             for (i, found) in found.into_iter().enumerate() {
                 uncertain[i] |= matches!(found, Found::Block { uncertain: true, .. });
                 answers[i].push((*source, check_found(mirror, blocks[i], found, &mut parts)));

@@ -455,6 +455,13 @@ impl Server {
                 let free = copy.disk.with(|c| c.bitmap.free_counts(copy.base, copy.blocks));
                 Reply::Space(Space::of(copy.blocks, free))
             }
+            Request::CountFree(copies) => {
+                let count = |(mirror, disk)| {
+                    let copy = self.state.lock().copy(mirror, disk).filter(|copy| !copy.disk.is_faulted())?;
+                    Some(copy.disk.with(|c| c.bitmap.free_counts(copy.base, copy.blocks)).into_iter().map(u64::from).sum::<u64>())
+                };
+                Reply::Counts(copies.into_iter().map(count).collect::<Option<_>>().ok_or(Reply::Refused)?)
+            }
             Request::Uncertain { mirror, after } => {
                 let copy = copy(mirror)?;
                 // Writes that were accepted in older epochs must be durable or refused before they are reported.

@@ -59,7 +59,7 @@ impl Writer {
         self.submitted += 1;
         let write = BlockWrite { block: BlockNo::new(M, self.submitted), len: 1, tag: Tag::default(), data: None };
         let group = WriteGroup { writes: vec![write], fresh_data: false };
-        self.step(|core, out| core.submit(M, group, vec![None], 0, out))
+        self.step(|core, out| core.submit(M, group, Some(Vec::new()), 0, out))
     }
 
     /// Learns that a copy has a group, or that the message or its reply was lost.
@@ -186,6 +186,7 @@ pub fn recover(copies: &mut [Copy], epoch: Epoch) {
 fn empty() -> DiskCore {
     let geometry = Geometry::for_disk(DISK_BLOCKS_MIN).expect("it has the smallest size");
     let label = Label {
+        features: 0,
         cluster: [1; 16],
         uuid: [2; 16],
         generation: 1,

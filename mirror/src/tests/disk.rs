@@ -1,7 +1,7 @@
 //! Tests of one disk alone: the log wraps repeatedly, and the power fails at any moment.
 
 use super::*;
-use crate::format::{OpenError, block_checksum};
+use crate::format::{FEATURE_ONE_FLUSH, OpenError, block_checksum};
 use crate::log::RecordKind;
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use crate::replica::Incoming;
@@ -66,9 +66,17 @@ async fn contents(disk: &Disk, blocks: u32) -> BTreeMap<u32, u64> {
     out
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Haste {
+    Never,
+    Allowed,
+    /// A planted bug: a replay does not check the contents at home.
+    Hidden,
+}
+
 /// Writes until the power fails, several times over. Each time, the disk must hold a prefix of the writes that
 /// includes everything acknowledged.
-async fn lives(seed: u64, blocks: u32, lives: u32) -> u64 {
+async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
     let device = new_disk(seed).await;
     let mut rng = Rng::new(seed);
     let mut base: BTreeMap<u32, u64> = (0..blocks).map(|i| (i, 0)).collect();
@@ -76,6 +84,8 @@ async fn lives(seed: u64, blocks: u32, lives: u32) -> u64 {
     let mut logged = 0;
     for _ in 0..lives {
         let (disk, tasks) = open(&device).await;
+        assert!(haste == Haste::Never || disk.note_feature(FEATURE_ONE_FLUSH).await);
+        disk.with(|core| core.hides_haste = haste == Haste::Hidden);
         assert_eq!(contents(&disk, blocks).await, base);
         let acked: Arc<Mutex<u64>> = Arc::new(Mutex::new(wseq));
         let mut sent: Vec<(u64, Vec<(u32, u64)>)> = Vec::new();
@@ -158,10 +168,71 @@ async fn lives(seed: u64, blocks: u32, lives: u32) -> u64 {
 async fn power_failures_keep_acknowledged_records() {
     let mut blocks = 0;
     for seed in 0..12 {
-        blocks += lives(seed, 300, 5).await;
+        blocks += lives(seed, 300, 5, Haste::Never).await;
     }
     // Each log has 4096 blocks.
     assert!(blocks > 12 * 4096, "the logs did not wrap: {blocks}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn single_flushes_keep_acknowledged_records() {
+    for seed in 0..16 {
+        // With few blocks, batches free and reuse their own fresh ones.
+        lives(seed, if seed % 2 == 0 { 60 } else { 1000 }, 5, Haste::Allowed).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unchecked_single_flush_is_noticed() {
+    for seed in 0..100 {
+        if tokio::spawn(lives(seed, 1000, 5, Haste::Hidden)).await.is_err() {
+            return;
+        }
+    }
+    panic!("no power failure has shown the planted bug");
+}
+
+async fn hasty_disk(seed: u64) -> (SimDisk, Arc<Disk>, Tasks) {
+    let device = new_disk(seed).await;
+    let (disk, tasks) = open(&device).await;
+    assert!(disk.note_feature(FEATURE_ONE_FLUSH).await);
+    (device, disk, tasks)
+}
+
+#[tokio::test(start_paused = true)]
+async fn fresh_data_needs_one_flush() {
+    let (device, disk, _tasks) = hasty_disk(1).await;
+    device.reset_counts();
+    disk.write_wait(incoming(1, 0, true, &Vec::from_iter((0..50).map(|index| (index, 7))))).await;
+    assert_eq!((device.counts().flushes, device.counts().bytes_written), (1, 51 * BLOCK_SIZE as u64));
+}
+
+/// The writer of a torn group is dead. Its successor brings the same contents, and the power fails before their record.
+#[tokio::test(start_paused = true)]
+async fn a_torn_record_never_revives() {
+    let (device, disk, tasks) = hasty_disk(2).await;
+    disk.write_wait(incoming(1, 0, true, &[(1, 7)])).await;
+    let home = disk.with(|core| core.geometry.data_start) + 101;
+    drop((disk, tasks));
+    let data = device.peek(home);
+    for found in [vec![0; BLOCK_SIZE].into(), data] {
+        device.poke(home, found);
+        let (disk, _tasks) = open(&device).await;
+        assert_eq!(contents(&disk, 2).await[&1], 0);
+    }
+}
+
+/// One batch writes a block and frees it. The next one reuses the block, and the power fails before its record.
+#[tokio::test(start_paused = true)]
+async fn a_reused_block_tears_no_record() {
+    let (device, disk, tasks) = hasty_disk(3).await;
+    for group in [incoming(1, 0, true, &[(1, 7), (2, 8)]), incoming(2, 0, false, &[(1, 0)])] {
+        assert!(disk.write(group, Box::new(|_| {})).is_ok());
+    }
+    assert!(disk.barrier().await);
+    device.poke(disk.with(|core| core.geometry.data_start) + 101, vec![0; BLOCK_SIZE].into());
+    drop((disk, tasks));
+    assert_eq!(contents(&open(&device).await.0, 3).await[&2], 8);
 }
 
 /// Writes batches one after the other, each with its own flush.

@@ -17,7 +17,7 @@ fn sends(world: &World, node: u32, groups: &[(u32, u64)]) -> Vec<Send> {
     let (mut core, mut out) = (ClientCore::default(), Vec::new());
     core.view(facts(&client.cluster.view().borrow()), &mut out);
     for (index, byte) in groups {
-        core.submit(M, group(vec![write(*index, *byte)]), vec![Some(digest(&block(*byte)))], 0, &mut out);
+        core.submit(M, group(vec![write(*index, *byte)]), Some(vec![digest(&block(*byte))]), 0, &mut out);
     }
     core.pump(M, true, &mut || client.server.clock.fetch_add(1, Ordering::AcqRel) + 1, &mut |_, _| true, &mut out);
     let send = |output| match output {

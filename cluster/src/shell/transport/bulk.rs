@@ -18,7 +18,7 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::sync::Weak;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, client, rustls};
 
@@ -26,6 +26,8 @@ use tokio_rustls::{TlsAcceptor, client, rustls};
 const BUFFER_BYTES: usize = 256 << 10;
 /// The maximum amount of data that waits in the kernel. More would only delay the next small message on a slow network.
 const UNSENT_BYTES: u32 = 256 << 10;
+/// TLS alone would make a system call for each record.
+const READ_BYTES: usize = 128 << 10;
 
 /// The sending end of a connection.
 pub(super) struct Bulk(Box<client::TlsStream<TcpStream>>);
@@ -84,7 +86,7 @@ impl Bulk {
 /// Serves a connection of a peer that sends data.
 pub(super) async fn serve(shared: Weak<Shared>, acceptor: TlsAcceptor, stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let stream = in_time(acceptor.accept(stream)).await?;
+    let stream = in_time(acceptor.accept(BufReader::with_capacity(READ_BYTES, stream))).await?;
     let connection = stream.get_ref().1;
     if connection.alpn_protocol() != Some(ALPN_MEMBER) {
         return Err(refused("the peer speaks another protocol"));

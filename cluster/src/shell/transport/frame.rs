@@ -16,6 +16,7 @@
 //! bytes each), the head, and the parts. All numbers are little-endian. Lengths are checked against [`MESSAGE_BYTES_MAX`]
 //! before anything is allocated.
 
+use crate::buffer::Buffer;
 use crate::ids::{Incarnation, NodeId};
 use crate::transport::{Channel, MESSAGE_BYTES_MAX, Message};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -29,6 +30,8 @@ const MAGIC: [u8; 4] = *b"PLSR";
 const HELLO_BYTES: usize = 28;
 /// The maximum number of parts of a message. The largest group has one part per block, and this leaves some room.
 const PARTS_MAX: usize = 4096;
+/// Parts of this many bytes get a buffer of their own, which the disks can write without a copy.
+const ALIGNED_BYTES_MIN: usize = 64 << 10;
 
 /// The start of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,17 +143,27 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
     if total > MESSAGE_BYTES_MAX {
         return Err(invalid("a message is too large"));
     }
-    let mut body = BytesMut::with_capacity(total);
-    while body.len() < total {
-        let left = total - body.len();
-        if stream.read_buf(&mut (&mut body).limit(left)).await? == 0 {
+    let (head, mut body) = if total - head_len >= ALIGNED_BYTES_MIN {
+        let (head, mut body) = (read_bytes(stream, head_len).await?, Buffer::dirty(total - head_len));
+        stream.read_exact(&mut body).await?;
+        (head, body.freeze())
+    } else {
+        let mut body = read_bytes(stream, total).await?;
+        (body.split_to(head_len), body)
+    };
+    let parts = lens.into_iter().map(|l| body.split_to(l)).collect();
+    Ok(Some(Message { head, parts }))
+}
+
+async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<Bytes> {
+    let mut bytes = BytesMut::with_capacity(length);
+    while bytes.len() < length {
+        let left = length - bytes.len();
+        if stream.read_buf(&mut (&mut bytes).limit(left)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
-    let mut body = body.freeze();
-    let head = body.split_to(head_len);
-    let parts = lens.into_iter().map(|l| body.split_to(l)).collect();
-    Ok(Some(Message { head, parts }))
+    Ok(bytes.freeze())
 }
 
 #[cfg(test)]
