@@ -6,7 +6,9 @@
 //!   master, and after a lost session to the same one. The re-assertion of held locks goes first on the same stream.
 //! - A search for a cycle of waiting owners visits each waiting request of this node once.
 //!
-//! Excludes: the decision on grants (`master`), waking the process that waits (the shell).
+//! Excludes: the decision on grants (`master`, or `loans`), waking the process that waits (the shell).
+
+mod loans;
 
 use super::message::{Chase, LockAnswer, LockMessage, LockOwner, LockRequest, LockTarget, Wait};
 use super::table::{HeldLock, LockKind, LockRange, LockTable};
@@ -60,6 +62,9 @@ pub struct LockClient {
     next_ticket: u64,
     /// Number of the last round of searches that began here.
     round: u64,
+    /// The targets that processes have used last.
+    habits: BTreeMap<LockTarget, loans::Habit>,
+    may_borrow: bool,
 }
 
 /// Instructions for the shell.
@@ -102,6 +107,7 @@ impl LockClient {
         }
         self.epoch = epoch;
         self.members = members;
+        self.habits.clear();
         self.answered.clear();
         // The new masters start their own searches for all requests that must wait there.
         self.pending.values_mut().for_each(|p| p.chased.clear());
@@ -128,6 +134,7 @@ impl LockClient {
     /// Drops all locks, because this node is not a member.
     pub fn lose(&mut self, out: &mut Vec<LockOutput>) {
         self.members.clear();
+        self.habits.clear();
         let lost: BTreeSet<ObjectId> = std::mem::take(&mut self.held).into_keys().map(|target| target.object).collect();
         if !lost.is_empty() {
             out.push(LockOutput::Lost(lost.into_iter().collect()));
@@ -169,6 +176,8 @@ impl LockClient {
         // Locks that are being given up are not asserted. So they are dropped here as well: by the time the master
         // refuses a partial downgrade, others may hold what was not asserted.
         self.held = self.relied_on();
+        // A re-assertion ends all loans.
+        self.habits.retain(|target, _| master_of(target.object) != master);
         let mut locks: Vec<(LockTarget, HeldLock<LockOwner>)> = self
             .held
             .iter()
@@ -231,10 +240,12 @@ impl LockClient {
             return ticket;
         }
         let p = Pending { target, owner, range, request, cancelling: false, deadlock: false, chased: BTreeSet::new() };
-        if !self.members.is_empty() {
-            out.push(self.request(master_of(target.object), ticket, &p, request));
+        if self.members.is_empty() {
+            self.pending.insert(ticket, p);
+        } else {
+            self.consider_loan(target, ticket, master_of, out);
+            self.decide_or_send(master_of(target.object), ticket, p, out);
         }
-        self.pending.insert(ticket, p);
         ticket
     }
 
@@ -264,6 +275,8 @@ impl LockClient {
                     self.cancel(ticket, master_of, out);
                 }
             }
+            LockMessage::Lent(loan) => self.lent(from, loan, out),
+            LockMessage::Recall(loan) if self.loan_of(loan.target) == Some(loan) => self.give_back(from, loan.target, out),
             _ => {}
         }
     }
@@ -288,7 +301,12 @@ impl LockClient {
     fn answer(&mut self, from: NodeId, ticket: u64, answer: LockAnswer, out: &mut Vec<LockOutput>) {
         self.answered.entry(from).or_default().push(ticket);
         // The second answer to a repeated request finds no pending request.
-        let Some(p) = self.pending.remove(&ticket) else { return };
+        if let Some(p) = self.pending.remove(&ticket) {
+            self.conclude(ticket, &p, answer, out);
+        }
+    }
+
+    fn conclude(&mut self, ticket: u64, p: &Pending, answer: LockAnswer, out: &mut Vec<LockOutput>) {
         let owner = self.owner(p.owner);
         match (&p.request, &answer) {
             (LockRequest::Lock { kind, pid, .. }, LockAnswer::Done) => {

@@ -4,10 +4,11 @@
 //! - In an epoch, nothing is granted before every member has re-asserted what it holds.
 //! - An incarnation that is not a member of the epoch neither holds locks nor waits for them.
 //! - A request waits only while it conflicts with a lock that is held. Waiting requests are checked in arrival order.
+//! - While a target is lent, only the borrower knows its locks. The requests of other nodes wait for the end of the loan.
 //!
 //! Excludes: the choice of masters (`Membership`), client state (`client`).
 
-use super::message::{Chase, LockAnswer, LockMessage, LockOwner, LockRequest, LockTarget, Wait};
+use super::message::{Chase, Loan, LockAnswer, LockMessage, LockOwner, LockRequest, LockTarget, Wait};
 use super::table::{HeldLock, LockKind, LockRange, LockTable};
 use cluster::{Epoch, Incarnation, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -31,6 +32,17 @@ struct Locked {
     waiters: VecDeque<Waiter>,
 }
 
+/// A request without its target: owner, ticket, range and action.
+type Asked = (LockOwner, u64, LockRange, LockRequest);
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Lent {
+    to: NodeId,
+    loan: Loan,
+    /// The requests of other nodes, in arrival order.
+    queue: Vec<Asked>,
+}
+
 /// A message that came too early: (sender, message).
 pub type Early = (NodeId, LockMessage);
 
@@ -46,6 +58,7 @@ pub struct LockMaster {
     /// after a later lock, it would remove that lock.
     answers: BTreeMap<(NodeId, u64), LockAnswer>,
     waiting: usize,
+    loans: BTreeMap<LockTarget, Lent>,
 }
 
 /// Messages that the shell must send: (receiver, message).
@@ -59,6 +72,7 @@ impl LockMaster {
         self.members = members;
         self.targets.clear();
         self.answers.clear();
+        self.loans.clear();
         self.waiting = 0;
     }
 
@@ -87,7 +101,7 @@ impl LockMaster {
             LockMessage::Reassert { epoch, incarnation, locks, pending, last } => {
                 if epoch == self.epoch && self.members.get(&from) == Some(&incarnation) {
                     self.answers.retain(|(node, ticket), _| *node != from || pending.binary_search(ticket).is_ok());
-                    self.reassert(from, incarnation, locks, last);
+                    self.reassert(from, locks, last, out);
                 }
                 None
             }
@@ -101,10 +115,17 @@ impl LockMaster {
                 for t in answered {
                     self.answers.remove(&(from, t));
                 }
-                if let Some(answer) = self.answers.get(&(from, ticket)).filter(|_| request != LockRequest::Cancel) {
-                    out.push((from, LockMessage::Answer { epoch: self.epoch, ticket, answer: answer.clone() }));
-                } else if range.start <= range.end {
-                    self.request(target, owner, ticket, range, request, out);
+                self.admit(target, (owner, ticket, range, request), out);
+                None
+            }
+            LockMessage::Borrow(loan) => {
+                self.lend(from, loan, out);
+                None
+            }
+            LockMessage::Return(loan, locks) => {
+                if self.loans.get(&loan.target).is_some_and(|lent| (lent.to, lent.loan) == (from, loan)) {
+                    locks.into_iter().for_each(|lock| self.restore(from, loan.target, lock));
+                    self.end_loan(loan.target, out);
                 }
                 None
             }
@@ -117,8 +138,40 @@ impl LockMaster {
             LockMessage::Answer { .. }
             | LockMessage::InTheWay { .. }
             | LockMessage::Circle { .. }
+            | LockMessage::Lent(_)
+            | LockMessage::Recall(_)
             | LockMessage::Again { .. } => None,
         }
+    }
+
+    fn admit(&mut self, target: LockTarget, asked: Asked, out: &mut LockSends) {
+        let (owner, ticket, range, request) = asked;
+        if let Some(answer) = self.answers.get(&(owner.node, ticket)).filter(|_| request != LockRequest::Cancel) {
+            return out.push((owner.node, LockMessage::Answer { epoch: self.epoch, ticket, answer: answer.clone() }));
+        }
+        match self.loans.get_mut(&target) {
+            None if range.start <= range.end => self.request(target, owner, ticket, range, request, out),
+            Some(lent) if lent.to != owner.node && !lent.queue.contains(&asked) => {
+                out.extend(lent.queue.is_empty().then_some((lent.to, LockMessage::Recall(lent.loan))));
+                lent.queue.push(asked);
+            }
+            _ => {}
+        }
+    }
+
+    fn lend(&mut self, to: NodeId, loan: Loan, out: &mut LockSends) {
+        let is_current = loan.epoch == self.epoch && self.recovered() && self.members.get(&to) == Some(&loan.incarnation);
+        let is_alone = |state: &Locked| state.waiters.is_empty() && state.table.held().iter().all(|h| h.owner.node == to);
+        if is_current && !self.loans.contains_key(&loan.target) && self.targets.get(&loan.target).is_none_or(is_alone) {
+            self.targets.remove(&loan.target);
+            self.loans.insert(loan.target, Lent { to, loan, queue: Vec::new() });
+            out.push((to, LockMessage::Lent(loan)));
+        }
+    }
+
+    fn end_loan(&mut self, target: LockTarget, out: &mut LockSends) {
+        let queue = self.loans.remove(&target).map(|lent| lent.queue).unwrap_or_default();
+        queue.into_iter().for_each(|asked| self.admit(target, asked, out));
     }
 
     /// Handles a search that has reached a request which may be waiting here. The search continues with the owners of the
@@ -157,23 +210,32 @@ impl LockMaster {
         self.targets.values().flat_map(edges).collect()
     }
 
-    fn reassert(&mut self, from: NodeId, life: Incarnation, locks: Vec<(LockTarget, HeldLock<LockOwner>)>, last: bool) {
-        if !self.missing.contains(&from) {
-            return;
-        }
+    /// Handles a re-assertion. Within an epoch it follows a lost session, and ends the sender's loans.
+    fn reassert(&mut self, from: NodeId, locks: Vec<(LockTarget, HeldLock<LockOwner>)>, last: bool, out: &mut LockSends) {
         for (target, lock) in locks {
-            if lock.owner.node != from || lock.owner.incarnation != life || lock.range.start > lock.range.end {
-                continue;
-            }
-            let table = &mut self.targets.entry(target).or_default().table;
-            if table.conflict(&lock.owner, lock.range, lock.kind).is_none() {
-                table.lock(lock);
-            } else {
-                debug_assert!(false, "two members re-assert conflicting locks on {target:?}");
+            if self.missing.contains(&from) || self.loans.get(&target).is_some_and(|lent| lent.to == from) {
+                self.restore(from, target, lock);
             }
         }
         if last {
             self.missing.remove(&from);
+            let lent: Vec<LockTarget> =
+                self.loans.iter().filter(|(_, lent)| lent.to == from).map(|(target, _)| *target).collect();
+            lent.into_iter().for_each(|target| self.end_loan(target, out));
+        }
+    }
+
+    /// Records a lock that a member says it holds.
+    fn restore(&mut self, from: NodeId, target: LockTarget, lock: HeldLock<LockOwner>) {
+        let HeldLock { owner, range, kind, .. } = lock;
+        if owner.node != from || self.members.get(&from) != Some(&owner.incarnation) || range.start > range.end {
+            return;
+        }
+        let table = &mut self.targets.entry(target).or_default().table;
+        if table.conflict(&owner, range, kind).is_none() {
+            table.lock(lock);
+        } else {
+            debug_assert!(false, "two members re-assert conflicting locks on {target:?}");
         }
     }
 

@@ -105,12 +105,25 @@ pub struct Chase {
     pub victim: (LockOwner, u64),
 }
 
+/// The right of one node to decide about all locks of a target by itself. It needs `Level::SHORTCUTS`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Loan {
+    /// The loan ends with this epoch.
+    pub epoch: Epoch,
+    /// The lent target.
+    pub target: LockTarget,
+    /// The borrower's incarnation.
+    pub incarnation: Incarnation,
+    /// The ticket of the request that follows `Borrow`.
+    pub ticket: u64,
+}
+
 impl LockMessage {
     /// Whether the message is for a client. All others are for a master.
     #[must_use]
     pub fn is_for_client(&self) -> bool {
-        use LockMessage::{Again, Answer, Circle, InTheWay};
-        matches!(self, Answer { .. } | InTheWay { .. } | Circle { .. } | Again { .. })
+        use LockMessage::{Again, Answer, Circle, InTheWay, Lent, Recall};
+        matches!(self, Answer { .. } | InTheWay { .. } | Circle { .. } | Again { .. } | Lent(_) | Recall(_))
     }
 }
 
@@ -189,6 +202,14 @@ pub enum LockMessage {
         /// The request's ticket.
         ticket: u64,
     },
+    /// Client to master: asks for a loan. The client has no unanswered request for the target. A refusal has no reply.
+    Borrow(Loan),
+    /// Master to client: grants a loan. The master drops the client's requests for the target, and the client answers them.
+    Lent(Loan),
+    /// Master to client: another node has a request for the target.
+    Recall(Loan),
+    /// Client to master: ends a loan, with the locks that the client holds on the target.
+    Return(Loan, Vec<HeldLock<LockOwner>>),
 }
 
 #[cfg(test)]

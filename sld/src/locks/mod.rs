@@ -5,6 +5,8 @@
 //! Each object's locks are kept by its master, which is also the master of its token. A node remembers what its own
 //! processes hold, and re-asserts that when an epoch begins. So locks survive every change except the death of their node.
 //! A node that is cut off loses its locks with its membership.
+//!
+//! A master lends a target to a node that is its only user, and recalls it for the next request of another node.
 
 pub mod client;
 pub mod deferred;
@@ -17,7 +19,7 @@ pub use client::{LockClient, LockOutput};
 pub use deferred::Deferred;
 pub use grants::Grants;
 pub use master::LockMaster;
-pub use message::{Chase, LockAnswer, LockMessage, LockOwner, LockRequest, LockSpace, LockTarget, Wait};
+pub use message::{Chase, Loan, LockAnswer, LockMessage, LockOwner, LockRequest, LockSpace, LockTarget, Wait};
 pub use table::{HeldLock, LockKind, LockRange, LockTable};
 
 #[cfg(test)]
@@ -46,6 +48,9 @@ mod tests {
         deadlocks: u64,
         /// Whether an owner that waits does nothing else, like a process with one thread.
         single: bool,
+        loans: u64,
+        /// A planted bug: a borrower returns a loan without its locks.
+        forgets_lent_locks: bool,
     }
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -77,7 +82,10 @@ mod tests {
                 granted: 0,
                 deadlocks: 0,
                 single: false,
+                loans: 0,
+                forgets_lent_locks: false,
             };
+            w.clients.values_mut().for_each(|client| client.set_may_borrow(true));
             w.change(NODES.iter().map(|n| (*n, Incarnation(1))).collect());
             w
         }
@@ -153,7 +161,12 @@ mod tests {
 
         /// Delivers the next message of one direction.
         fn deliver(&mut self, from: NodeId, to: NodeId) {
-            let Some(m) = self.wire.get_mut(&(from, to)).and_then(VecDeque::pop_front) else { return };
+            let Some(mut m) = self.wire.get_mut(&(from, to)).and_then(VecDeque::pop_front) else { return };
+            match &mut m {
+                LockMessage::Lent(_) => self.loans += 1,
+                LockMessage::Return(_, locks) if self.forgets_lent_locks => locks.clear(),
+                _ => {}
+            }
             if m.is_for_client() {
                 if !self.is_in(to) {
                     return;
@@ -206,17 +219,7 @@ mod tests {
                         return;
                     }
                     let place = self.adopted[&node].1.clone();
-                    let mut out = Vec::new();
-                    let ticket = self.clients.get_mut(&node).unwrap().ask(
-                        LockTarget { object, space },
-                        owner,
-                        range,
-                        request,
-                        &|o| master_of(&place, o),
-                        &mut out,
-                    );
-                    self.open.insert((node, ticket), owner);
-                    self.perform(node, out);
+                    self.ask(node, LockTarget { object, space }, owner, range, request, &place);
                 }
                 91..=95 => {
                     let waiting = self.open.keys().find(|(n, _)| *n == node).copied();
@@ -239,6 +242,21 @@ mod tests {
                 }
             }
             self.check();
+        }
+
+        fn ask(
+            &mut self,
+            node: NodeId,
+            target: LockTarget,
+            owner: u64,
+            range: LockRange,
+            request: LockRequest,
+            up: &BTreeMap<NodeId, Incarnation>,
+        ) {
+            let mut out = Vec::new();
+            let ticket = self.clients.get_mut(&node).unwrap().ask(target, owner, range, request, &|o| master_of(up, o), &mut out);
+            self.open.insert((node, ticket), owner);
+            self.perform(node, out);
         }
 
         fn cancel(&mut self, node: NodeId, ticket: u64) {
@@ -314,6 +332,42 @@ mod tests {
                 assert!(!reached.contains(start), "{start:?} waits for itself: {waits:?}");
             }
         }
+    }
+
+    /// Before each round, one node uses one file alone, until it asks for a loan. Returns the number of loans.
+    fn run_with_loans(seed: u64, forgets_lent_locks: bool) -> u64 {
+        let mut w = World { forgets_lent_locks, ..World::new(seed) };
+        for _ in 0..10 {
+            w.settle();
+            let (node, place) = (NODES[w.below(3)], w.up.clone());
+            let target = LockTarget { object: ObjectId::Inode(w.below(3) as u64), space: LockSpace::Record };
+            for other in NODES {
+                for owner in 0..2 {
+                    w.ask(other, target, owner, LockRange::ALL, LockRequest::Unlock, &place);
+                }
+            }
+            for at in 0..5 + w.below(3) as u64 {
+                w.drain();
+                let lock = LockRequest::Lock { kind: LockKind::Write, pid: 1, wait: Wait::No };
+                w.ask(node, target, at % 2, LockRange { start: at, end: at }, lock, &place);
+            }
+            (0..150).for_each(|_| w.step());
+            w.up.clone().into_keys().for_each(|node| w.adopt(node));
+            w.drain();
+            w.check_waiters();
+        }
+        w.loans
+    }
+
+    #[test]
+    fn loans_never_cause_conflicting_locks() {
+        let loans: u64 = (1..=200).map(|seed| run_with_loans(seed, false)).sum();
+        assert!(loans > 1000, "the schedule lends too rarely: {loans}");
+    }
+
+    #[test]
+    fn a_forgetful_borrower_is_found() {
+        assert!((1..=20).any(|seed| std::panic::catch_unwind(|| run_with_loans(seed, true)).is_err()));
     }
 
     #[test]

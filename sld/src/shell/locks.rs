@@ -13,6 +13,7 @@ use crate::locks::{
     LockRequest, LockSpace, LockTarget, Wait,
 };
 use crate::tokens::message::Membership;
+use cluster::config::Level;
 use cluster::{Channel, Cluster, Epoch, Instant, Layer, Message, NodeId, Peer, Receiver, Transport, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -310,6 +311,7 @@ impl Locks {
     ) -> Result<LockAnswer, DiskError> {
         let (tx, rx) = oneshot::channel();
         let ticket = self.node.step(|s, out| {
+            self.node.check_loans(s);
             let State { client, membership, waiters, .. } = s;
             let ticket = client.ask(target, owner, range, request, &|o| master_of(membership, o), out);
             waiters.insert(ticket, Waiter { answer: tx, target, owner, range, request, since: self.node.cluster.now() });
@@ -419,6 +421,14 @@ impl Node {
         r
     }
 
+    /// Tells the client whether it may grant locks by itself. Without the lease, another node may have them by now.
+    fn check_loans(&self, state: &mut State) {
+        // A new lease can belong to a later epoch, so this reads the lease first.
+        let (has_lease, view) = (self.cluster.lease_valid(), self.cluster.view());
+        let view = view.borrow();
+        state.client.set_may_borrow(has_lease && view.epoch() == state.epoch && view.config.level >= Level::SHORTCUTS);
+    }
+
     fn send(&self, to: NodeId, message: &LockMessage) {
         match postcard::to_stdvec(message) {
             Ok(head) => self.transport.send(to, Channel::Lock, Message::new(head)),
@@ -508,6 +518,7 @@ impl Receiver for Inbox {
         let reassert = matches!(message, LockMessage::Reassert { .. });
         node.step(|s, out| {
             if message.is_for_client() {
+                node.check_loans(s);
                 let State { client, membership, .. } = s;
                 client.receive(from.node, message, &|o| master_of(membership, o), out);
             } else {
