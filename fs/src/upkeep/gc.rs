@@ -11,6 +11,8 @@
 //! - Unfinished truncations are finished.
 //! - Wrong counts of blocks and directories are corrected (`counts`).
 //!
+//! It takes tokens only for directories, and for files that do not look sound on the disks (`screen`).
+//!
 //! Before it changes an inode, it makes sure that all copies agree on it. In doubt it skips the inode (`leaks`).
 //!
 //! The size of a batch bounds the memory. A run can stop anywhere, and another one can continue from the position that it reports.
@@ -19,8 +21,9 @@
 
 mod counts;
 mod leaks;
+mod screen;
 
-use super::sweep::{Sweep, by_owner, inodes_in};
+use super::sweep::Sweep;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks};
 use crate::store::directory::Listed;
@@ -85,12 +88,12 @@ impl<D: Disk> FileSystem<D> {
         sweep.position = options.from.unwrap_or_default();
         let mut report = GcReport { blocks: sweep.sizes.blocks(), ..GcReport::default() };
         while let Some(batch) = sweep.next(self.disk()).await? {
-            for block in inodes_in(&batch) {
-                let ino = Ino(block.pack());
+            let (inodes, owners) = self.suspects(&batch).await;
+            for ino in inodes {
                 let done = self.collect_inode(ino, options, &mut report).await;
                 skip_in_doubt(ino, done, &mut report)?;
             }
-            for (owner, blocks) in by_owner(&batch) {
+            for (owner, blocks) in owners {
                 let freed = self.free_leaks(Ino(owner), &blocks, options.dry_run).await;
                 skip_in_doubt(Ino(owner), freed.map(|freed| report.leaked += freed), &mut report)?;
             }

@@ -84,6 +84,15 @@ impl<D: Disk> FileSystem<D> {
     }
 }
 
+/// Whether an inode's counts are right. The caller must keep it from changing.
+pub(super) async fn are_right<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<bool> {
+    let mut counted = count_own(source, inode).await?;
+    while counted.next.is_some() {
+        counted = count_more(source, inode, counted).await?;
+    }
+    Ok((inode.blocks, inode.subdirs) == (counted.blocks, counted.subdirs))
+}
+
 /// Counts the blocks that an inode owns besides its own, without a file's data.
 async fn count_own<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Counted> {
     let blocks = structures(source, inode).await?.len() as u64;

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 const PORTION: usize = 64;
 
 /// Blocks of one batch of a sweep, in order, with their tags.
-type Tagged = Vec<(BlockNo, Tag)>;
+pub(super) type Tagged = Vec<(BlockNo, Tag)>;
 
 impl<D: Disk> FileSystem<D> {
     /// Makes this node's allocations and frees for an inode visible in the tags.
@@ -190,7 +190,7 @@ pub(super) async fn structures<D: Disk>(source: Source<'_, D>, inode: &Inode) ->
 }
 
 /// Counts the blocks at the start of a list that one search finds at the places in their tags.
-async fn in_place<D: Disk>(source: Source<'_, D>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
+pub(super) async fn in_place<D: Disk>(source: Source<'_, D>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
     let Some((block, tag)) = blocks.first() else { return Ok(0) };
     Ok(match (tag.kind, &inode.body) {
         (Kind::Attribute, _) => attachments(source, inode).await?.contains(block).into(),
