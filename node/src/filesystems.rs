@@ -4,10 +4,19 @@ use crate::failure::{Context, Failure, Outcome};
 use crate::node::{NEWS_TIME_MAX, Node, PulsarFs, time};
 use crate::notice::Notice;
 use cluster::config::Config;
-use cluster::{FsId, View};
+use cluster::{FsId, View, watch};
 use fs::FileSystem;
 use sld::{Disk, FlushTarget};
 use std::sync::Arc;
+
+/// Prefetches for the programs that walk through a file system, as long as that exists.
+async fn prefetch(fs: Arc<PulsarFs>, id: FsId, mut views: watch::Receiver<Arc<View>>) {
+    tokio::select! {
+        biased;
+        _ = views.wait_for(|view| !view.config.filesystems.contains_key(&id)) => {}
+        () = fs.prefetch() => {}
+    }
+}
 
 impl Node {
     /// Opens a file system, once per node.
@@ -34,7 +43,9 @@ impl Node {
         let open = self.open.lock().entry(id).or_default().clone();
         let opened = open.get_or_try_init(async || {
             let host = self.host.clone();
-            FileSystem::mount(self.sld.disk(id), Arc::new(move || time(host.wall_ns()))).await.map(Arc::new)
+            let fs = Arc::new(FileSystem::mount(self.sld.disk(id), Arc::new(move || time(host.wall_ns()))).await?);
+            self.spawn(prefetch(fs.clone(), id, self.cluster.view()));
+            fs::Result::Ok(fs)
         });
         let fs = opened.await.context(|| format!("cannot open {name}"))?;
         Ok((id, fs.clone()))

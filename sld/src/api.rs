@@ -26,6 +26,11 @@ static ZERO_BLOCK: [u8; BLOCK_SIZE] = [0; BLOCK_SIZE];
 /// A block of zeros. All uses share its memory.
 pub const ZEROS: Block = Bytes::from_static(&ZERO_BLOCK);
 
+/// Fewer consecutive blocks move one by one. This bounds the number of runs, and the buffers that small writes keep alive.
+pub const RUN_MIN: u32 = 16;
+/// Maximum number of blocks in a run of file data: 1 MiB.
+pub const RUN_MAX: u32 = 256;
+
 /// An object that a token protects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ObjectId {
@@ -129,12 +134,23 @@ pub enum After {
 /// New contents of a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// 4096 bytes.
-    Data(Block),
+    /// 4096 bytes for each block.
+    Data(Bytes),
     /// The block is allocated and reads as zeros, but no zeros are written.
     Zeros,
     /// The block is free from now on. It is allocated again only after this is durable.
     Free,
+}
+
+impl Content {
+    /// The contents of some blocks of a run, which count from 0. It shares their buffer.
+    #[must_use]
+    pub fn part(&self, first: u32, len: u32) -> Content {
+        match self {
+            Content::Data(data) => Content::Data(data.slice(first as usize * BLOCK_SIZE..(first + len) as usize * BLOCK_SIZE)),
+            other => other.clone(),
+        }
+    }
 }
 
 /// How write-behind may treat a version.
@@ -146,6 +162,25 @@ pub enum WriteClass {
     FreshData,
     /// File data that replaces older data of the file.
     OverwrittenData,
+    /// A structure with a change that no program would miss after a crash. It causes no [`Upcalls::unsaved`], and no report of a loss.
+    Expendable,
+    /// An inode that an overwrite has given new times and a new version of its data. It is expendable, except for the first one
+    /// since this node got the token. Other nodes learn from that one that their pages are outdated.
+    Times,
+}
+
+impl WriteClass {
+    /// Whether the write holds a file's data.
+    #[must_use]
+    pub fn is_data(self) -> bool {
+        matches!(self, WriteClass::FreshData | WriteClass::OverwrittenData)
+    }
+
+    /// Whether a program would miss the write after a crash.
+    #[must_use]
+    pub fn is_essential(self) -> bool {
+        !matches!(self, WriteClass::Expendable | WriteClass::Times)
+    }
 }
 
 /// One write of an operation.
@@ -153,7 +188,7 @@ pub enum WriteClass {
 pub struct Write {
     /// The block to write.
     pub block: BlockNo,
-    /// Number of blocks from `block` on. Only `Zeros` and `Free` can cover more than one.
+    /// Number of blocks from `block` on. File data covers at most [`RUN_MAX`], and a structure one.
     pub len: u32,
     /// The object that owns the block. This write is flushed when that object is flushed, or when its token is given up.
     pub object: ObjectId,
@@ -209,6 +244,8 @@ impl CommitMark {
 pub enum FlushTarget {
     /// All dirty blocks of an object.
     Object(ObjectId),
+    /// The same, without the expendable ones.
+    Essentials(ObjectId),
     /// The newest version of one block.
     Block(BlockNo),
     /// Everything on this node that is not durable yet.
@@ -246,13 +283,24 @@ pub trait Upcalls: Send + Sync + 'static {
     fn undone(&self, _objects: &[ObjectId]) {}
 }
 
-/// The purpose of allocated blocks. The two kinds are kept apart, so that neither fragments the other's space.
+/// The purpose of allocated blocks. The kinds are kept apart, so that none fragments the space of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Use {
     /// Inodes and other structures, allocated block by block.
     Meta,
     /// Contents of files, allocated in runs.
     Data,
+    /// Contents of files that programs fill out of order (`Disk::alloc_in_window`).
+    Scattered,
+}
+
+/// The place of a block in a *window*: [`RUN_MAX`] aligned blocks that hold an aligned MiB of one file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InWindow {
+    /// The file has a window for this MiB, and this is the block.
+    At(BlockNo),
+    /// The block with this number in an empty window.
+    New(u32),
 }
 
 /// The shared logical disk of one file system, seen from one node. Cheap to clone.
@@ -273,6 +321,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Prefetches tokens of inodes that an operation will probably want soon. Returns at once.
     fn ask_ahead(&self, wants: &[Want]);
 
+    /// How often other nodes have wanted tokens back that this node had prefetched.
+    fn contention(&self) -> u64 {
+        0
+    }
+
     /// Declares a new object: an inode in a block that `alloc` has just returned. Takes its token exclusively without
     /// asking anyone, because no other node can know the object. Does not wait, and may be called while holding tokens.
     fn adopt(&self, object: ObjectId) -> Self::Tokens;
@@ -288,8 +341,8 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Reads many blocks, in the order given. Blocks that are not cached are fetched in parallel.
     fn read_many(&self, object: ObjectId, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<Block>, DiskError>> + Send;
 
-    /// Starts to fetch blocks into the cache, and returns at once.
-    fn read_ahead(&self, object: ObjectId, blocks: &[BlockNo]);
+    /// Starts to fetch blocks into the cache, many to a request, and returns at once. It skips objects whose tokens are elsewhere.
+    fn read_ahead(&self, _blocks: &[(ObjectId, BlockNo)]) {}
 
     /// Allocates up to `count` contiguous blocks, but at least 1. They begin at `near` if it is free, otherwise close to
     /// it, preferably in the same mirror. Mirrors unreachable are not used. The allocation becomes durable only when
@@ -299,11 +352,27 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Like `alloc`, but returns `None` if that would involve another node or a wait.
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent>;
 
+    /// Allocates exactly `count` blocks in the mirror of an inode, at `near` if possible. A flush then takes one round trip for both.
+    /// Returns `None` if that does not pay, or would need a wait.
+    fn alloc_beside(&self, _use: Use, _inode: BlockNo, _near: BlockNo, _count: u32) -> Option<Extent> {
+        None
+    }
+
+    /// Allocates up to `count` blocks of file data in a window. Returns `None` if there is no room for that.
+    fn alloc_in_window(&self, _place: InWindow, _count: u32) -> impl Future<Output = Option<Extent>> + Send {
+        std::future::ready(None)
+    }
+
     /// Releases allocated blocks that were never written.
     fn unalloc(&self, extent: Extent);
 
     /// Waits until there is room for more dirty data. Call this before `acquire`, never while holding tokens.
     fn admit(&self) -> impl Future<Output = Result<(), DiskError>> + Send;
+
+    /// Like `admit`, for data of one file. A file that other nodes watch gets little room, because they wait for all of it.
+    fn admit_to(&self, _object: ObjectId) -> impl Future<Output = Result<(), DiskError>> + Send {
+        self.admit()
+    }
 
     /// Starts all changes so far for the disks within a second, and returns at once.
     fn hasten(&self) {}
@@ -315,12 +384,6 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// The disks refuse file data and frees for blocks of another owner, and refused data counts as lost. If only this node's
     /// memory knows the other owner, the call fails with `Corrupt`. The caller must have read each structure that it overwrites.
     fn commit(&self, operation: Operation) -> Result<(), DiskError>;
-
-    /// Like `commit`, for a change that no program would miss after a crash. It causes no [`Upcalls::unsaved`], and no report
-    /// of a loss.
-    fn commit_expendable(&self, operation: Operation) -> Result<(), DiskError> {
-        self.commit(operation)
-    }
 
     /// The object's commits up to this mark are durable, or were undone.
     fn saved_until(&self, _object: ObjectId) -> CommitMark {

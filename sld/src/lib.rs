@@ -12,8 +12,8 @@ pub mod testing;
 pub mod tokens;
 
 pub use api::{
-    After, Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use,
-    Want, Write, WriteClass, WriteId, ZEROS,
+    After, Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, RUN_MAX,
+    RUN_MIN, Upcalls, Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
 };
 pub use mirror::{Kind, Tag};
 pub use shell::meters;

@@ -11,7 +11,7 @@
 
 use crate::api::{
     After, Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, Write,
-    WriteClass, WriteId, ZEROS,
+    WriteId, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome};
 use crate::tokens::holder::Forgotten;
@@ -292,7 +292,10 @@ fn in_single_blocks(operation: Operation) -> Operation {
             other => vec![*other],
         };
         let write = Write { after: write.after.iter().flat_map(edges).collect(), ..write };
-        let single = |(block, n)| split.push(Write { block, len: 1, tag: write.tag.nth(n), ..write.clone() });
+        let single = |(block, n)| {
+            let content = if write.len == 1 { write.content.clone() } else { write.content.part(n, 1) };
+            split.push(Write { block, len: 1, content, tag: write.tag.nth(n), ..write.clone() })
+        };
         ids.push(write.blocks().zip(0..).map(single).collect());
     }
     split
@@ -351,8 +354,6 @@ impl Disk for MemoryDisk {
         blocks.iter().map(|block| self.block(*block)).collect()
     }
 
-    fn read_ahead(&self, _object: ObjectId, _blocks: &[BlockNo]) {}
-
     async fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
         self.try_alloc(use_, near, count).ok_or(DiskError::NoSpace)
     }
@@ -403,7 +404,7 @@ impl Disk for MemoryDisk {
                     assert_eq!(data.len(), BLOCK_SIZE, "a write of {} bytes to block {}", data.len(), write.block);
                     assert!(write.tag.kind != mirror::Kind::Free, "a write to {} with a tag that says free", write.block);
                     assert!(
-                        space.is_used(write.block.index) || write.class == WriteClass::Metadata,
+                        space.is_used(write.block.index) || !write.class.is_data(),
                         "a write to block {}, which is free",
                         write.block
                     );
@@ -437,7 +438,9 @@ impl Disk for MemoryDisk {
     async fn flush(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
         let mut state = self.shared.state.lock();
         let before = state.lost.len();
-        state.lost.retain(|lost| !targets.contains(lost));
+        let whole =
+            |target: &FlushTarget| if let FlushTarget::Essentials(o) = target { FlushTarget::Object(*o) } else { *target };
+        state.lost.retain(|lost| !targets.iter().any(|target| whole(target) == *lost));
         if state.lost.len() == before { Ok(()) } else { Err(DiskError::Lost) }
     }
 
@@ -516,7 +519,7 @@ impl Disk for MemoryDisk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Kind;
+    use crate::{Kind, WriteClass};
 
     fn write(block: BlockNo, byte: u8) -> Write {
         Write {

@@ -20,6 +20,8 @@ pub mod seats;
 pub mod stack;
 pub mod sweep;
 mod trim;
+#[cfg(test)]
+mod trips;
 pub mod world;
 
 use clap::ValueEnum;

@@ -186,8 +186,9 @@ impl<D: Disk> FileSystem<D> {
         }
         inode.atime = access.due;
         let mut tx = self.transaction();
-        inode.write(&mut tx, &[]);
-        tx.commit_expendable()?;
+        let write = inode.write(&mut tx, &[]);
+        tx.classify(write, sld::WriteClass::Expendable);
+        tx.commit()?;
         Ok(true)
     }
 }

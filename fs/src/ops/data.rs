@@ -19,6 +19,7 @@ mod put;
 mod read;
 mod resize;
 mod room;
+mod window;
 mod write;
 
 pub(crate) use super::payload::Twin;

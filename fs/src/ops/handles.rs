@@ -272,16 +272,17 @@ impl<D: Disk> FileSystem<D> {
     /// Called when the kernel forgets an inode. Nothing is kept for it, so there is nothing to do.
     pub fn forget(&self, _ino: Ino, _lookups: u64) {}
 
-    /// Makes a file durable: its data and attributes, and the entries of its names (rule 13 in `ops/mod.rs`).
+    /// Makes a file durable: its data and attributes, and the entries of its names (rule 13 in `ops/mod.rs`). With `data_only`,
+    /// it skips an inode that has only new times.
     ///
     /// # Errors
     /// `Disk(Lost)`, once, if any of it was lost; those of the disk.
-    pub async fn fsync(&self, ino: Ino, _data_only: bool) -> Result<()> {
+    pub async fn fsync(&self, ino: Ino, data_only: bool) -> Result<()> {
         // Data that other nodes have written becomes durable when they give up the token.
         drop(self.tokens(&[(ino.object(), Mode::Shared)]).await?);
         let names = self.name_blocks(ino);
         let blocks: Vec<FlushTarget> = names.iter().map(|block| FlushTarget::Block(*block)).collect();
-        let object = [FlushTarget::Object(ino.object())];
+        let object = [if data_only { FlushTarget::Essentials } else { FlushTarget::Object }(ino.object())];
         let (own, entries) = tokio::join!(self.disk.flush(&object), self.disk.flush(&blocks));
         let result = match own {
             Ok(()) => self.confirm_names(ino, &blocks, entries.map_err(Into::into)).await,

@@ -1,6 +1,7 @@
 //! Listing directories.
 
 use super::access::Access;
+use super::trees::Need;
 use super::{FileSystem, Locks};
 use crate::error::{FsError, Result};
 use crate::store::directory;
@@ -32,6 +33,24 @@ pub struct DirEntry {
     pub attributes: Option<Attributes>,
 }
 
+/// How much a listing tells about each entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Detail {
+    /// No attributes.
+    Names,
+    /// The listing ends before the first inode that is not in memory, unless the program has needed such ones before. The caller
+    /// continues with another detail. So `find -name` takes no token from another node.
+    AtHand,
+    /// All attributes.
+    Attributes,
+}
+
+impl From<bool> for Detail {
+    fn from(has_attributes: bool) -> Detail {
+        if has_attributes { Detail::Attributes } else { Detail::Names }
+    }
+}
+
 impl<D: Disk> FileSystem<D> {
     /// Lists a directory from `cookie` on (0 is the start), until the sink returns false. `.` and `..` come first. Cookies
     /// stay valid while names come and go. A name that exists all the time is listed exactly once.
@@ -43,9 +62,9 @@ impl<D: Disk> FileSystem<D> {
         ino: Ino,
         cookie: u64,
         sink: &mut (dyn FnMut(DirEntry) -> bool + Send),
-        plus: bool,
+        detail: impl Into<Detail>,
     ) -> Result<()> {
-        if let Some(access) = self.list(ino, cookie, sink, plus).await? {
+        if let Some(access) = self.list(ino, cookie, sink, detail.into()).await? {
             self.accessed(access).await;
         }
         Ok(())
@@ -60,9 +79,9 @@ impl<D: Disk> FileSystem<D> {
         ino: Ino,
         cookie: u64,
         sink: &mut (dyn FnMut(DirEntry) -> bool + Send),
-        plus: bool,
+        detail: impl Into<Detail>,
     ) -> Result<()> {
-        self.list(ino, cookie, sink, plus).await.map(drop)
+        self.list(ino, cookie, sink, detail.into()).await.map(drop)
     }
 
     /// Lists a directory. Also returns the access that its access time must show, if any.
@@ -71,14 +90,15 @@ impl<D: Disk> FileSystem<D> {
         ino: Ino,
         cookie: u64,
         sink: &mut (dyn FnMut(DirEntry) -> bool + Send),
-        plus: bool,
+        detail: Detail,
     ) -> Result<Option<Access>> {
-        let mut position = cookie;
+        let (mut position, plus) = (cookie, detail != Detail::Names);
         if position < 2 {
             let up = match self.directory_above(ino).await {
                 Err(FsError::NotFound) => ino,
                 up => up?,
             };
+            self.trees.opened(ino, up, self.now().as_nanos());
             for (name, target, next) in [(&b"."[..], ino, 1), (b"..", up, 2)] {
                 if position >= next {
                     continue;
@@ -92,10 +112,10 @@ impl<D: Disk> FileSystem<D> {
             }
             position = 2;
         }
-        let mut again = 0;
+        let (mut again, mut shown_names) = (0, self.trees.listing(ino));
         loop {
             let (listed, end, access) = self.again(|| self.batch(ino, position)).await?;
-            let children = if plus { self.again(|| self.attributes_of(&listed)).await? } else { Vec::new() };
+            let children = if plus { self.again(|| self.attributes_of(ino, &listed, detail)).await? } else { Vec::new() };
             let is_gone = |((_, entry), child): (&(u64, Option<Entry>), &Child)| entry.is_some() && matches!(child, Child::Gone);
             if again < AGAIN_MAX && listed.iter().zip(&children).any(is_gone) {
                 // Read the names again, so that they are all from one moment. Otherwise the list could show the inode that
@@ -112,6 +132,7 @@ impl<D: Disk> FileSystem<D> {
                     Some(Child::Gone) => continue,
                     Some(Child::Known(attributes)) => Some(*attributes),
                     Some(Child::Damaged) | None => None,
+                    Some(Child::Far) => return Ok(access),
                 };
                 let shown = DirEntry {
                     ino: entry.ino,
@@ -124,6 +145,7 @@ impl<D: Disk> FileSystem<D> {
                 if !sink(shown) {
                     return Ok(access);
                 }
+                shown_names.count += 1;
             }
             if end {
                 return Ok(access);
@@ -168,14 +190,19 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Reads the current attributes of listed inodes. A damaged inode does not hide the others.
-    async fn attributes_of(&self, listed: &[(u64, Option<Entry>)]) -> Result<Vec<Child>> {
+    async fn attributes_of(&self, dir: Ino, listed: &[(u64, Option<Entry>)], detail: Detail) -> Result<Vec<Child>> {
         let entries = || listed.iter().filter_map(|(_, entry)| entry.as_ref());
-        let wants: Vec<_> = entries().map(|entry| (entry.ino.object(), Mode::Shared)).collect();
-        let _tokens = self.tokens(&wants).await?;
-        for entry in entries() {
-            if self.disk().try_read(entry.ino.object(), entry.ino.block()).is_none() {
-                self.disk().read_ahead(entry.ino.object(), &[entry.ino.block()]);
-            }
+        let is_cached = |entry: &&Entry| self.disk().try_read(entry.ino.object(), entry.ino.block()).is_some();
+        let missing: Vec<&Entry> = entries().filter(|entry| !is_cached(entry)).collect();
+        let fetches = detail == Detail::Attributes || self.trees.need(dir) >= Need::Attributes;
+        if !missing.is_empty() {
+            self.trees.missed(dir, if fetches { Need::Attributes } else { Need::Names });
+        }
+        let is_far = |entry: &Entry| !fetches && missing.first() == Some(&entry);
+        let chosen = entries().take_while(|entry| !is_far(entry));
+        let _tokens = self.tokens(&Vec::from_iter(chosen.map(|entry| (entry.ino.object(), Mode::Shared)))).await?;
+        if fetches {
+            self.disk().read_ahead(&Vec::from_iter(missing.iter().map(|entry| (entry.ino.object(), entry.ino.block()))));
         }
         let mut children = Vec::with_capacity(listed.len());
         for (_, entry) in listed {
@@ -183,6 +210,10 @@ impl<D: Disk> FileSystem<D> {
                 children.push(Child::Gone);
                 continue;
             };
+            if is_far(entry) {
+                children.push(Child::Far);
+                break;
+            }
             children.push(match self.load(Source::disk(self.disk()), entry.ino).await {
                 Ok(inode) if inode.generation == entry.generation => Child::Known(inode.attributes()),
                 Ok(_) | Err(FsError::Stale) => Child::Gone,
@@ -203,4 +234,6 @@ enum Child {
     /// The inode was removed after its name was read.
     Gone,
     Damaged,
+    /// The inode is not at hand.
+    Far,
 }

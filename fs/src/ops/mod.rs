@@ -38,12 +38,14 @@ mod list;
 mod lookup;
 mod make;
 mod payload;
+mod prefetch;
 mod reclaim;
 mod remove;
 mod rename;
 mod rescue;
 mod stream;
 mod time;
+mod trees;
 mod walk;
 mod work;
 pub mod xattr;
@@ -51,7 +53,7 @@ pub mod xattr;
 pub use access::{AccessPolicy, AccessTimes};
 pub use attributes::{Permit, SetAttributes, SetTime};
 pub use handles::{OpenFlags, Opens};
-pub use list::DirEntry;
+pub use list::{Detail, DirEntry};
 pub use lookup::StatFs;
 pub use make::NewNode;
 pub(crate) use reclaim::attribute_blocks;
@@ -122,6 +124,7 @@ pub struct FileSystem<D: Disk> {
     streams: stream::Streams,
     /// Programs that visit the entries of a directory, for prefetching.
     walks: walk::Walks,
+    trees: trees::Trees,
     /// Replaced files that stay open for a moment.
     lingering: linger::Lingering,
     /// Reads whose access time updates are pending.
@@ -245,6 +248,7 @@ impl<D: Disk> FileSystem<D> {
             names: Mutex::default(),
             streams: stream::Streams::default(),
             walks: walk::Walks::default(),
+            trees: trees::Trees::default(),
             lingering: linger::Lingering::default(),
             accesses: access::Accesses::default(),
             removed: reclaim::Removed::default(),

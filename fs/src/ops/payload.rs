@@ -7,7 +7,11 @@
 
 use bytes::Bytes;
 use cluster::BLOCK_SIZE;
-use sld::ZEROS;
+use cluster::buffer::Buffer;
+use sld::{RUN_MIN, ZEROS};
+
+/// From this length on, blocks share a buffer. Otherwise each has its own, because one may outlive the others.
+const RUN_BYTES: usize = RUN_MIN as usize * BLOCK_SIZE;
 
 /// Bytes to write, split at the block boundaries of the file. The split does not fit if the bytes are written at a different
 /// offset than planned.
@@ -61,9 +65,11 @@ impl Payload {
         let mut payload = Payload::default();
         let head = (BLOCK_SIZE - (offset % BLOCK_SIZE as u64) as usize) % BLOCK_SIZE;
         let (head, rest) = bytes.split_at(head.min(bytes.len()));
-        // Each block gets its own allocation, so that the cache can keep one and drop its neighbours.
-        for part in std::iter::once(head).chain(rest.chunks(BLOCK_SIZE)) {
-            payload.push(Bytes::copy_from_slice(part));
+        payload.push(Bytes::copy_from_slice(head));
+        if rest.len() >= RUN_BYTES {
+            payload.push(Buffer::joined(&[rest]).freeze());
+        } else {
+            rest.chunks(BLOCK_SIZE).for_each(|block| payload.push(Bytes::copy_from_slice(block)));
         }
         payload
     }
@@ -116,15 +122,15 @@ impl Payload {
         self.len == 0
     }
 
-    /// Returns some of the bytes, without copying if they are exactly one part. Bytes beyond the end are zeros.
+    /// Returns some of the bytes, without copying if they are one part, or a run within one. Bytes beyond the end are zeros.
     #[must_use]
     pub(crate) fn piece(&self, at: u64, len: u64) -> Bytes {
         let mut index = self.begins.partition_point(|begin| *begin <= at).saturating_sub(1);
         if let (Some(begin), Some(part)) = (self.begins.get(index), self.parts.get(index))
-            && *begin == at
-            && part.len() as u64 == len
+            && (part.len() as u64 == len || len >= RUN_BYTES as u64)
+            && let Some(piece) = part.get((at - begin) as usize..(at - begin + len) as usize)
         {
-            return part.clone();
+            return part.slice_ref(piece);
         }
         let mut piece = Vec::with_capacity(len as usize);
         let mut skip = at - self.begins.get(index).copied().unwrap_or(at);
@@ -193,11 +199,7 @@ impl FileData {
         if let [one] = self.parts.as_slice() {
             return one.clone();
         }
-        let mut all = Vec::with_capacity(self.len as usize);
-        for part in &self.parts {
-            all.extend_from_slice(part);
-        }
-        Bytes::from(all)
+        if self.len < RUN_BYTES as u64 { self.parts.concat().into() } else { Buffer::joined(&self.parts).freeze() }
     }
 
     /// Converts the bytes for a write to another place.

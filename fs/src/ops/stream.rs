@@ -8,7 +8,7 @@ use std::num::NonZeroUsize;
 const FILES_MAX: usize = 1024;
 /// Initial and maximum distance of the read-ahead, in bytes.
 const AHEAD_MIN: u64 = 512 * 1024;
-const AHEAD_MAX: u64 = 8 * 1024 * 1024;
+const AHEAD_MAX: u64 = 16 * 1024 * 1024;
 /// Maximum reordering distance within one stream, in bytes. The kernel sends them out of order.
 const DISORDER: u64 = 2 * 1024 * 1024;
 

@@ -3,9 +3,10 @@
 //!
 //! No operation waits for a prefetch.
 //!
-//! Excludes: listing (`list`), the data of files (`stream`).
+//! Excludes: listing (`list`), whole trees (`prefetch`), the data of files (`stream`).
 
 use super::Work;
+use super::trees::Need;
 use crate::store::directory;
 use crate::store::directory::{Entry, SLOT_MAX};
 use crate::store::inode::{FileKind, Ino, Inode};
@@ -118,16 +119,19 @@ impl<D: Disk> Work<'_, D> {
     /// inodes of the files that follow.
     pub(super) async fn visits(&self, dir: Ino, name: &[u8]) {
         let Some(inode) = self.inodes.get(&dir) else { return };
-        if !self.fs.walks.visits(dir, names_in(inode), self.fs.now().as_nanos()) {
+        let (hash, now) = (self.fs.hash.of(name), self.fs.now().as_nanos());
+        let Ok((bucket, _)) = directory::bucket(self.tx.source(), inode, hash).await else { return };
+        // A program that wants only names still looks each directory up.
+        let is_file = bucket.of(name).any(|entry| entry.kind != FileKind::Directory);
+        self.fs.trees.missed(dir, if is_file { Need::Attributes } else { Need::Names });
+        if !is_file || !(self.fs.walks.visits(dir, names_in(inode), now) || self.fs.trees.has_listed(dir, now)) {
             return;
         }
         let disk = self.fs.disk();
-        let entries = self.following(inode, self.fs.hash.of(name)).await;
+        let entries = self.following(inode, hash).await;
         let wants: Vec<Want> = entries.iter().map(|(_, entry)| (entry.ino.object(), Mode::Shared)).collect();
         disk.ask_ahead(&wants);
-        for (_, entry) in entries.iter().filter(|(_, entry)| disk.try_read(entry.ino.object(), entry.ino.block()).is_none()) {
-            disk.read_ahead(entry.ino.object(), &[entry.ino.block()]);
-        }
+        disk.read_ahead(&Vec::from_iter(entries.iter().map(|(_, entry)| (entry.ino.object(), entry.ino.block()))));
     }
 
     /// Call this when the removal of a name must wait for tokens. If a program removes all names, this asks for the tokens of the
@@ -135,6 +139,7 @@ impl<D: Disk> Work<'_, D> {
     pub(super) async fn removes(&self, dir: Ino, name: &[u8]) {
         let Some(inode) = self.inodes.get(&dir) else { return };
         let hash = self.fs.hash.of(name);
+        self.fs.trees.missed(dir, Need::Removal);
         if self.fs.walks.removes(dir, names_in(inode), hash, self.fs.now().as_nanos()) {
             let entries = self.following(inode, hash).await;
             if let Some((last, _)) = entries.last() {

@@ -8,7 +8,7 @@ use crate::store::format::Time;
 use crate::store::inode::{FileKind, Ino, Inode, MENDED, Parent};
 use crate::store::transaction::Transaction;
 use crate::store::{directory, parents};
-use sld::{After, Disk, Mode, ObjectId, Want, WriteId};
+use sld::{After, Disk, Mode, ObjectId, Want, WriteClass, WriteId};
 use std::collections::BTreeMap;
 
 /// Number of attempts after which an operation lets others run before it tries again.
@@ -375,21 +375,22 @@ impl<'a, D: Disk> Work<'a, D> {
         Ok(())
     }
 
+    /// Like `commit`, for changes that no program would miss after a crash.
+    pub(crate) fn commit_expendable(mut self) -> Result<Held<D>> {
+        (0..self.tx.len()).for_each(|write| self.tx.classify(WriteId(write), WriteClass::Expendable));
+        self.commit()
+    }
+
     /// Commits the transaction. The tokens stay held until the caller drops the result.
     pub(crate) fn commit(self) -> Result<Held<D>> {
-        self.commit_by(Transaction::commit)
-    }
-
-    /// Like `commit`, for changes that no program would miss after a crash.
-    pub(crate) fn commit_expendable(self) -> Result<Held<D>> {
-        self.commit_by(Transaction::commit_expendable)
-    }
-
-    fn commit_by(self, commit: impl FnOnce(Transaction<'a, D>) -> Result<()>) -> Result<Held<D>> {
-        commit(self.tx)?;
+        self.tx.commit()?;
         if self.changes_names {
             self.fs.disk.hasten();
         }
+        self.inodes
+            .values()
+            .filter(|inode| inode.is_directory() && inode.is_orphan())
+            .for_each(|dir| self.fs.trees.removed(dir.ino));
         if let Some(tell) = self.fs.on_removal.get() {
             self.inodes.values().filter(|inode| inode.is_orphan()).for_each(|inode| tell(&inode.attributes()));
         }

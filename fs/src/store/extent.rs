@@ -299,6 +299,11 @@ pub async fn remove<D: Disk>(
     Ok((removed, true))
 }
 
+/// The blocks of some runs that hold contents, in order.
+pub(crate) fn written_blocks(runs: &[Run]) -> impl Iterator<Item = BlockNo> {
+    runs.iter().filter(|run| !run.unwritten).flat_map(|run| (run.at..run.end()).map(|at| run.block(at)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

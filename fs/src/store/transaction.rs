@@ -9,7 +9,7 @@ use super::author;
 use crate::error::{FsError, Result};
 use bytes::Bytes;
 use cluster::BlockNo;
-use sld::{After, Block, Content, Disk, Extent, ObjectId, Operation, Tag, Use, Write, WriteClass, WriteId, ZEROS};
+use sld::{After, Block, Content, Disk, Extent, InWindow, ObjectId, Operation, Tag, Use, Write, WriteClass, WriteId, ZEROS};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -59,7 +59,7 @@ impl<'a, D: Disk> Source<'a, D> {
 pub struct Transaction<'a, D: Disk> {
     disk: &'a D,
     op: Operation,
-    /// Only the first block of a run is listed. No operation reads file data that it has reserved or freed.
+    /// Only the first block of a run is listed. No operation reads a run that it has written, reserved or freed.
     newest: BTreeMap<BlockNo, WriteId>,
     allocated: Vec<Extent>,
     has_fetched: AtomicBool,
@@ -155,19 +155,25 @@ impl<'a, D: Disk> Transaction<'a, D> {
     /// # Errors
     /// `NoSpace`, and those of the disk.
     pub async fn alloc(&mut self, near: Option<BlockNo>, count: u32) -> Result<Extent> {
-        self.alloc_for(Use::Meta, near, count).await
+        self.alloc_for(Use::Meta, near, near, count).await
     }
 
-    /// Like `alloc`, for file data.
+    /// Like `alloc`, for data of the file in the block `inode`.
     ///
     /// # Errors
     /// Those of `alloc`.
-    pub async fn alloc_data(&mut self, near: Option<BlockNo>, count: u32) -> Result<Extent> {
-        self.alloc_for(Use::Data, near, count).await
+    pub async fn alloc_data(&mut self, inode: BlockNo, near: Option<BlockNo>, count: u32) -> Result<Extent> {
+        self.alloc_for(Use::Data, Some(inode), near, count).await
     }
 
-    async fn alloc_for(&mut self, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent> {
-        let extent = match self.disk.try_alloc(use_, near, count) {
+    /// Like `alloc_data`, in a window. Returns `None` if there is no room for that.
+    pub(crate) async fn alloc_in_window(&mut self, place: InWindow, count: u32) -> Option<Extent> {
+        self.disk.alloc_in_window(place, count).await.inspect(|extent| self.allocated.push(*extent))
+    }
+
+    async fn alloc_for(&mut self, use_: Use, owner: Option<BlockNo>, near: Option<BlockNo>, count: u32) -> Result<Extent> {
+        let beside = owner.and_then(|owner| self.disk.alloc_beside(use_, owner, near.unwrap_or(owner), count));
+        let extent = match beside.or_else(|| self.disk.try_alloc(use_, near, count)) {
             Some(extent) => extent,
             None => self.disk.alloc(use_, near, count).await?,
         };
@@ -208,6 +214,11 @@ impl<'a, D: Disk> Transaction<'a, D> {
             class: WriteClass::Metadata,
             after: after.to_vec(),
         })
+    }
+
+    /// Changes how write-behind may treat a write.
+    pub(crate) fn classify(&mut self, write: WriteId, class: WriteClass) {
+        self.op.writes[write.0].class = class;
     }
 
     /// Frees a block.
@@ -267,22 +278,13 @@ impl<'a, D: Disk> Transaction<'a, D> {
     ///
     /// # Errors
     /// `Refused`, and those of the disk. Nothing is applied in that case.
-    pub fn commit(self) -> Result<()> {
-        self.commit_by(D::commit)
-    }
-
-    /// Like `commit`, for changes that no program would miss after a crash.
-    pub(crate) fn commit_expendable(self) -> Result<()> {
-        self.commit_by(D::commit_expendable)
-    }
-
-    fn commit_by(mut self, commit: fn(&D, Operation) -> std::result::Result<(), sld::DiskError>) -> Result<()> {
+    pub fn commit(mut self) -> Result<()> {
         let op = std::mem::take(&mut self.op);
         if op.writes.is_empty() {
             return Ok(());
         }
         author::check(&op)?;
-        commit(self.disk, op)?;
+        self.disk.commit(op)?;
         self.allocated.clear();
         Ok(())
     }

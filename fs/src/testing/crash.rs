@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use cluster::BlockNo;
 use sld::testing::Image;
-use sld::{After, Content, ObjectId, Operation, Tag, WriteClass};
+use sld::{After, Content, ObjectId, Operation, Tag};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A version of a block.
@@ -59,7 +59,7 @@ impl Graph {
                 };
                 versions.push(Version { block: write.block, operation: number, before: before.into_iter().collect(), content });
                 newest.insert(write.block, first + position);
-                if write.class != WriteClass::Metadata {
+                if write.class.is_data() {
                     data.entry(write.object).or_default().push(first + position);
                 }
             }

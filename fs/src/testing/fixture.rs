@@ -143,10 +143,6 @@ impl Disk for CutOff {
         self.disk.read_many(object, blocks).await
     }
 
-    fn read_ahead(&self, object: ObjectId, blocks: &[BlockNo]) {
-        self.disk.read_ahead(object, blocks);
-    }
-
     async fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
         self.disk.alloc(use_, near, count).await
     }

@@ -129,8 +129,6 @@ impl<S: BlockSource + 'static> Disk for Frozen<S> {
         blocks.iter().zip(stored).map(|(block, stored)| owned(object, *block, stored)).collect()
     }
 
-    fn read_ahead(&self, _object: ObjectId, _blocks: &[BlockNo]) {}
-
     async fn alloc(&self, _use: Use, _near: Option<BlockNo>, _count: u32) -> Result<Extent, DiskError> {
         Err(DiskError::NoSpace)
     }

@@ -21,7 +21,9 @@
 //! - When a region is handed over, the list of its blocks that are not durable yet goes with it (`reserved`).
 //! - No block of a `withheld` mirror is allocated before the allocator has entered a later revision.
 //!
-//! Excludes: requests for leases (the shell), the freeing of blocks (`writeback`).
+//! Excludes: special places (`wishes`), requests for leases (the shell), the freeing of blocks (`writeback`).
+
+mod wishes;
 
 use crate::api::{Extent, Mode, Use};
 use crate::tokens::holder::Forgotten;
@@ -209,6 +211,8 @@ pub struct Allocator {
     turns: [u32; 2],
     /// The home that was next in line for a directory, but where this node has no region for structures.
     unready: Option<MirrorId>,
+    /// How often the mirror of an inode has had no room beside it.
+    misses: u32,
     next_load: u64,
 }
 
@@ -227,8 +231,7 @@ impl Allocator {
         let count = count.clamp(1, REGION_BLOCKS);
         // If data is allocated after other data, a file grows.
         let end = near.map(split).filter(|(id, _)| use_ == Use::Data && self.use_of(*id) == Some(Use::Data));
-        let before = self.growing.iter().position(|g| end == Some((g.region, g.kept.start)));
-        let before = before.and_then(|i| self.growing.remove(i));
+        let before = self.stop_growing(end);
         let size = self.size_of(use_, near, count.saturating_add(before.as_ref().map_or(0, |g| g.len)));
         let begins_somewhere = match (use_, size) {
             // A large file begins, or has reached the end of its region.
@@ -236,6 +239,7 @@ impl Allocator {
             (Use::Data, Some(size)) => size == Size::Large && end.is_none_or(|(id, _)| self.has_small(id)),
             // The caller is creating a directory.
             (Use::Meta, _) => near.is_none(),
+            (Use::Scattered, _) => false,
         };
         if begins_somewhere && let Some(home) = self.next_home(use_) {
             if self.free_at(use_, home) >= count {
@@ -253,17 +257,24 @@ impl Allocator {
             self.regions.entry(id).and_modify(|r| r.has_small = r.use_ == Use::Data);
         }
         if end.is_some() {
-            let len = before.map_or(n, |g| g.len.saturating_add(n));
-            // Keep blocks up to the next one that is in use, or kept for another file.
-            let first = at + n;
-            let ahead = room(first, len.clamp(AHEAD.0, AHEAD.1), &self.kept(id));
-            let kept = first..first + self.regions.get(&id).map_or(0, |r| r.run(first, ahead));
-            self.growing.push_back(Growing { region: id, kept, len });
-            if self.growing.len() > GROWING_MAX {
-                self.growing.pop_front();
-            }
+            self.keep_after(id, at + n, before.map_or(n, |g| g.len.saturating_add(n)));
         }
         Some(self.take(id, at, n))
+    }
+
+    /// Takes out the entry of the file that ends here.
+    fn stop_growing(&mut self, end: Option<(RegionId, u32)>) -> Option<Growing> {
+        self.growing.remove(self.growing.iter().position(|g| end == Some((g.region, g.kept.start)))?)
+    }
+
+    /// Keeps blocks for a file that has recently got `len` blocks, up to the next one that is in use or kept for another file.
+    fn keep_after(&mut self, id: RegionId, first: u32, len: u32) {
+        let ahead = room(first, len.clamp(AHEAD.0, AHEAD.1), &self.kept(id));
+        let kept = first..first + self.regions.get(&id).map_or(0, |r| r.run(first, ahead));
+        self.growing.push_back(Growing { region: id, kept, len });
+        if self.growing.len() > GROWING_MAX {
+            self.growing.pop_front();
+        }
     }
 
     /// Like `alloc`, but may use any leased region of these mirrors, although `set_mirrors` has excluded them.
@@ -379,6 +390,7 @@ impl Allocator {
         let got_none = match use_ {
             Use::Meta => self.unready.take_if(|unready| *unready == mirror).is_some() && self.free_at(use_, mirror) == 0,
             Use::Data => self.bare_home() == Some(mirror),
+            Use::Scattered => false,
         };
         if got_none {
             self.homes.retain(|home| *home != mirror);
@@ -771,7 +783,8 @@ impl Allocator {
     #[must_use]
     pub fn surplus(&self) -> Vec<RegionId> {
         let mut out = Vec::new();
-        for kind in [(Use::Meta, false), (Use::Data, false), (Use::Data, true)] {
+        for kind in [(Use::Meta, false), (Use::Data, false), (Use::Data, true), (Use::Scattered, false)] {
+            let most = if kind.0 == Use::Scattered { wishes::SCATTERED_MAX } else { REGIONS_MAX };
             let of = self.regions.iter().filter(|(id, _)| !self.away.contains(&id.0));
             let of = of.filter(|(_, r)| (r.use_, r.has_small) == kind && !r.closed && r.loading.is_none());
             let mut of: Vec<(u32, RegionId)> = of.map(|(id, r)| (r.free, *id)).collect();
@@ -781,7 +794,7 @@ impl Allocator {
                 of.iter()
                     .take(count.saturating_sub(1))
                     .enumerate()
-                    .filter(|(i, (free, _))| *free == 0 || count - i > REGIONS_MAX)
+                    .filter(|(i, (free, _))| *free == 0 || count - i > most)
                     .map(|(_, (_, id))| *id),
             );
         }

@@ -9,16 +9,19 @@
 //! displaces structures only while these fill more than half of the cache. The reverse holds too. Only the most recent structures
 //! stay whole, and the cache packs the others.
 //!
+//! A run of file data is one entry. Far into a large file, a run stays only until a program has read it. The kernel caches it from
+//! then on, and the next run gets its warm memory.
+//!
 //! Bounds: `bytes_max` limits the clean blocks with their bookkeeping. The waiting callers and the limit of read-ahead bound the
 //! number of fetches.
 //!
 //! Excludes: dirty blocks (`writeback`), the fetches themselves (the shell).
 
 use super::packed::Packed;
-use crate::api::{Block, ObjectId};
+use crate::api::{Block, Extent, ObjectId, RUN_MAX, RUN_MIN};
 use cluster::{BLOCK_SIZE, BlockNo};
 use lru::LruCache;
-use mirror::Kind;
+use mirror::{Kind, Tag};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The bookkeeping for one block: a node of its list (80 bytes), a slot in the list's table (40) and a key in `owned` (56). Tables
@@ -28,36 +31,52 @@ const ENTRY_BYTES: usize = 176;
 const WHOLE_BYTES: usize = BLOCK_SIZE + 32 + ENTRY_BYTES;
 /// Whole structures take at most one part in this many of the cache.
 const RECENT_SHARE: usize = 16;
+/// Runs count as a stream from this part of the cache's size on, as an offset in their file.
+const STREAM_SHARE: usize = 16;
 
-/// Identifies one fetch of a block.
+/// Identifies one fetch of consecutive blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FetchId(pub u64);
 
 struct Fetch<W> {
     id: FetchId,
+    len: u32,
     waiters: Vec<W>,
 }
 
 struct Whole {
     object: ObjectId,
     data: Block,
-    hits: u8,
+}
+
+/// One block of file data, or a run.
+struct Data {
+    object: ObjectId,
+    blocks: smallvec::SmallVec<[Block; 1]>,
+    /// Whether the disks have confirmed the owner. A free block has none.
+    is_owned: bool,
+    /// For a stream: the number of reads after which the run leaves.
+    unread: Option<usize>,
 }
 
 /// The clean blocks of one disk. `W` stands for a caller that waits for a fetch.
 pub struct Cache<W> {
-    /// File data. A block is in at most one of the three lists.
-    data: LruCache<BlockNo, Whole>,
+    /// File data, by the first block of each entry. A block is in at most one of the three lists.
+    data: LruCache<BlockNo, Data>,
+    data_blocks: usize,
+    /// The first block of each run in `data`, and its end.
+    runs: BTreeMap<BlockNo, BlockNo>,
     /// The structures that callers have used last.
     recent: LruCache<BlockNo, Whole>,
     /// All other structures.
     cold: LruCache<BlockNo, (ObjectId, Packed)>,
     cold_bytes: usize,
-    /// The blocks of all lists, by object.
+    /// The entries of all lists, by object.
     owned: BTreeSet<(ObjectId, BlockNo)>,
     bytes_max: usize,
     /// The object is part of the key: a fetch under one object's token says nothing about the block under another's.
     fetches: BTreeMap<(BlockNo, ObjectId), Fetch<W>>,
+    fetching: usize,
     next: u64,
 }
 
@@ -67,12 +86,15 @@ impl<W> Cache<W> {
     pub fn new(bytes_max: usize) -> Self {
         Cache {
             data: LruCache::unbounded(),
+            data_blocks: 0,
+            runs: BTreeMap::new(),
             recent: LruCache::unbounded(),
             cold: LruCache::unbounded(),
             cold_bytes: 0,
             owned: BTreeSet::new(),
             bytes_max: bytes_max.max(RECENT_SHARE * WHOLE_BYTES),
             fetches: BTreeMap::new(),
+            fetching: 0,
             next: 0,
         }
     }
@@ -80,13 +102,13 @@ impl<W> Cache<W> {
     /// The memory of the cached blocks and their bookkeeping, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        (self.data.len() + self.recent.len()) * WHOLE_BYTES + self.cold_bytes
+        (self.data_blocks + self.recent.len()) * WHOLE_BYTES + self.cold_bytes
     }
 
-    /// Number of fetches in flight.
+    /// Number of blocks in flight.
     #[must_use]
     pub fn fetching(&self) -> usize {
-        self.fetches.len()
+        self.fetching
     }
 
     /// Returns a block if it is cached.
@@ -94,40 +116,111 @@ impl<W> Cache<W> {
         if let Some(whole) = self.recent.get(&block) {
             return (whole.object == object).then(|| whole.data.clone());
         }
-        if let Some(whole) = self.data.get_mut(&block).filter(|whole| whole.object == object) {
-            whole.hits = whole.hits.saturating_add(1);
-            if whole.hits == 2 {
-                // The block may outlive its neighbours, and must not keep their common buffer alive. Read-ahead accounts for one hit.
-                whole.data = Block::copy_from_slice(&whole.data);
+        let first = self.entry_of(block);
+        if let Some(entry) = self.data.get_mut(&first).filter(|entry| entry.object == object) {
+            let data = entry.blocks[(block.index - first.index) as usize].clone();
+            entry.unread = entry.unread.map(|unread| unread - 1);
+            if entry.unread == Some(0) {
+                self.remove(first);
             }
-            return Some(whole.data.clone());
+            return Some(data);
         }
         let data = self.cold.peek(&block).filter(|(owner, _)| *owner == object)?.1.unpack();
         self.pop_cold(block);
-        self.recent.put(block, Whole { object, data: data.clone(), hits: 0 });
+        self.recent.put(block, Whole { object, data: data.clone() });
         self.make_room();
         Some(data)
+    }
+
+    /// The first block of the run that holds a block, or else the block itself.
+    fn entry_of(&self, block: BlockNo) -> BlockNo {
+        self.runs.range(..=block).next_back().filter(|(_, end)| **end > block).map_or(block, |(first, _)| *first)
+    }
+
+    /// The object under which a block is cached as a structure.
+    fn structure_of(&self, block: BlockNo) -> Option<ObjectId> {
+        self.recent.peek(&block).map(|whole| whole.object).or_else(|| self.cold.peek(&block).map(|(owner, _)| *owner))
+    }
+
+    /// A structure without its zeros, if it is cached.
+    #[must_use]
+    pub fn packed(&self, object: ObjectId, block: BlockNo) -> Option<Packed> {
+        self.structure_of(block).filter(|owner| *owner == object)?;
+        let recent = self.recent.peek(&block).map(|whole| Packed::new(&whole.data));
+        recent.or_else(|| self.cold.peek(&block).map(|(_, packed)| packed.clone()))
     }
 
     /// Whether a block is cached or being fetched.
     #[must_use]
     pub fn has(&self, object: ObjectId, block: BlockNo) -> bool {
-        let whole = self.data.peek(&block).or_else(|| self.recent.peek(&block));
-        let owner = whole.map(|whole| whole.object).or_else(|| self.cold.peek(&block).map(|(owner, _)| *owner));
-        owner == Some(object) || self.fetches.contains_key(&(block, object))
+        let owner = self.data.peek(&self.entry_of(block)).map(|entry| entry.object).or_else(|| self.structure_of(block));
+        owner == Some(object) || self.fetch_of(object, block).is_some()
+    }
+
+    /// Whether the disks have said that a block holds data of this object.
+    #[must_use]
+    pub fn vouches(&self, object: ObjectId, block: BlockNo) -> bool {
+        self.data.peek(&self.entry_of(block)).is_some_and(|entry| entry.is_owned && entry.object == object)
     }
 
     /// Caches a block whose tag has this kind, and drops the least recently used ones beyond the limit.
-    pub fn insert(&mut self, object: ObjectId, block: BlockNo, kind: Kind, data: Block) {
-        self.remove(block);
-        self.owned.insert((object, block));
+    pub fn insert(&mut self, object: ObjectId, block: BlockNo, kind: Kind, data: &[u8]) {
+        self.evict(Extent { start: block, len: 1 });
+        // The block may outlive its neighbours, and must not keep their common buffer alive.
+        let data = Block::copy_from_slice(data);
         if matches!(kind, Kind::Data | Kind::Free) {
-            self.data.put(block, Whole { object, data, hits: 0 });
+            self.put(block, Data { object, blocks: [data].into(), is_owned: kind == Kind::Data, unread: None });
         } else {
-            // A structure outlives the file data with which it may share a buffer.
-            self.recent.put(block, Whole { object, data: Block::copy_from_slice(&data), hits: 0 });
+            self.owned.insert((object, block));
+            self.recent.put(block, Whole { object, data });
         }
         self.make_room();
+    }
+
+    /// Caches a block or a run that has become durable, unless it is part of a stream.
+    pub fn insert_written(&mut self, object: ObjectId, start: BlockNo, tag: Tag, data: &Block) {
+        if data.len() == BLOCK_SIZE || !self.is_stream(tag) {
+            let blocks = data.chunks(BLOCK_SIZE).zip(0..).map(|(block, n)| (tag.nth(n), data.slice_ref(block)));
+            self.insert_all(object, start, &Vec::from_iter(blocks));
+        }
+    }
+
+    fn is_stream(&self, tag: Tag) -> bool {
+        tag.offset >= (self.bytes_max / STREAM_SHARE / BLOCK_SIZE) as u64
+    }
+
+    fn insert_all(&mut self, object: ObjectId, start: BlockNo, blocks: &[(Tag, Block)]) {
+        let extent = Extent { start, len: blocks.len() as u32 };
+        if extent.len < RUN_MIN || blocks.iter().any(|(tag, _)| tag.kind != Kind::Data) {
+            return extent.blocks().zip(blocks).for_each(|(block, (tag, data))| self.insert(object, block, tag.kind, data));
+        }
+        self.evict(extent);
+        let unread = self.is_stream(blocks[0].0).then_some(blocks.len());
+        self.put(start, Data { object, blocks: blocks.iter().map(|(_, data)| data.clone()).collect(), is_owned: true, unread });
+        self.make_room();
+    }
+
+    fn put(&mut self, start: BlockNo, entry: Data) {
+        if entry.blocks.len() > 1 {
+            self.runs.insert(start, Extent { start, len: entry.blocks.len() as u32 }.end());
+        }
+        self.data_blocks += entry.blocks.len();
+        self.owned.insert((entry.object, start));
+        self.data.put(start, entry);
+    }
+
+    /// Drops some blocks. The other blocks of their runs stay, as single ones.
+    fn evict(&mut self, blocks: Extent) {
+        for edge in [blocks.start, BlockNo::new(blocks.start.mirror, blocks.end().index.saturating_sub(1))] {
+            let start = self.entry_of(edge);
+            let Some(run) = self.runs.contains_key(&start).then(|| self.pop_data(start)).flatten() else { continue };
+            let all = Extent { start, len: run.blocks.len() as u32 }.blocks().zip(&run.blocks);
+            for (block, data) in all.filter(|(block, _)| !(blocks.start..blocks.end()).contains(block)) {
+                let blocks = [Block::copy_from_slice(data)].into();
+                self.put(block, Data { object: run.object, blocks, is_owned: true, unread: None });
+            }
+        }
+        blocks.blocks().for_each(|block| self.remove(block));
     }
 
     fn make_room(&mut self) {
@@ -139,7 +232,7 @@ impl<W> Cache<W> {
             self.cold.put(block, (whole.object, packed));
         }
         while self.bytes() > self.bytes_max {
-            let oldest = match self.data.len() * WHOLE_BYTES > self.bytes_max / 2 {
+            let oldest = match self.data_blocks * WHOLE_BYTES > self.bytes_max / 2 {
                 true => self.data.peek_lru().map(|(block, _)| *block),
                 false => self.cold.peek_lru().map(|(block, _)| *block),
             };
@@ -153,9 +246,19 @@ impl<W> Cache<W> {
         Some(object)
     }
 
+    fn pop_data(&mut self, start: BlockNo) -> Option<Data> {
+        let entry = self.data.pop(&start)?;
+        self.data_blocks -= entry.blocks.len();
+        self.runs.remove(&start);
+        self.owned.remove(&(entry.object, start));
+        Some(entry)
+    }
+
+    /// Drops the entry that begins at a block.
     fn remove(&mut self, block: BlockNo) {
-        let whole = self.data.pop(&block).or_else(|| self.recent.pop(&block));
-        if let Some(object) = whole.map(|whole| whole.object).or_else(|| self.pop_cold(block)) {
+        if self.pop_data(block).is_none()
+            && let Some(object) = self.recent.pop(&block).map(|whole| whole.object).or_else(|| self.pop_cold(block))
+        {
             self.owned.remove(&(object, block));
         }
     }
@@ -164,14 +267,29 @@ impl<W> Cache<W> {
         self.owned.range((object, BlockNo::unpack(0))..).next().filter(|(owner, _)| *owner == object).map(|(_, block)| *block)
     }
 
-    /// Drops a block that was written, and its fetches, because both are outdated.
-    pub fn written(&mut self, block: BlockNo) {
-        self.remove(block);
-        let all = (block, ObjectId::Inode(0))..=(block, ObjectId::Task(u32::MAX, u32::MAX));
-        while let Some((key, _)) = self.fetches.range(all.clone()).next() {
-            let key = *key;
-            self.fetches.remove(&key);
+    /// Drops blocks that were written, and their fetches, because both are outdated.
+    pub fn written(&mut self, blocks: Extent) {
+        self.evict(blocks);
+        for key in Vec::from_iter(self.fetches_over(blocks).map(|(key, _)| key)) {
+            self.end_fetch(key);
         }
+    }
+
+    fn fetches_over(&self, blocks: Extent) -> impl DoubleEndedIterator<Item = ((BlockNo, ObjectId), u32)> {
+        let from = BlockNo::new(blocks.start.mirror, blocks.start.index.saturating_sub(RUN_MAX - 1));
+        let near = self.fetches.range((from, ObjectId::Inode(0))..(blocks.end(), ObjectId::Inode(0)));
+        near.map(|(key, fetch)| (*key, fetch.len))
+            .filter(move |((start, _), len)| blocks.start.index.saturating_sub(start.index) < *len)
+    }
+
+    /// The blocks of the fetch that brings a block.
+    fn fetch_of(&self, object: ObjectId, block: BlockNo) -> Option<Extent> {
+        let mut over = self.fetches_over(Extent { start: block, len: 1 });
+        over.rfind(|((_, of), _)| *of == object).map(|((start, _), len)| Extent { start, len })
+    }
+
+    fn end_fetch(&mut self, key: (BlockNo, ObjectId)) -> Option<Fetch<W>> {
+        self.fetches.remove(&key).inspect(|fetch| self.fetching -= fetch.len as usize)
     }
 
     /// Whether any block of an object is in memory.
@@ -185,7 +303,10 @@ impl<W> Cache<W> {
         while let Some(block) = self.first_of(object) {
             self.remove(block);
         }
-        self.fetches.retain(|(_, o), _| *o != object);
+        self.fetches.retain(|(_, of), fetch| {
+            self.fetching -= if *of == object { fetch.len as usize } else { 0 };
+            *of != object
+        });
     }
 
     /// Drops everything.
@@ -193,28 +314,39 @@ impl<W> Cache<W> {
         *self = Cache { next: self.next, ..Cache::new(self.bytes_max) };
     }
 
-    /// Joins the fetch of a block. If there is none, returns the id of a new one, and the caller must fetch the block.
-    pub fn join(&mut self, object: ObjectId, block: BlockNo, waiter: Option<W>) -> Option<FetchId> {
-        if let Some(f) = self.fetches.get_mut(&(block, object)) {
-            f.waiters.extend(waiter);
-            return None;
-        }
-        self.next += 1;
-        let id = FetchId(self.next);
-        self.fetches.insert((block, object), Fetch { id, waiters: waiter.into_iter().collect() });
-        Some(id)
+    /// Lets a caller wait for the fetch that brings a block, if there is one. Returns the blocks of that fetch.
+    pub fn join(&mut self, object: ObjectId, block: BlockNo, waiter: impl FnOnce() -> W) -> Option<Extent> {
+        let blocks = self.fetch_of(object, block)?;
+        self.fetches.get_mut(&(blocks.start, object))?.waiters.push(waiter());
+        Some(blocks)
     }
 
-    /// Ends a fetch. Caches the block if it is still valid, and returns the callers that wait for it.
-    pub fn fetched(&mut self, object: ObjectId, block: BlockNo, id: FetchId, read: Option<(Kind, Block)>) -> Vec<W> {
-        if self.fetches.get(&(block, object)).is_none_or(|f| f.id != id) {
+    /// Begins a fetch of at most `RUN_MAX` blocks, for which `has` is false. The caller must read them, and call `fetched`.
+    pub fn begin(&mut self, object: ObjectId, blocks: Extent) -> FetchId {
+        self.next += 1;
+        let id = FetchId(self.next);
+        self.end_fetch((blocks.start, object));
+        self.fetching += blocks.len as usize;
+        self.fetches.insert((blocks.start, object), Fetch { id, len: blocks.len, waiters: Vec::new() });
+        id
+    }
+
+    /// Ends a fetch. Caches the blocks that it has read if they are still valid, and returns the callers that wait for them.
+    pub fn fetched(&mut self, object: ObjectId, start: BlockNo, id: FetchId, read: &[(Tag, Block)]) -> Vec<W> {
+        if self.fetches.get(&(start, object)).is_none_or(|f| f.id != id) {
             return Vec::new();
         }
-        let Some(f) = self.fetches.remove(&(block, object)) else { return Vec::new() };
-        if let Some((kind, data)) = read {
-            self.insert(object, block, kind, data);
+        self.insert_all(object, start, read);
+        self.end_fetch((start, object)).map(|fetch| fetch.waiters).unwrap_or_default()
+    }
+
+    /// Counts blocks of a fetch that have gone straight to a caller.
+    pub fn delivered(&mut self, start: BlockNo, count: usize) {
+        let Some(unread) = self.data.peek_mut(&start).and_then(|entry| entry.unread.as_mut()) else { return };
+        *unread = unread.saturating_sub(count);
+        if *unread == 0 {
+            self.remove(start);
         }
-        f.waiters
     }
 }
 
@@ -224,6 +356,8 @@ mod tests {
     use bytes::Bytes;
     use cluster::MirrorId;
     use proptest::prelude::*;
+
+    const DATA: Tag = Tag { kind: Kind::Data, owner: 1, offset: 0, birth: 1 };
 
     fn b(i: u32) -> BlockNo {
         BlockNo::new(MirrorId(1), i)
@@ -243,13 +377,13 @@ mod tests {
 
     fn with_tree(bytes_max: usize, files: u32) -> Cache<()> {
         let mut cache = Cache::new(bytes_max);
-        (0..files).for_each(|i| cache.insert(own(i), b(i), Kind::Inode, sparse(i, 140)));
+        (0..files).for_each(|i| cache.insert(own(i), b(i), Kind::Inode, &sparse(i, 140)));
         cache
     }
 
     fn stream(cache: &mut Cache<()>, blocks: u32) {
         let data = Bytes::from(vec![7; BLOCK_SIZE]);
-        (0..blocks).for_each(|i| cache.insert(own(u32::MAX), b(1 << 30 | i), Kind::Data, data.clone()));
+        (0..blocks).for_each(|i| cache.insert(own(u32::MAX), b(1 << 30 | i), Kind::Data, &data));
     }
 
     #[test]
@@ -290,17 +424,24 @@ mod tests {
         /// Blocks change their owners, their kinds and their lists, in a cache that overflows.
         #[test]
         fn the_lists_agree_with_a_model(steps in prop::collection::vec((0..12u8, 0..4u32, 0..60u32, 0..BLOCK_SIZE), 0..400)) {
-            let (mut cache, mut model) = (Cache::<()>::new(0), BTreeMap::new());
+            let (mut cache, mut model) = (Cache::<()>::new(40 * WHOLE_BYTES), BTreeMap::new());
             for (step, object, block, head) in steps {
                 let (object, data, block) = (own(object), sparse(block, head), b(block));
                 match step {
                     0..6 => {
-                        cache.insert(object, block, if step < 2 { Kind::Data } else { Kind::Directory }, data.clone());
+                        cache.insert(object, block, if step < 2 { Kind::Data } else { Kind::Directory }, &data);
                         model.insert(block, (object, data));
                     }
                     6 => {
-                        cache.written(block);
-                        model.remove(&block);
+                        let blocks = Extent { start: block, len: 1 + head as u32 % 20 };
+                        cache.written(blocks);
+                        blocks.blocks().for_each(|block| drop(model.remove(&block)));
+                    }
+                    8 => {
+                        let blocks = Extent { start: block, len: RUN_MIN + head as u32 % 4 };
+                        let run = Vec::from_iter(blocks.blocks().map(|block| (DATA, sparse(block.index, head))));
+                        cache.insert_all(object, block, &run);
+                        model.extend(blocks.blocks().zip(run).map(|(block, (_, data))| (block, (object, data))));
                     }
                     7 if head < 500 => {
                         cache.drop_object(object);
@@ -326,7 +467,7 @@ mod tests {
         let mut c: Cache<()> = Cache::new(16 * WHOLE_BYTES);
         let (o, p) = (ObjectId::Inode(1), ObjectId::Inode(2));
         for i in 0..20 {
-            c.insert(if i % 2 == 0 { o } else { p }, b(i), Kind::Data, Bytes::from(vec![i as u8; BLOCK_SIZE]));
+            c.insert(if i % 2 == 0 { o } else { p }, b(i), Kind::Data, &[i as u8; BLOCK_SIZE]);
         }
         assert_eq!(c.bytes(), 16 * WHOLE_BYTES);
         assert!(c.get(o, b(0)).is_none() && c.get(o, b(4)).is_some());
@@ -338,32 +479,44 @@ mod tests {
 
     #[test]
     fn fetches_are_shared_and_never_stale() {
-        let mut c: Cache<u32> = Cache::new(1 << 20);
-        let o = ObjectId::Inode(1);
-        let id = c.join(o, b(1), Some(1)).unwrap();
-        assert_eq!(c.join(o, b(1), Some(2)), None);
-        assert_eq!(c.fetched(o, b(1), id, Some((Kind::Data, Bytes::from_static(b"x")))), vec![1, 2]);
+        let (mut c, o) = (Cache::<u32>::new(1 << 20), own(1));
+        let two = |i| Extent { start: b(i), len: 2 };
+        let read = |byte| vec![(DATA, Block::from(vec![byte; BLOCK_SIZE])); 2];
+        let id = c.begin(o, two(0));
+        assert_eq!([0, 1, 2].map(|i| c.join(o, b(i), || i)), [Some(two(0)), Some(two(0)), None]);
+        assert_eq!(c.fetched(o, b(0), id, &read(1)), [0, 1]);
         assert!(c.get(o, b(1)).is_some());
-        let id = c.join(o, b(2), None).unwrap();
-        c.written(b(2));
-        assert!(c.fetched(o, b(2), id, Some((Kind::Data, Bytes::from_static(b"old")))).is_empty());
-        assert!(c.get(o, b(2)).is_none());
-        let id = c.join(o, b(3), None).unwrap();
+        let id = c.begin(o, two(2));
+        c.written(two(3));
+        assert!(c.fetched(o, b(2), id, &read(1)).is_empty());
+        assert!(c.get(o, b(3)).is_none());
+        let id = c.begin(o, two(4));
         c.drop_object(o);
-        let again = c.join(o, b(3), Some(3)).unwrap();
-        assert!(c.fetched(o, b(3), id, Some((Kind::Data, Bytes::from_static(b"old")))).is_empty());
-        assert_eq!(c.fetched(o, b(3), again, Some((Kind::Data, Bytes::from_static(b"new")))), vec![3]);
+        let again = c.begin(o, two(4));
+        c.join(o, b(5), || 5);
+        assert!(c.fetched(o, b(4), id, &read(1)).is_empty());
+        assert_eq!((c.fetched(o, b(4), again, &read(2)), c.fetching()), (vec![5], 0));
     }
 
     #[test]
-    fn hot_blocks_release_their_buffers() {
-        let (object, block) = (ObjectId::Inode(1), BlockNo::unpack(1));
-        let (mut cache, buffer) = (Cache::<()>::new(0), Bytes::from(vec![7; 1 << 20]));
-        cache.insert(object, block, Kind::Data, buffer.slice(..BLOCK_SIZE));
-        for _ in 0..2 {
-            assert!(!buffer.is_unique());
-            assert_eq!(cache.get(object, block).unwrap(), buffer[..BLOCK_SIZE]);
-        }
+    fn a_rewritten_run_releases_its_buffer() {
+        let (mut cache, buffer) = (Cache::<()>::new(32 << 20), Bytes::from(vec![7; 1 << 20]));
+        cache.insert_written(own(1), b(0), DATA, &buffer);
+        assert!(cache.data.len() == 1 && !buffer.is_unique());
+        cache.written(Extent { start: b(9), len: 1 });
         assert!(buffer.is_unique());
+        assert!((0..256).all(|i| cache.get(own(1), b(i)).is_some() == (i != 9)));
+    }
+
+    #[test]
+    fn streams_leave_once_they_are_read() {
+        let (mut cache, far) = (Cache::<()>::new(32 << 20), Tag { offset: 1 << 20, ..DATA });
+        cache.insert_written(own(1), b(0), far, &Bytes::from(vec![7; 1 << 20]));
+        assert_eq!(cache.bytes(), 0);
+        let id = cache.begin(own(1), Extent { start: b(0), len: 32 });
+        cache.fetched(own(1), b(0), id, &vec![(far, sparse(1, 9)); 32]);
+        cache.delivered(b(0), 8);
+        assert!((8..32).all(|i| cache.get(own(1), b(i)).is_some()));
+        assert_eq!(cache.bytes(), 0);
     }
 }

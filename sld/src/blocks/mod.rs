@@ -2,7 +2,7 @@
 
 pub mod allocator;
 pub mod cache;
-mod packed;
+pub mod packed;
 pub mod search;
 pub mod vetting;
 pub mod writeback;

@@ -7,9 +7,10 @@ use cluster::BLOCK_SIZE;
 const PIECE: usize = BLOCK_SIZE / u64::BITS as usize;
 
 /// The pieces of a block that hold more than zeros.
-pub(super) struct Packed {
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Packed {
     present: u64,
-    pieces: Box<[[u8; PIECE]]>,
+    pieces: Box<[u8]>,
 }
 
 /// The places of the set bits, from the lowest on.
@@ -26,19 +27,21 @@ impl Packed {
         assert_eq!(block.len(), BLOCK_SIZE, "the cache holds whole blocks");
         let (all, _) = block.as_chunks::<PIECE>();
         let present = all.iter().enumerate().fold(0, |bits, (i, piece)| bits | u64::from(*piece != [0; PIECE]) << i);
-        Packed { present, pieces: places(present).map(|i| all[i]).collect() }
+        Packed { present, pieces: Vec::from_iter(places(present).map(|i| all[i])).into_flattened().into() }
     }
 
-    pub(super) fn unpack(&self) -> Block {
+    /// The whole block.
+    #[must_use]
+    pub fn unpack(&self) -> Block {
         let mut block = vec![0; BLOCK_SIZE];
         let (all, _) = block.as_chunks_mut::<PIECE>();
-        places(self.present).zip(&self.pieces).for_each(|(i, piece)| all[i] = *piece);
+        places(self.present).zip(self.pieces.as_chunks().0).for_each(|(i, piece)| all[i] = *piece);
         block.into()
     }
 
     /// The memory of the pieces. The allocator has four sizes between two powers of two.
-    pub(super) fn bytes(&self) -> usize {
-        let length = self.pieces.len() * PIECE;
+    pub(crate) fn bytes(&self) -> usize {
+        let length = self.pieces.len();
         length.next_multiple_of((length.next_power_of_two() / 8).max(1))
     }
 }

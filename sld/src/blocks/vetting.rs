@@ -52,7 +52,7 @@ impl Vetting {
 /// The part of a write before its first refused block. Further parts could make the group too large.
 fn without(write: &BlockWrite, refused: &BTreeSet<u32>) -> Option<BlockWrite> {
     let len = kept(write.block, write.len, refused);
-    (len > 0).then(|| BlockWrite { len, ..write.clone() })
+    (len > 0).then(|| write.part(0..len))
 }
 
 /// The number of blocks that a write keeps. The collector frees the rest of a run that a refusal has cut short.

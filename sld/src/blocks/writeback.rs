@@ -24,6 +24,7 @@
 //!
 //! Excludes: calls of `Mirrors` (the shell), clean blocks (`cache`).
 
+mod groups;
 mod invariants;
 mod overtake;
 mod owners;
@@ -31,16 +32,11 @@ mod runs;
 
 use crate::api::{After, Block, Content, Extent, FlushTarget, ObjectId, Operation, WriteClass};
 use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId};
-use mirror::{BlockWrite, Kind, Ownership, Tag, WriteGroup};
+use mirror::{Kind, Ownership, Tag, WriteGroup};
 use runs::Runs;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Maximum number of blocks in one group of fresh data: 1 MiB.
-pub const FRESH_RUN: usize = 256;
-/// A run of fresh data with up to this many blocks is logged like other contents, and joins the next group of its mirror if it
-/// can. The disk writes it twice, but flushes once instead of twice.
-const FRESH_LOGGED: usize = 16;
 /// Maximum number of data blocks that a merge puts before the versions of other objects.
 const MERGED_DATA_MAX: usize = 64;
 /// Number of bytes that a freed block or a block of a run counts as, so that these are limited as well.
@@ -98,7 +94,7 @@ impl std::fmt::Debug for Version {
 impl Version {
     fn bytes(&self) -> usize {
         match self.content {
-            Content::Data(_) => BLOCK_SIZE,
+            Content::Data(_) => BLOCK_SIZE * self.len as usize,
             Content::Zeros if self.len == 1 => RESERVED_BYTES,
             Content::Zeros | Content::Free => FREE_BYTES * self.len as usize,
         }
@@ -109,7 +105,15 @@ impl Version {
     }
 
     fn weight(&self) -> usize {
-        WriteGroup::weight_of(self.len)
+        if self.has_contents() { self.len as usize } else { WriteGroup::weight_of(self.len) }
+    }
+
+    fn has_contents(&self) -> bool {
+        matches!(self.content, Content::Data(_))
+    }
+
+    fn content_of(&self, block: BlockNo) -> Content {
+        if self.len == 1 { self.content.clone() } else { self.content.part(block.index - self.block.index, 1) }
     }
 
     fn frees(&self) -> usize {
@@ -121,16 +125,20 @@ impl Version {
     }
 
     fn is_data(&self) -> bool {
-        self.class != WriteClass::Metadata && self.content != Content::Free
+        self.class.is_data() && self.content != Content::Free
     }
 }
 
 #[derive(Clone, Debug, Default)]
 struct Object {
     all: BTreeSet<VersionId>,
+    /// The number of versions that are not expendable.
+    essentials: usize,
+    bytes: usize,
     data: BTreeMap<MirrorId, BTreeSet<VersionId>>,
     /// An upper bound on the levels of the data in each mirror.
     data_level: BTreeMap<MirrorId, u64>,
+    /// The weight of the data that is not wanted yet.
     data_unwanted: usize,
     /// Versions that come after this object's data.
     data_waiters: BTreeSet<VersionId>,
@@ -154,13 +162,13 @@ pub struct Submission {
 /// Effects of versions that have become durable, or were dropped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settled {
-    /// Newest contents that are durable now. They go to the cache.
-    pub clean: Vec<(BlockNo, ObjectId, Kind, Block)>,
+    /// Newest contents that are durable now. They go to the cache. Each is a block, or a run with its first block and tag.
+    pub clean: Vec<(BlockNo, ObjectId, Tag, Block)>,
     /// Blocks of which a version has become durable.
     pub durable: Vec<BlockNo>,
     /// Blocks that are free and may be allocated again, each with the object that owned it.
     pub freed: Vec<(BlockNo, ObjectId)>,
-    /// Objects whose last version has settled. A commit may have given them a new one since.
+    /// Objects whose last essential version has settled. A commit may have given them a new one since.
     pub saved: Vec<ObjectId>,
     /// Blocks whose contents the disks have refused, each with the object that wrote them.
     pub lost: Vec<(BlockNo, ObjectId)>,
@@ -213,6 +221,8 @@ pub struct WriteBack {
     swept: VersionId,
     /// Mirrors that cannot be written to now.
     away: BTreeSet<MirrorId>,
+    /// Whether the disks let fresh data bypass the log in a group with structures.
+    can_mix: bool,
     planted: Planted,
 }
 
@@ -254,9 +264,37 @@ impl WriteBack {
 
     /// A block's newest contents, if they are not durable yet.
     #[must_use]
-    pub fn newest(&self, block: BlockNo) -> Option<&Content> {
+    pub fn newest(&self, block: BlockNo) -> Option<Content> {
         let own = self.chains.get(&block).and_then(|chain| chain.back().copied());
-        self.versions.get(&own.or_else(|| self.runs.over(block, 1).max())?).map(|v| &v.content)
+        self.versions.get(&own.or_else(|| self.runs.over(block, 1).max())?).map(|v| v.content_of(block))
+    }
+
+    /// Whether any of these blocks has a version.
+    #[must_use]
+    pub fn touches(&self, blocks: Extent) -> bool {
+        self.chains.range(blocks.start..blocks.end()).next().is_some()
+            || self.runs.over(blocks.start, blocks.len).next().is_some()
+    }
+
+    fn has(&self, block: BlockNo) -> bool {
+        self.touches(Extent { start: block, len: 1 })
+    }
+
+    /// Number of an object's bytes that are not durable yet.
+    #[must_use]
+    pub fn bytes_of(&self, object: ObjectId) -> usize {
+        self.objects.get(&object).map_or(0, |o| o.bytes)
+    }
+
+    /// Whether an object has a change that a program would miss after a crash.
+    #[must_use]
+    pub fn is_unsaved(&self, object: ObjectId) -> bool {
+        self.objects.get(&object).is_some_and(|o| o.essentials > 0)
+    }
+
+    fn essentials(&self, object: ObjectId) -> impl Iterator<Item = VersionId> {
+        let all = self.objects.get(&object).into_iter().flat_map(|o| &o.all).copied();
+        all.filter(|id| self.versions.get(id).is_some_and(|v| v.class.is_essential()))
     }
 
     /// Whether some data of an object is not durable yet.
@@ -271,16 +309,16 @@ impl WriteBack {
         VersionId(self.next)
     }
 
-    /// An object's oldest version that is not durable yet.
+    /// An object's oldest essential version that is not durable yet.
     #[must_use]
     pub fn oldest(&self, object: ObjectId) -> Option<VersionId> {
-        self.objects.get(&object)?.all.first().copied()
+        self.essentials(object).next()
     }
 
-    /// Objects with data that is not durable yet.
+    /// Objects with essential versions that are not durable yet.
     #[must_use]
     pub fn dirty_objects(&self) -> Vec<ObjectId> {
-        let dirty = self.objects.iter().filter(|(_, o)| !o.all.is_empty()).map(|(object, _)| *object);
+        let dirty = self.objects.iter().filter(|(_, o)| o.essentials > 0).map(|(object, _)| *object);
         // The simulator needs the same order in each run.
         dirty.collect::<BTreeSet<_>>().into_iter().collect()
     }
@@ -295,6 +333,17 @@ impl WriteBack {
     /// `first` says whether a block was never written since it was allocated here.
     /// Returns the versions that this call settles: those of blocks that were freed before they were written.
     pub fn commit(&mut self, now: Instant, operation: Operation, first: impl Fn(BlockNo) -> bool) -> Settled {
+        self.commit_vouched(now, operation, first, &[])
+    }
+
+    /// Like `commit`. The caller knows that the disks give the blocks in `vouched` to their writers, so they need no claim.
+    pub fn commit_vouched(
+        &mut self,
+        now: Instant,
+        operation: Operation,
+        first: impl Fn(BlockNo) -> bool,
+        vouched: &[BlockNo],
+    ) -> Settled {
         let start = VersionId(self.next + 1);
         let mut made: Vec<SmallVec<[VersionId; 1]>> = Vec::with_capacity(operation.writes.len());
         let mut settled = Settled::default();
@@ -317,17 +366,17 @@ impl WriteBack {
             }
             let (mut ids, mut rest) = (SmallVec::new(), Extent { start: w.block, len: w.len });
             while rest.len > 0 {
-                let piece = self.equally_new(runs::next_piece(rest, &self.chains), &first);
+                let piece = self.equally_new(self.next_piece(rest, &w.content), &first);
                 rest = Extent { start: piece.end(), len: rest.len - piece.len };
                 let Extent { start: block, len } = piece;
-                if w.content == Content::Free && self.cancel((block, w.object), &deps, &data_of, &mut settled) {
+                if w.content == Content::Free && self.cancel((piece, w.object), &deps, &data_of, &mut settled) {
                     continue;
                 }
                 let id = self.put(Version {
                     block,
                     len,
                     object: w.object,
-                    content: w.content.clone(),
+                    content: runs::contents(&w, piece),
                     tag: w.tag.nth(block.index - w.block.index),
                     class: w.class,
                     level: 0,
@@ -336,8 +385,10 @@ impl WriteBack {
                     dependents: BTreeSet::new(),
                     wanted: false,
                     ticket: None,
-                    first: first(block) && self.newest(block).is_none(),
-                    has_claim: !first(block) && owners::needs_claim(w.object, piece, &w.content, w.class),
+                    first: first(block) && !self.touches(piece),
+                    has_claim: !first(block)
+                        && (len > 1 || !vouched.contains(&block))
+                        && owners::needs_claim(w.object, piece, &w.content, w.class),
                     born: now,
                     flushes: Vec::new(),
                 });
@@ -382,7 +433,9 @@ impl WriteBack {
         let runs: Vec<VersionId> = self.runs.over(v.block, v.len).filter(|run| level_of(*run).is_some()).collect();
         v.deps.extend(&runs);
         let below = runs.into_iter().chain(newest).filter_map(level_of).max();
-        if v.class == WriteClass::FreshData && (newest.is_some() || v.len > 1 || !v.deps.is_empty() || !v.data_of.is_empty()) {
+        let is_reservation = v.len > 1 && !v.has_contents();
+        if v.class == WriteClass::FreshData && (newest.is_some() || is_reservation || !v.deps.is_empty() || !v.data_of.is_empty())
+        {
             v.class = WriteClass::OverwrittenData;
         }
         v.level = needed.max(below.map_or(0, |level| level + 1));
@@ -403,11 +456,13 @@ impl WriteBack {
         }
         let o = self.objects.entry(v.object).or_default();
         o.all.insert(id);
+        o.essentials += usize::from(v.class.is_essential());
+        o.bytes += v.bytes();
         if v.is_data() {
             o.data.entry(mirror).or_default().insert(id);
             let bound = o.data_level.entry(mirror).or_default();
             *bound = v.level.max(*bound);
-            o.data_unwanted += 1;
+            o.data_unwanted += v.weight();
         }
         self.edges(id, &v.deps, &v.data_of);
         self.versions.insert(id, Box::new(v));
@@ -472,24 +527,35 @@ impl WriteBack {
             }
         }
         let (after, wanted) = (w.bytes(), w.wanted);
+        let object = self.objects.entry(w.object).or_default();
+        object.bytes = object.bytes - before + after;
+        if v.class.is_essential() && !w.class.is_essential() {
+            w.class = WriteClass::Metadata;
+            object.essentials += 1;
+        }
         self.bytes = self.bytes - before + after;
         if !wanted {
             self.unwanted_bytes = self.unwanted_bytes - before + after;
         }
     }
 
-    /// Drops the versions of a block that is freed before it was ever written. Then neither the contents nor the free need to
+    /// Drops the versions of a block or run that is freed before it was ever written. Then neither the contents nor the free need to
     /// be written. This is safe only if the free comes after every version that comes after the contents, because those
     /// versions no longer refer to the block. Otherwise returns false.
     fn cancel(
         &mut self,
-        (block, object): (BlockNo, ObjectId),
+        (blocks, object): (Extent, ObjectId),
         deps: &BTreeSet<VersionId>,
         data_of: &[(ObjectId, VersionId)],
         s: &mut Settled,
     ) -> bool {
-        let Some(chain) = self.chains.get(&block) else { return false };
-        let chain: BTreeSet<VersionId> = chain.iter().copied().collect();
+        let chain: BTreeSet<VersionId> = match self.chains.get(&blocks.start) {
+            Some(chain) => chain.iter().copied().collect(),
+            None => self.only_run(blocks).into_iter().collect(),
+        };
+        if chain.is_empty() {
+            return false;
+        }
         let newest =
             |u: &VersionId| self.versions.get(u).is_some_and(|u_| self.chains.get(&u_.block).and_then(VecDeque::back) == Some(u));
         let fine = |u: &VersionId| chain.contains(u) || (deps.contains(u) && newest(u));
@@ -532,7 +598,7 @@ impl WriteBack {
         for id in chain {
             self.remove(id, s);
         }
-        s.freed.push((block, object));
+        s.freed.extend(blocks.blocks().map(|block| (block, object)));
         true
     }
 
@@ -569,7 +635,7 @@ impl WriteBack {
             self.tidy(*o);
         }
         if v.len > 1 {
-            self.runs.remove(v.block, id);
+            self.runs.remove(v.extent(), id);
         } else if let Some(chain) = self.chains.get_mut(&v.block) {
             chain.retain(|c| *c != id);
             if chain.is_empty() {
@@ -578,7 +644,9 @@ impl WriteBack {
         }
         if let Some(o) = self.objects.get_mut(&v.object) {
             o.all.remove(&id);
-            settled.saved.extend(o.all.is_empty().then_some(v.object));
+            o.bytes -= v.bytes();
+            o.essentials -= usize::from(v.class.is_essential());
+            settled.saved.extend((v.class.is_essential() && o.essentials == 0).then_some(v.object));
             settled.freed.extend(o.freed.take_if(|_| o.all.is_empty()).map(|block| (block, v.object)));
             if v.is_data() {
                 if let Some(set) = o.data.get_mut(&v.block.mirror) {
@@ -588,7 +656,7 @@ impl WriteBack {
                         o.data_level.remove(&v.block.mirror);
                     }
                 }
-                o.data_unwanted -= usize::from(!v.wanted);
+                o.data_unwanted -= if v.wanted { 0 } else { v.weight() };
             }
         }
         self.tidy(v.object);
@@ -697,6 +765,7 @@ impl WriteBack {
                 continue;
             }
             let (bytes, is_data, block, class, level, object) = (v.bytes(), v.is_data(), v.block, v.class, v.level, v.object);
+            let weight = v.weight();
             self.unwanted_bytes -= bytes;
             stack.extend(v.deps.iter().copied());
             for (o, upto) in &v.data_of {
@@ -704,7 +773,7 @@ impl WriteBack {
                 stack.extend(data.flat_map(|set| set.range(..=*upto)).copied());
             }
             if is_data && let Some(o) = self.objects.get_mut(&object) {
-                o.data_unwanted -= 1;
+                o.data_unwanted -= weight;
             }
             if let Some(chain) = self.chains.get(&block) {
                 stack.extend(chain.iter().copied().take_while(|c| *c < id));
@@ -738,6 +807,7 @@ impl WriteBack {
         for t in targets {
             match t {
                 FlushTarget::Object(o) => ids.extend(self.objects.get(o).into_iter().flat_map(|o| o.all.iter())),
+                FlushTarget::Essentials(o) => ids.extend(self.essentials(*o)),
                 FlushTarget::Block(b) => {
                     ids.extend(self.chains.get(b).into_iter().flatten().copied().chain(self.runs.over(*b, 1)))
                 }
@@ -754,8 +824,23 @@ impl WriteBack {
                 v.flushes.push(flush);
             }
         }
-        self.want(ids);
+        let companions: Vec<VersionId> = ids.iter().filter_map(|id| self.companion(*id)).collect();
+        self.want(ids.into_iter().chain(companions));
         Some(flush)
+    }
+
+    /// For a block of a directory, the directory's inode if that fits into the same group. A program that has synced a new file
+    /// syncs the directory next.
+    fn companion(&self, id: VersionId) -> Option<VersionId> {
+        let v = self.versions.get(&id).filter(|v| v.tag.kind == Kind::Directory && v.ticket.is_none())?;
+        let ObjectId::Inode(own) = v.object else { return None };
+        let first = *self.chains.get(&BlockNo::unpack(own))?.front()?;
+        self.versions.get(&first).filter(|w| w.key() == v.key() && w.deps.is_empty() && w.data_of.is_empty()).map(|_| first)
+    }
+
+    /// Asks for the versions of an object to be written.
+    pub fn want_object(&mut self, object: ObjectId) {
+        self.want(self.objects.get(&object).map(|o| o.all.clone()).unwrap_or_default());
     }
 
     /// Asks for versions to be written, oldest first. These are versions that were created by time `old`, but at most
@@ -791,154 +876,13 @@ impl WriteBack {
         self.versions.values().filter(|v| v.content == Content::Free).map(|v| v.block).collect()
     }
 
-    /// Returns the groups that can be submitted now. The caller must submit them, in this order.
-    pub fn pump(&mut self) -> Vec<Submission> {
-        let mut out = Vec::new();
-        // The last run of fresh data for each mirror.
-        let mut runs: BTreeMap<MirrorId, Vec<VersionId>> = BTreeMap::new();
-        for (block, id) in std::mem::take(&mut self.fresh) {
-            let run = runs.entry(block.mirror).or_default();
-            if run.len() >= FRESH_RUN {
-                let full = std::mem::take(run);
-                self.submit(full, true, &mut out);
-            }
-            runs.entry(block.mirror).or_default().push(id);
-        }
-        let mirrors: Vec<MirrorId> = self.queue.keys().copied().collect();
-        for mirror in mirrors {
-            while let Some((_, set)) = self.queue.get(&mirror).and_then(|levels| levels.first_key_value()) {
-                if !set.iter().all(|id| self.ready(*id)) {
-                    break;
-                }
-                let mut ids: Vec<VersionId> = set.iter().copied().collect();
-                for id in &ids {
-                    if let Some((key, weight)) = self.versions.get(id).map(|v| (v.key(), v.weight())) {
-                        self.unqueue(*id, key, weight);
-                    }
-                }
-                match runs.remove(&mirror) {
-                    Some(run) if self.can_join(&run, &ids) => ids.extend(run),
-                    Some(run) => self.submit(run, true, &mut out),
-                    None => {}
-                }
-                self.submit(ids, false, &mut out);
-            }
-        }
-        for run in runs.into_values() {
-            self.submit(run, true, &mut out);
-        }
-        out
-    }
-
-    /// Whether fresh data can be in the same group as other versions. Then both need one flush instead of two.
-    fn can_join(&self, fresh: &[VersionId], others: &[VersionId]) -> bool {
-        // A group has at most one version of a block.
-        let is_only = |id: &VersionId| {
-            let chain = self.versions.get(id).and_then(|v| self.chains.get(&v.block));
-            chain.is_none_or(|chain| chain.len() == 1)
-        };
-        let weight: usize = others.iter().filter_map(|id| self.versions.get(id)).map(|v| v.weight()).sum();
-        fresh.len() <= FRESH_LOGGED && fresh.len() + weight <= WriteGroup::BLOCKS_MAX && fresh.iter().all(is_only)
-    }
-
-    /// Whether no version in another mirror must become durable first.
-    fn ready(&self, id: VersionId) -> bool {
-        if self.planted == Planted::IgnoreCrossEdges {
-            return true;
-        }
-        let Some(v) = self.versions.get(&id) else { return true };
-        let mirror = v.block.mirror;
-        v.deps.iter().filter_map(|d| self.versions.get(d)).all(|d| d.block.mirror == mirror)
-            && v.data_of.iter().all(|(o, upto)| {
-                let sets = self.objects.get(o).into_iter().flat_map(|o| o.data.iter());
-                sets.filter(|(m, _)| **m != mirror).all(|(_, set)| set.first().is_none_or(|first| first > upto))
-            })
-    }
-
-    fn submit(&mut self, ids: Vec<VersionId>, is_fresh: bool, out: &mut Vec<Submission>) {
-        let fresh_data = is_fresh && ids.len() > FRESH_LOGGED;
-        let ticket = Ticket(self.id());
-        let (mut writes, mut claims) = (Vec::with_capacity(ids.len()), Vec::new());
-        let mut mirror = MirrorId(0);
-        for id in &ids {
-            if let Some(v) = self.versions.get_mut(id) {
-                v.ticket = Some(ticket);
-                mirror = v.block.mirror;
-                let (tag, data) = match &v.content {
-                    Content::Data(block) => (v.tag, Some(block.clone())),
-                    Content::Zeros => (v.tag, None),
-                    Content::Free => (Tag::default(), None),
-                };
-                writes.push(BlockWrite { block: v.block, len: v.len, tag, data });
-                v.add_claim(&mut claims);
-            }
-        }
-        debug_assert!(writes.len() <= WriteGroup::BLOCKS_MAX);
-        self.tickets.insert(ticket, ids);
-        out.push(Submission { ticket, mirror, group: WriteGroup { writes, fresh_data }, claims });
-    }
-
-    /// Handles a group that has become durable.
-    ///
-    /// Acknowledgements of one mirror are settled in the order of submission, whatever the order of their arrival.
-    /// Otherwise a block's newer version could be settled first, and the older one would be mistaken for the newest contents.
-    pub fn acked(&mut self, ticket: Ticket) -> Settled {
-        let mut settled = Settled::default();
-        let Some(mirror) = self.mirror_of(ticket) else { return settled };
-        self.acked_early.insert(ticket);
-        self.settle_in_order(mirror, &mut settled);
-        settled
-    }
-
-    fn settle_in_order(&mut self, mirror: MirrorId, settled: &mut Settled) {
-        while let Some(first) = self.tickets.keys().copied().find(|t| self.mirror_of(*t) == Some(mirror))
-            && self.acked_early.remove(&first)
-        {
-            self.settle(first, settled);
-        }
-    }
-
-    /// When the oldest version of a submitted group was committed.
-    #[must_use]
-    pub fn born(&self, ticket: Ticket) -> Option<Instant> {
-        Some(self.versions.get(self.tickets.get(&ticket)?.iter().min()?)?.born)
-    }
-
-    /// The mirror to which a group was submitted.
-    fn mirror_of(&self, ticket: Ticket) -> Option<MirrorId> {
-        let first = self.tickets.get(&ticket)?.first()?;
-        self.versions.get(first).map(|v| v.block.mirror)
-    }
-
-    fn settle(&mut self, ticket: Ticket, settled: &mut Settled) {
-        for id in self.tickets.remove(&ticket).unwrap_or_default() {
-            let Some(mut v) = self.remove(id, settled) else { continue };
-            self.drop_refused(id, &mut v, settled);
-            settled.durable.extend(v.extent().blocks());
-            let current = v.extent().blocks().filter(|block| self.newest(*block).is_none());
-            match &v.content {
-                Content::Data(data) => settled.clean.extend(current.map(|block| (block, v.object, v.tag.kind, data.clone()))),
-                // Such blocks are rarely read, so they must not displace others from the cache.
-                Content::Zeros => {}
-                Content::Free => {
-                    let is_dirty = self.objects.get(&v.object).is_some_and(|o| !o.all.is_empty());
-                    let (own, others): (Vec<_>, _) =
-                        current.partition(|block| is_dirty && v.object == ObjectId::Inode(block.pack()));
-                    settled.freed.extend(others.into_iter().map(|block| (block, v.object)));
-                    if let Some(block) = own.first() {
-                        self.objects.entry(v.object).or_default().freed = Some(*block);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Drops everything. Returns the dirty blocks with their objects, and the flushes that will never complete.
+    /// Drops everything. Returns the dirty blocks of unsaved objects, and the flushes that will never complete.
     pub fn reset(&mut self) -> (Vec<(BlockNo, ObjectId)>, Vec<FlushId>) {
-        let lost: BTreeMap<BlockNo, ObjectId> = self.versions.values().map(|v| (v.block, v.object)).collect();
+        let lost: BTreeMap<BlockNo, ObjectId> =
+            self.versions.values().filter(|v| self.is_unsaved(v.object)).map(|v| (v.block, v.object)).collect();
         let flushes = self.flushes.keys().copied().collect();
         let away = std::mem::take(&mut self.away);
-        *self = WriteBack { next: self.next, planted: self.planted, away, ..WriteBack::default() };
+        *self = WriteBack { next: self.next, planted: self.planted, can_mix: self.can_mix, away, ..WriteBack::default() };
         (lost.into_iter().collect(), flushes)
     }
 }

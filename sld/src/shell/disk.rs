@@ -3,12 +3,14 @@
 //! One mutex guards write-behind, cache and allocator together, and a commit is one short section under it. One driver
 //! task hands groups to the mirrors, because their order matters.
 
+use super::fetch::Fetched;
+use super::handover::Handovers;
 use super::losses::Losses;
 use super::meters;
 use super::node::Node;
 use crate::api::{
-    Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want,
-    Write, ZEROS,
+    Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Upcalls, Usage, Use,
+    Want, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
@@ -16,8 +18,8 @@ use crate::blocks::vetting::Vetting;
 use crate::blocks::writeback::{FlushId, Settled, Ticket, WriteBack};
 use crate::calls::{self, Calls, Cause, waiting_for};
 use crate::tokens::holder::Forgotten;
-use cluster::{BLOCK_SIZE, BlockNo, FsId, MirrorId};
-use mirror::{MirrorError, Tag, WriteGroup};
+use cluster::{BlockNo, FsId, MirrorId};
+use mirror::{MirrorError, Tag};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,11 +35,11 @@ const AGE_TICK: Duration = Duration::from_millis(250);
 const AGE_HASTENED: Duration = Duration::from_millis(700);
 /// Maximum number of bytes older than `age_start` that each check asks to write.
 const AGE_BYTES: usize = 4 << 20;
-/// Minimum number of bytes that a commit asks to write when too many are dirty. Each batch costs the disks a flush.
-const PORTION_BYTES: usize = 1 << 20;
 
-/// Wakes a caller that waits for a fetch.
-pub(super) type Fetched = oneshot::Sender<Result<Block, DiskError>>;
+/// Up to this size, round trips decide the time of a flush.
+pub(super) const SMALL_BYTES: usize = 1 << 20;
+/// After this time without a small flush, the disk expects no further one.
+pub(super) const SYNC_PAUSE: Duration = Duration::from_secs(10);
 
 /// The end of a call to the mirrors for a group.
 enum Step {
@@ -55,14 +57,14 @@ pub(super) struct State {
     pub(super) allocator: Allocator,
     /// Generation of the tokens. It changes when everything is lost.
     pub(super) generation: u64,
-    flushes: BTreeMap<FlushId, oneshot::Sender<()>>,
+    pub(super) flushes: BTreeMap<FlushId, oneshot::Sender<()>>,
     /// Callers that wait for the lease of a region.
     pub(super) leases: BTreeMap<RegionId, super::lease::Applicant>,
     /// The region that was leased last. It stays until this closes.
     pub(super) grace: Option<(ObjectId, oneshot::Receiver<()>)>,
     /// The use of the next region that is leased.
     pub(super) lease_for: Use,
-    losses: Losses,
+    pub(super) losses: Losses,
     /// Number of losses that the upcall `lost` has not reported to the file system yet.
     untold: u32,
     /// Flushes that have failed, or had nothing left to do. Their callers continue once the upcalls were made.
@@ -73,11 +75,14 @@ pub(super) struct State {
     /// Free blocks of each mirror, according to its last reply.
     pub(super) last_free: BTreeMap<MirrorId, u64>,
     /// When something was last written, here or to the disks.
-    moved: cluster::Instant,
+    pub(super) moved: cluster::Instant,
     /// The time of the last call of `hasten`.
     hastened: cluster::Instant,
-    /// Objects whose only changes are expendable. Their loss is none. Some of them may be clean by now.
-    expendable: BTreeSet<ObjectId>,
+    /// Until this time, programs count as waiting for small flushes.
+    pub(super) syncs_until: cluster::Instant,
+    /// Until this time, the node asks for no region for windows.
+    pub(super) windows_from: cluster::Instant,
+    pub(super) handovers: Handovers,
 }
 
 /// The state of a disk that all its clones share.
@@ -87,9 +92,9 @@ pub(super) struct DiskShared {
     pub(super) state: Mutex<State>,
     pub(super) upcalls: OnceLock<Arc<dyn Upcalls>>,
     /// Wakes the driver.
-    kick: Notify,
+    pub(super) kick: Notify,
     /// Signalled when there are fewer dirty bytes.
-    room: Notify,
+    pub(super) room: Notify,
     /// Held by the caller that asks for regions, so that only one does so at a time.
     pub(super) leasing: tokio::sync::Mutex<()>,
 }
@@ -119,7 +124,9 @@ impl DiskShared {
                 last_free: BTreeMap::new(),
                 moved: node.cluster.now(),
                 hastened: cluster::Instant(0),
-                expendable: BTreeSet::new(),
+                syncs_until: cluster::Instant(0),
+                windows_from: cluster::Instant(0),
+                handovers: Handovers::default(),
             }),
             upcalls: OnceLock::new(),
             kick: Notify::new(),
@@ -183,9 +190,9 @@ impl DiskShared {
     fn age(&self) {
         let now = self.node.cluster.now();
         let o = &self.node.options;
+        cluster::buffer::trim();
         let mut state = self.state.lock();
-        let State { wb, expendable, hastened, .. } = &mut *state;
-        expendable.retain(|object| wb.is_dirty(*object));
+        let State { wb, hastened, .. } = &mut *state;
         wb.want_old((now - AGE_HASTENED).min(*hastened), usize::MAX, o.dirty_bytes / 4);
         state.wb.want_old(now - o.age_start, AGE_BYTES, o.dirty_bytes / 4);
         state.wb.want_old(now - o.age_max, usize::MAX, o.dirty_bytes / 4);
@@ -237,15 +244,15 @@ impl DiskShared {
     }
 
     /// Tells the file system which of these objects are now in the given state. The lock keeps these calls in order.
-    fn tell_unsaved(&self, state: &State, objects: &[ObjectId], is_unsaved: bool) {
+    pub(super) fn tell_unsaved(&self, state: &State, objects: &[ObjectId], is_unsaved: bool) {
         let Some(upcalls) = self.upcalls.get() else { return };
-        for object in objects.iter().filter(|object| state.wb.is_dirty(**object) == is_unsaved) {
+        for object in objects.iter().filter(|object| state.wb.is_unsaved(**object) == is_unsaved) {
             upcalls.unsaved(*object, is_unsaved);
         }
     }
 
     /// Handles blocks that are free again. No node may have a token on them as inodes when they are allocated again.
-    fn came_back(self: &Arc<Self>, blocks: &[(BlockNo, ObjectId)]) {
+    pub(super) fn came_back(self: &Arc<Self>, blocks: &[(BlockNo, ObjectId)]) {
         if blocks.is_empty() {
             return;
         }
@@ -284,11 +291,7 @@ impl DiskShared {
                     h.unreserve(b, out);
                 }
                 for (b, question) in outcome.answers {
-                    let object = ObjectId::Inode(b.pack());
-                    match question {
-                        Question::Revoke { seq, keep } => h.answer(object, seq, keep, out),
-                        Question::Local => h.consent(object, out),
-                    }
+                    super::node::answer(h, ObjectId::Inode(b.pack()), question, out);
                 }
             });
         });
@@ -315,71 +318,6 @@ impl DiskShared {
         }
     }
 
-    /// Gives up a token that another node wants, and that has no users any more.
-    pub(super) fn revoke(self: &Arc<Self>, object: ObjectId, keep: Option<Mode>, generation: u64) {
-        if self.delays_revoke(object, generation) {
-            return;
-        }
-        let running = meters::GIVE_UP.begin();
-        let mut wait = Duration::ZERO;
-        let flush = if let ObjectId::Region(mirror, n) = object {
-            let mut state = self.state.lock();
-            let written = state.allocator.close((MirrorId(mirror), n));
-            let targets: Vec<FlushTarget> = written.into_iter().map(FlushTarget::Block).collect();
-            self.begin_flush(&mut state, &targets)
-        } else {
-            if let Some(upcalls) = self.upcalls.get() {
-                wait = upcalls.revoked(object, keep);
-            }
-            self.begin_flush(&mut self.state.lock(), &[FlushTarget::Object(object)])
-        };
-        if flush.is_none() && wait.is_zero() {
-            return self.give_up(object, keep, generation);
-        }
-        let (disk, until) = (self.clone(), tokio::time::Instant::now() + wait);
-        let revoking = Box::pin(async move {
-            let _running = running;
-            let durable = match flush {
-                Some(done) => flushed(done).await,
-                None => true,
-            };
-            if durable {
-                if !wait.is_zero() {
-                    tokio::time::sleep_until(until).await;
-                }
-                disk.give_up(object, keep, generation);
-            }
-        });
-        self.node.spawn(self.node.calls.watch("revoke", revoking));
-    }
-
-    fn give_up(self: &Arc<Self>, object: ObjectId, keep: Option<Mode>, generation: u64) {
-        if let ObjectId::Region(mirror, n) = object {
-            let id = (MirrorId(mirror), n);
-            let reserved = self.node.step(|t, now, step| {
-                let reserved = {
-                    let mut state = self.state.lock();
-                    if state.generation != generation { Vec::new() } else { state.allocator.gone(id) }
-                };
-                t.with(now, step, |h, out| h.flushed(generation, object, reserved.clone(), out));
-                reserved
-            });
-            // Blocks that have become durable between the two steps are no longer reserved.
-            let state = self.state.lock();
-            let blocks = reserved.into_iter().map(|i| BlockNo::new(id.0, i));
-            let unreserve: Vec<BlockNo> = blocks.filter(|b| !state.allocator.is_pending(*b)).collect();
-            drop(state);
-            self.outcome(Outcome { unreserve, ..Outcome::default() });
-        } else {
-            self.node.step(|t, now, step| {
-                if keep.is_none() {
-                    self.state.lock().cache.drop_object(object);
-                }
-                t.with(now, step, |h, out| h.flushed(generation, object, Vec::new(), out));
-            });
-        }
-    }
-
     /// Runs `act` once the file system knows of all losses. A caller that learns of a loss, or that data is durable, then
     /// asks the file system who else must get an error.
     async fn when_told<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
@@ -398,7 +336,7 @@ impl DiskShared {
         }
     }
 
-    fn begin_flush(&self, state: &mut State, targets: &[FlushTarget]) -> Option<oneshot::Receiver<()>> {
+    pub(super) fn begin_flush(&self, state: &mut State, targets: &[FlushTarget]) -> Option<oneshot::Receiver<()>> {
         let flush = state.wb.flush(targets)?;
         let (tx, rx) = oneshot::channel();
         if !self.node.is_stopped() {
@@ -418,6 +356,13 @@ impl DiskShared {
         let done = self.when_told(|state| {
             for t in targets {
                 lost |= state.losses.report(t);
+            }
+            let is_small = |t: &FlushTarget| match t {
+                FlushTarget::Object(o) | FlushTarget::Essentials(o) => (1..=SMALL_BYTES).contains(&state.wb.bytes_of(*o)),
+                FlushTarget::Block(_) | FlushTarget::All => false,
+            };
+            if targets.iter().any(is_small) {
+                state.syncs_until = self.node.cluster.now() + SYNC_PAUSE;
             }
             self.begin_flush(state, targets)
         });
@@ -469,8 +414,7 @@ impl DiskShared {
     pub(super) fn reset(&self, generation: u64) -> Vec<ObjectId> {
         let mut state = self.state.lock();
         state.generation = generation;
-        let (mut lost, _) = state.wb.reset();
-        lost.retain(|(_, object)| !state.expendable.contains(object));
+        let (lost, _) = state.wb.reset();
         state.vetting = Vetting::default();
         state.cache.clear();
         state.allocator.reset();
@@ -534,7 +478,7 @@ impl DiskShared {
 }
 
 /// Waits for a flush. Returns false if it broke.
-async fn flushed(done: oneshot::Receiver<()>) -> bool {
+pub(super) async fn flushed(done: oneshot::Receiver<()>) -> bool {
     waiting_for(Cause::Writes, done).await.inspect(|()| calls::step()).is_ok()
 }
 
@@ -621,8 +565,7 @@ impl PulsarDisk {
     /// Objects with changes that are not durable yet, and not expendable.
     #[must_use]
     pub fn dirty_objects(&self) -> Vec<ObjectId> {
-        let state = self.shared.state.lock();
-        state.wb.dirty_objects().into_iter().filter(|object| !state.expendable.contains(object)).collect()
+        self.shared.state.lock().wb.dirty_objects()
     }
 
     /// Panics if an invariant of the disk's cores is broken.
@@ -630,90 +573,6 @@ impl PulsarDisk {
         let state = self.shared.state.lock();
         state.wb.check_invariants();
         state.allocator.check_invariants();
-    }
-
-    fn apply(&self, operation: Operation, is_expendable: bool) -> Result<(), DiskError> {
-        let shared = &self.shared;
-        if shared.node.is_stopped() {
-            return Err(DiskError::Shutdown);
-        }
-        let (generation, held) = shared.node.look(|t| {
-            let mut last = None;
-            let held = operation.writes.iter().all(|w| {
-                let same = last == Some(w.object);
-                last = Some(w.object);
-                same || t.holder.writing(w.object)
-            });
-            (t.holder.generation(), held)
-        });
-        let now = shared.node.cluster.now();
-        let mut outcome = Outcome::default();
-        let (settled, kick) = {
-            let mut state = shared.state.lock();
-            let state = &mut *state;
-            state.moved = now;
-            // An operation without its tokens began before the node was cut off.
-            if !held || state.generation != generation {
-                return Err(DiskError::Lost);
-            }
-            for w in &operation.writes {
-                // The disks cannot protect a block before they know of its allocation.
-                let is_foreign =
-                    |block: &BlockNo| state.allocator.is_pending(*block) && state.wb.belongs_to_other(w.object, *block);
-                if let Some(block) = w.blocks().find(is_foreign) {
-                    return Err(DiskError::Corrupt(block));
-                }
-            }
-            for w in &operation.writes {
-                if !is_expendable {
-                    state.expendable.remove(&w.object);
-                } else if !state.wb.is_dirty(w.object) {
-                    state.expendable.insert(w.object);
-                }
-                for block in w.blocks() {
-                    state.cache.written(block);
-                    if state.allocator.is_pending(block) && state.wb.newest(block).is_none() {
-                        state.losses.renewed(block);
-                    }
-                    if w.content == Content::Free { state.allocator.leaves(block) } else { state.allocator.stays(block) }
-                }
-            }
-            let bytes = operation.writes.iter().map(|w| WriteGroup::weight_of(w.len)).sum::<usize>() * BLOCK_SIZE;
-            let blocks: Vec<BlockNo> = operation.writes.iter().flat_map(Write::blocks).collect();
-            let has_runs = blocks.len() > operation.writes.len();
-            let mut changed: Vec<ObjectId> = operation.writes.iter().filter(|_| !is_expendable).map(|w| w.object).collect();
-            changed.dedup();
-            let allocator = &state.allocator;
-            let settled = state.wb.commit(now, operation, |b| allocator.is_pending(b));
-            if let Some(upcalls) = shared.upcalls.get() {
-                upcalls.committed(&changed, CommitMark(state.wb.last_id().0));
-            }
-            shared.tell_unsaved(state, &changed, true);
-            shared.tell_unsaved(state, &settled.saved, false);
-            for b in blocks {
-                state.allocator.wrote(b, &mut outcome);
-            }
-            // Each commit asks for a little, so that it holds the lock only briefly. That is more than the commit adds,
-            // so it is enough.
-            let max = shared.node.options.dirty_bytes;
-            let unwanted = state.wb.unwanted_bytes();
-            let kick = unwanted > max / 4;
-            if kick {
-                state.wb.want_old(cluster::Instant(0), 0, (max / 8).max(unwanted.saturating_sub((4 * bytes).max(PORTION_BYTES))));
-            }
-            let wakes: Vec<_> = settled.flushed.iter().filter_map(|f| state.flushes.remove(f)).collect();
-            for wake in wakes {
-                let _ = wake.send(());
-            }
-            (settled, kick || (has_runs && state.wb.has_queued()))
-        };
-        if kick {
-            shared.kick.notify_one();
-        }
-        shared.outcome(outcome);
-        shared.cancelled(settled);
-        calls::step();
-        Ok(())
     }
 
     fn try_tokens(&self, wants: &[Want]) -> Option<TokenSet> {
@@ -763,6 +622,10 @@ impl Disk for PulsarDisk {
         self.shared.node.step(|t, now, step| t.with(now, step, |h, out| h.ask_ahead(wants, out)));
     }
 
+    fn contention(&self) -> u64 {
+        self.shared.node.look(|t| t.holder.contention())
+    }
+
     fn adopt(&self, object: ObjectId) -> TokenSet {
         let mut outcome = Outcome::default();
         let (generation, adopted) = self.shared.node.step(|t, now, step| {
@@ -802,8 +665,8 @@ impl Disk for PulsarDisk {
         self.shared.read_many(object, blocks).await
     }
 
-    fn read_ahead(&self, object: ObjectId, blocks: &[BlockNo]) {
-        self.shared.read_ahead(object, blocks);
+    fn read_ahead(&self, blocks: &[(ObjectId, BlockNo)]) {
+        self.shared.read_ahead(blocks);
     }
 
     async fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
@@ -814,6 +677,14 @@ impl Disk for PulsarDisk {
         self.shared.try_alloc(use_, near, count)
     }
 
+    fn alloc_beside(&self, use_: Use, inode: BlockNo, near: BlockNo, count: u32) -> Option<Extent> {
+        self.shared.alloc_beside(use_, inode, near, count)
+    }
+
+    async fn alloc_in_window(&self, place: InWindow, count: u32) -> Option<Extent> {
+        self.shared.alloc_in_window(place, count).await
+    }
+
     fn unalloc(&self, extent: Extent) {
         let mut outcome = Outcome::default();
         self.shared.state.lock().allocator.unalloc(extent, &mut outcome);
@@ -821,32 +692,15 @@ impl Disk for PulsarDisk {
     }
 
     async fn admit(&self) -> Result<(), DiskError> {
-        loop {
-            if self.shared.node.is_stopped() {
-                return Err(DiskError::Shutdown);
-            }
-            let room = self.shared.room.notified();
-            tokio::pin!(room);
-            room.as_mut().enable();
-            {
-                let mut state = self.shared.state.lock();
-                let max = self.shared.node.options.dirty_bytes;
-                if state.wb.dirty_bytes() < max {
-                    return Ok(());
-                }
-                state.wb.want_old(cluster::Instant(0), 0, max / 8);
-            }
-            self.shared.kick.notify_one();
-            waiting_for(Cause::Writes, room).await;
-        }
+        self.shared.admit(None).await
+    }
+
+    async fn admit_to(&self, object: ObjectId) -> Result<(), DiskError> {
+        self.shared.admit(Some(object)).await
     }
 
     fn commit(&self, operation: Operation) -> Result<(), DiskError> {
-        self.apply(operation, false)
-    }
-
-    fn commit_expendable(&self, operation: Operation) -> Result<(), DiskError> {
-        self.apply(operation, true)
+        self.shared.commit(operation)
     }
 
     fn hasten(&self) {
@@ -949,11 +803,6 @@ impl Disk for PulsarDisk {
 }
 
 impl DiskShared {
-    /// Handles blocks that were freed before they were ever written.
-    fn cancelled(self: &Arc<Self>, settled: Settled) {
-        self.came_back(&settled.freed);
-    }
-
     /// A block's newest contents, if they need no fetch.
     pub(super) fn cached(&self, object: ObjectId, block: BlockNo) -> Option<Block> {
         if !self.node.serving() {
@@ -971,8 +820,8 @@ impl State {
             self.allocator.durable(block, outcome);
         }
         settled.kept.into_iter().for_each(|block| self.allocator.stays(block));
-        for (block, object, kind, data) in settled.clean {
-            self.cache.insert(object, block, kind, data);
+        for (block, object, tag, data) in settled.clean {
+            self.cache.insert_written(object, block, tag, &data);
         }
         (settled.freed, settled.flushed.iter().filter_map(|flush| self.flushes.remove(flush)).collect())
     }
@@ -980,7 +829,7 @@ impl State {
     /// A block's newest contents, dirty or clean.
     pub(super) fn local(&mut self, object: ObjectId, block: BlockNo) -> Option<Block> {
         match self.wb.newest_for(object, block) {
-            Some(Content::Data(data)) => Some(data.clone()),
+            Some(Content::Data(data)) => Some(data),
             Some(Content::Zeros | Content::Free) => Some(ZEROS),
             None => self.cache.get(object, block),
         }

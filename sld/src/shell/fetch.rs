@@ -1,17 +1,27 @@
 //! Fetches blocks that are not in memory.
 
-use super::disk::{DiskShared, Fetched};
+use super::disk::{DiskShared, State};
 use super::meters::cache as meters;
-use crate::api::{Block, DiskError, ObjectId};
+use crate::api::{Block, DiskError, Extent, ObjectId, RUN_MAX};
 use crate::blocks::cache::FetchId;
 use crate::calls::{self, Cause, waiting_for};
 use cluster::{BLOCK_SIZE, BlockNo};
-use mirror::{BlockRead, Kind, MirrorError};
+use mirror::{BlockRead, Kind, MirrorError, Tag};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// Maximum number of blocks in one request.
-const REQUEST_BLOCKS: usize = 256;
+/// The result of a fetch for each of its blocks.
+type Results = Arc<[Result<(Tag, Block), DiskError>]>;
+
+/// Wakes a caller that waits for a fetch.
+pub(super) type Fetched = oneshot::Sender<Results>;
+
+/// Consecutive blocks of one object that the cache expects.
+struct Fetch {
+    object: ObjectId,
+    blocks: Extent,
+    id: FetchId,
+}
 
 /// Converts a mirror's error for the file system.
 pub(super) fn disk_error(error: MirrorError) -> DiskError {
@@ -23,57 +33,82 @@ pub(super) fn disk_error(error: MirrorError) -> DiskError {
     }
 }
 
-/// Returns the kind and the data that were read for an object, if the block's tag names that object as the owner. A wrong pointer must
+/// Returns the tag and the data that were read for an object, if the block's tag names that object as the owner. A wrong pointer must
 /// not expose data of other objects. (A free block has no owner.)
-fn owned(object: ObjectId, block: BlockNo, read: BlockRead) -> Result<(Kind, Block), DiskError> {
+fn owned(object: ObjectId, block: BlockNo, read: BlockRead) -> Result<(Tag, Block), DiskError> {
     match object {
         ObjectId::Inode(number) if !matches!(read.tag.kind, Kind::Free | Kind::Super) && read.tag.owner != number => {
             // The block held the object itself, which no longer exists.
             Err(if block.pack() == number { DiskError::NoSuchBlock(block) } else { DiskError::Corrupt(block) })
         }
-        _ => Ok((read.tag.kind, read.data)),
+        _ => Ok((read.tag, read.data)),
+    }
+}
+
+/// A damaged pointer can hold the last index, at which no extent can begin.
+fn can_exist(block: BlockNo) -> bool {
+    block.index < u32::MAX
+}
+
+impl State {
+    /// Begins fetches for those blocks that are neither in memory nor on their way, but for at most `most` of them.
+    fn begin_fetches(&mut self, blocks: impl Iterator<Item = (ObjectId, BlockNo)>, most: usize) -> Vec<Fetch> {
+        let is_missing =
+            |(object, block): &(_, _)| !self.cache.has(*object, *block) && self.wb.newest_for(*object, *block).is_none();
+        let mut missing: Vec<_> = blocks.filter(is_missing).take(most).map(|(object, block)| (block, object)).collect();
+        // A hard disk reads sorted blocks without a seek for each.
+        missing.sort_unstable();
+        missing.dedup();
+        let follows = |a: &(BlockNo, ObjectId), b: &(BlockNo, ObjectId)| (Extent { start: a.0, len: 1 }.end(), a.1) == *b;
+        let runs = missing.chunk_by(follows).flat_map(|run| run.chunks(RUN_MAX as usize));
+        let runs = runs.map(|run| (run[0].1, Extent { start: run[0].0, len: run.len() as u32 }));
+        runs.map(|(object, blocks)| Fetch { object, blocks, id: self.cache.begin(object, blocks) }).collect()
     }
 }
 
 impl DiskShared {
-    /// Starts to fetch blocks in one request. Each has an id from the cache.
-    fn fetch(self: &Arc<Self>, object: ObjectId, wanted: Vec<(BlockNo, FetchId)>) {
-        let (disk, began) = (self.clone(), self.node.cluster.now());
-        self.node.spawn(async move {
-            let _running = meters::FETCH.begin();
-            meters::FETCH.moved(wanted.len() * BLOCK_SIZE);
-            let blocks: Vec<BlockNo> = wanted.iter().map(|w| w.0).collect();
-            let many = disk.node.mirrors.read(blocks).await;
-            let mut results: Vec<Result<(Kind, Block), DiskError>> = Vec::with_capacity(wanted.len());
-            match many {
-                Ok(reads) if reads.len() == wanted.len() => {
-                    results.extend(reads.into_iter().zip(&wanted).map(|(read, (block, _))| owned(object, *block, read)));
-                }
-                Err(error) if wanted.len() == 1 => results.push(Err(disk_error(error))),
-                // The blocks are read one by one, so that a bad one does not fail the others.
-                _ => {
-                    for (block, _) in &wanted {
-                        let one = disk.node.mirrors.read(vec![*block]).await;
-                        let one = one.map_err(disk_error).and_then(|mut r| r.pop().ok_or(DiskError::NoSuchBlock(*block)));
-                        results.push(one.and_then(|read| owned(object, *block, read)));
-                    }
-                }
-            }
-            disk.node.calls.done(began);
-            let mut told: Vec<(Vec<Fetched>, Result<Block, DiskError>)> = Vec::with_capacity(wanted.len());
+    /// Starts fetches in few requests, each for one mirror.
+    fn start_fetches(self: &Arc<Self>, fetches: Vec<Fetch>) {
+        let mut fetches = fetches.into_iter().peekable();
+        while let Some(first) = fetches.next() {
+            let (mirror, mut count) = (first.blocks.start.mirror, first.blocks.len);
+            let mut request = vec![first];
+            while let Some(next) =
+                fetches.next_if(|next| next.blocks.start.mirror == mirror && count + next.blocks.len <= RUN_MAX)
             {
-                let mut state = disk.state.lock();
-                for ((block, id), result) in wanted.into_iter().zip(results) {
-                    let waiters = state.cache.fetched(object, block, id, result.as_ref().ok().cloned());
-                    told.push((waiters, result.map(|(_, data)| data)));
-                }
+                count += next.blocks.len;
+                request.push(next);
             }
-            for (waiters, result) in told {
-                for w in waiters {
-                    let _ = w.send(result.clone());
-                }
-            }
-        });
+            self.node.spawn(self.clone().fetch(request));
+        }
+    }
+
+    async fn fetch(self: Arc<Self>, request: Vec<Fetch>) {
+        let (_running, began) = (meters::FETCH.begin(), self.node.cluster.now());
+        let mut reads = self.read_stored(request.iter().flat_map(|fetch| fetch.blocks.blocks()).collect()).await.into_iter();
+        self.node.calls.done(began);
+        for Fetch { object, blocks, id } in request {
+            let results: Results = blocks.blocks().zip(&mut reads).map(|(block, read)| owned(object, block, read?)).collect();
+            let good: Vec<_> = results.iter().map_while(|result| result.as_ref().ok().cloned()).collect();
+            let waiters = self.state.lock().cache.fetched(object, blocks.start, id, &good);
+            waiters.into_iter().for_each(|waiter| drop(waiter.send(results.clone())));
+        }
+    }
+
+    async fn read_stored(&self, blocks: Vec<BlockNo>) -> Vec<Result<BlockRead, DiskError>> {
+        meters::FETCH.moved(blocks.len() * BLOCK_SIZE);
+        match self.node.mirrors.read(blocks.clone()).await {
+            Ok(reads) if reads.len() == blocks.len() => return reads.into_iter().map(Ok).collect(),
+            Err(error) if blocks.len() == 1 => return vec![Err(disk_error(error))],
+            _ => {}
+        }
+        // A bad block must not fail the others.
+        let mut reads = Vec::with_capacity(blocks.len());
+        for block in blocks {
+            let one = self.node.mirrors.read(vec![block]).await;
+            reads.push(one.map_err(disk_error).and_then(|mut one| one.pop().ok_or(DiskError::NoSuchBlock(block))));
+        }
+        reads
     }
 
     pub(super) async fn read(self: &Arc<Self>, object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
@@ -85,6 +120,9 @@ impl DiskShared {
     }
 
     pub(super) async fn read_many(self: &Arc<Self>, object: ObjectId, blocks: &[BlockNo]) -> Result<Vec<Block>, DiskError> {
+        if let Some(block) = blocks.iter().find(|block| !can_exist(**block)) {
+            return Err(DiskError::NoSuchBlock(*block));
+        }
         let mut found: Vec<Option<Block>> = vec![None; blocks.len()];
         loop {
             self.node.wait_serving().await?;
@@ -92,27 +130,40 @@ impl DiskShared {
             if self.node.look(|t| t.holder.zombies() && t.holder.held(object).is_none()) {
                 return Err(DiskError::Lost);
             }
-            let mut waits: Vec<(usize, oneshot::Receiver<Result<Block, DiskError>>)> = Vec::new();
-            let mut starts: Vec<(BlockNo, FetchId)> = Vec::new();
-            {
+            // Each wait has the blocks of its fetch, and the places in `found` that it fills.
+            let mut waits: Vec<(Extent, Vec<usize>, oneshot::Receiver<Results>)> = Vec::new();
+            let mut again = false;
+            let fetches = {
                 let mut state = self.state.lock();
-                for (i, block) in blocks.iter().enumerate().filter(|(i, _)| found[*i].is_none()).collect::<Vec<_>>() {
-                    found[i] = state.local(object, *block);
-                    if found[i].is_none() {
-                        let (tx, rx) = oneshot::channel();
-                        starts.extend(state.cache.join(object, *block, Some(tx)).map(|id| (*block, id)));
-                        waits.push((i, rx));
+                for (found, block) in found.iter_mut().zip(blocks).filter(|(found, _)| found.is_none()) {
+                    *found = state.local(object, *block);
+                }
+                let missing = || (0..blocks.len()).filter(|i| found[*i].is_none());
+                let fetches = state.begin_fetches(missing().map(|i| (object, blocks[i])), usize::MAX);
+                for i in missing() {
+                    match waits.last_mut() {
+                        Some((fetch, places, _)) if (fetch.start..fetch.end()).contains(&blocks[i]) => places.push(i),
+                        _ => {
+                            let (tx, rx) = oneshot::channel();
+                            let fetch = state.cache.join(object, blocks[i], || tx);
+                            again |= fetch.is_none();
+                            waits.extend(fetch.map(|fetch| (fetch, vec![i], rx)));
+                        }
                     }
                 }
-            }
-            for part in starts.chunks(REQUEST_BLOCKS) {
-                self.fetch(object, part.to_vec());
-            }
-            let mut again = false;
-            for (i, rx) in waits {
-                match waiting_for(Cause::Read(blocks[i].mirror), rx).await.inspect(|_| calls::step()) {
-                    Ok(result) => found[i] = Some(result?),
-                    Err(_) => again = true, // the fetch was dropped: the block was written, or all tokens were lost
+                fetches
+            };
+            self.start_fetches(fetches);
+            for (fetch, places, rx) in waits {
+                // The cache drops a fetch if its blocks are written, or all tokens are lost.
+                let Ok(results) = waiting_for(Cause::Read(fetch.start.mirror), rx).await else {
+                    again = true;
+                    continue;
+                };
+                calls::step();
+                self.state.lock().cache.delivered(fetch.start, places.len());
+                for i in places {
+                    found[i] = Some(results[(blocks[i].index - fetch.start.index) as usize].clone()?.1);
                 }
             }
             if self.node.is_stopped() {
@@ -124,24 +175,17 @@ impl DiskShared {
         }
     }
 
-    pub(super) fn read_ahead(self: &Arc<Self>, object: ObjectId, blocks: &[BlockNo]) {
-        if !self.node.serving() || self.node.look(|t| t.holder.held(object).is_none()) {
+    pub(super) fn read_ahead(self: &Arc<Self>, blocks: &[(ObjectId, BlockNo)]) {
+        if !self.node.serving() {
             return;
         }
-        let mut starts = Vec::new();
-        {
+        // The caller may not use the tokens. Their lock ensures that none leaves before the cache knows of the fetches.
+        let fetches = self.node.look(|t| {
             let mut state = self.state.lock();
-            for block in blocks {
-                if state.cache.fetching() >= self.node.options.read_ahead_blocks {
-                    break;
-                }
-                if state.wb.newest_for(object, *block).is_none() && !state.cache.has(object, *block) {
-                    starts.extend(state.cache.join(object, *block, None).map(|id| (*block, id)));
-                }
-            }
-        }
-        for part in starts.chunks(REQUEST_BLOCKS) {
-            self.fetch(object, part.to_vec());
-        }
+            let room = self.node.options.read_ahead_blocks.saturating_sub(state.cache.fetching());
+            let held = blocks.chunk_by(|a, b| a.0 == b.0).filter(|of_one| t.holder.held(of_one[0].0).is_some());
+            state.begin_fetches(held.flatten().copied().filter(|(_, block)| can_exist(*block)), room)
+        });
+        self.start_fetches(fetches);
     }
 }

@@ -2,10 +2,11 @@
 
 use super::disk::DiskShared;
 use super::fetch::disk_error;
+use super::handover::Revoked;
 use crate::api::{DiskError, Extent, FlushTarget, ObjectId, Usage, Use};
 use crate::blocks::allocator::RegionId;
 use crate::blocks::search::{Found, Next, Search, Situation};
-use cluster::config::{Applied, MemberState};
+use cluster::config::{Applied, Level, MemberState};
 use cluster::{BlockNo, Config, Layer, MirrorId, ProposeError, Revision};
 use mirror::Space;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ const USAGE_AGE: Duration = Duration::from_secs(1);
 const ASK_MAX: usize = 32;
 
 /// Maximum time to wait for mirrors and other nodes before something else is tried.
-const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Pause before the next search for regions.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -64,7 +65,7 @@ pub(super) enum Asking {
 /// The result of the requests for regions. The region stays on this node until this is dropped. Nodes would otherwise take the last
 /// region from each other, and none would ever allocate.
 pub(super) struct Lease {
-    found: Found,
+    pub(super) found: Found,
     _grace: Option<oneshot::Sender<()>>,
 }
 
@@ -142,6 +143,7 @@ impl DiskShared {
         homes.rotate_left(first);
         let mut state = self.state.lock();
         state.wb.set_away(away.clone());
+        state.wb.set_can_mix(config.level >= Level::SHORTCUTS);
         state.allocator.set_mirrors(&away | &suspects, &homes);
         state.allocator.set_compact(config.limit_of(self.fs).is_some());
         drop(state);
@@ -207,7 +209,7 @@ impl DiskShared {
     }
 
     /// The space of the mirrors in which programs may allocate, and whether all those within reach have replied.
-    async fn open_spaces(&self) -> Result<(Vec<(MirrorId, Space)>, bool), DiskError> {
+    pub(super) async fn open_spaces(&self) -> Result<(Vec<(MirrorId, Space)>, bool), DiskError> {
         let config = self.config();
         let ((mut spaces, _), suspects) = (self.spaces(&config).await?, config.suspects(self.fs));
         let is_all = spaces.len() >= self.mirrors_in(&config).iter().filter(|(id, _)| is_within_reach(&config, *id)).count();
@@ -273,7 +275,7 @@ impl DiskShared {
     }
 
     /// Asks the pool for more mirrors than `config` has, or waits a while for a better moment. Returns false if the pool refuses.
-    async fn extend(&self, config: &Config) -> bool {
+    pub(super) async fn extend(&self, config: &Config) -> bool {
         if config.is_early_to_extend(self.fs) {
             let _ = tokio::time::timeout(PATIENCE, self.node.cluster.view().wait_for(|view| *view.config != *config)).await;
             return true;
@@ -423,8 +425,8 @@ impl DiskShared {
     }
 
     /// Delays the revoke of a region until the caller that has leased it has allocated once. Returns whether it does.
-    pub(super) fn delays_revoke(self: &Arc<Self>, region: ObjectId, generation: u64) -> bool {
-        let grace = self.state.lock().grace.take_if(|(leased, _)| *leased == region);
+    pub(super) fn delays_revoke(self: &Arc<Self>, token: Revoked) -> bool {
+        let grace = self.state.lock().grace.take_if(|(leased, _)| *leased == token.object);
         let Some((_, mut is_done)) = grace else { return false };
         if is_done.try_recv() != Err(oneshot::error::TryRecvError::Empty) {
             return false;
@@ -432,8 +434,8 @@ impl DiskShared {
         let disk = self.clone();
         self.node.spawn(async move {
             let _ = is_done.await;
-            if disk.state.lock().generation == generation {
-                disk.revoke(region, None, generation);
+            if disk.state.lock().generation == token.generation {
+                disk.revoke(vec![token]);
             }
         });
         true
@@ -474,11 +476,22 @@ impl DiskShared {
         }
     }
 
-    fn give_back_surplus(self: &Arc<Self>) {
+    pub(super) fn give_back_surplus(self: &Arc<Self>) {
         let surplus = self.state.lock().allocator.surplus();
         for id in surplus {
             self.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(id), out)));
         }
+    }
+
+    /// The free blocks of the mirrors that reply, and whether all do. While all is well, that costs one request to each node.
+    async fn free_counts(&self, config: &Config) -> Result<(Vec<(MirrorId, u64)>, bool), DiskError> {
+        let all = self.mirrors_in(config).into_iter().map(|(mirror, _)| mirror).collect();
+        if let Ok(Some(counts)) = tokio::time::timeout(PATIENCE / 4, self.node.mirrors.free_counts(all)).await {
+            return Ok((counts, true));
+        }
+        let heard = tokio::time::timeout(2 * PATIENCE, self.spaces(config)).await;
+        let (spaces, is_all) = heard.unwrap_or_else(|_| Ok((Vec::new(), false)))?;
+        Ok((spaces.into_iter().map(|(mirror, space)| (mirror, space.free)).collect(), is_all))
     }
 
     pub(super) async fn usage(self: &Arc<Self>) -> Result<Usage, DiskError> {
@@ -491,13 +504,10 @@ impl DiskShared {
         }
         let config = self.config();
         let (mirrors, pooled) = (self.mirrors_in(&config), config.room_soon_for(self.fs));
-        let heard = tokio::time::timeout(2 * PATIENCE, self.spaces(&config)).await;
-        let (spaces, is_all) = heard.unwrap_or_else(|_| Ok((Vec::new(), false)))?;
+        let (spaces, is_all) = self.free_counts(&config).await?;
         let mut state = self.state.lock();
         let state = &mut *state;
-        for (mirror, space) in &spaces {
-            state.last_free.insert(*mirror, space.free);
-        }
+        state.last_free.extend(spaces.iter().copied());
         let mut usage = Usage { blocks: pooled, free: pooled, free_away: 0, is_partial: !is_all };
         for (mirror, blocks) in mirrors {
             usage.blocks += u64::from(blocks);

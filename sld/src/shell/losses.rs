@@ -47,6 +47,11 @@ impl Losses {
         self.any = any;
     }
 
+    /// Whether all losses are reported.
+    pub(super) fn is_empty(&self) -> bool {
+        self.blocks.is_empty() && self.objects.is_empty()
+    }
+
     /// The number of lost blocks so far, reported or not.
     pub(super) fn count(&self) -> u64 {
         self.last
@@ -70,7 +75,7 @@ impl Losses {
     /// Returns whether data of a target was lost and not reported yet. This counts as the report.
     pub(super) fn report(&mut self, target: &FlushTarget) -> bool {
         match target {
-            FlushTarget::Object(o) => {
+            FlushTarget::Object(o) | FlushTarget::Essentials(o) => {
                 let lost = self.objects.remove(o).is_some();
                 if lost {
                     self.blocks.retain(|_, of| of != o);
@@ -85,18 +90,16 @@ impl Losses {
     /// Returns whether data of a target was lost and not reported yet. This does not count as a report.
     pub(super) fn has(&self, target: &FlushTarget) -> bool {
         match target {
-            FlushTarget::Object(o) => self.objects.contains_key(o),
+            FlushTarget::Object(o) | FlushTarget::Essentials(o) => self.objects.contains_key(o),
             FlushTarget::Block(b) => self.blocks.contains_key(b),
-            FlushTarget::All => !self.objects.is_empty() || !self.blocks.is_empty(),
+            FlushTarget::All => !self.is_empty(),
         }
     }
 
     /// Forgets the losses of a block that was allocated again. They do not concern its new file.
     pub(super) fn renewed(&mut self, block: BlockNo) {
-        if !self.blocks.is_empty() || !self.objects.is_empty() {
-            self.blocks.remove(&block);
-            self.objects.remove(&ObjectId::Inode(block.pack()));
-        }
+        self.blocks.remove(&block);
+        self.objects.remove(&ObjectId::Inode(block.pack()));
     }
 }
 

@@ -1,13 +1,16 @@
 //! Runs the cores, with the locks around them, the tasks and the messages. Works unchanged in the deterministic simulator.
 
+mod commit;
 mod disk;
 mod fetch;
+mod handover;
 mod lease;
 mod locks;
 mod losses;
 pub mod meters;
 mod node;
 pub(crate) mod notices;
+mod placing;
 mod release;
 mod suspects;
 

@@ -4,11 +4,12 @@
 //! so that replies to a master always agree with the allocator.
 
 use super::disk::{DiskShared, PulsarDisk};
+use super::handover::Revoked;
 use super::meters;
 use crate::api::{DiskError, Mode, ObjectId};
 use crate::blocks::allocator::Question;
 use crate::calls::{Calls, Cause, waiting_for};
-use crate::tokens::holder::{Event, WaiterId};
+use crate::tokens::holder::{Event, Holder, Out, WaiterId};
 use crate::tokens::message::{Envelope, fs_of};
 use crate::tokens::{Step, Tokens};
 use cluster::{Channel, Cluster, FsId, Layer, Message, NodeId, Peer, Receiver, Transport, watch};
@@ -27,8 +28,12 @@ use tokio::task::JoinSet;
 const TICK: Duration = Duration::from_millis(50);
 /// Pause before a lease that has expired is checked again.
 const LEASE_POLL: Duration = Duration::from_millis(10);
-/// How long a node keeps a token that several nodes keep asking for. A hand-over takes about a millisecond on solid-state disks.
-const TURN: Duration = Duration::from_millis(3);
+/// A node keeps a token that several nodes keep asking for at least this long. After that, the turn ends if the token was idle for
+/// as long.
+const TURN_STEP: Duration = Duration::from_millis(3);
+/// A busy turn lasts as long as this many flushes for a hand-over, up to `TURN_MAX`.
+const TURN_FLUSHES: u32 = 8;
+const TURN_MAX: Duration = Duration::from_millis(100);
 /// Maximum time that a shutdown takes to release the tokens.
 const GOODBYE: Duration = Duration::from_secs(5);
 
@@ -67,7 +72,7 @@ impl Default for Options {
             tokens: 200_000,
             age_start: Duration::from_secs(1),
             age_max: Duration::from_millis(4500),
-            read_ahead_blocks: 1024,
+            read_ahead_blocks: 16_384,
         }
     }
 }
@@ -93,9 +98,17 @@ pub(super) struct Node {
 
 /// The rest of a step, which runs outside of the lock.
 enum Action {
-    Revoke { object: ObjectId, keep: Option<Mode>, generation: u64 },
+    Revoke(Vec<Revoked>),
     Load { region: ObjectId, load: u64 },
     Denied { region: ObjectId },
+}
+
+/// Answers a question about an inode whose block is decided.
+pub(super) fn answer(holder: &mut Holder, object: ObjectId, question: Question, out: &mut Out) {
+    match question {
+        Question::Revoke { seq, keep } => holder.answer(object, seq, keep, out),
+        Question::Local => holder.consent(object, out),
+    }
 }
 
 impl Node {
@@ -128,7 +141,7 @@ impl Node {
         }
         for (disk, action) in actions {
             match action {
-                Action::Revoke { object, keep, generation } => disk.revoke(object, keep, generation),
+                Action::Revoke(tokens) => disk.revoke(tokens),
                 Action::Load { region, load } => disk.load(region, load),
                 Action::Denied { region } => disk.leased(region, super::lease::Leased::No),
             }
@@ -156,6 +169,8 @@ impl Node {
             }
         }
         while !step.events.is_empty() {
+            // The answers go to the holder together, so that their messages share envelopes.
+            let mut answers = Vec::new();
             for event in std::mem::take(&mut step.events) {
                 let object = match &event {
                     Event::Admitted(waiter) => {
@@ -171,6 +186,7 @@ impl Node {
                     Event::Revoke { object, .. }
                     | Event::Unknown { object, .. }
                     | Event::Known { object }
+                    | Event::Carried { object, .. }
                     | Event::Forgotten { object }
                     | Event::Asking { object } => *object,
                     Event::Leased { region, .. } | Event::Denied { region } => *region,
@@ -178,7 +194,11 @@ impl Node {
                 let disk = self.disk_of(object);
                 match (event, disk) {
                     (Event::Revoke { object, keep, generation }, Some(disk)) => {
-                        actions.push((disk, Action::Revoke { object, keep, generation }));
+                        let token = Revoked { object, keep, generation };
+                        match actions.last_mut() {
+                            Some((last, Action::Revoke(tokens))) if Arc::ptr_eq(last, &disk) => tokens.push(token),
+                            _ => actions.push((disk, Action::Revoke(vec![token]))),
+                        }
                     }
                     (Event::Revoke { object, generation, .. }, None) => {
                         state.tokens.with(now, step, |h, out| h.flushed(generation, object, Vec::new(), out));
@@ -186,11 +206,12 @@ impl Node {
                     (Event::Unknown { object, seq, keep }, disk)
                         if disk.as_ref().is_none_or(|d| d.asked(object, Question::Revoke { seq, keep })) =>
                     {
-                        state.tokens.with(now, step, |h, out| h.answer(object, seq, keep, out));
+                        answers.push((object, Question::Revoke { seq, keep }));
                     }
                     (Event::Asking { object }, disk) if disk.as_ref().is_none_or(|d| d.asked(object, Question::Local)) => {
-                        state.tokens.with(now, step, |h, out| h.consent(object, out));
+                        answers.push((object, Question::Local));
                     }
+                    (Event::Carried { object, inode }, Some(disk)) => disk.carried(object, &inode.unpack()),
                     (Event::Known { object }, Some(disk)) => disk.known(object),
                     (Event::Forgotten { object }, Some(disk)) => disk.forgotten(object),
                     (Event::Leased { region, busy }, Some(disk)) => {
@@ -200,6 +221,11 @@ impl Node {
                     (Event::Denied { region }, Some(disk)) => actions.push((disk, Action::Denied { region })),
                     _ => {}
                 }
+            }
+            if !answers.is_empty() {
+                state
+                    .tokens
+                    .with(now, step, |h, out| answers.into_iter().for_each(|(object, asked)| answer(h, object, asked, out)));
             }
         }
     }
@@ -216,7 +242,14 @@ impl Node {
     }
 
     async fn end_turn(self: Arc<Self>, object: ObjectId) {
-        tokio::time::sleep(TURN).await;
+        let cost = self.disk_of(object).map_or(Duration::ZERO, |disk| disk.state.lock().handovers.cost);
+        let end = self.cluster.now() + (cost * TURN_FLUSHES).min(TURN_MAX);
+        loop {
+            tokio::time::sleep(TURN_STEP).await;
+            if self.cluster.now() >= end || !self.look(|t| t.holder.was_used(object)) {
+                break;
+            }
+        }
         self.step(|t, now, step| t.with(now, step, |h, out| h.end_turn(object, out)));
     }
 

@@ -7,6 +7,9 @@
 //! If a node had to give a token up while operations waited for it, its next exclusive grant begins a *turn*. Revokes take effect
 //! only after the turn, so that many operations share the cost of the hand-over.
 //!
+//! If a node had changed an object before it lost the token, it asks for the exclusive token at once the next time. A look-up
+//! would otherwise get the shared one, and the change after it would cost a second hand-over.
+//!
 //! Invariants:
 //! - An operation is admitted only under a token that covers its mode. While a revoke waits, the node admits only the waiter for
 //!   which the master granted the token.
@@ -21,12 +24,18 @@
 //!
 //! Excludes: requests of other nodes (`master`), dirty blocks (`writeback`).
 
+mod recovery;
+
 use crate::api::{Mode, ObjectId};
-use crate::tokens::message::{Asserted, History, Membership, Msg, by_region, region_of};
+use crate::blocks::packed::Packed;
+use crate::tokens::message::{Asserted, History, Membership, Msg, region_of};
 use cluster::{BlockNo, NodeId};
 use lru::LruCache;
 use mirror::REGION_BLOCKS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Maximum number of objects for which the node expects a change.
+const CHANGED_MAX: std::num::NonZeroUsize = std::num::NonZeroUsize::new(256).unwrap();
 
 /// Identifies a waiting operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -64,10 +73,17 @@ pub enum Event {
         /// The inode that the operation wants.
         object: ObjectId,
     },
-    /// A turn begins. The shell must call `end_turn` in a moment.
+    /// A turn begins. The shell must call `end_turn` in a moment, or once the token is idle (`was_used`).
     Turn {
         /// The object whose token this node keeps during the turn.
         object: ObjectId,
+    },
+    /// An inode has come with its token. No operation has used that token yet.
+    Carried {
+        /// The inode whose token was granted.
+        object: ObjectId,
+        /// Its block.
+        inode: Packed,
     },
     /// A region is leased.
     Leased {
@@ -133,6 +149,17 @@ struct Entry {
     /// Whether operations waited when this node gave the token up.
     is_contended: bool,
     has_turn: bool,
+    /// Whether an operation was admitted since the last call of `was_used`.
+    was_used: bool,
+    /// Whether an operation has changed the object since the node got the token.
+    has_changed: bool,
+    /// Whether the object has had an essential write of `WriteClass::Times` since another node could last read it.
+    is_stamped: bool,
+    /// Whether a master has asked for the token.
+    is_wanted: bool,
+    /// A prefetch that waits for `consent`.
+    ahead: Option<Mode>,
+    is_prefetched: bool,
 }
 
 impl Entry {
@@ -147,7 +174,12 @@ impl Entry {
 
     /// Whether nothing uses the token, and nothing is about to happen to it.
     fn is_quiet(&self) -> bool {
-        !self.used() && self.queue.is_empty() && self.asked.is_none() && self.revoke.is_none() && self.flushing.is_none()
+        !self.used()
+            && self.queue.is_empty()
+            && self.asked.is_none()
+            && self.ahead.is_none()
+            && self.revoke.is_none()
+            && self.flushing.is_none()
     }
 
     fn fits(&self, mode: Mode) -> bool {
@@ -160,6 +192,7 @@ impl Entry {
     }
 
     fn admit(&mut self, mode: Mode) {
+        self.was_used = true;
         match mode {
             Mode::Shared => self.readers += 1,
             Mode::Exclusive => self.writer = true,
@@ -199,6 +232,12 @@ pub struct Holder {
     zombies: u64,
     held_count: usize,
     takes_turns: bool,
+    carries_inodes: bool,
+    /// The last message, if it was `Carried`: its object, number and inode.
+    carried: Option<((ObjectId, u64), Packed)>,
+    /// Objects that this node had changed when other nodes took them.
+    changed: LruCache<ObjectId, ()>,
+    contention: u64,
 }
 
 /// Whether new operations must wait for the users of this token after a reset. A task holds its token while it runs
@@ -225,12 +264,56 @@ impl Holder {
             zombies: 0,
             held_count: 0,
             takes_turns: false,
+            carries_inodes: false,
+            carried: None,
+            changed: LruCache::new(CHANGED_MAX),
+            contention: 0,
         }
     }
 
     /// Enables turns. The shell needs a timer for them.
     pub fn take_turns(&mut self) {
         self.takes_turns = true;
+    }
+
+    /// Sets whether all nodes understand `Msg::Carried`.
+    pub fn carry_inodes(&mut self, carries_inodes: bool) {
+        self.carries_inodes = carries_inodes;
+    }
+
+    /// Whether a token that the shell gives up goes to another node, which can use its inode.
+    #[must_use]
+    pub fn passes_on(&self, object: ObjectId) -> bool {
+        self.carries_inodes && self.objects.get(&object).is_some_and(|e| e.is_wanted)
+    }
+
+    /// How often masters have revoked tokens that this node had prefetched.
+    #[must_use]
+    pub fn contention(&self) -> u64 {
+        self.contention
+    }
+
+    /// Whether the node has a turn, and operations have used the token since the last call.
+    pub fn was_used(&mut self, object: ObjectId) -> bool {
+        self.objects.get_mut(&object).is_some_and(|e| e.has_turn && (std::mem::take(&mut e.was_used) || e.used()))
+    }
+
+    /// Like `writing`, and notes whether that operation makes a change that programs see.
+    pub fn writes(&mut self, object: ObjectId, is_change: bool) -> bool {
+        self.objects.get_mut(&object).filter(|e| e.writer).map(|e| e.has_changed |= is_change).is_some()
+    }
+
+    /// Whether `stamp` was called since another node could last read the object.
+    #[must_use]
+    pub fn is_stamped(&self, object: ObjectId) -> bool {
+        self.objects.get(&object).is_some_and(|e| e.is_stamped)
+    }
+
+    /// Notes that the object has got an essential write with a new version of its data.
+    pub fn stamp(&mut self, object: ObjectId, generation: u64) {
+        if let Some(e) = self.objects.get_mut(&object).filter(|_| generation == self.generation) {
+            e.is_stamped = true;
+        }
     }
 
     /// The shell's answer to `Event::Turn`.
@@ -318,18 +401,14 @@ impl Holder {
     /// another one wants them.
     pub fn ask_ahead(&mut self, wants: &[(ObjectId, Mode)], out: &mut Out) {
         for (object, mode) in wants {
-            let ObjectId::Inode(packed) = object else { continue };
-            let block = BlockNo::unpack(*packed);
-            // `poll` first has to decide about inodes that this node may be about to adopt.
-            let is_undecided = self.reserved.contains(&block) || self.held(region_of(block)).is_some();
-            if self.zombies > 0 || is_undecided {
+            if self.zombies > 0 || !matches!(object, ObjectId::Inode(_)) {
                 continue;
             }
             let e = self.objects.entry(*object).or_default();
             if e.is_quiet() && e.held < Some(*mode) {
-                (e.asked, e.steal) = (Some(*mode), true);
+                (e.ahead, e.is_prefetched) = (Some(*mode), true);
                 self.idle.pop(object);
-                self.send(*object, Msg::Request { object: *object, mode: *mode, steal: true }, out);
+                self.poll(*object, out);
             }
         }
     }
@@ -441,6 +520,7 @@ impl Holder {
 
     /// Handles a message from the master `from`.
     pub fn receive(&mut self, from: NodeId, msg: Msg, out: &mut Out) {
+        let carried = self.carried.take();
         if msg == Msg::OpensKnown {
             self.doubts.remove(&from);
         }
@@ -449,13 +529,16 @@ impl Holder {
             return;
         }
         match msg {
+            Msg::Carried { object, seq, inode, .. } => self.carried = Some(((object, seq), inode)),
             Msg::Grant { object, mode, seq, open_elsewhere, busy } => {
+                out.events
+                    .extend(carried.filter(|(of, _)| *of == (object, seq)).map(|(_, inode)| Event::Carried { object, inode }));
                 let e = self.objects.entry(object).or_default();
                 if e.held.is_none() {
                     self.held_count += 1;
                 }
                 (e.held, e.seq, e.asked, e.open_elsewhere) = (Some(mode), seq, None, open_elsewhere);
-                e.untold = false;
+                (e.untold, e.is_wanted) = (false, false);
                 e.revoke = None; // it was for an older grant, and the master has decided otherwise
                 e.owed = !e.queue.is_empty();
                 e.has_turn = mode == Mode::Exclusive && std::mem::take(&mut e.is_contended);
@@ -539,7 +622,8 @@ impl Holder {
                 if e.seq > seq {
                     return; // the revoke has crossed a release and a newer grant
                 }
-                (e.seq, e.untold) = (seq, false);
+                (e.seq, e.untold, e.is_wanted) = (seq, false, true);
+                self.contention += u64::from(std::mem::take(&mut e.is_prefetched));
                 e.revoke = Some(e.revoke.map_or(keep, |k| k.min(keep)));
                 self.poll(object, out);
             }
@@ -550,6 +634,15 @@ impl Holder {
     /// Ends the handling of `Event::Revoke`, after the shell has flushed. For a region, `reserved` has the blocks that
     /// are allocated here and not durable yet.
     pub fn flushed(&mut self, generation: u64, object: ObjectId, reserved: Vec<u32>, out: &mut Out) {
+        self.end_revoke(generation, object, reserved, None, out);
+    }
+
+    /// Like `flushed`, with the newest durable version of the object's inode for the next holder.
+    pub fn flushed_with(&mut self, generation: u64, object: ObjectId, inode: Option<Packed>, out: &mut Out) {
+        self.end_revoke(generation, object, Vec::new(), inode, out);
+    }
+
+    fn end_revoke(&mut self, generation: u64, object: ObjectId, reserved: Vec<u32>, inode: Option<Packed>, out: &mut Out) {
         if generation != self.generation {
             return;
         }
@@ -558,16 +651,22 @@ impl Holder {
         // A new master may demand more than the previous one. Then the shell must drop that as well, before it is given up.
         if let Some(keep) = e.revoke.filter(|keep| done <= *keep) {
             e.revoke = None;
-            e.has_turn = false;
+            (e.has_turn, e.is_stamped) = (false, false);
             e.is_contended |= self.takes_turns && !e.queue.is_empty();
             let was = e.held;
             e.held = e.held.and_then(|h| keep.map(|k| k.min(h)));
             if was.is_some() && e.held.is_none() {
                 self.held_count -= 1;
+                if std::mem::take(&mut e.has_changed) && e.is_wanted {
+                    self.changed.put(object, ());
+                }
             }
             let (seq, held, untold) = (e.seq, e.held, e.untold);
             // If the master does not know of the token, it need not learn of its release. It asks if it must know.
             if was.is_some() && (!untold || self.opens.contains(&object)) {
+                if let Some(inode) = inode {
+                    self.send(object, Msg::Carried { object, seq, is_release: true, inode }, out);
+                }
                 self.send_release(object, seq, held, reserved, out);
             }
         }
@@ -644,6 +743,10 @@ impl Holder {
                 }
             }
         }
+        // A revoke or a grant makes a prefetch pointless.
+        e.ahead = e.ahead.filter(|mode| e.held < Some(*mode) && e.asked.is_none() && e.revoke.is_none() && self.zombies == 0);
+        let is_needed = ask.is_some();
+        let ask = ask.max(e.ahead);
         if let (Some(_), ObjectId::Inode(p)) = (ask, object) {
             let b = BlockNo::unpack(p);
             let consent = std::mem::take(&mut e.consent);
@@ -658,7 +761,8 @@ impl Holder {
         }
         let Some(e) = self.objects.get_mut(&object) else { return };
         if let Some(mode) = ask {
-            (e.asked, e.steal) = (Some(mode), true);
+            let mode = if is_needed && self.changed.pop(&object).is_some() { Mode::Exclusive } else { mode };
+            (e.asked, e.steal, e.ahead) = (Some(mode), true, None);
             self.send(object, Msg::Request { object, mode, steal: true }, out);
             return;
         }
@@ -681,115 +785,6 @@ impl Holder {
         for object in all {
             self.poll(object, out);
         }
-    }
-
-    /// Begins a new epoch in which this node keeps what it holds.
-    pub fn epoch(&mut self, membership: &Membership, history: &History, out: &mut Out) {
-        // Doubts from the previous epoch stay. Its masters may not have reported everything, but the current ones will.
-        if !self.doubts.is_empty() || membership.up.iter().any(|(n, life)| self.membership.up.get(n) != Some(life)) {
-            self.doubts = membership.up.keys().copied().collect();
-        }
-        self.membership = membership.clone();
-        self.unasserted = Some(history.clone());
-        let moved: Vec<ObjectId> =
-            self.objects.iter().filter(|(o, e)| e.asked.is_some() && history.moved(**o)).map(|(o, _)| *o).collect();
-        for object in moved {
-            self.ask_again(object, out);
-        }
-    }
-
-    fn ask_again(&mut self, object: ObjectId, out: &mut Out) {
-        if let Some(e) = self.objects.get_mut(&object)
-            && let Some(mode) = e.asked
-        {
-            let steal = e.steal;
-            self.send(object, Msg::Request { object, mode, steal }, out);
-        }
-    }
-
-    /// Asserts to all masters this node's tokens on the objects that moved. Only requests about these objects were sent before.
-    pub fn reassert(&mut self, out: &mut Out) {
-        let Some(history) = self.unasserted.take() else { return };
-        let masters: Vec<NodeId> = self.membership.up.keys().copied().collect();
-        self.assert_to(&masters, &history, false, out);
-    }
-
-    /// Asserts to one master everything that concerns it, and resends the requests to it.
-    pub fn reassert_all(&mut self, master: NodeId, history: &History, out: &mut Out) {
-        if self.unasserted.is_some() {
-            return; // `reassert` must come first, and the master will evaluate that again
-        }
-        self.assert_to(&[master], history, true, out);
-        let is = |o: &ObjectId| self.membership.master(*o).map(|m| m.0) == Some(master);
-        let asked: Vec<ObjectId> = self.objects.iter().filter(|(o, e)| e.asked.is_some() && is(o)).map(|(o, _)| *o).collect();
-        for object in asked {
-            self.ask_again(object, out);
-        }
-    }
-
-    fn assert_to(&mut self, masters: &[NodeId], history: &History, full: bool, out: &mut Out) {
-        const PART: usize = 16_384;
-        #[derive(Default)]
-        struct Parts {
-            tokens: Vec<Asserted>,
-            opens: Vec<ObjectId>,
-            reserved: Vec<BlockNo>,
-        }
-        let membership = &self.membership;
-        let concerned = |o| membership.master(o).map(|m| m.0).filter(|m| masters.contains(m) && (full || history.moved(o)));
-        let mut concerned = by_region(concerned);
-        let mut all: BTreeMap<NodeId, Parts> = masters.iter().map(|master| (*master, Parts::default())).collect();
-        for (object, e) in &mut self.objects {
-            if let Some(mode) = e.held
-                && let Some(parts) = concerned(*object).and_then(|master| all.get_mut(&master))
-            {
-                e.untold = false;
-                parts.tokens.push(Asserted { object: *object, mode, seq: e.seq });
-            }
-        }
-        for object in &self.opens {
-            if let Some(parts) = concerned(*object).and_then(|master| all.get_mut(&master)) {
-                parts.opens.push(*object);
-            }
-        }
-        for block in &self.reserved {
-            if let Some(parts) = concerned(region_of(*block)).and_then(|master| all.get_mut(&master)) {
-                parts.reserved.push(*block);
-            }
-        }
-        for (master, Parts { tokens, opens, reserved }) in all {
-            let parts = tokens.len().div_ceil(PART).max(opens.len().div_ceil(PART)).max(reserved.len().div_ceil(PART)).max(1);
-            let cut = |n: usize, part: usize| (part * PART).min(n)..((part + 1) * PART).min(n);
-            for part in 0..parts {
-                let msg = Msg::Reassert {
-                    history: history.epochs(),
-                    full,
-                    tokens: tokens[cut(tokens.len(), part)].to_vec(),
-                    opens: opens[cut(opens.len(), part)].to_vec(),
-                    reserved: reserved[cut(reserved.len(), part)].to_vec(),
-                    last: part + 1 == parts,
-                };
-                out.sends.push((master, msg));
-            }
-        }
-    }
-
-    /// Drops all tokens, because the node was declared dead. Waiting operations must ask again. Operations that still run must
-    /// end before another one is admitted. The node's files are still open, and the node asserts them when the cluster readmits
-    /// it.
-    pub fn reset(&mut self) {
-        self.generation += 1;
-        let used = self.objects.iter().filter(|(object, _)| is_for_operations(**object));
-        let users: u64 = used.map(|(_, e)| u64::from(e.readers) + u64::from(e.writer)).sum();
-        self.zombies += users;
-        self.objects.clear();
-        self.reserved.clear();
-        self.idle.clear();
-        self.held_count = 0;
-        // This node cannot know which nodes join while it is away. So it will treat all of them as new.
-        self.membership = Membership::default();
-        self.doubts.clear();
-        self.unasserted = Some(History::default());
     }
 
     /// All objects held, for a shutdown.

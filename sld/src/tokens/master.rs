@@ -16,6 +16,7 @@
 //! Excludes: delivery (`link`), the flush before a token is given up (`holder` and the shell).
 
 use crate::api::{Mode, ObjectId};
+use crate::blocks::packed::Packed;
 use crate::tokens::message::{Asserted, History, Membership, Msg, by_region, region_of};
 use cluster::{BlockNo, NodeId};
 use mirror::REGION_BLOCKS;
@@ -150,6 +151,8 @@ pub struct Master {
     waits: BTreeMap<(NodeId, NodeId), u64>,
     /// Number of the last grant when a node was asked to assert everything. The node's reply may not include later grants.
     asked_at: BTreeMap<NodeId, u64>,
+    /// The last message, if it was `Carried`: its sender, object, number and inode.
+    carried: Option<((NodeId, ObjectId, u64), Packed)>,
 }
 
 /// Messages to send: (receiver, message).
@@ -180,6 +183,7 @@ impl Master {
         self.awaiting = membership.up.keys().copied().collect();
         self.parts.clear();
         self.asked_at.clear();
+        self.carried = None;
     }
 
     /// Records that the mirrors have recovered in this epoch. Objects that did not move may be granted from now on.
@@ -198,9 +202,14 @@ impl Master {
 
     /// Handles a message from a holder.
     pub fn receive(&mut self, from: NodeId, msg: Msg, out: &mut Sends) {
+        let carried = self.carried.take();
         match msg {
             Msg::Request { object, mode, steal } => self.request(from, object, mode, steal, out),
+            Msg::Carried { object, seq, inode, .. } => self.carried = Some(((from, object, seq), inode)),
             Msg::Release { object, seq, keep, open, adopted, reserved } => {
+                // While the sender has had this grant, no other node can have changed the inode.
+                let held = self.objects.get(&object).and_then(|e| e.holders.get(from));
+                let carried = carried.filter(|(of, _)| *of == (from, object, seq) && held.is_some_and(|held| held.seq == seq));
                 self.release(from, object, seq, keep, open);
                 for a in adopted {
                     self.register(from, a);
@@ -209,7 +218,14 @@ impl Master {
                     let packed = |i: &u32| BlockNo::new(cluster::MirrorId(mirror), *i).pack();
                     self.reserved.extend(reserved.iter().map(|i| (packed(i), from)));
                 }
-                self.pump(object, out);
+                let mut sends = Sends::new();
+                self.pump(object, &mut sends);
+                for (to, msg) in sends {
+                    if let (Msg::Grant { seq, .. }, Some((_, inode))) = (&msg, &carried) {
+                        out.push((to, Msg::Carried { object, seq: *seq, is_release: false, inode: inode.clone() }));
+                    }
+                    out.push((to, msg));
+                }
             }
             Msg::Forget { object, seq, open } => {
                 self.release(from, object, seq, None, open);

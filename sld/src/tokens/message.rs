@@ -8,6 +8,7 @@
 //! Excludes: byte-range locks (they have their own service), reliable delivery (`link`).
 
 use crate::api::{Mode, ObjectId};
+use crate::blocks::packed::Packed;
 use cluster::{BlockNo, Config, Epoch, Incarnation, MirrorId, NodeId};
 use mirror::REGION_BLOCKS;
 use serde::{Deserialize, Serialize};
@@ -140,6 +141,18 @@ pub enum Msg {
     /// Master to holder, once in an epoch: all members have reported to this master what they have open. Where that concerns
     /// the receiver, `Opened` was sent before.
     OpensKnown,
+    /// Holder to master before a `Release`, and master to holder before the `Grant` that follows: the inode's newest durable
+    /// version. It saves the new holder a read. It needs `Level::SHORTCUTS`, and holds only for the next message.
+    Carried {
+        /// The object of the next message.
+        object: ObjectId,
+        /// The number of the grant in the next message.
+        seq: u64,
+        /// Whether the receiver is the master.
+        is_release: bool,
+        /// The inode's block.
+        inode: Packed,
+    },
 }
 
 impl Msg {
@@ -166,6 +179,7 @@ impl Msg {
             | Msg::Forget { object, .. }
             | Msg::Forgotten { object }
             | Msg::Open { object, .. }
+            | Msg::Carried { object, .. }
             | Msg::Opened { object } => Some(*object),
             Msg::Unreserve { .. } | Msg::Reassert { .. } | Msg::ReassertAll | Msg::Nothing | Msg::OpensKnown => None,
         }
@@ -178,6 +192,7 @@ impl Msg {
             Msg::Grant { busy, .. } => busy.len() * 5,
             Msg::Release { adopted, reserved, .. } => adopted.len() * 24 + reserved.len() * 5,
             Msg::Unreserve { blocks } => blocks.len() * 10,
+            Msg::Carried { inode, .. } => inode.bytes(),
             Msg::Reassert { tokens, opens, reserved, .. } => tokens.len() * 24 + opens.len() * 12 + reserved.len() * 10,
             _ => 0,
         }

@@ -95,6 +95,7 @@ impl Tokens {
     pub fn view(&mut self, now: Instant, view: &View, step: &mut Step) {
         let membership = Membership::of(&view.config);
         let mine = membership.up.get(&self.me).copied();
+        self.holder.carry_inodes(view.config.level >= cluster::config::Level::SHORTCUTS);
         if !view.member || mine.is_none() {
             if self.member {
                 self.lose_everything(step);
@@ -136,7 +137,7 @@ impl Tokens {
         self.links.retain(|n, l| self.membership.up.get(n) == Some(&l.incarnation) && old.up.get(n) == Some(&l.incarnation));
         for link in self.links.values_mut() {
             link.blank(|m| match m {
-                Msg::Reassert { .. } | Msg::ReassertAll | Msg::OpensKnown => true,
+                Msg::Reassert { .. } | Msg::ReassertAll | Msg::OpensKnown | Msg::Carried { .. } => true,
                 Msg::Unreserve { blocks } => blocks.iter().any(|b| history.moved(crate::tokens::message::region_of(*b))),
                 m => m.object().is_some_and(|o| history.moved(o)),
             });
@@ -218,6 +219,7 @@ impl Tokens {
             | Msg::Revoke { .. }
             | Msg::Forgotten { .. }
             | Msg::Opened { .. }
+            | Msg::Carried { is_release: false, .. }
             | Msg::OpensKnown => self.holder.receive(from, msg, &mut out),
             Msg::ReassertAll => self.holder.reassert_all(from, &self.history, &mut out),
             Msg::Nothing => {}

@@ -27,20 +27,64 @@ fn freeing_a_terabyte_takes_4097_groups() {
     assert!(groups.iter().all(|submitted| submitted.group.weight() <= WriteGroup::BLOCKS_MAX));
 }
 
+fn megabyte() -> Write {
+    write(256, 256, Content::Data(vec![7; 1 << 20].into()), 1)
+}
+
+#[test]
+fn a_run_joins_its_inode() {
+    for (can_mix, sizes) in [(false, vec![1, 1]), (true, vec![2])] {
+        let mut wb = WriteBack::default();
+        wb.set_can_mix(can_mix);
+        let after = vec![After::DataOf(ObjectId::Inode(1))];
+        let inode = Write { class: WriteClass::Metadata, after, ..write(0, 1, Content::Data(ZEROS), 1) };
+        wb.commit(Instant(1), Operation { writes: vec![megabyte(), inode] }, |_| true);
+        wb.flush(&[FlushTarget::All]);
+        let groups = wb.pump();
+        assert_eq!(Vec::from_iter(groups.iter().map(|submitted| submitted.group.writes.len())), sizes);
+        assert!(groups[0].group.fresh_data);
+    }
+}
+
+#[test]
+fn a_freed_run_is_never_written() {
+    let mut wb = WriteBack::default();
+    wb.commit(Instant(1), Operation { writes: vec![megabyte()] }, |_| true);
+    let settled = wb.commit(Instant(2), Operation { writes: vec![write(256, 256, Content::Free, 0)] }, |_| true);
+    assert!(settled.freed.len() == 256 && wb.is_empty());
+}
+
+#[test]
+fn essential_flushes_skip_new_times() {
+    let (mut wb, object) = (WriteBack::default(), ObjectId::Inode(1));
+    let inode = |class| Operation { writes: vec![Write { class, ..write(0, 1, Content::Data(ZEROS), 1) }] };
+    wb.commit(Instant(1), inode(WriteClass::Times), |_| false);
+    assert_eq!((wb.flush(&[FlushTarget::Essentials(object)]), wb.is_unsaved(object)), (None, false));
+    for class in [WriteClass::Metadata, WriteClass::Times] {
+        wb.commit(Instant(2), inode(class), |_| false);
+    }
+    assert!(wb.flush(&[FlushTarget::Essentials(object)]).is_some() && wb.is_unsaved(object));
+    wb.check_invariants();
+}
+
 #[test]
 fn overlapping_writes_reach_the_disk_in_order() {
     for seed in 0..100 {
         let (mut rng, mut wb) = (Rng::new(seed), WriteBack::default());
+        wb.set_can_mix(seed % 2 == 0);
         let (mut wanted, mut disk, mut tickets) = (BTreeMap::new(), BTreeMap::new(), VecDeque::new());
         for step in 1..=60 {
             let (index, len) = (REGION_BLOCKS - 100 + rng.below(150) as u32, rng.range(1..60) as u32);
-            let (len, content) =
-                [(1, Content::Data(ZEROS)), (len, Content::Zeros), (len, Content::Free)][rng.below(3) as usize].clone();
+            let run = Content::Data(Vec::from_iter((0..len).flat_map(|n| [(step + n) as u8; BLOCK_SIZE])).into());
+            let choices = [(1, Content::Data(ZEROS)), (len, run), (len, Content::Zeros), (len, Content::Free)];
+            let (len, content) = choices[rng.below(4) as usize].clone();
             let write = write(index, len, content, step);
             wanted.extend((0..len).map(|n| (index + n, write.tag.nth(n))));
             let operation = Operation { writes: vec![write.clone()] };
             let mut freed = wb.commit(Instant(1), operation, |block| !disk.contains_key(&block.index)).freed;
-            assert!(write.blocks().all(|block| *wb.newest(block).unwrap_or(&Content::Free) == write.content));
+            assert!(
+                write.blocks().zip(0..).all(|(block, n)| wb.newest(block).unwrap_or(Content::Free) == write.content.part(n, 1))
+            );
             if step == 60 || rng.percent(30) {
                 wb.flush(&[if step == 60 { FlushTarget::All } else { FlushTarget::Block(write.block) }]);
                 for submitted in wb.pump() {

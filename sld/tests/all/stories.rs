@@ -335,7 +335,7 @@ async fn one_fetch_serves_many_readers() {
     let other = w.disk(2);
     let _t = other.acquire(&[(inode(a), Mode::Shared)]).await.unwrap();
     let before = w.store.reads();
-    other.read_ahead(inode(a), &blocks[..16]);
+    other.read_ahead(&Vec::from_iter(blocks[..16].iter().map(|block| (inode(a), *block))));
     let tasks: Vec<_> = (0..8)
         .map(|_| {
             let (other, blocks) = (other.clone(), blocks.clone());
@@ -519,7 +519,7 @@ async fn expendable_changes_are_no_loss() {
     change(&disk, written, 4).await;
     for block in [read, written, both] {
         let _tokens = disk.acquire(&[(inode(block), Mode::Exclusive)]).await.unwrap();
-        disk.commit_expendable(one(write(inode(block), block, 5, vec![]))).unwrap();
+        disk.commit(one(Write { class: WriteClass::Expendable, ..write(inode(block), block, 5, vec![]) })).unwrap();
     }
     change(&disk, both, 6).await;
     let mut lost = vec![inode(written), inode(both)];

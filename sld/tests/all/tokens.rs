@@ -191,6 +191,7 @@ impl World {
                             node.allocator.forgotten(BlockNo::unpack(p));
                         }
                     }
+                    Event::Carried { .. } => unreachable!("this world has no blocks"),
                     Event::Turn { object } => node.turns.push(object),
                     Event::Asking { object } => {
                         let ObjectId::Inode(p) = object else { unreachable!() };

@@ -249,7 +249,7 @@ impl Model {
             targets.iter().any(|t| match t {
                 FlushTarget::All => true,
                 FlushTarget::Block(b) => l.block == *b,
-                FlushTarget::Object(o) => l.object == *o,
+                FlushTarget::Object(o) | FlushTarget::Essentials(o) => l.object == *o,
             })
         });
         let writes: Vec<usize> = writes.map(|(i, _)| i).collect();
@@ -567,7 +567,7 @@ fn late_acknowledgements_keep_the_newest_contents() {
     };
     let (first, second) = (submit(1), submit(2));
     assert_eq!(wb.acked(second), Settled::default(), "nothing is settled before what was submitted earlier");
-    assert_eq!(wb.newest(block), Some(&Content::Data(content(2))));
+    assert_eq!(wb.newest(block), Some(Content::Data(content(2))));
     let settled = wb.acked(first);
     let clean: Vec<_> = settled.clean.into_iter().map(|(block, object, _, data)| (block, object, data)).collect();
     assert_eq!(clean, vec![(block, ObjectId::Inode(block.pack()), content(2))]);

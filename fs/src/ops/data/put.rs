@@ -1,6 +1,6 @@
 //! Changes the blocks of a file within one operation.
 
-use super::{BS, Fill, blocks_of};
+use super::{BS, Fill, blocks_of, window};
 use crate::Result;
 use crate::store::extent;
 use crate::store::extent::Run;
@@ -9,23 +9,32 @@ use crate::store::inode::{Body, Inode};
 use crate::store::transaction::Transaction;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{After, Content, Disk, Kind, Write, WriteClass, ZEROS};
+use sld::{After, Content, Disk, Kind, RUN_MAX, RUN_MIN, Write, WriteClass, ZEROS};
+use std::ops::Range;
 
-fn write_data<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, at: u64, block: BlockNo, content: Content, class: WriteClass) {
-    let tag = inode.tag(Kind::Data, at);
-    tx.push(Write { block, len: 1, object: inode.object(), content, tag, class, after: Vec::new() });
+fn write_data<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, at: u64, block: BlockNo, data: Bytes, class: WriteClass) {
+    let (tag, len) = (inode.tag(Kind::Data, at), (data.len() / BLOCK_SIZE) as u32);
+    tx.push(Write { block, len, object: inode.object(), content: Content::Data(data), tag, class, after: Vec::new() });
+}
+
+/// The effect of `put` on the inode.
+pub(super) struct Put {
+    /// The edges for its write.
+    pub(super) after: Vec<After>,
+    /// Whether its body is as before.
+    pub(super) is_overwrite: bool,
 }
 
 /// Puts contents into `from..to` of a file: writes data blocks and changes the tree. Changes the inode in memory, except
-/// for its size and times. The caller must write the inode, after the returned edges.
+/// for its size and times. The caller must write the inode.
 pub(super) async fn put<D: Disk>(
     tx: &mut Transaction<'_, D>,
     inode: &mut Inode,
     from: u64,
     to: u64,
     fill: Fill<'_>,
-) -> Result<Vec<After>> {
-    let size = inode.size;
+) -> Result<Put> {
+    let (size, had_tree) = (inode.size, matches!(inode.body, Body::Tree(_)));
     if let Body::Inline(bytes) = &inode.body
         && to <= BODY_LEN as u64
     {
@@ -43,7 +52,7 @@ pub(super) async fn put<D: Disk>(
             Fill::Reserve => {}
         }
         inode.body = Body::Inline(Bytes::from(body));
-        return Ok(Vec::new());
+        return Ok(Put { after: Vec::new(), is_overwrite: false });
     }
     let mut inline = leave_inline(inode);
     let object = inode.object();
@@ -51,9 +60,9 @@ pub(super) async fn put<D: Disk>(
     let reserves = matches!(fill, Fill::Reserve);
     if !inline.is_empty() && (first > 0 || reserves) {
         // The bytes from the inode go to block 0, wherever the range is.
-        let extent = tx.alloc_data(Some(inode.ino.block()), 1).await?;
+        let extent = tx.alloc_data(inode.ino.block(), Some(inode.ino.block()), 1).await?;
         inode.blocks += 1;
-        write_data(tx, inode, 0, extent.start, Content::Data(whole_block(&inline)), WriteClass::FreshData);
+        write_data(tx, inode, 0, extent.start, whole_block(&inline), WriteClass::FreshData);
         let run = Run { at: 0, start: extent.start, len: 1, unwritten: false };
         extent::replace(tx, inode, 0, 1, &[run], &[After::DataOf(object)]).await?;
         first = first.max(1);
@@ -64,7 +73,7 @@ pub(super) async fn put<D: Disk>(
         zero_tail(tx, inode, size, if reserves { u64::MAX } else { first }).await?;
     }
     let mapped = extent::map(tx.source(), inode, first.saturating_sub(1), end).await?;
-    let (all, fresh) = fill_holes(tx, inode, first, end, &mapped).await?;
+    let (all, fresh) = fill_holes(tx, inode, first..end, &mapped, !fill.is_zeros()).await?;
     let mut is_changed = fresh > 0;
     // Zeros need no write if the block has no contents, unless bytes from the inode must go there.
     let stays_empty = |run: &Place| fill.is_zeros() && inline.is_empty() && (run.fresh || run.run.unwritten);
@@ -89,7 +98,20 @@ pub(super) async fn put<D: Disk>(
         if reserves {
             continue;
         }
-        for at in run.run.at..run.run.end() {
+        // Until the file's tree says that a reserved block is written, no read returns its contents.
+        let class = if was_there { WriteClass::OverwrittenData } else { WriteClass::FreshData };
+        let mut places = run.run.at..run.run.end();
+        while let Some(at) = places.next() {
+            let whole = (to / BS).min(places.end).saturating_sub(at).min(RUN_MAX.into());
+            if let Fill::Payload(payload, position) = fill
+                && at * BS >= from
+                && whole >= RUN_MIN.into()
+            {
+                let data = payload.piece(position + (at * BS - from), whole * BS);
+                write_data(tx, inode, at, run.run.block(at), data, class);
+                places.start = at + whole;
+                continue;
+            }
             let (begin, limit) = (at * BS, (at + 1) * BS);
             let (start, stop) = (from.max(begin), to.min(limit));
             let is_whole = start == begin && stop == limit;
@@ -117,14 +139,13 @@ pub(super) async fn put<D: Disk>(
                     Bytes::from(base)
                 }
             };
-            // Until the file's tree says that a reserved block is written, no read returns its contents.
-            let class = if was_there { WriteClass::OverwrittenData } else { WriteClass::FreshData };
-            write_data(tx, inode, at, block, Content::Data(data), class);
+            write_data(tx, inode, at, block, data, class);
         }
     }
+    let is_overwrite = had_tree && !is_changed;
     if !is_changed && to <= size && all.iter().all(|place| place.run.start.mirror != inode.ino.block().mirror) {
         // The inode already points to these blocks. Ordering writes across two mirrors would cost each fsync a second round trip.
-        return Ok(Vec::new());
+        return Ok(Put { after: Vec::new(), is_overwrite });
     }
     let mut after = vec![After::DataOf(object)];
     if is_changed {
@@ -132,7 +153,7 @@ pub(super) async fn put<D: Disk>(
         let runs: Vec<Run> = all.iter().map(|place| Run { unwritten: stays_empty(place), ..place.run }).collect();
         after = extent::replace(tx, inode, first, end, &runs, &after).await?;
     }
-    Ok(after)
+    Ok(Put { after, is_overwrite })
 }
 
 /// A run, and whether its blocks are newly allocated.
@@ -146,9 +167,9 @@ struct Place {
 async fn fill_holes<D: Disk>(
     tx: &mut Transaction<'_, D>,
     inode: &Inode,
-    first: u64,
-    end: u64,
+    Range { start: first, end }: Range<u64>,
     mapped: &[Run],
+    has_contents: bool,
 ) -> Result<(Vec<Place>, u64)> {
     let mut all: Vec<Place> = Vec::new();
     let (mut at, mut fresh) = (first, 0);
@@ -172,8 +193,16 @@ async fn fill_holes<D: Disk>(
                     };
                 }
                 let hole = next.map_or(end, |run| run.at) - at;
-                let extent = tx.alloc_data(near, u32::try_from(hole).unwrap_or(u32::MAX)).await?;
-                let len = extent.len.min(u32::try_from(hole).unwrap_or(u32::MAX));
+                let count = u32::try_from(hole).unwrap_or(u32::MAX);
+                let windowed = match window::place(tx.source(), inode, at, count, has_contents).await? {
+                    Some(place) => tx.alloc_in_window(place, count).await,
+                    None => None,
+                };
+                let extent = match windowed {
+                    Some(extent) => extent,
+                    None => tx.alloc_data(inode.ino.block(), near, count).await?,
+                };
+                let len = extent.len.min(count);
                 let run = Run { at, start: extent.start, len, unwritten: false };
                 fresh += u64::from(len);
                 at += u64::from(len);
@@ -209,9 +238,9 @@ pub(super) async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode
         if inline.is_empty() {
             return Ok(Vec::new());
         }
-        let extent = tx.alloc_data(Some(inode.ino.block()), 1).await?;
+        let extent = tx.alloc_data(inode.ino.block(), Some(inode.ino.block()), 1).await?;
         inode.blocks += 1;
-        write_data(tx, inode, 0, extent.start, Content::Data(whole_block(&inline)), WriteClass::FreshData);
+        write_data(tx, inode, 0, extent.start, whole_block(&inline), WriteClass::FreshData);
         let run = Run { at: 0, start: extent.start, len: 1, unwritten: false };
         return extent::replace(tx, inode, 0, 1, &[run], &[After::DataOf(inode.object())]).await;
     }
@@ -243,7 +272,7 @@ pub(super) async fn zero_within_block<D: Disk>(tx: &mut Transaction<'_, D>, inod
     if old[range.clone()].iter().any(|byte| *byte != 0) {
         let mut new = old.to_vec();
         new[range].fill(0);
-        write_data(tx, inode, at, block, Content::Data(Bytes::from(new)), WriteClass::OverwrittenData);
+        write_data(tx, inode, at, block, Bytes::from(new), WriteClass::OverwrittenData);
     }
     Ok(())
 }

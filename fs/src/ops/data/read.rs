@@ -2,7 +2,7 @@
 
 use super::{BS, FileData, Seek, blocks_of, check_file};
 use crate::ops::access::Access;
-use crate::store::extent;
+use crate::store::extent::{self, written_blocks};
 use crate::store::inode::{Body, Inode};
 use crate::store::transaction::Source;
 use crate::{FileSystem, FsError, Ino, Result};
@@ -58,8 +58,10 @@ impl<D: Disk> FileSystem<D> {
         }
         let (first, last) = (offset / BS, (end - 1) / BS);
         let runs = extent::map(Source::disk(self.disk()), inode, first, last + 1).await?;
-        let places: Vec<BlockNo> =
-            runs.iter().filter(|run| !run.unwritten).flat_map(|run| (run.at..run.end()).map(|at| run.block(at))).collect();
+        let places: Vec<BlockNo> = written_blocks(&runs).collect();
+        if let (0, Some(first), Some(parent)) = (offset, places.first(), inode.parents.first()) {
+            self.trees.read(Ino(parent.dir), inode.blocks, || self.disk().try_read(inode.object(), *first).is_none());
+        }
         let blocks = match places.as_slice() {
             [] => Vec::new(),
             [one] => vec![Source::disk(self.disk()).read(inode.object(), *one).await?],
@@ -85,11 +87,7 @@ impl<D: Disk> FileSystem<D> {
     async fn read_ahead(&self, inode: &Inode, offset: u64, end: u64) {
         let Some((from, to)) = self.streams.advance(inode.ino.0, offset, end, inode.size) else { return };
         if let Ok(runs) = extent::map(Source::disk(self.disk()), inode, from / BS, blocks_of(to)).await {
-            let blocks: Vec<BlockNo> =
-                runs.iter().filter(|run| !run.unwritten).flat_map(|run| (run.at..run.end()).map(|at| run.block(at))).collect();
-            if !blocks.is_empty() {
-                self.disk().read_ahead(inode.object(), &blocks);
-            }
+            self.disk().read_ahead(&Vec::from_iter(written_blocks(&runs).map(|block| (inode.object(), block))));
         }
     }
 

@@ -151,7 +151,7 @@ impl<D: Disk> FileSystem<D> {
         }
         terms.apply(&mut inode)?;
         let mut tx = self.transaction();
-        let after = put(&mut tx, &mut inode, from, to, fill).await?;
+        let after = put(&mut tx, &mut inode, from, to, fill).await?.after;
         // As on other file systems, the times change even if all blocks existed already.
         self.changed(&mut inode);
         if !keep_size {

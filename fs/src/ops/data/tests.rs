@@ -8,7 +8,7 @@ use crate::testing::crash::Graph;
 use crate::testing::fixture::{Fixture, Random, fixture};
 use crate::{Body, Ino, Source};
 use sld::testing::Image;
-use sld::{Content, Kind, ObjectId, Write, WriteClass};
+use sld::{Content, Kind, ObjectId, Write};
 use std::collections::BTreeMap;
 
 /// A file, and the bytes that it must contain.
@@ -610,7 +610,7 @@ async fn reserved_blocks_are_not_written() {
     f.disk.record();
     f.fs.allocate(ino, Allocate::Reserve, 0, 2000 * BS, false).await.unwrap();
     let writes: Vec<Write> = f.disk.recorded().into_iter().flat_map(|operation| operation.writes).collect();
-    let is_written = |write: &&Write| write.class != WriteClass::Metadata && write.content != Content::Zeros;
+    let is_written = |write: &&Write| write.class.is_data() && write.content != Content::Zeros;
     assert_eq!(writes.iter().filter(is_written).count(), 1, "the bytes that were in the inode");
     assert_eq!((f.fs.attributes(ino).await.unwrap().blocks512, pieces(&f, ino).await), (16_000, 2));
     f.fs.write(ino, At::Offset(700 * BS), Payload::new(700 * BS, b"middle"), false).await.unwrap();

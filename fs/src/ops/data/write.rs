@@ -1,13 +1,13 @@
 //! Writes and appends, one operation for each megabyte.
 
 use super::beyond::in_the_way_of_write;
-use super::put::put;
+use super::put::{Put, put};
 use super::{Allowed, At, BS, CHUNK, Fill, Payload, Step, Terms, Written, blocks_of, check_file};
 use crate::ops::xattr::drop_capability;
 use crate::store::format::FILE_SIZE_MAX;
 use crate::store::transaction::Source;
 use crate::{FileSystem, FsError, Ino, Result};
-use sld::{After, Disk, Mode};
+use sld::{After, Disk, Mode, WriteClass};
 
 impl<D: Disk> FileSystem<D> {
     /// Writes a whole payload, and returns the offset at which it was written. With `kill`, clears set-user-id and
@@ -82,7 +82,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     async fn try_write(&self, ino: Ino, at: At, fill: Fill<'_>, len: u64, terms: Terms<'_>) -> Result<Step<u64>> {
-        self.disk().admit().await?;
+        self.disk().admit_to(ino.object()).await?;
         let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
         if !(terms.allowed)() {
             return Err(FsError::Disk(sld::DiskError::Lost));
@@ -121,14 +121,18 @@ impl<D: Disk> FileSystem<D> {
             fill => fill,
         };
         let mut tx = self.transaction();
-        let mut after = put(&mut tx, &mut inode, offset, end, fill).await?;
+        let before = (inode.size, inode.mode, inode.flags);
+        let Put { mut after, is_overwrite } = put(&mut tx, &mut inode, offset, end, fill).await?;
         inode.size = inode.size.max(end);
         terms.clear_set_ids(&mut inode);
         let powerless = drop_capability(&mut tx, &mut inode).await?;
         after.extend(&powerless.after);
         self.changed(&mut inode);
-        let written = After::Write(inode.write_only_after(&mut tx, &after));
-        powerless.free(&mut tx, &inode, written);
+        let written = inode.write_only_after(&mut tx, &after);
+        if is_overwrite && before == (inode.size, inode.mode, inode.flags) {
+            tx.classify(written, WriteClass::Times);
+        }
+        powerless.free(&mut tx, &inode, After::Write(written));
         tx.commit()?;
         Ok(Step::Done(offset))
     }

@@ -15,6 +15,7 @@ use super::translate::Identity;
 use super::vanished::Vanished;
 use super::waits::Waits;
 use crate::acl;
+use crate::ops::Detail;
 use crate::shell::caller::loss_reports::Reports;
 use crate::shell::fence::Fence;
 use crate::shell::kernel::Lifetime;
@@ -168,15 +169,15 @@ impl<D: Disk> Context<D> {
         unnoticed: bool,
         offset: u64,
         sink: &mut (dyn FnMut(DirEntry) -> bool + Send),
-        plus: bool,
+        detail: Detail,
     ) -> Result<(), FsError> {
         let ino = self.identity.ino(ino);
         if offset == 0 {
             self.fs.check_complete(ino).await?;
         }
         match unnoticed {
-            true => self.fs.read_directory_unnoticed(ino, offset, sink, plus).await,
-            false => self.fs.read_directory(ino, offset, sink, plus).await,
+            true => self.fs.read_directory_unnoticed(ino, offset, sink, detail).await,
+            false => self.fs.read_directory(ino, offset, sink, detail).await,
         }
     }
 

@@ -684,7 +684,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 let node = identity.shown(entry.ino);
                 !reply.add(node, entry.next_cookie, translate::kind(entry.kind), OsStr::from_bytes(&entry.name))
             };
-            match cx.list(ino, handle.0 & UNNOTICED != 0, offset, &mut list, false).await {
+            match cx.list(ino, handle.0 & UNNOTICED != 0, offset, &mut list, crate::ops::Detail::Names).await {
                 Ok(()) => reply.ok(),
                 Err(error) => reply.error(errno(&error)),
             }

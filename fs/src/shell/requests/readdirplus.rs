@@ -9,6 +9,7 @@ use super::context::Context;
 use super::publish::{Occasion, Published};
 use super::translate::errno;
 use crate::DirEntry;
+use crate::ops::Detail;
 use crate::shell::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::shell::kernel::found::Found;
 use fuser::{Generation, INodeNo, ReplyDirectoryPlus};
@@ -42,7 +43,9 @@ impl<D: Disk> Context<D> {
             listed.push(entry);
             listed.len() < LISTED
         };
-        if let Err(error) = self.list(ino, unnoticed, offset, &mut list, true).await {
+        // The kernel always begins with this request. It continues with it only if a program uses the attributes.
+        let detail = if offset == 0 { Detail::AtHand } else { Detail::Attributes };
+        if let Err(error) = self.list(ino, unnoticed, offset, &mut list, detail).await {
             return reply.error(errno(&error));
         }
         let mut retired = Vec::new();

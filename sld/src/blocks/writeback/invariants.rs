@@ -48,6 +48,10 @@ impl WriteBack {
             }
         }
         assert_eq!((bytes, unwanted), (self.bytes, self.unwanted_bytes), "dirty bytes");
+        for (object, o) in &self.objects {
+            assert_eq!(o.essentials, self.essentials(*object).count(), "essential versions of {object:?}");
+            assert_eq!(o.bytes, o.all.iter().map(|id| self.versions[id].bytes()).sum::<usize>(), "bytes of {object:?}");
+        }
         assert_eq!(batches, self.batches, "sizes of batches");
         for ((m, l), n) in &batches {
             assert!(*n <= WriteGroup::BLOCKS_MAX, "batch {m} {l} of {n} blocks");

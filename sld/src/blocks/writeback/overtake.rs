@@ -26,7 +26,7 @@ impl WriteBack {
                     }
                 }
                 if !ids.is_empty() {
-                    self.submit(ids, false, &mut out);
+                    self.submit(ids, 0, &mut out);
                 }
             }
         }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 /// Whether a write to blocks that are not new needs a claim.
 pub(super) fn needs_claim(object: ObjectId, blocks: Extent, content: &Content, class: WriteClass) -> bool {
-    let is_structure = matches!(content, Content::Data(_)) && class == WriteClass::Metadata;
+    let is_structure = matches!(content, Content::Data(_)) && !class.is_data();
     matches!(object, ObjectId::Inode(own) if !is_structure && (blocks.start.pack(), blocks.len) != (own, 1))
 }
 
@@ -36,8 +36,8 @@ impl WriteBack {
 
     /// Like `newest`, without the claims of other objects.
     #[must_use]
-    pub fn newest_for(&self, object: ObjectId, block: BlockNo) -> Option<&Content> {
-        self.versions_of(block).find(|v| !v.has_claim || v.object == object).map(|v| &v.content)
+    pub fn newest_for(&self, object: ObjectId, block: BlockNo) -> Option<Content> {
+        self.versions_of(block).find(|v| !v.has_claim || v.object == object).map(|v| v.content_of(block))
     }
 
     /// Whether another object has allocated a block, as far as the versions tell.
@@ -74,7 +74,7 @@ impl WriteBack {
         let Some(len) = self.refused.remove(&id) else { return };
         let refused = v.extent().blocks().skip(len as usize);
         match v.content {
-            Content::Free => settled.kept.extend(refused.filter(|block| self.newest(*block).is_none())),
+            Content::Free => settled.kept.extend(refused.filter(|block| !self.has(*block))),
             Content::Data(_) | Content::Zeros => settled.lost.extend(refused.map(|block| (block, v.object))),
         }
         v.len = len;

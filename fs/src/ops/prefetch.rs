@@ -1,0 +1,101 @@
+//! Fetches the tokens, inodes and small files of a tree ahead of the program that walks it, many to a request.
+//!
+//! Invariants:
+//! - No operation waits for the prefetch. It uses one token at a time, and only while it reads.
+//! - It stops when other nodes want the tokens back, or do not give them up in time.
+//!
+//! Excludes: the choice of the directories (`trees`).
+
+use super::FileSystem;
+use super::trees::{Fetched, HEAD_BLOCKS, Need, Place, Wave};
+use crate::error::Result;
+use crate::store::directory::{self, Entry};
+use crate::store::extent::{self, written_blocks};
+use crate::store::inode::{Body, FileKind, Ino};
+use crate::store::transaction::Source;
+use cluster::BlockNo;
+use sld::{Disk, Mode, ObjectId};
+use std::time::Duration;
+
+/// The time after which the prefetch gives up a wave.
+const WAVE_TIME: Duration = Duration::from_secs(3);
+/// The prefetch stops if other nodes take back this many tokens during one wave.
+const CONTENTION_MAX: u64 = 4;
+
+impl<D: Disk> FileSystem<D> {
+    /// Prefetches for all programs that walk through trees. Never returns.
+    pub async fn prefetch(&self) {
+        loop {
+            let wave = self.trees.wave().await;
+            let before = self.disk.contention();
+            let fetched = tokio::time::timeout(WAVE_TIME, self.fetch_wave(&wave)).await.ok().and_then(Result::ok);
+            self.trees.fetched(&wave, fetched.filter(|_| self.disk.contention() - before < CONTENTION_MAX));
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn fetch_wave(&self, wave: &Wave) -> Result<Fetched> {
+        let dirs: Vec<Ino> = wave.places.iter().map(|(dir, _)| *dir).collect();
+        let mut fetched = Fetched { cold: self.fetch_inodes(&dirs, Mode::Shared).await?, ..Fetched::default() };
+        let mut inodes = Vec::new();
+        for &place in &wave.places {
+            let room = wave.names_max.saturating_sub(fetched.names);
+            // The directory may be gone or damaged. The program finds that out by itself.
+            let names = if room > 0 { self.names_from(place, room).await.unwrap_or_default() } else { Vec::new() };
+            let entries = names.iter().flat_map(|name| name.candidates.last());
+            let is_needed = |entry: &&Entry| wave.need > Need::Names || entry.kind == FileKind::Directory;
+            inodes.extend(entries.clone().filter(is_needed).map(|entry| entry.ino));
+            fetched.names += names.len();
+            fetched.next.extend(entries.filter(|entry| entry.kind == FileKind::Directory).map(|entry| ((entry.ino, 0), false)));
+            if names.len() >= room {
+                fetched.next.push(((place.0, names.last().map_or(place.1, |name| name.position)), true));
+            }
+        }
+        fetched.cold +=
+            self.fetch_inodes(&inodes, if wave.need == Need::Removal { Mode::Exclusive } else { Mode::Shared }).await?;
+        if wave.need == Need::Data {
+            let mut blocks = Vec::new();
+            for ino in inodes {
+                blocks.extend(self.missing_head(ino).await.unwrap_or_default());
+            }
+            fetched.cold += blocks.len();
+            self.disk.read_ahead(&blocks);
+        }
+        Ok(fetched)
+    }
+
+    /// Waits for the tokens of inodes, and starts to fetch their blocks. Returns the number of those that were not at hand.
+    async fn fetch_inodes(&self, inodes: &[Ino], mode: Mode) -> Result<usize> {
+        let is_at_hand = |ino: &Ino| {
+            self.disk.try_acquire(&[(ino.object(), mode)]).is_some() && self.disk.try_read(ino.object(), ino.block()).is_some()
+        };
+        let cold: Vec<Ino> = inodes.iter().copied().filter(|ino| !is_at_hand(ino)).collect();
+        self.disk.ask_ahead(&Vec::from_iter(cold.iter().map(|ino| (ino.object(), mode))));
+        for ino in &cold {
+            drop(self.tokens(&[(ino.object(), Mode::Shared)]).await?);
+        }
+        self.disk.read_ahead(&Vec::from_iter(cold.iter().map(|ino| (ino.object(), ino.block()))));
+        Ok(cold.len())
+    }
+
+    async fn names_from(&self, (dir, position): Place, most: usize) -> Result<Vec<directory::Listed>> {
+        let (_tokens, source) = (self.tokens(&[(dir.object(), Mode::Shared)]).await?, Source::disk(&self.disk));
+        let inode = self.load(source, dir).await?;
+        if inode.is_directory() { directory::list(source, &inode, position.max(2), most).await } else { Ok(Vec::new()) }
+    }
+
+    /// Those of the first blocks of a file that are not in memory.
+    async fn missing_head(&self, ino: Ino) -> Result<Vec<(ObjectId, BlockNo)>> {
+        let (object, source) = (ino.object(), Source::disk(&self.disk));
+        let Some(_tokens) = self.disk.try_acquire(&[(object, Mode::Shared)]) else { return Ok(Vec::new()) };
+        let inode = self.load(source, ino).await?;
+        if inode.kind() != FileKind::File || !matches!(inode.body, Body::Tree(_)) {
+            return Ok(Vec::new());
+        }
+        let runs = extent::map(source, &inode, 0, HEAD_BLOCKS).await?;
+        Ok(written_blocks(&runs)
+            .filter(|block| self.disk.try_read(object, *block).is_none())
+            .map(|block| (object, block))
+            .collect())
+    }
+}

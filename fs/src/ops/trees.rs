@@ -1,0 +1,328 @@
+//! Detects programs that walk through a tree, learns what they need of its files, and decides what to prefetch next.
+//!
+//! A listing continues the walk that has listed the directory above it, or begins a new one. A walk earns *credit* with each name
+//! and block that its program uses, and the prefetch spends it. So a program that stops early has caused little waste.
+//!
+//! Bounds: `WALKS_MAX` walks, each with `DIRECTORIES_MAX` directories. The prefetch leads by a few times `CREDIT_MAX` blocks.
+//!
+//! Excludes: the fetches (`prefetch`), names that a program visits without a listing (`walk`).
+
+use crate::store::inode::Ino;
+use lru::LruCache;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::num::NonZeroUsize;
+use tokio::sync::Notify;
+
+const WALKS_MAX: usize = 8;
+const DIRECTORIES_MAX: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
+/// A pause after which a walk is over, in nanoseconds.
+const PAUSE: u64 = 3_000_000_000;
+/// The prefetch leaves a directory only after the program has gone down this often.
+const DESCENTS: u32 = 2;
+/// A program counts as a reader after it has had to wait for this many files.
+const READS: u32 = 2;
+const CREDIT_FIRST: i64 = 512;
+const CREDIT_MAX: i64 = 4096;
+/// A young walk earns this multiple of what it uses, so that the prefetch gets ahead.
+const GAIN: i64 = 8;
+/// The prefetch rests after it has found this many names in a row in memory.
+const WARM_MAX: usize = 1024;
+/// Minimum and maximum number of names in a wave.
+const WAVE: (i64, i64) = (32, 512);
+/// The prefetch reads this many blocks of a file. The read-ahead of streams takes over from there.
+pub(super) const HEAD_BLOCKS: u64 = 32;
+
+/// The part of each file that a program needs. Each includes the first two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Need {
+    /// Only the directories.
+    Names,
+    Attributes,
+    Data,
+    /// The exclusive token.
+    Removal,
+}
+
+/// A directory, and the position in it from which the prefetch continues.
+pub(super) type Place = (Ino, u64);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Directory {
+    is_listed: bool,
+    /// Whether the directory is in `todo`, or was there since the need last rose.
+    is_planned: bool,
+}
+
+#[derive(Debug)]
+struct Walk {
+    number: u64,
+    /// The time of the last listing.
+    at: u64,
+    need: Need,
+    directories: LruCache<u64, Directory>,
+    /// The directories from the walk's root to the one that the program has listed last.
+    path: Vec<Ino>,
+    /// In the order in which the program will probably come.
+    todo: VecDeque<Place>,
+    descents: u32,
+    reads: u32,
+    has_removed: bool,
+    credit: i64,
+    used: i64,
+    warm: usize,
+    is_stopped: bool,
+}
+
+impl Walk {
+    fn new(number: u64) -> Walk {
+        Walk {
+            number,
+            at: 0,
+            need: Need::Names,
+            directories: LruCache::sparse(DIRECTORIES_MAX),
+            path: Vec::new(),
+            todo: VecDeque::new(),
+            descents: 0,
+            reads: 0,
+            has_removed: false,
+            credit: CREDIT_FIRST,
+            used: 0,
+            warm: WARM_MAX,
+            is_stopped: false,
+        }
+    }
+
+    fn plan(&mut self, dir: Ino) {
+        if !std::mem::replace(&mut self.directories.get_or_insert_mut(dir.0, Directory::default).is_planned, true) {
+            self.todo.push_front((dir, 0));
+            self.todo.truncate(DIRECTORIES_MAX.get());
+        }
+    }
+
+    fn earn(&mut self, count: u64) {
+        let count = count.min(CREDIT_MAX as u64) as i64;
+        self.credit = CREDIT_MAX.min(self.credit + if self.used < CREDIT_MAX / 4 { GAIN * count } else { count });
+        self.used += count;
+    }
+
+    fn missed(&mut self, need: Need) {
+        self.warm = 0;
+        if need > self.need {
+            (self.need, self.credit, self.used) = (need, CREDIT_FIRST, 0);
+            self.todo.clear();
+            self.directories.iter_mut().for_each(|(_, directory)| directory.is_planned = false);
+            self.path.clone().into_iter().for_each(|dir| self.plan(dir));
+        }
+    }
+
+    fn descends(&self) -> bool {
+        self.descents >= DESCENTS
+    }
+
+    fn is_due(&self) -> bool {
+        // A listing fetches the attributes of its own directory.
+        let is_useful = self.descends() || self.need > Need::Attributes;
+        is_useful && !self.is_stopped && self.warm < WARM_MAX && self.credit >= WAVE.0 && !self.todo.is_empty()
+    }
+}
+
+/// The next piece of work for the prefetch.
+#[derive(Debug)]
+pub(super) struct Wave {
+    walk: u64,
+    pub(super) need: Need,
+    pub(super) places: Vec<Place>,
+    pub(super) names_max: usize,
+}
+
+/// The result of a wave.
+#[derive(Debug, Default)]
+pub(super) struct Fetched {
+    /// The subdirectories that the wave has found, and the places where it has stopped (true), in the order of a walk.
+    pub(super) next: Vec<(Place, bool)>,
+    pub(super) names: usize,
+    /// The number of inodes and blocks that were not at hand.
+    pub(super) cold: usize,
+}
+
+/// The walks on this node. The most recent one is the last.
+#[derive(Debug, Default)]
+pub(crate) struct Trees {
+    walks: Mutex<Vec<Walk>>,
+    is_due: Notify,
+}
+
+/// Counts the names of a listing.
+pub(super) struct Listing<'a> {
+    trees: &'a Trees,
+    dir: Ino,
+    pub(super) count: u64,
+}
+
+impl Drop for Listing<'_> {
+    fn drop(&mut self) {
+        self.trees.step(self.dir, |walk| walk.earn(self.count));
+    }
+}
+
+impl Trees {
+    /// Acts on the walk that has listed a directory.
+    fn step(&self, dir: Ino, step: impl FnOnce(&mut Walk)) {
+        let mut walks = self.walks.lock();
+        let has_listed = |walk: &&mut Walk| walk.directories.peek(&dir.0).is_some_and(|directory| directory.is_listed);
+        if let Some(walk) = walks.iter_mut().rfind(has_listed) {
+            step(walk);
+            if walk.is_due() {
+                self.is_due.notify_one();
+            }
+        }
+    }
+
+    /// Notes that a program begins to list `dir`, which lies in `above`.
+    pub(super) fn opened(&self, dir: Ino, above: Ino, now: u64) {
+        let mut walks = self.walks.lock();
+        let number = walks.iter().map(|walk| walk.number + 1).max().unwrap_or(0);
+        walks.retain(|walk| now.saturating_sub(walk.at) <= PAUSE);
+        // A program that lists the root of a walk again begins a new one.
+        let leads_here = |walk: &Walk| dir != above && walk.path.contains(&above);
+        let mut walk = match walks.iter().rposition(leads_here) {
+            Some(at) => walks.remove(at),
+            None => Walk::new(number),
+        };
+        walks.retain(|other| other.path.first() != Some(&dir));
+        walk.path.truncate(walk.path.iter().rposition(|on| *on == above).map_or(0, |at| at + 1));
+        let is_new = !std::mem::replace(&mut walk.directories.get_or_insert_mut(dir.0, Directory::default).is_listed, true);
+        walk.descents = walk.descents.saturating_add((is_new && !walk.path.is_empty()).into());
+        walk.path.push(dir);
+        walk.plan(dir);
+        walk.at = now;
+        if walks.len() == WALKS_MAX {
+            walks.remove(0);
+        }
+        walks.push(walk);
+    }
+
+    /// The need of the program that has listed a directory.
+    pub(super) fn need(&self, dir: Ino) -> Need {
+        let mut need = Need::Names;
+        self.step(dir, |walk| need = walk.need);
+        need
+    }
+
+    /// Whether a program has just listed a directory.
+    pub(super) fn has_listed(&self, dir: Ino, now: u64) -> bool {
+        self.walks.lock().iter().any(|walk| walk.path.contains(&dir) && now.saturating_sub(walk.at) <= PAUSE)
+    }
+
+    pub(super) fn listing(&self, dir: Ino) -> Listing<'_> {
+        Listing { trees: self, dir, count: 0 }
+    }
+
+    /// Notes that a program has had to wait for something of a file in `dir`.
+    pub(super) fn missed(&self, dir: Ino, need: Need) {
+        // A program that removes no directory takes single files, and other nodes may want the rest.
+        self.step(dir, |walk| walk.missed(if need == Need::Removal && !walk.has_removed { Need::Attributes } else { need }));
+    }
+
+    /// Notes that a program begins to read a file of `blocks` blocks in `dir`.
+    pub(super) fn read(&self, dir: Ino, blocks: u64, is_cold: impl FnOnce() -> bool) {
+        self.step(dir, |walk| {
+            if (walk.need < Need::Data || walk.warm >= WARM_MAX) && is_cold() {
+                walk.reads = walk.reads.saturating_add(1);
+                walk.missed(if walk.reads >= READS { Need::Data } else { Need::Attributes });
+            }
+            walk.earn(if walk.need == Need::Data { blocks.min(HEAD_BLOCKS) } else { 0 });
+        });
+    }
+
+    /// Notes that a program has removed a directory.
+    pub(super) fn removed(&self, dir: Ino) {
+        self.step(dir, |walk| walk.has_removed = true);
+    }
+
+    pub(super) fn try_wave(&self) -> Option<Wave> {
+        let mut walks = self.walks.lock();
+        let walk = walks.iter_mut().filter(|walk| walk.is_due()).max_by_key(|walk| walk.credit)?;
+        let cost = if walk.need == Need::Data { 4 } else { 1 };
+        let names_max = (walk.credit / cost).clamp(WAVE.0, WAVE.1) as usize;
+        let places = walk.todo.drain(..walk.todo.len().min(names_max / 4)).collect();
+        Some(Wave { walk: walk.number, need: walk.need, places, names_max })
+    }
+
+    pub(super) async fn wave(&self) -> Wave {
+        loop {
+            match self.try_wave() {
+                Some(wave) => return wave,
+                None => self.is_due.notified().await,
+            }
+        }
+    }
+
+    /// Ends a wave. `None` stops the prefetch for its walk.
+    pub(super) fn fetched(&self, wave: &Wave, fetched: Option<Fetched>) {
+        let mut walks = self.walks.lock();
+        let Some(walk) = walks.iter_mut().find(|walk| (walk.number, walk.need) == (wave.walk, wave.need)) else { return };
+        let Some(fetched) = fetched else { return walk.is_stopped = true };
+        walk.credit -= fetched.cold as i64;
+        walk.warm = if fetched.cold > 0 { 0 } else { walk.warm + fetched.names + wave.places.len() };
+        for (place, is_rest) in fetched.next.into_iter().rev() {
+            if is_rest {
+                walk.todo.push_front(place);
+            } else if walk.descends() || walk.need > Need::Attributes && walk.descents > 0 {
+                walk.plan(place.0);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A walk that has listed the root 1, and then these of its directories.
+    fn walked(dirs: &[u64]) -> Trees {
+        let trees = Trees::default();
+        trees.opened(Ino(1), Ino(1), 0);
+        dirs.iter().for_each(|dir| trees.opened(Ino(*dir), Ino(1), 0));
+        trees
+    }
+
+    #[test]
+    fn the_second_cold_descent_starts_it() {
+        for (dirs, is_cold, is_due) in
+            [(&[2][..], true, false), (&[2, 2], true, false), (&[2, 3], false, false), (&[2, 3], true, true)]
+        {
+            let trees = walked(dirs);
+            if is_cold {
+                trees.missed(Ino(2), Need::Attributes);
+            }
+            assert_eq!(trees.try_wave().is_some(), is_due, "{dirs:?} {is_cold}");
+        }
+    }
+
+    #[test]
+    fn only_removers_of_directories_get_exclusive_tokens() {
+        let trees = walked(&[2, 3]);
+        trees.missed(Ino(3), Need::Removal);
+        assert_eq!(trees.try_wave().unwrap().need, Need::Attributes);
+        trees.removed(Ino(2));
+        trees.missed(Ino(3), Need::Removal);
+        let wave = trees.try_wave().unwrap();
+        assert_eq!((wave.need, wave.places), (Need::Removal, vec![(Ino(3), 0), (Ino(1), 0)]));
+    }
+
+    #[test]
+    fn the_prefetch_of_an_endless_tree_stops() {
+        let trees = walked(&[2, 3]);
+        trees.missed(Ino(3), Need::Attributes);
+        trees.listing(Ino(3)).count = 1_000_000;
+        let mut total = 0;
+        while let Some(wave) = trees.try_wave() {
+            total += wave.names_max;
+            let next = vec![((Ino(total as u64), 0), false)];
+            trees.fetched(&wave, Some(Fetched { next, names: wave.names_max, cold: wave.names_max }));
+        }
+        assert_eq!(total, CREDIT_MAX as usize);
+    }
+}

@@ -1,0 +1,131 @@
+//! Admits changes and applies them to the memory of a disk.
+
+use super::disk::{DiskShared, State};
+use crate::api::{CommitMark, Content, DiskError, Extent, ObjectId, Operation, Write, WriteClass};
+use crate::blocks::allocator::Outcome;
+use crate::calls::{self, Cause, waiting_for};
+use cluster::{BlockNo, Instant};
+use smallvec::SmallVec;
+use std::sync::Arc;
+
+/// Minimum number of bytes that a commit asks to write when too many are dirty. Each batch costs the disks a flush.
+const PORTION_BYTES: usize = 1 << 20;
+/// Maximum number of dirty bytes of a file that other nodes watch.
+const WATCHED_BYTES: usize = 8 << 20;
+
+fn extent(write: &Write) -> Extent {
+    Extent { start: write.block, len: write.len }
+}
+
+impl State {
+    /// A block that a write must not touch. The disks cannot protect a block before they know of its allocation.
+    fn foreign_block(&self, write: &Write) -> Option<BlockNo> {
+        let is_foreign = |block: &BlockNo| self.allocator.is_pending(*block) && self.wb.belongs_to_other(write.object, *block);
+        self.wb.touches(extent(write)).then(|| write.blocks().find(is_foreign)).flatten()
+    }
+
+    /// Tells cache, losses and allocator about a write that the write-behind is about to get.
+    fn prepare(&mut self, write: &Write) {
+        self.cache.written(extent(write));
+        for block in write.blocks() {
+            if !self.losses.is_empty() && self.allocator.is_pending(block) && self.wb.newest(block).is_none() {
+                self.losses.renewed(block);
+            }
+            if write.content == Content::Free { self.allocator.leaves(block) } else { self.allocator.stays(block) }
+        }
+    }
+}
+
+impl DiskShared {
+    pub(super) async fn admit(&self, file: Option<ObjectId>) -> Result<(), DiskError> {
+        loop {
+            if self.node.is_stopped() {
+                return Err(DiskError::Shutdown);
+            }
+            let room = self.room.notified();
+            tokio::pin!(room);
+            room.as_mut().enable();
+            {
+                let mut state = self.state.lock();
+                let max = self.node.options.dirty_bytes;
+                let is_full = |file: &ObjectId| {
+                    state.wb.bytes_of(*file) >= WATCHED_BYTES && state.handovers.is_watched(*file, self.node.cluster.now())
+                };
+                match file.filter(is_full) {
+                    Some(file) => state.wb.want_object(file),
+                    None if state.wb.dirty_bytes() < max => return Ok(()),
+                    None => state.wb.want_old(Instant(0), 0, max / 8),
+                }
+            }
+            self.kick.notify_one();
+            waiting_for(Cause::Writes, room).await;
+        }
+    }
+
+    pub(super) fn commit(self: &Arc<Self>, mut operation: Operation) -> Result<(), DiskError> {
+        if self.node.is_stopped() {
+            return Err(DiskError::Shutdown);
+        }
+        let (generation, is_held, stamped) = self.node.look(|t| {
+            let mut stamped = None;
+            for write in operation.writes.iter_mut().filter(|w| w.class == WriteClass::Times && !t.holder.is_stamped(w.object)) {
+                (write.class, stamped) = (WriteClass::Metadata, Some(write.object));
+            }
+            let mut objects = operation.writes.chunk_by(|a, b| a.object == b.object);
+            let is_held = objects.all(|writes| t.holder.writes(writes[0].object, writes[0].class.is_essential()));
+            (t.holder.generation(), is_held, stamped)
+        });
+        let now = self.node.cluster.now();
+        let mut outcome = Outcome::default();
+        let (freed, kick) = {
+            let mut state = self.state.lock();
+            let state = &mut *state;
+            state.moved = now;
+            // An operation without its tokens began before the node was cut off.
+            if !is_held || state.generation != generation {
+                return Err(DiskError::Lost);
+            }
+            if let Some(block) = operation.writes.iter().find_map(|write| state.foreign_block(write)) {
+                return Err(DiskError::Corrupt(block));
+            }
+            let overwrites = operation.writes.iter().filter(|w| w.class == WriteClass::OverwrittenData && w.len < crate::RUN_MIN);
+            let vouched = overwrites.flat_map(|w| w.blocks().filter(|block| state.cache.vouches(w.object, *block)));
+            let vouched: SmallVec<[BlockNo; 4]> = vouched.collect();
+            operation.writes.iter().for_each(|write| state.prepare(write));
+            let extents: SmallVec<[Extent; 4]> = operation.writes.iter().map(extent).collect();
+            let mut changed: Vec<ObjectId> =
+                operation.writes.iter().filter(|w| w.class.is_essential()).map(|w| w.object).collect();
+            changed.dedup();
+            let (allocator, before) = (&state.allocator, state.wb.dirty_bytes());
+            let settled = state.wb.commit_vouched(now, operation, |b| allocator.is_pending(b), &vouched);
+            if let Some(upcalls) = self.upcalls.get() {
+                upcalls.committed(&changed, CommitMark(state.wb.last_id().0));
+            }
+            self.tell_unsaved(state, &changed, true);
+            self.tell_unsaved(state, &settled.saved, false);
+            extents.iter().flat_map(|extent| extent.blocks()).for_each(|block| state.allocator.wrote(block, &mut outcome));
+            // Each commit asks for a little, so that it holds the lock only briefly. That is more than the commit adds,
+            // so it is enough.
+            let (max, unwanted) = (self.node.options.dirty_bytes, state.wb.unwanted_bytes());
+            let is_due = unwanted > max / 4;
+            if is_due {
+                let portion = (4 * state.wb.dirty_bytes().saturating_sub(before)).max(PORTION_BYTES);
+                state.wb.want_old(Instant(0), 0, (max / 8).max(unwanted.saturating_sub(portion)));
+            }
+            for wake in settled.flushed.iter().filter_map(|flush| state.flushes.remove(flush)) {
+                let _ = wake.send(());
+            }
+            (settled.freed, is_due || (extents.iter().any(|extent| extent.len > 1) && state.wb.has_queued()))
+        };
+        if let Some(object) = stamped {
+            self.node.look(|t| t.holder.stamp(object, generation));
+        }
+        if kick {
+            self.kick.notify_one();
+        }
+        self.outcome(outcome);
+        self.came_back(&freed);
+        calls::step();
+        Ok(())
+    }
+}

@@ -1,0 +1,161 @@
+//! Gives up tokens that other nodes want: tells the file system, flushes, and answers the master.
+
+use super::disk::{DiskShared, SMALL_BYTES, SYNC_PAUSE, State, flushed};
+use super::meters;
+use crate::api::{FlushTarget, Mode, ObjectId};
+use crate::blocks::allocator::Outcome;
+use cluster::{BlockNo, Instant, MirrorId};
+use lru::LruCache;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// A file counts as watched for this time after another node has had to wait for its data.
+const WATCH: Duration = Duration::from_secs(30);
+const WATCHED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+/// If two dirty files are revoked within this time, another node probably walks through all of them.
+const NEIGHBOURLY: Duration = Duration::from_millis(100);
+
+/// A token that this node gives up, down to the mode `keep`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Revoked {
+    pub(super) object: ObjectId,
+    pub(super) keep: Option<Mode>,
+    pub(super) generation: u64,
+}
+
+/// The recent hand-overs of dirty inodes.
+pub(super) struct Handovers {
+    /// The time of each inode's last one.
+    times: LruCache<ObjectId, Instant>,
+    /// Tokens whose flush is over. Those that end together share their envelopes.
+    flushed: Vec<Revoked>,
+    /// The time that the last flush took.
+    pub(super) cost: Duration,
+}
+
+impl Default for Handovers {
+    fn default() -> Self {
+        Handovers { times: LruCache::new(WATCHED_MAX), flushed: Vec::new(), cost: Duration::ZERO }
+    }
+}
+
+impl Handovers {
+    pub(super) fn is_watched(&self, object: ObjectId, now: Instant) -> bool {
+        self.times.peek(&object).is_some_and(|last| now.since(*last) < WATCH)
+    }
+}
+
+impl DiskShared {
+    /// Gives up tokens that other nodes want, and that have no users any more.
+    pub(super) fn revoke(self: &Arc<Self>, mut tokens: Vec<Revoked>) {
+        tokens.retain(|token| !self.delays_revoke(*token) && self.prepare_revoke(*token));
+        self.give_up(&tokens);
+    }
+
+    /// Returns whether the token can leave at once. Otherwise a task gives it up later.
+    fn prepare_revoke(self: &Arc<Self>, token: Revoked) -> bool {
+        let (running, began) = (meters::GIVE_UP.begin(), self.node.cluster.now());
+        let mut wait = Duration::ZERO;
+        let flush = if let ObjectId::Region(mirror, n) = token.object {
+            let mut state = self.state.lock();
+            let written = state.allocator.close((MirrorId(mirror), n));
+            let targets: Vec<FlushTarget> = written.into_iter().map(FlushTarget::Block).collect();
+            self.begin_flush(&mut state, &targets)
+        } else {
+            if let Some(upcalls) = self.upcalls.get() {
+                wait = upcalls.revoked(token.object, token.keep);
+            }
+            self.flush_for_other(&mut self.state.lock(), token.object, began)
+        };
+        if flush.is_none() && wait.is_zero() {
+            return true;
+        }
+        let (disk, until) = (self.clone(), tokio::time::Instant::now() + wait);
+        let revoking = Box::pin(async move {
+            let _running = running;
+            if let Some(done) = flush {
+                if !flushed(done).await {
+                    return;
+                }
+                disk.state.lock().handovers.cost = disk.node.cluster.now().since(began);
+            }
+            if !wait.is_zero() {
+                tokio::time::sleep_until(until).await;
+            }
+            disk.state.lock().handovers.flushed.push(token);
+            // A new task runs after those that the same group has woken.
+            let node = disk.node.clone();
+            node.spawn(async move {
+                let tokens = std::mem::take(&mut disk.state.lock().handovers.flushed);
+                disk.give_up(&tokens);
+            });
+        });
+        self.node.spawn(self.node.calls.watch("revoke", revoking));
+        false
+    }
+
+    fn flush_for_other(&self, state: &mut State, object: ObjectId, now: Instant) -> Option<oneshot::Receiver<()>> {
+        let flush = self.begin_flush(state, &[FlushTarget::Object(object)])?;
+        let last = state.handovers.times.peek_mru();
+        if last.is_some_and(|(other, at)| *other != object && now.since(*at) < NEIGHBOURLY) {
+            state.wb.want_old(now, SMALL_BYTES, usize::MAX);
+        }
+        if state.handovers.times.put(object, now).is_some() {
+            state.syncs_until = now + SYNC_PAUSE;
+        }
+        Some(flush)
+    }
+
+    fn give_up(self: &Arc<Self>, tokens: &[Revoked]) {
+        let is_region = |token: &&Revoked| matches!(token.object, ObjectId::Region(..));
+        tokens.iter().filter(is_region).for_each(|token| self.give_up_region(*token));
+        if tokens.iter().all(|token| is_region(&token)) {
+            return;
+        }
+        self.node.step(|t, now, step| {
+            t.with(now, step, |h, out| {
+                for &Revoked { object, keep, generation } in tokens.iter().filter(|token| !is_region(token)) {
+                    let mut state = self.state.lock();
+                    let inode = match object {
+                        ObjectId::Inode(own) if h.passes_on(object) => state.cache.packed(object, BlockNo::unpack(own)),
+                        _ => None,
+                    };
+                    if keep.is_none() {
+                        state.cache.drop_object(object);
+                    }
+                    h.flushed_with(generation, object, inode, out);
+                }
+            });
+        });
+    }
+
+    fn give_up_region(self: &Arc<Self>, Revoked { object, generation, .. }: Revoked) {
+        let ObjectId::Region(mirror, n) = object else { return };
+        let id = (MirrorId(mirror), n);
+        let reserved = self.node.step(|t, now, step| {
+            let reserved = {
+                let mut state = self.state.lock();
+                if state.generation != generation { Vec::new() } else { state.allocator.gone(id) }
+            };
+            t.with(now, step, |h, out| h.flushed(generation, object, reserved.clone(), out));
+            reserved
+        });
+        // Blocks that have become durable between the two steps are no longer reserved.
+        let state = self.state.lock();
+        let blocks = reserved.into_iter().map(|i| BlockNo::new(id.0, i));
+        let unreserve: Vec<BlockNo> = blocks.filter(|b| !state.allocator.is_pending(*b)).collect();
+        drop(state);
+        self.outcome(Outcome { unreserve, ..Outcome::default() });
+    }
+
+    /// Caches an inode that came with its token. Call this under the `tokens` lock.
+    pub(super) fn carried(&self, object: ObjectId, inode: &[u8]) {
+        let ObjectId::Inode(own) = object else { return };
+        let (block, mut state) = (BlockNo::unpack(own), self.state.lock());
+        if state.wb.newest(block).is_none() && !state.cache.has(object, block) {
+            state.cache.insert(object, block, mirror::Kind::Inode, inode);
+        }
+    }
+}
