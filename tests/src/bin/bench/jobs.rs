@@ -55,14 +55,13 @@ pub(crate) enum Unit {
 pub(crate) const SUITES: &[Suite] = &[
     Suite::new("large file", large_file),
     Suite::new("blocks", blocks),
+    Suite::new("log", log),
+    Suite::new("sparse file", sparse_file),
     Suite::new("names", names).everyday(),
     Suite::new("names of directories", directories),
     Suite::new("small files", small_files).everyday(),
     Suite::new("small files with fsync", durable_files),
     Suite::new("wide tree", wide_tree).everyday().after_pause(wide_tree_after_pause),
-    Suite::new("first change", first_change).everyday(),
-    Suite::new("other node", other_node),
-    Suite::new("two nodes", two_nodes),
 ];
 
 const BLOCK: usize = 4096;
@@ -87,7 +86,7 @@ impl<'a> Work<'a> {
     }
 
     /// Repeats a step until the time is up. Returns the steps per second.
-    fn rate(&self, most: u64, mut step: impl FnMut(u64) -> io::Result<()>) -> io::Result<f64> {
+    pub(crate) fn rate(&self, most: u64, mut step: impl FnMut(u64) -> io::Result<()>) -> io::Result<f64> {
         let begun = clock();
         let mut done = 0;
         while done < most && (done % 16 != 0 || clock().saturating_sub(begun) < self.effort.time) {
@@ -95,6 +94,15 @@ impl<'a> Work<'a> {
             done += 1;
         }
         Ok(done as f64 / seconds_since(begun))
+    }
+
+    /// Reads a new file on the other node if there is one, because the writer's daemon may have cached it. Returns the MB per second.
+    fn read_cold(&self, name: &str, piece: &[u8]) -> io::Result<Option<f64>> {
+        if let Err(e) = drop_caches() {
+            eprintln!("no cold read, because the caches cannot be emptied: {e}");
+            return Ok(None);
+        }
+        read_in_order(&self.other.as_ref().unwrap_or(&self.dir).join(name), piece).map(Some)
     }
 }
 
@@ -118,7 +126,7 @@ pub(crate) fn drop_caches() -> io::Result<()> {
     fs::write("/proc/sys/vm/drop_caches", "3")
 }
 
-fn random(length: usize, seed: u64) -> Vec<u8> {
+pub(crate) fn random(length: usize, seed: u64) -> Vec<u8> {
     let mut prng = Prng::new(seed);
     (0..length / 8).flat_map(|_| prng.next_u64().to_le_bytes()).collect()
 }
@@ -137,23 +145,48 @@ fn large_file(work: &Work) -> io::Result<Vec<Figure>> {
     file.sync_all()?;
     figures.push(Figure { job: "write 1 MiB blocks, then fsync", value: rate(begun), unit });
 
-    let read = || -> io::Result<f64> {
-        let mut buffer = vec![0; PIECE];
-        let mut file = File::open(&path)?;
-        let begun = clock();
-        (0..pieces).try_for_each(|_| file.read_exact(&mut buffer))?;
-        if buffer != piece {
-            return Err(io::Error::other("the file has wrong contents"));
-        }
-        Ok(rate(begun))
-    };
-    match drop_caches() {
-        Ok(()) => figures.push(Figure { job: "read 1 MiB blocks, not in the kernel's cache", value: read()?, unit }),
-        Err(e) => eprintln!("no cold read, because the caches cannot be emptied: {e}"),
+    if let Some(value) = work.read_cold("large", &piece)? {
+        figures.push(Figure { job: "read 1 MiB blocks from the disks", value, unit });
     }
-    read()?;
-    figures.push(Figure { job: "read 1 MiB blocks again", value: read()?, unit });
+    read_in_order(&path, &piece)?;
+    figures.push(Figure { job: "read 1 MiB blocks again", value: read_in_order(&path, &piece)?, unit });
     Ok(figures)
+}
+
+/// Reads a file that repeats `piece`, and returns the MB per second.
+fn read_in_order(path: &Path, piece: &[u8]) -> io::Result<f64> {
+    let (mut buffer, mut file) = (vec![0; PIECE], File::open(path)?);
+    let (length, begun) = (file.metadata()?.len(), clock());
+    (0..length / PIECE as u64).try_for_each(|_| file.read_exact(&mut buffer))?;
+    if buffer != piece {
+        return Err(io::Error::other("the file has wrong contents"));
+    }
+    Ok(length as f64 / 1e6 / seconds_since(begun))
+}
+
+/// Fills a file in random order, as a download does, and then reads it in order.
+fn sparse_file(work: &Work) -> io::Result<Vec<Figure>> {
+    let (piece, mut prng) = (random(PIECE, 1), Prng::new(1));
+    let length = (work.effort.bytes / 4).next_multiple_of(PIECE as u64);
+    let mut places: Vec<u64> = (0..length).step_by(BLOCK).collect();
+    places.sort_by_cached_key(|_| prng.next_u64());
+    let file = File::create(work.dir.join("sparse"))?;
+    file.set_len(length)?;
+    let begun = clock();
+    places.iter().try_for_each(|at| file.write_all_at(&piece[*at as usize % PIECE..][..BLOCK], *at))?;
+    file.sync_all()?;
+    let fill =
+        Figure { job: "fill a sparse file at random", value: places.len() as f64 / seconds_since(begun), unit: Unit::PerSecond };
+    let read = |value| Figure { job: "read that file in order", value, unit: Unit::MegabytesPerSecond };
+    Ok([fill].into_iter().chain(work.read_cold("sparse", &piece)?.map(read)).collect())
+}
+
+fn log(work: &Work) -> io::Result<Vec<Figure>> {
+    let (mut file, block) = (File::create(work.dir.join("log"))?, random(BLOCK, 5));
+    file.write_all(&random(4 * PIECE, 5))?;
+    file.sync_all()?;
+    let value = work.rate(u64::MAX, |_| file.write_all(&block).and_then(|()| file.sync_all()))?;
+    Ok(vec![Figure { job: "append 4 KiB + fsync", value, unit: Unit::PerSecond }])
 }
 
 /// Runs `step` in several threads, each with a file of its own. Returns the sum of their rates.
@@ -195,8 +228,8 @@ fn blocks(work: &Work) -> io::Result<Vec<Figure>> {
     let unit = Unit::PerSecond;
     let (reads, writes) = (File::options().read(true).clone(), File::options().read(true).write(true).clone());
     Ok(vec![
-        Figure { job: "write 4 KiB at random + fsync", value: threads(work, 1, &writes, durable)?, unit },
-        Figure { job: "write 4 KiB at random + fsync, 4 threads", value: threads(work, 4, &writes, durable)?, unit },
+        Figure { job: "write 4 KiB at random + fdatasync", value: threads(work, 1, &writes, durable)?, unit },
+        Figure { job: "write 4 KiB at random + fdatasync, 4 threads", value: threads(work, 4, &writes, durable)?, unit },
         Figure { job: "read 4 KiB at random", value: threads(work, 1, &reads, read)?, unit },
         Figure { job: "read and write 4 KiB at random (70:30), 2 threads", value: threads(work, 2, &writes, mixed)?, unit },
         Figure { job: "write 4 KiB at random", value: threads(work, 1, &writes, write)?, unit },
@@ -288,107 +321,4 @@ fn wide_tree(work: &Work) -> io::Result<Vec<Figure>> {
 
 fn wide_tree_after_pause(work: &Work) -> io::Result<Vec<Figure>> {
     Ok(vec![stat_pass("stat 20,000 files after the pause", &WideTree::new(&work.dir, WIDE_FILES))?])
-}
-
-/// Creates, renames and removes names in directories that another node has just read. Each trial has its own directory, because
-/// a node may cache less in one that has changed before.
-fn first_change(work: &Work) -> io::Result<Vec<Figure>> {
-    const TRIALS: usize = 15;
-    const FILES: usize = 10;
-    let Some(other) = &work.other else { return Ok(Vec::new()) };
-    for trial in 0..TRIALS {
-        fs::create_dir(work.dir.join(trial.to_string()))?;
-        (0..FILES).try_for_each(|i| fs::write(work.dir.join(format!("{trial}/f{i}")), "text"))?;
-    }
-    outwait_lifetimes();
-    let mut waits = Vec::new();
-    for trial in 0..TRIALS {
-        list(&other.join(trial.to_string()))?;
-        (0..FILES).try_for_each(|i| fs::metadata(other.join(format!("{trial}/f{i}"))).map(drop))?;
-        let [old, new] = ["f0", "new"].map(|name| work.dir.join(format!("{trial}/{name}")));
-        let begun = clock();
-        match trial % 3 {
-            0 => File::create_new(new).map(drop),
-            1 => fs::rename(old, new),
-            _ => fs::remove_file(old),
-        }?;
-        waits.push(seconds_since(begun) * 1e3);
-    }
-    waits.sort_by(f64::total_cmp);
-    let job = "first change in a directory that another node has just read";
-    Ok(vec![Figure { job, value: waits[TRIALS / 2], unit: Unit::Milliseconds }])
-}
-
-/// Works on files that another node has just created.
-fn other_node(work: &Work) -> io::Result<Vec<Figure>> {
-    const DIRS: u64 = 20;
-    const FILES: u64 = 50;
-    let Some(other) = &work.other else { return Ok(Vec::new()) };
-    let make = |name: &str| -> io::Result<PathBuf> {
-        let top = work.dir.join(name);
-        fs::create_dir(&top)?;
-        for dir in 0..DIRS {
-            let dir = top.join(format!("d{dir}"));
-            fs::create_dir(&dir)?;
-            (0..FILES).try_for_each(|i| fs::write(dir.join(format!("f{i}")), name))?;
-        }
-        Ok(other.join(name))
-    };
-    let unit = Unit::PerSecond;
-    let made = make("stat")?;
-    let begun = clock();
-    for i in 0..DIRS * FILES {
-        fs::metadata(made.join(format!("d{}/f{}", i / FILES, i % FILES)))?;
-    }
-    let stat = (DIRS * FILES) as f64 / seconds_since(begun);
-    let made = make("list")?;
-    let begun = clock();
-    let listed = list(&made)?;
-    let list = listed as f64 / seconds_since(begun);
-    let made = make("remove")?;
-    let begun = clock();
-    fs::remove_dir_all(made)?;
-    let remove = (DIRS * (FILES + 1)) as f64 / seconds_since(begun);
-    Ok(vec![
-        Figure { job: "another node's files: stat", value: stat, unit },
-        Figure { job: "another node's files: list with sizes", value: list, unit },
-        Figure { job: "another node's files: remove", value: remove, unit },
-    ])
-}
-
-/// Lists a tree with all sizes, as `ls -lR` does. Returns the number of entries.
-fn list(dir: &Path) -> io::Result<u64> {
-    let mut count = 0;
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        count += 1;
-        if entry.metadata()?.is_dir() {
-            count += list(&entry.path())?;
-        }
-    }
-    Ok(count)
-}
-
-/// Works on two nodes at once. Each figure is the sum of their rates.
-fn two_nodes(work: &Work) -> io::Result<Vec<Figure>> {
-    let Some(other) = &work.other else { return Ok(Vec::new()) };
-    let dirs = [&work.dir, other];
-    let both = |job, step: &(dyn Fn(usize, u64) -> io::Result<()> + Sync)| {
-        let rates = std::thread::scope(|scope| {
-            let threads = [0, 1].map(|node| scope.spawn(move || work.rate(u64::MAX, |i| step(node, i))));
-            threads.map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked"))))
-        });
-        rates.into_iter().sum::<io::Result<f64>>().map(|value| Figure { job, value, unit: Unit::PerSecond })
-    };
-    let mut logs = Vec::new();
-    for (node, dir) in dirs.iter().enumerate() {
-        fs::create_dir(dir.join(node.to_string()))?;
-        logs.push(File::options().create(true).append(true).open(dir.join("log"))?);
-    }
-    let create = |node: usize, name: String| File::create_new(dirs[node].join(name)).map(drop);
-    Ok(vec![
-        both("two nodes: create in a directory each", &|node, i| create(node, format!("{node}/{i}")))?,
-        both("two nodes: create in one directory", &|node, i| create(node, format!("{node}-{i}")))?,
-        both("two nodes: append to one file", &|node, _| (&logs[node]).write_all(&[b'x'; 100]))?,
-    ])
 }

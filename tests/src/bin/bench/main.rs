@@ -6,7 +6,9 @@
 //!
 //! `bench ext4=/var/tmp/x pulsar=/mnt/n1/x,/mnt/n2/x` compares a mount with the local disk.
 
+mod delay;
 mod jobs;
+mod nodes;
 mod null;
 mod programs;
 mod report;
@@ -54,6 +56,12 @@ struct Args {
     /// Be that server, in this directory
     #[arg(long, hide = true)]
     serve_null: Option<PathBuf>,
+    /// Add this many milliseconds to each round trip between the nodes; needs root
+    #[arg(long, value_name = "MS", requires = "switch")]
+    delay: Option<f64>,
+    /// The network namespace that joins the nodes, such as /run/netns/pulsar-1a2b3c4d-switch of 'pulsar dev up --netns'
+    #[arg(long, value_name = "FILE", requires = "delay")]
+    switch: Option<PathBuf>,
     /// The file system that the ratios compare with [default: the first]
     #[arg(long, value_name = "LABEL")]
     base: Option<String>,
@@ -114,7 +122,7 @@ fn run(args: &Args) -> Result<(), String> {
     }
     let effort = Effort { time: Duration::from_secs_f64(args.seconds), bytes: args.mib << 20 };
     let is_named = |suite: &Suite| args.jobs.is_empty() || args.jobs.iter().any(|word| suite.name.contains(word.as_str()));
-    let all = || jobs::SUITES.iter().chain(programs::SUITES);
+    let all = || jobs::SUITES.iter().chain(nodes::SUITES).chain(programs::SUITES);
     let mut suites: Vec<&Suite> = all().filter(|suite| is_named(suite) && (suite.is_everyday || !args.everyday)).collect();
     if suites.is_empty() {
         return Err(format!("--jobs selects nothing out of: {}", all().map(|suite| suite.name).collect::<Vec<_>>().join(", ")));
@@ -122,6 +130,7 @@ fn run(args: &Args) -> Result<(), String> {
     // No other job may run before the pause has ended, because it could empty the caches.
     suites.sort_by_key(|suite| suite.later.is_some());
 
+    let _delay = args.switch.as_deref().zip(args.delay).map(|(switch, ms)| delay::Switch::start(switch, ms)).transpose()?;
     let null = args.null.then(null::Server::start).transpose()?;
     let mut places = args.places.clone();
     places.extend(null.as_ref().map(|null| Place { label: "null".into(), dir: null.dir().into(), other: None }));

@@ -15,7 +15,7 @@ const COMMITS: u64 = 500;
 const STATUS: &[&str] = &["status", "--porcelain", "src"];
 
 /// Runs a program, and returns how many seconds it took.
-fn run(dir: &Path, program: &str, args: &[&str]) -> io::Result<f64> {
+pub(crate) fn run(dir: &Path, program: &str, args: &[&str]) -> io::Result<f64> {
     let begun = clock();
     let output = Command::new(program)
         .args(args)
@@ -75,10 +75,17 @@ fn sqlite(work: &Work) -> io::Result<Vec<Figure>> {
         eprintln!("no job with sqlite3, because it is not installed");
         return Ok(Vec::new());
     }
-    let mut child = Command::new("sqlite3").arg(work.dir.join("base")).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+    run(&work.dir, "sqlite3", &["base", "create table t(id integer primary key, text text);"])?;
+    let here = ("sqlite: commit", &work.dir);
+    let places = [here].into_iter().chain(work.other.as_ref().map(|other| ("sqlite: commit on another node", other)));
+    places.map(|(job, dir)| Ok(Figure { job, value: commit_rows(&dir.join("base"))?, unit: Unit::PerSecond })).collect()
+}
+
+/// Returns the commits per second.
+fn commit_rows(base: &Path) -> io::Result<f64> {
+    let mut child = Command::new("sqlite3").arg(base).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
     let begun = clock();
     if let Some(mut input) = child.stdin.take() {
-        writeln!(input, "create table t(id integer primary key, text text);")?;
         for i in 0..COMMITS {
             writeln!(input, "insert into t(text) values('row {i} of a table with rather short rows');")?;
         }
@@ -86,5 +93,5 @@ fn sqlite(work: &Work) -> io::Result<Vec<Figure>> {
     if !child.wait()?.success() {
         return Err(io::Error::other("sqlite3 failed"));
     }
-    Ok(vec![Figure { job: "sqlite: commit", value: COMMITS as f64 / seconds_since(begun), unit: Unit::PerSecond }])
+    Ok(COMMITS as f64 / seconds_since(begun))
 }
