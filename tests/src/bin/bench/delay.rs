@@ -10,8 +10,9 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -78,8 +79,16 @@ fn take_over(namespace: &File) -> io::Result<Vec<OwnedFd>> {
     let links = ip(&["-oneline", "link", "show", "master", BRIDGE])?;
     let indexes = links.lines().filter_map(|line| line.split(':').next()?.parse().ok());
     let ports = indexes.map(open_port).collect::<io::Result<_>>()?;
+    restore_after_this_thread()?;
     ip(&["link", "set", BRIDGE, "down"])?;
     Ok(ports)
+}
+
+/// Starts a process that restores the bridge if a signal ends this program. The nodes would stay cut off otherwise.
+fn restore_after_this_thread() -> io::Result<()> {
+    let script = format!("trap 'ip link set {BRIDGE} up; exit' TERM; while :; do sleep 0.2; done");
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "TERM", "sh", "-c", &script]).process_group(0).stdout(Stdio::null()).spawn().map(drop)
 }
 
 fn open_port(index: libc::c_int) -> io::Result<OwnedFd> {
