@@ -568,12 +568,15 @@ impl DiskCore {
     /// Applies a record, at commit or at replay. For each slot, `data` holds the contents if they are in memory.
     fn apply(&mut self, record: &Record, data: &mut Vec<Option<Bytes>>, live: bool) {
         self.clock = record.slots.iter().map(|s| counter(s.slot.version)).fold(self.clock, u64::max);
+        let is_mixed = record.direct().next().is_some();
         for (i, n) in record.applied() {
             let s = &record.slots[i];
             let addr = s.slot.addr(record.base) + u64::from(n);
             self.set_entry(addr, s.slot.nth_entry(record.mirror, n));
             match data.get(i).cloned().flatten() {
                 Some(data) if s.in_log => {
+                    // The block waits for a checkpoint, and must not keep the buffer of its group's fresh data alive.
+                    let data = if is_mixed { Bytes::copy_from_slice(&data) } else { data };
                     self.overlay.insert(addr, Pending { data, sequence: record.sequence });
                 }
                 _ => {

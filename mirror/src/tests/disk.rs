@@ -207,6 +207,18 @@ async fn fresh_data_needs_one_flush() {
     assert_eq!((device.counts().flushes, device.counts().bytes_written), (1, 51 * BLOCK_SIZE as u64));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_logged_block_releases_its_message() {
+    let (_device, disk, _tasks) = hasty_disk(4).await;
+    disk.write_wait(incoming(1, 0, false, &[(0, 7)])).await;
+    let mut group = incoming(2, 1, true, &[(0, 8), (1, 8)]);
+    let message = Bytes::from([block(8), block(8)].concat());
+    group.data = vec![Some(message.slice(..BLOCK_SIZE)), Some(message.slice(BLOCK_SIZE..))];
+    disk.write_wait(group).await;
+    disk.write_wait(incoming(3, 2, false, &[(2, 9)])).await;
+    assert!(message.is_unique());
+}
+
 /// The writer of a torn group is dead. Its successor brings the same contents, and the power fails before their record.
 #[tokio::test(start_paused = true)]
 async fn a_torn_record_never_revives() {
