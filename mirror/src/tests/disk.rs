@@ -247,6 +247,18 @@ async fn a_reused_block_tears_no_record() {
     assert_eq!(contents(&open(&device).await.0, 3).await[&2], 8);
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_streams_read_tags_ahead() {
+    let (device, tasks) = (new_disk(5).await, Tasks::default());
+    let patient = PatientDevice::new(Arc::new(device.clone()), Duration::from_secs(30));
+    let disk = Disk::open(patient, Expected::default(), 4096, Box::new(|_| {}), &tasks).await.unwrap();
+    for (first, is_ahead) in [(640, false), (704, true)] {
+        device.reset_counts();
+        disk.read(&Vec::from_iter(first..first + 64)).await.unwrap();
+        assert_eq!(device.counts().bytes_read > BLOCK_SIZE as u64, is_ahead);
+    }
+}
+
 /// Writes batches one after the other, each with its own flush.
 async fn written(device: &SimDisk, groups: u64) {
     let (disk, _tasks) = open(device).await;

@@ -276,10 +276,12 @@ impl Disk {
     }
 }
 
-/// The tag blocks to read if a stream lacks this one. `None` if it no longer does, or if the cache is too small.
+/// The tag blocks to read if a stream lacks this one. `None` if it no longer does, or if the cache is too small. Also `None` if the
+/// block before it is missing, because a random read looks like the start of a stream.
 fn tags_ahead(core: &DiskCore, first: u32) -> Option<Range<u32>> {
     let continues = first.checked_sub(TAGS_AHEAD.0).is_some_and(|before| (before..first).all(|block| core.has_tags(block)));
     let end = first + if continues { TAGS_AHEAD.1 } else { TAGS_AHEAD.0 };
-    let is_due = !core.has_tags(first) && core.tags_max() >= 8 * TAGS_AHEAD.1 as usize;
+    let follows = first.checked_sub(1).is_none_or(|before| core.has_tags(before));
+    let is_due = follows && !core.has_tags(first) && core.tags_max() >= 8 * TAGS_AHEAD.1 as usize;
     is_due.then(|| first..u64::from(end).min(core.geometry.tags_blocks) as u32)
 }
