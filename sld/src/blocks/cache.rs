@@ -10,7 +10,8 @@
 //! stay whole, and the cache packs the others.
 //!
 //! A run of file data is one entry. Far into a large file, a run stays only until a program has read it. The kernel caches it from
-//! then on, and the next run gets its warm memory.
+//! then on, and the next run gets its warm memory. The kernel caches nothing for a program that has the file open for writing. So a
+//! run that is fetched again soon stays.
 //!
 //! Bounds: `bytes_max` limits the clean blocks with their bookkeeping. The waiting callers and the limit of read-ahead bound the
 //! number of fetches.
@@ -55,8 +56,10 @@ struct Data {
     blocks: smallvec::SmallVec<[Block; 1]>,
     /// Whether the disks have confirmed the owner. A free block has none.
     is_owned: bool,
-    /// For a stream: the number of reads after which the run leaves.
+    /// For a stream: the number of blocks after whose reads the run leaves.
     unread: Option<usize>,
+    /// The block that was read last. Small reads return to it, and count once.
+    last: Option<BlockNo>,
 }
 
 /// The clean blocks of one disk. `W` stands for a caller that waits for a fetch.
@@ -66,6 +69,9 @@ pub struct Cache<W> {
     data_blocks: usize,
     /// The first block of each run in `data`, and its end.
     runs: BTreeMap<BlockNo, BlockNo>,
+    /// The last runs that have left as a stream, with their lengths. Together they would fit into the cache.
+    passed: LruCache<BlockNo, usize>,
+    passed_blocks: usize,
     /// The structures that callers have used last.
     recent: LruCache<BlockNo, Whole>,
     /// All other structures.
@@ -88,6 +94,8 @@ impl<W> Cache<W> {
             data: LruCache::unbounded(),
             data_blocks: 0,
             runs: BTreeMap::new(),
+            passed: LruCache::unbounded(),
+            passed_blocks: 0,
             recent: LruCache::unbounded(),
             cold: LruCache::unbounded(),
             cold_bytes: 0,
@@ -119,9 +127,8 @@ impl<W> Cache<W> {
         let first = self.entry_of(block);
         if let Some(entry) = self.data.get_mut(&first).filter(|entry| entry.object == object) {
             let data = entry.blocks[(block.index - first.index) as usize].clone();
-            entry.unread = entry.unread.map(|unread| unread - 1);
-            if entry.unread == Some(0) {
-                self.remove(first);
+            if entry.last.replace(block) != Some(block) {
+                self.delivered(first, 1);
             }
             return Some(data);
         }
@@ -169,7 +176,7 @@ impl<W> Cache<W> {
         // The block may outlive its neighbours, and must not keep their common buffer alive.
         let data = Block::copy_from_slice(data);
         if matches!(kind, Kind::Data | Kind::Free) {
-            self.put(block, Data { object, blocks: [data].into(), is_owned: kind == Kind::Data, unread: None });
+            self.put(block, Data { object, blocks: [data].into(), is_owned: kind == Kind::Data, unread: None, last: None });
         } else {
             self.owned.insert((object, block));
             self.recent.put(block, Whole { object, data });
@@ -195,8 +202,9 @@ impl<W> Cache<W> {
             return extent.blocks().zip(blocks).for_each(|(block, (tag, data))| self.insert(object, block, tag.kind, data));
         }
         self.evict(extent);
-        let unread = self.is_stream(blocks[0].0).then_some(blocks.len());
-        self.put(start, Data { object, blocks: blocks.iter().map(|(_, data)| data.clone()).collect(), is_owned: true, unread });
+        let unread = (self.is_stream(blocks[0].0) && !self.passed.contains(&start)).then_some(blocks.len());
+        let blocks = blocks.iter().map(|(_, data)| data.clone()).collect();
+        self.put(start, Data { object, blocks, is_owned: true, unread, last: None });
         self.make_room();
     }
 
@@ -217,7 +225,7 @@ impl<W> Cache<W> {
             let all = Extent { start, len: run.blocks.len() as u32 }.blocks().zip(&run.blocks);
             for (block, data) in all.filter(|(block, _)| !(blocks.start..blocks.end()).contains(block)) {
                 let blocks = [Block::copy_from_slice(data)].into();
-                self.put(block, Data { object: run.object, blocks, is_owned: true, unread: None });
+                self.put(block, Data { object: run.object, blocks, is_owned: true, unread: None, last: None });
             }
         }
         blocks.blocks().for_each(|block| self.remove(block));
@@ -340,12 +348,20 @@ impl<W> Cache<W> {
         self.end_fetch((start, object)).map(|fetch| fetch.waiters).unwrap_or_default()
     }
 
-    /// Counts blocks of a fetch that have gone straight to a caller.
+    /// Counts blocks of a run that have gone to a caller.
     pub fn delivered(&mut self, start: BlockNo, count: usize) {
         let Some(unread) = self.data.peek_mut(&start).and_then(|entry| entry.unread.as_mut()) else { return };
         *unread = unread.saturating_sub(count);
-        if *unread == 0 {
-            self.remove(start);
+        if *unread == 0
+            && let Some(run) = self.pop_data(start)
+        {
+            self.passed_blocks += run.blocks.len();
+            self.passed_blocks -= self.passed.put(start, run.blocks.len()).unwrap_or(0);
+            while self.passed_blocks * WHOLE_BYTES > self.bytes_max
+                && let Some((_, len)) = self.passed.pop_lru()
+            {
+                self.passed_blocks -= len;
+            }
         }
     }
 }
@@ -518,5 +534,16 @@ mod tests {
         cache.delivered(b(0), 8);
         assert!((8..32).all(|i| cache.get(own(1), b(i)).is_some()));
         assert_eq!(cache.bytes(), 0);
+    }
+
+    #[test]
+    fn small_and_repeated_reads_find_their_run() {
+        let (mut cache, far) = (Cache::<()>::new(32 << 20), Tag { offset: 1 << 20, ..DATA });
+        for stays in [false, true] {
+            let id = cache.begin(own(1), Extent { start: b(0), len: 32 });
+            cache.fetched(own(1), b(0), id, &vec![(far, sparse(1, 9)); 32]);
+            assert!((0..=31 * 4).all(|i| cache.get(own(1), b(i / 4)).is_some()));
+            assert_eq!(cache.has(own(1), b(0)), stays);
+        }
     }
 }
