@@ -38,8 +38,9 @@ pub struct DirEntry {
 pub enum Detail {
     /// No attributes.
     Names,
-    /// The listing ends before the first inode that is not in memory, unless the program has needed such ones before. The caller
-    /// continues with another detail. So `find -name` takes no token from another node.
+    /// The listing ends before a batch with an inode that is not in memory, unless the program has needed such ones before. The
+    /// caller continues with another detail. So `find -name` takes no token from another node. A batch is never split, because a
+    /// rename between its parts could hide a file.
     AtHand,
     /// All attributes.
     Attributes,
@@ -115,7 +116,8 @@ impl<D: Disk> FileSystem<D> {
         let (mut again, mut shown_names) = (0, self.trees.listing(ino));
         loop {
             let (listed, end, access) = self.again(|| self.batch(ino, position)).await?;
-            let children = if plus { self.again(|| self.attributes_of(ino, &listed, detail)).await? } else { Vec::new() };
+            let children = if plus { self.again(|| self.attributes_of(ino, &listed, detail)).await? } else { Some(Vec::new()) };
+            let Some(children) = children else { return Ok(access) };
             let is_gone = |((_, entry), child): (&(u64, Option<Entry>), &Child)| entry.is_some() && matches!(child, Child::Gone);
             if again < AGAIN_MAX && listed.iter().zip(&children).any(is_gone) {
                 // Read the names again, so that they are all from one moment. Otherwise the list could show the inode that
@@ -132,7 +134,6 @@ impl<D: Disk> FileSystem<D> {
                     Some(Child::Gone) => continue,
                     Some(Child::Known(attributes)) => Some(*attributes),
                     Some(Child::Damaged) | None => None,
-                    Some(Child::Far) => return Ok(access),
                 };
                 let shown = DirEntry {
                     ino: entry.ino,
@@ -189,31 +190,26 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
-    /// Reads the current attributes of listed inodes. A damaged inode does not hide the others.
-    async fn attributes_of(&self, dir: Ino, listed: &[(u64, Option<Entry>)], detail: Detail) -> Result<Vec<Child>> {
+    /// Reads the current attributes of listed inodes. A damaged inode does not hide the others. `None` ends the listing.
+    async fn attributes_of(&self, dir: Ino, listed: &[(u64, Option<Entry>)], detail: Detail) -> Result<Option<Vec<Child>>> {
         let entries = || listed.iter().filter_map(|(_, entry)| entry.as_ref());
         let is_cached = |entry: &&Entry| self.disk().try_read(entry.ino.object(), entry.ino.block()).is_some();
         let missing: Vec<&Entry> = entries().filter(|entry| !is_cached(entry)).collect();
         let fetches = detail == Detail::Attributes || self.trees.need(dir) >= Need::Attributes;
         if !missing.is_empty() {
             self.trees.missed(dir, if fetches { Need::Attributes } else { Need::Names });
+            if !fetches {
+                return Ok(None);
+            }
         }
-        let is_far = |entry: &Entry| !fetches && missing.first() == Some(&entry);
-        let chosen = entries().take_while(|entry| !is_far(entry));
-        let _tokens = self.tokens(&Vec::from_iter(chosen.map(|entry| (entry.ino.object(), Mode::Shared)))).await?;
-        if fetches {
-            self.disk().read_ahead(&Vec::from_iter(missing.iter().map(|entry| (entry.ino.object(), entry.ino.block()))));
-        }
+        let _tokens = self.tokens(&Vec::from_iter(entries().map(|entry| (entry.ino.object(), Mode::Shared)))).await?;
+        self.disk().read_ahead(&Vec::from_iter(missing.iter().map(|entry| (entry.ino.object(), entry.ino.block()))));
         let mut children = Vec::with_capacity(listed.len());
         for (_, entry) in listed {
             let Some(entry) = entry else {
                 children.push(Child::Gone);
                 continue;
             };
-            if is_far(entry) {
-                children.push(Child::Far);
-                break;
-            }
             children.push(match self.load(Source::disk(self.disk()), entry.ino).await {
                 Ok(inode) if inode.generation == entry.generation => Child::Known(inode.attributes()),
                 Ok(_) | Err(FsError::Stale) => Child::Gone,
@@ -224,7 +220,7 @@ impl<D: Disk> FileSystem<D> {
                 Err(error) => return Err(error),
             });
         }
-        Ok(children)
+        Ok(Some(children))
     }
 }
 
@@ -234,6 +230,4 @@ enum Child {
     /// The inode was removed after its name was read.
     Gone,
     Damaged,
-    /// The inode is not at hand.
-    Far,
 }

@@ -186,6 +186,27 @@ fn walks_share_their_round_trips() {
 }
 
 #[test]
+fn a_cold_inode_splits_no_small_listing() {
+    with_cluster(async |_, [maker, lister, _]| {
+        let dir = make(&maker, maker.root(), "mail", NewNode::Directory).await?;
+        for file in 0..8 {
+            make(&maker, dir, file, NewNode::File).await?;
+        }
+        let mut inodes = Vec::new();
+        for detail in [Detail::Attributes, Detail::AtHand] {
+            let mut sink = |entry: fs::DirEntry| {
+                inodes.push(entry.ino);
+                true
+            };
+            lister.read_directory_unnoticed(dir, 0, &mut sink, detail).await?;
+            write(&maker, inodes[9], At::End, 1).await?;
+        }
+        assert_eq!(inodes.len(), 10 + 2, "the second listing must end after its dots");
+        Ok(())
+    });
+}
+
+#[test]
 fn random_writes_leave_a_file_in_order() {
     const MIB: u32 = 8;
     with_cluster(async |world, [writer, reader, _]| {
