@@ -10,9 +10,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::ops::{Deref, DerefMut, RangeInclusive};
 
-/// The lengths that the pool serves. It has a list for each power of two among them.
+/// The lengths that the pool serves. It has a list for each multiple of `STEP`.
 const POOLED: RangeInclusive<usize> = 64 << 10..=1 << 20;
-const LISTS: usize = (POOLED.end().ilog2() - POOLED.start().ilog2() + 1) as usize;
+/// The cache keeps buffers, and counts only their lengths. So they must not be much larger than that.
+const STEP: usize = 16 << 10;
+const LISTS: usize = *POOLED.end() / STEP + 1;
 const POOL_BYTES_MAX: usize = 96 << 20;
 
 struct Pool {
@@ -24,7 +26,7 @@ struct Pool {
 static POOL: Mutex<Pool> = Mutex::new(Pool { lists: [const { Vec::new() }; LISTS], bytes: 0 });
 
 fn list_of(length: usize) -> Option<usize> {
-    POOLED.contains(&length).then(|| (length.next_power_of_two().ilog2() - POOLED.start().ilog2()) as usize)
+    POOLED.contains(&length).then(|| length.div_ceil(STEP))
 }
 
 impl Pool {
@@ -54,7 +56,7 @@ impl Buffer {
         let memory = match list_of(length) {
             Some(list) => {
                 let pooled = POOL.lock().pop(list);
-                pooled.unwrap_or_else(|| vec![0; length.next_power_of_two() + BLOCK_SIZE])
+                pooled.unwrap_or_else(|| vec![0; list * STEP + BLOCK_SIZE])
             }
             None => vec![0; length + BLOCK_SIZE],
         };
@@ -123,6 +125,13 @@ mod tests {
             let joined = Buffer::joined(&[&head, &tail]).freeze();
             assert!(joined == [head, tail].concat());
             assert!(length == 0 || joined.as_ptr().addr().is_multiple_of(BLOCK_SIZE));
+        }
+    }
+
+    #[test]
+    fn buffers_waste_little() {
+        for length in [68 << 10, 260 << 10, 520 << 10] {
+            assert!(Buffer::dirty(length).memory.len() <= length + length / 4);
         }
     }
 
