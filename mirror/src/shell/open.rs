@@ -180,6 +180,7 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
             records.push(next);
         }
         if is_end && let Some(torn) = first_torn(device, &mut core, &Vec::from_iter(records.iter().map(|read| &read.1))).await {
+            tracing::warn!("the last {} records of the disk's log do not count: some contents are torn", records.len() - torn);
             records.truncate(torn);
             core.has_torn_record = true;
         }
