@@ -112,7 +112,9 @@ impl Walk {
             (self.need, self.credit, self.used) = (need, CREDIT_FIRST, 0);
             self.todo.clear();
             self.directories.iter_mut().for_each(|(_, directory)| directory.is_planned = false);
-            self.path.clone().into_iter().for_each(|dir| self.plan(dir));
+            // Another program may have listed the directories above, and a removal may spare them.
+            let first = if need == Need::Removal { self.path.len().saturating_sub(1) } else { 0 };
+            self.path.clone().into_iter().skip(first).for_each(|dir| self.plan(dir));
         }
     }
 
@@ -191,7 +193,14 @@ impl Trees {
             None => Walk::new(number),
         };
         walks.retain(|other| other.path.first() != Some(&dir));
-        walk.path.truncate(walk.path.iter().rposition(|on| *on == above).map_or(0, |at| at + 1));
+        let left = walk.path.split_off(walk.path.iter().rposition(|on| *on == above).map_or(0, |at| at + 1));
+        if left.iter().any(|other| *other != dir) {
+            // The program has left a directory in place, so it removes only some files.
+            walk.has_removed = false;
+            walk.need = if walk.need == Need::Removal { Need::Attributes } else { walk.need };
+        } else if walk.need == Need::Removal {
+            walk.plan(above);
+        }
         let is_new = !std::mem::replace(&mut walk.directories.get_or_insert_mut(dir.0, Directory::default).is_listed, true);
         walk.descents = walk.descents.saturating_add((is_new && !walk.path.is_empty()).into());
         walk.path.push(dir);
@@ -222,7 +231,8 @@ impl Trees {
     /// Notes that a program has had to wait for something of a file in `dir`.
     pub(super) fn missed(&self, dir: Ino, need: Need) {
         // A program that removes no directory takes single files, and other nodes may want the rest.
-        self.step(dir, |walk| walk.missed(if need == Need::Removal && !walk.has_removed { Need::Attributes } else { need }));
+        let takes_all = |walk: &Walk| walk.has_removed && walk.path.len() > 1;
+        self.step(dir, |walk| walk.missed(if need == Need::Removal && !takes_all(walk) { Need::Attributes } else { need }));
     }
 
     /// Notes that a program begins to read a file of `blocks` blocks in `dir`.
@@ -238,7 +248,10 @@ impl Trees {
 
     /// Notes that a program has removed a directory.
     pub(super) fn removed(&self, dir: Ino) {
-        self.step(dir, |walk| walk.has_removed = true);
+        self.step(dir, |walk| {
+            walk.has_removed = true;
+            walk.path.retain(|on| *on != dir);
+        });
     }
 
     pub(super) fn try_wave(&self) -> Option<Wave> {
@@ -309,7 +322,14 @@ mod tests {
         trees.removed(Ino(2));
         trees.missed(Ino(3), Need::Removal);
         let wave = trees.try_wave().unwrap();
-        assert_eq!((wave.need, wave.places), (Need::Removal, vec![(Ino(3), 0), (Ino(1), 0)]));
+        assert_eq!((wave.need, wave.places), (Need::Removal, vec![(Ino(3), 0)]));
+        trees.removed(Ino(3));
+        assert!(trees.try_wave().is_none(), "the root may belong to an earlier `ls`");
+        trees.opened(Ino(4), Ino(1), 0);
+        let wave = trees.try_wave().unwrap();
+        assert_eq!((wave.need, wave.places), (Need::Removal, vec![(Ino(4), 0), (Ino(1), 0)]));
+        trees.opened(Ino(5), Ino(1), 0);
+        assert_eq!(trees.try_wave().unwrap().need, Need::Attributes, "4 has stayed");
     }
 
     #[test]
