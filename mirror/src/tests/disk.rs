@@ -215,8 +215,8 @@ async fn a_logged_block_releases_its_message() {
     let message = Bytes::from([block(8), block(8)].concat());
     group.data = vec![Some(message.slice(..BLOCK_SIZE)), Some(message.slice(BLOCK_SIZE..))];
     disk.write_wait(group).await;
-    disk.write_wait(incoming(3, 2, false, &[(2, 9)])).await;
-    assert!(message.is_unique());
+    let Got::Block(_, Some(kept)) = disk.read(&[100]).await.unwrap().remove(0) else { panic!("the block is lost") };
+    assert!(kept == block(8) && kept.as_ptr() != message.as_ptr());
 }
 
 /// The writer of a torn group is dead. Its successor brings the same contents, and the power fails before their record.
