@@ -161,7 +161,7 @@ impl AddArgs {
 /// Whether a command starts a container outside its own control group.
 fn leaves_its_group(command: &[String]) -> bool {
     let words: Vec<&str> = command.iter().flat_map(|word| word.split([' ', '/', '='])).collect();
-    let runs = |program| words.windows(2).any(|pair| pair == [program, "run"]);
+    let runs = |program| words.iter().skip_while(|word| **word != program).any(|word| ["run", "start", "up"].contains(word));
     runs("docker") || runs("podman") && !words.windows(2).any(|pair| pair == ["--cgroups", "split"])
 }
 
@@ -308,7 +308,7 @@ mod tests {
     #[test]
     fn containers_outside_the_group_are_seen() {
         let leaves = |line: &str| leaves_its_group(&Vec::from_iter(line.split(',').map(String::from)));
-        assert!(leaves("podman,run,image") && leaves("sh,-c,exec /bin/docker run image"));
+        assert!(leaves("podman,run,image") && leaves("sh,-c,exec /bin/docker run image") && leaves("docker,compose,up"));
         assert!(!leaves("podman,run,--cgroups=split,image") && !leaves("cargo,run"));
     }
 }
