@@ -92,10 +92,13 @@ impl Machines {
 
     /// The arguments of `init` and `join` for a node, except for its disks.
     fn place(&self, node: usize) -> Vec<String> {
-        let port = std::net::UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a free port");
+        // Any connection may take a port from 32768 on, before the daemon has started.
+        let mut ports = (0..2000).map(|n| format!("127.0.0.1:{}", 30_000 + (std::process::id() * 8 + node as u32 + n) % 2000));
+        let is_free = |port: &String| std::net::UdpSocket::bind(port).is_ok() && std::net::TcpListener::bind(port).is_ok();
+        let port = ports.find(is_free).expect("a free port");
         let path = |name: &str| self.dir.join(format!("{name}{node}")).display().to_string();
         let places = ["--state-dir".into(), path("state"), "--control".into(), path("control")];
-        ["--name".into(), format!("n{node}"), "--listen".into(), port.to_string()].into_iter().chain(places).collect()
+        ["--name".into(), format!("n{node}"), "--listen".into(), port].into_iter().chain(places).collect()
     }
 
     /// Creates and starts a node, with or without a disk.
