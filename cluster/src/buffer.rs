@@ -10,8 +10,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::ops::{Deref, DerefMut, RangeInclusive};
 
+/// The longest buffer that the pool serves.
+const POOLED_BYTES_MAX: usize = 1 << 20;
 /// The lengths that the pool serves. It has a list for each multiple of `STEP`.
-const POOLED: RangeInclusive<usize> = 64 << 10..=1 << 20;
+const POOLED: RangeInclusive<usize> = 64 << 10..=POOLED_BYTES_MAX;
 /// The cache keeps buffers, and counts only their lengths. So they must not be much larger than that.
 const STEP: usize = 16 << 10;
 const LISTS: usize = *POOLED.end() / STEP + 1;
@@ -40,6 +42,19 @@ pub fn trim() {
     let mut pool = POOL.lock();
     let freed: [_; LISTS] = std::array::from_fn(|list| pool.pop(list));
     drop((pool, freed));
+}
+
+/// Groups neighbouring parts, so that each group fits into a buffer of the pool. A longer part stands alone.
+pub fn poolable<T>(parts: &[T], length: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
+    let mut rest = parts;
+    std::iter::from_fn(move || {
+        let sums = rest.iter().scan(0, |sum, part| {
+            *sum += length(part);
+            Some(*sum)
+        });
+        let count = sums.take_while(|sum| *sum <= POOLED_BYTES_MAX).count();
+        rest.split_off(..count.max(1))
+    })
 }
 
 /// Bytes that begin at a multiple of the block size.
@@ -126,6 +141,12 @@ mod tests {
             assert!(joined == [head, tail].concat());
             assert!(length == 0 || joined.as_ptr().addr().is_multiple_of(BLOCK_SIZE));
         }
+    }
+
+    #[test]
+    fn groups_fit_into_the_pool() {
+        let kib = [512, 512, 4, 2048, 0, 4];
+        assert_eq!(Vec::from_iter(poolable(&kib, |kib| kib << 10)), [&[512, 512][..], &[4], &[2048], &[0, 4]]);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::api::BlockDevice;
 use crate::shell::meters::disks as meters;
 use crate::shell::patient::is_no_room;
 use bytes::Bytes;
-use cluster::buffer::Buffer;
+use cluster::buffer::{Buffer, poolable};
 use cluster::{BLOCK_SIZE, BoxFuture};
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use nix::unistd::{Whence, lseek};
@@ -220,15 +220,7 @@ impl FileDevice {
             }
             let _running = meters::WRITE.begin();
             meters::WRITE.moved(length);
-            // Direct I/O needs aligned memory, and only the buffers of streams are aligned.
-            if parts.len() <= SLICES_MAX
-                && parts.iter().all(|part| part.as_ptr().addr().is_multiple_of(BLOCK_SIZE))
-                && length > BLOCK_SIZE
-            {
-                write_parts(file, &parts, offset?)
-            } else {
-                file.write_all_at(&Buffer::joined(&parts), offset?)
-            }
+            write_parts(file, &aligned(&parts), offset?)
         }
     }
 
@@ -267,11 +259,23 @@ impl Drop for FileDevice {
     }
 }
 
+/// Direct I/O needs aligned memory, and only the buffers of streams are aligned. So this copies the other parts.
+fn aligned(parts: &[Bytes]) -> Vec<Bytes> {
+    if parts.iter().any(|part| !part.len().is_multiple_of(BLOCK_SIZE)) {
+        return vec![Buffer::joined(parts).freeze()];
+    }
+    let is_aligned = |part: &Bytes| part.as_ptr().addr().is_multiple_of(BLOCK_SIZE);
+    let groups = parts.chunk_by(|a, b| !is_aligned(a) && !is_aligned(b)).flat_map(|parts| poolable(parts, Bytes::len));
+    groups
+        .map(|group| if is_aligned(&group[0]) && group.len() == 1 { group[0].clone() } else { Buffer::joined(group).freeze() })
+        .collect()
+}
+
 fn write_parts(file: &File, parts: &[Bytes], mut offset: u64) -> io::Result<()> {
     let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
     let mut rest = &mut slices[..];
     while !rest.is_empty() {
-        match nix::sys::uio::pwritev(file, rest, offset.cast_signed()) {
+        match nix::sys::uio::pwritev(file, &rest[..rest.len().min(SLICES_MAX)], offset.cast_signed()) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => {
                 IoSlice::advance_slices(&mut rest, written);

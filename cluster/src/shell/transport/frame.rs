@@ -16,7 +16,7 @@
 //! bytes each), the head, and the parts. All numbers are little-endian. Lengths are checked against [`MESSAGE_BYTES_MAX`]
 //! before anything is allocated.
 
-use crate::buffer::Buffer;
+use crate::buffer::{Buffer, poolable};
 use crate::ids::{Incarnation, NodeId};
 use crate::transport::{Channel, MESSAGE_BYTES_MAX, Message};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -143,16 +143,18 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
     if total > MESSAGE_BYTES_MAX {
         return Err(invalid("a message is too large"));
     }
-    let (head, mut body) = if total - head_len >= ALIGNED_BYTES_MIN {
-        let (head, mut body) = (read_bytes(stream, head_len).await?, Buffer::dirty(total - head_len));
-        stream.read_exact(&mut body).await?;
-        (head, body.freeze())
-    } else {
-        let mut body = read_bytes(stream, total).await?;
-        (body.split_to(head_len), body)
-    };
-    let parts = lens.into_iter().map(|l| body.split_to(l)).collect();
-    Ok(Some(Message { head, parts }))
+    if total - head_len < ALIGNED_BYTES_MIN {
+        let mut all = read_bytes(stream, total).await?;
+        return Ok(Some(Message { head: all.split_to(head_len), parts: lens.into_iter().map(|l| all.split_to(l)).collect() }));
+    }
+    let mut message = Message { head: read_bytes(stream, head_len).await?, parts: Vec::with_capacity(lens.len()) };
+    for lens in Vec::from_iter(poolable(&lens, |l| *l)) {
+        let mut buffer = Buffer::dirty(lens.iter().sum());
+        stream.read_exact(&mut buffer).await?;
+        let mut body = buffer.freeze();
+        message.parts.extend(lens.iter().map(|l| body.split_to(*l)));
+    }
+    Ok(Some(message))
 }
 
 async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<Bytes> {
