@@ -49,7 +49,7 @@ groups:
           description: Run 'pulsar status'. It names what waits for whom.
 
       - alert: PulsarServiceDown
-        expr: max by (cluster, name) (pulsar_seat_up) < max by (cluster, name) (pulsar_seat_wanted)
+        expr: min by (cluster, name) (max by (cluster, name, seat) (pulsar_seat_up)) < max by (cluster, name) (pulsar_seat_wanted)
         for: 1m
         labels: {severity: critical}
         annotations:

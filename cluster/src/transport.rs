@@ -33,12 +33,22 @@ pub enum Channel {
     Admin = 6,
     /// Notices of a change, which all nodes must acknowledge before it completes.
     Notice = 7,
+    /// Calls to the owners of seats, and their answers. It needs `Level::CALLS`.
+    Call = 8,
 }
 
 impl Channel {
     /// All channels.
-    pub const ALL: [Channel; 7] =
-        [Channel::Membership, Channel::Raft, Channel::Mirror, Channel::Token, Channel::Lock, Channel::Admin, Channel::Notice];
+    pub const ALL: [Channel; 8] = [
+        Channel::Membership,
+        Channel::Raft,
+        Channel::Mirror,
+        Channel::Token,
+        Channel::Lock,
+        Channel::Admin,
+        Channel::Notice,
+        Channel::Call,
+    ];
 
     /// The version of the channel's messages, which grows with every change of their encoding. Messages of another version are
     /// refused, with an error that names the channel.

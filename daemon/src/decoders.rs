@@ -23,8 +23,25 @@ pub fn all() -> Vec<Decoder> {
         Decoder::new("control-answer", json::<AnswerLine>, answers.map(to_json)),
         Decoder::new("mounts", json::<mounts::Record>, [to_json(ones::<mounts::Record>())]),
         Decoder::new("losses", json::<node::report::losses::Record>, [to_json(ones::<node::report::losses::Record>())]),
+        Decoder::new("redis", redis, ["*2\r\n$3\r\nGET\r\n$1\r\na\r\n", "set a \"b\\x00\" 'c'\r\n"]),
         Decoder::new("settings", settings, [include_str!("../../packaging/pulsar.toml")]),
     ]
+}
+
+/// The commands must not depend on the pieces in which they arrive.
+fn redis(bytes: &[u8]) -> Option<()> {
+    let read = |piece: usize| {
+        let (mut parser, mut input, mut commands) = (kv::Parser::default(), bytes::BytesMut::new(), Vec::new());
+        for piece in bytes.chunks(piece) {
+            input.extend_from_slice(piece);
+            while let Some(words) = parser.next(&mut input, kv::REQUEST_BYTES_MAX)? {
+                commands.push(words);
+            }
+        }
+        Ok::<_, String>(commands)
+    };
+    assert_eq!(read(1), read(usize::MAX));
+    read(1).ok().map(drop)
 }
 
 /// Takes the first byte as the format, and puts a matching header before the others.

@@ -163,7 +163,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
     let mut hangup = signal(SignalKind::hangup()).context(|| "cannot set up signal handling".into())?;
 
     let failed_handover = inherited.as_ref().err().map(|e| format!("cannot take over the previous daemon's mounts: {e}"));
-    let restart::Inherited { locks, opens, mounts: handed } = inherited.unwrap_or_default();
+    let restart::Inherited { locks, opens, mounts: handed, sockets } = inherited.unwrap_or_default();
     let (had_locks, had_seats) = (locks.objects().next().is_some(), services::has_seats(&locks));
 
     // The lock of the state directory keeps a second daemon out.
@@ -247,6 +247,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
     let listed = Arc::downgrade(&mounts);
     node.set_mounted(move || listed.upgrade().map(|mounts| mounts.list()).unwrap_or_default());
     let machine = consent::machine(&node, &mounts, &settings, listen.ip(), is_started_by_systemd());
+    machine.listeners.inherit(sockets.into_iter().filter(|_| !settings.allow.is_empty()).collect());
     let services = Services::new(node.clone(), machine.clone(), running.identity.timing);
     let commands = Arc::new(Commands {
         node: node.clone(),

@@ -11,8 +11,11 @@ use std::time::Duration;
 const ASK_AGAIN: Duration = Duration::from_secs(10);
 
 impl Node {
-    /// Raises the level as far as the nodes allow. Fails if it stays below this one.
-    pub(crate) async fn require(&self, level: Level) -> Outcome<()> {
+    /// Raises the level as far as the nodes allow.
+    ///
+    /// # Errors
+    /// If it stays below this one.
+    pub async fn require(&self, level: Level) -> Outcome<()> {
         self.until_member().await?;
         loop {
             let config = self.config();
@@ -32,6 +35,7 @@ impl Node {
                 Level::POOL => "version 0.2 or newer",
                 Level::SHRINKING => "a version that can trim and drain",
                 Level::PLANNER => "a version that knows labels",
+                Level::CALLS => "a version that knows 'pulsar kv'",
                 _ => "a version that knows reserves",
             };
             return Err(Failure::new(format!("this needs {version} on all nodes; upgrade or start {}", behind.join(", "))));

@@ -91,6 +91,12 @@ impl Node {
         tasks.spawn(task);
     }
 
+    /// The time of day in nanoseconds since 1970. It may be wrong, and may jump.
+    #[must_use]
+    pub fn wall_clock(&self) -> u64 {
+        self.host.wall_ns()
+    }
+
     /// This node's handle for membership and messaging.
     #[must_use]
     pub fn cluster(&self) -> &Arc<dyn Cluster> {

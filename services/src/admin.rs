@@ -1,15 +1,16 @@
-//! The commands `pulsar ha`, `pulsar apply` and `pulsar node standby`.
+//! The commands `pulsar ha`, `pulsar kv`, `pulsar apply` and `pulsar node standby`.
 //!
 //! Each changes the catalog under its lock, and then watches the records until the owners have acted.
 
 mod edit;
 mod logs;
+mod stores;
 mod wait;
 
 use crate::catalog::{Catalog, Move, Service};
 use crate::language::{self, Entry};
 use crate::messages::ServiceState;
-use crate::spec::Spec;
+use crate::spec::{Kind, Spec};
 use crate::store::{self, FS_NAME};
 use crate::world::World;
 use crate::{Name, Services};
@@ -44,6 +45,9 @@ pub enum Order {
         dry_run: bool,
         /// Remove the services that the file omits.
         prune: bool,
+        /// The services whose data that may delete.
+        #[serde(default)]
+        deletes: Vec<Name>,
     },
     /// Print all services as such a file.
     Print,
@@ -57,6 +61,10 @@ pub enum Order {
     Restart(Name),
     /// Stop a service, and forget it.
     Remove(Name),
+    /// Remove a service of this kind, with its data.
+    Delete(Kind, Name),
+    /// Print a store as commands.
+    Export(Name),
     /// Report one service, or all.
     Status(Option<Name>),
     /// Print a service's output.
@@ -80,12 +88,17 @@ pub enum Order {
 }
 
 fn find<'a>(catalog: &'a Catalog, name: &Name) -> Outcome<&'a Service> {
-    catalog.get(name).ok_or_else(|| {
-        let names: Vec<&str> = catalog.services.iter().map(|service| service.name.as_str()).collect();
-        let known =
-            if names.is_empty() { "'pulsar ha add' makes one".into() } else { format!("the services are: {}", names.join(", ")) };
-        Failure::new(format!("there is no service {name}; {known}"))
-    })
+    catalog.get(name).map_or_else(|| find_as(catalog, name, Kind::Service), Ok)
+}
+
+fn find_as<'a>(catalog: &'a Catalog, name: &Name, kind: Kind) -> Outcome<&'a Service> {
+    let names = Vec::from_iter(catalog.wholes().filter(|other| other.spec.kind() == kind).map(|other| other.name.as_str()));
+    Err(Failure::new(match catalog.get(name).map(|service| (service, service.spec.kind())) {
+        Some((service, own)) if own == kind => return Ok(service),
+        Some((_, own)) => format!("{name} is a {own}; see '{} --help'", own.command()),
+        None if names.is_empty() => format!("there is no {kind} {name}; '{} add' makes one", kind.command()),
+        None => format!("there is no {kind} {name}; the {kind}s are: {}", names.join(", ")),
+    }))
 }
 
 async fn note(answers: &Answers, text: impl Into<String>) {
@@ -99,25 +112,34 @@ impl Services {
     /// If the command is refused, or a service does not become ready.
     pub async fn carry_out(self: &Arc<Self>, order: Order, answers: &Answers) -> Outcome<Answer> {
         self.node.until_member().await?;
+        if let Order::Move(name, _) | Order::Stop(name) | Order::Start(name) | Order::Restart(name) | Order::Logs { name, .. } =
+            &order
+        {
+            find_as(&self.look().await?.catalog, name, Kind::Service)?;
+        }
         let text = match order {
             Order::Add(name, spec) => self.add(name, *spec, answers).await?,
-            Order::Apply { file, entries, dry_run, prune } => self.apply(file, entries, dry_run, prune, answers).await?,
+            Order::Apply { file, entries, dry_run, prune, deletes } => {
+                self.apply(file, entries, dry_run, prune.then_some(deletes), answers).await?
+            }
             Order::Print => {
                 let world = self.look().await?;
-                let sections = world.catalog.services.iter().map(|service| language::write(&service.name, &service.spec));
+                let sections = world.catalog.wholes().map(|service| language::write(&service.name, &service.spec));
                 sections.collect::<Vec<_>>().join("\n\n")
             }
             Order::Move(name, to) => self.move_to(name, to, answers).await?,
             Order::Stop(name) => self.stop(name, answers).await?,
             Order::Start(name) => self.start(name, false, answers).await?,
             Order::Restart(name) => self.start(name, true, answers).await?,
-            Order::Remove(name) => self.remove(name, answers).await?,
+            Order::Remove(name) => self.remove(Kind::Service, name, answers).await?,
+            Order::Delete(kind, name) => self.remove(kind, name, answers).await?,
+            Order::Export(name) => Box::pin(self.export(&name, answers)).await?,
             Order::Status(name) => {
                 let world = self.look().await?;
-                let chosen = name.map_or(Ok(Vec::from_iter(&world.catalog.services)), |name| {
+                let chosen = name.map_or(Ok(Vec::from_iter(world.catalog.wholes())), |name| {
                     find(&world.catalog, &name).map(|one| vec![one])
                 })?;
-                return Ok(Answer::Services { items: chosen.into_iter().map(|service| world.status_of(service)).collect() });
+                return Ok(Answer::Services { items: chosen.into_iter().map(|service| world.summary(service)).collect() });
             }
             Order::Logs { name, node, lines, follow } => self.logs(&name, node.as_deref(), lines, follow, answers).await?,
             Order::Standby { node, cancel } => self.standby(&node, cancel, answers).await?,
@@ -135,9 +157,9 @@ impl Services {
         }
         // A state that no node can read any more must not stay for ever.
         match self.refresh().await {
-            Ok(world) if !world.catalog.services.is_empty() => {
-                Err(Failure::new(format!("{FS_NAME} holds the services; remove them first with 'pulsar ha remove NAME'")))
-            }
+            Ok(world) if !world.catalog.services.is_empty() => Err(Failure::new(format!(
+                "{FS_NAME} holds the services and stores; remove them first, as with 'pulsar ha remove NAME'"
+            ))),
             _ => Ok(()),
         }
     }
@@ -166,28 +188,50 @@ impl Services {
         let entry = Entry { name: name.clone(), spec, lines: Default::default() };
         let entries = self.locate(None, vec![entry]).await?;
         let change: Change = Box::new(move |_, catalog| {
-            if catalog.get(&entries.entries[0].0.name).is_some() {
-                let name = &entries.entries[0].0.name;
-                return Err(Failure::new(format!("service {name} exists; change it with 'pulsar apply', or remove it first")));
+            if let Some(Service { name, spec, .. }) = catalog.get(&entries.entries[0].0.name) {
+                return Err(Failure::new(format!(
+                    "{} {name} exists; change it with 'pulsar apply', or remove it first",
+                    spec.kind()
+                )));
             }
             entries.put_into(catalog)
         });
         self.edit(change, answers).await?;
-        self.until_ready(&[name], answers).await
+        self.until_serving(&[name], answers).await
     }
 
+    /// Waits until all parts of these services are ready, and the nodes listen for their clients.
+    async fn until_serving(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
+        let world = self.look().await?;
+        let parts =
+            names.iter().flat_map(|name| (0..world.catalog.get(name).map_or(1, |own| own.spec.parts())).map(|at| name.part(at)));
+        let ready = self.until_ready(&Vec::from_iter(parts), answers).await?;
+        self.until_listening(names, answers).await.map(|()| ready)
+    }
+
+    /// `prune`: the services whose data may be deleted, unless nothing is to be removed.
     async fn apply(
         self: &Arc<Self>,
         file: String,
         entries: Vec<Entry>,
         dry_run: bool,
-        prune: bool,
+        prune: Option<Vec<Name>>,
         answers: &Answers,
     ) -> Outcome<String> {
         let names: Vec<Name> = entries.iter().map(|entry| entry.name.clone()).collect();
         let (entries, kept) = (self.locate(Some(file), entries).await?, names.clone());
         let change: Change = Box::new(move |_, catalog| {
-            catalog.services.retain(|service| !prune || kept.contains(&service.name));
+            if let Some(deletes) = &prune {
+                let goes = |service: &&Service| service.has_data() && !kept.contains(&service.name);
+                if let Some(Service { name, .. }) =
+                    catalog.wholes().filter(goes).find(|own| !dry_run && !deletes.contains(&own.name))
+                {
+                    return Err(Failure::new(format!(
+                        "--prune would delete the data of {name}, so it needs --yes; nothing was changed"
+                    )));
+                }
+                catalog.services.retain(|service| kept.contains(&service.name.whole()));
+            }
             entries.put_into(catalog)
         });
         let world = self.look().await?;
@@ -196,7 +240,7 @@ impl Services {
         for line in &plan {
             note(answers, line).await;
         }
-        for service in next.services.iter().filter(|service| !names.contains(&service.name)) {
+        for service in next.wholes().filter(|service| !names.contains(&service.name)) {
             note(answers, format!("keep {}, which the file omits; --prune removes it", service.name)).await;
         }
         if plan.is_empty() && world.catalog.retiring.is_empty() {
@@ -207,15 +251,16 @@ impl Services {
         }
         let world = self.edit(change, answers).await?;
         let should_run = |name: &Name| world.catalog.get(name).is_some_and(|service| world.stopped_before(service).is_none());
-        let ready = self.until_ready(&Vec::from_iter(names.into_iter().filter(should_run)), answers).await?;
+        let ready = self.until_serving(&Vec::from_iter(names.into_iter().filter(should_run)), answers).await?;
         Ok(if ready.is_empty() { "done".into() } else { ready })
     }
 
-    async fn remove(self: &Arc<Self>, name: Name, answers: &Answers) -> Outcome<String> {
-        let done = format!("service {name} is removed; its files stay");
+    async fn remove(self: &Arc<Self>, kind: Kind, name: Name, answers: &Answers) -> Outcome<String> {
+        let done =
+            format!("{kind} {name} is removed{}", if kind == Kind::Service { "; its files stay" } else { ", with its data" });
         let change: Change = Box::new(move |_, catalog| {
-            find(catalog, &name)?;
-            catalog.services.retain(|service| service.name != name);
+            find_as(catalog, &name, kind)?;
+            catalog.services.retain(|service| service.name.whole() != name);
             catalog
                 .arrange()
                 .map_err(|(other, _)| Failure::new(format!("service {other} needs {name}; remove or change {other} first")))

@@ -7,13 +7,14 @@
 //!
 //! Excludes: one seat's term (`seat`), and the commands (`admin`).
 
+use crate::calls::Calls;
 use crate::catalog::Term;
 use crate::lock::{self, Lock};
 use crate::report::Overview;
 use crate::spec::{ROOT, Spec};
 use crate::store::{self, Store};
 use crate::world::{Offer, World};
-use crate::{Machine, Means, Name, Part, Survey};
+use crate::{Door, Machine, Means, Name, Part, Survey};
 use cluster::membership::Timing;
 use cluster::{Instant, Layer, View, watch};
 use node::Node;
@@ -23,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use sld::ObjectId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedMutexGuard, OwnedRwLockWriteGuard, RwLock};
 use tokio::time::{sleep, timeout};
@@ -86,6 +87,11 @@ pub struct Services {
     pub(crate) node: Arc<Node>,
     pub(crate) machine: Arc<dyn Machine>,
     pub(crate) timing: Timing,
+    pub(crate) calls: Arc<Calls>,
+    /// The memory that the sessions of all stores share.
+    pub(crate) session_bytes: AtomicUsize,
+    /// See [`Means::doors`].
+    doors: Mutex<Vec<(Door, Option<String>)>>,
     /// The newest state that this node has read.
     pub(crate) world: watch::Sender<Option<Arc<World>>>,
     pub(crate) seats: watch::Sender<BTreeMap<Name, Stage>>,
@@ -128,6 +134,9 @@ impl Services {
     #[must_use]
     pub fn new(node: Arc<Node>, machine: Arc<dyn Machine>, timing: Timing) -> Arc<Services> {
         let services = Arc::new(Services {
+            calls: Calls::new(node.clone()),
+            session_bytes: AtomicUsize::new(0),
+            doors: Mutex::default(),
             node,
             machine,
             timing,
@@ -174,7 +183,7 @@ impl Services {
                 let this = this?;
                 match serde_json::from_value(question).ok()? {
                     Question::Log(name, part) => serde_json::to_value(this.machine.log(&name, part).await).ok(),
-                    Question::Survey(specs) if this.machine.means().allowed.iter().any(|user| user == ROOT) => {
+                    Question::Survey(specs) if this.machine.means().allows(ROOT) => {
                         serde_json::to_value(this.machine.survey(specs).await).ok()
                     }
                     Question::Survey(_) => None,
@@ -228,7 +237,20 @@ impl Services {
 
     /// The means of this machine, with the newest survey.
     pub(crate) fn means(&self) -> Means {
-        Means { survey: self.survey.lock().0.clone(), ..self.machine.means() }
+        Means { survey: self.survey.lock().0.clone(), doors: self.doors.lock().clone(), ..self.machine.means() }
+    }
+
+    /// The doors at which this node should listen.
+    #[must_use]
+    pub fn doors(&self) -> Vec<Door> {
+        self.doors.lock().iter().map(|(door, _)| door.clone()).collect()
+    }
+
+    fn open_doors(self: &Arc<Self>) {
+        let Some(world) = self.world.borrow().clone() else { return };
+        let doors = world.catalog.doors(&self.machine.means());
+        let errors = self.machine.listen(&doors, self);
+        *self.doors.lock() = doors.into_iter().zip(errors).collect();
     }
 
     /// Lets this node look at its machine again now.
@@ -263,6 +285,7 @@ impl Services {
         let since = self.unread.lock().get_or_insert_with(|| (now, format!("file system {} does not answer", store::FS_NAME))).0;
         let world = Box::pin(World::load(&self.node)).await.map(Arc::new);
         *self.unread.lock() = world.as_ref().err().map(|error| (since, error.message.clone()));
+        self.calls.route(world.clone()?.routes());
         self.world.send_replace(Some(world.clone()?));
         world
     }
@@ -331,6 +354,7 @@ impl Services {
 
     async fn take_turn(self: &Arc<Self>, must_read: bool, free: &mut BTreeMap<(Name, Term), Instant>) -> Outcome<()> {
         let world = if must_read { Some(self.refresh().await) } else { None };
+        self.open_doors();
         self.renew_survey(SURVEY_AGE_MAX).await;
         // A new offer wakes this task again, and can change the choice.
         if !self.offer().await?
@@ -350,7 +374,8 @@ impl Services {
             let is_busy = self.seats.borrow().contains_key(&seat) || self.plans.borrow().closes;
             if now.since(since) >= wait && !is_busy {
                 self.set_stage(&seat, Stage::Passing);
-                self.node.spawn(self.clone().take_seat(seat, key.1));
+                let resident = world.catalog.get(&seat).filter(|service| service.is_resident()).cloned();
+                self.node.spawn(self.clone().take_seat(seat, key.1, resident));
             }
             free.insert(key, since);
         }

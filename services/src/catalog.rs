@@ -5,12 +5,12 @@
 //! - No two services have the same address or unit.
 
 use crate::Name;
-use crate::spec::{Mistake, Spec};
+use crate::spec::{Kind, Mistake, Spec};
 use cluster::{FsId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of services in a cluster.
+/// The number of services in a cluster. Each partition counts as one.
 pub(crate) const SERVICES_MAX: usize = 128;
 
 /// Counts the changes of the catalog.
@@ -42,7 +42,7 @@ pub(crate) struct Move {
     pub to: Option<NodeId>,
 }
 
-/// A service in the catalog.
+/// A service in the catalog, or one part of a store. All parts have the description of the whole.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Service {
     pub name: Name,
@@ -52,6 +52,9 @@ pub(crate) struct Service {
     /// The last change that needs a new start.
     pub edition: Edition,
     pub is_stopped: bool,
+    /// The change that has added it.
+    #[serde(default)]
+    pub born: Edition,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,6 +81,15 @@ impl Catalog {
         self.services.iter_mut().find(|service| service.name == *name)
     }
 
+    /// The services as the administrator knows them. The first part of each stands for all.
+    pub(crate) fn wholes(&self) -> impl Iterator<Item = &Service> {
+        self.services.iter().filter(|service| service.name.index() == 0)
+    }
+
+    pub(crate) fn parts<'a>(&'a self, whole: &'a Name) -> impl Iterator<Item = &'a Service> {
+        (0..).map_while(|index| self.get(&whole.part(index)))
+    }
+
     pub(crate) fn seats(&self) -> impl Iterator<Item = &Name> {
         self.services.iter().filter(|service| service.seat == service.name).map(|service| &service.name)
     }
@@ -99,28 +111,37 @@ impl Catalog {
     }
 
     /// Sets a service's description. Call [`Catalog::arrange`] after the last one.
-    pub(crate) fn set(&mut self, name: &Name, spec: Spec, home: Option<Home>) {
-        let edition = self.edition;
-        let Some(known) = self.get_mut(name) else {
-            return self.services.push(Service {
-                name: name.clone(),
-                seat: name.clone(),
-                spec,
-                home,
-                edition,
-                is_stopped: false,
-            });
-        };
-        if known.spec.differences(&spec).iter().any(|(_, restarts)| *restarts) || known.home != home {
-            known.edition = edition;
+    pub(crate) fn set(&mut self, name: &Name, spec: &Spec, home: Option<&Home>) -> Result<(), Mistake> {
+        if let Some(known) = self.get(name).map(|known| &known.spec) {
+            if known.kind() != spec.kind() {
+                return Err(Mistake::new("", format!("a {} has this name; remove that first", known.kind())));
+            }
+            if known.parts() != spec.parts() {
+                return Err(Mistake::new("partitions", "their number never changes; export the store into a new one"));
+            }
         }
-        (known.spec, known.home) = (spec, home);
+        let edition = self.edition;
+        for name in (0..spec.parts()).map(|index| name.part(index)) {
+            let (spec, home) = (spec.clone(), home.cloned());
+            let Some(known) = self.get_mut(&name) else {
+                self.services.push(Service { seat: name.clone(), name, spec, home, edition, is_stopped: false, born: edition });
+                continue;
+            };
+            if known.spec.differences(&spec).iter().any(|(_, restarts)| *restarts) || known.home != home {
+                known.edition = edition;
+            }
+            (known.spec, known.home) = (spec, home);
+        }
+        Ok(())
     }
 
     /// Establishes the invariants, and gives each service its seat.
     pub(crate) fn arrange(&mut self) -> Result<(), (Name, Mistake)> {
         if let Some(extra) = self.services.get(SERVICES_MAX) {
-            return Err((extra.name.clone(), Mistake::new("", format!("a cluster can have at most {SERVICES_MAX} services"))));
+            return Err((
+                extra.name.whole(),
+                Mistake::new("", format!("a cluster can have at most {SERVICES_MAX} services and partitions")),
+            ));
         }
         self.check_sharing()?;
         let mut sorted = Vec::new();
@@ -137,8 +158,11 @@ impl Catalog {
         let mut owners = BTreeMap::new();
         for service in &self.services {
             for (key, thing) in service.claims() {
-                if let Some(other) = owners.insert(thing.clone(), &service.name) {
-                    return Err((service.name.clone(), Mistake::new(key, format!("{thing} belongs to service {other} already"))));
+                if let Some(other) = owners.insert(thing.clone(), service) {
+                    return Err((
+                        service.name.clone(),
+                        Mistake::new(key, format!("{thing} belongs to {} {} already", other.spec.kind(), other.name)),
+                    ));
                 }
             }
         }
@@ -159,6 +183,9 @@ impl Catalog {
                 return Err(mistake(format!("the services would wait for each other: {}", cycle.join(" needs "))));
             }
             let needed = self.get(name).ok_or_else(|| mistake(format!("it needs service {name}, which would not exist")))?;
+            if key == "with" && needed.spec.kind() != Kind::Service {
+                return Err(mistake(format!("{} has no group, because every node serves it; use after", needed.title())));
+            }
             self.visit(needed, path, sorted)?;
         }
         path.pop();
@@ -174,7 +201,10 @@ impl Catalog {
         let owners: BTreeMap<String, &Name> = claims.collect();
         let must = |old: &&Service| {
             next.get(&old.name).is_none_or(|new| new.seat != old.seat)
-                || old.claims().any(|(_, thing)| owners.get(&thing).is_some_and(|owner| **owner != old.name))
+                || old
+                    .claims()
+                    .filter(|(key, _)| *key != "listen")
+                    .any(|(_, thing)| owners.get(&thing).is_some_and(|owner| **owner != old.name))
         };
         self.services.iter().filter(must).map(|service| service.name.clone()).collect()
     }
@@ -189,16 +219,45 @@ impl Catalog {
             let effect = if restarts { "and restart it" } else { "without a restart" };
             (!keys.is_empty()).then(|| format!("change {} ({}), {effect}", new.name, keys.join(", ")))
         };
-        let gone = self.services.iter().filter(|old| next.get(&old.name).is_none());
-        gone.map(|old| format!("remove {}", old.name)).chain(next.services.iter().filter_map(line)).collect()
+        let gone = self.wholes().filter(|old| next.get(&old.name).is_none());
+        let remove = |old: &Service| format!("remove {}{}", old.name, if old.has_data() { ", and delete its data" } else { "" });
+        gone.map(remove).chain(next.wholes().filter_map(line)).collect()
     }
 }
 
 impl Service {
+    /// Its name in a sentence.
+    pub(crate) fn title(&self) -> String {
+        match self.spec.kind() {
+            Kind::Store if self.spec.parts() > 1 => format!("partition {} of store {}", self.name.index(), self.name.whole()),
+            kind => format!("{kind} {}", self.name),
+        }
+    }
+
+    /// Whether it runs in its owner's daemon.
+    pub(crate) fn is_resident(&self) -> bool {
+        self.spec.store.is_some()
+    }
+
+    /// Whether it has files in the file system of the state, which end with it.
+    pub(crate) fn has_data(&self) -> bool {
+        self.is_resident()
+    }
+
+    /// The name of those files. No later service of its name has the same one.
+    pub(crate) fn data_key(&self) -> String {
+        format!("data.{}.{}", self.born.0, self.name)
+    }
+
+    pub(crate) fn birth_in(data_key: &str) -> Option<Edition> {
+        data_key.strip_prefix("data.")?.split_once('.')?.0.parse().ok().map(Edition)
+    }
+
     /// The things that only one service can have, each with its key.
     fn claims(&self) -> impl Iterator<Item = (&'static str, String)> {
         let addresses = self.spec.ip.iter().map(|address| ("ip", format!("the address {}", address.ip)));
-        addresses.chain(self.spec.unit.iter().map(|unit| ("unit", format!("the unit {unit}"))))
+        let port = self.door().map(|door| ("listen", format!("the port {}", door.address.port())));
+        addresses.chain(self.spec.unit.iter().map(|unit| ("unit", format!("the unit {unit}")))).chain(port)
     }
 }
 
@@ -214,7 +273,7 @@ pub(crate) mod tests {
         let keys: Vec<&str> = lines.lines().filter(|line| line.contains('=')).collect();
         let mut catalog = Catalog::default();
         for entry in crate::language::read(format!("[service]\n{commands}{}", keys.join("\n")).as_bytes()).unwrap() {
-            catalog.set(&entry.name, entry.spec, None);
+            catalog.set(&entry.name, &entry.spec, None).unwrap();
         }
         catalog.arrange().map(|()| catalog)
     }

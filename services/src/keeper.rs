@@ -415,6 +415,7 @@ impl Keeper {
             is_steady: self.is_steady(),
             has_given_up: self.has_given_up,
             is_leaving: self.is_leaving,
+            usage: None,
         };
         Report { serial: self.permit.serial, progress }
     }

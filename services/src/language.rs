@@ -1,8 +1,9 @@
-//! The file of `pulsar apply`: a section `[service.NAME]` for each service, with the options of `pulsar ha add` as its keys.
+//! The file of `pulsar apply`: a section `[service.NAME]` or `[kv.NAME]` for each, with the options of its `add` as the keys.
 
 use crate::Name;
 use crate::catalog::SERVICES_MAX;
-use crate::spec::{self, Spec};
+use crate::spec::{self, Kind, Spec, StoreSpec};
+use node::report::size::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -12,7 +13,14 @@ use toml::de::{DeTable, DeValue};
 
 /// The size limit of the file.
 pub const BYTES_MAX: usize = 256 << 10;
-const KEYS: &str = "command, unit, ip, dir, check, with, after, on, user, env, start_time and stop_time";
+/// Each kind with the first word of its sections, and its keys.
+const SECTIONS: [(Kind, &str, &str); 2] = [
+    (Kind::Service, "service", "command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time"),
+    (Kind::Store, "kv", "listen, partitions, max_memory, password_file, password_hash, on"),
+];
+
+/// Reads the file of a password.
+pub type ReadFile<'a> = &'a dyn Fn(&str) -> Result<Vec<u8>, String>;
 
 /// A service, with the places of its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +34,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    fn empty(name: Name, kind: Kind, line: usize) -> Entry {
+        let spec = Spec { store: (kind == Kind::Store).then(StoreSpec::default), ..Spec::default() };
+        Entry { name, spec, lines: [(String::new(), line)].into() }
+    }
+
     /// The line of a key, or else that of the section.
     #[must_use]
     pub fn line(&self, key: &str) -> Option<usize> {
@@ -49,11 +62,19 @@ impl Lines {
     }
 }
 
-/// Reads the services of a file, in their order.
+/// Reads the services of a file that names no other files.
 ///
 /// # Errors
 /// The first mistake.
 pub fn read(bytes: &[u8]) -> Result<Vec<Entry>, LineMistake> {
+    read_with(bytes, &|_| Err("no file can be read here".into()))
+}
+
+/// Reads the services of a file, in their order.
+///
+/// # Errors
+/// The first mistake.
+pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, LineMistake> {
     if bytes.len() > BYTES_MAX {
         return Err((1, format!("the file exceeds {} KiB", BYTES_MAX >> 10)));
     }
@@ -70,54 +91,68 @@ pub fn read(bytes: &[u8]) -> Result<Vec<Entry>, LineMistake> {
     })?;
     let mut sections = Vec::new();
     for (key, value) in top.get_ref() {
-        match value.get_ref() {
-            DeValue::Table(all) if key.get_ref().eq_ignore_ascii_case("service") => sections.extend(all),
+        match (value.get_ref(), SECTIONS.iter().find(|(_, word, _)| key.get_ref().eq_ignore_ascii_case(word))) {
+            (DeValue::Table(all), Some((kind, _, keys))) => {
+                sections.extend(all.iter().map(|(name, pairs)| (name, pairs, *kind, *keys)))
+            }
             _ => {
                 return Err((
                     lines.at(key.span().start),
-                    format!("{:?} cannot stand here; write [service.NAME], with single brackets", key.get_ref()),
+                    format!("{:?} cannot stand here; write [service.NAME] or [kv.NAME], with single brackets", key.get_ref()),
                 ));
             }
         }
     }
-    sections.sort_by_key(|(name, _)| name.span().start);
+    sections.sort_by_key(|(name, ..)| name.span().start);
     let mut entries: Vec<Entry> = Vec::new();
-    for (name, section) in sections {
+    for (name, section, kind, keys) in sections {
         let line = lines.at(name.span().start);
         let name: Name = name.get_ref().parse().map_err(|why| (line, why))?;
         if entries.iter().any(|entry| entry.name == name) {
-            return Err((line, format!("service {name} has two sections")));
+            return Err((line, format!("{name} has two sections")));
         }
         if entries.len() == SERVICES_MAX {
             return Err((line, format!("a cluster can have at most {SERVICES_MAX} services")));
         }
-        entries.push(entry(name, line, section, &lines)?);
+        entries.push(entry(Entry::empty(name, kind, line), section, keys, &lines, read_file)?);
     }
     Ok(entries)
 }
 
-fn entry(name: Name, line: usize, section: &Spanned<DeValue<'_>>, lines: &Lines) -> Result<Entry, LineMistake> {
+fn entry(
+    mut entry: Entry,
+    section: &Spanned<DeValue<'_>>,
+    keys: &str,
+    lines: &Lines,
+    read_file: ReadFile<'_>,
+) -> Result<Entry, LineMistake> {
+    let (line, title) = (entry.line("").unwrap_or(1), format!("{} {}", entry.spec.kind(), entry.name));
     let DeValue::Table(pairs) = section.get_ref() else {
-        return Err((line, format!("{name} must stand in a section like [service.NAME], with single brackets")));
+        return Err((line, format!("{} must stand in a section like [service.NAME], with single brackets", entry.name)));
     };
-    let mut entry = Entry { name, spec: Spec::default(), lines: [(String::new(), line)].into() };
     let mut pairs = Vec::from_iter(pairs);
     pairs.sort_by_key(|(key, _)| key.span().start);
     for (key, value) in pairs {
         let (line, key) = (lines.at(key.span().start), key.get_ref().to_lowercase().replace('-', "_"));
-        let mistake = |why| (line, format!("service {}: {why}", entry.name));
-        set(&mut entry.spec, &key, value.get_ref()).map_err(mistake)?;
+        let mistake = |why| (line, format!("{title}: {why}"));
+        match value.get_ref() {
+            value if keys.split(", ").any(|known| known == key) => set(&mut entry, &key, value, read_file).map_err(mistake)?,
+            DeValue::Table(_) => {
+                return Err(mistake(format!("{key:?} is unknown; write a name with a dot as [service.\"a.b\"]")));
+            }
+            _ => return Err(mistake(format!("the key {key:?} is unknown; the keys are {keys}"))),
+        }
         if entry.lines.insert(key.clone(), line).is_some() {
             return Err(mistake(format!("{key} stands twice")));
         }
     }
     match entry.spec.clone().complete() {
         Ok(spec) => Ok(Entry { spec, ..entry }),
-        Err(mistake) => Err((entry.line(mistake.key).unwrap_or(line), format!("service {}: {}", entry.name, mistake.text))),
+        Err(mistake) => Err((entry.line(mistake.key).unwrap_or(line), format!("{title}: {}", mistake.text))),
     }
 }
 
-fn set(spec: &mut Spec, key: &str, value: &DeValue<'_>) -> Result<(), String> {
+fn set(Entry { name, spec, .. }: &mut Entry, key: &str, value: &DeValue<'_>, read_file: ReadFile<'_>) -> Result<(), String> {
     let one = || text(key, value);
     match (key, value) {
         ("command", DeValue::String(line)) => spec.command = vec!["/bin/sh".into(), "-c".into(), line.to_string()],
@@ -137,8 +172,13 @@ fn set(spec: &mut Spec, key: &str, value: &DeValue<'_>) -> Result<(), String> {
         ("env", _) => spec.env = texts(key, value)?.iter().map(|pair| spec::variable(pair)).collect::<Result<_, _>>()?,
         ("start_time", _) => spec.start_time = Some(spec::time(&one()?)?),
         ("stop_time", _) => spec.stop_time = Some(spec::time(&one()?)?),
-        (_, DeValue::Table(_)) => return Err(format!("{key:?} is unknown; write a name with a dot as [service.\"a.b\"]")),
-        _ => return Err(format!("the key {key:?} is unknown; the keys are {KEYS}")),
+        ("listen", _) => spec.listen = Some(spec::listen(&one()?)?),
+        ("password_file" | "password_hash", _) if spec.password.is_some() => return Err("it can have only one password".into()),
+        ("password_file", _) => spec.password = Some(spec::password(name, &read_file(&one()?)?)?),
+        ("password_hash", _) => spec.password = Some(one()?.parse()?),
+        ("partitions", _) => spec.store.get_or_insert_default().partitions = number(key, value)?,
+        ("max_memory", _) => spec.store.get_or_insert_default().max_memory = one()?.parse::<Size>()?.0,
+        _ => return Err(format!("the key {key:?} is unknown")),
     }
     Ok(())
 }
@@ -149,6 +189,10 @@ fn text(key: &str, value: &DeValue<'_>) -> Result<String, String> {
         DeValue::Integer(number) if number.radix() == 10 => Ok(number.as_str().into()),
         _ => Err(format!("{key} takes a text in quotes")),
     }
+}
+
+fn number<T: FromStr>(key: &str, value: &DeValue<'_>) -> Result<T, String> {
+    text(key, value).ok().and_then(|text| text.trim().parse().ok()).ok_or_else(|| format!("{key} takes a small whole number"))
 }
 
 /// Reads a list, or a single text.
@@ -177,6 +221,11 @@ fn quote(text: &str) -> String {
     format!("\"{}\"", text.chars().map(escape).collect::<String>())
 }
 
+fn exact_size(bytes: u64) -> String {
+    let unit = [("G", 30), ("M", 20), ("K", 10)].into_iter().find(|(_, shift)| bytes.trailing_zeros() >= *shift);
+    unit.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
+}
+
 /// Writes one service as a section.
 pub(crate) fn write(name: &Name, spec: &Spec) -> String {
     fn list(items: &[impl ToString]) -> Option<String> {
@@ -199,9 +248,14 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         ("env", (!env.is_empty()).then(|| format!("{{ {} }}", env.join(", ")))),
         ("start_time", time(spec.start_time)),
         ("stop_time", time(spec.stop_time)),
+        ("listen", spec.listen.map(|address| quote(&address.to_string()))),
+        ("partitions", spec.store.map(|store| store.partitions.to_string())),
+        ("max_memory", spec.store.map(|store| quote(&exact_size(store.max_memory)))),
+        ("password_hash", spec.password.as_ref().map(|hash| quote(&hash.to_string()))),
     ];
     let name = if name.as_str().contains('.') { quote(name.as_str()) } else { name.to_string() };
-    let mut section = format!("[service.{name}]");
+    let word = SECTIONS.iter().find(|(kind, ..)| *kind == spec.kind()).map_or("", |(_, word, _)| word);
+    let mut section = format!("[{word}.{name}]");
     for (key, value) in pairs.into_iter().filter_map(|(key, value)| Some((key, value?))) {
         let _ = write!(section, "\n{key} = {value}");
     }
@@ -215,8 +269,9 @@ mod tests {
     #[test]
     fn files_work_as_people_save_them() {
         let text = "\u{feff}[Service.z]\r\nUNIT = 'db'\r\nip = '::2, ::3'\r\nStart-Time = '2 MIN'\r\n\
-                    [service.\"a.b\"]\r\ncommand = 'echo \"$A\"'\r\nstop_time = 5\r\nenv = { A = \"\\u001b\\\\\\n\", B = 7 }";
-        let entries = read(text.as_bytes()).unwrap();
+                    [service.\"a.b\"]\r\ncommand = 'echo \"$A\"'\r\nstop_time = 5\r\nenv = { A = \"\\u001b\\\\\\n\", B = 7 }\r\n\
+                    [KV.k]\r\nlisten = '*:6379'\r\nMax-Memory = '1.5 GiB'\r\npartitions = 3\r\npassword_file = 'p'";
+        let entries = read_with(text.as_bytes(), &|_| Ok(b"secret".into())).unwrap();
         let (first, second) = (&entries[0], &entries[1]);
         assert_eq!((first.name.as_str(), first.spec.ip.len(), first.spec.start_time().as_secs()), ("z", 2, 120));
         assert_eq!((second.line("env"), second.line("dir"), &*second.spec.env["B"]), (Some(8), Some(5), "7"));
@@ -230,7 +285,10 @@ mod tests {
     #[test]
     fn mistakes_name_their_line() {
         let deep = format!("\nx = {}", "[".repeat(100_000));
-        let wrong: [(&[u8], usize, &str); 9] = [
+        let wrong: [(&[u8], usize, &str); 12] = [
+            (b"[kv.a]\nlisten = '0.0.0.0:1'", 2, "needs a password"),
+            (b"[kv.a]\nlisten = 1\nunit = 'a'", 3, "the keys are listen"),
+            (b"[kv.a]\nlisten = 1\nmax_memory = 256", 3, "too little"),
             (b"[service.a]\nunit = 'a'\nchek = 'b'", 3, "the keys are"),
             (b"[service.a]\nunit = 'a'\nUnit = 'b'", 3, "twice"),
             (b"\n[service.a]\n", 2, "needs a command"),

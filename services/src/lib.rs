@@ -8,12 +8,17 @@
 //!   owners apart, and [`keeper`] starts, checks and stops the programs.
 //! - [`Services`] runs the cores on a node, and keeps their state in a file system (`store`). It reaches the keepers through a
 //!   [`Machine`]. The daemon has the real one ([`shell`]), and the simulator its own.
+//! - The partitions of `stores` are seats that run in the daemon (`resident`). They keep a `journal`, and get `calls` from the
+//!   clients at each node's `doors`.
 //! - [`admin`] carries out the commands, and [`language`] reads the file of `pulsar apply`.
 
 pub mod admin;
 mod agent;
+mod calls;
 mod catalog;
+mod doors;
 pub mod handover;
+mod journal;
 pub mod keeper;
 pub mod language;
 mod lock;
@@ -22,13 +27,16 @@ pub mod messages;
 mod name;
 mod place;
 mod report;
+mod resident;
 mod seat;
 pub mod shell;
 pub mod spec;
 mod store;
+mod stores;
 mod world;
 
 pub use agent::{Restarting, Services};
+pub use doors::Door;
 pub use lock::has_seats;
 pub use machine::{Excerpt, Link, Machine, Means, Part, Survey, UnitFault};
 pub use name::Name;

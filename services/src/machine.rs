@@ -1,11 +1,13 @@
 //! The machine below the services. The daemon has the real one, and the simulator its own.
 
-use crate::Name;
 use crate::messages::{Directive, Edition, Report};
-use crate::spec::Spec;
+use crate::spec::{ROOT, Spec};
+use crate::{Door, Name, Services};
 use cluster::BoxFuture;
+use kv::script::{Input, Interpreter, Output};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 
 /// The things that a machine has for services.
@@ -24,6 +26,14 @@ pub struct Means {
     pub awaits_mounts: bool,
     /// What it lacks for the services of the catalog.
     pub survey: Survey,
+    /// The doors that it has tried to open, each with its error.
+    pub doors: Vec<(Door, Option<String>)>,
+}
+
+impl Means {
+    pub(crate) fn allows(&self, user: &str) -> bool {
+        self.allowed.iter().any(|allowed| allowed == user || allowed == ROOT)
+    }
 }
 
 /// Why a machine must not start a unit.
@@ -90,6 +100,14 @@ pub struct Excerpt {
     pub end: u64,
 }
 
+struct NoScripts;
+
+impl Interpreter for NoScripts {
+    fn exchange(&mut self, _: Input) -> BoxFuture<'_, Result<Output, String>> {
+        Box::pin(std::future::ready(Err("this machine runs no scripts".into())))
+    }
+}
+
 /// The machine of a node.
 pub trait Machine: Send + Sync {
     /// Its means at this moment, without a survey.
@@ -98,6 +116,16 @@ pub trait Machine: Send + Sync {
     /// Looks for the users and the units of some services.
     fn survey(&self, _specs: Vec<Spec>) -> BoxFuture<'_, Survey> {
         Box::pin(std::future::ready(Survey::default()))
+    }
+
+    /// Listens at these doors, and at no others. Returns the error of each. A later call tries again.
+    fn listen(&self, doors: &[Door], _services: &Arc<Services>) -> Vec<Option<String>> {
+        vec![None; doors.len()]
+    }
+
+    /// An interpreter for the scripts of one partition.
+    fn interpreter(&self) -> Box<dyn Interpreter> {
+        Box::new(NoScripts)
     }
 
     /// The seats of which an earlier daemon has left anything.

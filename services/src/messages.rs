@@ -111,6 +111,20 @@ pub struct Failures {
     pub last: Option<(Name, String)>,
 }
 
+/// The figures of a seat that runs in the daemon.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Usage {
+    /// The number of its keys.
+    pub keys: u64,
+    /// Their memory.
+    pub bytes: u64,
+    /// Whether that has reached its limit.
+    pub is_full: bool,
+    /// Whether the pool has space for its log.
+    pub has_room: bool,
+}
+
 /// The state of a seat's services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -131,6 +145,8 @@ pub struct Progress {
     pub has_given_up: bool,
     /// Whether a shutdown is the reason for that, and no failure.
     pub is_leaving: bool,
+    /// The figures of a seat without a keeper, once it serves calls.
+    pub usage: Option<Usage>,
 }
 
 impl Progress {

@@ -5,7 +5,7 @@
 
 use crate::catalog::{Service, Term};
 use crate::messages::{Gate, Member, Mount, Orders, Progress};
-use crate::spec::{ROOT, Spec};
+use crate::spec::Spec;
 use crate::world::{Offer, World};
 use crate::{Means, Name, UnitFault};
 use cluster::NodeId;
@@ -57,9 +57,9 @@ impl World {
         let user = service.spec.needs_consent_for();
         let why = if self.preference(node, &service.spec).is_none() {
             format!("is not selected by --on {}", service.spec.on.join(","))
-        } else if !means.allowed.iter().any(|allowed| allowed == user || allowed == ROOT) {
+        } else if !means.allows(user) {
             format!("does not allow {user} (run 'pulsar allow {user}' there)")
-        } else if let Some(obstacle) = &means.obstacle {
+        } else if let Some(obstacle) = means.obstacle.as_ref().filter(|_| !service.is_resident()) {
             obstacle.clone()
         } else if service.spec.unit.is_some() && !means.has_systemd {
             "runs no systemd".into()
@@ -183,7 +183,8 @@ impl World {
         }
         let name = node_name(&self.config, node);
         let member = |service: &Service| {
-            let awaited = service.spec.after.iter().find(|other| !self.is_ready(other));
+            let awaited =
+                service.spec.after.iter().find(|other| !self.catalog.parts(other).all(|part| self.is_ready(&part.name)));
             let gate = match (self.lack(node, means, service), awaited) {
                 _ if service.is_stopped => Gate::Shut("is stopped".into()),
                 (Some(Lack::Run(why)), _) => Gate::Shut(format!("cannot run beside {seat}: {name} {why}")),
@@ -211,6 +212,7 @@ pub(crate) mod tests {
     use crate::catalog::Move;
     use crate::catalog::tests::catalog;
     use crate::messages::{Condition, ServiceState};
+    use crate::spec::ROOT;
     use crate::world::Record;
     use cluster::Incarnation;
     use std::sync::Arc;

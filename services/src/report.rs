@@ -2,11 +2,13 @@
 
 use crate::Name;
 use crate::catalog::Service;
-use crate::messages::ServiceState;
+use crate::messages::{ServiceState, Usage};
+use crate::spec::Kind;
 use crate::store::FS_NAME;
 use crate::world::World;
 use cluster::NodeId;
-use node::report::status::{Level, Problem, ServiceStatus, Status, node_name};
+use node::report::size::human;
+use node::report::status::{Level, PartitionStatus, Problem, ServiceStatus, Status, node_name};
 
 /// A restart and a move explain this many failures. A service with more is failing, even while it runs.
 const FAILURES_USUAL: u32 = 2;
@@ -46,8 +48,13 @@ impl Overview {
 
 impl World {
     pub(crate) fn overview(&self) -> Overview {
-        let services: Vec<ServiceStatus> = self.catalog.services.iter().map(|service| self.status_of(service)).collect();
-        let problems = self.catalog.services.iter().zip(&services).filter_map(|(service, status)| self.problem(service, status));
+        let services = self.catalog.wholes().map(|service| self.summary(service)).collect();
+        // The parts of a store mostly share their problem.
+        let worst = |whole: &Service| {
+            let own = self.catalog.parts(&whole.name).filter_map(|part| self.problem(part, &self.status_of(part)));
+            own.min_by_key(|problem| std::cmp::Reverse(problem.level))
+        };
+        let problems = self.catalog.wholes().flat_map(|whole| [worst(whole), self.deafness(whole)]).flatten();
         let problems = problems.chain(self.catalog.services.iter().filter_map(|service| self.stray(service)));
         let standby = self.catalog.standby.iter().map(|node| node_name(&self.config, *node)).collect();
         Overview { problems: problems.collect(), services, standby }
@@ -80,7 +87,29 @@ impl World {
             addresses: service.spec.ip.iter().map(ToString::to_string).collect(),
             starts: record.map_or(0, |record| record.starts(&service.name)),
             ineligible: self.refusals(service),
+            kind: service.spec.kind(),
+            listen: service.spec.listen.map(|address| address.to_string()),
+            partitions: Vec::new(),
         }
+    }
+
+    /// The status of a service with all its parts.
+    pub(crate) fn summary(&self, whole: &Service) -> ServiceStatus {
+        let mut summary = self.status_of(whole);
+        let Some(store) = whole.spec.store else { return summary };
+        for part in self.catalog.parts(&whole.name) {
+            let ServiceStatus { seat, state, node, term, reason, .. } = self.status_of(part);
+            if summary.state == ServiceState::Running {
+                (summary.state, summary.reason) = (state, reason);
+            }
+            let Usage { keys, bytes, .. } = self.usage(part).unwrap_or_default();
+            summary.partitions.push(PartitionStatus { seat, state, node, term, keys, bytes, max_bytes: store.partition_bytes() });
+        }
+        summary
+    }
+
+    fn usage(&self, service: &Service) -> Option<Usage> {
+        self.live(&service.seat)?.progress.usage
     }
 
     /// The last failure of a service that still counts.
@@ -118,6 +147,39 @@ impl World {
     }
 
     fn problem(&self, service: &Service, status: &ServiceStatus) -> Option<Problem> {
+        match service.spec.kind() {
+            Kind::Service => self.service_problem(service, status),
+            Kind::Store => self.store_problem(service, status),
+        }
+    }
+
+    fn store_problem(&self, part: &Service, status: &ServiceStatus) -> Option<Problem> {
+        let (title, name) = (part.title(), part.name.whole());
+        if status.state != ServiceState::Running {
+            let level = if status.state == ServiceState::Starting { Level::Warning } else { Level::Bad };
+            let action = format!("its clients wait; 'pulsar kv status {name}' shows what each node lacks");
+            return Some(Problem { code: "kv_down".into(), level, what: format!("{title} {}", status.reason), action });
+        }
+        let (why, action) = match self.usage(part)? {
+            Usage { has_room: false, .. } => ("the disks are full".into(), "free some space, or add a disk"),
+            Usage { is_full: true, bytes, .. } => {
+                (format!("its keys take {}", human(bytes)), "delete keys, or raise max_memory with 'pulsar apply'")
+            }
+            _ => return self.lacks_standby(part),
+        };
+        let what = format!("{title} refuses writes, because {why}");
+        Some(Problem { code: "kv_full".into(), level: Level::Bad, what, action: action.into() })
+    }
+
+    /// Finds nodes that cannot listen for a service's clients.
+    fn deafness(&self, service: &Service) -> Option<Problem> {
+        let faults = Some(self.listeners(service).faults).filter(|faults| !faults.is_empty())?;
+        let what = format!("some clients cannot reach {} {}: {}", service.spec.kind(), service.name, faults.join(", "));
+        let action = "stop the program that has the port, or choose another one with 'pulsar apply'".into();
+        Some(Problem { code: "not_listening".into(), level: Level::Bad, what, action })
+    }
+
+    fn service_problem(&self, service: &Service, status: &ServiceStatus) -> Option<Problem> {
         let (name, failures) = (&service.name, self.history(&service.seat).failures.count);
         let what = format!("service {name} {}", status.reason);
         let logs = format!("'pulsar ha logs {name}' shows its output");
@@ -159,7 +221,8 @@ impl World {
             return None;
         }
         let reasons = self.refusals_of(seat, |node| node != holder);
-        let what = format!("no other node could take over service {seat} from {}: {reasons}", node_name(&self.config, holder));
+        let what =
+            format!("no other node could take over {} from {}: {reasons}", service.title(), node_name(&self.config, holder));
         Some(Problem {
             code: "no_standby_node".into(),
             level: Level::Warning,

@@ -7,11 +7,12 @@
 //!   one of them sees the other.
 
 use crate::agent::{Services, Stage, is_recovered};
-use crate::catalog::Term;
+use crate::catalog::{Service, Term};
 use crate::handover::{Mark, Marking, Tenure};
 use crate::keeper::STUCK;
 use crate::lock::{self, Lock};
 use crate::messages::{Directive, Failures, Orders, Progress, Report, ServiceState};
+use crate::resident::{LOST, Residence};
 use crate::store::{self, Store};
 use crate::world::Record;
 use crate::{Link, Name};
@@ -37,6 +38,13 @@ const CLEAR: (Duration, Duration) = (Duration::from_millis(10), Duration::from_s
 /// The owner's part of the record.
 type Word = (Marking, Progress);
 
+/// What runs a seat.
+enum Occupant {
+    /// The error says why the seat has none.
+    Keeper(Result<Link, String>),
+    Resident(Box<Service>),
+}
+
 /// A seat whose lock this node has taken.
 struct Seat<'a> {
     services: &'a Services,
@@ -47,13 +55,13 @@ struct Seat<'a> {
 
 impl Services {
     /// Takes a free seat, unless another node has had it after the term `last`. Returns at the end of the term.
-    pub(crate) async fn take_seat(self: Arc<Self>, name: Name, last: Term) {
+    pub(crate) async fn take_seat(self: Arc<Self>, name: Name, last: Term, resident: Option<Service>) {
         let life = lock::life(&self.node);
         let gate = self.gate.read().await;
         let is_taken = Lock::of(&name).take(&self.node, last.next()).await;
         drop(gate);
         if let Some(life) = life.filter(|_| is_taken)
-            && let Err(error) = (Seat { services: &self, name: &name, life }).begin(last).await
+            && let Err(error) = (Seat { services: &self, name: &name, life }).begin(last, resident).await
         {
             tracing::warn!("this node cannot take service {name}: {error}");
             sleep(RETRY).await;
@@ -69,7 +77,7 @@ impl Services {
             if let Some((link, report)) =
                 greet(self.machine.connect(&name).await).await.ok().filter(|(_, r)| r.progress.term.0 > 0)
             {
-                seat.hold(Tenure::resume(&self.timing, report.serial), Ok(link), report.progress).await;
+                seat.hold(Tenure::resume(&self.timing, report.serial), Occupant::Keeper(Ok(link)), report.progress).await;
             }
         }
         self.leave(&name, true).await;
@@ -121,18 +129,24 @@ impl Seat<'_> {
         Ok(())
     }
 
-    async fn begin(&self, last: Term) -> Outcome<()> {
+    async fn begin(&self, last: Term, resident: Option<Service>) -> Outcome<()> {
         let (services, taken) = (self.services, Instant::now());
         let before = self.read().await?;
         if before.term != last {
             return Ok(());
         }
-        let gate = services.gate.read().await;
-        let link = services.machine.start(self.name).await;
-        drop(gate);
-        let link = greet(link).await.map(|(link, _)| link);
-        // The predecessor's mark stays until then, because this node may die during the wait.
-        sleep_until(taken + before.mark.delay(&services.timing)).await;
+        let occupant = match resident {
+            Some(service) => Occupant::Resident(service.into()),
+            None => {
+                let gate = services.gate.read().await;
+                let link = services.machine.start(self.name).await;
+                drop(gate);
+                let link = greet(link).await.map(|(link, _)| link);
+                // The predecessor's mark stays until then, because this node may die during the wait.
+                sleep_until(taken + before.mark.delay(&services.timing)).await;
+                Occupant::Keeper(link)
+            }
+        };
         let catalog = services.world.borrow().as_ref().map(|world| world.catalog.clone()).unwrap_or_default();
         let record = before.succeed((services.node.cluster().local(), self.life), &catalog, self.name);
         // A record that has failed to flush may be visible, so this node must go through with the term.
@@ -143,22 +157,35 @@ impl Seat<'_> {
             tracing::warn!("service {} waits: {error}", self.name);
             sleep(10 * RETRY).await;
         }
-        self.hold(Tenure::new(&services.timing), link, record.progress).await;
+        self.hold(Tenure::new(&services.timing), occupant, record.progress).await;
         Ok(())
     }
 
     /// Runs the term to its end, and keeps the record up to date.
-    async fn hold(&self, mut tenure: Tenure, link: Result<Link, String>, progress: Progress) {
+    async fn hold(&self, mut tenure: Tenure, occupant: Occupant, progress: Progress) {
         let (word, words) = watch::channel((tenure.marking(false), progress));
         let (stored, storeds) = watch::channel(None);
         let run = async move {
-            let lost = match link {
-                Ok(link) => self.direct(tenure, link, &word, storeds).await.err(),
-                Err(why) => Some(format!("has no keeper: {why}")),
+            let lost = match occupant {
+                Occupant::Keeper(Ok(link)) => self.direct(tenure, link, &word, storeds).await.err(),
+                Occupant::Keeper(Err(why)) => Some(format!("has no keeper: {why}")),
+                Occupant::Resident(service) => Box::pin(self.reside(*service, &word)).await.err(),
             };
             self.end(&word, lost).await;
         };
         tokio::join!(run, self.record(words, &stored));
+    }
+
+    async fn reside(&self, service: Service, word: &watch::Sender<Word>) -> Result<(), String> {
+        let ((marking, first), is_held) = (word.borrow().clone(), || self.is_held());
+        let tell = |progress: &Progress| {
+            let before = word.borrow().1.clone();
+            if before != *progress {
+                self.tell(&before, progress);
+                word.send_replace((marking, progress.clone()));
+            }
+        };
+        Residence::new(self.services, service, first.term, &is_held).run(first, tell).await
     }
 
     /// Writes each new word, until the last one is durable or the lock is lost.
@@ -206,7 +233,7 @@ impl Seat<'_> {
         loop {
             let (lease, plan) = (cluster.lease_until(), *plans.borrow_and_update());
             if !self.is_held() {
-                return Err("was killed, because the cluster has declared its node dead".into());
+                return Err(LOST.into());
             }
             if progress.is_idle() && (progress.has_given_up || yields.is_some_and(|serial| confirmed >= serial)) {
                 return Ok(());
@@ -214,7 +241,11 @@ impl Seat<'_> {
             if Instant::now() >= next {
                 let world = worlds.borrow_and_update().clone();
                 let (owner, means) = ((cluster.local(), progress.term), services.means());
-                let mut wanted = world.map(|world| world.orders(self.name, owner, &means, &progress));
+                let mut wanted = world.map(|world| {
+                    // A store may have taken the name since.
+                    let has_keeper = world.catalog.get(self.name).is_none_or(|service| !service.is_resident());
+                    world.orders(self.name, owner, &means, &progress).filter(|_| has_keeper)
+                });
                 if let Some(Some(orders)) = wanted.as_mut().filter(|_| !store::is_within_reach(&services.node.config())) {
                     // No other node could take the seat.
                     orders.stays_from = Some(0);
@@ -316,7 +347,9 @@ impl Seat<'_> {
                 }
                 _ => continue,
             };
-            node.events().add_about(Some(name.to_string()), kind, bad, format!("service {name} {text}"));
+            let title = self.services.world.borrow().as_ref().and_then(|world| world.catalog.get(name).map(Service::title));
+            let title = title.unwrap_or_else(|| format!("service {name}"));
+            node.events().add_about(Some(name.whole().to_string()), kind, bad, format!("{title} {text}"));
         }
     }
 }

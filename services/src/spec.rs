@@ -1,7 +1,13 @@
 //! One service as the administrator describes it, and the checks that need nothing else.
 
+mod listeners;
+
+pub use listeners::{StoreSpec, listen, password};
+pub use node::report::status::ServiceKind as Kind;
+
 use crate::Name;
-use core::net::IpAddr;
+use core::net::{IpAddr, SocketAddr};
+use kv::PasswordHash;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,6 +16,8 @@ use std::time::Duration;
 
 /// The user whose consent includes all others.
 pub const ROOT: &str = "root";
+/// The user whose consent a store needs. Its scripts run as this user.
+pub const NOBODY: &str = "nobody";
 /// The default of `start_time`.
 const START_TIME: Duration = Duration::from_secs(60);
 /// The same for a service that has only addresses. Its server runs already, so one check decides.
@@ -73,7 +81,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// The options of `pulsar ha add`, or the keys of a section in the file of `pulsar apply`.
+/// The options of `pulsar ha add` or `pulsar kv add`, or the keys of a section in the file of `pulsar apply`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Spec {
@@ -101,6 +109,12 @@ pub struct Spec {
     pub start_time: Option<Duration>,
     /// How long it may take to end.
     pub stop_time: Option<Duration>,
+    /// Makes it a store, which has no program.
+    pub store: Option<StoreSpec>,
+    /// The address on which each node listens for its clients.
+    pub listen: Option<SocketAddr>,
+    /// The password of those clients.
+    pub password: Option<PasswordHash>,
 }
 
 /// A mistake in a description.
@@ -137,10 +151,21 @@ pub fn variable(text: &str) -> Result<(String, String), String> {
 }
 
 impl Spec {
+    /// The kind of thing that it describes.
+    #[must_use]
+    pub fn kind(&self) -> Kind {
+        if self.store.is_some() { Kind::Store } else { Kind::Service }
+    }
+
+    /// The number of its seats.
+    pub(crate) fn parts(&self) -> u16 {
+        self.store.map_or(1, |store| store.partitions)
+    }
+
     /// The user of the program and the check.
     #[must_use]
     pub fn user(&self) -> &str {
-        self.user.as_deref().unwrap_or(ROOT)
+        self.user.as_deref().unwrap_or(if self.store.is_some() { NOBODY } else { ROOT })
     }
 
     /// Whether the service has more than addresses.
@@ -158,7 +183,7 @@ impl Spec {
     /// How long the service may take to become ready.
     #[must_use]
     pub fn start_time(&self) -> Duration {
-        self.start_time.unwrap_or(if self.has_program() { START_TIME } else { CHECK_TIME })
+        self.start_time.unwrap_or(if self.has_program() || self.ip.is_empty() { START_TIME } else { CHECK_TIME })
     }
 
     /// How long the service may take to end.
@@ -182,6 +207,9 @@ impl Spec {
             ("on", false, self.on == other.on),
             ("start_time", false, self.start_time() == other.start_time()),
             ("stop_time", false, self.stop_time() == other.stop_time()),
+            ("listen", false, self.listen == other.listen),
+            ("password", false, self.password == other.password),
+            ("max_memory", false, self.store == other.store),
         ];
         keys.into_iter().filter(|(.., is_same)| !is_same).map(|(key, restarts, _)| (key, restarts)).collect()
     }
@@ -197,7 +225,10 @@ impl Spec {
                 format!("the description exceeds {} KiB; put long commands into a script", BYTES_MAX >> 10),
             ));
         }
-        self.check_program()?;
+        if self.store.is_none() {
+            self.check_program()?;
+        }
+        self.check_listener()?;
         self.check_texts()?;
         if self.ip.len() > ADDRESSES_MAX {
             return Err(Mistake::new("ip", format!("a service can have at most {ADDRESSES_MAX} addresses")));

@@ -105,7 +105,7 @@ impl Store {
     }
 
     async fn write(&self, key: &str, json: Vec<u8>, allowed: Allowed<'_>) -> fs::Result<()> {
-        let files = [self.make(&format!("{key}.a")).await?, self.make(&format!("{key}.b")).await?];
+        let files = self.pair(key).await?;
         for file in files {
             // An earlier write may have been given up before its flush. Its loss concerns nobody.
             let _ = self.0.fsync(file, false).await;
@@ -118,6 +118,35 @@ impl Store {
             return Err(FsError::NoSpace);
         }
         self.0.fsync(file, false).await
+    }
+
+    pub(crate) fn fs(&self) -> &PulsarFs {
+        &self.0
+    }
+
+    /// Finds or creates the two files of a key.
+    pub(crate) async fn pair(&self, key: &str) -> fs::Result<[Ino; 2]> {
+        Ok([self.make(&format!("{key}.a")).await?, self.make(&format!("{key}.b")).await?])
+    }
+
+    /// Deletes the files of some keys. No later value may have one of these keys.
+    pub(crate) async fn remove(&self, is_meant: impl Fn(&str) -> bool) -> fs::Result<()> {
+        let (fs, mut names) = (&self.0, Vec::new());
+        let mut note = |entry: fs::DirEntry| {
+            names.push(entry.name);
+            true
+        };
+        fs.read_directory(fs.root(), 0, &mut note, false).await?;
+        for name in names
+            .iter()
+            .filter(|name| str::from_utf8(name).ok().and_then(|name| name.rsplit_once('.')).is_some_and(|(key, _)| is_meant(key)))
+        {
+            match fs.unlink(&Caller::default(), fs.root(), name).await {
+                Err(FsError::NotFound) => {}
+                removed => removed?,
+            }
+        }
+        fs.fsync_directory(fs.root()).await
     }
 
     async fn make(&self, name: &str) -> fs::Result<Ino> {

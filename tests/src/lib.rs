@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod driver;
 pub mod generate;
 pub mod history;
+pub mod keys;
 pub mod leftovers;
 pub mod linear;
 pub mod load;

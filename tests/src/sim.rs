@@ -18,6 +18,7 @@ mod planted;
 pub mod registers;
 pub mod seats;
 pub mod stack;
+pub mod stores;
 pub mod sweep;
 mod trim;
 #[cfg(test)]
@@ -59,6 +60,8 @@ pub enum Mode {
     Lasting,
     /// Services move between the nodes. No two may run one, and each must find an owner.
     Services,
+    /// Clients on all nodes use a store of `pulsar kv`. An order must explain their replies.
+    Stores,
 }
 
 /// A bug that is planted on purpose.
@@ -135,7 +138,7 @@ impl Planted {
             // A node that is cut off must get a request at the right moment, which takes more steps.
             _ if self == Planted::EndlessLease => 120,
             Mode::Exact => 200,
-            Mode::Concurrent | Mode::Linear | Mode::Lasting | Mode::Services => 60,
+            Mode::Concurrent | Mode::Linear | Mode::Lasting | Mode::Services | Mode::Stores => 60,
         };
         let pooled = self == Planted::FalsePromises || mode == Mode::Services;
         Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self), pooled }
@@ -212,7 +215,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             options.regions = options.regions.map(|regions| regions * world::POOL_FACTOR);
         }
         // One run in five begins beside a node of version 0.2.0.
-        if plan.seed % 5 == 4 && plan.planted.is_none() && plan.mode != Mode::Lasting {
+        if plan.seed % 5 == 4 && plan.planted.is_none() && !matches!(plan.mode, Mode::Lasting | Mode::Stores) {
             options.level = cluster::config::Level::SHRINKING;
         }
         if plan.mode == Mode::Lasting {
@@ -256,6 +259,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.
         Mode::Services => return seats::run(world, plan.steps, faults).await,
+        Mode::Stores => return stores::run(world, plan.steps, faults).await,
     }
     world.finish().await
 }

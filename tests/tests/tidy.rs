@@ -166,7 +166,7 @@ fn simulated_code_avoids_tokio_watch() {
 fn cores_are_pure() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
-        let layer = ["cluster/src/", "mirror/src/", "sld/src/", "fs/src/", "node/src/", "services/src/"]
+        let layer = ["cluster/src/", "mirror/src/", "sld/src/", "fs/src/", "node/src/", "services/src/", "services/kv/src/"]
             .iter()
             .find_map(|l| name.strip_prefix(l));
         let Some(inside) = layer else { continue };

@@ -23,8 +23,10 @@ impl Level {
     pub const REVISIONS: Level = Level(5);
     /// Fresh data needs no flush of its own, masters lend locks, and grants carry inodes.
     pub const SHORTCUTS: Level = Level(6);
+    /// Services can have data of their own, and take calls from other nodes.
+    pub const CALLS: Level = Level(7);
     /// The level of this program.
-    pub const OWN: Level = Level::SHORTCUTS;
+    pub const OWN: Level = Level::CALLS;
 
     /// The level after this one.
     #[must_use]

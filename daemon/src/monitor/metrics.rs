@@ -91,14 +91,20 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         out.gauge("disk_allocated_bytes", "The space that file systems have taken.", &labels, disk.used_bytes);
     }
     for service in &status.services {
-        let labels @ [_, name, seat] = [cluster, ("name", &service.name), ("seat", &service.seat)];
-        let node = ("node", service.node.as_deref().unwrap_or_default());
-        out.gauge(
-            "seat_up",
-            "Whether the service is ready.",
-            &[cluster, name, seat, node],
-            service.state == ServiceState::Running,
-        );
+        let labels @ [_, name, _] = [cluster, ("name", &service.name), ("seat", &service.seat)];
+        let own = service.partitions.is_empty().then_some((&service.seat, &service.node, service.state));
+        for (seat, node, state) in
+            own.into_iter().chain(service.partitions.iter().map(|part| (&part.seat, &part.node, part.state)))
+        {
+            let labels = [cluster, name, ("seat", seat), ("node", node.as_deref().unwrap_or_default())];
+            out.gauge("seat_up", "Whether the service is ready.", &labels, state == ServiceState::Running);
+        }
+        for part in &service.partitions {
+            let labels = [cluster, name, ("seat", &part.seat)];
+            out.gauge("kv_keys", "The keys of the partition.", &labels, part.keys);
+            out.gauge("kv_bytes", "The memory of these keys.", &labels, part.bytes);
+            out.gauge("kv_max_bytes", "The memory at which the partition refuses to grow.", &labels, part.max_bytes);
+        }
         out.gauge("seat_wanted", "Whether the service should run.", &labels, service.state != ServiceState::Stopped);
         out.counter("seat_starts_total", "The starts of the service on all nodes.", &labels, service.starts);
     }

@@ -105,8 +105,12 @@ const levelOf = (good, current) => (!current ? "unknown" : good ? "ok" : "bad");
 const copies = (fs) => (fs.spread ? `${fs.copies}, spread by ${fs.spread}` : fs.copies);
 const fsRow = (fs) => [fs.name, copies(fs), fs.used_bytes === null ? "unknown" : space(fs.used_bytes, fs.size_bytes)];
 const serviceState = (text) => (text === "stopped" ? text : state({ running: "ok", starting: "warning" }[text] ?? "bad", text));
-const serviceRow = ({ name, node, seat, addresses, starts, reason, ...service }) =>
-  [name, serviceState(service.state), node ?? "", seat, addresses.join(" "), starts, reason];
+const sum = (items, key) => items.reduce((total, item) => total + item[key], 0);
+function serviceRow({ name, kind, node, seat, addresses, listen, partitions, starts, reason, ...service }) {
+  const nodes = partitions ? [...new Set(partitions.map((part) => part.node).filter(Boolean))].join(" ") : (node ?? "");
+  const detail = partitions && !reason ? space(sum(partitions, "bytes"), sum(partitions, "max_bytes")) : reason;
+  return [name, kind, serviceState(service.state), nodes, seat, listen ?? addresses.join(" "), starts, detail];
+}
 const eventRow = ({ time_ms, bad, text }) => [
   new Date(time_ms).toLocaleString([], { dateStyle: "short", timeStyle: "medium", hourCycle: "h23" }),
   bad ? state("warning", text) : text,
@@ -145,7 +149,7 @@ function draw({ status, rates, tasks, events }) {
     answers: answers(status),
     problems: problems(status),
     progress: progress(status, tasks),
-    services: table(["Service", "State", "Node", "Group", "Addresses", "Starts", "Reason"], status.services.map(serviceRow)),
+    services: table(["Service", "Kind", "State", "Node", "Group", "Addresses", "Starts", "Detail"], status.services.map(serviceRow)),
     nodes: table(nodeHeads, status.nodes.map((node) => nodeRow(node, status.current))),
     filesystems: table(["Name", "Copies", "Used"], status.filesystems.map(fsRow)),
     disks: table(["Disk", "Node", "State", "Errors", "Allocated", "Path"], status.disks.map((d) => diskRow(d, status.current))),

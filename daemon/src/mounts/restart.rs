@@ -22,6 +22,7 @@ use node::Notice;
 use node::failure::{Context, Failure, Outcome};
 use serde::{Deserialize, Serialize};
 use services::Restarting;
+use services::shell::Paused as PausedClients;
 use sld::Bequest;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -60,7 +61,7 @@ pub(crate) struct Handover {
     has_holders: bool,
     _paused: Vec<Paused>,
     _holds: Holds,
-    _services: Option<Restarting>,
+    _services: Option<(Restarting, PausedClients)>,
 }
 
 /// The locks, open files and mounts of the previous daemon.
@@ -69,6 +70,8 @@ pub(crate) struct Inherited {
     pub locks: Bequest,
     pub opens: BTreeMap<String, Opens>,
     pub mounts: Vec<Handed>,
+    /// The listeners and clients of stores.
+    pub sockets: Named,
 }
 
 /// Takes what the previous daemon has left. Call this only once, before anything that can fail or start a process.
@@ -109,7 +112,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
         let predecessor = Some(Remains::after_restart(&ledger, farewell)?);
         mounts.push(Handed { mounted, session: Session { fuse, predecessor, ledger: ledger.into(), holder, hidden_root: None } });
     }
-    Ok(Inherited { locks, opens, mounts })
+    Ok(Inherited { locks, opens, mounts, sockets: fds })
 }
 
 /// The path of this program, where an upgrade may have put another one.
@@ -194,7 +197,9 @@ impl Commands {
         // A new daemon knows only the incarnation of its predecessor at first.
         self.node.until_member().await?;
         let (before, mut opens) = (life(), BTreeMap::new());
-        let services = self.services.expect_restart(must).await?;
+        let (clients, sockets) =
+            self.machine.listeners.pause().await.context(|| "cannot save the clients of the stores".into())?;
+        let services = (self.services.expect_restart(must).await?, clients);
         let (passing, holds) = self.mounts.pause().await?;
         for Passing { mounted: Remembered { fs, .. }, .. } in &passing {
             opens.insert(fs.clone(), self.node.filesystem(fs).await?.1.save_opens().await);
@@ -217,6 +222,7 @@ impl Commands {
         let mut file = File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
         file.write_all(&postcard::to_extend(&saved, vec![VERSION]).context(what)?).context(what)?;
         fds.push(("state".into(), file.into()));
+        fds.extend(sockets);
         tracing::info!("pulsard is restarting, and keeps its mounts");
         Ok(Handover { fds, has_holders, _paused: all_paused, _holds: holds, _services: Some(services) })
     }

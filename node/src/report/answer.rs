@@ -46,6 +46,11 @@ pub enum Answer {
         /// The text for the user.
         text: String,
     },
+    /// A piece of binary output. More answers follow.
+    Output {
+        /// One character for each byte.
+        bytes: String,
+    },
     /// State or result of a long task.
     Task(TaskReport),
     /// The node's activity counters.
@@ -72,6 +77,12 @@ impl Answer {
         Answer::Done { text: text.into() }
     }
 
+    /// Builds a piece of binary output.
+    #[must_use]
+    pub fn output(bytes: &[u8]) -> Answer {
+        Answer::Output { bytes: bytes.iter().copied().map(char::from).collect() }
+    }
+
     /// Builds an error answer with a message.
     pub fn error(message: impl Into<String>) -> Answer {
         Answer::Error { message: message.into() }
@@ -80,7 +91,7 @@ impl Answer {
     /// Whether no answer follows this one.
     #[must_use]
     pub fn is_last(&self) -> bool {
-        !matches!(self, Answer::Event(_) | Answer::Progress { .. } | Answer::Note { .. })
+        !matches!(self, Answer::Event(_) | Answer::Progress { .. } | Answer::Note { .. } | Answer::Output { .. })
     }
 }
 

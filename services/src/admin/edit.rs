@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-/// The limit of the state's file system: one region.
+/// The limit of the state's file system until it gets a store: one region.
 const STATE_BYTES: u64 = 64 << 20;
 /// The pause between two attempts to take the catalog's lock.
 const RETRY: Duration = Duration::from_millis(100);
@@ -51,13 +51,16 @@ pub(super) struct Located {
 
 fn refuse(file: Option<&str>, name: &Name, entry: Option<&Entry>, mistake: &Mistake) -> Failure {
     let place = file.zip(entry.and_then(|entry| entry.line(mistake.key))).map(|(file, line)| format!("{file}, line {line}: "));
-    Failure::new(format!("{}service {name}: {}; nothing was changed", place.unwrap_or_default(), mistake.text))
+    let kind = entry.map(|entry| entry.spec.kind()).unwrap_or_default();
+    Failure::new(format!("{}{kind} {name}: {}; nothing was changed", place.unwrap_or_default(), mistake.text))
 }
 
 impl Located {
     pub(super) fn put_into(&self, catalog: &mut Catalog) -> Outcome<()> {
-        self.entries.iter().for_each(|(entry, home)| catalog.set(&entry.name, entry.spec.clone(), home.clone()));
-        catalog.arrange().map_err(|(name, mistake)| {
+        let set = |(entry, home): &(Entry, Option<Home>)| {
+            catalog.set(&entry.name, &entry.spec, home.as_ref()).map_err(|mistake| (entry.name.clone(), mistake))
+        };
+        self.entries.iter().try_for_each(set).and_then(|()| catalog.arrange()).map_err(|(name, mistake)| {
             let entry = self.entries.iter().map(|(entry, _)| entry).find(|entry| entry.name == name);
             refuse(self.file.as_deref(), &name, entry, &mistake)
         })
@@ -192,6 +195,7 @@ impl Services {
     async fn edit_locked(&self, change: &Change, life: Incarnation, answers: &Answers) -> Outcome<World> {
         let mut world = World::clone(&*self.look().await?);
         let mut next = preview(&world, change)?;
+        self.admit_data(&world.catalog, &next).await?;
         let retiring = world.catalog.must_retire_for(&next);
         if !retiring.is_empty() {
             (world.catalog.edition, world.catalog.retiring) = (next.edition, retiring.clone());
@@ -200,6 +204,10 @@ impl Services {
             next.edition.0 += 1;
         }
         self.publish(&next, life).await?;
+        // The next change tries again.
+        if let Err(error) = self.sweep(&next).await {
+            super::note(answers, format!("warning: {error}")).await;
+        }
         Ok(World { catalog: next, ..world })
     }
 

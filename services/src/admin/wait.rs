@@ -30,6 +30,13 @@ impl World {
         self.holders.iter().filter(move |(_, (holder, _))| *holder == node).map(|(seat, _)| seat)
     }
 
+    /// Says where a service runs. The first part speaks for all.
+    fn whereabouts(&self, service: &Service) -> Option<String> {
+        let holders = self.catalog.parts(&service.name).filter_map(|part| self.holder(&part.seat));
+        let nodes = Vec::from_iter(BTreeSet::from_iter(holders).into_iter().map(|node| node_name(&self.config, node)));
+        (service.name.index() == 0).then(|| format!("{} runs on {}", service.name, nodes.join(", ")))
+    }
+
     /// Whether a service is ready, and will stay where it is.
     fn has_arrived(&self, service: &Service) -> bool {
         let seat = &service.seat;
@@ -88,11 +95,7 @@ impl Services {
             let services = names.iter().map(|name| find(&world.catalog, name)).collect::<Outcome<Vec<_>>>()?;
             let awaited: Vec<&Service> = services.iter().copied().filter(|service| !world.has_arrived(service)).collect();
             let Some(&first) = awaited.first() else {
-                let place = |service: &Service| {
-                    world.holder(&service.seat).map(|node| node_name(&world.config, node)).unwrap_or_default()
-                };
-                return Ok(Vec::from_iter(services.iter().map(|service| format!("{} runs on {}", service.name, place(service))))
-                    .join("\n"));
+                return Ok(Vec::from_iter(services.iter().filter_map(|service| world.whereabouts(service))).join("\n"));
             };
             let all = &world.catalog.services;
             let ready = all.iter().filter(|service| world.has_arrived(service)).count();
@@ -123,7 +126,11 @@ impl Services {
         if cause.is_stopped {
             return Failure::new(format!("{waits}service {name} is stopped; run 'pulsar ha start {name}'"));
         }
-        let mut lines = vec![format!("{waits}service {name} {}", status.reason)];
+        let mut lines = vec![format!("{waits}{} {}", cause.title(), status.reason)];
+        if cause.is_resident() {
+            let (command, name) = (cause.spec.kind().command(), name.whole());
+            return Failure::new(format!("{}\nthe cluster keeps trying; '{command} remove {name}' ends that", lines[0]));
+        }
         if let Some(node) = world.records.get(&cause.seat).and_then(|record| record.node()).filter(|_| status.starts > 0) {
             let mut last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().lines;
             // The lines before the last start that has said anything may stem from another description.

@@ -2,25 +2,29 @@
 //!
 //! - `process` is the keeper's main loop, and `program` runs one service in it.
 //! - `cgroup`, `unit` and `addresses` are its means, and `launch` is the last step before a program.
+//! - [`Listeners`] accepts the clients of stores, and `scripts` is the process for their Lua.
 //! - [`Keepers`] finds and removes what a keeper has left, also without a daemon.
 
 mod addresses;
 mod announce;
 mod cgroup;
 mod launch;
+mod listeners;
 mod log;
 mod process;
 mod program;
+mod scripts;
 mod survey;
 mod traces;
 mod unit;
 mod wire;
 
+pub use listeners::{Listeners, Paused};
 pub use traces::Keepers;
 
 use crate::messages::Directive;
 use crate::spec::Spec;
-use crate::{Excerpt, Link, Machine, Means, Name, Part, Survey};
+use crate::{Door, Excerpt, Link, Machine, Means, Name, Part, Services, Survey};
 use cluster::{BoxFuture, Cluster};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -45,12 +49,13 @@ const START_TIME_MAX: Duration = Duration::from_secs(20);
 /// The pause between two attempts to reach it.
 const POLL: Duration = Duration::from_millis(10);
 
-/// Runs a keeper or a launcher, if the first argument of this process names one. systemd cannot give a program another name.
+/// Runs a keeper or another helper, if the first argument of this process names one. systemd cannot give a program another name.
 #[must_use]
 pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
     let ended = match args {
         [_, role, setup] if role == KEEPER => process::main(setup),
         [_, role] if role == launch::NAME => launch::main(),
+        [_, role] if role == scripts::NAME => scripts::main(),
         _ => return None,
     };
     Some(ended.inspect_err(|error| eprintln!("pulsar: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
@@ -95,13 +100,15 @@ pub struct Linux {
     mounts: ListMounts,
     /// All means except the mounts.
     means: Mutex<Means>,
+    /// Its listeners.
+    pub listeners: Listeners,
 }
 
 impl Linux {
     /// A machine that allows no user yet.
     #[must_use]
     pub fn new(site: Site, cluster: Arc<dyn Cluster>, mounts: ListMounts) -> Linux {
-        Linux { site, cluster, mounts, means: Mutex::default() }
+        Linux { site, cluster, mounts, means: Mutex::default(), listeners: Listeners::new() }
     }
 
     /// Sets the users as whom this machine runs programs.
@@ -160,6 +167,14 @@ impl Machine for Linux {
     fn survey(&self, specs: Vec<Spec>) -> BoxFuture<'_, Survey> {
         let keepers = self.site.keepers.clone();
         Box::pin(async move { spawn_blocking(move || survey::survey(&specs, || keepers.units())).await.unwrap_or_default() })
+    }
+
+    fn listen(&self, doors: &[Door], services: &Arc<Services>) -> Vec<Option<String>> {
+        self.listeners.listen(doors, services)
+    }
+
+    fn interpreter(&self) -> Box<dyn kv::script::Interpreter> {
+        Box::new(scripts::Process::default())
     }
 
     fn leftovers(&self) -> Vec<Name> {

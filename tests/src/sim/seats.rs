@@ -28,21 +28,29 @@ const FILES: [&str; 3] = [
 ];
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The time for all services to run again. After many failures, the attempts are a minute apart.
-const RETURN_MAX: Duration = Duration::from_secs(90);
+pub(super) const RETURN_MAX: Duration = Duration::from_secs(90);
 /// The same after a single failure of a calm cluster.
-const FAIL_OVER_MAX: Duration = Duration::from_secs(15);
+pub(super) const FAIL_OVER_MAX: Duration = Duration::from_secs(15);
 /// How long a daemon tries to hand over.
 const RESTART_MAX: Duration = Duration::from_secs(10);
 
-struct Run<'a> {
-    world: &'a mut World,
-    floor: Arc<Mutex<Floor>>,
-    services: Vec<Option<Arc<Services>>>,
+/// Starts the clients of a daemon.
+type OnAttach = Box<dyn FnMut(&Arc<node::Node>, &Arc<Services>)>;
+
+pub(super) struct Run<'a> {
+    pub world: &'a mut World,
+    pub floor: Arc<Mutex<Floor>>,
+    pub services: Vec<Option<Arc<Services>>>,
+    pub on_attach: OnAttach,
+}
+
+pub(super) fn apply_all(file: &str) -> Order {
+    let entries = services::language::read(file.as_bytes()).expect("the file is valid");
+    Order::Apply { file: "file".into(), entries, dry_run: false, prune: true, deletes: Vec::new() }
 }
 
 fn apply(file: &str) -> Order {
-    let entries = services::language::read(format!("[service]\n{file}").as_bytes()).expect("the file is valid");
-    Order::Apply { file: "file".into(), entries, dry_run: false, prune: true }
+    apply_all(&format!("[service]\n{file}"))
 }
 
 async fn carry_out(services: Arc<Services>, order: Order) -> Result<(), String> {
@@ -55,29 +63,48 @@ async fn carry_out(services: Arc<Services>, order: Order) -> Result<(), String> 
 /// # Errors
 /// If a rule is broken.
 pub async fn run(world: &mut World, steps: usize, has_faults: bool) -> Result<(), String> {
-    let rng = world.rng.fork();
-    let floor = Floor::new((0..world.len()).map(|node| world.clock(node).clone()), rng, world.planted);
-    let mut run = Run { services: vec![None; world.len()], world, floor };
+    let mut run = Run::new(world);
     let result = run.all(steps, has_faults).await;
     let violation = run.floor.lock().violation.take();
     violation.map_or(result, Err).map_err(|what| format!("{what}\n{}", run.world.dump()))
 }
 
-impl Run<'_> {
-    async fn all(&mut self, steps: usize, has_faults: bool) -> Result<(), String> {
+impl<'a> Run<'a> {
+    pub(super) fn new(world: &'a mut World) -> Run<'a> {
+        let rng = world.rng.fork();
+        let floor = Floor::new((0..world.len()).map(|node| world.clock(node).clone()), rng, world.planted);
+        Run { services: vec![None; world.len()], world, floor, on_attach: Box::new(|_, _| {}) }
+    }
+
+    pub(super) fn attach_all(&mut self) {
         (0..self.world.len()).for_each(|node| self.attach(node, false));
-        self.order(0, apply(FILES[0])).await?;
+    }
+
+    /// Takes turns between faults and the commands of `administer`.
+    pub(super) async fn disturb(
+        &mut self,
+        steps: usize,
+        has_faults: bool,
+        administer: fn(&mut Self, usize),
+    ) -> Result<(), String> {
         for _ in 0..steps {
             let node = self.world.rng.below(self.world.len() as u64) as usize;
             if has_faults && self.world.rng.percent(70) {
                 self.fault(node).await?
             } else {
-                self.administer(node)
+                administer(self, node)
             }
             let longest = if self.world.rng.percent(50) { 300 } else { 3000 };
             sleep(Duration::from_millis(self.world.rng.below(longest))).await;
             self.floor.lock().violation.clone().map_or(Ok(()), Err)?;
         }
+        Ok(())
+    }
+
+    async fn all(&mut self, steps: usize, has_faults: bool) -> Result<(), String> {
+        self.attach_all();
+        self.order(0, apply(FILES[0])).await?;
+        self.disturb(steps, has_faults, Run::administer).await?;
         self.calm_down().await?;
         let starts = self.floor.lock().starts;
         for node in 0..self.world.len() {
@@ -102,6 +129,7 @@ impl Run<'_> {
         }
         let services = Services::new(running.clone(), Arc::new(SimMachine { floor: self.floor.clone(), node }), timing);
         self.services[node] = Some(services.clone());
+        (self.on_attach)(&running, &services);
         running.spawn(async move { services.resume(has_locks).await });
     }
 
@@ -111,13 +139,12 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn order(&self, node: usize, order: Order) -> Result<(), String> {
+    pub(super) async fn order(&self, node: usize, order: Order) -> Result<(), String> {
         carry_out(self.services[node].clone().ok_or("the node is down")?, order.clone())
             .await
             .map_err(|why| format!("{order:?}: {why}"))
     }
 
-    /// Gives a command, and does not wait for it.
     fn administer(&mut self, node: usize) {
         let rng = &mut self.world.rng;
         let name = NAMES[rng.below(3) as usize].parse().expect("the name is valid");
@@ -131,6 +158,17 @@ impl Run<'_> {
             6 => Order::Remove(name),
             _ => Order::Standby { node: other, cancel: rng.percent(60) },
         };
+        self.begin(node, order);
+    }
+
+    pub(super) fn toggle_standby(&mut self, node: usize) {
+        let other = format!("n{}", 1 + self.world.rng.below(self.services.len() as u64));
+        let cancel = self.world.rng.percent(60);
+        self.begin(node, Order::Standby { node: other, cancel });
+    }
+
+    /// Gives a command, and does not wait for it.
+    pub(super) fn begin(&mut self, node: usize, order: Order) {
         if let Some((running, services)) = self.world.node(node).zip(self.services[node].clone()) {
             self.world.cover("service command");
             running.spawn(async move { drop(carry_out(services, order).await) });
@@ -208,8 +246,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Ends all faults, and asks for all services.
-    async fn calm_down(&mut self) -> Result<(), String> {
+    /// Ends all faults.
+    pub(super) async fn heal(&mut self) -> Result<(), String> {
         self.world.heal();
         for node in 0..self.world.len() {
             self.floor.lock().allow(node, true);
@@ -225,6 +263,12 @@ impl Run<'_> {
         for node in 1..=self.world.len() {
             self.order(0, Order::Standby { node: format!("n{node}"), cancel: true }).await?;
         }
+        Ok(())
+    }
+
+    /// Ends all faults, and asks for all services.
+    async fn calm_down(&mut self) -> Result<(), String> {
+        self.heal().await?;
         // These fail while a service that they need is stopped, or pauses after its failures.
         let file = FILES[self.world.rng.below(3) as usize];
         let _ = self.order(0, apply(file)).await;
@@ -242,6 +286,11 @@ impl Run<'_> {
         if self.world.len() < 3 {
             return Ok(());
         }
+        self.lose(node);
+        self.until_all_run(FAIL_OVER_MAX, Some(node)).await
+    }
+
+    pub(super) fn lose(&mut self, node: usize) {
         match self.world.rng.below(3) {
             0 => self.world.isolate(node),
             1 => self.world.kill(node),
@@ -250,7 +299,6 @@ impl Run<'_> {
                 self.floor.lock().power_off(node);
             }
         }
-        self.until_all_run(FAIL_OVER_MAX, Some(node)).await
     }
 
     /// Waits until each service runs once, and all nodes except the lost one say where.

@@ -43,6 +43,7 @@ mod services;
 mod sharing;
 mod space;
 mod stalls;
+mod stores;
 mod support;
 mod sync_command;
 mod upgrades;

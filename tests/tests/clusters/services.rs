@@ -37,7 +37,7 @@ while True:
     os.fchmod(directory, 0o755); time.sleep(0.01)
 ";
 
-fn with_network() -> RealCluster {
+pub(crate) fn with_network() -> RealCluster {
     RealCluster::up(&Options { netns: true, ..Options::default() })
 }
 
@@ -46,7 +46,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 #[track_caller]
-fn on(cluster: &RealCluster, node: usize, line: &str) -> String {
+pub(crate) fn on(cluster: &RealCluster, node: usize, line: &str) -> String {
     pulsar(cluster, node, &words(line))
 }
 
@@ -62,7 +62,7 @@ fn service(cluster: &RealCluster, node: usize, name: &str) -> Value {
 }
 
 #[track_caller]
-fn soon(what: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) fn soon(what: &str, mut holds: impl FnMut() -> bool) {
     let end = clock() + SOON;
     while !holds() {
         assert!(clock() < end, "never: {what}");
@@ -83,14 +83,14 @@ fn owner_after(cluster: &RealCluster, node: usize, name: &str, term: u64) -> (us
     found.get().expect("it runs")
 }
 
-fn codes(cluster: &RealCluster, node: usize) -> Vec<String> {
+pub(crate) fn codes(cluster: &RealCluster, node: usize) -> Vec<String> {
     let problems = cluster.status(node).expect("a status")["problems"].as_array().cloned().unwrap_or_default();
     problems.iter().filter_map(|problem| Some(problem["code"].as_str()?.to_owned())).collect()
 }
 
 /// Runs a line for the shell in a node's network.
 #[track_caller]
-fn inside(cluster: &RealCluster, node: usize, line: &str) -> String {
+pub(crate) fn inside(cluster: &RealCluster, node: usize, line: &str) -> String {
     fs::write(cluster.dir().join(format!("state/line-{node}")), line).expect("a file");
     sh(cluster.dir(), &format!("'{}' dev --dir . exec {node} -- sh -eu state/line-{node}", cluster.program().display()))
 }

@@ -2,6 +2,8 @@
 
 use super::Place;
 use super::cluster::{CHANGE, unexpected};
+use super::kv::read_password;
+use super::leave::confirm_deletion;
 use crate::show::progress::Bar;
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
@@ -12,7 +14,7 @@ use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::status::{SCHEMA_VERSION, ServiceStatus};
 use services::admin::Order;
-use services::spec::{self, Address, Spec};
+use services::spec::{self, Address, Kind, Spec};
 use services::{Name, language};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -122,9 +124,12 @@ pub(super) struct ApplyArgs {
     /// Only print the plan
     #[arg(long)]
     dry_run: bool,
-    /// Also remove the services that the file omits. Their files stay
+    /// Also remove the services that the file omits. Their files stay, but a store loses its keys
     #[arg(long)]
     prune: bool,
+    /// Do not ask before that deletes data
+    #[arg(short, long, requires = "prune")]
+    yes: bool,
     /// Print the present services as such a file
     #[arg(long, conflicts_with_all = ["file", "dry_run", "prune"])]
     print: bool,
@@ -150,8 +155,8 @@ impl AddArgs {
     fn order(self) -> Outcome<Order> {
         let AddArgs { name, ip, dir, check, with, after, on, user, env, start_time, stop_time, unit, command } = self;
         let (dir, on) = (dir.as_deref().map(resolve).transpose()?, on.iter().map(|selector| selector.trim().into()).collect());
-        let spec =
-            Spec { command, unit, ip, dir, check, with, after, on, user, env: env.into_iter().collect(), start_time, stop_time };
+        let env = env.into_iter().collect();
+        let spec = Spec { command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time, ..Spec::default() };
         let spec = spec.complete().map_err(|mistake| Failure::new(format!("service {name}: {}", mistake.text)))?;
         warn_of_container(&name, &spec);
         Ok(Order::Add(name, spec.into()))
@@ -186,7 +191,7 @@ fn resolve(dir: &Path) -> Outcome<String> {
 pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
     let order = match command {
         HaCommand::Add(args) => args.order()?,
-        HaCommand::Status { name, json } => return status(place, name, json),
+        HaCommand::Status { name, json } => return status(place, Kind::Service, name, json, show),
         HaCommand::Logs { name, lines, follow, node } => Order::Logs { name, node, lines, follow },
         HaCommand::Move { name, node } => Order::Move(name, node),
         HaCommand::Stop(Named { name }) => Order::Stop(name),
@@ -198,12 +203,17 @@ pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
 }
 
 fn ask(place: &Place, order: Order) -> Outcome<Answer> {
+    ask_with(place, order, drop)
+}
+
+/// Shows notes and progress, and passes the other interim answers on.
+pub(super) fn ask_with(place: &Place, order: Order, mut other: impl FnMut(Answer)) -> Outcome<Answer> {
     let (client, bar) = (place.client()?, Bar::default());
     client.call(Request::Ping, QUICK)?;
     let answer = client.call_with(Request::Services(order), None, SILENCE_MAX, |answer| match answer {
         Answer::Note { text } => say!("{text}"),
         Answer::Progress { text, done, total } if total > 0 => bar.show(&text, done, total),
-        _ => {}
+        answer => other(answer),
     });
     bar.clear();
     answer.map_err(|failure| match failure.message.contains("unknown variant `services`") {
@@ -221,43 +231,67 @@ pub(super) fn carry_out(place: &Place, order: Order) -> Outcome<u8> {
     Ok(0)
 }
 
-fn status(place: &Place, name: Option<Name>, as_json: bool) -> Outcome<u8> {
-    let is_one = name.is_some();
-    // Ordinary users may ask only for the whole status.
-    let answer = if nix::unistd::geteuid().is_root() {
-        ask(place, Order::Status(name.clone()))
-    } else {
-        place.client()?.call(Request::Status, CHANGE)
-    };
-    let items = match answer? {
-        Answer::Services { items } => items,
-        Answer::Status(status) if !status.current => return Err(Failure::new("this node has no majority; ask another one")),
-        Answer::Status(mut status) => {
-            status.services.retain(|item| name.as_ref().is_none_or(|name| name.as_str() == item.name));
-            if let Some(name) = name.filter(|_| status.services.is_empty()) {
-                return Err(Failure::new(format!("there is no service {name}")));
-            }
-            status.services
+/// The status of one service of this kind, or of all.
+pub(super) fn items(place: &Place, kind: Kind, name: Option<&Name>) -> Outcome<Vec<ServiceStatus>> {
+    let mut items = all_items(place)?;
+    let named = name.map(|name| (name, items.iter().find(|item| item.name == name.as_str()).map(|item| item.kind)));
+    items.retain(|item| item.kind == kind);
+    match named {
+        Some((name, Some(own))) if own != kind => Err(Failure::new(format!("{name} is a {own}; see '{} status'", own.command()))),
+        Some((name, None)) => {
+            let names = Vec::from_iter(items.iter().map(|item| &*item.name));
+            let known = if names.is_empty() {
+                format!("'{} add' makes one", kind.command())
+            } else {
+                format!("the {kind}s are: {}", names.join(", "))
+            };
+            Err(Failure::new(format!("there is no {kind} {name}; {known}")))
         }
-        other => return Err(unexpected(&other)),
-    };
+        _ => Ok(items.into_iter().filter(|item| name.is_none_or(|name| name.as_str() == item.name)).collect()),
+    }
+}
+
+fn all_items(place: &Place) -> Outcome<Vec<ServiceStatus>> {
+    // Ordinary users may ask only for the whole status.
+    let is_root = nix::unistd::geteuid().is_root();
+    match if is_root { ask(place, Order::Status(None)) } else { place.client()?.call(Request::Status, CHANGE) }? {
+        Answer::Services { items } => Ok(items),
+        Answer::Status(status) if !status.current => Err(Failure::new("this node has no majority; ask another one")),
+        Answer::Status(status) => Ok(status.services),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// `show` prints the table. Its flag says whether the user has named one service.
+pub(super) fn status(
+    place: &Place,
+    kind: Kind,
+    name: Option<Name>,
+    as_json: bool,
+    show: fn(&[ServiceStatus], bool),
+) -> Outcome<u8> {
+    let items = items(place, kind, name.as_ref())?;
     if as_json {
         return json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "items": items })).map(|()| 0);
     }
     if items.is_empty() {
-        say!("no services; 'pulsar ha add' makes one");
+        say!("no {kind}s; '{} add' makes one", kind.command());
         return Ok(0);
     }
+    show(&items, name.is_some());
+    for why in items.iter().filter(|_| name.is_some()).flat_map(|item| &item.ineligible) {
+        say!("not eligible: {why}");
+    }
+    Ok(0)
+}
+
+fn show(items: &[ServiceStatus], _: bool) {
     let row = |item: &ServiceStatus| {
         let ServiceStatus { name, state, node, term, seat, addresses, reason, .. } = item.clone();
         vec![name, state.to_string(), node.unwrap_or_else(|| "-".into()), term.to_string(), seat, addresses.join(","), reason]
     };
     let heads = ["NAME", "STATE", "NODE", "TERM", "GROUP", "ADDRESSES", "REASON"].map(String::from).into();
     table(&Vec::from_iter([heads].into_iter().chain(items.iter().map(row))));
-    for why in items.iter().filter(|_| is_one).flat_map(|item| &item.ineligible) {
-        say!("not eligible: {why}");
-    }
-    Ok(0)
 }
 
 pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
@@ -268,10 +302,20 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
     let source: Box<dyn Read> =
         if is_input { Box::new(std::io::stdin()) } else { Box::new(std::fs::File::open(path).context(what)?) };
     source.take(language::BYTES_MAX as u64 + 1).read_to_end(&mut bytes).context(what)?;
-    let entries =
-        language::read(&bytes).map_err(|(line, why)| Failure::new(format!("{file}, line {line}: {why}; nothing was changed")))?;
+    let beside = |name: &str| read_password(&path.parent().unwrap_or(Path::new("")).join(name));
+    let entries = language::read_with(&bytes, &beside)
+        .map_err(|(line, why)| Failure::new(format!("{file}, line {line}: {why}; nothing was changed")))?;
     entries.iter().for_each(|entry| warn_of_container(&entry.name, &entry.spec));
-    carry_out(place, Order::Apply { file, entries, dry_run: args.dry_run, prune: args.prune })
+    let mut deletes = Vec::new();
+    for item in if args.prune && !args.dry_run { all_items(place)? } else { Vec::new() } {
+        if item.kind != Kind::Service && entries.iter().all(|entry| entry.name.as_str() != item.name) {
+            if !args.yes {
+                confirm_deletion(&item.kind.to_string(), &item.name)?;
+            }
+            deletes.extend(item.name.parse::<Name>());
+        }
+    }
+    carry_out(place, Order::Apply { file, entries, dry_run: args.dry_run, prune: args.prune, deletes })
 }
 
 pub(super) fn allow(place: &Place, args: &AllowArgs) -> Outcome<u8> {

@@ -12,7 +12,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Run this node", &["start", "restart", "stop", "sync"]),
     ("Watch", &["status", "explain", "events", "top", "locks", "losses"]),
     ("Change the cluster", &["node", "disk", "fs", "balance"]),
-    ("Run services", &["allow", "ha", "apply"]),
+    ("Run services", &["allow", "ha", "kv", "apply"]),
     ("Check and repair", &["scrub", "fsck", "gc"]),
     ("Get out of trouble", &["doctor", "recover", "salvage", "debug"]),
 ];
@@ -82,6 +82,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("ha status", "all services, with their nodes"),
     ("ha logs db --follow", "print its output as it comes"),
     ("ha move db n2", "stop it, and start it on n2"),
+    ("kv add cache --listen 6379", "a store that redis-cli reaches on every node"),
+    ("kv export cache", "print commands that restore it through 'redis-cli --pipe'"),
     ("apply services.toml --dry-run", "print the plan"),
     ("apply --print", "print the present services as a file"),
     ("scrub start", "check all copies now"),

@@ -84,8 +84,8 @@ pub(super) fn adopt(place: &Place, path: &Path, dry_run: bool) -> Outcome<u8> {
 }
 
 pub(super) fn filesystem(place: &Place, name: String, yes: bool, dry_run: bool) -> Outcome<u8> {
-    if !yes && !dry_run && !is_confirmed(&name)? {
-        return Err(Failure::new("the names differ, so nothing was deleted"));
+    if !yes && !dry_run {
+        confirm_deletion("file system", &name)?;
     }
     watch(place, Request::FsDelete { fs: name, dry_run })
 }
@@ -113,13 +113,12 @@ pub(super) fn grow(place: &Place, name: String, size: Option<Size>, dry_run: boo
 }
 
 /// Asks the user to type the name again.
-fn is_confirmed(name: &str) -> Outcome<bool> {
+pub(super) fn confirm_deletion(kind: &str, name: &str) -> Outcome<()> {
     if !std::io::stdin().is_terminal() {
-        return Err(
-            Failure::new(format!("this deletes file system {name} with all its data: add --yes to confirm")).code(EXIT_USAGE)
-        );
+        return Err(Failure::new(format!("this deletes {kind} {name} with all its data: add --yes to confirm")).code(EXIT_USAGE));
     }
-    Ok(ask(&format!("This deletes file system {name} with all its data, on all nodes. Type its name to confirm:"))? == name)
+    let typed = ask(&format!("This deletes {kind} {name} with all its data, on all nodes. Type its name to confirm:"))?;
+    if typed == name { Ok(()) } else { Err(Failure::new("the names differ, so nothing was deleted")) }
 }
 
 fn ask(question: &str) -> Outcome<String> {

@@ -10,6 +10,7 @@ mod fsck;
 mod ha;
 mod help;
 mod install;
+mod kv;
 mod leave;
 mod locks;
 mod losses;
@@ -171,6 +172,9 @@ enum Command {
     /// Run programs, units and addresses that move to another node when theirs fails
     #[command(subcommand)]
     Ha(ha::HaCommand),
+    /// Keep hash tables that speak the Redis protocol on every node, and lose no write
+    #[command(subcommand)]
+    Kv(kv::KvCommand),
     /// Make the services equal to those in a file
     Apply(ha::ApplyArgs),
     /// Create a file system (same as mkfs.pulsarfs)
@@ -546,6 +550,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Mkfs(args) | Command::Fs(FsCommand::Create(args)) => mkfs::run(place, &args),
         Command::Allow(args) => ha::allow(place, &args),
         Command::Ha(command) => ha::run(place, command),
+        Command::Kv(command) => kv::run(place, command),
         Command::Apply(args) => ha::apply(place, &args),
         Command::Mount(args) => mount::run(place, &args),
         Command::Fsck(args) => tasks::fsck(place, &args),

@@ -93,6 +93,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             ServiceState::Waiting | ServiceState::Failing | ServiceState::Stuck => Level::Bad,
         };
         let state = [colour(level, &s.state.to_string())].into_iter().chain(s.addresses.iter().cloned());
+        let state = state.chain(s.listen.iter().map(|address| format!("a {} at {address}", s.kind)));
         lines.push(format!("  {:<12} {:<22} {}", s.name, s.node.as_deref().unwrap_or("-"), Vec::from_iter(state).join(", ")));
     }
     if !status.disks.is_empty() {

@@ -1,6 +1,6 @@
 //! Bulk data over TCP with TLS, which takes far less processor time for each byte than QUIC.
 //!
-//! The mirror's messages take this path. Their session still belongs to a QUIC connection to the same peer, and ends with it. So
+//! The mirror's messages and the calls to seats take this path. Their session still belongs to a QUIC connection to the same peer, and ends with it. So
 //! silence, a removal and a new incarnation of the peer are detected in one place. If no TCP connection can be made, or data on
 //! it does not arrive, the messages travel on the QUIC connection.
 //!

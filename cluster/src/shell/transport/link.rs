@@ -179,6 +179,10 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, channel: Channel, li
     }
 }
 
+fn is_bulk(channel: Channel) -> bool {
+    matches!(channel, Channel::Mirror | Channel::Call)
+}
+
 /// The stream of a session.
 enum Stream {
     Quic(quinn::SendStream),
@@ -194,7 +198,7 @@ impl Stream {
         tcp: bool,
     ) -> io::Result<Stream> {
         if tcp
-            && channel == Channel::Mirror
+            && is_bulk(channel)
             && let Some(shared) = shared.upgrade()
         {
             match Bulk::connect(&shared, node, connection.remote_address()).await {
@@ -204,7 +208,7 @@ impl Stream {
         }
         let stream = connection.open_uni().await?;
         // Small ordered messages go before bulk data.
-        let _ = stream.set_priority(i32::from(channel != Channel::Mirror));
+        let _ = stream.set_priority(i32::from(!is_bulk(channel)));
         Ok(Stream::Quic(stream))
     }
 

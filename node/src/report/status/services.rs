@@ -27,7 +27,54 @@ impl fmt::Display for ServiceState {
     }
 }
 
-/// One service.
+/// The kinds of things that run on seats.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ServiceKind {
+    /// A service of `pulsar ha`.
+    #[default]
+    Service,
+    /// A store of `pulsar kv`.
+    Store,
+}
+
+impl ServiceKind {
+    /// The command for this kind.
+    #[must_use]
+    pub fn command(self) -> &'static str {
+        match self {
+            ServiceKind::Service => "pulsar ha",
+            ServiceKind::Store => "pulsar kv",
+        }
+    }
+}
+
+impl fmt::Display for ServiceKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// One partition of a store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionStatus {
+    /// Its seat.
+    pub seat: String,
+    /// Its state.
+    pub state: ServiceState,
+    /// Its owner.
+    pub node: Option<String>,
+    /// The number of owners that it has had.
+    pub term: u64,
+    /// The number of its keys, some seconds ago.
+    pub keys: u64,
+    /// Their memory.
+    pub bytes: u64,
+    /// The memory at which it refuses to grow.
+    pub max_bytes: u64,
+}
+
+/// One service or store. A store has the node of its first partition, and the state of its worst one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStatus {
     /// Its name.
@@ -48,4 +95,13 @@ pub struct ServiceStatus {
     pub starts: u64,
     /// One sentence for each node that could not take it.
     pub ineligible: Vec<String>,
+    /// Its kind.
+    #[serde(default)]
+    pub kind: ServiceKind,
+    /// The address on which the nodes listen for its clients.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listen: Option<String>,
+    /// The partitions of a store.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub partitions: Vec<PartitionStatus>,
 }

@@ -1,0 +1,269 @@
+//! Carries out the requests for one partition.
+//!
+//! Invariants:
+//! - The table changes only by effects, and [`Partition::take_effects`] returns each of them. A reply may leave when all effects
+//!   up to its request are durable.
+//! - A key's end is an effect too. So no later owner, whose clock continues from the log, shows the key again.
+//! - All commands of a request see one moment.
+
+use crate::commands::{Access, Body, Call, Spec};
+use crate::reply::{CROSS_SLOT, Outcome, Reply};
+use crate::script::Interpreter;
+use crate::table::{Effect, Key, Millis, Snapshot, Table, Value, Version};
+use crate::{Share, script};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// A pipeline stops after replies of this size. Its session sends the rest again.
+const PIPELINE_BYTES: usize = 1 << 20;
+/// The size limit of the replies to one request, and of all that one script writes.
+pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
+/// One step of the clock ends about this many keys.
+const EXPIRY_STEP: usize = 1000;
+/// How often the log gets the time while keys can expire.
+const TIME_EVERY: Duration = Duration::from_secs(5);
+
+/// A client's command, with its database.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Command {
+    pub(crate) db: u8,
+    pub(crate) words: Vec<Bytes>,
+}
+
+/// What a session wants from a partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Work {
+    /// Run at least the first of these commands, and reply to each one that has run.
+    Pipeline(Vec<Command>),
+    /// Run all these commands, unless one of these keys has changed after its version. Reply as to `EXEC`.
+    Transaction(Vec<Command>, Vec<(Key, Version)>),
+    /// Reply with the version.
+    Version,
+    /// Reply with nothing, when one of these lists has an item, or after this time.
+    Await(Vec<Key>, Duration),
+}
+
+/// Work, with the time on the client's node in milliseconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// The work.
+    pub work: Work,
+    pub(crate) wall: i64,
+}
+
+impl Request {
+    /// Whether a repetition could do harm.
+    #[must_use]
+    pub fn may_change(&self) -> bool {
+        let (Work::Pipeline(commands) | Work::Transaction(commands, _)) = &self.work else { return false };
+        let specs = commands.iter().filter_map(|command| Spec::of(&command.words).ok());
+        specs.into_iter().any(|spec| spec.access > Access::Reads || matches!(spec.body, Body::Script))
+    }
+}
+
+/// The space that the log has on the disks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Room {
+    /// Nothing can change, and the clock stands still.
+    None,
+    /// It suffices for removals.
+    Little,
+    /// It suffices for everything.
+    #[default]
+    Plenty,
+}
+
+/// One partition on its owner.
+pub struct Partition {
+    table: Table,
+    share: Share,
+    /// The table's own time lags behind this until the next effect.
+    now: Millis,
+    effects: Vec<Effect>,
+    /// The memory at which the partition refuses to grow.
+    pub bytes_max: u64,
+    /// The space of its log.
+    pub room: Room,
+}
+
+impl Partition {
+    /// An empty partition without a limit.
+    #[must_use]
+    pub fn new(share: Share) -> Partition {
+        Partition { table: Table::default(), share, now: Millis(0), effects: Vec::new(), bytes_max: u64::MAX, room: Room::Plenty }
+    }
+
+    /// Applies an effect from the log.
+    pub fn replay(&mut self, effect: Effect) {
+        self.table.apply(effect);
+        self.now = self.table.now();
+    }
+
+    /// The effects since the last call.
+    pub fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// The state after all effects so far.
+    #[must_use]
+    pub fn snapshot(&self) -> Snapshot {
+        self.table.snapshot()
+    }
+
+    /// The partition's time.
+    #[must_use]
+    pub fn now(&self) -> Millis {
+        self.now
+    }
+
+    /// The memory of all keys, as an estimate.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.table.bytes() as u64
+    }
+
+    /// The number of keys in all databases.
+    #[must_use]
+    pub fn keys(&self) -> u64 {
+        self.table.counts().iter().sum::<usize>() as u64
+    }
+
+    /// The number of clients that a key could serve after [`Work::Await`].
+    #[must_use]
+    pub fn items(&self, key: &Key) -> usize {
+        self.table.get(key).map_or(0, |entry| if let Value::List(items) = &entry.value { items.len() } else { 0 })
+    }
+
+    /// Moves the clock towards `now`. Returns false if many keys have ended, so that it needs another call.
+    pub fn advance(&mut self, now: Millis) -> bool {
+        if self.room == Room::None {
+            return true;
+        }
+        let last = self.table.deadlines().take_while(|deadline| *deadline < now).nth(EXPIRY_STEP);
+        self.now = last.map_or(now, |last| Millis(last.0 + 1)).max(self.now);
+        let is_old = Duration::from_millis(self.now.0 - self.table.now().0) >= TIME_EVERY;
+        let first = self.table.deadlines().next();
+        if first.is_some_and(|first| first < self.now || is_old) {
+            self.log(Effect::Time(self.now));
+        }
+        last.is_none()
+    }
+
+    pub(crate) fn table(&self) -> &Table {
+        &self.table
+    }
+
+    pub(crate) fn share(&self) -> Share {
+        self.share
+    }
+
+    pub(crate) fn apply(&mut self, effect: Effect) {
+        if self.table.now() != self.now {
+            self.log(Effect::Time(self.now));
+        }
+        self.log(effect);
+    }
+
+    fn log(&mut self, effect: Effect) {
+        self.effects.push(effect.clone());
+        self.table.apply(effect);
+    }
+
+    /// The most that commands may do now.
+    pub(crate) fn allows(&self) -> Access {
+        match self.room {
+            Room::None => Access::Reads,
+            Room::Plenty if self.bytes() < self.bytes_max => Access::Grows,
+            _ => Access::Shrinks,
+        }
+    }
+
+    pub(crate) fn refusal(&self) -> Reply {
+        Reply::error(match self.room {
+            Room::Plenty => "OOM command not allowed when used memory > 'maxmemory'.",
+            _ => "OOM command not allowed while the disks of the cluster are full.",
+        })
+    }
+
+    /// Carries out a request. The caller must do the waiting of [`Work::Await`].
+    pub async fn perform(&mut self, Request { work, wall }: &Request, scripts: &mut dyn Interpreter) -> Vec<Reply> {
+        let (mut replies, mut bytes) = (Vec::new(), 0);
+        match work {
+            Work::Await(..) => {}
+            Work::Version => replies.push(Reply::count(self.table.version().0)),
+            Work::Pipeline(commands) => {
+                for command in commands {
+                    let reply = self.run(command, *wall, self.allows(), REPLY_BYTES_MAX, scripts).await;
+                    bytes += reply.size();
+                    replies.push(reply);
+                    // The requests of other clients must not wait for a row of scripts.
+                    if bytes >= PIPELINE_BYTES || scripts.is_weary() {
+                        break;
+                    }
+                }
+            }
+            Work::Transaction(_, watched) if watched.iter().any(|(key, since)| self.table.has_changed(key, *since)) => {
+                replies.push(Reply::NilArray);
+            }
+            Work::Transaction(commands, _) => {
+                let allowed = self.allows();
+                if commands.iter().any(|command| Spec::of(&command.words).is_ok_and(|spec| spec.access > allowed)) {
+                    return vec![self.refusal()];
+                }
+                for command in commands {
+                    let reply = self.run(command, *wall, allowed, REPLY_BYTES_MAX.saturating_sub(bytes), scripts).await;
+                    bytes += reply.size();
+                    replies.push(reply);
+                }
+                replies = vec![Reply::Array(replies)];
+            }
+        }
+        replies
+    }
+
+    async fn run(
+        &mut self,
+        command: &Command,
+        wall: i64,
+        allowed: Access,
+        budget: usize,
+        scripts: &mut dyn Interpreter,
+    ) -> Reply {
+        let outcome = match self.admit(command, allowed, budget) {
+            Ok(Spec { name, body: Body::Script, .. }) => {
+                let call = Call { partition: self, name, db: command.db, words: &command.words, wall };
+                Box::pin(script::run(call, allowed, scripts)).await
+            }
+            spec => spec.and_then(|spec| self.run_plain(spec, command, wall, budget)),
+        };
+        outcome.unwrap_or_else(|error| error)
+    }
+
+    /// Checks that a command may run here and now.
+    pub(crate) fn admit(&self, command: &Command, allowed: Access, budget: usize) -> Outcome<&'static Spec> {
+        let spec = Spec::of(&command.words)?;
+        if !spec.keys(&command.words).all(|key| self.share.has(key)) {
+            Err(CROSS_SLOT)
+        } else if spec.access > allowed {
+            Err(self.refusal())
+        } else if budget == 0 {
+            Err(too_large())
+        } else {
+            Ok(spec)
+        }
+    }
+
+    pub(crate) fn run_plain(&mut self, spec: &Spec, command: &Command, wall: i64, budget: usize) -> Outcome {
+        let (Body::Plain(run) | Body::Blocking(run)) = spec.body else {
+            return Err(Reply::error("ERR This Redis command is not allowed from script"));
+        };
+        let reply = run(&mut Call { partition: self, name: spec.name, db: command.db, words: &command.words, wall })?;
+        // The reply of a change may hold the only copy of what it has removed.
+        if spec.access == Access::Reads && reply.size() > budget { Err(too_large()) } else { Ok(reply) }
+    }
+}
+
+fn too_large() -> Reply {
+    Reply::error(format!("ERR the reply would exceed {} MiB; ask for it in parts", REPLY_BYTES_MAX >> 20))
+}

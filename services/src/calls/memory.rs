@@ -1,0 +1,96 @@
+//! The answers that an owner keeps, so that no call takes effect twice.
+
+use bytes::Bytes;
+use cluster::{Incarnation, NodeId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The owner remembers this many daemons of each node. Messages of earlier ones cannot be under way any more.
+const CALLERS_MAX: usize = 4;
+
+/// One process of a daemon. It keeps its name through new incarnations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Caller {
+    pub node: NodeId,
+    pub life: Incarnation,
+    /// The time of its first call, because a rescued cluster can repeat an incarnation.
+    pub began: u64,
+}
+
+/// Names a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ticket {
+    pub caller: Caller,
+    pub number: u64,
+    /// The caller waits for no answer of this seat with a lower number.
+    pub floor: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Recall {
+    New,
+    Answered(Bytes),
+    /// Nobody waits for it, and it must have no effect.
+    Outdated,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Account {
+    caller: Caller,
+    floor: u64,
+    answers: BTreeMap<u64, Bytes>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Memory(Vec<Account>);
+
+impl Memory {
+    fn account(&mut self, ticket: Ticket) -> &mut Account {
+        let at = self.0.iter().position(|account| account.caller == ticket.caller).unwrap_or_else(|| {
+            let own = Vec::from_iter((0..self.0.len()).filter(|at| self.0[*at].caller.node == ticket.caller.node));
+            if own.len() >= CALLERS_MAX {
+                self.0.remove(own[0]);
+            }
+            self.0.push(Account { caller: ticket.caller, floor: 0, answers: BTreeMap::new() });
+            self.0.len() - 1
+        });
+        let account = &mut self.0[at];
+        account.floor = account.floor.max(ticket.floor);
+        while let Some(oldest) = account.answers.first_entry().filter(|oldest| *oldest.key() < account.floor) {
+            oldest.remove();
+        }
+        account
+    }
+
+    pub(crate) fn recall(&mut self, ticket: Ticket) -> Recall {
+        let account = self.account(ticket);
+        match account.answers.get(&ticket.number) {
+            Some(answer) => Recall::Answered(answer.clone()),
+            None if ticket.number < account.floor => Recall::Outdated,
+            None => Recall::New,
+        }
+    }
+
+    pub(crate) fn remember(&mut self, ticket: Ticket, answer: Bytes) {
+        self.account(ticket).answers.insert(ticket.number, answer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_stay_while_their_caller_waits() {
+        let ticket =
+            |began, number, floor| Ticket { caller: Caller { node: NodeId(1), life: Incarnation(1), began }, number, floor };
+        let mut memory = Memory::default();
+        memory.remember(ticket(0, 5, 5), "five".into());
+        assert_eq!([ticket(0, 6, 5), ticket(1, 5, 5)].map(|ticket| memory.recall(ticket)), [Recall::New, Recall::New]);
+        assert_eq!(memory.recall(ticket(0, 5, 4)), Recall::Answered("five".into()));
+        memory.recall(ticket(0, 7, 6));
+        assert_eq!(memory.recall(ticket(0, 5, 5)), Recall::Outdated);
+        (0..100).for_each(|began| memory.remember(ticket(began, 9, 9), Bytes::new()));
+        assert_eq!(memory.0.len(), CALLERS_MAX);
+    }
+}

@@ -1,0 +1,89 @@
+//! Decides on which addresses a node listens for the clients of stores.
+
+use crate::Name;
+use crate::calls::Route;
+use crate::catalog::{Catalog, Edition, Service};
+use crate::machine::Means;
+use crate::spec::{NOBODY, ROOT};
+use crate::world::World;
+use cluster::NodeId;
+use core::net::SocketAddr;
+use node::report::status::node_name;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Only root may listen on lower ports.
+const PORT_UNPRIVILEGED: u16 = 1024;
+
+/// An address on which a node listens for clients.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Door {
+    /// The store.
+    pub name: Name,
+    /// Tells it from earlier ones of its name.
+    pub born: Edition,
+    /// The address.
+    pub address: SocketAddr,
+}
+
+impl Service {
+    pub(crate) fn door(&self) -> Option<Door> {
+        let address = self.spec.listen.filter(|_| self.name.index() == 0)?;
+        Some(Door { name: self.name.clone(), born: self.born, address })
+    }
+
+    fn is_welcome(&self, means: &Means) -> bool {
+        let is_privileged = self.spec.listen.is_some_and(|address| address.port() < PORT_UNPRIVILEGED);
+        means.allows(if is_privileged { ROOT } else { NOBODY })
+    }
+}
+
+impl Catalog {
+    pub(crate) fn behind(&self, door: &Door) -> Option<&Service> {
+        self.get(&door.name).filter(|service| service.born == door.born)
+    }
+
+    /// The doors of a node with these means.
+    pub(crate) fn doors(&self, means: &Means) -> Vec<Door> {
+        self.services.iter().filter(|service| service.is_welcome(means)).filter_map(Service::door).collect()
+    }
+}
+
+/// How far the nodes have got with a door.
+#[derive(Debug, Default)]
+pub(crate) struct Listeners {
+    /// The names of those that listen.
+    pub open: Vec<String>,
+    /// One sentence for each that cannot.
+    pub faults: Vec<String>,
+    /// Whether some have not tried yet.
+    pub are_late: bool,
+}
+
+impl World {
+    /// The seats that take calls.
+    pub(crate) fn routes(&self) -> BTreeMap<Name, Route> {
+        let route = |service: &Service| Route { born: service.born, owner: self.holders.get(&service.seat).copied() };
+        let called = self.catalog.services.iter().filter(|service| service.is_resident());
+        called.map(|service| (service.name.clone(), route(service))).collect()
+    }
+
+    pub(crate) fn listeners(&self, service: &Service) -> Listeners {
+        let (mut found, Some(door)) = (Listeners::default(), service.door()) else { return Listeners::default() };
+        let tried = |node: &NodeId| Some(&self.offers.get(node)?.means.doors.iter().find(|(own, _)| *own == door)?.1);
+        let host = |node: &NodeId| self.config.nodes.get(node)?.addr.rsplit_once(':').map(|(host, _)| host);
+        for node in self.offers.iter().filter(|(_, offer)| service.is_welcome(&offer.means)).map(|(node, _)| node) {
+            // The nodes of `pulsar dev up` share one network, so only one of them can have the port.
+            let has_neighbour = || self.offers.keys().any(|other| host(other) == host(node) && tried(other) == Some(&None));
+            match tried(node) {
+                None => found.are_late = true,
+                Some(None) => found.open.push(node_name(&self.config, *node)),
+                Some(Some(_)) if has_neighbour() => {}
+                Some(Some(why)) => {
+                    found.faults.push(format!("{} cannot listen on {}: {why}", node_name(&self.config, *node), door.address));
+                }
+            }
+        }
+        found
+    }
+}

@@ -1,0 +1,322 @@
+//! A seat's log of records, in the file system of the state. `docs/format.md` has the layout.
+//!
+//! The log alternates between two files, its *volumes*. A new volume begins with records that replace the old one, and its header
+//! is written last. The records go into space that is reserved ahead. So an append changes no inode, and a full pool shows before
+//! a record needs the space.
+//!
+//! Invariants:
+//! - At most one record is not durable. So a bad record with a later one behind it is damage, and never a torn end.
+//! - Each change asks whether the owner still has its seat.
+//! - After an error of a change, the journal must be opened anew.
+
+use crate::store::{FS_NAME, Store};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use fs::ops::data::{Allocate, Allowed, At, Payload, Terms};
+use fs::{FsError, Ino};
+use node::PulsarFs;
+use node::failure::{Context, Failure, Outcome};
+
+const MAGIC: &[u8; 8] = b"PLSRLOG1";
+/// The offset of the first record.
+const FIRST: u64 = 4096;
+/// A record's mark, its length and its checksum.
+const HEAD_BYTES: usize = 32;
+/// Records begin at multiples of this.
+const ALIGN: usize = 8;
+/// The size of one read.
+const READ_BYTES: u32 = 1 << 20;
+/// The space that the journal reserves beyond what it needs.
+const STEP_BYTES: u64 = 4 << 20;
+
+/// One of the two files, with a header or on its way to one.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Volume {
+    file: Ino,
+    generation: u64,
+    /// Keeps the data in a record from passing as a record.
+    salt: u64,
+    /// The end of the records that were durable before the header.
+    base: u64,
+    end: u64,
+    /// The size of the file.
+    reserved: u64,
+}
+
+fn checksum(parts: &[&[u8]]) -> [u8; 16] {
+    let (mut hasher, mut sum) = (blake3::Hasher::new(), [0; 16]);
+    parts.iter().for_each(|part| _ = hasher.update(part));
+    hasher.finalize_xof().fill(&mut sum);
+    sum
+}
+
+impl Volume {
+    fn header(&self) -> Vec<u8> {
+        let fields = [*MAGIC, self.generation.to_le_bytes(), self.salt.to_le_bytes(), self.base.to_le_bytes()];
+        [fields.as_flattened(), &checksum(&[fields.as_flattened()])].concat()
+    }
+
+    async fn read_header(fs: &PulsarFs, file: Ino) -> fs::Result<(Option<Volume>, u64)> {
+        let (bytes, reserved) = (fs.read(file, 0, 48).await?.contiguous(), fs.attributes(file).await?.size);
+        let field = |at: usize| bytes.get(8 * at..).and_then(|mut rest| rest.try_get_u64_le().ok()).unwrap_or(0);
+        let volume = Volume { file, generation: field(1), salt: field(2), base: field(3), end: FIRST, reserved };
+        Ok(((volume.header() == bytes).then_some(volume), reserved))
+    }
+
+    /// The first bytes of a record at this offset. They are never zero.
+    fn mark(&self, offset: u64) -> [u8; 8] {
+        ((self.salt ^ offset) | 1).to_le_bytes()
+    }
+
+    fn frame(&self, record: &[u8]) -> BytesMut {
+        let start = [self.mark(self.end), (record.len() as u64).to_le_bytes()];
+        let mut framed = BytesMut::with_capacity(HEAD_BYTES + record.len() + ALIGN);
+        [start.as_flattened(), &checksum(&[start.as_flattened(), record]), record].iter().for_each(|part| framed.put_slice(part));
+        framed.resize(framed.len().next_multiple_of(ALIGN), 0);
+        framed
+    }
+}
+
+/// Reads a journal from its start.
+pub(crate) struct Reader<'a> {
+    files: Files<'a>,
+    /// `None` if the journal has never had an owner.
+    volume: Option<Volume>,
+    /// The bytes from the volume's `end` on.
+    buffer: BytesMut,
+}
+
+/// The two files of a journal.
+#[derive(Clone, Copy)]
+pub(crate) struct Files<'a> {
+    fs: &'a PulsarFs,
+    key: &'a str,
+    both: [Ino; 2],
+}
+
+impl<'a> Files<'a> {
+    pub(crate) async fn open(store: &'a Store, key: &'a str) -> Outcome<Files<'a>> {
+        let both = Box::pin(store.pair(key)).await.context(|| format!("cannot open {key} in file system {FS_NAME}"))?;
+        Ok(Files { fs: store.fs(), key, both })
+    }
+
+    fn cannot(&self, verb: &str) -> String {
+        format!("cannot {verb} {} in file system {FS_NAME}", self.key)
+    }
+
+    fn damage(&self, offset: u64) -> Failure {
+        Failure::new(format!("{}: it is damaged at byte {offset}", self.cannot("read")))
+    }
+
+    async fn newest(&self) -> Outcome<Option<Volume>> {
+        let mut found = Vec::new();
+        for file in self.both {
+            found.push(Box::pin(Volume::read_header(self.fs, file)).await.context(|| self.cannot("read"))?);
+        }
+        match found.iter().filter_map(|(volume, _)| *volume).max_by_key(|volume| volume.generation) {
+            // The first volume gets its header before anything else.
+            None if found.iter().any(|(_, size)| *size > 0) => Err(self.damage(0)),
+            newest => Ok(newest),
+        }
+    }
+
+    /// Begins to read. Only durable records may count, so this flushes first.
+    pub(crate) async fn read(self) -> Outcome<Reader<'a>> {
+        for file in self.both {
+            // The first call may report the loss of a record that nobody has counted on.
+            if Box::pin(self.fs.fsync(file, false)).await.is_err() {
+                Box::pin(self.fs.fsync(file, false)).await.context(|| self.cannot("flush"))?;
+            }
+        }
+        Ok(Reader { files: self, volume: self.newest().await?, buffer: BytesMut::new() })
+    }
+}
+
+impl<'a> Reader<'a> {
+    /// Reads until the buffer has this many bytes. Returns false at the end of the file.
+    async fn fill(&mut self, volume: Volume, bytes: usize) -> Outcome<bool> {
+        while self.buffer.len() < bytes {
+            let read = Box::pin(self.files.fs.read(volume.file, volume.end + self.buffer.len() as u64, READ_BYTES)).await;
+            match read.context(|| self.files.cannot("read"))?.contiguous() {
+                more if more.is_empty() => return Ok(false),
+                more => self.buffer.extend_from_slice(&more),
+            }
+            // Reads from the cache never wait.
+            tokio::task::yield_now().await;
+        }
+        Ok(true)
+    }
+
+    /// Takes the record at the start of the buffer, if it is whole.
+    async fn take(&mut self, volume: Volume) -> Outcome<Option<Bytes>> {
+        if !self.fill(volume, HEAD_BYTES).await? || self.buffer[..8] != volume.mark(volume.end) {
+            return Ok(None);
+        }
+        let length = usize::try_from((&self.buffer[8..]).get_u64_le()).unwrap_or(usize::MAX).min(isize::MAX as usize);
+        let total = (HEAD_BYTES + length).next_multiple_of(ALIGN);
+        if !self.fill(volume, total).await?
+            || checksum(&[&self.buffer[..16], &self.buffer[HEAD_BYTES..][..length]]) != self.buffer[16..HEAD_BYTES]
+        {
+            return Ok(None);
+        }
+        self.volume = Some(Volume { end: volume.end + total as u64, ..volume });
+        Ok(Some(self.buffer.split_to(total).freeze().slice(HEAD_BYTES..HEAD_BYTES + length)))
+    }
+
+    /// The next record. If an owner writes meanwhile, the end lies at some moment after the start of the reading.
+    pub(crate) async fn next(&mut self) -> Outcome<Option<Bytes>> {
+        let Some(volume) = self.volume else { return Ok(None) };
+        if let Some(record) = self.take(volume).await? {
+            return Ok(Some(record));
+        }
+        if self.files.newest().await?.is_none_or(|newest| newest.generation != volume.generation) {
+            return Err(Failure::new(format!("{}: its owner has replaced it meanwhile", self.files.cannot("read"))));
+        }
+        if volume.end < volume.base || self.has_later_record(volume).await? && self.take(volume).await?.is_none() {
+            return Err(self.files.damage(volume.end));
+        }
+        self.volume = Some(volume);
+        Ok(None)
+    }
+
+    async fn has_later_record(&mut self, volume: Volume) -> Outcome<bool> {
+        let (mut rest, mut is_found) = (volume, false);
+        while !is_found && rest.end < volume.reserved && self.fill(rest, ALIGN).await? {
+            let words = self.buffer.as_chunks::<ALIGN>().0;
+            let mut places = (rest.end..).step_by(ALIGN).zip(words);
+            is_found = places.any(|(offset, word)| offset > volume.end && *word == volume.mark(offset));
+            rest.end += (words.len() * ALIGN) as u64;
+            self.buffer.clear();
+        }
+        self.buffer.clear();
+        Ok(is_found)
+    }
+
+    /// Continues the journal after its last record. `seed` must differ from that of all earlier owners.
+    pub(crate) async fn into_journal(self, allowed: Allowed<'a>, seed: u64) -> Outcome<Journal<'a>> {
+        let writer = Writer { files: self.files, allowed, seed };
+        let volume = match self.volume {
+            Some(volume) => volume,
+            None => {
+                let first = writer.blank(self.files.both[0], 1);
+                writer.write(first.file, 0, &first.header()).await?;
+                writer.flush(&first).await?;
+                first
+            }
+        };
+        let journal = Journal { writer, volume };
+        // The last owner may have died during a switch.
+        writer.free(journal.draft()).await?;
+        Ok(journal)
+    }
+}
+
+/// The right to change a journal's files.
+#[derive(Clone, Copy)]
+pub(crate) struct Writer<'a> {
+    files: Files<'a>,
+    allowed: Allowed<'a>,
+    seed: u64,
+}
+
+impl Writer<'_> {
+    fn terms(&self) -> Terms<'_> {
+        Terms { allowed: self.allowed, ..Terms::NONE }
+    }
+
+    fn blank(&self, file: Ino, generation: u64) -> Volume {
+        let salt = (&checksum(&[&self.seed.to_le_bytes(), &generation.to_le_bytes()])[..]).get_u64_le();
+        Volume { file, generation, salt, base: FIRST, end: FIRST, reserved: 0 }
+    }
+
+    async fn write(&self, file: Ino, offset: u64, bytes: &[u8]) -> Outcome<()> {
+        let written =
+            Box::pin(self.files.fs.write_with(file, At::Offset(offset), Payload::new(offset, bytes), self.terms())).await;
+        let whole = written.and_then(|(_, count)| if count < bytes.len() as u64 { Err(FsError::NoSpace) } else { Ok(()) });
+        whole.context(|| self.files.cannot("write"))
+    }
+
+    pub(crate) async fn flush(&self, volume: &Volume) -> Outcome<()> {
+        let flushed = Box::pin(self.files.fs.fsync(volume.file, true)).await;
+        // Another call may have taken the report of a loss. No write is lost while the seat stays.
+        let stays = flushed.and_then(|()| if (self.allowed)() { Ok(()) } else { Err(FsError::Disk(sld::DiskError::Lost)) });
+        stays.context(|| self.files.cannot("flush"))
+    }
+
+    /// Adds a record to a volume, without a flush.
+    pub(crate) async fn add(&self, volume: &mut Volume, record: &[u8]) -> Outcome<()> {
+        let framed = volume.frame(record);
+        self.write(volume.file, volume.end, &framed).await?;
+        volume.end += framed.len() as u64;
+        volume.reserved = volume.reserved.max(volume.end);
+        Ok(())
+    }
+
+    /// Empties the file of a volume that is not in use.
+    pub(crate) async fn free(&self, volume: Volume) -> Outcome<()> {
+        Box::pin(self.files.fs.truncate_with(volume.file, 0, self.terms())).await.context(|| self.files.cannot("shorten"))?;
+        self.flush(&volume).await
+    }
+
+    async fn reserve(&self, volume: &mut Volume, bytes: u64) -> Outcome<()> {
+        let (from, to) = (volume.reserved.max(FIRST), (volume.end + bytes + STEP_BYTES).next_multiple_of(1 << 20));
+        if from < to {
+            let reserving = self.files.fs.allocate_with(volume.file, Allocate::Reserve, from, to - from, false, self.terms());
+            Box::pin(reserving).await.context(|| self.files.cannot("enlarge"))?;
+            volume.reserved = to;
+        }
+        Ok(())
+    }
+}
+
+/// A journal on its owner.
+pub(crate) struct Journal<'a> {
+    pub writer: Writer<'a>,
+    volume: Volume,
+}
+
+impl Journal<'_> {
+    /// The size of all records.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.volume.end - FIRST
+    }
+
+    /// The size of the records with which the volume has begun.
+    pub(crate) fn base_bytes(&self) -> u64 {
+        self.volume.base - FIRST
+    }
+
+    /// The space that is certain.
+    pub(crate) fn room(&self) -> u64 {
+        self.volume.reserved.saturating_sub(self.volume.end)
+    }
+
+    /// Makes the room larger than this.
+    pub(crate) async fn reserve(&mut self, bytes: u64) -> Outcome<()> {
+        self.writer.reserve(&mut self.volume, bytes).await
+    }
+
+    /// Adds a record, and makes it durable.
+    pub(crate) async fn append(&mut self, record: &[u8]) -> Outcome<()> {
+        self.writer.add(&mut self.volume, record).await?;
+        self.writer.flush(&self.volume).await
+    }
+
+    fn other(&self) -> Ino {
+        self.writer.files.both[usize::from(self.volume.file == self.writer.files.both[0])]
+    }
+
+    /// The next volume, without records. The other file must be empty.
+    pub(crate) fn draft(&self) -> Volume {
+        self.writer.blank(self.other(), self.volume.generation + 1)
+    }
+
+    /// Continues in the next volume, whose records must replace all present ones.
+    pub(crate) async fn switch(&mut self, next: Volume) -> Outcome<()> {
+        let next = Volume { base: next.end, ..next };
+        self.writer.flush(&next).await?;
+        self.writer.write(next.file, 0, &next.header()).await?;
+        self.writer.flush(&next).await?;
+        self.volume = next;
+        Ok(())
+    }
+}

@@ -1,0 +1,117 @@
+//! Seats that run in their owner's daemon, without a keeper.
+//!
+//! Such a seat has no address and no program. The fence for files keeps its writes apart from a successor's, and the node's lease
+//! its reads. So a successor needs no wait.
+
+use crate::catalog::{Service, Term};
+use crate::messages::{Condition, Progress, ServiceState, Usage};
+use crate::spec::Spec;
+use crate::{Services, stores};
+use cluster::watch;
+use fs::ops::data::Allowed;
+use node::failure::{Failure, Outcome};
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The pause between two looks at the lease, and at the orders.
+const LOOK: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// How often the seat's record follows its figures.
+const FIGURES_EVERY: Duration = Duration::from_secs(3);
+/// The failures of earlier terms expire after this time.
+const STEADY: Duration = Duration::from_secs(60);
+
+pub(crate) const LOST: &str = "was killed, because the cluster has declared its node dead";
+
+/// One term of such a seat.
+pub(crate) struct Residence<'a> {
+    pub services: &'a Services,
+    /// As at the start of the term.
+    pub service: Service,
+    pub term: Term,
+    pub is_held: Allowed<'a>,
+    spec: Mutex<Spec>,
+    /// `None` until the seat serves calls.
+    usage: watch::Sender<Option<Usage>>,
+}
+
+impl<'a> Residence<'a> {
+    pub(crate) fn new(services: &'a Services, service: Service, term: Term, is_held: Allowed<'a>) -> Residence<'a> {
+        Residence { services, spec: service.spec.clone().into(), service, term, is_held, usage: watch::Sender::new(None) }
+    }
+
+    /// Looks at the newest description.
+    pub(crate) fn spec<T>(&self, look: impl FnOnce(&Spec) -> T) -> T {
+        look(&self.spec.lock())
+    }
+
+    /// A number that no other term has had.
+    pub(crate) fn seed(&self) -> u64 {
+        self.services.node.wall_clock() ^ u64::from(self.term.0) << 32
+    }
+
+    /// Returns at a moment at which no other node has the seat.
+    pub(crate) async fn until_sure(&self) -> Outcome<()> {
+        loop {
+            let has_lease = self.services.node.cluster().lease_valid();
+            if !(self.is_held)() {
+                return Err(Failure::new(LOST));
+            }
+            if has_lease {
+                return Ok(());
+            }
+            sleep(LOOK.0).await;
+        }
+    }
+
+    /// Says that the seat serves calls. Later figures reach the record only now and then.
+    pub(crate) fn report(&self, usage: Usage) {
+        self.usage.send_if_modified(|old| old.replace(usage).is_none());
+    }
+
+    /// Runs the seat until it must yield, and tells each change of its progress. The error ends a sentence about the seat.
+    pub(crate) async fn run(&self, progress: Progress, tell: impl FnMut(&Progress)) -> Result<(), String> {
+        tokio::select! {
+            biased;
+            ended = self.follow(progress, tell) => ended,
+            Err(failure) = Box::pin(stores::own(self)) => Err(if (self.is_held)() { format!("has failed: {failure}") } else { LOST.into() }),
+        }
+    }
+
+    async fn follow(&self, mut progress: Progress, mut tell: impl FnMut(&Progress)) -> Result<(), String> {
+        let (services, name) = (self.services, &self.service.name);
+        let (mut worlds, mut plans, mut usages) =
+            (services.world.subscribe(), services.plans.subscribe(), self.usage.subscribe());
+        let (began, mut figures_at) = (Instant::now(), Instant::now());
+        loop {
+            if !(self.is_held)() {
+                return Err(LOST.into());
+            }
+            let world = worlds.borrow_and_update().clone().unwrap_or_default();
+            let orders = world.orders(name, (services.node.cluster().local(), self.term), &services.means(), &progress);
+            let service = world.catalog.get(name).filter(|service| service.born == self.service.born);
+            let Some((orders, service)) = orders.zip(service).filter(|_| !plans.borrow_and_update().closes) else {
+                progress.members.values_mut().for_each(|member| member.runs = None);
+                tell(&progress);
+                return Ok(());
+            };
+            self.spec.lock().clone_from(&service.spec);
+            if figures_at <= Instant::now() {
+                (progress.usage, figures_at) = (*usages.borrow_and_update(), Instant::now() + FIGURES_EVERY);
+            }
+            let (state, reason) =
+                if progress.usage.is_some() { (ServiceState::Running, "") } else { (ServiceState::Starting, "reads its log") };
+            let own = Condition { state, reason: reason.into(), runs: Some(service.edition), starts: 1 };
+            (progress.edition, progress.basis, progress.members) = (orders.edition, orders.basis, [(name.clone(), own)].into());
+            progress.is_steady = progress.usage.is_some() && began.elapsed() >= STEADY;
+            tell(&progress);
+            tokio::select! {
+                biased;
+                _ = usages.changed() => figures_at = Instant::now(),
+                _ = worlds.changed() => {}
+                _ = plans.changed() => {}
+                () = sleep(LOOK.1) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Listens for the clients of stores, and passes their connections on to the next daemon.
+//!
+//! Invariant: the clients take at most a third of the daemon's descriptors.
+
+use crate::{Door, Services};
+use cluster::watch;
+use kv::{Ending, Session};
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+
+/// The number of clients on one node.
+const CLIENTS_MAX: u64 = 10_000;
+/// The number of connections that survive a restart. systemd keeps 4,096 descriptors for the daemon.
+const PASSED_MAX: usize = 3000;
+/// How long a restart waits for the commands that are under way.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
+/// The pause between two looks at them, and after a failed `accept`.
+const POLL: Duration = Duration::from_millis(5);
+/// A connection ends some minutes after its client's machine has vanished.
+const KEEP_ALIVE: Duration = Duration::from_secs(300);
+/// The name of the file that describes the other descriptors. It changes with the encoding of a session.
+const INDEX: &str = "doors-1";
+
+/// Descriptors with their names.
+type Named = Vec<(String, OwnedFd)>;
+
+/// A listener, or a connection with its encoded session.
+type Socket = (Door, Option<Vec<u8>>, OwnedFd);
+
+struct Shared {
+    is_paused: watch::Sender<bool>,
+    /// The sockets that rest during a pause.
+    parked: Mutex<Vec<Socket>>,
+    /// The number of listeners and connections.
+    sockets: AtomicU64,
+    last_client: AtomicU64,
+}
+
+/// Counts a socket while it exists.
+struct Counted(Arc<Shared>);
+
+impl Counted {
+    fn new(shared: &Arc<Shared>) -> Counted {
+        shared.sockets.fetch_add(1, Ordering::Relaxed);
+        Counted(shared.clone())
+    }
+
+    async fn paused(&self) {
+        let _ = self.0.is_paused.subscribe().wait_for(|is_paused| *is_paused).await;
+    }
+
+    /// Offers a socket to the next daemon. Returns if the restart has failed.
+    async fn park(&self, door: &Door, session: Option<Vec<u8>>, socket: impl AsFd) {
+        self.0.parked.lock().extend(socket.as_fd().try_clone_to_owned().map(|fd| (door.clone(), session, fd)));
+        let _ = self.0.is_paused.subscribe().wait_for(|is_paused| !is_paused).await;
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.sockets.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The listeners of a daemon.
+pub struct Listeners {
+    shared: Arc<Shared>,
+    open: Mutex<BTreeMap<Door, AbortHandle>>,
+    inherited: Mutex<Vec<Socket>>,
+}
+
+/// The clients wait until this is dropped.
+pub struct Paused(Arc<Shared>);
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        self.0.is_paused.send_replace(false);
+        self.0.parked.lock().clear();
+    }
+}
+
+impl Listeners {
+    pub(super) fn new() -> Listeners {
+        let (sockets, last_client) = (AtomicU64::new(0), AtomicU64::new(0));
+        let shared = Arc::new(Shared { is_paused: watch::Sender::new(false), parked: Mutex::default(), sockets, last_client });
+        Listeners { shared, open: Mutex::default(), inherited: Mutex::default() }
+    }
+
+    /// Keeps the sockets of the previous daemon, until this one knows its doors.
+    pub fn inherit(&self, fds: Named) {
+        let mut fds = BTreeMap::from_iter(fds);
+        let mut read = || {
+            let (mut file, mut bytes) = (File::from(fds.remove(INDEX)?), Vec::new());
+            file.rewind().and_then(|()| file.read_to_end(&mut bytes)).ok()?;
+            postcard::from_bytes::<Vec<(Door, Option<Vec<u8>>)>>(&bytes).ok()
+        };
+        let all = read().unwrap_or_default().into_iter().enumerate();
+        let with_fd = |(number, (door, session))| Some((door, session, fds.remove(&format!("{INDEX}-{number}"))?));
+        *self.inherited.lock() = all.filter_map(with_fd).collect();
+    }
+
+    /// Lets the clients wait, and returns their sockets for the next daemon. A client whose command takes too long is left out.
+    ///
+    /// # Errors
+    /// If the description cannot be written.
+    pub async fn pause(&self) -> io::Result<(Paused, Named)> {
+        let (paused, began) = (Paused(self.shared.clone()), Instant::now());
+        self.shared.is_paused.send_replace(true);
+        while (self.shared.parked.lock().len() as u64) < self.shared.sockets.load(Ordering::Relaxed)
+            && began.elapsed() < DRAIN_TIME_MAX
+        {
+            sleep(POLL).await;
+        }
+        let mut sockets = std::mem::take(&mut *self.shared.parked.lock());
+        if sockets.is_empty() {
+            return Ok((paused, Named::new()));
+        }
+        sockets.sort_by_key(|(_, session, _)| session.is_some());
+        sockets.truncate(PASSED_MAX);
+        let index = Vec::from_iter(sockets.iter().map(|(door, session, _)| (door, session)));
+        let mut file = File::from(memfd_create(INDEX, MFdFlags::MFD_CLOEXEC)?);
+        file.write_all(&postcard::to_stdvec(&index).map_err(io::Error::other)?)?;
+        let fds = sockets.into_iter().enumerate().map(|(number, (.., fd))| (format!("{INDEX}-{number}"), fd));
+        Ok((paused, [(INDEX.into(), file.into())].into_iter().chain(fds).collect()))
+    }
+
+    /// See [`crate::Machine::listen`].
+    pub(super) fn listen(&self, doors: &[Door], services: &Arc<Services>) -> Vec<Option<String>> {
+        let (mut open, mut inherited) = (self.open.lock(), std::mem::take(&mut *self.inherited.lock()));
+        open.iter().filter(|(door, _)| !doors.contains(door)).for_each(|(_, task)| task.abort());
+        open.retain(|door, _| doors.contains(door));
+        let mut ensure = |door: &Door| {
+            if !open.contains_key(door) {
+                let (mut listener, mut clients) = (None, Vec::new());
+                for (_, session, fd) in inherited.extract_if(.., |(own, ..)| own == door) {
+                    match session {
+                        None => listener = TcpListener::from_std(fd.into()).ok(),
+                        Some(bytes) => clients.extend(TcpStream::from_std(fd.into()).ok().zip(postcard::from_bytes(&bytes).ok())),
+                    }
+                }
+                let listener = listener.map_or_else(|| bind(door), Ok)?;
+                let task = accept(Counted::new(&self.shared), Arc::downgrade(services), door.clone(), listener, clients);
+                open.insert(door.clone(), tokio::spawn(task).abort_handle());
+            }
+            io::Result::Ok(())
+        };
+        doors.iter().map(|door| ensure(door).err().map(|error| error.to_string())).collect()
+    }
+}
+
+fn bind(door: &Door) -> io::Result<TcpListener> {
+    let socket = if door.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(door.address)?;
+    socket.listen(1024)
+}
+
+/// Raises the limit of descriptors as far as the clients need it. Returns the number of clients that it allows.
+fn clients_max() -> u64 {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or((1024, 1024));
+    let wanted = (3 * CLIENTS_MAX).min(hard).max(soft);
+    (setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).map_or(soft, |()| wanted) / 3).min(CLIENTS_MAX)
+}
+
+/// Serves a door. Its connections end with this task.
+async fn accept(own: Counted, services: Weak<Services>, door: Door, listener: TcpListener, inherited: Vec<(TcpStream, Session)>) {
+    let (most, mut clients, shared) = (clients_max(), JoinSet::new(), &own.0);
+    let serve = |(stream, session)| serve(Counted::new(shared), services.clone(), door.clone(), stream, session);
+    inherited.into_iter().for_each(|client| _ = clients.spawn(serve(client)));
+    loop {
+        tokio::select! {
+            biased;
+            () = own.paused() => own.park(&door, None, &listener).await,
+            Some(_) = clients.join_next() => {}
+            accepted = listener.accept() => match accepted {
+                Ok((stream, _)) if shared.sockets.load(Ordering::Relaxed) > most => {
+                    let _ = socket2::SockRef::from(&stream).send(b"-ERR max number of clients reached\r\n");
+                }
+                Ok((stream, _)) => {
+                    let _ = stream.set_nodelay(true);
+                    let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(KEEP_ALIVE));
+                    clients.spawn(serve((stream, Session::new(shared.last_client.fetch_add(1, Ordering::Relaxed) + 1))));
+                }
+                Err(_) => sleep(POLL).await,
+            },
+        }
+    }
+}
+
+async fn serve(own: Counted, services: Weak<Services>, door: Door, mut stream: TcpStream, mut session: Session) {
+    let Some(services) = services.upgrade() else { return };
+    while services.serve_store(&door, &mut session, stream.split(), own.paused()).await == Ending::Paused {
+        let Ok(saved) = postcard::to_stdvec(&session) else { return };
+        own.park(&door, Some(saved), &stream).await;
+    }
+}

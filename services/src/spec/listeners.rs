@@ -1,0 +1,109 @@
+//! The part of a description that concerns clients and stores.
+
+use super::{Mistake, Spec};
+use crate::Name;
+use core::net::{IpAddr, Ipv4Addr, SocketAddr};
+use kv::PasswordHash;
+use node::report::size::human;
+use serde::{Deserialize, Serialize};
+
+const PARTITIONS_MAX: u16 = 64;
+/// The least memory of one partition.
+const PARTITION_BYTES_MIN: u64 = 64 << 10;
+const PASSWORD_BYTES_MAX: usize = 1024;
+
+/// The size of a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreSpec {
+    /// The number of its partitions, which never changes.
+    pub partitions: u16,
+    /// The memory of all its keys. Each partition has an equal share.
+    pub max_memory: u64,
+}
+
+impl Default for StoreSpec {
+    fn default() -> StoreSpec {
+        StoreSpec { partitions: 1, max_memory: 256 << 20 }
+    }
+}
+
+impl StoreSpec {
+    pub(crate) fn partition_bytes(self) -> u64 {
+        self.max_memory / u64::from(self.partitions.max(1))
+    }
+}
+
+/// Reads `[HOST:]PORT`.
+///
+/// # Errors
+/// If the text is none.
+pub fn listen(text: &str) -> Result<SocketAddr, String> {
+    let (host, port) = text.trim().rsplit_once(':').unwrap_or(("localhost", text.trim()));
+    let ip: Option<IpAddr> = match &*host.to_lowercase() {
+        "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
+        "*" => Some(Ipv4Addr::UNSPECIFIED.into()),
+        host if host.contains(':') => host.strip_prefix('[').and_then(|host| host.strip_suffix(']')?.parse().ok()),
+        host => host.parse().ok(),
+    };
+    let address = ip.zip(port.parse().ok().filter(|port| *port > 0)).map(SocketAddr::from);
+    address.ok_or_else(|| format!("{text:?} is no address to listen on; write one like 6379, 0.0.0.0:6379 or [::1]:6379"))
+}
+
+/// Hashes the contents of a password's file.
+///
+/// # Errors
+/// If the file holds anything but one line.
+pub fn password(name: &Name, file: &[u8]) -> Result<PasswordHash, String> {
+    let text = file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file);
+    let line = &text[..text.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1)];
+    let why = match line {
+        [] => "is empty",
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "has UTF-16; save it as UTF-8",
+        _ if file.len() > PASSWORD_BYTES_MAX || line.contains(&b'\n') => "must have one line of at most 1 KiB",
+        _ => return Ok(PasswordHash::new(name.as_str(), line)),
+    };
+    Err(format!("the file of the password {why}"))
+}
+
+impl Spec {
+    pub(super) fn check_listener(&self) -> Result<(), Mistake> {
+        if let Some(address) = self.listen.filter(|address| !address.ip().is_loopback() && self.password.is_none()) {
+            let why = format!("other machines can reach {address}, so it needs a password; name a file that holds one");
+            return Err(Mistake::new("listen", why));
+        }
+        match self.store {
+            None => Ok(()),
+            Some(_) if self.listen.is_none() => Err(Mistake::new("", "it needs a port, such as listen = 6379")),
+            Some(store) if !(1..=PARTITIONS_MAX).contains(&store.partitions) => {
+                Err(Mistake::new("partitions", format!("it can have 1 to {PARTITIONS_MAX} partitions")))
+            }
+            Some(store) if store.partition_bytes() < PARTITION_BYTES_MIN => {
+                let (given, least) = (human(store.max_memory), human(PARTITION_BYTES_MIN));
+                Err(Mistake::new(
+                    "max_memory",
+                    format!("{given} is too little, with {least} for each partition; write 256M or 2G"),
+                ))
+            }
+            Some(_) => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_default_to_loopback() {
+        let all = ["6379", " LocalHost:6379", "*:1", "[::1]:2"].map(|text| listen(text).unwrap().to_string());
+        assert_eq!(all, ["127.0.0.1:6379", "127.0.0.1:6379", "0.0.0.0:1", "[::1]:2"]);
+        assert!(["", "0", ":1", "::1", "host:1", "70000"].iter().all(|text| listen(text).is_err()));
+    }
+
+    #[test]
+    fn passwords_work_as_people_save_them() {
+        let name = "a".parse().unwrap();
+        assert_eq!(password(&name, "\u{feff}a b\r\n\r\n".as_bytes()), password(&name, b"a b"));
+        assert!([&b"\n"[..], b"a\nb", b"\xff\xfea\0"].iter().all(|file| password(&name, file).is_err()));
+    }
+}

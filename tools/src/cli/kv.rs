@@ -1,0 +1,135 @@
+//! `pulsar kv`.
+
+use super::Place;
+use super::ha::{self, ask_with};
+use super::leave::confirm_deletion;
+use crate::show::table;
+use clap::{Args, Subcommand};
+use core::net::SocketAddr;
+use node::failure::{Context, Failure, Outcome};
+use node::report::answer::Answer;
+use node::report::size::{Size, human};
+use node::report::status::{PartitionStatus, ServiceStatus};
+use services::Name;
+use services::admin::Order;
+use services::spec::{self, Kind, Spec, StoreSpec};
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+
+/// More than any password.
+const FILE_BYTES_MAX: u64 = 4096;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum KvCommand {
+    /// Add a store, and wait until each node that allows the user nobody serves it
+    Add(AddArgs),
+    /// Show the stores, their owners and their sizes
+    #[command(visible_alias = "list")]
+    Status {
+        /// Show only this store, with each partition
+        name: Option<Name>,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Print all keys as commands for 'redis-cli --pipe'. Each partition shows one moment
+    Export {
+        /// Name of the store
+        name: Name,
+    },
+    /// Delete a store with all its keys
+    Remove {
+        /// Name of the store
+        name: Name,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AddArgs {
+    /// Name of the new store
+    name: Name,
+    /// The port on every node. Any other host than the default 127.0.0.1 needs a password
+    #[arg(long, value_name = "[HOST:]PORT", value_parser = spec::listen)]
+    listen: SocketAddr,
+    /// The number of parts, each with an owner of its own. It never changes. With several, the keys of one command need one {tag}
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    partitions: u16,
+    /// The memory at which the store refuses to grow
+    #[arg(long, value_name = "SIZE", default_value = "256M")]
+    max_memory: Size,
+    /// A file with the clients' password. The cluster keeps only its hash
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// The nodes that may own partitions, the preferred ones first: names or labels, such as n1,n2 or rack=a [default: all]
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    on: Vec<String>,
+}
+
+pub(super) fn read_password(path: &Path) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.map(|_| bytes).map_err(|error| format!("cannot read the password in {path:?}: {error}"))
+}
+
+impl AddArgs {
+    fn order(self) -> Outcome<Order> {
+        let AddArgs { name, listen, partitions, max_memory: Size(max_memory), password_file, on } = self;
+        let refuse = |why: String| Failure::new(format!("store {name}: {why}"));
+        let password = password_file.map(|path| spec::password(&name, &read_password(&path)?)).transpose().map_err(refuse)?;
+        let (store, on) = (StoreSpec { partitions, max_memory }, on.iter().map(|selector| selector.trim().into()).collect());
+        let spec = Spec { store: Some(store), listen: Some(listen), password, on, ..Spec::default() };
+        let spec = spec.complete().map_err(|mistake| refuse(mistake.text))?;
+        Ok(Order::Add(name, spec.into()))
+    }
+}
+
+pub(super) fn run(place: &Place, command: KvCommand) -> Outcome<u8> {
+    match command {
+        KvCommand::Add(args) => ha::carry_out(place, args.order()?),
+        KvCommand::Status { name, json } => ha::status(place, Kind::Store, name, json, show),
+        KvCommand::Export { name } => export(place, name),
+        KvCommand::Remove { name, yes } => {
+            if !yes {
+                ha::items(place, Kind::Store, Some(&name))?;
+                confirm_deletion("store", name.as_str())?;
+            }
+            ha::carry_out(place, Order::Delete(Kind::Store, name))
+        }
+    }
+}
+
+fn export(place: &Place, name: Name) -> Outcome<u8> {
+    let (mut out, mut written) = (std::io::stdout().lock(), Ok(()));
+    ask_with(place, Order::Export(name), |answer| {
+        if let (Answer::Output { bytes }, Ok(())) = (answer, &written) {
+            written = out.write_all(&Vec::from_iter(bytes.chars().map(|byte| byte as u8)));
+        }
+    })?;
+    written.and_then(|()| out.flush()).context(|| "cannot write the export".into()).map(|()| 0)
+}
+
+fn show(items: &[ServiceStatus], is_one: bool) {
+    let figures = |parts: &[PartitionStatus]| {
+        let sum = |figure: fn(&PartitionStatus) -> u64| parts.iter().map(figure).sum::<u64>();
+        let mut nodes = Vec::from_iter(parts.iter().map(|part| part.node.as_deref().unwrap_or("-")));
+        nodes.sort_unstable();
+        nodes.dedup();
+        let memory = format!("{} of {}", human(sum(|part| part.bytes)), human(sum(|part| part.max_bytes)));
+        [nodes.join(","), sum(|part| part.keys).to_string(), memory]
+    };
+    let mut rows = vec![["NAME", "STATE", "OWNERS", "KEYS", "MEMORY", "LISTEN", "REASON"].map(String::from).to_vec()];
+    for ServiceStatus { name, state, listen, reason, partitions, .. } in items {
+        rows.push(
+            [&[name.clone(), state.to_string()][..], &figures(partitions), &[listen.clone().unwrap_or_default(), reason.clone()]]
+                .concat(),
+        );
+        for (index, part) in partitions.iter().enumerate().filter(|_| is_one && partitions.len() > 1) {
+            let start = [format!("  partition {index}"), part.state.to_string()];
+            rows.push([&start[..], &figures(std::slice::from_ref(part)), &[String::new(), String::new()]].concat());
+        }
+    }
+    table(&rows);
+}
