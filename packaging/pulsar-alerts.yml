@@ -54,7 +54,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Service {{ $labels.name }} does not run.
-          description: Run 'pulsar ha status {{ $labels.name }}'. It names the cause.
+          description: Run 'pulsar status'. It names the cause.
 
       - alert: PulsarServiceRestarts
         expr: max by (cluster, name) (increase(pulsar_seat_starts_total[1h])) > 5
@@ -62,6 +62,14 @@ groups:
         annotations:
           summary: Service {{ $labels.name }} keeps starting anew.
           description: Run 'pulsar ha logs {{ $labels.name }}'.
+
+      - alert: PulsarStoreFilling
+        expr: max by (cluster, name) (pulsar_kv_bytes / pulsar_kv_max_bytes) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Store {{ $labels.name }} will soon refuse writes.
+          description: Delete keys, or raise max_memory with 'pulsar apply'.
 
       - alert: PulsarNodeDown
         expr: min by (cluster, node) (pulsar_node_up) == 0

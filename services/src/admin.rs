@@ -1,10 +1,11 @@
-//! The commands `pulsar ha`, `pulsar kv`, `pulsar apply` and `pulsar node standby`.
+//! The commands `pulsar ha`, `pulsar kv`, `pulsar troupe`, `pulsar apply` and `pulsar node standby`.
 //!
 //! Each changes the catalog under its lock, and then watches the records until the owners have acted.
 
 mod edit;
 mod logs;
 mod stores;
+mod troupes;
 mod wait;
 
 use crate::catalog::{Catalog, Move, Service};
@@ -57,6 +58,8 @@ pub enum Order {
     Stop(Name),
     /// Undo that.
     Start(Name),
+    /// Give up a service's checkpoint, and start it from its beginning.
+    StartAnew(Name),
     /// Stop a service, and start it again.
     Restart(Name),
     /// Stop a service, and forget it.
@@ -65,6 +68,17 @@ pub enum Order {
     Delete(Kind, Name),
     /// Print a store as commands.
     Export(Name),
+    /// Call a troupe, and print the reply.
+    Call(Name, crate::troupe::Call),
+    /// Replay a troupe's log on a new program.
+    RestartTroupe {
+        /// The troupe.
+        name: Name,
+        /// The program; empty for the same one.
+        command: Vec<String>,
+        /// Whether it may give other replies to the old calls.
+        accept_loss: bool,
+    },
     /// Report one service, or all.
     Status(Option<Name>),
     /// Print a service's output.
@@ -85,6 +99,32 @@ pub enum Order {
         /// Let the node take services again.
         cancel: bool,
     },
+}
+
+/// When a command starts a service.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    IfDown,
+    Again,
+    /// Again, and without its checkpoint.
+    Anew,
+}
+
+impl World {
+    /// A troupe does without a member whose node is on standby.
+    fn is_member(&self, seat: &Name) -> bool {
+        self.catalog.get(seat).is_some_and(Service::is_member)
+    }
+
+    /// Refuses to interrupt a service's group while that would lose work.
+    fn require_checkpoints(&self, service: &Service) -> Outcome<()> {
+        let Some((name, why)) = self.catalog.active(&service.seat).find_map(|own| Some((&own.name, self.trouble(own)?))) else {
+            return Ok(());
+        };
+        Err(Failure::new(format!(
+            "service {name} would lose its work since its last checkpoint, because {why}; 'pulsar ha stop {name}' accepts that"
+        )))
+    }
 }
 
 fn find<'a>(catalog: &'a Catalog, name: &Name) -> Outcome<&'a Service> {
@@ -112,10 +152,14 @@ impl Services {
     /// If the command is refused, or a service does not become ready.
     pub async fn carry_out(self: &Arc<Self>, order: Order, answers: &Answers) -> Outcome<Answer> {
         self.node.until_member().await?;
-        if let Order::Move(name, _) | Order::Stop(name) | Order::Start(name) | Order::Restart(name) | Order::Logs { name, .. } =
-            &order
+        if let Order::Move(name, _)
+        | Order::Stop(name)
+        | Order::Start(name)
+        | Order::StartAnew(name)
+        | Order::Restart(name)
+        | Order::Logs { name, .. } = &order
         {
-            find_as(&self.look().await?.catalog, name, Kind::Service)?;
+            find_as(&self.look().await?.catalog, name, if name.index() > 0 { Kind::Troupe } else { Kind::Service })?;
         }
         let text = match order {
             Order::Add(name, spec) => self.add(name, *spec, answers).await?,
@@ -129,10 +173,15 @@ impl Services {
             }
             Order::Move(name, to) => self.move_to(name, to, answers).await?,
             Order::Stop(name) => self.stop(name, answers).await?,
-            Order::Start(name) => self.start(name, false, answers).await?,
-            Order::Restart(name) => self.start(name, true, answers).await?,
+            Order::Start(name) => self.start(name, Start::IfDown, answers).await?,
+            Order::Restart(name) => self.start(name, Start::Again, answers).await?,
+            Order::StartAnew(name) => self.start(name, Start::Anew, answers).await?,
             Order::Remove(name) => self.remove(Kind::Service, name, answers).await?,
             Order::Delete(kind, name) => self.remove(kind, name, answers).await?,
+            Order::Call(name, call) => self.call(&name, &call, answers).await?,
+            Order::RestartTroupe { name, command, accept_loss } => {
+                Box::pin(self.restart_troupe(name, command, accept_loss, answers)).await?
+            }
             Order::Export(name) => Box::pin(self.export(&name, answers)).await?,
             Order::Status(name) => {
                 let world = self.look().await?;
@@ -158,7 +207,7 @@ impl Services {
         // A state that no node can read any more must not stay for ever.
         match self.refresh().await {
             Ok(world) if !world.catalog.services.is_empty() => Err(Failure::new(format!(
-                "{FS_NAME} holds the services and stores; remove them first, as with 'pulsar ha remove NAME'"
+                "{FS_NAME} holds the services, stores and troupes; remove them first, as with 'pulsar ha remove NAME'"
             ))),
             _ => Ok(()),
         }
@@ -206,6 +255,11 @@ impl Services {
         let parts =
             names.iter().flat_map(|name| (0..world.catalog.get(name).map_or(1, |own| own.spec.parts())).map(|at| name.part(at)));
         let ready = self.until_ready(&Vec::from_iter(parts), answers).await?;
+        for name in names {
+            if let Some(why) = self.until_renewed(name, answers).await? {
+                return Err(Failure::new(format!("troupe {name} keeps its old program, because the new one {why}")));
+            }
+        }
         self.until_listening(names, answers).await.map(|()| ready)
     }
 
@@ -222,7 +276,7 @@ impl Services {
         let (entries, kept) = (self.locate(Some(file), entries).await?, names.clone());
         let change: Change = Box::new(move |_, catalog| {
             if let Some(deletes) = &prune {
-                let goes = |service: &&Service| service.has_data() && !kept.contains(&service.name);
+                let goes = |service: &&Service| service.is_resident() && !kept.contains(&service.name);
                 if let Some(Service { name, .. }) =
                     catalog.wholes().filter(goes).find(|own| !dry_run && !deletes.contains(&own.name))
                 {
@@ -280,8 +334,8 @@ impl Services {
         Ok(format!("service {name} has stopped; 'pulsar ha start {name}' starts it again"))
     }
 
-    async fn start(self: &Arc<Self>, name: Name, anew: bool, answers: &Answers) -> Outcome<String> {
-        let own = name.clone();
+    async fn start(self: &Arc<Self>, name: Name, how: Start, answers: &Answers) -> Outcome<String> {
+        let (own, anew) = (name.clone(), how != Start::IfDown);
         let change: Change = Box::new(move |world, catalog| {
             let is_up = !find(catalog, &own)?.is_stopped && world.is_ready(&own);
             if let Some(other) = find(catalog, &own)?.spec.after.iter().find(|other| anew && is_up && !world.is_ready(other)) {
@@ -294,14 +348,18 @@ impl Services {
                     "service {own} keeps running, because it could not start again while {other} runs its unit"
                 )));
             }
+            if how == Start::Again {
+                world.require_checkpoints(find(catalog, &own)?)?;
+            }
             let edition = catalog.edition;
             // A slow start must continue.
             let service = find(catalog, &own)?;
             let member = world.live(&service.seat).and_then(|record| record.progress.members.get(&own));
             let is_starting = member.is_some_and(|member| member.state == ServiceState::Starting);
-            let is_down = !is_starting && world.status_of(service).state == ServiceState::Failing;
+            let is_down = !is_starting && matches!(world.status_of(service).state, ServiceState::Failing | ServiceState::Stuck);
             if let Some(service) = catalog.get_mut(&own).filter(|service| anew || is_down || service.is_stopped) {
                 (service.is_stopped, service.edition) = (false, edition);
+                service.born = if how == Start::Anew { edition } else { service.born };
             }
             Ok(())
         });
@@ -314,6 +372,7 @@ impl Services {
 
     async fn move_to(self: &Arc<Self>, name: Name, to: Option<String>, answers: &Answers) -> Outcome<String> {
         let to = to.map(|to| find_node(&self.node.config(), &to).map(|(id, _)| id)).transpose()?;
+        self.until_tried(answers).await?;
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             let service = find(&world.catalog, &own)?;
@@ -327,6 +386,7 @@ impl Services {
                 let reasons = world.refusals_of(&service.seat, |node| node != owner && to.is_none_or(|to| to == node));
                 return Err(Failure::new(format!("service {own} cannot move: {reasons}")));
             }
+            world.require_checkpoints(service)?;
             catalog.moves.insert(service.seat.clone(), Move { term, to });
             Ok(())
         });
@@ -345,16 +405,28 @@ impl Services {
 
     async fn standby(self: &Arc<Self>, name: &str, cancel: bool, answers: &Answers) -> Outcome<String> {
         let (node, name) = find_node(&self.node.config(), name).map(|(id, node)| (id, node.name.clone()))?;
+        if !cancel {
+            self.until_tried(answers).await?;
+        }
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             catalog.standby.retain(|other| *other != node && world.config.nodes.contains_key(other));
             if cancel {
                 return Ok(());
             }
-            if let Some(seat) = world.seats_of(node).find(|seat| world.others_for(seat, node).next().is_none()) {
+            if let Some(seat) =
+                world.seats_of(node).find(|seat| !world.is_member(seat) && world.others_for(seat, node).next().is_none())
+            {
                 let reasons = world.refusals_of(seat, |other| other != node);
-                return Err(Failure::new(format!("{own} must keep service {seat} until you stop it: {reasons}")));
+                return Err(Failure::new(match world.catalog.get(seat).filter(|part| part.is_resident()) {
+                    Some(part) => format!("{own} must keep {} until 'pulsar apply' widens its 'on': {reasons}", part.title()),
+                    None => format!("{own} must keep service {seat} until you stop it: {reasons}"),
+                }));
             }
+            world
+                .seats_of(node)
+                .filter_map(|seat| world.catalog.get(seat))
+                .try_for_each(|first| world.require_checkpoints(first))?;
             catalog.standby.push(node);
             Ok(())
         });
@@ -362,7 +434,7 @@ impl Services {
         if cancel {
             return Ok(format!("{name} takes services again; 'pulsar ha move' brings some back"));
         }
-        let moving = world.seats_of(node).flat_map(|seat| world.catalog.active(seat));
+        let moving = world.seats_of(node).filter(|seat| !world.is_member(seat)).flat_map(|seat| world.catalog.active(seat));
         let ready = self.until_ready(&Vec::from_iter(moving.map(|service| service.name.clone())), answers).await?;
         Ok(format!("{ready}\n{name} is on standby; 'pulsar node standby {name} --cancel' ends that").trim_start().into())
     }

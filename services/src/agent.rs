@@ -14,7 +14,7 @@ use crate::report::Overview;
 use crate::spec::{ROOT, Spec};
 use crate::store::{self, Store};
 use crate::world::{Offer, World};
-use crate::{Door, Machine, Means, Name, Part, Survey};
+use crate::{Door, Machine, Means, Name, Part, Survey, Trial};
 use cluster::membership::Timing;
 use cluster::{Instant, Layer, View, watch};
 use node::Node;
@@ -22,7 +22,7 @@ use node::failure::{Failure, Outcome};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sld::ObjectId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -184,7 +184,7 @@ impl Services {
                 match serde_json::from_value(question).ok()? {
                     Question::Log(name, part) => serde_json::to_value(this.machine.log(&name, part).await).ok(),
                     Question::Survey(specs) if this.machine.means().allows(ROOT) => {
-                        serde_json::to_value(this.machine.survey(specs).await).ok()
+                        serde_json::to_value(this.machine.survey(specs, Default::default()).await).ok()
                     }
                     Question::Survey(_) => None,
                 }
@@ -240,6 +240,11 @@ impl Services {
         Means { survey: self.survey.lock().0.clone(), doors: self.doors.lock().clone(), ..self.machine.means() }
     }
 
+    /// The result of this machine's trial of CRIU.
+    pub(crate) fn criu(&self) -> Option<Trial> {
+        self.survey.lock().0.criu.clone()
+    }
+
     /// The doors at which this node should listen.
     #[must_use]
     pub fn doors(&self) -> Vec<Door> {
@@ -261,11 +266,20 @@ impl Services {
 
     /// Repeats the survey if the catalog has changed, or if it is older than `age_max`.
     async fn renew_survey(&self, age_max: Duration) {
-        let (now, (Survey { edition, .. }, taken)) = (self.node.cluster().now(), self.survey.lock().clone());
-        let world = self.world.borrow().clone();
-        let Some(world) = world.filter(|world| world.catalog.edition != edition || now.since(taken) >= age_max) else { return };
-        let specs = world.catalog.services.iter().map(|service| service.spec.clone()).collect();
-        let found = timeout(SURVEY_TIME_MAX, self.machine.survey(specs)).await;
+        let (now, (old, taken)) = (self.node.cluster().now(), self.survey.lock().clone());
+        let Some(world) = self.world.borrow().clone() else { return };
+        let libraries = world.catalog.services.iter().flat_map(|service| world.libraries(service)).map(|(path, _)| path.clone());
+        // A trial of CRIU and a look at any file need consent.
+        let is_trusted = self.machine.means().allows(ROOT);
+        let libraries = BTreeSet::from_iter(libraries.filter(|_| is_trusted));
+        let is_complete = old.criu != Some(Trial::Running) && libraries.iter().all(|path| old.libraries.contains_key(path));
+        if world.catalog.edition == old.edition && now.since(taken) < age_max && is_complete {
+            return;
+        }
+        let specs = world.catalog.services.iter().map(|service| service.spec.clone());
+        let specs =
+            specs.map(|spec| if is_trusted { spec } else { Spec { keep: None, hold: false, troupe: None, ..spec } }).collect();
+        let found = timeout(SURVEY_TIME_MAX, self.machine.survey(specs, libraries)).await;
         let mut last = self.survey.lock();
         *last = (Survey { edition: world.catalog.edition, ..found.unwrap_or_else(|_| last.0.clone()) }, now);
     }

@@ -9,9 +9,13 @@ use crate::spec::{Kind, Mistake, Spec};
 use cluster::{FsId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-/// The number of services in a cluster. Each partition counts as one.
+/// The number of services in a cluster. Each partition and each member counts as one.
 pub(crate) const SERVICES_MAX: usize = 128;
+
+/// Ends the key of a troupe's image, which begins with that of its log.
+pub(crate) const IMAGE_SUFFIX: &str = "@image";
 
 /// Counts the changes of the catalog.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,7 +46,7 @@ pub(crate) struct Move {
     pub to: Option<NodeId>,
 }
 
-/// A service in the catalog, or one part of a store. All parts have the description of the whole.
+/// A service in the catalog, or one part of a store or a troupe. All parts have the description of the whole.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Service {
     pub name: Name,
@@ -52,9 +56,12 @@ pub(crate) struct Service {
     /// The last change that needs a new start.
     pub edition: Edition,
     pub is_stopped: bool,
-    /// The change that has added it.
+    /// The change that has added it, or has given up its checkpoints.
     #[serde(default)]
     pub born: Edition,
+    /// The last edition of a troupe whose program may give other replies to the old calls.
+    #[serde(default)]
+    pub excused: Edition,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,18 +124,38 @@ impl Catalog {
                 return Err(Mistake::new("", format!("a {} has this name; remove that first", known.kind())));
             }
             if known.parts() != spec.parts() {
-                return Err(Mistake::new("partitions", "their number never changes; export the store into a new one"));
+                let key = if spec.store.is_some() { "partitions" } else { "replicas" };
+                return Err(Mistake::new(key, format!("the number of its {key} never changes")));
+            }
+            // A replay would run the old calls under the new values, without a trial.
+            let fixed = known.differences(spec).into_iter().find(|(key, restarts)| *restarts && *key != "command");
+            if let Some((key, _)) = fixed.filter(|_| spec.troupe.is_some()) {
+                return Err(Mistake::new(key, "it never changes in a troupe; put what changes into the command"));
             }
         }
         let edition = self.edition;
         for name in (0..spec.parts()).map(|index| name.part(index)) {
             let (spec, home) = (spec.clone(), home.cloned());
             let Some(known) = self.get_mut(&name) else {
-                self.services.push(Service { seat: name.clone(), name, spec, home, edition, is_stopped: false, born: edition });
+                self.services.push(Service {
+                    seat: name.clone(),
+                    name,
+                    spec,
+                    home,
+                    edition,
+                    is_stopped: false,
+                    born: edition,
+                    excused: Edition(0),
+                });
                 continue;
             };
-            if known.spec.differences(&spec).iter().any(|(_, restarts)| *restarts) || known.home != home {
+            // The leader gives the members a new command one by one.
+            let concerns = |(key, restarts): &(&str, bool)| *restarts && !(*key == "command" && known.is_member());
+            if known.spec.differences(&spec).iter().any(concerns) || known.home != home {
                 known.edition = edition;
+            }
+            if (known.spec.is_kept() || spec.is_kept()) && (!known.spec.has_same_run(&spec) || known.home != home) {
+                known.born = edition;
             }
             (known.spec, known.home) = (spec, home);
         }
@@ -140,7 +167,7 @@ impl Catalog {
         if let Some(extra) = self.services.get(SERVICES_MAX) {
             return Err((
                 extra.name.whole(),
-                Mistake::new("", format!("a cluster can have at most {SERVICES_MAX} services and partitions")),
+                Mistake::new("", format!("a cluster can have at most {SERVICES_MAX} services, partitions and members")),
             ));
         }
         self.check_sharing()?;
@@ -165,6 +192,15 @@ impl Catalog {
                     ));
                 }
             }
+            let Some((fs, own)) = service.place().filter(|_| service.spec.is_kept()) else { continue };
+            let is_inside = |other: &&Service| other.place().is_some_and(|(its, dir)| its == fs && dir.starts_with(own));
+            let why = match self.services.iter().filter(|other| other.name != service.name).find(is_inside) {
+                _ if own.as_os_str().is_empty() => "that is a whole file system".into(),
+                Some(other) => format!("{} works in it too", other.title()),
+                None => continue,
+            };
+            let text = format!("its directory returns to each checkpoint, but {why}; give it a directory of its own");
+            return Err((service.name.clone(), Mistake::new("dir", text)));
         }
         Ok(())
     }
@@ -216,11 +252,17 @@ impl Catalog {
             let mut keys: Vec<&str> = old.spec.differences(&new.spec).into_iter().map(|(key, _)| key).collect();
             keys.extend((keys.is_empty() && old.seat != new.seat).then_some("group"));
             let restarts = (old.edition != new.edition || old.seat != new.seat) && !new.is_stopped;
-            let effect = if restarts { "and restart it" } else { "without a restart" };
+            let effect = match restarts {
+                _ if old.born != new.born && old.spec.is_kept() => "and start it from its beginning, without its checkpoint",
+                true if new.spec.troupe.is_some() => "and replay its log on the new program",
+                true => "and restart it",
+                false => "without a restart",
+            };
             (!keys.is_empty()).then(|| format!("change {} ({}), {effect}", new.name, keys.join(", ")))
         };
         let gone = self.wholes().filter(|old| next.get(&old.name).is_none());
-        let remove = |old: &Service| format!("remove {}{}", old.name, if old.has_data() { ", and delete its data" } else { "" });
+        let remove =
+            |old: &Service| format!("remove {}{}", old.name, if old.is_resident() { ", and delete its data" } else { "" });
         gone.map(remove).chain(next.wholes().filter_map(line)).collect()
     }
 }
@@ -230,18 +272,35 @@ impl Service {
     pub(crate) fn title(&self) -> String {
         match self.spec.kind() {
             Kind::Store if self.spec.parts() > 1 => format!("partition {} of store {}", self.name.index(), self.name.whole()),
+            Kind::Troupe if self.is_member() => format!("member {} of troupe {}", self.name.index(), self.name.whole()),
             kind => format!("{kind} {}", self.name),
         }
     }
 
     /// Whether it runs in its owner's daemon.
     pub(crate) fn is_resident(&self) -> bool {
-        self.spec.store.is_some()
+        self.spec.kind() != Kind::Service && !self.is_member()
+    }
+
+    /// Whether it is a member of a troupe.
+    pub(crate) fn is_member(&self) -> bool {
+        self.spec.troupe.is_some() && self.name.index() > 0
     }
 
     /// Whether it has files in the file system of the state, which end with it.
     pub(crate) fn has_data(&self) -> bool {
-        self.is_resident()
+        self.is_resident() || self.spec.is_kept()
+    }
+
+    /// Whether a cell runs its program.
+    pub(crate) fn has_cell(&self) -> bool {
+        self.spec.is_kept() || self.is_member()
+    }
+
+    /// The file system of its directory, and the path in that.
+    fn place(&self) -> Option<(FsId, &Path)> {
+        let home = self.home.as_ref()?;
+        Some((home.fs, Path::new(self.spec.dir.as_ref()?).strip_prefix(&home.mount).ok()?))
     }
 
     /// The name of those files. No later service of its name has the same one.
@@ -292,6 +351,18 @@ pub(crate) mod tests {
         assert!(text("a.after = 'a'").ends_with("a needs a"));
         assert!(text("a.with = 'b'").contains("service b"));
         assert!(text("a.ip = '::2'\nb.ip = '::2%eth0'").contains("belongs to service a"));
+    }
+
+    #[test]
+    fn checkpoints_need_a_directory_of_their_own() {
+        let refusal = |lines| {
+            let mut catalog = catalog(lines).unwrap();
+            catalog.services.iter_mut().for_each(|service| service.home = Some(Home { fs: FsId(1), mount: "/m".into() }));
+            catalog.arrange().err().map(|(_, mistake)| mistake.text)
+        };
+        assert!(refusal("a.keep = 1\na.dir = '/m'").unwrap().contains("whole file system"));
+        assert!(refusal("a.keep = 1\na.dir = '/m/a'\nb.dir = '/m/a/b'").unwrap().contains("service b works"));
+        assert_eq!(refusal("a.keep = 1\na.dir = '/m/a'\nb.dir = '/m/ab'"), None);
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! Decides on which addresses a node listens for the clients of stores.
+//! Decides on which addresses a node listens for the clients of stores and troupes.
 
 use crate::Name;
 use crate::calls::Route;
 use crate::catalog::{Catalog, Edition, Service};
 use crate::machine::Means;
-use crate::spec::{NOBODY, ROOT};
+use crate::spec::{Kind, ROOT};
 use crate::world::World;
 use cluster::NodeId;
 use core::net::SocketAddr;
@@ -18,23 +18,25 @@ const PORT_UNPRIVILEGED: u16 = 1024;
 /// An address on which a node listens for clients.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Door {
-    /// The store.
+    /// The store or the troupe.
     pub name: Name,
     /// Tells it from earlier ones of its name.
     pub born: Edition,
     /// The address.
     pub address: SocketAddr,
+    /// Decides about the protocol.
+    pub kind: Kind,
 }
 
 impl Service {
     pub(crate) fn door(&self) -> Option<Door> {
         let address = self.spec.listen.filter(|_| self.name.index() == 0)?;
-        Some(Door { name: self.name.clone(), born: self.born, address })
+        Some(Door { name: self.name.clone(), born: self.born, address, kind: self.spec.kind() })
     }
 
     fn is_welcome(&self, means: &Means) -> bool {
         let is_privileged = self.spec.listen.is_some_and(|address| address.port() < PORT_UNPRIVILEGED);
-        means.allows(if is_privileged { ROOT } else { NOBODY })
+        means.allows(if is_privileged { ROOT } else { self.spec.user() })
     }
 }
 
@@ -64,7 +66,7 @@ impl World {
     /// The seats that take calls.
     pub(crate) fn routes(&self) -> BTreeMap<Name, Route> {
         let route = |service: &Service| Route { born: service.born, owner: self.holders.get(&service.seat).copied() };
-        let called = self.catalog.services.iter().filter(|service| service.is_resident());
+        let called = self.catalog.services.iter().filter(|service| service.spec.kind() != Kind::Service);
         called.map(|service| (service.name.clone(), route(service))).collect()
     }
 

@@ -6,7 +6,7 @@
 //! - Checks and start times count only while the cluster is calm.
 
 use crate::Name;
-use crate::messages::{Condition, Directive, Failures, Gate, Member, Orders, Permit, Progress, Report, ServiceState};
+use crate::messages::{self, Condition, Directive, Failures, Gate, Member, Orders, Permit, Progress, Report, ServiceState};
 use cluster::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -313,13 +313,17 @@ impl Keeper {
         for run in &mut self.runs {
             let (name, spec, age) = (&run.member.name, &run.member.spec, calm - run.began);
             let has_settled = age >= spec.start_time() || matches!(run.check, Check::Due(started) if started + SETTLE <= calm);
+            let (is_done, is_restoring) =
+                (run.member.phase == messages::Phase::Done, run.member.phase == messages::Phase::Restoring);
             match run.phase {
                 Phase::Stopping(since) if now.since(since) >= spec.stop_time() => {
                     run.phase = Phase::Killing(now);
                     out.push(Action::Note(name.clone(), format!("{name} has not ended within its stop time, and is killed")));
                     out.push(Action::Kill(name.clone()));
                 }
-                Phase::Starting if spec.check.is_none() && (spec.command.is_empty() || has_settled) => {
+                Phase::Starting
+                    if is_done || !is_restoring && spec.check.is_none() && (spec.command.is_empty() || has_settled) =>
+                {
                     run.phase = Phase::Ready;
                 }
                 Phase::Launching | Phase::Starting if age >= spec.start_time() => {
@@ -329,7 +333,7 @@ impl Keeper {
                 }
                 _ => {}
             }
-            let is_due = is_calm && !run.must_end && matches!(run.check, Check::Due(at) if at <= calm);
+            let is_due = is_calm && !is_done && !run.must_end && matches!(run.check, Check::Due(at) if at <= calm);
             if let (true, Phase::Starting | Phase::Ready, Some(line)) = (is_due, run.phase, &spec.check) {
                 run.check = Check::Running { counts: true };
                 // The checks of a slow start would push the program's own lines out of sight.
@@ -360,7 +364,9 @@ impl Keeper {
         }
         let Some(run) = self.runs.iter_mut().rfind(|run| run.must_end) else { return };
         let name = run.member.name.clone();
-        if run.has_exited {
+        // A last checkpoint would keep the failure, and no daemon stores one for a service that has given up `keep`.
+        let is_plain_now = self.orders.members.iter().any(|member| member.name == name && !member.spec.is_kept());
+        if run.has_exited || (run.failure.is_some() || is_plain_now) && run.member.spec.is_kept() {
             run.phase = Phase::Killing(self.now);
             out.push(Action::Kill(name));
         } else {
@@ -416,6 +422,7 @@ impl Keeper {
             has_given_up: self.has_given_up,
             is_leaving: self.is_leaving,
             usage: None,
+            roster: None,
         };
         Report { serial: self.permit.serial, progress }
     }
@@ -432,7 +439,13 @@ impl Keeper {
             Some(_) => (ServiceState::Starting, "is not ready yet".into()),
             None => (ServiceState::Waiting, self.why_down(name)),
         };
-        Condition { state, reason, runs: run.map(|run| run.member.edition), starts: self.starts.get(name).copied().unwrap_or(0) }
+        Condition {
+            state,
+            reason,
+            runs: run.map(|run| run.member.edition),
+            starts: self.starts.get(name).copied().unwrap_or(0),
+            inside: None,
+        }
     }
 
     fn why_down(&self, name: &Name) -> String {

@@ -1,8 +1,8 @@
-//! The file of `pulsar apply`: a section `[service.NAME]` or `[kv.NAME]` for each, with the options of its `add` as the keys.
+//! The file of `pulsar apply`: a section `[service.NAME]`, `[kv.NAME]` or `[troupe.NAME]` for each, with the options of its `add` as the keys.
 
 use crate::Name;
 use crate::catalog::SERVICES_MAX;
-use crate::spec::{self, Kind, Spec, StoreSpec};
+use crate::spec::{self, Kind, Spec, StoreSpec, TroupeSpec};
 use node::report::size::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -14,9 +14,14 @@ use toml::de::{DeTable, DeValue};
 /// The size limit of the file.
 pub const BYTES_MAX: usize = 256 << 10;
 /// Each kind with the first word of its sections, and its keys.
-const SECTIONS: [(Kind, &str, &str); 2] = [
-    (Kind::Service, "service", "command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time"),
+const SECTIONS: [(Kind, &str, &str); 3] = [
+    (Kind::Service, "service", "command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time, keep, hold"),
     (Kind::Store, "kv", "listen, partitions, max_memory, password_file, password_hash, on"),
+    (
+        Kind::Troupe,
+        "troupe",
+        "command, replicas, listen, password_file, password_hash, spread, timeout, replace_after, on, user, dir, env",
+    ),
 ];
 
 /// Reads the file of a password.
@@ -35,7 +40,11 @@ pub struct Entry {
 
 impl Entry {
     fn empty(name: Name, kind: Kind, line: usize) -> Entry {
-        let spec = Spec { store: (kind == Kind::Store).then(StoreSpec::default), ..Spec::default() };
+        let spec = Spec {
+            store: (kind == Kind::Store).then(StoreSpec::default),
+            troupe: (kind == Kind::Troupe).then(TroupeSpec::default),
+            ..Spec::default()
+        };
         Entry { name, spec, lines: [(String::new(), line)].into() }
     }
 
@@ -98,7 +107,10 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
             _ => {
                 return Err((
                     lines.at(key.span().start),
-                    format!("{:?} cannot stand here; write [service.NAME] or [kv.NAME], with single brackets", key.get_ref()),
+                    format!(
+                        "{:?} cannot stand here; write [service.NAME], [kv.NAME] or [troupe.NAME], with single brackets",
+                        key.get_ref()
+                    ),
                 ));
             }
         }
@@ -172,10 +184,17 @@ fn set(Entry { name, spec, .. }: &mut Entry, key: &str, value: &DeValue<'_>, rea
         ("env", _) => spec.env = texts(key, value)?.iter().map(|pair| spec::variable(pair)).collect::<Result<_, _>>()?,
         ("start_time", _) => spec.start_time = Some(spec::time(&one()?)?),
         ("stop_time", _) => spec.stop_time = Some(spec::time(&one()?)?),
+        ("keep", _) => spec.keep = Some(spec::time(&one()?)?),
+        ("hold", DeValue::Boolean(holds)) => spec.hold = *holds,
+        ("hold", _) => return Err("hold takes true or false, without quotes".into()),
         ("listen", _) => spec.listen = Some(spec::listen(&one()?)?),
         ("password_file" | "password_hash", _) if spec.password.is_some() => return Err("it can have only one password".into()),
         ("password_file", _) => spec.password = Some(spec::password(name, &read_file(&one()?)?)?),
         ("password_hash", _) => spec.password = Some(one()?.parse()?),
+        ("replicas", _) => spec.troupe.get_or_insert_default().replicas = number(key, value)?,
+        ("spread", _) => spec.troupe.get_or_insert_default().spread = Some(one()?),
+        ("timeout", _) => spec.troupe.get_or_insert_default().timeout = spec::time(&one()?)?,
+        ("replace_after", _) => spec.troupe.get_or_insert_default().replace_after = spec::time(&one()?)?,
         ("partitions", _) => spec.store.get_or_insert_default().partitions = number(key, value)?,
         ("max_memory", _) => spec.store.get_or_insert_default().max_memory = one()?.parse::<Size>()?.0,
         _ => return Err(format!("the key {key:?} is unknown")),
@@ -248,7 +267,13 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         ("env", (!env.is_empty()).then(|| format!("{{ {} }}", env.join(", ")))),
         ("start_time", time(spec.start_time)),
         ("stop_time", time(spec.stop_time)),
+        ("keep", time(spec.keep)),
+        ("hold", spec.hold.then(|| "true".into())),
         ("listen", spec.listen.map(|address| quote(&address.to_string()))),
+        ("replicas", spec.troupe.as_ref().map(|troupe| troupe.replicas.to_string())),
+        ("spread", one(spec.troupe.as_ref().and_then(|troupe| troupe.spread.as_deref()))),
+        ("timeout", time(spec.troupe.as_ref().map(|troupe| troupe.timeout))),
+        ("replace_after", time(spec.troupe.as_ref().map(|troupe| troupe.replace_after))),
         ("partitions", spec.store.map(|store| store.partitions.to_string())),
         ("max_memory", spec.store.map(|store| quote(&exact_size(store.max_memory)))),
         ("password_hash", spec.password.as_ref().map(|hash| quote(&hash.to_string()))),

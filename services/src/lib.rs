@@ -10,12 +10,17 @@
 //!   [`Machine`]. The daemon has the real one ([`shell`]), and the simulator its own.
 //! - The partitions of `stores` are seats that run in the daemon (`resident`). They keep a `journal`, and get `calls` from the
 //!   clients at each node's `doors`.
+//! - A [`cell`] runs a program that can be checkpointed. Its `companion` in the daemon stores the `checkpoints`.
+//! - A [`troupe`] has a leader that runs in the daemon, and members that run in cells.
 //! - [`admin`] carries out the commands, and [`language`] reads the file of `pulsar apply`.
 
 pub mod admin;
 mod agent;
 mod calls;
 mod catalog;
+pub mod cell;
+mod checkpoints;
+mod companion;
 mod doors;
 pub mod handover;
 mod journal;
@@ -33,12 +38,13 @@ pub mod shell;
 pub mod spec;
 mod store;
 mod stores;
+pub mod troupe;
 mod world;
 
 pub use agent::{Restarting, Services};
 pub use doors::Door;
 pub use lock::has_seats;
-pub use machine::{Excerpt, Link, Machine, Means, Part, Survey, UnitFault};
+pub use machine::{Excerpt, Link, Machine, Means, Part, Survey, Trial, UnitFault};
 pub use name::Name;
 pub use report::Overview;
 pub use store::FS_NAME;

@@ -1,5 +1,6 @@
 //! The machine below the services. The daemon has the real one, and the simulator its own.
 
+use crate::cell::Pipe;
 use crate::messages::{Directive, Edition, Report};
 use crate::spec::{ROOT, Spec};
 use crate::{Door, Name, Services};
@@ -59,6 +60,18 @@ impl UnitFault {
     }
 }
 
+/// The result of a trial.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Trial {
+    /// It has not ended yet.
+    Running,
+    /// It has passed.
+    Passed,
+    /// The text ends a sentence about the node.
+    Failed(String),
+}
+
 /// The findings of a machine about some services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -69,6 +82,10 @@ pub struct Survey {
     pub units: BTreeMap<String, UnitFault>,
     /// Whether the machine shuts down. Its daemon stops only after its keepers.
     pub is_shutting_down: bool,
+    /// The trial of its CRIU, if a service needs that.
+    pub criu: Option<Trial>,
+    /// The fingerprints of its versions of the libraries that checkpoints need.
+    pub libraries: BTreeMap<String, String>,
     /// The catalog that has named the services.
     pub edition: Edition,
 }
@@ -113,8 +130,8 @@ pub trait Machine: Send + Sync {
     /// Its means at this moment, without a survey.
     fn means(&self) -> Means;
 
-    /// Looks for the users and the units of some services.
-    fn survey(&self, _specs: Vec<Spec>) -> BoxFuture<'_, Survey> {
+    /// Looks for the users and the units of some services, and at some libraries.
+    fn survey(&self, _specs: Vec<Spec>, _libraries: BTreeSet<String>) -> BoxFuture<'_, Survey> {
         Box::pin(std::future::ready(Survey::default()))
     }
 
@@ -136,6 +153,11 @@ pub trait Machine: Send + Sync {
 
     /// Connects to the keeper of an earlier daemon.
     fn connect(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>>;
+
+    /// Connects to the cell of a service, if it has one now.
+    fn attach(&self, _service: &Name) -> BoxFuture<'_, Option<Pipe>> {
+        Box::pin(std::future::ready(None))
+    }
 
     /// Kills a seat's keeper and its programs. When this returns, each of them has the signal. It must not wait for the cluster.
     fn strike(&self, seat: &Name);

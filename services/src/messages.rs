@@ -61,6 +61,12 @@ pub struct Member {
     pub spec: Spec,
     /// The mount of its directory.
     pub mount: Option<Mount>,
+    /// The run that its checkpoints belong to.
+    #[serde(default)]
+    pub born: Edition,
+    /// What its cell does. The daemon adds it.
+    #[serde(default)]
+    pub phase: Phase,
 }
 
 /// Everything that a keeper should run.
@@ -99,6 +105,45 @@ pub struct Condition {
     pub runs: Option<Edition>,
     /// The number of its starts in this term.
     pub starts: u64,
+    /// The state of its cell. The daemon adds it.
+    #[serde(default)]
+    pub inside: Option<Inside>,
+}
+
+/// The start of each failure that says that a checkpoint is of no use on a node.
+pub(crate) const CANNOT_RESTORE: &str = "cannot continue from its checkpoint";
+
+/// What a cell does.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// It has not tried a checkpoint of its program yet.
+    #[default]
+    Unknown,
+    /// It returns to a checkpoint.
+    Restoring,
+    /// Its program runs.
+    Running,
+    /// Its program has exited with code 0.
+    Done,
+    /// Its journal is of no use, for this reason.
+    Stuck(String),
+}
+
+/// The state of a cell.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inside {
+    /// Its run.
+    pub born: Edition,
+    /// What it does.
+    pub phase: Phase,
+    /// Why its last checkpoint has failed.
+    pub trouble: Option<String>,
+    /// The time of the last durable checkpoint of this cell, in seconds since 1970.
+    pub checkpoint_at: Option<u64>,
+    /// The fingerprints of the libraries that this checkpoint needs.
+    pub libraries: Option<BTreeMap<String, String>>,
 }
 
 /// The failures of a seat that still count.
@@ -111,7 +156,7 @@ pub struct Failures {
     pub last: Option<(Name, String)>,
 }
 
-/// The figures of a seat that runs in the daemon.
+/// The figures of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Usage {
@@ -123,6 +168,50 @@ pub struct Usage {
     pub is_full: bool,
     /// Whether the pool has space for its log.
     pub has_room: bool,
+}
+
+/// The state of a troupe's member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Standing {
+    /// Its program has the troupe's state.
+    Current,
+    /// It is on its way there.
+    Rebuilding,
+    /// It does not answer.
+    Absent,
+}
+
+/// The word of a troupe's leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Roster {
+    /// The number of verdicts.
+    pub calls: u64,
+    /// The number of calls on which members have disagreed.
+    pub disagreements: u64,
+    /// Each member, with the number of calls that it has finished.
+    pub members: Vec<(Standing, u64)>,
+    /// Whether enough of them are current.
+    pub has_majority: bool,
+    /// The version of the program, if all members that answer are current in it.
+    pub version: Option<Edition>,
+    /// The wanted version, if it has failed its trial, with the reason.
+    pub refused: Option<(Edition, String)>,
+    /// Why the rebuild of a member has failed. The text ends a sentence about its program.
+    pub failure: Option<String>,
+    /// Whether so many fail that no majority is left.
+    pub is_stuck: bool,
+    /// Whether members have disagreed often lately.
+    pub is_diverging: bool,
+}
+
+impl Roster {
+    /// The same without the figures that change with each call.
+    pub(crate) fn health(&self) -> Roster {
+        let members = self.members.iter().map(|(standing, _)| (*standing, 0)).collect();
+        Roster { calls: 0, disagreements: 0, members, ..self.clone() }
+    }
 }
 
 /// The state of a seat's services.
@@ -145,8 +234,10 @@ pub struct Progress {
     pub has_given_up: bool,
     /// Whether a shutdown is the reason for that, and no failure.
     pub is_leaving: bool,
-    /// The figures of a seat without a keeper, once it serves calls.
+    /// The figures of a partition, once it serves calls.
     pub usage: Option<Usage>,
+    /// The same for a troupe's leader.
+    pub roster: Option<Roster>,
 }
 
 impl Progress {

@@ -7,7 +7,7 @@ use std::str::FromStr;
 /// The longest name. The path of a keeper's socket must fit into a socket address.
 const BYTES_MAX: usize = 48;
 
-/// The name of a service. A seat has the name of its first service. The further parts of a store have names like `NAME@1`, which no
+/// The name of a service. A seat has the name of its first service. The further parts of a store or a troupe have names like `NAME@1`, which no
 /// user can give.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
@@ -21,7 +21,8 @@ impl Name {
     }
 
     /// The name of a part. Part 0 has the name of the whole.
-    pub(crate) fn part(&self, index: u16) -> Name {
+    #[must_use]
+    pub fn part(&self, index: u16) -> Name {
         if index == 0 { self.clone() } else { Name(format!("{self}@{index}")) }
     }
 

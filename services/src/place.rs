@@ -4,18 +4,25 @@
 //! case that one does not act.
 
 use crate::catalog::{Service, Term};
+use crate::handover::Mark;
 use crate::messages::{Gate, Member, Mount, Orders, Progress};
 use crate::spec::Spec;
 use crate::world::{Offer, World};
-use crate::{Means, Name, UnitFault};
+use crate::{Means, Name, Trial, UnitFault};
 use cluster::NodeId;
 use node::report::status::node_name;
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long each candidate waits for the one before it.
 const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The reason of a node that may become eligible in a moment.
+pub(crate) const TRIES_CRIU: &str = "is trying its CRIU";
+/// The start of the reason of a node on which a checkpoint is of no use.
+pub(crate) const OTHER_LIBRARY: &str = "has another version of";
 
 /// Why a node cannot run a service. Each text continues a sentence about the node.
 enum Lack {
@@ -53,6 +60,11 @@ impl World {
         }
     }
 
+    fn missing_label<'a>(&self, node: NodeId, service: &'a Service) -> Option<&'a String> {
+        let key = service.spec.troupe.as_ref().filter(|_| service.is_member())?.spread.as_ref()?;
+        self.config.placement.labels.get(&node).is_none_or(|labels| !labels.contains_key(key)).then_some(key)
+    }
+
     fn lack(&self, node: NodeId, means: &Means, service: &Service) -> Option<Lack> {
         let user = service.spec.needs_consent_for();
         let why = if self.preference(node, &service.spec).is_none() {
@@ -61,6 +73,8 @@ impl World {
             format!("does not allow {user} (run 'pulsar allow {user}' there)")
         } else if let Some(obstacle) = means.obstacle.as_ref().filter(|_| !service.is_resident()) {
             obstacle.clone()
+        } else if let Some(key) = self.missing_label(node, service) {
+            format!("has no label {key} (run 'pulsar node label')")
         } else if service.spec.unit.is_some() && !means.has_systemd {
             "runs no systemd".into()
         } else if let Err(why) = self.mount(means, service) {
@@ -68,6 +82,17 @@ impl World {
             return Some(if means.awaits_mounts { Lack::Start(why) } else { Lack::Run(why) });
         } else if means.survey.missing_users.contains(service.spec.user()) {
             return Some(Lack::Start(format!("has no user {}", service.spec.user())));
+        } else if service.is_member() && means.survey.criu == Some(Trial::Running) {
+            // The members should begin as clones, if they can.
+            return Some(Lack::Start(TRIES_CRIU.into()));
+        } else if service.spec.is_kept() {
+            let is_other =
+                |(path, known): &(&String, &String)| means.survey.libraries.get(*path).is_some_and(|own| own != *known);
+            return Some(Lack::Start(match &means.survey.criu {
+                None | Some(Trial::Running) => TRIES_CRIU.into(),
+                Some(Trial::Failed(why)) => why.clone(),
+                Some(Trial::Passed) => format!("{OTHER_LIBRARY} {:?}", self.libraries(service).find(is_other)?.0),
+            }));
         } else {
             let (unit, fault) = means.survey.units.get_key_value(service.spec.unit.as_ref()?)?;
             return Some(Lack::Start(fault.describe(unit)));
@@ -95,7 +120,26 @@ impl World {
                 self.lack(node, self.offers.get(&node).map_or(&nothing, |offer| &offer.means), service)?;
             Some(why)
         });
-        own.or_else(|| Some(format!("must wait until {} stops the unit", self.stray_node(service)?)))
+        let rival = || Some(format!("is too close to {}", self.rivals(node, service).next()?.title()));
+        own.or_else(rival).or_else(|| Some(format!("must wait until {} stops the unit", self.stray_node(service)?)))
+    }
+
+    /// The other members of a troupe that run on this node, or under its label.
+    fn rivals<'a>(&'a self, node: NodeId, member: &'a Service) -> impl Iterator<Item = &'a Service> {
+        let key = member.spec.troupe.as_ref().and_then(|troupe| troupe.spread.as_ref());
+        let label = move |node| self.config.placement.labels.get(&node)?.get(key?);
+        let is_close = move |other: NodeId| other == node || label(other).is_some() && label(other) == label(node);
+        let whole = member.is_member().then(|| member.name.whole());
+        let is_sibling = move |other: &&Service| {
+            whole.is_some() && other.is_member() && other.name != member.name && Some(other.name.whole()) == whole
+        };
+        self.catalog.services.iter().filter(is_sibling).filter(move |other| self.holder(&other.seat).is_some_and(is_close))
+    }
+
+    /// The node whose death has freed a member's seat, and how long the other nodes leave the seat to it.
+    fn awaited(&self, seat: &Name) -> Option<(NodeId, Duration)> {
+        let troupe = self.catalog.get(seat).filter(|service| service.is_member())?.spec.troupe.as_ref()?;
+        Some((self.records.get(seat).filter(|record| record.mark != Mark::Released)?.node()?, troupe.replace_after))
     }
 
     /// The name of a node that runs a service's unit outside the cluster's control.
@@ -129,7 +173,7 @@ impl World {
             let failure = failed.iter().position(|other| *other == node);
             (
                 Reverse(self.fit(node, seat)),
-                is_passed_over,
+                is_passed_over || self.awaited(seat).is_some_and(|(last, _)| last != node),
                 is_left,
                 failure,
                 self.preference(node, &first.spec),
@@ -144,12 +188,20 @@ impl World {
         let mut loads = BTreeMap::new();
         self.holders.values().for_each(|(holder, _)| *loads.entry(*holder).or_default() += 1);
         let mut waits = BTreeMap::new();
-        for seat in self.catalog.seats().filter(|seat| !self.holders.contains_key(*seat)) {
-            let candidates = self.candidates(seat, &loads);
+        // The members of a troupe keep apart, so each choice must see the earlier ones. A node that returns gets its own member back.
+        let (mut planned, mut free) =
+            (Cow::Borrowed(self), Vec::from_iter(self.catalog.seats().filter(|seat| !self.holders.contains_key(*seat))));
+        free.sort_by_key(|seat| self.awaited(seat).is_none_or(|(last, _)| !self.offers.contains_key(&last)));
+        for seat in free {
+            let candidates = planned.candidates(seat, &loads);
             let Some(best) = candidates.first() else { continue };
+            if self.catalog.get(seat).is_some_and(Service::is_member) {
+                planned.to_mut().holders.insert(seat.clone(), (*best, Term::default()));
+            }
+            let respite = self.awaited(seat).filter(|(last, _)| *last != node).map_or(Duration::ZERO, |(_, time)| time);
             *loads.entry(*best).or_default() += 1;
             let rank = (0..).zip(&candidates).find(|(_, candidate)| **candidate == node);
-            waits.extend(rank.map(|(rank, _)| (seat.clone(), self.pause(seat, *best) + PATIENCE * rank)));
+            waits.extend(rank.map(|(rank, _)| (seat.clone(), self.pause(seat, *best) + respite + PATIENCE * rank)));
         }
         waits
     }
@@ -178,7 +230,14 @@ impl World {
             self.offers.iter().filter(|(other, offer)| **other != node && offer.means.survey.edition >= self.catalog.basis(seat));
         let best = others.map(|(other, _)| self.fit(*other, seat)).max().unwrap_or(0);
         let is_moved = self.catalog.moves.get(seat).is_some_and(|order| order.term == term);
-        if fit == 0 || best > fit || best == fit && self.absence(node).is_some() || is_moved {
+        // The troupe does without a member for a while. Of two members that have raced for one place, the first one stays.
+        let gives_way = |own: &Service| self.absence(node).is_some() || self.rivals(node, own).any(|other| other.name < own.name);
+        if fit == 0
+            || best > fit
+            || self.catalog.get(seat).filter(|own| own.is_member()).is_some_and(gives_way)
+            || best == fit && self.absence(node).is_some()
+            || is_moved
+        {
             return None;
         }
         let name = node_name(&self.config, node);
@@ -195,7 +254,15 @@ impl World {
                     .map_or(Gate::Open, |other| Gate::Wait(format!("cannot start: {other} runs its unit"))),
             };
             let mount = self.mount(means, service).ok().flatten();
-            Member { name: service.name.clone(), edition: service.edition, gate, spec: service.spec.clone(), mount }
+            Member {
+                name: service.name.clone(),
+                edition: service.edition,
+                gate,
+                spec: service.spec.clone(),
+                mount,
+                born: service.born,
+                phase: Default::default(),
+            }
         };
         let members = self.catalog.group(seat).map(member).collect();
         let failed = self.history(seat).nodes;
@@ -258,6 +325,19 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn members_keep_apart_and_await_their_node() {
+        let mut world = world("a");
+        let spec = crate::language::read(b"[troupe.t]\ncommand = 'x'\nreplicas = 2").unwrap().remove(0).spec;
+        world.catalog.services.clear();
+        world.catalog.set(&a(), &Spec { on: vec!["n1".into(), "n2".into(), "n3".into()], ..spec }, None).unwrap();
+        assert_eq!(taken(&world), ["aa@1", "a@2", ""]);
+        world.holders.extend([a(), a().part(1)].map(|seat| (seat, (NodeId(1), Term(1)))));
+        world.records.insert(a().part(2), Record::default().succeed((NodeId(2), Incarnation(1)), &world.catalog, &a().part(2)));
+        world.offers.remove(&NodeId(2));
+        assert_eq!([1, 3].map(|node| world.place(NodeId(node)).into_values().next()), [None, Some(Duration::from_secs(30))]);
+    }
+
+    #[test]
     fn consent_names_users_or_root() {
         let mut world = world("a.user = 'www'\nb.user = 'www'\nb.ip = '::2'\nc.user = 'mail'");
         world.offers.retain(|node, _| node.0 == 2);
@@ -271,7 +351,13 @@ pub(crate) mod tests {
     fn a_lost_mount_ends_the_term() {
         let mut world = world("a");
         world.catalog.services[0].home = Some(crate::catalog::Home { fs: cluster::FsId(1), mount: "/mnt".into() });
-        let runs = Condition { state: ServiceState::Running, reason: String::new(), runs: Some(Default::default()), starts: 1 };
+        let runs = Condition {
+            state: ServiceState::Running,
+            reason: String::new(),
+            runs: Some(Default::default()),
+            starts: 1,
+            inside: None,
+        };
         let progress = Progress { members: [(a(), runs)].into(), ..Progress::default() };
         let stays = |awaits_mounts| {
             world.orders(&a(), (NodeId(1), Term(1)), &Means { awaits_mounts, ..means(ROOT) }, &progress).is_some()

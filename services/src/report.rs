@@ -2,13 +2,14 @@
 
 use crate::Name;
 use crate::catalog::Service;
-use crate::messages::{ServiceState, Usage};
+use crate::messages::{CANNOT_RESTORE, Roster, ServiceState, Standing, Usage};
+use crate::place::OTHER_LIBRARY;
 use crate::spec::Kind;
 use crate::store::FS_NAME;
 use crate::world::World;
 use cluster::NodeId;
 use node::report::size::human;
-use node::report::status::{Level, PartitionStatus, Problem, ServiceStatus, Status, node_name};
+use node::report::status::{Level, MemberStatus, PartitionStatus, Problem, ServiceStatus, Status, node_name};
 
 /// A restart and a move explain this many failures. A service with more is failing, even while it runs.
 const FAILURES_USUAL: u32 = 2;
@@ -76,6 +77,8 @@ impl World {
 
     pub(crate) fn status_of(&self, service: &Service) -> ServiceStatus {
         let (record, (state, reason)) = (self.records.get(&service.seat), self.state_of(service));
+        let trouble = self.trouble(service).filter(|_| state == ServiceState::Running);
+        let reason = trouble.map_or(reason, |why| format!("runs, but its checkpoints fail: {why}"));
         let holder = self.holder(&service.seat).filter(|_| state != ServiceState::Stopped);
         ServiceStatus {
             name: service.name.to_string(),
@@ -89,6 +92,10 @@ impl World {
             ineligible: self.refusals(service),
             kind: service.spec.kind(),
             listen: service.spec.listen.map(|address| address.to_string()),
+            checkpoint_at: record.and_then(|record| record.checkpoint(service)?.checkpoint_at),
+            members: Vec::new(),
+            calls: self.roster(service).map(|roster| roster.calls),
+            disagreements: self.roster(service).map(|roster| roster.disagreements),
             partitions: Vec::new(),
         }
     }
@@ -96,6 +103,10 @@ impl World {
     /// The status of a service with all its parts.
     pub(crate) fn summary(&self, whole: &Service) -> ServiceStatus {
         let mut summary = self.status_of(whole);
+        for (part, standing, applied) in self.members(whole) {
+            let node = self.holder(&part.seat).map(|node| node_name(&self.config, node));
+            summary.members.push(MemberStatus { node, state: format!("{standing:?}").to_lowercase(), applied });
+        }
         let Some(store) = whole.spec.store else { return summary };
         for part in self.catalog.parts(&whole.name) {
             let ServiceStatus { seat, state, node, term, reason, .. } = self.status_of(part);
@@ -108,6 +119,50 @@ impl World {
         summary
     }
 
+    /// The members of a troupe, each with the number of its calls.
+    fn members<'a>(&'a self, leader: &'a Service) -> impl Iterator<Item = (&'a Service, Standing, u64)> {
+        let said = self.roster(leader).map_or(&[][..], |roster| &roster.members);
+        self.catalog.parts(&leader.name).filter(|part| part.is_member()).enumerate().map(|(at, part)| {
+            let (standing, applied) =
+                said.get(at).copied().filter(|_| self.holder(&part.seat).is_some()).unwrap_or((Standing::Absent, 0));
+            (part, standing, applied)
+        })
+    }
+
+    fn troupe_problem(&self, leader: &Service, status: &ServiceStatus) -> Option<Problem> {
+        let name = &leader.name;
+        let look = format!("'pulsar troupe status {name}' and 'pulsar troupe logs {name}' show more");
+        let degraded = |level, what, action| Some(Problem { code: "troupe_degraded".into(), level, what, action });
+        let diverging = |what, action| Some(Problem { code: "troupe_diverging".into(), level: Level::Warning, what, action });
+        match (status.state, self.roster(leader)) {
+            (ServiceState::Stuck, _) => {
+                let action =
+                    format!("correct the program, and run 'pulsar troupe restart {name}'; --accept-loss takes other replies");
+                degraded(Level::Bad, format!("troupe {name} {}", status.reason), action)
+            }
+            (ServiceState::Running, Some(Roster { refused: Some((_, why)), .. })) => {
+                let action = format!("apply the old command again, or run 'pulsar troupe restart {name} --accept-loss'");
+                diverging(format!("troupe {name} keeps its old program, because the new one {why}"), action)
+            }
+            (ServiceState::Running, Some(Roster { is_diverging: true, .. })) => {
+                let action =
+                    format!("look for clocks and random numbers in the program, or for a bad machine in 'pulsar events'; {look}");
+                diverging(format!("the members of troupe {name} often disagree"), action)
+            }
+            (ServiceState::Running, roster) => {
+                let (part, standing, _) = self.members(leader).find(|(_, standing, _)| *standing != Standing::Current)?;
+                let why = match (standing, roster.and_then(|roster| roster.failure.as_ref()), self.status_of(part).reason) {
+                    (Standing::Absent, _, reason) if reason.is_empty() => "does not answer".into(),
+                    (Standing::Absent, _, reason) => reason,
+                    (_, Some(why), _) => format!("cannot be rebuilt, because its program {why}"),
+                    _ => "is being rebuilt".into(),
+                };
+                degraded(Level::Warning, format!("{} {why}", part.title()), look)
+            }
+            _ => degraded(Level::Bad, format!("troupe {name} {}", status.reason), format!("its callers wait; {look}")),
+        }
+    }
+
     fn usage(&self, service: &Service) -> Option<Usage> {
         self.live(&service.seat)?.progress.usage
     }
@@ -115,6 +170,11 @@ impl World {
     /// The last failure of a service that still counts.
     fn failure_of(&self, service: &Service) -> Option<String> {
         self.history(&service.seat).failures.last.filter(|(name, _)| *name == service.name).map(|(_, why)| why)
+    }
+
+    fn has_failed_everywhere(&self, seat: &Name) -> bool {
+        let failed = self.history(seat).nodes;
+        self.offers.keys().all(|node| self.fit(*node, seat) == 0 || failed.contains(node))
     }
 
     /// The stopped service that keeps this one from running. That may be this one itself.
@@ -138,7 +198,13 @@ impl World {
             }
             _ if self.holder(&service.seat).is_none() && self.offers.keys().all(|node| self.fit(*node, &service.seat) == 0) => {
                 let first = self.catalog.get(&service.seat).unwrap_or(service);
-                (ServiceState::Waiting, format!("has no eligible node: {}", self.refusals(first).join(", ")))
+                match self.refusals(first).join(", ") {
+                    why if why.contains(OTHER_LIBRARY) => (ServiceState::Stuck, format!("{CANNOT_RESTORE}: {why}")),
+                    why => (ServiceState::Waiting, format!("has no eligible node: {why}")),
+                }
+            }
+            (_, Some(failure), _) if failure.starts_with(CANNOT_RESTORE) && self.has_failed_everywhere(&service.seat) => {
+                (ServiceState::Stuck, failure)
             }
             (_, Some(failure), _) => (ServiceState::Failing, failure),
             (Some(member), ..) => (member.state, member.reason.clone()),
@@ -150,6 +216,8 @@ impl World {
         match service.spec.kind() {
             Kind::Service => self.service_problem(service, status),
             Kind::Store => self.store_problem(service, status),
+            Kind::Troupe if service.is_member() => None,
+            Kind::Troupe => self.troupe_problem(service, status),
         }
     }
 
@@ -189,7 +257,16 @@ impl World {
         };
         let down = |level, action| Problem { code: "service_down".into(), level, what: what.clone(), action };
         match (status.state, self.failure_of(service)) {
-            (ServiceState::Stopped, _) => None,
+            (ServiceState::Stopped | ServiceState::Done, _) => None,
+            (ServiceState::Stuck, _) if status.reason.contains("checkpoint") => {
+                Some(down(Level::Bad, format!("correct the cause; 'pulsar ha start {name} --anew' gives its checkpoint up")))
+            }
+            (ServiceState::Running, _) if self.trouble(service).is_some() => {
+                let effect =
+                    if service.spec.hold { "its clients get no answer" } else { "a failure loses its work since the last one" };
+                let action = format!("correct the cause; until then, {effect}");
+                Some(Problem { code: "checkpoint_failing".into(), level: Level::Bad, what, action })
+            }
             (ServiceState::Failing, _) => Some(failing(Level::Bad, what.clone())),
             (ServiceState::Starting, _) => Some(down(Level::Warning, format!("wait; {logs}"))),
             (ServiceState::Waiting, _) => Some(down(Level::Bad, format!("'pulsar ha status {name}' shows what each node lacks"))),
@@ -246,8 +323,13 @@ mod tests {
     fn only_a_live_owner_is_believed() {
         let (mut world, a) = (world("a"), "a".parse::<Name>().unwrap());
         let mut record = Record::default().succeed((NodeId(1), Incarnation(1)), &world.catalog, &a);
-        let running =
-            Condition { state: ServiceState::Running, reason: String::new(), runs: Some(record.progress.basis), starts: 1 };
+        let running = Condition {
+            state: ServiceState::Running,
+            reason: String::new(),
+            runs: Some(record.progress.basis),
+            starts: 1,
+            inside: None,
+        };
         record.progress.members.insert(a.clone(), running);
         world.records.insert(a.clone(), record);
         let codes = |world: &World| Vec::from_iter(world.overview().problems.into_iter().map(|problem| problem.code));

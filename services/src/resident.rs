@@ -4,9 +4,9 @@
 //! its reads. So a successor needs no wait.
 
 use crate::catalog::{Service, Term};
-use crate::messages::{Condition, Progress, ServiceState, Usage};
+use crate::messages::{Condition, Progress, Roster, ServiceState, Usage};
 use crate::spec::Spec;
-use crate::{Services, stores};
+use crate::{Services, stores, troupe};
 use cluster::watch;
 use fs::ops::data::Allowed;
 use node::failure::{Failure, Outcome};
@@ -23,6 +23,13 @@ const STEADY: Duration = Duration::from_secs(60);
 
 pub(crate) const LOST: &str = "was killed, because the cluster has declared its node dead";
 
+/// The word of a seat that serves calls.
+#[derive(Clone, Debug)]
+pub(crate) enum Figures {
+    Store(Usage),
+    Troupe(Roster),
+}
+
 /// One term of such a seat.
 pub(crate) struct Residence<'a> {
     pub services: &'a Services,
@@ -32,12 +39,12 @@ pub(crate) struct Residence<'a> {
     pub is_held: Allowed<'a>,
     spec: Mutex<Spec>,
     /// `None` until the seat serves calls.
-    usage: watch::Sender<Option<Usage>>,
+    figures: watch::Sender<Option<Figures>>,
 }
 
 impl<'a> Residence<'a> {
     pub(crate) fn new(services: &'a Services, service: Service, term: Term, is_held: Allowed<'a>) -> Residence<'a> {
-        Residence { services, spec: service.spec.clone().into(), service, term, is_held, usage: watch::Sender::new(None) }
+        Residence { services, spec: service.spec.clone().into(), service, term, is_held, figures: watch::Sender::new(None) }
     }
 
     /// Looks at the newest description.
@@ -64,24 +71,29 @@ impl<'a> Residence<'a> {
         }
     }
 
-    /// Says that the seat serves calls. Later figures reach the record only now and then.
-    pub(crate) fn report(&self, usage: Usage) {
-        self.usage.send_if_modified(|old| old.replace(usage).is_none());
+    /// Says that the seat serves calls. Mere numbers reach the record only now and then.
+    pub(crate) fn report(&self, new: Figures) {
+        self.figures.send_if_modified(|figures| match (figures.replace(new), &*figures) {
+            (Some(Figures::Troupe(old)), Some(Figures::Troupe(new))) => old.health() != new.health(),
+            (old, _) => old.is_none(),
+        });
     }
 
     /// Runs the seat until it must yield, and tells each change of its progress. The error ends a sentence about the seat.
     pub(crate) async fn run(&self, progress: Progress, tell: impl FnMut(&Progress)) -> Result<(), String> {
+        let work: cluster::BoxFuture<'_, _> =
+            if self.service.spec.store.is_some() { Box::pin(stores::own(self)) } else { Box::pin(troupe::lead(self)) };
         tokio::select! {
             biased;
             ended = self.follow(progress, tell) => ended,
-            Err(failure) = Box::pin(stores::own(self)) => Err(if (self.is_held)() { format!("has failed: {failure}") } else { LOST.into() }),
+            Err(failure) = work => Err(if (self.is_held)() { format!("has failed: {failure}") } else { LOST.into() }),
         }
     }
 
     async fn follow(&self, mut progress: Progress, mut tell: impl FnMut(&Progress)) -> Result<(), String> {
         let (services, name) = (self.services, &self.service.name);
-        let (mut worlds, mut plans, mut usages) =
-            (services.world.subscribe(), services.plans.subscribe(), self.usage.subscribe());
+        let (mut worlds, mut plans, mut figures) =
+            (services.world.subscribe(), services.plans.subscribe(), self.figures.subscribe());
         let (began, mut figures_at) = (Instant::now(), Instant::now());
         loop {
             if !(self.is_held)() {
@@ -97,17 +109,30 @@ impl<'a> Residence<'a> {
             };
             self.spec.lock().clone_from(&service.spec);
             if figures_at <= Instant::now() {
-                (progress.usage, figures_at) = (*usages.borrow_and_update(), Instant::now() + FIGURES_EVERY);
+                match figures.borrow_and_update().clone() {
+                    Some(Figures::Store(usage)) => progress.usage = Some(usage),
+                    Some(Figures::Troupe(roster)) => progress.roster = Some(roster),
+                    None => {}
+                }
+                figures_at = Instant::now() + FIGURES_EVERY;
             }
-            let (state, reason) =
-                if progress.usage.is_some() { (ServiceState::Running, "") } else { (ServiceState::Starting, "reads its log") };
-            let own = Condition { state, reason: reason.into(), runs: Some(service.edition), starts: 1 };
+            let (state, reason) = match (&progress.usage, &progress.roster) {
+                (None, None) => (ServiceState::Starting, "reads its log".into()),
+                (_, Some(Roster { is_stuck: true, failure: Some(why), .. })) => {
+                    (ServiceState::Stuck, format!("cannot rebuild its members, because the program {why}"))
+                }
+                (_, Some(Roster { has_majority: false, .. })) => {
+                    (ServiceState::Starting, "waits for a majority of its members".into())
+                }
+                _ => (ServiceState::Running, String::new()),
+            };
+            let own = Condition { state, reason, runs: Some(service.edition), starts: 1, inside: None };
             (progress.edition, progress.basis, progress.members) = (orders.edition, orders.basis, [(name.clone(), own)].into());
-            progress.is_steady = progress.usage.is_some() && began.elapsed() >= STEADY;
+            progress.is_steady = state == ServiceState::Running && began.elapsed() >= STEADY;
             tell(&progress);
             tokio::select! {
                 biased;
-                _ = usages.changed() => figures_at = Instant::now(),
+                _ = figures.changed() => figures_at = Instant::now(),
                 _ = worlds.changed() => {}
                 _ = plans.changed() => {}
                 () = sleep(LOOK.1) => {}

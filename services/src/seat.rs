@@ -8,6 +8,7 @@
 
 use crate::agent::{Services, Stage, is_recovered};
 use crate::catalog::{Service, Term};
+use crate::companion::Companions;
 use crate::handover::{Mark, Marking, Tenure};
 use crate::keeper::STUCK;
 use crate::lock::{self, Lock};
@@ -47,7 +48,7 @@ enum Occupant {
 
 /// A seat whose lock this node has taken.
 struct Seat<'a> {
-    services: &'a Services,
+    services: &'a Arc<Services>,
     name: &'a Name,
     /// The node's incarnation at that time.
     life: Incarnation,
@@ -167,7 +168,12 @@ impl Seat<'_> {
         let (stored, storeds) = watch::channel(None);
         let run = async move {
             let lost = match occupant {
-                Occupant::Keeper(Ok(link)) => self.direct(tenure, link, &word, storeds).await.err(),
+                Occupant::Keeper(Ok(link)) => {
+                    let mut companions = Companions::new();
+                    let directed = self.direct(tenure, link, &word, storeds, &mut companions).await;
+                    companions.end().await;
+                    directed.err()
+                }
                 Occupant::Keeper(Err(why)) => Some(format!("has no keeper: {why}")),
                 Occupant::Resident(service) => Box::pin(self.reside(*service, &word)).await.err(),
             };
@@ -224,10 +230,13 @@ impl Seat<'_> {
         mut link: Link,
         word: &watch::Sender<Word>,
         mut stored: watch::Receiver<Option<Marking>>,
+        companions: &mut Companions,
     ) -> Result<(), String> {
         let (services, cluster) = (self.services, self.services.node.cluster());
         let (mut worlds, mut plans, mut progress) =
             (services.world.subscribe(), services.plans.subscribe(), word.borrow().1.clone());
+        // The keeper's own word.
+        let (mut said, mut insides) = (progress.clone(), companions.insides.subscribe());
         // `yields` is the permit that went with the last orders of this term.
         let (mut sent, mut yields, mut confirmed, mut next) = (None::<Orders>, None::<u64>, 0, Instant::now());
         loop {
@@ -235,11 +244,16 @@ impl Seat<'_> {
             if !self.is_held() {
                 return Err(LOST.into());
             }
-            if progress.is_idle() && (progress.has_given_up || yields.is_some_and(|serial| confirmed >= serial)) {
+            if said.is_idle() && (said.has_given_up || yields.is_some_and(|serial| confirmed >= serial)) {
+                self.tell(&progress, &said);
+                word.send_modify(|(_, last)| last.clone_from(&said));
                 return Ok(());
             }
             if Instant::now() >= next {
                 let world = worlds.borrow_and_update().clone();
+                if let Some(world) = &world {
+                    companions.follow(services, &world.catalog.services, (self.name, progress.term, self.life));
+                }
                 let (owner, means) = ((cluster.local(), progress.term), services.means());
                 let mut wanted = world.map(|world| {
                     // A store may have taken the name since.
@@ -250,6 +264,7 @@ impl Seat<'_> {
                     // No other node could take the seat.
                     orders.stays_from = Some(0);
                 }
+                wanted.iter_mut().flatten().for_each(|orders| companions.describe(orders));
                 let is_last = yields.is_some() || plan.closes || wanted == Some(None);
                 let Progress { term, edition, basis, .. } = progress;
                 let orders = if is_last { Some(Orders { term, edition, basis, ..Orders::default() }) } else { wanted.flatten() };
@@ -264,6 +279,10 @@ impl Seat<'_> {
             if tenure.unconfirmed() > UNCONFIRMED_MAX {
                 return Err("was killed, because its keeper did not answer".into());
             }
+            drop(insides.borrow_and_update());
+            let mut complete = said.clone();
+            companions.complete(&mut complete);
+            self.tell(&std::mem::replace(&mut progress, complete.clone()), &complete);
             let new = (tenure.marking(plan.restarts), progress.clone());
             word.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
             services.set_stage(self.name, if plan.restarts && tenure.is_warned() { Stage::Warned } else { Stage::Held });
@@ -280,14 +299,14 @@ impl Seat<'_> {
                     tenure.confirm(confirmed);
                     // The reports before the first orders know no term.
                     if report.progress.term == progress.term {
-                        self.tell(&progress, &report.progress);
                         if report.progress.is_leaving && !progress.is_leaving {
                             services.survey_soon();
                         }
-                        progress = report.progress;
+                        said = report.progress;
                     }
                     continue;
                 }
+                _ = insides.changed() => continue,
                 _ = plans.changed() => {}
                 _ = stored.changed(), if plan.restarts => {}
                 // Each change of any seat comes here. Only the timer may add to a backlog, because that counts the keeper's silence.
@@ -342,6 +361,7 @@ impl Seat<'_> {
                 (_, Some((ServiceState::Failing | ServiceState::Stuck, why))) => {
                     (Kind::ServiceStopped, true, format!("on {here} {why}"))
                 }
+                (_, Some((ServiceState::Done, _))) => (Kind::ServiceStopped, false, format!("is done on {here}")),
                 (Some(ServiceState::Waiting | ServiceState::Starting | ServiceState::Running), None) => {
                     (Kind::ServiceStopped, false, format!("has stopped on {here}"))
                 }

@@ -1,9 +1,11 @@
 //! One service as the administrator describes it, and the checks that need nothing else.
 
 mod listeners;
+mod troupes;
 
 pub use listeners::{StoreSpec, listen, password};
 pub use node::report::status::ServiceKind as Kind;
+pub use troupes::TroupeSpec;
 
 use crate::Name;
 use core::net::{IpAddr, SocketAddr};
@@ -24,7 +26,9 @@ const START_TIME: Duration = Duration::from_secs(60);
 const CHECK_TIME: Duration = Duration::from_secs(6);
 /// The default of `stop_time`.
 const STOP_TIME: Duration = Duration::from_secs(30);
-/// The limit of both.
+/// The same for a service that takes a last checkpoint.
+const KEPT_STOP_TIME: Duration = Duration::from_secs(120);
+/// The limit of all times.
 const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The limit of a whole description, as JSON.
 pub const BYTES_MAX: usize = 16 << 10;
@@ -81,7 +85,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// The options of `pulsar ha add` or `pulsar kv add`, or the keys of a section in the file of `pulsar apply`.
+/// The options of an `add`, or the keys of a section in the file of `pulsar apply`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Spec {
@@ -109,8 +113,14 @@ pub struct Spec {
     pub start_time: Option<Duration>,
     /// How long it may take to end.
     pub stop_time: Option<Duration>,
+    /// The interval between two checkpoints.
+    pub keep: Option<Duration>,
+    /// Whether each packet from its addresses waits for a checkpoint.
+    pub hold: bool,
     /// Makes it a store, which has no program.
     pub store: Option<StoreSpec>,
+    /// Makes it a troupe.
+    pub troupe: Option<TroupeSpec>,
     /// The address on which each node listens for its clients.
     pub listen: Option<SocketAddr>,
     /// The password of those clients.
@@ -154,12 +164,22 @@ impl Spec {
     /// The kind of thing that it describes.
     #[must_use]
     pub fn kind(&self) -> Kind {
-        if self.store.is_some() { Kind::Store } else { Kind::Service }
+        match (&self.store, &self.troupe) {
+            (Some(_), _) => Kind::Store,
+            (_, Some(_)) => Kind::Troupe,
+            _ => Kind::Service,
+        }
+    }
+
+    /// Whether its program continues from checkpoints.
+    #[must_use]
+    pub fn is_kept(&self) -> bool {
+        self.keep.is_some() || self.hold
     }
 
     /// The number of its seats.
     pub(crate) fn parts(&self) -> u16 {
-        self.store.map_or(1, |store| store.partitions)
+        self.store.map_or(1, |store| store.partitions) + self.troupe.as_ref().map_or(0, |troupe| troupe.replicas)
     }
 
     /// The user of the program and the check.
@@ -177,7 +197,7 @@ impl Spec {
     /// The user whom a node must allow.
     #[must_use]
     pub fn needs_consent_for(&self) -> &str {
-        if self.unit.is_some() || !self.ip.is_empty() { ROOT } else { self.user() }
+        if self.unit.is_some() || !self.ip.is_empty() || self.is_kept() { ROOT } else { self.user() }
     }
 
     /// How long the service may take to become ready.
@@ -189,7 +209,7 @@ impl Spec {
     /// How long the service may take to end.
     #[must_use]
     pub fn stop_time(&self) -> Duration {
-        self.stop_time.unwrap_or(STOP_TIME)
+        self.stop_time.unwrap_or(if self.is_kept() { KEPT_STOP_TIME } else { STOP_TIME })
     }
 
     /// The keys whose values differ, each with whether that needs a restart.
@@ -202,6 +222,8 @@ impl Spec {
             ("with", true, self.with == other.with),
             ("user", true, self.user() == other.user()),
             ("env", true, self.env == other.env),
+            ("keep", true, self.keep == other.keep),
+            ("hold", true, self.hold == other.hold),
             ("check", false, self.check == other.check),
             ("after", false, self.after == other.after),
             ("on", false, self.on == other.on),
@@ -209,9 +231,17 @@ impl Spec {
             ("stop_time", false, self.stop_time() == other.stop_time()),
             ("listen", false, self.listen == other.listen),
             ("password", false, self.password == other.password),
+            ("spread or times", false, self.troupe == other.troupe),
             ("max_memory", false, self.store == other.store),
         ];
         keys.into_iter().filter(|(.., is_same)| !is_same).map(|(key, restarts, _)| (key, restarts)).collect()
+    }
+
+    /// Whether the checkpoints of this description serve the other one.
+    pub(crate) fn has_same_run(&self, other: &Spec) -> bool {
+        let is_harmless =
+            |(key, restarts): &(&str, bool)| !restarts || ["with", "keep"].contains(key) || *key == "ip" && !self.hold;
+        self.is_kept() == other.is_kept() && self.differences(other).iter().all(is_harmless)
     }
 
     /// Checks the description, and completes what people may leave out.
@@ -225,15 +255,22 @@ impl Spec {
                 format!("the description exceeds {} KiB; put long commands into a script", BYTES_MAX >> 10),
             ));
         }
-        if self.store.is_none() {
+        if self.store.is_none() && (self.troupe.is_none() || !self.command.is_empty()) {
             self.check_program()?;
         }
         self.check_listener()?;
+        self.troupe.iter().try_for_each(|troupe| troupe.check(&self))?;
+        if self.is_kept() && self.command.is_empty() {
+            return Err(Mistake::new(if self.hold { "hold" } else { "keep" }, "only a command can be checkpointed, and no unit"));
+        }
+        if self.hold && self.ip.is_empty() {
+            return Err(Mistake::new("hold", "it holds the packets of an address; give the service one"));
+        }
         self.check_texts()?;
         if self.ip.len() > ADDRESSES_MAX {
             return Err(Mistake::new("ip", format!("a service can have at most {ADDRESSES_MAX} addresses")));
         }
-        for (key, time) in [("start_time", self.start_time), ("stop_time", self.stop_time)] {
+        for (key, time) in [("start_time", self.start_time), ("stop_time", self.stop_time), ("keep", self.keep)] {
             if time.is_some_and(|time| time.is_zero() || time > TIME_MAX) {
                 return Err(Mistake::new(key, "the time must be above zero, and at most a day"));
             }

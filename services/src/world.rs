@@ -1,9 +1,9 @@
 //! The state of all seats, as one node has read it: the catalog, each node's offer, and each seat's record.
 
-use crate::catalog::{Catalog, Edition, Term};
+use crate::catalog::{Catalog, Edition, Service, Term};
 use crate::handover::Mark;
 use crate::lock::Lock;
-use crate::messages::{Failures, Progress, ServiceState};
+use crate::messages::{Failures, Inside, Progress, Roster, ServiceState};
 use crate::store::{self, Store};
 use crate::{Means, Name};
 use cluster::{Config, Incarnation, NodeId};
@@ -56,6 +56,8 @@ pub(crate) struct Record {
     history: History,
     /// The starts in earlier terms.
     starts: BTreeMap<Name, u64>,
+    /// The state of each cell at its last checkpoint, in any term.
+    checkpoints: BTreeMap<Name, Inside>,
 }
 
 impl Record {
@@ -89,6 +91,10 @@ impl Record {
         self.starts.get(service).unwrap_or(&0) + self.progress.members.get(service).map_or(0, |member| member.starts)
     }
 
+    pub(crate) fn checkpoint(&self, service: &Service) -> Option<&Inside> {
+        self.checkpoints.get(&service.name).filter(|inside| inside.born == service.born)
+    }
+
     /// The first record of the next term.
     pub(crate) fn succeed(&self, owner: (NodeId, Incarnation), catalog: &Catalog, seat: &Name) -> Record {
         let (term, basis) = (self.term.next(), catalog.basis(seat));
@@ -99,6 +105,7 @@ impl Record {
             progress: Progress { term, basis, ..Progress::default() },
             history: self.history(basis),
             starts: catalog.group(seat).map(|service| (service.name.clone(), self.starts(&service.name))).collect(),
+            checkpoints: catalog.group(seat).filter_map(|own| Some((own.name.clone(), self.checkpoint(own)?.clone()))).collect(),
         }
     }
 
@@ -107,7 +114,10 @@ impl Record {
         if progress.is_steady || progress.basis != self.progress.basis {
             self.history = History::default();
         }
+        let cells = progress.members.iter().filter_map(|(name, member)| Some((name.clone(), member.inside.clone()?)));
+        self.checkpoints.extend(cells.filter(|(_, inside)| inside.checkpoint_at.is_some()));
         self.progress = progress;
+        self.progress.members.values_mut().filter_map(|member| member.inside.as_mut()).for_each(|inside| inside.libraries = None);
     }
 }
 
@@ -169,12 +179,26 @@ impl World {
         self.records.get(seat).map(|record| record.history(self.catalog.basis(seat))).unwrap_or_default()
     }
 
+    /// The libraries of a service's last checkpoint, with their fingerprints.
+    pub(crate) fn libraries(&self, service: &Service) -> impl Iterator<Item = (&String, &String)> {
+        self.records.get(&service.seat).and_then(|record| record.checkpoint(service)?.libraries.as_ref()).into_iter().flatten()
+    }
+
+    pub(crate) fn roster(&self, leader: &Service) -> Option<&Roster> {
+        self.live(&leader.seat)?.progress.roster.as_ref()
+    }
+
+    /// Why a service's checkpoints fail.
+    pub(crate) fn trouble(&self, service: &Service) -> Option<&String> {
+        self.live(&service.seat)?.progress.members.get(&service.name)?.inside.as_ref()?.trouble.as_ref()
+    }
+
     /// Whether a service runs its newest edition, and has passed a check.
     pub(crate) fn is_ready(&self, name: &Name) -> bool {
         let is_ready = || {
             let service = self.catalog.get(name)?;
             let member = self.live(&service.seat)?.progress.members.get(name)?;
-            Some(member.state == ServiceState::Running && member.runs == Some(service.edition))
+            Some(matches!(member.state, ServiceState::Running | ServiceState::Done) && member.runs == Some(service.edition))
         };
         is_ready().unwrap_or(false)
     }

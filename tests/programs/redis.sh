@@ -15,7 +15,7 @@ client() { "$PULSAR" dev --dir "$cluster" exec 2 -- "$@"; }
 cp -r "$suite/tests" "$scratch"
 for file in type/incr:22 type/string:45 expire:52 keyspace:29; do
     (cd "$scratch" && client tclsh tests/test_helper.tcl --host 127.0.0.1 --port 6379 --durable --ignore-encoding --ignore-digest \
-        --no-latency --tags '-needs:debug -needs:repl -slow' --single "unit/${file%:*}" </dev/null >log 2>&1) || true
+        --tags '-needs:debug -needs:repl -slow' --single "unit/${file%:*}" </dev/null >log 2>&1) || true
     passed=$(grep -c '^\[.*ok.*\]: ' "$scratch/log" || true)
     echo "${file%:*}: $passed tests pass"
     ((passed >= ${file#*:})) || { cat "$scratch/log"; exit 1; }

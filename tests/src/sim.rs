@@ -3,6 +3,7 @@
 //! The same plan gives the same run, down to the last message. [`Report::trace`] is a hash of all messages.
 
 mod bay;
+mod cells;
 mod checks;
 mod clocks;
 pub mod concurrent;
@@ -23,6 +24,7 @@ pub mod sweep;
 mod trim;
 #[cfg(test)]
 mod trips;
+pub mod troupes;
 pub mod world;
 
 use clap::ValueEnum;
@@ -62,6 +64,8 @@ pub enum Mode {
     Services,
     /// Clients on all nodes use a store of `pulsar kv`. An order must explain their replies.
     Stores,
+    /// Callers on all nodes use two troupes. Each call must count once.
+    Troupes,
 }
 
 /// A bug that is planted on purpose.
@@ -109,6 +113,10 @@ pub enum Planted {
     SurvivingKeepers,
     /// A node does not wait for a seat's last owner.
     HastySuccessors,
+    /// All members of a troupe execute one call twice.
+    DoubledCalls,
+    /// The image of a troupe's member lacks its state.
+    HollowImages,
 }
 
 impl Planted {
@@ -132,15 +140,17 @@ impl Planted {
             Planted::NoGrowth | Planted::BlindPaths | Planted::StrandedRevokes | Planted::ShortLinks => Mode::Lasting,
             Planted::RestartingResyncs => Mode::Lasting,
             Planted::LongPermits | Planted::SurvivingKeepers | Planted::HastySuccessors => Mode::Services,
+            Planted::DoubledCalls | Planted::HollowImages => Mode::Troupes,
             _ => mode,
         };
         let steps = match mode {
             // A node that is cut off must get a request at the right moment, which takes more steps.
             _ if self == Planted::EndlessLease => 120,
             Mode::Exact => 200,
+            Mode::Troupes => 10,
             Mode::Concurrent | Mode::Linear | Mode::Lasting | Mode::Services | Mode::Stores => 60,
         };
-        let pooled = self == Planted::FalsePromises || mode == Mode::Services;
+        let pooled = self == Planted::FalsePromises || matches!(mode, Mode::Services | Mode::Troupes);
         Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self), pooled }
     }
 }
@@ -215,7 +225,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             options.regions = options.regions.map(|regions| regions * world::POOL_FACTOR);
         }
         // One run in five begins beside a node of version 0.2.0.
-        if plan.seed % 5 == 4 && plan.planted.is_none() && !matches!(plan.mode, Mode::Lasting | Mode::Stores) {
+        if plan.seed % 5 == 4 && plan.planted.is_none() && !matches!(plan.mode, Mode::Lasting | Mode::Stores | Mode::Troupes) {
             options.level = cluster::config::Level::SHRINKING;
         }
         if plan.mode == Mode::Lasting {
@@ -260,6 +270,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         // This run ends with a lost node, and the other modes check the layers below.
         Mode::Services => return seats::run(world, plan.steps, faults).await,
         Mode::Stores => return stores::run(world, plan.steps, faults).await,
+        Mode::Troupes => return troupes::run(world, plan.steps, faults).await,
     }
     world.finish().await
 }

@@ -99,13 +99,27 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             let labels = [cluster, name, ("seat", seat), ("node", node.as_deref().unwrap_or_default())];
             out.gauge("seat_up", "Whether the service is ready.", &labels, state == ServiceState::Running);
         }
+        if let Some(count) = service.disagreements {
+            let current = service.members.iter().filter(|member| member.state == "current").count() as u64;
+            out.gauge("troupe_members_current", "The members that have the troupe's state.", &labels, current);
+            out.counter("troupe_disagreements_total", "The calls on which members have disagreed.", &labels, count);
+        }
         for part in &service.partitions {
             let labels = [cluster, name, ("seat", &part.seat)];
             out.gauge("kv_keys", "The keys of the partition.", &labels, part.keys);
             out.gauge("kv_bytes", "The memory of these keys.", &labels, part.bytes);
             out.gauge("kv_max_bytes", "The memory at which the partition refuses to grow.", &labels, part.max_bytes);
         }
-        out.gauge("seat_wanted", "Whether the service should run.", &labels, service.state != ServiceState::Stopped);
+        out.gauge(
+            "seat_wanted",
+            "Whether the service should run.",
+            &labels,
+            !matches!(service.state, ServiceState::Stopped | ServiceState::Done),
+        );
+        if let Some(at) = service.checkpoint_at.filter(|_| service.state != ServiceState::Done) {
+            let age = cluster::shell::clock::unix_seconds().saturating_sub(at);
+            out.gauge("checkpoint_age_seconds", "The age of the service's last durable checkpoint.", &labels, age);
+        }
         out.counter("seat_starts_total", "The starts of the service on all nodes.", &labels, service.starts);
     }
     for fs in &status.filesystems {

@@ -37,7 +37,7 @@ function table(heads, rows) {
 }
 
 function servicesAnswer(services) {
-  const down = services.filter(({ state }) => state !== "running" && state !== "stopped");
+  const down = services.filter(({ state }) => !["running", "stopped", "done"].includes(state));
   if (!down.length) return { level: "ok", text: services.some(({ state }) => state === "stopped") ? "all that should" : "yes" };
   const level = down.every(({ state }) => state === "starting") ? "warning" : "bad";
   return { level, text: `not ${down.map(({ name }) => name).join(", ")}` };
@@ -104,11 +104,13 @@ function diskRow(disk, current) {
 const levelOf = (good, current) => (!current ? "unknown" : good ? "ok" : "bad");
 const copies = (fs) => (fs.spread ? `${fs.copies}, spread by ${fs.spread}` : fs.copies);
 const fsRow = (fs) => [fs.name, copies(fs), fs.used_bytes === null ? "unknown" : space(fs.used_bytes, fs.size_bytes)];
-const serviceState = (text) => (text === "stopped" ? text : state({ running: "ok", starting: "warning" }[text] ?? "bad", text));
+const serviceState = (text) => (text === "stopped" ? text : state({ running: "ok", done: "ok", starting: "warning" }[text] ?? "bad", text));
 const sum = (items, key) => items.reduce((total, item) => total + item[key], 0);
-function serviceRow({ name, kind, node, seat, addresses, listen, partitions, starts, reason, ...service }) {
+function serviceRow({ name, kind, node, seat, addresses, listen, partitions, members, checkpoint_at, starts, reason, ...service }) {
   const nodes = partitions ? [...new Set(partitions.map((part) => part.node).filter(Boolean))].join(" ") : (node ?? "");
-  const detail = partitions && !reason ? space(sum(partitions, "bytes"), sum(partitions, "max_bytes")) : reason;
+  const checkpoint = checkpoint_at ? `checkpoint of ${new Date(1000 * checkpoint_at).toLocaleString()}` : "";
+  const roster = members?.map((member) => `${member.node ?? "no node"}: ${member.state}`).join(", ");
+  const detail = reason || roster || (partitions ? space(sum(partitions, "bytes"), sum(partitions, "max_bytes")) : checkpoint);
   return [name, kind, serviceState(service.state), nodes, seat, listen ?? addresses.join(" "), starts, detail];
 }
 const eventRow = ({ time_ms, bad, text }) => [

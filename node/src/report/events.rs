@@ -59,6 +59,8 @@ pub enum Kind {
     ServiceStopped,
     /// The daemon started or is stopping.
     Daemon,
+    /// The leader of a troupe gives a member a new program.
+    MemberReplaced,
 }
 
 impl Kind {

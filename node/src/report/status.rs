@@ -15,7 +15,7 @@ pub(crate) mod reverted;
 mod services;
 pub mod stalls;
 
-pub use services::{PartitionStatus, ServiceKind, ServiceState, ServiceStatus};
+pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceState, ServiceStatus};
 
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Config, Member, MemberState, MirrorInfo};

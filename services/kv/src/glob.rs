@@ -4,6 +4,8 @@ use crate::reply::{Outcome, Reply};
 
 /// A match takes at most this many steps for each byte of a name.
 const BYTES_MAX: usize = 1024;
+/// A pattern with more stars matches nothing, as in Redis.
+const STARS_MAX: usize = 1000;
 
 /// A pattern with `*`, `?`, `[…]` and `\`.
 #[derive(Clone, Copy)]
@@ -13,6 +15,9 @@ impl<'a> Glob<'a> {
     pub(crate) const ALL: Glob<'static> = Glob(b"*");
 
     pub(crate) fn new(pattern: &'a [u8]) -> Outcome<Glob<'a>> {
+        if pattern.iter().filter(|byte| **byte == b'*').count() > STARS_MAX {
+            return Ok(Glob(b"[]"));
+        }
         if pattern.len() > BYTES_MAX {
             return Err(Reply::error(format!("ERR a pattern may have at most {BYTES_MAX} bytes")));
         }

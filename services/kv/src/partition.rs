@@ -14,11 +14,16 @@ use crate::{Share, script};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A pipeline stops after replies of this size. Its session sends the rest again.
 const PIPELINE_BYTES: usize = 1 << 20;
 /// The size limit of the replies to one request, and of all that one script writes.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
+/// A request keeps its thread for about this time. The node's heartbeats and other clients need the thread too.
+const SLICE: Duration = Duration::from_millis(10);
+/// A transaction begins no further script after this time.
+const SCRIPTS_TIME_MAX: Duration = Duration::from_secs(5);
 /// One step of the clock ends about this many keys.
 const EXPIRY_STEP: usize = 1000;
 /// How often the log gets the time while keys can expire.
@@ -188,7 +193,7 @@ impl Partition {
 
     /// Carries out a request. The caller must do the waiting of [`Work::Await`].
     pub async fn perform(&mut self, Request { work, wall }: &Request, scripts: &mut dyn Interpreter) -> Vec<Reply> {
-        let (mut replies, mut bytes) = (Vec::new(), 0);
+        let (mut replies, mut bytes, began) = (Vec::new(), 0, Instant::now());
         match work {
             Work::Await(..) => {}
             Work::Version => replies.push(Reply::count(self.table.version().0)),
@@ -197,8 +202,8 @@ impl Partition {
                     let reply = self.run(command, *wall, self.allows(), REPLY_BYTES_MAX, scripts).await;
                     bytes += reply.size();
                     replies.push(reply);
-                    // The requests of other clients must not wait for a row of scripts.
-                    if bytes >= PIPELINE_BYTES || scripts.is_weary() {
+                    // The requests of other clients must not wait for a row of slow commands.
+                    if bytes >= PIPELINE_BYTES || began.elapsed() >= SLICE {
                         break;
                     }
                 }
@@ -211,10 +216,20 @@ impl Partition {
                 if commands.iter().any(|command| Spec::of(&command.words).is_ok_and(|spec| spec.access > allowed)) {
                     return vec![self.refusal()];
                 }
+                let (mut rested, ceiling) = (began, self.bytes_max.saturating_add(REPLY_BYTES_MAX as u64));
                 for command in commands {
-                    let reply = self.run(command, *wall, allowed, REPLY_BYTES_MAX.saturating_sub(bytes), scripts).await;
+                    let is_script = Spec::of(&command.words).is_ok_and(|spec| matches!(spec.body, Body::Script));
+                    let reply = if is_script && (began.elapsed() >= SCRIPTS_TIME_MAX || self.bytes() > ceiling) {
+                        Reply::error("ERR the scripts of this transaction have used up its time or its memory")
+                    } else {
+                        self.run(command, *wall, allowed, REPLY_BYTES_MAX.saturating_sub(bytes), scripts).await
+                    };
                     bytes += reply.size();
                     replies.push(reply);
+                    if rested.elapsed() >= SLICE {
+                        tokio::task::yield_now().await;
+                        rested = Instant::now();
+                    }
                 }
                 replies = vec![Reply::Array(replies)];
             }

@@ -63,11 +63,6 @@ pub enum Token {
 pub trait Interpreter: Send {
     /// Sends a message, and waits for the next one. Fails if the script has exceeded its limits, or cannot run at all.
     fn exchange(&mut self, input: Input) -> Pin<Box<dyn Future<Output = Result<Output, String>> + Send + '_>>;
-
-    /// Whether scripts have taken so long since the last yes that other clients should get their turn.
-    fn is_weary(&mut self) -> bool {
-        false
-    }
 }
 
 /// The name of a script.

@@ -1,7 +1,7 @@
 //! The commands of `pulsar kv` that services do not have.
 
 use super::{Answers, find_as, note};
-use crate::catalog::{Catalog, Service};
+use crate::catalog::{Catalog, IMAGE_SUFFIX, Service};
 use crate::journal::Files;
 use crate::spec::Kind;
 use crate::store::{FS_NAME, Store};
@@ -38,8 +38,10 @@ impl Services {
     /// Deletes the data that belongs to no seat of this catalog, and to none of a later one.
     pub(super) async fn sweep(&self, catalog: &Catalog) -> Outcome<()> {
         let (store, keys) = (Store::open(&self.node).await?, Vec::from_iter(catalog.services.iter().map(Service::data_key)));
-        let is_left =
-            |key: &str| Service::birth_in(key).is_some_and(|born| born <= catalog.edition) && !keys.contains(&key.into());
+        let is_left = |key: &str| {
+            Service::birth_in(key).is_some_and(|born| born <= catalog.edition)
+                && !keys.contains(&key.trim_end_matches(IMAGE_SUFFIX).into())
+        };
         Box::pin(store.remove(is_left)).await.context(|| format!("cannot delete old data in file system {FS_NAME}"))
     }
 

@@ -4,6 +4,8 @@ use super::{Answers, find};
 use crate::catalog::{Catalog, Service};
 use crate::handover::Mark;
 use crate::messages::ServiceState;
+use crate::place::TRIES_CRIU;
+use crate::spec::Kind;
 use crate::world::World;
 use crate::{Name, Part, Services};
 use cluster::NodeId;
@@ -34,7 +36,12 @@ impl World {
     fn whereabouts(&self, service: &Service) -> Option<String> {
         let holders = self.catalog.parts(&service.name).filter_map(|part| self.holder(&part.seat));
         let nodes = Vec::from_iter(BTreeSet::from_iter(holders).into_iter().map(|node| node_name(&self.config, node)));
-        (service.name.index() == 0).then(|| format!("{} runs on {}", service.name, nodes.join(", ")))
+        let line = match (self.status_of(service).state, self.trouble(service)) {
+            (ServiceState::Done, _) => format!("{0} is done; 'pulsar ha start {0} --anew' runs it again", service.name),
+            (_, Some(why)) => format!("{} runs on {}\nwarning: its checkpoints fail: {why}", service.name, nodes.join(", ")),
+            _ => format!("{} runs on {}", service.name, nodes.join(", ")),
+        };
+        (service.name.index() == 0).then_some(line)
     }
 
     /// Whether a service is ready, and will stay where it is.
@@ -45,6 +52,10 @@ impl World {
                 && !(self.catalog.standby.contains(&node) && self.others_for(seat, node).next().is_some())
         };
         self.is_ready(&service.name) && self.holders.get(seat).is_some_and(stays)
+    }
+
+    fn awaits_trial(&self, service: &Service) -> bool {
+        self.offers.keys().any(|node| self.why_not(*node, service).is_some_and(|why| why == TRIES_CRIU))
     }
 
     /// The services that will not become ready without help. Each comes with the service that is the cause.
@@ -61,7 +72,10 @@ impl World {
                 .filter(|record| record.progress.basis == self.catalog.basis(seat) && record.progress.failures.count > 1);
             let has_failed = |node: &NodeId| failed.nodes.contains(node) || stays.and_then(|record| record.node()) == Some(*node);
             let is_lost = able.peek().is_none() || is_culprit && able.all(has_failed);
-            let is_own = is_lost || self.status_of(service).state == ServiceState::Stuck;
+            let may_change = self.awaits_trial(service);
+            // A troupe that is stuck may be trying a new program.
+            let is_old = self.roster(service).is_some_and(|roster| roster.calls > 0 && roster.refused.is_none());
+            let is_own = is_lost && !may_change || self.status_of(service).state == ServiceState::Stuck && !is_old;
             let inherited = before.into_iter().chain(&service.spec.after).find_map(|name| found.get(name).copied());
             found.extend(inherited.or(is_own.then_some(service)).map(|cause| (&service.name, cause)));
         }
@@ -86,6 +100,18 @@ impl Pace<'_> {
 }
 
 impl Services {
+    /// Waits until each node knows whether its CRIU works. A daemon that has just started would otherwise refuse a move.
+    pub(super) async fn until_tried(&self, answers: &Answers) -> Outcome<()> {
+        let (mut pace, began) = (Pace { answers, told: Instant::now() }, Instant::now());
+        loop {
+            let world = self.look().await?;
+            if began.elapsed() >= SLACK || !world.catalog.services.iter().any(|service| world.awaits_trial(service)) {
+                return Ok(());
+            }
+            pace.wait(|| format!("a node {TRIES_CRIU}"), 0, 0).await;
+        }
+    }
+
     /// Waits until these services are ready. Returns a line about each.
     pub(super) async fn until_ready(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
         let mut pace = Pace { answers, told: Instant::now() };
@@ -127,11 +153,12 @@ impl Services {
             return Failure::new(format!("{waits}service {name} is stopped; run 'pulsar ha start {name}'"));
         }
         let mut lines = vec![format!("{waits}{} {}", cause.title(), status.reason)];
-        if cause.is_resident() {
-            let (command, name) = (cause.spec.kind().command(), name.whole());
-            return Failure::new(format!("{}\nthe cluster keeps trying; '{command} remove {name}' ends that", lines[0]));
-        }
-        if let Some(node) = world.records.get(&cause.seat).and_then(|record| record.node()).filter(|_| status.starts > 0) {
+        // The first member's output speaks for a troupe.
+        let name = &if cause.spec.troupe.is_some() && !cause.is_member() { name.part(1) } else { name.clone() };
+        let seat = world.catalog.get(name).map_or(name, |own| &own.seat);
+        if let Some(node) =
+            world.records.get(seat).and_then(|record| record.node()).filter(|_| status.starts > 0 && cause.spec.store.is_none())
+        {
             let mut last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().lines;
             // The lines before the last start that has said anything may stem from another description.
             let start = last.windows(2).rposition(|pair| pair[0].contains(&format!(" pulsar: starting {name} on ")));
@@ -139,7 +166,10 @@ impl Services {
             lines.extend((!last.is_empty()).then(|| format!("its last lines on {}:", node_name(&world.config, node))));
             lines.extend(last.iter().map(|line| format!("  {line}")));
         }
-        lines.push(format!("the cluster keeps trying; 'pulsar ha stop {name}' or 'pulsar ha remove {name}' ends that"));
+        lines.push(match cause.spec.kind() {
+            Kind::Service => format!("the cluster keeps trying; 'pulsar ha stop {name}' or 'pulsar ha remove {name}' ends that"),
+            kind => format!("the cluster keeps trying; '{} remove {}' ends that", kind.command(), name.whole()),
+        });
         Failure::new(lines.join("\n"))
     }
 

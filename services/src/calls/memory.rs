@@ -71,6 +71,11 @@ impl Memory {
         }
     }
 
+    /// The size of all answers.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.iter().flat_map(|account| account.answers.values()).map(|answer| answer.len() as u64).sum()
+    }
+
     pub(crate) fn remember(&mut self, ticket: Ticket, answer: Bytes) {
         self.account(ticket).answers.insert(ticket.number, answer);
     }

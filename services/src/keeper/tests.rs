@@ -23,8 +23,15 @@ fn name(text: &str) -> Name {
 impl Bench {
     fn new(names: &[&str], check: Option<&str>) -> Bench {
         let spec = Spec { command: vec!["true".into()], check: check.map(Into::into), ..Spec::default() };
-        let member =
-            |text: &&str| Member { name: name(text), edition: Edition(1), gate: Gate::Open, spec: spec.clone(), mount: None };
+        let member = |text: &&str| Member {
+            name: name(text),
+            edition: Edition(1),
+            gate: Gate::Open,
+            spec: spec.clone(),
+            mount: None,
+            born: Default::default(),
+            phase: Default::default(),
+        };
         let members = names.iter().map(member).collect();
         let (keeper, now) = (Keeper::new(Instant(0)), Instant(0));
         Bench { keeper, now, members, stays_from: None, is_calm: true, is_healthy: true, obeys: true, done: Vec::new() }

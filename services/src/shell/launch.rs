@@ -5,6 +5,7 @@
 //!
 //! Invariant: a reason names no path, because all users can read it in `pulsar status`.
 
+use super::cell::{self, Role};
 use super::failed;
 use crate::messages::Mount;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -29,17 +30,22 @@ use std::process::{Command, Stdio};
 
 /// The first argument of this program.
 pub(super) const NAME: &str = "pulsar-launch";
+/// The same in a cell, which has prepared everything except the user.
+pub(super) const INSIDE: &str = "pulsar-launch-inside";
 /// The default of the variable `PATH`, as under systemd.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The process to make.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Plan {
     pub command: Vec<String>,
     pub user: String,
     pub env: BTreeMap<String, String>,
     pub dir: Option<String>,
     pub mount: Option<Mount>,
+    /// The role of the cell that runs the program, if it has one.
+    #[serde(default)]
+    pub cell: Option<Role>,
 }
 
 /// Returns only if the program cannot start.
@@ -48,6 +54,14 @@ pub(super) fn main() -> io::Result<()> {
     let mut keeper = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let Err(error) = run(&serde_json::from_reader(BufReader::new(&keeper))?);
     keeper.write_all(error.to_string().as_bytes())
+}
+
+/// Returns only if the program cannot start.
+pub(super) fn inside() -> io::Result<()> {
+    setsid()?;
+    // After a restore, the program's first parent is CRIU, whose end must not kill it.
+    let Err(error) = become_program(&cell::plan()?, Stdio::inherit(), None);
+    Err(error)
 }
 
 fn run(plan: &Plan) -> io::Result<Infallible> {
@@ -61,15 +75,24 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
         require_mounted(&place.here)?;
         bind(place).map_err(failed("cannot put the mount in its expected place"))?;
     }
+    if plan.cell.is_some() {
+        return Err(cell::command(cell::NAME, plan)?.exec());
+    }
+    // The program must not outlive a keeper that dies together with its daemon.
+    become_program(plan, Stdio::null(), Some(Signal::SIGKILL))
+}
+
+/// `orphaned` is the signal that the program gets at its parent's death.
+fn become_program(plan: &Plan, input: Stdio, orphaned: Option<Signal>) -> io::Result<Infallible> {
     let user = User::from_name(&plan.user)?.ok_or_else(|| io::Error::other(format!("this node has no user {}", plan.user)))?;
     become_user(&user).map_err(failed(format!("cannot become user {}", plan.user)))?;
-    // The program must not outlive a keeper that dies together with its daemon. A change of the user resets this.
-    prctl::set_pdeathsig(Signal::SIGKILL)?;
+    // A change of the user resets this.
+    prctl::set_pdeathsig(orphaned)?;
     let dir = plan.dir.as_deref().unwrap_or("/");
     std::env::set_current_dir(dir).map_err(failed(format!("user {} cannot enter its directory", plan.user)))?;
     let (program, args) = plan.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let mut command = Command::new(program);
-    command.args(args).stdin(Stdio::null()).env_clear().env("HOME", &user.dir);
+    command.args(args).stdin(input).env_clear().env("HOME", &user.dir);
     command.envs([("PATH", PATH), ("USER", &user.name), ("LOGNAME", &user.name)]).envs(&plan.env);
     Err(failed(format!("cannot run its program {program:?} in {dir:?}"))(command.exec()))
 }

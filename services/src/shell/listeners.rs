@@ -1,7 +1,8 @@
-//! Listens for the clients of stores, and passes their connections on to the next daemon.
+//! Listens for the clients of stores and troupes, and passes their connections on to the next daemon.
 //!
 //! Invariant: the clients take at most a third of the daemon's descriptors.
 
+use crate::spec::Kind;
 use crate::{Door, Services};
 use cluster::watch;
 use kv::{Ending, Session};
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
+use std::net::Shutdown;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -73,10 +75,21 @@ impl Drop for Counted {
     }
 }
 
+/// The task that serves a door, and a second descriptor of its listener.
+struct Open(AbortHandle, OwnedFd);
+
+impl Open {
+    /// Frees the port at once. The task ends only later, and another door may want the port now.
+    fn close(&self) {
+        self.0.abort();
+        let _ = socket2::SockRef::from(&self.1).shutdown(Shutdown::Both);
+    }
+}
+
 /// The listeners of a daemon.
 pub struct Listeners {
     shared: Arc<Shared>,
-    open: Mutex<BTreeMap<Door, AbortHandle>>,
+    open: Mutex<BTreeMap<Door, Open>>,
     inherited: Mutex<Vec<Socket>>,
 }
 
@@ -138,7 +151,7 @@ impl Listeners {
     /// See [`crate::Machine::listen`].
     pub(super) fn listen(&self, doors: &[Door], services: &Arc<Services>) -> Vec<Option<String>> {
         let (mut open, mut inherited) = (self.open.lock(), std::mem::take(&mut *self.inherited.lock()));
-        open.iter().filter(|(door, _)| !doors.contains(door)).for_each(|(_, task)| task.abort());
+        open.iter().filter(|(door, _)| !doors.contains(door)).for_each(|(_, door)| door.close());
         open.retain(|door, _| doors.contains(door));
         let mut ensure = |door: &Door| {
             if !open.contains_key(door) {
@@ -150,8 +163,9 @@ impl Listeners {
                     }
                 }
                 let listener = listener.map_or_else(|| bind(door), Ok)?;
+                let second = listener.as_fd().try_clone_to_owned()?;
                 let task = accept(Counted::new(&self.shared), Arc::downgrade(services), door.clone(), listener, clients);
-                open.insert(door.clone(), tokio::spawn(task).abort_handle());
+                open.insert(door.clone(), Open(tokio::spawn(task).abort_handle(), second));
             }
             io::Result::Ok(())
         };
@@ -200,8 +214,12 @@ async fn accept(own: Counted, services: Weak<Services>, door: Door, listener: Tc
 
 async fn serve(own: Counted, services: Weak<Services>, door: Door, mut stream: TcpStream, mut session: Session) {
     let Some(services) = services.upgrade() else { return };
-    while services.serve_store(&door, &mut session, stream.split(), own.paused()).await == Ending::Paused {
-        let Ok(saved) = postcard::to_stdvec(&session) else { return };
+    loop {
+        let ending = match door.kind {
+            Kind::Troupe => Box::pin(services.serve_troupe(&door, stream.split(), own.paused())).await,
+            _ => services.serve_store(&door, &mut session, stream.split(), own.paused()).await,
+        };
+        let (Ending::Paused, Ok(saved)) = (ending, postcard::to_stdvec(&session)) else { return };
         own.park(&door, Some(saved), &stream).await;
     }
 }

@@ -2,11 +2,13 @@
 //!
 //! - `process` is the keeper's main loop, and `program` runs one service in it.
 //! - `cgroup`, `unit` and `addresses` are its means, and `launch` is the last step before a program.
+//! - `cell` stands between the keeper and a program that can be checkpointed.
 //! - [`Listeners`] accepts the clients of stores, and `scripts` is the process for their Lua.
 //! - [`Keepers`] finds and removes what a keeper has left, also without a daemon.
 
 mod addresses;
 mod announce;
+mod cell;
 mod cgroup;
 mod launch;
 mod listeners;
@@ -19,15 +21,18 @@ mod traces;
 mod unit;
 mod wire;
 
+pub use cell::call_from_member;
 pub use listeners::{Listeners, Paused};
 pub use traces::Keepers;
 
+use crate::cell::Pipe;
 use crate::messages::Directive;
 use crate::spec::Spec;
 use crate::{Door, Excerpt, Link, Machine, Means, Name, Part, Services, Survey};
 use cluster::{BoxFuture, Cluster};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::net::IpAddr;
@@ -55,6 +60,8 @@ pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
     let ended = match args {
         [_, role, setup] if role == KEEPER => process::main(setup),
         [_, role] if role == launch::NAME => launch::main(),
+        [_, role] if role == launch::INSIDE => launch::inside(),
+        [_, role] if role == cell::NAME => cell::main(),
         [_, role] if role == scripts::NAME => scripts::main(),
         _ => return None,
     };
@@ -123,7 +130,8 @@ impl Linux {
 
     async fn launch(&self, seat: &Name) -> io::Result<Link> {
         self.site.keepers.create()?;
-        let unit = self.site.is_unit.then(|| format!("{KEEPER}-{seat}-{}.service", wire::boot_time().0 / 1_000_000));
+        let unit =
+            self.site.is_unit.then(|| format!("{KEEPER}-{seat}-{}.service", wire::boot_time().0 / 1_000_000).replace('@', ":"));
         let setup = serde_json::to_string(&Setup { seat: seat.clone(), site: self.site.clone(), unit: unit.clone() })?;
         let mut command = match &unit {
             Some(unit) => unit::keeper_command(unit, seat, &(self.mounts)().0, &setup),
@@ -164,9 +172,11 @@ impl Machine for Linux {
         Means { mounts, awaits_mounts, ..self.means.lock().clone() }
     }
 
-    fn survey(&self, specs: Vec<Spec>) -> BoxFuture<'_, Survey> {
+    fn survey(&self, specs: Vec<Spec>, libraries: BTreeSet<String>) -> BoxFuture<'_, Survey> {
         let keepers = self.site.keepers.clone();
-        Box::pin(async move { spawn_blocking(move || survey::survey(&specs, || keepers.units())).await.unwrap_or_default() })
+        Box::pin(async move {
+            spawn_blocking(move || survey::survey(&specs, libraries, || keepers.units())).await.unwrap_or_default()
+        })
     }
 
     fn listen(&self, doors: &[Door], services: &Arc<Services>) -> Vec<Option<String>> {
@@ -192,6 +202,14 @@ impl Machine for Linux {
     fn connect(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>> {
         let seat = seat.clone();
         Box::pin(async move { self.reach(&seat).await.map_err(|error| error.to_string()) })
+    }
+
+    fn attach(&self, service: &Name) -> BoxFuture<'_, Option<Pipe>> {
+        let socket = self.site.keepers.cell_socket(service);
+        Box::pin(async move {
+            let (path, _directory) = socket.ok()?;
+            UnixStream::connect(path).await.ok().map(wire::pipe)
+        })
     }
 
     fn strike(&self, seat: &Name) {

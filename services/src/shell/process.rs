@@ -68,7 +68,7 @@ impl Shared {
         for _ in 0..ABORT_TICKS {
             if traces.clear_programs() {
                 // The administrator may start a unit by hand now, and the next daemon must leave that alone.
-                return self.trace(|traces| (traces.units, traces.addresses) = Default::default());
+                return self.trace(|traces| (traces.units, traces.addresses, traces.rules) = Default::default());
             }
             std::thread::sleep(TICK);
         }

@@ -1,6 +1,7 @@
 //! One start of one service in its keeper: the addresses, the program or the unit, the checks, and the end of all these.
 
 use super::addresses::{self, Placed};
+use super::cell::{Address, Role, Rules};
 use super::cgroup::Cgroup;
 use super::launch::{self, Plan};
 use super::process::Shared;
@@ -62,18 +63,24 @@ struct Program {
     taken: Mutex<(Vec<Placed>, Option<Unit>)>,
     /// Copies the output of a unit.
     journal: Mutex<Option<Child>>,
+    /// The socket to the program's cell.
+    cell: Mutex<Option<std::os::unix::net::UnixStream>>,
 }
 
 /// Runs a service until the core ends it.
 pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tasks: mpsc::UnboundedReceiver<Task>) {
     let (name, site) = (member.name.clone(), &shared.setup.site);
-    let own = [("PULSAR_SERVICE", name.to_string()), ("PULSAR_NODE", site.node.clone()), ("PULSAR_TERM", term.0.to_string())];
+    let own =
+        [("PULSAR_SERVICE", name.whole().to_string()), ("PULSAR_NODE", site.node.clone()), ("PULSAR_TERM", term.0.to_string())];
+    // The members of a troupe must not be able to tell themselves apart.
+    let own = own.into_iter().take(if member.spec.troupe.is_some() { 1 } else { usize::MAX });
     let program = Arc::new(Program {
-        env: own.into_iter().map(|(key, value)| (key.to_owned(), value)).chain(member.spec.env.clone()).collect(),
+        env: own.map(|(key, value)| (key.to_owned(), value)).chain(member.spec.env.clone()).collect(),
         cgroup: shared.programs().child(&format!("service-{name}")),
         log: log::open(log::path(&site.logs, &name)).ok(),
         taken: Mutex::default(),
         journal: Mutex::default(),
+        cell: Mutex::default(),
         member,
         shared: shared.clone(),
     });
@@ -131,6 +138,20 @@ impl Program {
         self.taken.lock().1.clone()
     }
 
+    fn rules(&self) -> Option<Rules> {
+        let Member { name, spec, .. } = &self.member;
+        spec.hold.then(|| Rules::new(name, spec.ip.iter().map(|address| address.ip).collect()))
+    }
+
+    fn role(&self) -> Option<Role> {
+        let Member { name, spec, born, .. } = &self.member;
+        let address = Address { keepers: self.shared.setup.site.keepers.clone(), name: name.clone(), born: *born };
+        match spec.troupe {
+            Some(_) => Some(Role::Member(address)),
+            None => spec.is_kept().then(|| Role::Keep(address, spec.keep, self.rules())),
+        }
+    }
+
     /// Adds the addresses, and prepares the unit.
     fn prepare(&self) -> io::Result<()> {
         let (spec, shared) = (&self.member.spec, &self.shared);
@@ -141,8 +162,10 @@ impl Program {
             shared.trace(|traces| {
                 traces.addresses.extend(placed.iter().cloned());
                 traces.units.extend(unit.clone());
+                traces.rules.extend(self.rules());
             })?;
         }
+        self.rules().iter().try_for_each(Rules::add)?;
         unit.iter().try_for_each(|unit| unit.prepare(shared.setup.unit.as_deref(), &self.env))?;
         shared.addresses.want(&placed, true);
         if placed.is_empty() { Ok(()) } else { shared.addresses.settle() }
@@ -183,10 +206,27 @@ impl Program {
             self.tell_started();
             return std::future::pending().await;
         }
-        let mut child = self.launch(self.member.spec.command.clone(), "main", [self.output(), self.output()]).await?;
+        if let Some(role) = self.role() {
+            return self.run_cell(role).await;
+        }
+        let mut child = self.launch(self.member.spec.command.clone(), None, "main", [self.output(), self.output()]).await?;
         self.tell_started();
         let status = child.wait().await?;
         Ok(describe(status) + if status.success() { ", but must stay in the foreground" } else { "" })
+    }
+
+    /// Returns the cell's last words.
+    async fn run_cell(self: &Arc<Self>, role: Role) -> io::Result<String> {
+        let (own, theirs) = std::os::unix::net::UnixStream::pair()?;
+        own.set_nonblocking(true)?;
+        *self.cell.lock() = Some(own.try_clone()?);
+        let output = [OwnedFd::from(theirs).into(), self.output()];
+        let mut child = self.launch(self.member.spec.command.clone(), Some(role), "main", output).await?;
+        self.tell_started();
+        let mut words = Vec::new();
+        UnixStream::from_std(own)?.read_to_end(&mut words).await?;
+        child.wait().await?;
+        Ok(if words.is_empty() { "has lost its cell".into() } else { log::printable(&String::from_utf8_lossy(&words)) })
     }
 
     async fn run_unit(self: &Arc<Self>, unit: Unit) -> io::Result<String> {
@@ -217,9 +257,16 @@ impl Program {
     }
 
     /// Starts a process in one of this service's control groups.
-    async fn launch(self: &Arc<Self>, command: Vec<String>, group: &'static str, [out, errors]: [Stdio; 2]) -> io::Result<Child> {
+    async fn launch(
+        self: &Arc<Self>,
+        command: Vec<String>,
+        cell: Option<Role>,
+        group: &'static str,
+        [out, errors]: [Stdio; 2],
+    ) -> io::Result<Child> {
         let Member { spec, mount, .. } = &self.member;
-        let plan = Plan { command, user: spec.user().into(), env: self.env.clone(), dir: spec.dir.clone(), mount: mount.clone() };
+        let plan =
+            Plan { command, user: spec.user().into(), env: self.env.clone(), dir: spec.dir.clone(), mount: mount.clone(), cell };
         let ((mut socket, theirs), mut refusal) = (UnixStream::pair()?, String::new());
         let theirs = theirs.into_std()?;
         theirs.set_nonblocking(false)?;
@@ -236,7 +283,7 @@ impl Program {
     async fn check(self: Arc<Self>, line: String, is_logged: bool) {
         let errors = if is_logged { self.output() } else { Stdio::null() };
         let run = async {
-            self.launch(vec!["/bin/sh".into(), "-c".into(), line], "check", [Stdio::null(), errors]).await?.wait().await
+            self.launch(vec!["/bin/sh".into(), "-c".into(), line], None, "check", [Stdio::null(), errors]).await?.wait().await
         };
         let result = match timeout(CHECK_TIME_MAX, run).await {
             Ok(Ok(status)) if status.success() => Ok(()),
@@ -249,6 +296,9 @@ impl Program {
     }
 
     fn ask_to_end(&self) -> io::Result<()> {
+        if let Some(cell) = &*self.cell.lock() {
+            return cell.shutdown(std::net::Shutdown::Write);
+        }
         self.unit().iter().for_each(Unit::stop);
         // A stopped process would not see the request.
         [Signal::SIGTERM, Signal::SIGCONT].into_iter().for_each(|signal| self.cgroup.child("main").signal(signal));
@@ -267,10 +317,14 @@ impl Program {
             return false;
         }
         self.cgroup.remove();
+        let _ =
+            self.shared.setup.site.keepers.cell_socket(&self.member.name).map(|(path, _directory)| std::fs::remove_file(path));
         if !placed.is_empty() || unit.is_some() {
             self.shared.addresses.want(&placed, false);
             let _ = self.shared.addresses.settle();
+            self.rules().iter().for_each(Rules::remove);
             let _ = self.shared.trace(|traces| {
+                traces.rules.retain(|other| Some(other) != self.rules().as_ref());
                 traces.addresses.retain(|other| !placed.contains(other));
                 traces.units.retain(|other| Some(other) != unit.as_ref());
             });

@@ -3,6 +3,7 @@
 //! Invariant: before it reads a script, the process loses its privileges, and the ability to open files and sockets or to fork.
 
 use super::OWN_PROGRAM;
+use super::wire::{frame, read_frame, receive_frame};
 use crate::spec::NOBODY;
 use cluster::BoxFuture;
 use kv::script::{Input, Interpreter, Output};
@@ -12,12 +13,12 @@ use nix::sys::signal::{SigEvent, SigevNotify, Signal};
 use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
 use nix::time::ClockId;
 use nix::unistd::{User, chroot, geteuid, setgid, setgroups, setuid};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout_at};
 
@@ -27,19 +28,8 @@ pub(super) const NAME: &str = "pulsar-script";
 const TIME_MAX: Duration = Duration::from_secs(1);
 /// The limit of the whole time, which includes its commands.
 const WALL_TIME_MAX: Duration = Duration::from_secs(5);
-/// Other clients get a turn after scripts of this length.
-const WEARY: Duration = Duration::from_millis(50);
-/// The size limit of a message from the process.
-const MESSAGE_BYTES_MAX: u32 = 80 << 20;
 /// The limit of the process's memory. Lua has a lower one of its own.
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
-
-fn frame(message: &impl serde::Serialize) -> io::Result<Vec<u8>> {
-    let mut bytes = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
-    let length = u32::try_from(bytes.len() - 4).map_err(io::Error::other)?;
-    bytes[..4].copy_from_slice(&length.to_le_bytes());
-    Ok(bytes)
-}
 
 pub(super) fn main() -> io::Result<()> {
     let mut daemon = io::BufReader::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
@@ -48,11 +38,7 @@ pub(super) fn main() -> io::Result<()> {
     confine()?;
     let mut exchange = move |output: Output| {
         daemon.get_mut().write_all(&frame(&output)?)?;
-        let mut length = [0; 4];
-        daemon.read_exact(&mut length)?;
-        let mut bytes = vec![0; u32::from_le_bytes(length) as usize];
-        daemon.read_exact(&mut bytes)?;
-        let input = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
+        let input = read_frame(&mut daemon)?;
         if !matches!(input, Input::Reply(_)) {
             timer.set(Expiration::OneShot(TIME_MAX.into()), TimerSetTimeFlags::empty())?;
         }
@@ -85,15 +71,6 @@ pub(super) struct Process {
     child: Option<(Child, BufReader<tokio::net::UnixStream>)>,
     /// The start of the present script.
     began: Option<Instant>,
-    /// The time of the scripts since other clients have had a turn.
-    spent: Duration,
-}
-
-async fn receive(socket: &mut BufReader<tokio::net::UnixStream>) -> io::Result<Output> {
-    let length = Some(socket.read_u32_le().await?).filter(|length| *length <= MESSAGE_BYTES_MAX);
-    let mut bytes = vec![0; length.ok_or(io::ErrorKind::InvalidData)? as usize];
-    socket.read_exact(&mut bytes).await?;
-    postcard::from_bytes(&bytes).map_err(io::Error::other)
 }
 
 async fn start() -> io::Result<(Child, BufReader<tokio::net::UnixStream>)> {
@@ -103,7 +80,7 @@ async fn start() -> io::Result<(Child, BufReader<tokio::net::UnixStream>)> {
     command.arg0(NAME).arg(NAME).env_clear().stdin(OwnedFd::from(other)).stdout(Stdio::null()).stderr(Stdio::null());
     let (child, mut socket) = (command.kill_on_drop(true).spawn()?, BufReader::new(tokio::net::UnixStream::from_std(own)?));
     drop(command);
-    timeout_at(Instant::now() + WALL_TIME_MAX, receive(&mut socket)).await??;
+    timeout_at(Instant::now() + WALL_TIME_MAX, receive_frame::<Output>(&mut socket)).await??;
     Ok((child, socket))
 }
 
@@ -121,27 +98,19 @@ impl Interpreter for Process {
             let began = self.began.take().unwrap_or_else(Instant::now);
             let exchange = async {
                 socket.write_all(&frame(&input)?).await?;
-                receive(&mut socket).await
+                receive_frame::<Output>(&mut socket).await
             };
             let output = timeout_at(began + WALL_TIME_MAX, exchange).await.ok().and_then(Result::ok);
             match output.filter(|_| began.elapsed() < WALL_TIME_MAX) {
                 Some(output) => {
-                    match output {
-                        Output::Command(_) => self.began = Some(began),
-                        Output::Done(_) => self.spent += began.elapsed(),
-                    }
+                    self.began = matches!(output, Output::Command(_)).then_some(began);
                     self.child = Some((child, socket));
                     Ok(output)
                 }
                 None => {
-                    self.spent = WEARY;
                     Err("the script was ended, because it took more than 1 s or too much memory; its earlier changes stay".into())
                 }
             }
         })
-    }
-
-    fn is_weary(&mut self) -> bool {
-        self.spent >= WEARY && !std::mem::take(&mut self.spent).is_zero()
     }
 }

@@ -6,6 +6,7 @@
 //! - A keeper outlives upgrades, so the file only gains fields.
 
 use super::addresses::{self, Placed};
+use super::cell::Rules;
 use super::cgroup::Cgroup;
 use super::unit::Unit;
 use crate::Name;
@@ -29,6 +30,8 @@ pub(super) struct Traces {
     pub cgroup: Cgroup,
     pub units: Vec<Unit>,
     pub addresses: Vec<Placed>,
+    #[serde(default)]
+    pub rules: Vec<Rules>,
 }
 
 fn boot() -> String {
@@ -41,7 +44,7 @@ fn network() -> PathBuf {
 
 impl Traces {
     pub(super) fn new(cgroup: Cgroup) -> Traces {
-        Traces { boot: boot(), network: network(), cgroup, units: Vec::new(), addresses: Vec::new() }
+        Traces { boot: boot(), network: network(), cgroup, units: Vec::new(), addresses: Vec::new(), rules: Vec::new() }
     }
 
     /// The group of all programs and checks.
@@ -57,7 +60,9 @@ impl Traces {
         if self.network == network() {
             addresses::remove(&self.addresses);
         }
-        self.units.iter().filter(|unit| !unit.clear()).count() == 0 && self.programs().is_empty()
+        let is_clear = self.units.iter().filter(|unit| !unit.clear()).count() == 0 && self.programs().is_empty();
+        self.rules.iter().filter(|_| is_clear && self.network == network()).for_each(Rules::remove);
+        is_clear
     }
 }
 
@@ -83,13 +88,22 @@ impl Keepers {
 
     /// The path of a keeper's socket. It is short enough for a socket address, and valid while the directory is open.
     pub(super) fn socket(&self, seat: &Name) -> io::Result<(PathBuf, File)> {
+        self.short_path(seat, "sock")
+    }
+
+    /// The same for the cell of a service.
+    pub(super) fn cell_socket(&self, service: &Name) -> io::Result<(PathBuf, File)> {
+        self.short_path(service, "cell")
+    }
+
+    fn short_path(&self, name: &Name, extension: &str) -> io::Result<(PathBuf, File)> {
         let directory = File::open(&self.0)?;
-        Ok((format!("/proc/self/fd/{}/{seat}.sock", directory.as_raw_fd()).into(), directory))
+        Ok((format!("/proc/self/fd/{}/{name}.{extension}", directory.as_raw_fd()).into(), directory))
     }
 
     pub(super) fn seats(&self) -> Vec<Name> {
         let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()).collect()
+        entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.to_owned().try_into().ok()).collect()
     }
 
     /// The units that the keepers run.
@@ -126,7 +140,7 @@ impl Keepers {
             }
             traces.cgroup.remove();
         }
-        ["sock", "new", "json"].into_iter().for_each(|extension| _ = std::fs::remove_file(self.file(seat, extension)));
+        ["sock", "cell", "new", "json"].into_iter().for_each(|extension| _ = std::fs::remove_file(self.file(seat, extension)));
         true
     }
 

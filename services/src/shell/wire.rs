@@ -1,16 +1,20 @@
-//! Carries the messages between a daemon and a keeper, as lines of JSON.
+//! Carries the messages between the daemon and its helpers. A keeper gets lines of JSON, and the others frames with a length.
 //!
-//! Invariant: neither end ever waits for the other. Each has a queue, and drops a message that does not fit.
+//! Invariant: neither a daemon nor a keeper ever waits for the other. Each has a queue, and drops a message that does not fit.
 
+use crate::cell::Pipe;
 use cluster::Instant;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::io;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
 const QUEUED_MAX: usize = 64;
+/// The size limit of a frame that the daemon reads.
+const FRAME_BYTES_MAX: u32 = 256 << 20;
 
 /// The clock that all processes of this machine share.
 pub(super) fn boot_time() -> Instant {
@@ -47,4 +51,50 @@ where
         }
     });
     (sender, receiver)
+}
+
+pub(super) fn frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
+    let length = u32::try_from(bytes.len() - 4).map_err(io::Error::other)?;
+    bytes[..4].copy_from_slice(&length.to_le_bytes());
+    Ok(bytes)
+}
+
+pub(super) fn read_frame<T: DeserializeOwned>(reader: &mut impl io::Read) -> io::Result<T> {
+    let mut length = [0; 4];
+    reader.read_exact(&mut length)?;
+    let mut bytes = vec![0; u32::from_le_bytes(length) as usize];
+    reader.read_exact(&mut bytes)?;
+    postcard::from_bytes(&bytes).map_err(io::Error::other)
+}
+
+pub(super) async fn receive_frame<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    let length = Some(reader.read_u32_le().await?).filter(|length| *length <= FRAME_BYTES_MAX);
+    let mut bytes = vec![0; length.ok_or(io::ErrorKind::InvalidData)? as usize];
+    reader.read_exact(&mut bytes).await?;
+    postcard::from_bytes(&bytes).map_err(io::Error::other)
+}
+
+/// Turns a cell's socket into two short queues. The socket closes when they are dropped.
+pub(super) fn pipe(socket: UnixStream) -> Pipe {
+    let ((to, mut outgoing), (incoming, from), (reader, mut writer)) = (mpsc::channel(1), mpsc::channel(1), socket.into_split());
+    tokio::spawn(async move {
+        while let Some(Ok(frame)) = outgoing.recv().await.map(|message| frame(&message))
+            && writer.write_all(&frame).await.is_ok()
+        {}
+    });
+    tokio::spawn(async move {
+        let mut reader = BufReader::new(reader);
+        let receive = async {
+            while let Ok(message) = receive_frame(&mut reader).await
+                && incoming.send(message).await.is_ok()
+            {}
+        };
+        tokio::select! {
+            biased;
+            () = receive => {}
+            () = incoming.closed() => {}
+        }
+    });
+    Pipe { to, from }
 }

@@ -10,7 +10,7 @@ use crate::calls::{Incoming, Memory, Recall, Ticket};
 use crate::catalog::Service;
 use crate::journal::{Files, Journal, Reader, Volume, Writer};
 use crate::messages::Usage;
-use crate::resident::Residence;
+use crate::resident::{Figures, Residence};
 use crate::store::Store;
 use bytes::Bytes;
 use kv::script::Interpreter;
@@ -218,7 +218,7 @@ impl Owner<'_> {
         self.wake_waiters();
         self.begin_compaction();
         let (keys, bytes, has_room) = (self.partition.keys(), self.partition.bytes(), self.partition.room == Room::Plenty);
-        self.home.report(Usage { keys, bytes, is_full: bytes >= self.partition.bytes_max, has_room });
+        self.home.report(Figures::Store(Usage { keys, bytes, is_full: bytes >= self.partition.bytes_max, has_room }));
         Ok(())
     }
 
@@ -256,7 +256,10 @@ impl Owner<'_> {
             self.memory.remember(call.ticket, answer.clone());
         }
         if self.log_effects(record) {
-            Entry::Answer(call.ticket, answer.clone()).put(record);
+            // On a full pool, a large answer does not fit. A successor then closes the client's connection instead.
+            let fits =
+                self.partition.room == Room::Plenty || (record.len() + answer.len()) as u64 + SLACK_BYTES <= self.journal.room();
+            Entry::Answer(call.ticket, if fits { answer.clone() } else { NO_REPLIES }).put(record);
         }
         Some((call, answer))
     }
@@ -276,8 +279,9 @@ impl Owner<'_> {
 
     fn begin_compaction(&mut self) {
         // The last snapshot tells the size of the data, unless its keys have gone since.
-        let data = self.journal.base_bytes().min(self.partition.bytes() + GARBAGE_BYTES);
-        let is_due = self.journal.bytes() > 2 * data + GARBAGE_BYTES;
+        let is_due = |data: u64| self.journal.bytes() > 2 * self.journal.base_bytes().min(data + GARBAGE_BYTES) + GARBAGE_BYTES;
+        // The sum of the remembered answers takes time, so the turns rarely compute it.
+        let is_due = is_due(self.partition.bytes()) && is_due(self.partition.bytes() + self.memory.bytes());
         if is_due && matches!(self.upkeep, Upkeep::Idle) && self.compact_at <= Instant::now() {
             self.upkeep = Upkeep::Compacting(Vec::new());
             let _ = self.chores.send(Chore::Compact(self.journal.draft(), self.partition.snapshot(), self.memory.clone()));

@@ -3,15 +3,19 @@
 //! One [`Floor`] sees all machines, so it notices each moment in which two of them run the same thing.
 
 use super::Planted;
+use super::cells::{Adder, Traits};
 use super::clocks::LeaseClock;
-use cluster::BoxFuture;
 use cluster::shell::clock::Clock;
 use cluster::testing::Rng;
+use cluster::{BoxFuture, watch};
 use parking_lot::Mutex;
+use services::cell::{FromCell, Pipe, ToCell};
 use services::keeper::{Action, Input, Keeper};
 use services::messages::{Directive, Member, Report};
-use services::{Excerpt, Link, Machine, Means, Name, Part};
-use std::collections::BTreeMap;
+use services::spec::Spec;
+use services::troupe::member;
+use services::{Excerpt, Link, Machine, Means, Name, Part, Survey, Trial};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -26,6 +30,9 @@ const CONSENT_LAG: Duration = Duration::from_secs(12);
 
 type Connection = (mpsc::Sender<Report>, mpsc::Receiver<Directive>);
 
+/// A member of a troupe. Its connections end with the sender.
+type Cell = (Arc<Mutex<member::Member<Adder>>>, watch::Sender<()>);
+
 enum News {
     Connected(Connection),
     Program(Input),
@@ -35,6 +42,7 @@ struct Process {
     core: Keeper,
     news: mpsc::UnboundedSender<News>,
     programs: BTreeMap<Name, Member>,
+    cell: Option<Cell>,
     is_frozen: bool,
 }
 
@@ -57,13 +65,21 @@ pub(super) struct Floor {
     planted: Option<Planted>,
     pub violation: Option<String>,
     pub starts: u64,
+    pub traits: Traits,
 }
 
 impl Floor {
     pub(super) fn new(clocks: impl Iterator<Item = LeaseClock>, rng: Rng, planted: Option<Planted>) -> Arc<Mutex<Floor>> {
         let now = Instant::now();
         let host = |clock| Host { clock, refuses_since: None, frozen_until: now, mute_until: now, keepers: BTreeMap::new() };
-        Arc::new(Mutex::new(Floor { hosts: clocks.map(host).collect(), rng, planted, violation: None, starts: 0 }))
+        Arc::new(Mutex::new(Floor {
+            hosts: clocks.map(host).collect(),
+            rng,
+            planted,
+            violation: None,
+            starts: 0,
+            traits: Traits::default(),
+        }))
     }
 
     pub(super) fn power_off(&mut self, node: usize) {
@@ -86,6 +102,8 @@ impl Floor {
         let Some(seat) = self.rng.pick(&Vec::from_iter(keepers.keys().cloned())).cloned() else { return };
         if is_keeper {
             keepers.remove(&seat);
+        } else if let Some((member, _)) = &keepers[&seat].cell {
+            member.lock().program().crash();
         } else if let Some(name) = self.rng.pick(&Vec::from_iter(keepers[&seat].programs.keys().cloned())) {
             let _ = keepers[&seat].news.send(News::Program(Input::Exited(name.clone(), "has crashed".into())));
         }
@@ -134,7 +152,7 @@ impl Floor {
         let (host, own) = (&mut self.hosts[node], own.upgrade()?);
         let keeper = host.keepers.get_mut(seat).filter(|keeper| keeper.news.same_channel(&own))?;
         match (&mut input, self.planted) {
-            (Input::Gone(name), _) => _ = keeper.programs.remove(name),
+            (Input::Gone(name), _) => (_, keeper.cell) = (keeper.programs.remove(name), None),
             (Input::Directive(Directive { permit, .. }), Some(Planted::LongPermits)) => permit.until = permit.until + 2 * TICK,
             (Input::Directive(Directive { permit, .. }), Some(Planted::SurvivingKeepers)) => permit.expects_restart = true,
             _ => {}
@@ -150,6 +168,10 @@ impl Floor {
                         self.violation.get_or_insert(format!("n{} starts {} without consent", node + 1, member.name));
                     }
                     self.starts += 1;
+                    if member.spec.troupe.is_some() {
+                        let program = Adder::new(node, self.traits, self.planted, self.rng.fork());
+                        keeper.cell = Some((Arc::new(member::Member::new(program).into()), watch::Sender::new(())));
+                    }
                     keeper.programs.insert(member.name.clone(), (*member).clone());
                     (Input::Started(member.name), 300)
                 }
@@ -217,6 +239,47 @@ pub(super) struct SimMachine {
 }
 
 impl SimMachine {
+    fn pipe(&self, seat: &Name) -> Option<Pipe> {
+        let ((to, mut orders), (reports, from), floor) = (mpsc::channel(1), mpsc::channel(1), self.floor.lock());
+        let keeper = floor.hosts[self.node].keepers.get(seat)?;
+        let (member, mut alive) = keeper.cell.as_ref().map(|(member, alive)| (member.clone(), alive.subscribe()))?;
+        let (born, machine, seat) = (keeper.programs.get(seat)?.born, self.clone(), seat.clone());
+        let serve = async move {
+            reports.send(FromCell::Hello(born, None)).await.ok()?;
+            while let Some(ToCell::Order(order, may_copy)) = orders.recv().await {
+                let lag = Duration::from_millis(machine.floor.lock().rng.below(LAG_MS / 8));
+                sleep(lag).await;
+                while machine.is_frozen(&seat) {
+                    sleep(TICK).await;
+                }
+                let report = member.lock().obey(&order, may_copy);
+                if report.is_none() {
+                    let floor = machine.floor.lock();
+                    let _ = floor.hosts[machine.node]
+                        .keepers
+                        .get(&seat)?
+                        .news
+                        .send(News::Program(Input::Exited(seat.clone(), "has quit".into())));
+                }
+                reports.send(FromCell::Member(report?)).await.ok()?;
+            }
+            Some(())
+        };
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = alive.changed() => {}
+                _ = serve => {}
+            }
+        });
+        Some(Pipe { to, from })
+    }
+
+    fn is_frozen(&self, seat: &Name) -> bool {
+        let host = &self.floor.lock().hosts[self.node];
+        host.frozen_until > Instant::now() || host.keepers.get(seat).is_some_and(|keeper| keeper.is_frozen)
+    }
+
     fn link(&self, seat: &Name) -> Result<Link, String> {
         let ((directives, from_daemon), (to_daemon, reports)) = (mpsc::channel(64), mpsc::channel(64));
         let floor = self.floor.lock();
@@ -232,6 +295,15 @@ impl Machine for SimMachine {
         Means { allowed: Vec::from_iter(allows.then(|| "root".into())), ..Means::default() }
     }
 
+    fn survey(&self, specs: Vec<Spec>, _: BTreeSet<String>) -> BoxFuture<'_, Survey> {
+        let is_tried = self.floor.lock().traits.has_criu && specs.iter().any(|spec| spec.troupe.is_some());
+        Box::pin(std::future::ready(Survey { criu: is_tried.then_some(Trial::Passed), ..Survey::default() }))
+    }
+
+    fn attach(&self, service: &Name) -> BoxFuture<'_, Option<Pipe>> {
+        Box::pin(std::future::ready(self.pipe(service)))
+    }
+
     fn leftovers(&self) -> Vec<Name> {
         self.floor.lock().hosts[self.node].keepers.keys().cloned().collect()
     }
@@ -241,7 +313,7 @@ impl Machine for SimMachine {
         tokio::spawn(keep(self.clone(), seat.clone(), news.downgrade(), inbox));
         let mut floor = self.floor.lock();
         let core = Keeper::new(floor.hosts[self.node].clock.now());
-        let process = Process { core, news, programs: BTreeMap::new(), is_frozen: true };
+        let process = Process { core, news, programs: BTreeMap::new(), cell: None, is_frozen: true };
         if floor.hosts[self.node].keepers.insert(seat.clone(), process).is_some() {
             floor.violation.get_or_insert(format!("n{} has two keepers for {seat}", self.node + 1));
         }

@@ -4,6 +4,7 @@
 mod absences;
 mod backup;
 mod callers;
+mod checkpoints;
 mod collector;
 mod commands;
 mod common;
@@ -46,4 +47,5 @@ mod stalls;
 mod stores;
 mod support;
 mod sync_command;
+mod troupes;
 mod upgrades;

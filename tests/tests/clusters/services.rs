@@ -52,12 +52,12 @@ pub(crate) fn on(cluster: &RealCluster, node: usize, line: &str) -> String {
 
 /// Adds a service that runs a script.
 #[track_caller]
-fn add(cluster: &RealCluster, options: &str, program: &str, script: &str) -> String {
+pub(crate) fn add(cluster: &RealCluster, options: &str, program: &str, script: &str) -> String {
     pulsar(cluster, 1, &[words(&format!("ha add {options}")), vec!["--", program, "-c", script]].concat())
 }
 
 #[track_caller]
-fn service(cluster: &RealCluster, node: usize, name: &str) -> Value {
+pub(crate) fn service(cluster: &RealCluster, node: usize, name: &str) -> Value {
     serde_json::from_str::<Value>(&on(cluster, node, &format!("ha status {name} --json"))).expect("JSON")["items"][0].clone()
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn soon(what: &str, mut holds: impl FnMut() -> bool) {
 
 /// Waits until a node sees a service run in a later term than this one. Returns its node and its term.
 #[track_caller]
-fn owner_after(cluster: &RealCluster, node: usize, name: &str, term: u64) -> (usize, u64) {
+pub(crate) fn owner_after(cluster: &RealCluster, node: usize, name: &str, term: u64) -> (usize, u64) {
     let found = std::cell::Cell::new(None);
     cluster.wait_status(node, &format!("{name} runs after term {term}"), SOON, |status| {
         let mut all = status["services"].as_array().into_iter().flatten();

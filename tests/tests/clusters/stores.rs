@@ -11,13 +11,17 @@ use std::time::Duration;
 use tests::cluster::{Options, RealCluster};
 use tests::keys::{Client, History};
 
-/// Connects to the port 6379 in a node's network.
 fn connect(cluster: &RealCluster, node: usize) -> Option<std::net::TcpStream> {
+    connect_to(cluster, node, "127.0.0.1:6379")
+}
+
+/// Connects from a node's network.
+pub(crate) fn connect_to(cluster: &RealCluster, node: usize, address: &'static str) -> Option<std::net::TcpStream> {
     let name = inside(cluster, node, "ip netns identify");
     let network = fs::File::open(format!("/run/netns/{}", name.trim())).expect("the node has a network");
     let enter = move || {
         nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET).expect("the test runs as root");
-        std::net::TcpStream::connect("127.0.0.1:6379").ok()
+        std::net::TcpStream::connect(address).ok()
     };
     std::thread::spawn(enter).join().expect("it does not panic")
 }
@@ -51,7 +55,7 @@ fn store(cluster: &RealCluster, node: usize) -> Value {
 }
 
 #[track_caller]
-fn refusal(cluster: &RealCluster, line: &str) -> String {
+pub(crate) fn refusal(cluster: &RealCluster, line: &str) -> String {
     let output = cluster.pulsar(1, &Vec::from_iter(line.split(' '))).expect("pulsar runs");
     assert!(output.code != 0, "{line} succeeds");
     output.errors
@@ -132,6 +136,34 @@ fn scripts_run_as_nobody_within_limits() {
         assert!(caller.ask(&format!("eval redis.call('incr',KEYS[1])\t{endless} 1 a")).contains("more than 1 s"));
     }
     assert_eq!(caller.ask("eval return\tredis.call('get',KEYS[1]) 1 a"), "3");
+}
+
+#[test]
+fn slow_reads_and_large_replies_harm_nobody() {
+    let cluster = with_network();
+    on(&cluster, 1, "kv add s --listen 6379 --on n1");
+    let (mut caller, mut pipe) = (Caller::new(&cluster, 2), connect(&cluster, 3).unwrap());
+    let name = "a".repeat(1000);
+    (0..1000).for_each(|number| _ = caller.ask(&format!("set {name}{number} x")));
+    pipe.write_all(format!("keys *{}b*\r\n", &name[..20]).repeat(150).as_bytes()).unwrap();
+    let mut replies = BufReader::new(pipe).lines();
+    assert_eq!(replies.next().unwrap().unwrap(), "*0");
+    assert_eq!(caller.ask("flushall"), "OK");
+    assert!(replies.take(149).all(|line| line.unwrap() == "*0"));
+    assert!(!on(&cluster, 2, "events").contains("is down"));
+
+    // The owner remembers this reply, although the store is empty.
+    (0..30).for_each(|_| _ = caller.ask(&format!("rpush q {}", "x".repeat(1 << 20))));
+    assert!(caller.ask("lpop q 30").len() > 30 << 20);
+    let written = || -> u64 {
+        let all = cluster.daemons().into_iter().map(|pid| fs::read_to_string(format!("/proc/{pid}/io")).unwrap());
+        all.filter_map(|text| text.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok())).sum()
+    };
+    soon("the compactions end", || {
+        let before = written();
+        std::thread::sleep(Duration::from_secs(2));
+        written() - before < 1 << 20
+    });
 }
 
 #[test]

@@ -7,12 +7,13 @@ use super::leave::confirm_deletion;
 use crate::show::progress::Bar;
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
+use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
 use daemon::control::client::{NoAnswer, QUICK};
 use daemon::settings::{Settings, set_allowed};
 use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
-use node::report::status::{SCHEMA_VERSION, ServiceStatus};
+use node::report::status::{SCHEMA_VERSION, ServiceState, ServiceStatus};
 use services::admin::Order;
 use services::spec::{self, Address, Kind, Spec};
 use services::{Name, language};
@@ -61,7 +62,13 @@ pub(super) enum HaCommand {
     /// Stop a service, and those that follow it in its group
     Stop(Named),
     /// Start a service that was stopped
-    Start(Named),
+    Start {
+        /// Name of the service
+        name: Name,
+        /// Give up its checkpoint, and start it from its beginning. Its directory stays as it is
+        #[arg(long)]
+        anew: bool,
+    },
     /// Stop and start a service, and those that follow it in its group
     Restart(Named),
     /// Stop a service, and forget it. Its files stay
@@ -105,9 +112,15 @@ pub(super) struct AddArgs {
     /// How long it may take to become ready [default: 60s, or 6s for addresses alone]
     #[arg(long, value_name = "TIME", value_parser = spec::time)]
     start_time: Option<Duration>,
-    /// How long it may take to end, before it is killed [default: 30s]
+    /// How long it may take to end, before it is killed [default: 30s, or 2min with checkpoints]
     #[arg(long, value_name = "TIME", value_parser = spec::time)]
     stop_time: Option<Duration>,
+    /// Checkpoint the program at this interval. After a failure it continues from there, and its directory returns to that moment
+    #[arg(long, value_name = "TIME", value_parser = spec::time)]
+    keep: Option<Duration>,
+    /// Let no packet leave its addresses before a checkpoint. Its connections then continue too
+    #[arg(long)]
+    hold: bool,
     /// Run this systemd unit. It must not start at boot
     #[arg(long, conflicts_with = "command")]
     unit: Option<String>,
@@ -124,7 +137,7 @@ pub(super) struct ApplyArgs {
     /// Only print the plan
     #[arg(long)]
     dry_run: bool,
-    /// Also remove the services that the file omits. Their files stay, but a store loses its keys
+    /// Also remove the services that the file omits. Their files stay, but a store or a troupe loses its data
     #[arg(long)]
     prune: bool,
     /// Do not ask before that deletes data
@@ -153,10 +166,26 @@ pub(super) fn user(name: &str) -> Result<String, String> {
 
 impl AddArgs {
     fn order(self) -> Outcome<Order> {
-        let AddArgs { name, ip, dir, check, with, after, on, user, env, start_time, stop_time, unit, command } = self;
+        let AddArgs { name, ip, dir, check, with, after, on, user, env, start_time, stop_time, keep, hold, unit, command } = self;
         let (dir, on) = (dir.as_deref().map(resolve).transpose()?, on.iter().map(|selector| selector.trim().into()).collect());
         let env = env.into_iter().collect();
-        let spec = Spec { command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time, ..Spec::default() };
+        let spec = Spec {
+            command,
+            unit,
+            ip,
+            dir,
+            check,
+            with,
+            after,
+            on,
+            user,
+            env,
+            start_time,
+            stop_time,
+            keep,
+            hold,
+            ..Spec::default()
+        };
         let spec = spec.complete().map_err(|mistake| Failure::new(format!("service {name}: {}", mistake.text)))?;
         warn_of_container(&name, &spec);
         Ok(Order::Add(name, spec.into()))
@@ -179,7 +208,7 @@ fn warn_of_container(name: &Name, spec: &Spec) {
 }
 
 /// Makes a path absolute, and follows its links. The daemon looks for a path that only other nodes have.
-fn resolve(dir: &Path) -> Outcome<String> {
+pub(super) fn resolve(dir: &Path) -> Outcome<String> {
     let whole =
         dir.canonicalize().or_else(|_| std::path::absolute(dir)).context(|| format!("cannot resolve the path {dir:?}"))?;
     whole
@@ -195,7 +224,8 @@ pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
         HaCommand::Logs { name, lines, follow, node } => Order::Logs { name, node, lines, follow },
         HaCommand::Move { name, node } => Order::Move(name, node),
         HaCommand::Stop(Named { name }) => Order::Stop(name),
-        HaCommand::Start(Named { name }) => Order::Start(name),
+        HaCommand::Start { name, anew: false } => Order::Start(name),
+        HaCommand::Start { name, anew: true } => Order::StartAnew(name),
         HaCommand::Restart(Named { name }) => Order::Restart(name),
         HaCommand::Remove(Named { name }) => Order::Remove(name),
     };
@@ -287,7 +317,11 @@ pub(super) fn status(
 
 fn show(items: &[ServiceStatus], _: bool) {
     let row = |item: &ServiceStatus| {
-        let ServiceStatus { name, state, node, term, seat, addresses, reason, .. } = item.clone();
+        let ServiceStatus { name, state, node, term, seat, addresses, reason, checkpoint_at, .. } = item.clone();
+        let age = checkpoint_at
+            .filter(|_| reason.is_empty() && state != ServiceState::Done)
+            .map(|at| unix_seconds().saturating_sub(at));
+        let reason = age.map_or(reason, |age| format!("its checkpoint is {age} s old"));
         vec![name, state.to_string(), node.unwrap_or_else(|| "-".into()), term.to_string(), seat, addresses.join(","), reason]
     };
     let heads = ["NAME", "STATE", "NODE", "TERM", "GROUP", "ADDRESSES", "REASON"].map(String::from).into();

@@ -90,25 +90,28 @@ pub(super) fn run(place: &Place, command: KvCommand) -> Outcome<u8> {
     match command {
         KvCommand::Add(args) => ha::carry_out(place, args.order()?),
         KvCommand::Status { name, json } => ha::status(place, Kind::Store, name, json, show),
-        KvCommand::Export { name } => export(place, name),
-        KvCommand::Remove { name, yes } => {
-            if !yes {
-                ha::items(place, Kind::Store, Some(&name))?;
-                confirm_deletion("store", name.as_str())?;
-            }
-            ha::carry_out(place, Order::Delete(Kind::Store, name))
-        }
+        KvCommand::Export { name } => print_output(place, Order::Export(name)),
+        KvCommand::Remove { name, yes } => delete(place, Kind::Store, name, yes),
     }
 }
 
-fn export(place: &Place, name: Name) -> Outcome<u8> {
+pub(super) fn delete(place: &Place, kind: Kind, name: Name, is_confirmed: bool) -> Outcome<u8> {
+    if !is_confirmed {
+        ha::items(place, kind, Some(&name))?;
+        confirm_deletion(&kind.to_string(), name.as_str())?;
+    }
+    ha::carry_out(place, Order::Delete(kind, name))
+}
+
+/// Carries out a command whose output may be binary.
+pub(super) fn print_output(place: &Place, order: Order) -> Outcome<u8> {
     let (mut out, mut written) = (std::io::stdout().lock(), Ok(()));
-    ask_with(place, Order::Export(name), |answer| {
+    ask_with(place, order, |answer| {
         if let (Answer::Output { bytes }, Ok(())) = (answer, &written) {
             written = out.write_all(&Vec::from_iter(bytes.chars().map(|byte| byte as u8)));
         }
     })?;
-    written.and_then(|()| out.flush()).context(|| "cannot write the export".into()).map(|()| 0)
+    written.and_then(|()| out.flush()).context(|| "cannot write the output".into()).map(|()| 0)
 }
 
 fn show(items: &[ServiceStatus], is_one: bool) {

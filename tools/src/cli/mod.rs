@@ -25,6 +25,7 @@ mod status;
 mod tasks;
 mod token;
 mod top;
+mod troupe;
 mod umount;
 
 use crate::dev;
@@ -175,6 +176,9 @@ enum Command {
     /// Keep hash tables that speak the Redis protocol on every node, and lose no write
     #[command(subcommand)]
     Kv(kv::KvCommand),
+    /// Run replicas of a program that all get the same calls, and outvote each other
+    #[command(subcommand)]
+    Troupe(troupe::TroupeCommand),
     /// Make the services equal to those in a file
     Apply(ha::ApplyArgs),
     /// Create a file system (same as mkfs.pulsarfs)
@@ -551,6 +555,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Allow(args) => ha::allow(place, &args),
         Command::Ha(command) => ha::run(place, command),
         Command::Kv(command) => kv::run(place, command),
+        Command::Troupe(command) => troupe::run(place, command),
         Command::Apply(args) => ha::apply(place, &args),
         Command::Mount(args) => mount::run(place, &args),
         Command::Fsck(args) => tasks::fsck(place, &args),

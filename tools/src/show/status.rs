@@ -88,7 +88,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     }
     for s in &status.services {
         let level = match s.state {
-            ServiceState::Running => Level::Ok,
+            ServiceState::Running | ServiceState::Done => Level::Ok,
             ServiceState::Starting | ServiceState::Stopped => Level::Warning,
             ServiceState::Waiting | ServiceState::Failing | ServiceState::Stuck => Level::Bad,
         };

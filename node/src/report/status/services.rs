@@ -17,8 +17,10 @@ pub enum ServiceState {
     Stopped,
     /// It has failed, and has not been ready since.
     Failing,
-    /// One of its processes cannot be killed, so no other node may start it.
+    /// It needs help: one of its processes cannot be killed, no node can continue from its checkpoint, or no replay of its log fits.
     Stuck,
+    /// Its program has checkpoints, and has exited with code 0.
+    Done,
 }
 
 impl fmt::Display for ServiceState {
@@ -28,7 +30,7 @@ impl fmt::Display for ServiceState {
 }
 
 /// The kinds of things that run on seats.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServiceKind {
     /// A service of `pulsar ha`.
@@ -36,6 +38,8 @@ pub enum ServiceKind {
     Service,
     /// A store of `pulsar kv`.
     Store,
+    /// A troupe of `pulsar troupe`.
+    Troupe,
 }
 
 impl ServiceKind {
@@ -45,6 +49,7 @@ impl ServiceKind {
         match self {
             ServiceKind::Service => "pulsar ha",
             ServiceKind::Store => "pulsar kv",
+            ServiceKind::Troupe => "pulsar troupe",
         }
     }
 }
@@ -74,7 +79,19 @@ pub struct PartitionStatus {
     pub max_bytes: u64,
 }
 
-/// One service or store. A store has the node of its first partition, and the state of its worst one.
+/// One member of a troupe.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberStatus {
+    /// The node that holds its seat.
+    pub node: Option<String>,
+    /// `current`, `rebuilding` or `absent`.
+    pub state: String,
+    /// The number of calls that it has finished, some seconds ago.
+    pub applied: u64,
+}
+
+/// One service, store or troupe. A store has the node of its first partition, and the state of its worst one. A troupe has those of its
+/// leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStatus {
     /// Its name.
@@ -101,6 +118,18 @@ pub struct ServiceStatus {
     /// The address on which the nodes listen for its clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen: Option<String>,
+    /// The time of its last durable checkpoint, in seconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint_at: Option<u64>,
+    /// The members of a troupe.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<MemberStatus>,
+    /// The number of its calls.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub calls: Option<u64>,
+    /// The number of those on which its members have disagreed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disagreements: Option<u64>,
     /// The partitions of a store.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitions: Vec<PartitionStatus>,

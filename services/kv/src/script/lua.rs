@@ -27,7 +27,7 @@ function redis.status_reply(text) return { ok = text } end
 function redis.log() end
 function redis.replicate_commands() return true end
 redis.LOG_DEBUG, redis.LOG_VERBOSE, redis.LOG_NOTICE, redis.LOG_WARNING = 0, 1, 2, 3
-for _, name in ipairs { "dofile", "loadfile", "load", "loadstring", "getfenv", "setfenv", "print", "newproxy", "_G" } do
+for _, name in ipairs { "dofile", "loadfile", "load", "loadstring", "getfenv", "setfenv", "print", "newproxy", "rawset", "_G" } do
     shared[name] = nil
 end
 local globals = {
@@ -37,6 +37,10 @@ local globals = {
     __newindex = function() error("Attempt to modify a readonly table", 2) end,
     __metatable = false,
 }
+for _, name in ipairs { "redis", "string", "table", "math" } do
+    shared[name] = setmetatable({}, { __index = shared[name], __newindex = globals.__newindex, __metatable = false })
+end
+getmetatable("").__metatable = false
 return function(script, keys, arguments)
     local has_ended, result = pcall(setfenv(script, setmetatable({ KEYS = keys, ARGV = arguments }, globals)))
     if has_ended or type(result) == "table" and result.err then return result end
@@ -70,6 +74,11 @@ pub fn serve(exchange: impl FnMut(Output) -> Option<Input> + 'static) -> Result<
             };
             tokens = vec![Token::Error(format!("ERR {text}"))];
         }
+        // Lua 5.1 does not collect when it meets its limit, so one script's garbage would make the next one fail.
+        if lua.used_memory() > MEMORY_BYTES_MAX / 8 {
+            lua.gc_collect().map_err(|error| error.to_string())?;
+        }
+        lua.gc_restart();
     }
 }
 

@@ -38,7 +38,7 @@ struct Args {
     /// Size of the large file, in MiB
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(8..=1 << 20))]
     mib: u64,
-    /// Only jobs whose name contains one of these words
+    /// Only the suites whose names contain one of these words, such as `blocks,log`; a wrong word lists all suites
     #[arg(long, value_delimiter = ',')]
     jobs: Vec<String>,
     /// Only the jobs on names, small files and trees
@@ -56,7 +56,7 @@ struct Args {
     /// Be that server, in this directory
     #[arg(long, hide = true)]
     serve_null: Option<PathBuf>,
-    /// Add this many milliseconds to each round trip between the nodes; needs root
+    /// Add this many milliseconds to each round trip between the nodes; needs root and `--switch`
     #[arg(long, value_name = "MS", requires = "switch")]
     delay: Option<f64>,
     /// The network namespace that joins the nodes, such as /run/netns/pulsar-1a2b3c4d-switch of 'pulsar dev up --netns'

@@ -44,7 +44,15 @@ pub(crate) fn left_out(plan: &Plan) -> Vec<String> {
     let deny = (!is_installed("cargo-deny")).then(|| "cargo deny ('./ci long' installs it)".into());
     let syncfs =
         (!tests::sys::passes_syncfs()).then(|| "the reports of syncfs (they need Linux 6.18, outside containers)".into());
-    scripts.iter().filter_map(lacks).chain((!protections.is_empty()).then_some(users)).chain(deny).chain(syncfs).collect()
+    let criu = (!is_installed("criu")).then(|| "checkpoints (criu is not installed, and tests/fetch.sh could not get it)".into());
+    scripts
+        .iter()
+        .filter_map(lacks)
+        .chain(criu)
+        .chain((!protections.is_empty()).then_some(users))
+        .chain(deny)
+        .chain(syncfs)
+        .collect()
 }
 
 /// Looks for programs in target/tools/bin first, where the script `ci` installs those that only the tests need.

@@ -1,0 +1,176 @@
+//! Stores the checkpoints of a service with `--keep` or `--hold`, and gives the newest one to its next cell.
+//!
+//! The journal has one whole checkpoint, and the changes of each later one. Another whole one replaces it at twice that size.
+//!
+//! Invariants:
+//! - The cell hears that a checkpoint is stored only when it is durable.
+//! - The parts of a checkpoint without a commit never reach a cell.
+
+use crate::cell::{Commit, FromCell, Opening, Part, Pipe, Stage, ToCell};
+use crate::companion::Companion;
+use crate::journal::{Files, Journal, Reader, Volume};
+use crate::messages::{CANNOT_RESTORE, Phase};
+use crate::store::Store;
+use node::failure::{Context, Outcome};
+use std::convert::Infallible;
+use std::ops::Range;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// The size that the changes may have beyond that of a whole checkpoint.
+const CHANGES_BYTES: u64 = 16 << 20;
+/// The pause after an error of the journal.
+const RETRY: Duration = Duration::from_secs(2);
+/// A checkpoint counts as failing when it is this much later than announced.
+const LATE: Duration = Duration::from_secs(60);
+/// The seat's record has the time of the last checkpoint with this precision.
+const PRECISION_S: u64 = 3;
+
+impl From<Stage> for Phase {
+    fn from(stage: Stage) -> Phase {
+        match stage {
+            Stage::Unborn => Phase::Unknown,
+            Stage::Alive => Phase::Running,
+            Stage::Done => Phase::Done,
+        }
+    }
+}
+
+/// Serves each cell of a service in turn.
+pub(crate) async fn attend(companion: Companion) -> Infallible {
+    loop {
+        let mut pipe = companion.attach().await;
+        let (born, stage) = match pipe.from.recv().await {
+            Some(FromCell::Hello(born, stage)) => (born, stage),
+            _ => {
+                sleep(RETRY / 40).await;
+                continue;
+            }
+        };
+        if born != companion.service.born {
+            let _ = pipe.to.send(ToCell::Obsolete).await;
+            while pipe.from.recv().await.is_some() {}
+            continue;
+        }
+        companion.report(|inside| inside.phase = stage.map_or(Phase::Restoring, Phase::from));
+        let Err(error) = Box::pin(serve(&companion, &mut pipe, stage.is_none())).await else {
+            companion.report(|inside| inside.phase = Phase::Unknown);
+            continue;
+        };
+        drop(pipe);
+        companion.report(|inside| match &inside.phase {
+            Phase::Restoring => inside.phase = Phase::Stuck(format!("{CANNOT_RESTORE}: {error}")),
+            Phase::Unknown => inside.phase = Phase::Stuck(format!("cannot start, because its first checkpoint fails: {error}")),
+            _ => inside.trouble = Some(error.message),
+        });
+        sleep(RETRY).await;
+    }
+}
+
+async fn next_part(reader: &mut Reader<'_>) -> Outcome<Option<Part>> {
+    let record = reader.next().await?;
+    record.map(|record| postcard::from_bytes(&record)).transpose().context(|| "a newer version has written its checkpoint".into())
+}
+
+/// Returns the newest commit, and the numbers of the records of all complete checkpoints.
+async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<usize>>)> {
+    let (mut newest, mut complete, mut first, mut number) = (None, Vec::new(), 0, 0);
+    while let Some(part) = next_part(reader).await? {
+        first = if part.opening.is_some() { number } else { first };
+        number += 1;
+        if let Some(commit) = part.commit {
+            newest = Some(commit);
+            complete.push(first..number);
+        }
+    }
+    Ok((newest, complete))
+}
+
+/// Returns when the connection has ended.
+async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool) -> Outcome<()> {
+    let node = &companion.services.node;
+    let (store, key, is_held) = (Store::open(node).await?, companion.service.data_key(), || companion.is_held());
+    let files = Files::open(&store, &key).await?;
+    let mut reader = files.read().await?;
+    let (newest, complete) = survey(&mut reader).await?;
+    let mut journal = reader.into_journal(&is_held, node.wall_clock() ^ u64::from(companion.term.0) << 32).await?;
+    if must_begin {
+        let _ = pipe.to.send(ToCell::Begin(newest.clone())).await;
+        match newest {
+            None => companion.report(|inside| inside.phase = Phase::Unknown),
+            Some(commit) => send_pieces(files.read().await?, &complete, commit, pipe).await?,
+        }
+    }
+    let (mut draft, mut due) = (None, None);
+    loop {
+        let message = match due {
+            Some(due) => timeout_at(due, pipe.from.recv()).await,
+            None => Ok(pipe.from.recv().await),
+        };
+        match message {
+            Ok(None | Some(FromCell::Hello(..) | FromCell::Member(_))) => return Ok(()),
+            Err(_) => {
+                companion.report(|inside| inside.trouble = Some("the next one is overdue".into()));
+                due = None;
+            }
+            Ok(Some(FromCell::Begun)) => due = Some(Instant::now() + LATE),
+            Ok(Some(FromCell::Restored(stage))) => companion.report(|inside| inside.phase = stage.into()),
+            Ok(Some(FromCell::Trouble(why))) => {
+                companion.report(|inside| (inside.phase, inside.trouble) = (Phase::Running, Some(why)));
+                due = None;
+            }
+            Ok(Some(FromCell::Part(part))) => {
+                due = due.map(|due: Instant| due.max(Instant::now() + LATE));
+                Box::pin(store_part(&mut journal, &mut draft, &part)).await?;
+                let Some(commit) = part.commit else { continue };
+                let is_long = journal.bytes() > 2 * journal.base_bytes() + CHANGES_BYTES;
+                let _ = pipe.to.send(ToCell::Stored(if is_long { Opening::Whole } else { Opening::Changes })).await;
+                due = commit.next_in.map(|time| Instant::now() + 2 * time + LATE);
+                note_commit(companion, commit);
+            }
+        }
+    }
+}
+
+async fn send_pieces(mut reader: Reader<'_>, complete: &[Range<usize>], commit: Commit, pipe: &Pipe) -> Outcome<()> {
+    let mut number = 0;
+    for records in complete {
+        while number < records.end
+            && let Some(part) = next_part(&mut reader).await?
+        {
+            if records.contains(&number) {
+                let _ = pipe.to.send(ToCell::Part(Part { pieces: part.pieces, ..Part::default() })).await;
+            }
+            number += 1;
+        }
+    }
+    let _ = pipe.to.send(ToCell::Part(Part { commit: Some(commit), ..Part::default() })).await;
+    Ok(())
+}
+
+/// `draft` is the volume of a whole checkpoint that has no commit yet.
+async fn store_part(journal: &mut Journal<'_>, draft: &mut Option<Volume>, part: &Part) -> Outcome<()> {
+    let (writer, record) = (journal.writer, postcard::to_stdvec(part).context(|| "cannot encode a checkpoint".into())?);
+    if part.opening.is_some() && draft.take().is_some() {
+        writer.free(journal.draft()).await?;
+    }
+    if part.opening == Some(Opening::Whole) {
+        *draft = Some(journal.draft());
+    }
+    let Some(volume) = draft else { return journal.append(&record).await };
+    writer.add(volume, &record).await?;
+    if let Some(whole) = draft.take_if(|_| part.commit.is_some()) {
+        journal.switch(whole).await?;
+        writer.free(journal.draft()).await?;
+    }
+    Ok(())
+}
+
+fn note_commit(companion: &Companion, commit: Commit) {
+    let now = companion.services.node.wall_clock() / 1_000_000_000;
+    companion.report(|inside| {
+        (inside.trouble, inside.libraries) = (None, Some(commit.libraries));
+        inside.checkpoint_at = inside.checkpoint_at.filter(|last| last.abs_diff(now) < PRECISION_S).or(Some(now));
+        inside.phase = commit.stage.into();
+    });
+}

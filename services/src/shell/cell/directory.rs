@@ -1,0 +1,270 @@
+//! Lists a service's directory, and makes it equal to an earlier list. All this happens with the rights of the service's user.
+//!
+//! Invariants:
+//! - A restore changes no file of the service before it has all contents.
+//! - A restore can be repeated from any state that an interrupted one has left.
+
+use crate::shell::failed;
+use nix::sys::stat::{UtimensatFlags, utimensat};
+use nix::sys::time::TimeSpec;
+use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{CString, OsStr};
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+/// The subdirectory in which a restore gathers the contents of files.
+const STAGING: &str = ".pulsar-restore";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Kind {
+    Directory,
+    File,
+    Symlink(Vec<u8>),
+    /// A further name of the file with this path.
+    Link(Vec<u8>),
+}
+
+/// A file's inode, size and change time. A write changes it, unless it goes through a mapping, or a crash follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stamp(u64, pub u64, (i64, i64));
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Entry {
+    pub kind: Kind,
+    pub stamp: Stamp,
+    mode: u32,
+    owner: (u32, u32),
+    modified: (i64, i64),
+}
+
+/// By their paths in the directory. A directory stands before its entries.
+pub(super) type Entries = BTreeMap<Vec<u8>, Entry>;
+
+pub(super) struct Directory {
+    pub root: PathBuf,
+    user: User,
+}
+
+/// Gives the cell its own rights back.
+struct AsUser;
+
+impl Drop for AsUser {
+    fn drop(&mut self) {
+        setfsuid(Uid::current());
+        setfsgid(Gid::current());
+        // Each change of the ids has cleared this.
+        let _ = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL);
+    }
+}
+
+fn stamp(found: &Metadata) -> Stamp {
+    Stamp(found.ino(), found.len(), (found.ctime(), found.ctime_nsec()))
+}
+
+fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    let found = fs::symlink_metadata(path)?;
+    if found.is_symlink() || found.mode() & 0o7777 == mode {
+        Ok(())
+    } else {
+        fs::set_permissions(path, Permissions::from_mode(mode))
+    }
+}
+
+impl Directory {
+    pub(super) fn new(root: &str, user: &str) -> io::Result<Directory> {
+        let user = User::from_name(user)?.ok_or_else(|| io::Error::other(format!("this node has no user {user}")))?;
+        nix::unistd::initgroups(&CString::new(&*user.name)?, user.gid)?;
+        let dir = Directory { root: root.into(), user };
+        dir.remove_staging();
+        Ok(dir)
+    }
+
+    fn remove_staging(&self) {
+        let _user = self.act();
+        let _ = fs::remove_dir_all(self.root.join(STAGING));
+    }
+
+    fn staged(&self, name: &[u8]) -> PathBuf {
+        self.root.join(STAGING).join(blake3::hash(name).to_hex().as_str())
+    }
+
+    fn act(&self) -> AsUser {
+        setfsgid(self.user.gid);
+        setfsuid(self.user.uid);
+        AsUser
+    }
+
+    pub(super) fn path(&self, name: &[u8]) -> PathBuf {
+        self.root.join(OsStr::from_bytes(name))
+    }
+
+    fn cannot(&self, verb: &str, name: &[u8]) -> impl FnOnce(io::Error) -> io::Error + use<> {
+        failed(format!("user {} cannot {verb} {:?} in its directory", self.user.name, OsStr::from_bytes(name)))
+    }
+
+    pub(super) fn open(&self, name: &[u8]) -> io::Result<File> {
+        let _user = self.act();
+        File::options().read(true).custom_flags(nix::libc::O_NOFOLLOW).open(self.path(name)).map_err(self.cannot("read", name))
+    }
+
+    /// Leaves out other mounts, sockets, pipes and devices.
+    pub(super) fn list(&self) -> io::Result<Entries> {
+        let (_user, device) = (self.act(), fs::metadata(&self.root)?.dev());
+        let (mut entries, mut todo, mut first_names) = (Entries::new(), vec![PathBuf::new()], BTreeMap::new());
+        while let Some(dir) = todo.pop() {
+            for entry in fs::read_dir(self.root.join(&dir)).map_err(self.cannot("list", dir.as_os_str().as_bytes()))? {
+                let entry = entry?;
+                let (path, found) = (dir.join(entry.file_name()), entry.metadata()?);
+                let name = path.as_os_str().as_bytes().to_vec();
+                let kind = match found.file_type() {
+                    _ if found.dev() != device || name == STAGING.as_bytes() => continue,
+                    kind if kind.is_dir() => Kind::Directory,
+                    kind if kind.is_symlink() => Kind::Symlink(fs::read_link(entry.path())?.into_os_string().into_vec()),
+                    kind if !kind.is_file() => continue,
+                    _ if found.nlink() == 1 => Kind::File,
+                    _ => match first_names.entry(found.ino()).or_insert_with(|| name.clone()) {
+                        first if *first == name => Kind::File,
+                        first => Kind::Link(first.clone()),
+                    },
+                };
+                todo.extend((kind == Kind::Directory).then_some(path));
+                let (mode, owner, modified) =
+                    (found.mode() & 0o7777, (found.uid(), found.gid()), (found.mtime(), found.mtime_nsec()));
+                entries.insert(name, Entry { kind, stamp: stamp(&found), mode, owner, modified });
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Makes all files and names durable.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        let entries = self.list()?;
+        let names =
+            entries.iter().filter(|(_, entry)| matches!(entry.kind, Kind::File | Kind::Directory)).map(|(name, _)| &name[..]);
+        names.chain([&b"."[..]]).try_for_each(|name| self.open(name)?.sync_all().map_err(self.cannot("flush", name)))
+    }
+
+    /// Begins a return to `wanted`. `suspects` have changed without a new stamp.
+    pub(super) fn prepare<'a>(&'a self, wanted: &'a Entries, suspects: &BTreeSet<Vec<u8>>) -> io::Result<Restore<'a>> {
+        self.remove_staging();
+        let (present, _user) = (self.list()?, self.act());
+        let stays = |name: &Vec<u8>, entry: &Entry| match (present.get(name), &entry.kind) {
+            (Some(Entry { kind: Kind::Directory, .. }), Kind::Directory) => true,
+            (present, Kind::Link(first)) => present == Some(entry) && !suspects.contains(first),
+            (present, _) => present == Some(entry) && !suspects.contains(name),
+        };
+        let missing = BTreeMap::from_iter(wanted.iter().filter(|(name, entry)| !stays(name, entry)));
+        for (name, entry) in missing.iter().filter(|(_, entry)| entry.kind == Kind::File) {
+            let create = |()| File::options().write(true).create_new(true).mode(0o600).open(self.staged(name));
+            let file = fs::create_dir_all(self.root.join(STAGING)).and_then(create);
+            file.and_then(|file| file.set_len(entry.stamp.1)).map_err(self.cannot("make a copy of", name))?;
+        }
+        Ok(Restore { dir: self, wanted, missing })
+    }
+
+    /// Gives the entries their owners, modes and times, as far as the user may.
+    fn describe(&self, wanted: &Entries) -> io::Result<()> {
+        let (present, _user) = (self.list()?, self.act());
+        for (name, entry) in wanted.iter().rev().filter(|(name, entry)| present.get(*name) != Some(entry)) {
+            let (path, time) = (self.path(name), TimeSpec::new(entry.modified.0, entry.modified.1));
+            let _ = std::os::unix::fs::lchown(&path, Some(entry.owner.0), Some(entry.owner.1));
+            let _ = utimensat(nix::fcntl::AT_FDCWD, &path, &TimeSpec::UTIME_OMIT, &time, UtimensatFlags::NoFollowSymlink);
+            set_mode(&path, entry.mode).map_err(self.cannot("set the mode of", name))?;
+        }
+        Ok(())
+    }
+}
+
+/// A return to an earlier list.
+pub(super) struct Restore<'a> {
+    dir: &'a Directory,
+    wanted: &'a Entries,
+    /// The wanted entries that the directory lacks, or has in another state.
+    missing: BTreeMap<&'a Vec<u8>, &'a Entry>,
+}
+
+impl Restore<'_> {
+    fn open(&self, name: &[u8]) -> io::Result<File> {
+        File::options().write(true).custom_flags(nix::libc::O_NOFOLLOW).open(self.dir.staged(name))
+    }
+
+    /// Takes a part of a file, if the file needs it.
+    pub(super) fn fill(&self, name: &Vec<u8>, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let Some(entry) = self.missing.get(name).filter(|entry| entry.kind == Kind::File) else { return Ok(()) };
+        let (room, _user) = (usize::try_from(entry.stamp.1.saturating_sub(offset)).unwrap_or(usize::MAX), self.dir.act());
+        let written = self.open(name).and_then(|file| file.write_all_at(&bytes[..bytes.len().min(room)], offset));
+        written.map_err(self.dir.cannot("write a copy of", name))
+    }
+
+    /// Makes the directory equal to the list.
+    pub(super) fn finish(self) -> io::Result<()> {
+        self.replace()?;
+        self.dir.remove_staging();
+        self.dir.describe(self.wanted)
+    }
+
+    fn replace(&self) -> io::Result<()> {
+        let dir = self.dir;
+        let (present, _user) = (dir.list()?, dir.act());
+        for (name, _) in self.missing.iter().filter(|(_, entry)| entry.kind == Kind::File) {
+            self.open(name).and_then(|file| file.sync_data()).map_err(dir.cannot("flush a copy of", name))?;
+        }
+        for (name, entry) in present.iter().filter(|(_, entry)| entry.kind == Kind::Directory) {
+            // The directory may be another user's, and need no change.
+            let _ = set_mode(&dir.path(name), entry.mode | 0o700);
+        }
+        let must_go = |name: &Vec<u8>, entry: &Entry| match self.missing.get(name) {
+            // The rename replaces it in one step.
+            Some(wanted) => wanted.kind != Kind::File || entry.kind == Kind::Directory,
+            None => !self.wanted.contains_key(name),
+        };
+        for (name, entry) in present.iter().rev().filter(|(name, entry)| must_go(name, entry)) {
+            let remove = if entry.kind == Kind::Directory { fs::remove_dir_all } else { fs::remove_file };
+            remove(dir.path(name)).map_err(dir.cannot("remove", name))?;
+        }
+        let (links, others): (Vec<_>, Vec<_>) = self.missing.iter().partition(|(_, entry)| matches!(entry.kind, Kind::Link(_)));
+        for (name, entry) in others.into_iter().chain(links) {
+            let path = dir.path(name);
+            let made = match &entry.kind {
+                Kind::Directory => fs::create_dir(path),
+                Kind::Symlink(target) => std::os::unix::fs::symlink(OsStr::from_bytes(target), path),
+                Kind::Link(first) => fs::hard_link(dir.path(first), path),
+                Kind::File => fs::rename(dir.staged(name), path),
+            };
+            made.map_err(dir.cannot("make", name))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_returns_to_its_list() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = Directory { root: root.path().into(), user: User::from_uid(Uid::current()).unwrap().unwrap() };
+        let run =
+            |line| assert!(std::process::Command::new("sh").args(["-ec", line]).current_dir(&root).status().unwrap().success());
+        run("mkdir -p d/e; echo old >d/a; ln d/a b; ln -s d/a s; echo same >same; chmod 500 d/e");
+        let wanted = dir.list().unwrap();
+        run("echo longer >>b; rm s; mkdir -p s/t; rmdir d/e; touch d/e new");
+        drop(dir.prepare(&wanted, &BTreeSet::new()).unwrap());
+        assert_eq!(fs::read(root.path().join("b")).unwrap(), b"old\nlonger\n", "an interrupted restore changes nothing");
+        for _ in 0..2 {
+            let restore = dir.prepare(&wanted, &BTreeSet::new()).unwrap();
+            [b"b".to_vec(), b"same".to_vec()].iter().for_each(|name| restore.fill(name, 0, b"old\nmore").unwrap());
+            restore.finish().unwrap();
+        }
+        run("grep -q same same; test ! -e .pulsar-restore");
+        let facts = |entries: Entries| Vec::from_iter(entries.into_iter().map(|(name, e)| (name, e.kind, e.mode, e.modified)));
+        assert_eq!(facts(dir.list().unwrap()), facts(wanted));
+        assert_eq!(fs::read(root.path().join("d/a")).unwrap(), b"old\n");
+    }
+}
