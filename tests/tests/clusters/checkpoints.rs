@@ -81,6 +81,7 @@ fn survive_kills(count: usize) {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn a_killed_job_leaves_the_same_files() {
     if has_criu() {
         survive_kills(2);
@@ -88,7 +89,7 @@ fn a_killed_job_leaves_the_same_files() {
 }
 
 #[test]
-#[ignore = "long: twenty kills"]
+#[ignore = "long: twenty kills; alone, because its namespaces keep all mounts alive"]
 fn a_job_survives_twenty_kills() {
     if has_criu() {
         survive_kills(20);
@@ -96,6 +97,7 @@ fn a_job_survives_twenty_kills() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn moves_and_restarts_lose_no_step() {
     if !has_criu() {
         return;
@@ -119,6 +121,7 @@ fn moves_and_restarts_lose_no_step() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn obstacles_are_named() {
     if !has_criu() {
         return;
@@ -146,6 +149,7 @@ fn obstacles_are_named() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn first_mistakes_and_late_obstacles_lose_nothing() {
     if !has_criu() {
         return;
@@ -220,6 +224,7 @@ fn count_through(faults: &[&str]) -> Duration {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn a_connection_outlives_its_node() {
     if has_criu() {
         count_through(&["kill", "move"]);
@@ -227,7 +232,7 @@ fn a_connection_outlives_its_node() {
 }
 
 #[test]
-#[ignore = "long: ten deaths"]
+#[ignore = "long: ten deaths; alone, because its namespaces keep all mounts alive"]
 fn a_connection_survives_ten_deaths() {
     if has_criu() {
         println!("the longest wait took {:?}", count_through(&["kill", "cut"].repeat(5)));

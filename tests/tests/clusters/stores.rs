@@ -63,6 +63,7 @@ pub(crate) fn refusal(cluster: &RealCluster, line: &str) -> String {
 
 /// The owners n2 and n3 crash, freeze and restart. The clients of n1 keep their connections.
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn histories_are_linearizable_through_deaths() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --partitions 2 --on n2,n3");
@@ -105,6 +106,7 @@ fn histories_are_linearizable_through_deaths() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn sessions_outlive_a_restart() {
     let cluster = with_network();
     fs::write(cluster.dir().join("state/password"), "secret\r\n").unwrap();
@@ -122,6 +124,7 @@ fn sessions_outlive_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn scripts_run_as_nobody_within_limits() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --on n1");
@@ -139,6 +142,7 @@ fn scripts_run_as_nobody_within_limits() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn slow_reads_and_large_replies_harm_nobody() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --on n1");
@@ -167,6 +171,7 @@ fn slow_reads_and_large_replies_harm_nobody() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn a_store_lives_from_add_to_remove() {
     let cluster = with_network();
     assert!(refusal(&cluster, "kv add s --listen 0.0.0.0:6379").contains("needs a password"));
@@ -199,6 +204,7 @@ fn a_store_lives_from_add_to_remove() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn a_full_pool_refuses_only_growth() {
     let cluster = RealCluster::up(&Options { netns: true, disk_size: "300M", ..Options::default() });
     on(&cluster, 1, "kv add s --listen 6379");
@@ -212,6 +218,7 @@ fn a_full_pool_refuses_only_growth() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn status_names_a_port_in_use() {
     let cluster = with_network();
     on(&cluster, 1, "ha add other --on n2 -- python3 -m http.server -b 127.0.0.1 6379");

@@ -52,6 +52,7 @@ fn until_whole(cluster: &RealCluster) {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn sums_survive_deaths_lies_and_repetitions() {
     let cluster = with_network();
     add(&cluster, "a --listen 7000");
@@ -61,7 +62,9 @@ fn sums_survive_deaths_lies_and_repetitions() {
     assert_eq!([1, 2].map(|node| post(node, "-H 'Idempotency-Key: x' -d 'add 5'")), ["5  200", "5  200"]);
     assert!(post(3, "-H 'Idempotency-Key: x' -d 'add 6'").ends_with("409"));
     assert!(post(3, "-d 'die 1'").ends_with("has exited with code 3 502"));
-    until_whole(&cluster);
+    // A status from before the deaths would show current members too, and a member that lies in its rebuild has no vote.
+    let is_rebuilt = |member: &Value| member["state"] == "current" && member["applied"] == 2;
+    soon("all members are rebuilt", || troupe(&cluster, 1)["members"].as_array().is_some_and(|all| all.iter().all(is_rebuilt)));
 
     fs::write(cluster.dir().join("state/liar"), "10.77.0.1\n").unwrap();
     assert_eq!(call(&cluster, 1, "a", "lie 2"), "7");
@@ -84,6 +87,7 @@ fn sums_survive_deaths_lies_and_repetitions() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn a_nested_call_happens_once() {
     let cluster = with_network();
     ["a", "b --replicas 1"].iter().for_each(|options| add(&cluster, options));
@@ -94,6 +98,7 @@ fn a_nested_call_happens_once() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn a_restart_stops_at_another_reply() {
     let cluster = with_network();
     add(&cluster, "a");
@@ -108,6 +113,7 @@ fn a_restart_stops_at_another_reply() {
 }
 
 #[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
 fn random_members_stay_one() {
     if !has_criu() {
         return;
