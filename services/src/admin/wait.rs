@@ -72,7 +72,10 @@ impl World {
                 .filter(|record| record.progress.basis == self.catalog.basis(seat) && record.progress.failures.count > 1);
             let has_failed = |node: &NodeId| failed.nodes.contains(node) || stays.and_then(|record| record.node()) == Some(*node);
             let is_lost = able.peek().is_none() || is_culprit && able.all(has_failed);
-            let may_change = self.awaits_trial(service);
+            // A cell needs longer for its first checkpoint than a command waits for a service that has failed everywhere.
+            let member = self.live(seat).and_then(|record| record.progress.members.get(&service.name));
+            let is_trying = service.spec.is_kept() && member.is_some_and(|member| member.state == ServiceState::Starting);
+            let may_change = is_trying || self.awaits_trial(service);
             // A troupe that is stuck may be trying a new program.
             let is_old = self.roster(service).is_some_and(|roster| roster.calls > 0 && roster.refused.is_none());
             let is_own = is_lost && !may_change || self.status_of(service).state == ServiceState::Stuck && !is_old;
