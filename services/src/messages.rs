@@ -113,7 +113,7 @@ pub struct Condition {
 /// The start of each failure that says that a checkpoint is of no use on a node.
 pub(crate) const CANNOT_RESTORE: &str = "cannot continue from its checkpoint";
 
-/// What a cell does.
+/// A cell is in one of these phases.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {

@@ -78,7 +78,7 @@ pub(crate) fn check_arity(name: &str, arity: i8, words: &[Bytes]) -> Outcome<()>
     if words.len() == least || arity < 0 && words.len() > least { Ok(()) } else { Err(wrong_arity(name)) }
 }
 
-/// What a command may do to the table.
+/// A command may do this much to the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Access {
     Reads,

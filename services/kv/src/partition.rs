@@ -36,7 +36,7 @@ pub struct Command {
     pub(crate) words: Vec<Bytes>,
 }
 
-/// What a session wants from a partition.
+/// A session asks a partition for this work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Work {
     /// Run at least the first of these commands, and reply to each one that has run.

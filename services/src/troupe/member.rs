@@ -55,7 +55,7 @@ impl Nested {
 /// The answer to a nested call. The error is a sentence.
 pub type NestedAnswer = Result<Bytes, String>;
 
-/// What a program hears.
+/// The cell tells its program this.
 pub enum Heard<'a> {
     /// A call.
     Line(&'a [u8]),
@@ -63,7 +63,7 @@ pub enum Heard<'a> {
     Answer(&'a NestedAnswer),
 }
 
-/// What a program says then.
+/// The program answers with this.
 pub enum Said {
     /// Its reply.
     Reply(Bytes),

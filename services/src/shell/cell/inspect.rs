@@ -59,7 +59,7 @@ pub(super) struct Findings {
     pub locks: Vec<Lock>,
 }
 
-/// What a program may have.
+/// A program must keep its files and connections within these bounds.
 pub(super) struct Bounds<'a> {
     pub dir: Option<&'a Path>,
     /// The addresses whose connections continue.
