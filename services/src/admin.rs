@@ -2,6 +2,7 @@
 //!
 //! Each changes the catalog under its lock, and then watches the records until the owners have acted.
 
+mod checkpoints;
 mod edit;
 mod logs;
 mod stores;
@@ -114,16 +115,6 @@ impl World {
     /// A troupe does without a member whose node is on standby.
     fn is_member(&self, seat: &Name) -> bool {
         self.catalog.get(seat).is_some_and(Service::is_member)
-    }
-
-    /// Refuses to interrupt a service's group while that would lose work.
-    fn require_checkpoints(&self, service: &Service) -> Outcome<()> {
-        let Some((name, why)) = self.catalog.active(&service.seat).find_map(|own| Some((&own.name, self.trouble(own)?))) else {
-            return Ok(());
-        };
-        Err(Failure::new(format!(
-            "service {name} would lose its work since its last checkpoint, because {why}; 'pulsar ha stop {name}' accepts that"
-        )))
     }
 }
 
@@ -348,9 +339,6 @@ impl Services {
                     "service {own} keeps running, because it could not start again while {other} runs its unit"
                 )));
             }
-            if how == Start::Again {
-                world.require_checkpoints(find(catalog, &own)?)?;
-            }
             let edition = catalog.edition;
             // A slow start must continue.
             let service = find(catalog, &own)?;
@@ -386,7 +374,6 @@ impl Services {
                 let reasons = world.refusals_of(&service.seat, |node| node != owner && to.is_none_or(|to| to == node));
                 return Err(Failure::new(format!("service {own} cannot move: {reasons}")));
             }
-            world.require_checkpoints(service)?;
             catalog.moves.insert(service.seat.clone(), Move { term, to });
             Ok(())
         });
@@ -423,10 +410,6 @@ impl Services {
                     None => format!("{own} must keep service {seat} until you stop it: {reasons}"),
                 }));
             }
-            world
-                .seats_of(node)
-                .filter_map(|seat| world.catalog.get(seat))
-                .try_for_each(|first| world.require_checkpoints(first))?;
             catalog.standby.push(node);
             Ok(())
         });

@@ -90,6 +90,8 @@ pub enum ToCell {
     Obsolete,
     /// An order of a troupe's leader, and whether this node may use its CRIU.
     Order(Bytes, bool),
+    /// Take a checkpoint now, unless one is under way.
+    Checkpoint,
 }
 
 /// From the cell to the daemon.

@@ -3,7 +3,7 @@
 //! The journal has one whole checkpoint, and the changes of each later one. Another whole one replaces it at twice that size.
 //!
 //! Invariants:
-//! - The cell hears that a checkpoint is stored only when it is durable.
+//! - The cell hears that a checkpoint is stored only when it is durable. So does a command that has called for one.
 //! - The parts of a checkpoint without a commit never reach a cell.
 
 use crate::cell::{Commit, FromCell, Opening, Part, Pipe, Stage, ToCell};
@@ -11,11 +11,12 @@ use crate::companion::Companion;
 use crate::journal::{Files, Journal, Reader, Volume};
 use crate::messages::{CANNOT_RESTORE, Phase};
 use crate::store::Store;
+use bytes::Bytes;
 use node::failure::{Context, Outcome};
 use std::convert::Infallible;
 use std::ops::Range;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// The size that the changes may have beyond that of a whole checkpoint.
 const CHANGES_BYTES: u64 = 16 << 20;
@@ -101,25 +102,35 @@ async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool) -> Outc
             Some(commit) => send_pieces(files.read().await?, &complete, commit, pipe).await?,
         }
     }
-    let (mut draft, mut due) = (None, None);
+    let (calls, mut draft, mut due) = (&companion.services.calls, None, None);
+    let (mut inbox, mut callers) = (calls.open(&companion.service.name, companion.term), Vec::new());
     loop {
-        let message = match due {
-            Some(due) => timeout_at(due, pipe.from.recv()).await,
-            None => Ok(pipe.from.recv().await),
-        };
-        match message {
-            Ok(None | Some(FromCell::Hello(..) | FromCell::Member(_))) => return Ok(()),
-            Err(_) => {
+        let message = tokio::select! {
+            biased;
+            message = pipe.from.recv() => message,
+            Some(caller) = inbox.recv() => {
+                if callers.is_empty() {
+                    let _ = pipe.to.send(ToCell::Checkpoint).await;
+                }
+                callers.push(caller);
+                continue;
+            }
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                 companion.report(|inside| inside.trouble = Some("the next one is overdue".into()));
                 due = None;
+                continue;
             }
-            Ok(Some(FromCell::Begun)) => due = Some(Instant::now() + LATE),
-            Ok(Some(FromCell::Restored(stage))) => companion.report(|inside| inside.phase = stage.into()),
-            Ok(Some(FromCell::Trouble(why))) => {
+        };
+        match message {
+            None | Some(FromCell::Hello(..) | FromCell::Member(_)) => return Ok(()),
+            Some(FromCell::Begun) => due = Some(Instant::now() + LATE),
+            Some(FromCell::Restored(stage)) => companion.report(|inside| inside.phase = stage.into()),
+            Some(FromCell::Trouble(why)) => {
                 companion.report(|inside| (inside.phase, inside.trouble) = (Phase::Running, Some(why)));
                 due = None;
+                callers.clear();
             }
-            Ok(Some(FromCell::Part(part))) => {
+            Some(FromCell::Part(part)) => {
                 due = due.map(|due: Instant| due.max(Instant::now() + LATE));
                 Box::pin(store_part(&mut journal, &mut draft, &part)).await?;
                 let Some(commit) = part.commit else { continue };
@@ -127,6 +138,7 @@ async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool) -> Outc
                 let _ = pipe.to.send(ToCell::Stored(if is_long { Opening::Whole } else { Opening::Changes })).await;
                 due = commit.next_in.map(|time| Instant::now() + 2 * time + LATE);
                 note_commit(companion, commit);
+                callers.drain(..).for_each(|caller| calls.answer(&caller, Bytes::new()));
             }
         }
     }

@@ -66,7 +66,7 @@ impl World {
     /// The seats that take calls.
     pub(crate) fn routes(&self) -> BTreeMap<Name, Route> {
         let route = |service: &Service| Route { born: service.born, owner: self.holders.get(&service.seat).copied() };
-        let called = self.catalog.services.iter().filter(|service| service.spec.kind() != Kind::Service);
+        let called = self.catalog.services.iter().filter(|service| service.has_data() || service.has_cell());
         called.map(|service| (service.name.clone(), route(service))).collect()
     }
 

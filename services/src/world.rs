@@ -190,7 +190,12 @@ impl World {
 
     /// Why a service's checkpoints fail.
     pub(crate) fn trouble(&self, service: &Service) -> Option<&String> {
-        self.live(&service.seat)?.progress.members.get(&service.name)?.inside.as_ref()?.trouble.as_ref()
+        self.inside(service)?.trouble.as_ref()
+    }
+
+    /// The state of the program in a service's cell.
+    pub(crate) fn inside(&self, service: &Service) -> Option<&Inside> {
+        self.live(&service.seat)?.progress.members.get(&service.name)?.inside.as_ref()
     }
 
     /// Whether a service runs its newest edition, and has passed a check.

@@ -154,6 +154,11 @@ impl Services {
 
     /// Makes a change durable. Returns the state before it, with the new catalog.
     pub(super) async fn edit(self: &Arc<Self>, change: Change, answers: &Answers) -> Outcome<World> {
+        // This may take minutes, so other commands must not wait for it.
+        let world = self.look().await?;
+        if let Ok(next) = preview(&world, &change) {
+            Box::pin(self.save_work(&world, &next, answers)).await?;
+        }
         let (this, answers, (done, result)) = (self.clone(), answers.clone(), oneshot::channel());
         // The change continues if the client disconnects.
         self.node.spawn(async move { drop(done.send(this.edit_in_turn(&change, &answers).await)) });

@@ -87,13 +87,17 @@ impl World {
 }
 
 /// Paces the looks of a command, and tells its client that it still waits.
-struct Pace<'a> {
+pub(super) struct Pace<'a> {
     answers: &'a Answers,
     told: Instant,
 }
 
-impl Pace<'_> {
-    async fn wait(&mut self, text: impl FnOnce() -> String, done: usize, total: usize) {
+impl<'a> Pace<'a> {
+    pub(super) fn new(answers: &'a Answers) -> Pace<'a> {
+        Pace { answers, told: Instant::now() }
+    }
+
+    pub(super) async fn wait(&mut self, text: impl FnOnce() -> String, done: usize, total: usize) {
         if self.told.elapsed() >= PROGRESS {
             self.told = Instant::now();
             let _ = self.answers.try_send(Answer::Progress { text: text(), done: done as u64, total: total as u64 });
@@ -105,7 +109,7 @@ impl Pace<'_> {
 impl Services {
     /// Waits until each node knows whether its CRIU works. A daemon that has just started would otherwise refuse a move.
     pub(super) async fn until_tried(&self, answers: &Answers) -> Outcome<()> {
-        let (mut pace, began) = (Pace { answers, told: Instant::now() }, Instant::now());
+        let (mut pace, began) = (Pace::new(answers), Instant::now());
         loop {
             let world = self.look().await?;
             if began.elapsed() >= SLACK || !world.catalog.services.iter().any(|service| world.awaits_trial(service)) {
@@ -117,7 +121,7 @@ impl Services {
 
     /// Waits until these services are ready. Returns a line about each.
     pub(super) async fn until_ready(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
-        let mut pace = Pace { answers, told: Instant::now() };
+        let mut pace = Pace::new(answers);
         let (mut most, mut advanced, mut hoped) = (0, Instant::now(), Instant::now());
         loop {
             let world = self.look().await?;
@@ -178,7 +182,7 @@ impl Services {
 
     /// Waits until these services of a durable catalog have ended.
     pub(super) async fn until_down(&self, catalog: &Catalog, names: &BTreeSet<Name>, answers: &Answers) -> Outcome<()> {
-        let (mut pace, began) = (Pace { answers, told: Instant::now() }, Instant::now());
+        let (mut pace, began) = (Pace::new(answers), Instant::now());
         let services: Vec<&Service> = catalog.services.iter().filter(|service| names.contains(&service.name)).collect();
         let beside = catalog.services.iter().filter(|other| services.iter().any(|service| service.seat == other.seat));
         let limit = beside.map(|service| service.spec.stop_time()).sum::<Duration>() + SLACK;

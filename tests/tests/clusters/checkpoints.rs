@@ -167,6 +167,19 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
     soon("status knows the obstacle", || codes(&cluster, 2) == ["checkpoint_failing"]);
     assert!(refusal(&cluster, "ha move job").contains("would lose its work"));
 
+    fs::write(state.join("all.toml"), on(&cluster, 1, "apply --print").replace("\"1h\"", "\"2h\"")).unwrap();
+    assert!(refusal(&cluster, &format!("apply {}/all.toml", state.display())).contains("would lose its work"));
+
+    // Only CRIU sees this obstacle.
+    let script = "import os, socket, sys, time\nbase = os.path.dirname(sys.argv[0])\nwhile not os.path.exists(base + '/late'): time.sleep(0.1)\n\
+                  s = socket.socket(socket.AF_UNIX); s.connect(base + '/socket'); time.sleep(999)";
+    let listener = std::os::unix::net::UnixListener::bind(state.join("socket")).unwrap();
+    fs::write(state.join("late.py"), script).unwrap();
+    on(&cluster, 1, &format!("ha add late --keep 1h -- /usr/bin/python3 {}/late.py", state.display()));
+    fs::write(state.join("late"), "").unwrap();
+    let _connection = listener.accept().unwrap();
+    assert!(refusal(&cluster, "ha move late").contains("would lose its work"));
+
     fs::write(state.join("daemon.sh"), "sleep 999 &").unwrap();
     let line = format!("ha add daemon --keep 1h --on n1 -- sh {}/daemon.sh", state.display());
     assert!(refusal(&cluster, &line).contains("must stay in the foreground"));

@@ -182,6 +182,8 @@ struct Cell<'a> {
     /// The libraries of the last checkpoint.
     libraries: BTreeMap<String, String>,
     is_obsolete: bool,
+    /// Whether a command waits for the next checkpoint.
+    is_asked: bool,
 }
 
 pub(super) fn run(address: &Address, plan: &Plan, every: Option<Duration>, rules: Option<&Rules>) -> io::Result<()> {
@@ -189,9 +191,21 @@ pub(super) fn run(address: &Address, plan: &Plan, every: Option<Duration>, rules
     furnish()?;
     let dir = plan.dir.as_ref().map(|dir| Directory::new(dir, &plan.user)).transpose()?;
     let queues = rules.map(Queues::open).transpose().map_err(failed("cannot hold its packets"))?;
-    let (criu, libraries) = (Criu::new(rules.is_some())?, BTreeMap::new());
-    let mut cell =
-        Cell { address, plan, every, rules, daemon, dir, queues, stage: None, stored: None, libraries, is_obsolete: false };
+    let criu = Criu::new(rules.is_some())?;
+    let mut cell = Cell {
+        address,
+        plan,
+        every,
+        rules,
+        daemon,
+        dir,
+        queues,
+        stage: None,
+        stored: None,
+        libraries: BTreeMap::new(),
+        is_obsolete: false,
+        is_asked: false,
+    };
     if let Some(job) = cell.begin(&criu)? {
         cell.live(&criu, job)?;
     }
@@ -213,7 +227,11 @@ impl<'a> Cell<'a> {
             self.stored = None;
             self.daemon.send(&FromCell::Hello(self.address.born, self.stage));
         } else if self.stage.is_some() && self.daemon.has_message() {
-            self.is_obsolete |= matches!(self.daemon.receive(), Some(ToCell::Obsolete));
+            match self.daemon.receive() {
+                Some(ToCell::Obsolete) => self.is_obsolete = true,
+                Some(ToCell::Checkpoint) => self.is_asked = true,
+                _ => {}
+            }
         }
     }
 
@@ -299,6 +317,9 @@ impl<'a> Cell<'a> {
             if trouble.is_none() && search <= Instant::now() {
                 search = Instant::now() + SEARCH_EVERY;
                 due = self.bounds().search(job.pid).map_or(Some(now), |()| due);
+            }
+            if std::mem::take(&mut self.is_asked) {
+                due = Some(now);
             }
             let is_due = due.is_some_and(|due| due <= Instant::now()) || has_output && again <= Instant::now();
             if self.daemon.stream.is_none() || self.is_obsolete || !is_last && !is_due {
@@ -451,11 +472,17 @@ impl<'a> Cell<'a> {
     fn commit(&mut self, mut draft: Draft, stage: Stage, next_in: Option<Duration>) -> io::Result<()> {
         let manifest = postcard::to_stdvec(&draft.manifest).map_err(io::Error::other)?.into();
         draft.send(Some(Commit { stage, manifest, libraries: self.libraries.clone(), next_in }), &mut self.daemon)?;
-        while let Some(queues) = self.queues.as_mut().filter(|_| stage == Stage::Alive && !self.daemon.has_message()) {
-            wait_for(self.daemon.stream.as_ref().map(AsFd::as_fd).into_iter().chain([queues.fd()]), TICK);
-            queues.admit();
-        }
-        match self.daemon.receive() {
+        let answer = loop {
+            while let Some(queues) = self.queues.as_mut().filter(|_| stage == Stage::Alive && !self.daemon.has_message()) {
+                wait_for(self.daemon.stream.as_ref().map(AsFd::as_fd).into_iter().chain([queues.fd()]), TICK);
+                queues.admit();
+            }
+            match self.daemon.receive() {
+                Some(ToCell::Checkpoint) => {}
+                answer => break answer,
+            }
+        };
+        match answer {
             Some(ToCell::Stored(Opening::Changes)) => {
                 self.stored = Some(Stored { entries: draft.manifest.entries.unwrap_or_default(), sums: draft.sums })
             }

@@ -1,0 +1,62 @@
+//! Takes a checkpoint before a change interrupts a kept service.
+//!
+//! The cell takes another one at its end. But that one comes after the change, so its failure could refuse nothing.
+
+use super::Answers;
+use super::wait::Pace;
+use crate::Services;
+use crate::catalog::{Catalog, Service};
+use crate::messages::{Inside, Phase};
+use crate::world::World;
+use bytes::Bytes;
+use node::failure::{Failure, Outcome};
+
+impl World {
+    /// Whether a service must end its program on the way to `next`, and then continue it.
+    fn interrupts(&self, old: &Service, next: &Catalog) -> bool {
+        let Some((owner, new)) = self.holder(&old.seat).zip(next.get(&old.name).filter(|new| new.born == old.born)) else {
+            return false;
+        };
+        let Some(place) = next.active(&new.seat).position(|other| other.name == new.name) else { return false };
+        let restarts = |new: &Service| self.catalog.get(&new.name).is_none_or(|old| old.edition != new.edition);
+        let leaves = |new: &Service| self.preference(owner, &new.spec).is_none();
+        new.seat != old.seat
+            || next.active(&new.seat).take(place + 1).any(restarts)
+            || next.group(&new.seat).any(leaves)
+            || next.moves.get(&new.seat).is_some_and(|order| self.catalog.moves.get(&new.seat) != Some(order))
+            || next.standby.contains(&owner) && !self.catalog.standby.contains(&owner)
+    }
+}
+
+impl Services {
+    /// Waits for a new checkpoint of each service that the way to `next` interrupts.
+    pub(super) async fn save_work(&self, world: &World, next: &Catalog, answers: &Answers) -> Outcome<()> {
+        for service in world.catalog.services.iter().filter(|service| service.spec.is_kept() && world.interrupts(service, next)) {
+            if let Some(why) = self.checkpoint(service, answers).await? {
+                return Err(Failure::new(format!(
+                    "service {0} would lose its work since its last checkpoint, because {why}; 'pulsar ha stop {0}' accepts that",
+                    service.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns why the checkpoint has failed. A program that does not run needs none.
+    async fn checkpoint(&self, service: &Service, answers: &Answers) -> Outcome<Option<String>> {
+        let (name, mut pace) = (&service.name, Pace::new(answers));
+        let mut call = std::pin::pin!(self.calls.call(name, service.born, Bytes::new(), service.spec.stop_time()));
+        loop {
+            match self.look().await?.inside(service) {
+                Some(Inside { trouble: Some(why), .. }) => return Ok(Some(why.clone())),
+                Some(Inside { phase: Phase::Running, .. }) => {}
+                _ => return Ok(None),
+            }
+            tokio::select! {
+                biased;
+                answer = &mut call => return Ok(answer.is_none().then(|| "a checkpoint takes longer than its --stop-time".into())),
+                () = pace.wait(|| format!("waiting for a checkpoint of {name}"), 0, 0) => {}
+            }
+        }
+    }
+}
