@@ -170,6 +170,17 @@ async fn full_stores_only_shrink() {
     assert!(store.ask("del a").await.contains("disks"));
     store.first().room = Room::Little;
     assert_eq!(store.ask("del a").await, ":1");
+    assert!(store.ask("spop s 9").await.contains("disks"));
+}
+
+#[tokio::test]
+async fn slow_patterns_are_refused() {
+    let (store, name) = (Store::new(1), "a".repeat(50_000));
+    store.ask(&format!("set {name} 1")).await;
+    for pattern in [format!("*{}b", &name[..1000]), format!("*[{}]", "b".repeat(1000))] {
+        assert!(store.ask(&format!("keys {pattern}")).await.contains("takes too long"));
+    }
+    assert_eq!(store.ask("keys *ab*").await, "*0");
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,18 +43,18 @@ fn page(next: usize, items: Vec<Reply>) -> Reply {
 }
 
 pub(super) fn all_keys(call: &mut Call<'_>) -> Outcome {
-    let pattern = Glob::new(&call.words[1])?;
+    let mut pattern = Glob::new(&call.words[1])?;
     let names = (0..SHARDS).flat_map(|shard| call.table().shard(shard, call.db)).map(|(name, _)| name);
-    Ok(Reply::Array(Reply::values(names.filter(|name| pattern.matches(name)))))
+    Ok(Reply::Array(Reply::values(pattern.select(names, |name| name)?)))
 }
 
 pub(super) fn keys(call: &mut Call<'_>) -> Outcome {
-    let (mut next, options) = (cursor(&call.words[1])?, options(&call.words[2..])?);
+    let (mut next, mut options) = (cursor(&call.words[1])?, options(&call.words[2..])?);
     let (share, mut seen, mut found) = (call.share(), 0, Vec::new());
     while next / SHARDS == usize::from(share.index) && seen < options.count {
         for (name, value) in call.table().shard(next % SHARDS, call.db) {
             seen += 1;
-            if options.pattern.matches(name) && options.kind.is_none_or(|kind| is(kind, value.kind())) {
+            if options.pattern.matches(name)? && options.kind.is_none_or(|kind| is(kind, value.kind())) {
                 found.push(Reply::Bulk(name.clone()));
             }
         }
@@ -72,13 +72,13 @@ fn places<'a>(call: &Call<'a>, length: usize) -> Outcome<(Range<usize>, Glob<'a>
 
 pub(super) fn fields(call: &mut Call<'_>) -> Outcome {
     let Some(fields) = call.hash()? else { return Ok(page(0, Vec::new())) };
-    let (places, pattern) = places(call, fields.len())?;
-    let found = fields[places.clone()].iter().filter(|(name, _)| pattern.matches(name));
+    let (places, mut pattern) = places(call, fields.len())?;
+    let found = pattern.select(&fields[places.clone()], |(name, _)| name)?.into_iter();
     Ok(page(places.start, Reply::values(found.flat_map(|(name, value)| [name, value]))))
 }
 
 pub(super) fn members(call: &mut Call<'_>) -> Outcome {
     let Some(members) = call.set()? else { return Ok(page(0, Vec::new())) };
-    let (places, pattern) = places(call, members.len())?;
-    Ok(page(places.start, Reply::values(members[places.clone()].iter().filter(|member| pattern.matches(member)))))
+    let (places, mut pattern) = places(call, members.len())?;
+    Ok(page(places.start, Reply::values(pattern.select(&members[places.clone()], |member| member)?)))
 }

@@ -1,9 +1,9 @@
 //! The commands for sets.
 
 use super::Call;
-use crate::numbers;
 use crate::reply::{Outcome, Reply, SYNTAX};
 use crate::table::{Effect, Value};
+use crate::{Room, numbers};
 use bytes::Bytes;
 use indexmap::IndexSet;
 use std::collections::BTreeMap;
@@ -57,6 +57,10 @@ pub(super) fn pop(call: &mut Call<'_>) -> Outcome {
         [count] => Some(numbers::count(count)?),
         _ => return Err(SYNTAX),
     };
+    // The log names each member that leaves, so the size of the request does not bound its record.
+    if call.partition.room < Room::Plenty {
+        return Err(call.partition.refusal());
+    }
     let seed = [call.table().version().0, call.now().0].map(u64::to_le_bytes);
     let chosen = call.set()?.map(|members| choose(members, count.unwrap_or(1), seed.as_flattened())).unwrap_or_default();
     let reply = if count.is_some() { Reply::Set(Reply::values(&chosen)) } else { Reply::value(chosen.first()) };

@@ -170,7 +170,7 @@ fn config(_: &mut Session, words: &[Bytes], settings: &Settings) -> Outcome {
     if !is(&words[1], "get") || words.len() < 3 {
         return Err(unknown_subcommand(words));
     }
-    let patterns = words[2..].iter().map(|pattern| Glob::new(pattern)).collect::<Outcome<Vec<_>>>()?;
+    let mut patterns = words[2..].iter().map(|pattern| Glob::new(pattern)).collect::<Outcome<Vec<_>>>()?;
     let all = [
         ("appendfsync", "always".into()),
         ("appendonly", "yes".into()),
@@ -180,7 +180,8 @@ fn config(_: &mut Session, words: &[Bytes], settings: &Settings) -> Outcome {
         ("save", String::new()),
         ("timeout", "0".into()),
     ];
-    let chosen = all.into_iter().filter(|(name, _)| patterns.iter().any(|pattern| pattern.matches(name.as_bytes())));
+    let chosen =
+        all.into_iter().filter(|(name, _)| patterns.iter_mut().any(|pattern| pattern.matches(name.as_bytes()) == Ok(true)));
     Ok(Reply::Map(chosen.flat_map(|(name, value)| [Reply::text(name), Reply::text(value)]).collect()))
 }
 
