@@ -79,6 +79,8 @@ struct Chair {
     struck_at: Option<Instant>,
     /// Why its last rebuild has failed.
     failure: Option<String>,
+    /// The number of calls after which its last program has ended by itself.
+    ended_after: Option<Index>,
 }
 
 pub(super) struct Council {
@@ -137,7 +139,7 @@ impl Council {
         let is_decided = self.source.is_none() && self.queued.is_empty();
         if edition > self.log.version.edition && is_decided && (accepts_loss || self.log.version.command.is_empty()) {
             self.queued.push(Entry::Version(Version { excused: self.log.decided, oldest_peer: edition, ..self.wanted.clone() }));
-            self.chairs.iter_mut().for_each(|chair| (chair.strikes, chair.failure) = (0, None));
+            self.chairs.iter_mut().for_each(|chair| (chair.strikes, chair.failure, chair.ended_after) = (0, None, None));
         }
     }
 
@@ -254,12 +256,16 @@ impl Council {
             chair.goal = Some(decided);
         }
         if chair.struck_at.is_some_and(|at| now >= at + MEMORY) && state.health == Health::Fine {
-            (chair.strikes, chair.struck_at) = (0, None);
+            (chair.strikes, chair.struck_at, chair.ended_after) = (0, None, None);
         }
         let fault = match &state.health {
             Health::Fine => {
                 if chair.goal.take_if(|goal| state.verified >= *goal && state.verified + LAG_MAX >= decided).is_some() {
-                    (chair.failure, chair.shuns_image) = (None, false);
+                    chair.shuns_image = false;
+                }
+                // A program that ends after its last reply seems fine for a moment.
+                if chair.goal.is_none() && chair.ended_after != Some(state.applied()) {
+                    chair.failure = None;
                 }
                 if chair.goal.is_none()
                     && self.pioneer.take_if(|pioneer| *pioneer == member).is_some()
@@ -274,6 +280,7 @@ impl Council {
                 return;
             }
             _ if before.is_none_or(|before| before.health != Health::Fine) => return,
+            Health::Empty if state.applied() > 0 => format!("has ended after call {}", state.applied()),
             Health::Empty => "has ended".into(),
             Health::Died(why) => format!("{why} at call {}", state.applied() + 1),
             Health::Differs => format!("gives another reply to call {}", state.verified + 1),
@@ -305,7 +312,11 @@ impl Council {
                 return;
             }
             (Health::Differs, None) if state.verified < self.pardoned => return,
+            (Health::Empty, None) if state.applied() > 0 && chair.ended_after == Some(state.applied()) => {
+                chair.failure = Some(fault)
+            }
             (_, None) => {
+                chair.ended_after = (state.health == Health::Empty).then(|| state.applied());
                 self.queued.extend((state.health == Health::Differs).then_some(Entry::Disagreement));
                 self.news.push((member, fault));
             }

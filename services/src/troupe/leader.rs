@@ -1,11 +1,11 @@
-//! One term of a troupe's leader. One task takes calls in, one for each member follows the council's plans, and one makes the
-//! nested calls.
+//! One term of a troupe's leader. One task takes calls in, one for each member follows the council's plans, one makes the nested
+//! calls, and one looks for old verdicts.
 //!
 //! Invariant: the task that changes the log keeps the [`Book`] until the change is durable. So callers and members hear only of
 //! durable entries.
 
 use super::council::{Council, Image, Plan};
-use super::log::{Entry, Ids, Log, Verdict};
+use super::log::{Entry, Ids, Log};
 use super::member::{Act, Digest, Index, Nested, NestedAnswer, Order, Report};
 use super::{Answer, Call, Refusal};
 use crate::calls::{Incoming, Memory, Recall};
@@ -37,10 +37,15 @@ const NESTED_TIME_MAX: Duration = Duration::from_secs(60);
 const UNDECIDED: (Index, usize) = (1024, 16 << 20);
 /// The calls in memory.
 const WINDOW: (usize, usize) = (4096, 32 << 20);
+/// The number of repeated calls that may wait for a search of the journal. Further callers try again.
+const SEARCHES_MAX: usize = 64;
 /// The room in the journal that is kept for verdicts.
 const SPARE_BYTES: u64 = 4 << 20;
 /// A troupe counts as diverging after this many disagreements within this time.
 const DIVERGING: (usize, Duration) = (3, Duration::from_secs(600));
+
+/// A caller whose verdict only the journal has, and the index of the call.
+type Search = (Incoming, Index);
 
 /// All that the tasks share.
 struct Book<'a> {
@@ -79,6 +84,10 @@ fn entries(record: &[u8]) -> Outcome<Vec<Entry>> {
 
 fn encode(value: &impl serde::Serialize) -> Bytes {
     postcard::to_stdvec(value).expect("a vector takes any value").into()
+}
+
+fn answer_in(log: &Log, index: Index) -> Answer {
+    log.get(index).and_then(|logged| logged.verdict.clone()).ok_or(Refusal::Unknown)?.map_err(Refusal::Void)
 }
 
 async fn read_image(reader: &mut Reader<'_>) -> Outcome<Option<Image>> {
@@ -150,8 +159,13 @@ pub(crate) async fn lead(home: &Residence<'_>) -> Outcome<Infallible> {
     let leader =
         Leader { home, book, changes: watch::Sender::new(0), log_files, image_files, images, last_serial: AtomicU64::new(1) };
     leader.change(|_| {}).await?;
-    let mut tasks: Vec<BoxFuture<'_, Outcome<Infallible>>> =
-        vec![Box::pin(leader.follow_catalog()), Box::pin(leader.take_calls(inbox)), Box::pin(leader.make_nested_calls())];
+    let (searches, searched) = mpsc::channel(SEARCHES_MAX);
+    let mut tasks: Vec<BoxFuture<'_, Outcome<Infallible>>> = vec![
+        Box::pin(leader.follow_catalog()),
+        Box::pin(leader.take_calls(inbox, searches)),
+        Box::pin(leader.make_nested_calls()),
+        Box::pin(leader.find_old_verdicts(searched)),
+    ];
     (0..replicas).for_each(|member| tasks.push(Box::pin(leader.direct(member))));
     std::future::poll_fn(|cx| tasks.iter_mut().map(|task| task.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending))
         .await
@@ -188,8 +202,7 @@ impl<'a> Leader<'a> {
         if !book.record.is_empty() {
             book.journal.append(&std::mem::take(&mut book.record)).await?;
             while let Some(callers) = book.waiters.first_entry().filter(|first| *first.key() < book.council.log.decided) {
-                let verdict = book.council.log.get(*callers.key()).and_then(|logged| logged.verdict.clone());
-                let answer = verdict.map_or(Err(Refusal::Unknown), |verdict| verdict.map_err(Refusal::Void));
+                let answer = answer_in(&book.council.log, *callers.key());
                 callers.remove().iter().for_each(|caller| self.answer(caller, &answer));
             }
         }
@@ -222,7 +235,11 @@ impl<'a> Leader<'a> {
         }
     }
 
-    async fn take_calls(&self, mut inbox: mpsc::UnboundedReceiver<Incoming>) -> Outcome<Infallible> {
+    async fn take_calls(
+        &self,
+        mut inbox: mpsc::UnboundedReceiver<Incoming>,
+        searches: mpsc::Sender<Search>,
+    ) -> Outcome<Infallible> {
         let (mut changes, mut next, mut full_until) = (self.changes.subscribe(), None, Instant::now());
         loop {
             let first = match next.take() {
@@ -249,10 +266,7 @@ impl<'a> Leader<'a> {
             drop(changes.borrow_and_update());
             let has_majority = book.council.roster().has_majority;
             drop(book);
-            for (caller, index) in old {
-                let verdict = self.old_verdict(index).await?;
-                self.answer(&caller, &verdict.map_or(Err(Refusal::Unknown), |verdict| verdict.map_err(Refusal::Void)));
-            }
+            old.into_iter().for_each(|search| _ = searches.try_send(search));
             if count >= UNDECIDED.0 || bytes >= UNDECIDED.1 {
                 let _ = changes.changed().await;
                 // Callers repeat their calls, and the copies would take the room that all stores of this node share.
@@ -262,7 +276,7 @@ impl<'a> Leader<'a> {
     }
 
     /// Logs a new call, or answers a repeated one. Returns the caller if only the journal has its verdict.
-    fn admit(&self, book: &mut Book<'a>, caller: Incoming, has_room: bool) -> Option<(Incoming, Index)> {
+    fn admit(&self, book: &mut Book<'a>, caller: Incoming, has_room: bool) -> Option<Search> {
         let mut call: Call = postcard::from_bytes(&caller.body).ok()?;
         let id =
             call.id.get_or_insert_with(|| [b"node ", &encode(&(caller.ticket.caller, caller.ticket.number))[..]].concat().into());
@@ -296,9 +310,17 @@ impl<'a> Leader<'a> {
         None
     }
 
-    async fn old_verdict(&self, index: Index) -> Outcome<Option<Verdict>> {
-        let mut replay = Replay { reader: self.log_files.read().await?, log: Log::default() };
-        Ok(replay.reach(index).await?.get(index).and_then(|logged| logged.verdict.clone()))
+    /// One pass through the journal serves all callers that wait.
+    async fn find_old_verdicts(&self, mut searches: mpsc::Receiver<Search>) -> Outcome<Infallible> {
+        let mut waiting = Vec::new();
+        while searches.recv_many(&mut waiting, SEARCHES_MAX).await > 0 {
+            let mut replay = Replay { reader: self.log_files.read().await?, log: Log::default() };
+            waiting.sort_by_key(|(_, index)| *index);
+            for (caller, index) in waiting.drain(..) {
+                self.answer(&caller, &answer_in(replay.reach(index).await?, index));
+            }
+        }
+        std::future::pending().await
     }
 
     async fn make_nested_calls(&self) -> Outcome<Infallible> {

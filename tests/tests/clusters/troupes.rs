@@ -22,6 +22,7 @@ for line in sys.stdin:
         note = subprocess.run([os.environ['PULSAR'], 'troupe', 'call', verb, 'add ' + number], capture_output=True, text=True)
         note = (note.stdout + note.stderr).strip()
     total += factor * int(number); print(total, note, flush=True)
+    if verb == 'quit' and factor == 1: break
 ";
 
 fn program(cluster: &RealCluster, factor: u32) -> String {
@@ -106,6 +107,10 @@ fn a_restart_stops_at_another_reply() {
     assert!(refusal(&cluster, &format!("troupe restart a {}", program(&cluster, 2))).contains("another reply to call 2"));
     assert_eq!(call(&cluster, 2, "a", "add 1"), "5");
     soon("status is calm", || codes(&cluster, 1).is_empty());
+    assert_eq!(call(&cluster, 2, "a", "quit 0"), "5");
+    soon("status names the call", || {
+        troupe(&cluster, 1)["reason"].as_str().is_some_and(|why| why.contains("ended after call 4"))
+    });
     on(&cluster, 1, &format!("troupe restart a --accept-loss {}", program(&cluster, 2)));
     assert_eq!(call(&cluster, 3, "a", "add 1"), "12");
     on(&cluster, 1, "troupe remove a --yes");
