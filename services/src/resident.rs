@@ -18,6 +18,8 @@ use tokio::time::{Instant, sleep};
 const LOOK: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 /// How often the seat's record follows its figures.
 const FIGURES_EVERY: Duration = Duration::from_secs(3);
+/// A seat reports after each turn. After this time without one, it counts as stalled.
+const STALL: Duration = Duration::from_secs(15);
 /// The failures of earlier terms expire after this time.
 const STEADY: Duration = Duration::from_secs(60);
 
@@ -40,11 +42,13 @@ pub(crate) struct Residence<'a> {
     spec: Mutex<Spec>,
     /// `None` until the seat serves calls.
     figures: watch::Sender<Option<Figures>>,
+    reported_at: Mutex<Instant>,
 }
 
 impl<'a> Residence<'a> {
     pub(crate) fn new(services: &'a Services, service: Service, term: Term, is_held: Allowed<'a>) -> Residence<'a> {
-        Residence { services, spec: service.spec.clone().into(), service, term, is_held, figures: watch::Sender::new(None) }
+        let (spec, reported_at) = (service.spec.clone().into(), Instant::now().into());
+        Residence { services, spec, service, term, is_held, figures: watch::Sender::new(None), reported_at }
     }
 
     /// Looks at the newest description.
@@ -73,6 +77,7 @@ impl<'a> Residence<'a> {
 
     /// Says that the seat serves calls. Mere numbers reach the record only now and then.
     pub(crate) fn report(&self, new: Figures) {
+        *self.reported_at.lock() = Instant::now();
         self.figures.send_if_modified(|figures| match (figures.replace(new), &*figures) {
             (Some(Figures::Troupe(old)), Some(Figures::Troupe(new))) => old.health() != new.health(),
             (old, _) => old.is_none(),
@@ -109,23 +114,14 @@ impl<'a> Residence<'a> {
             };
             self.spec.lock().clone_from(&service.spec);
             if figures_at <= Instant::now() {
-                match figures.borrow_and_update().clone() {
-                    Some(Figures::Store(usage)) => progress.usage = Some(usage),
-                    Some(Figures::Troupe(roster)) => progress.roster = Some(roster),
-                    None => {}
-                }
-                figures_at = Instant::now() + FIGURES_EVERY;
+                let has_changed = match figures.borrow_and_update().clone() {
+                    Some(Figures::Store(usage)) => progress.usage.replace(usage) != progress.usage,
+                    Some(Figures::Troupe(roster)) => progress.roster.replace(roster) != progress.roster,
+                    None => false,
+                };
+                figures_at = Instant::now() + if has_changed { FIGURES_EVERY } else { Duration::ZERO };
             }
-            let (state, reason) = match (&progress.usage, &progress.roster) {
-                (None, None) => (ServiceState::Starting, "reads its log".into()),
-                (_, Some(Roster { is_stuck: true, failure: Some(why), .. })) => {
-                    (ServiceState::Stuck, format!("cannot rebuild its members, because the program {why}"))
-                }
-                (_, Some(Roster { has_majority: false, .. })) => {
-                    (ServiceState::Starting, "waits for a majority of its members".into())
-                }
-                _ => (ServiceState::Running, String::new()),
-            };
+            let (state, reason) = state_of(&progress, self.reported_at.lock().elapsed());
             let own = Condition { state, reason, runs: Some(service.edition), starts: 1, inside: None };
             (progress.edition, progress.basis, progress.members) = (orders.edition, orders.basis, [(name.clone(), own)].into());
             progress.is_steady = state == ServiceState::Running && began.elapsed() >= STEADY;
@@ -138,5 +134,30 @@ impl<'a> Residence<'a> {
                 () = sleep(LOOK.1) => {}
             }
         }
+    }
+}
+
+/// The state of a seat whose last report has this age, and its reason.
+fn state_of(progress: &Progress, age: Duration) -> (ServiceState, String) {
+    match (&progress.usage, &progress.roster) {
+        (None, None) => (ServiceState::Starting, "reads its log".into()),
+        _ if age >= STALL => (ServiceState::Starting, "answers no call, because it waits for its disks".into()),
+        (_, Some(Roster { is_stuck: true, failure: Some(why), .. })) => {
+            (ServiceState::Stuck, format!("cannot rebuild its members, because the program {why}"))
+        }
+        (_, Some(Roster { has_majority: false, .. })) => (ServiceState::Starting, "waits for a majority of its members".into()),
+        _ => (ServiceState::Running, String::new()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stalled_store_is_not_running() {
+        let progress = Progress { usage: Some(Usage::default()), ..Progress::default() };
+        let states = [LOOK.1, STALL].map(|age| state_of(&progress, age).0);
+        assert_eq!(states, [ServiceState::Running, ServiceState::Starting]);
     }
 }
