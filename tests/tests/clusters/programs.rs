@@ -67,6 +67,7 @@ scripts! { "needs root and /dev/fuse":
     rsync_transfers_nothing_twice: "rsync.sh";
     maildir_from_three_nodes: "maildir.sh", "MESSAGES" = "60";
     fio_measures_a_mount: "fio.sh";
+    a_browser_draws_the_page: "page.sh";
 }
 
 scripts! { "long: keeps all processors busy for a minute":
