@@ -3,9 +3,9 @@
 use super::edit::Change;
 use super::{Answers, find_as};
 use crate::catalog::{Catalog, Service};
-use crate::messages::{Roster, Standing};
+use crate::messages::{Roster, ServiceState, Standing};
 use crate::spec::{Kind, Spec};
-use crate::troupe::{Call, PATIENCE};
+use crate::troupe::{Call, OTHER_REPLY, PATIENCE, Refusal};
 use crate::{Name, Services};
 use node::failure::{Failure, Outcome};
 use node::report::answer::Answer;
@@ -32,7 +32,10 @@ impl Services {
             tokio::select! {
                 biased;
                 answer = &mut answer => {
-                    let reply = answer.map_err(|refusal| Failure::new(format!("troupe {name}: {refusal}")))?;
+                    let reply = answer.map_err(|refusal| match refusal {
+                        Refusal::Void(_) => Failure::new(format!("troupe {name}: {refusal}; see 'pulsar troupe logs {name}'")),
+                        _ => Failure::new(format!("troupe {name}: {refusal}")),
+                    })?;
                     let _ = answers.send(Answer::output(&[&reply[..], b"\n"].concat())).await;
                     return Ok(String::new());
                 }
@@ -75,9 +78,12 @@ impl Services {
             Ok(())
         });
         self.edit(change, answers).await?;
-        Err(Failure::new(format!(
-            "troupe {name} keeps its old program, because the new one {why}; --accept-loss takes it anyway"
-        )))
+        let advice = if why.contains(OTHER_REPLY) {
+            "--accept-loss takes it anyway".into()
+        } else {
+            format!("'pulsar troupe logs {name}' shows its output")
+        };
+        Err(Failure::new(format!("troupe {name} keeps its old program, because the new one {why}; {advice}")))
     }
 
     /// Waits until all members of a troupe run its newest version. Returns why the troupe has refused that.
@@ -120,6 +126,10 @@ impl Services {
                 None => {}
             }
             if advanced.elapsed() >= IDLE_MAX {
+                let status = world.status_of(leader);
+                if status.state == ServiceState::Stuck {
+                    return Err(Failure::new(format!("troupe {name} {}; see 'pulsar troupe logs {name}'", status.reason)));
+                }
                 return Err(Failure::new(format!(
                     "the members of {name} make no progress, and the change stays ordered; it needs a majority beside the member that restarts; see 'pulsar troupe status {name}'"
                 )));

@@ -3,8 +3,10 @@
 //! Invariants:
 //! - A reply counts only if all earlier replies of its member equal their verdicts.
 //! - A verdict has a majority, or an image that contains its call. So a replay from the newest image can reach every verdict.
+//! - The log takes a version only when a member has reached every verdict in it. Each later reply needs a vote of that version.
 //! - A member gets a new program only while its old one has no vote that counts, or the others can do without it.
 
+use super::OTHER_REPLY;
 use super::log::{Entry, Log, Version};
 use super::member::{Health, Index, Nested, State, Step};
 use crate::catalog::Edition;
@@ -179,11 +181,21 @@ impl Council {
 
     /// The ballots, and the one that has a majority.
     fn ballots(&self) -> (Vec<Option<Ballot<'_>>>, Option<Ballot<'_>>) {
-        let ballots = Vec::from_iter(self.chairs.iter().map(|chair| self.ballot(chair)));
+        let mut ballots = Vec::from_iter(self.chairs.iter().map(|chair| self.ballot(chair)));
         let has_majority =
             |own: &Ballot<'_>| ballots.iter().filter(|other| other.as_ref() == Some(own)).count() >= self.majority();
         let winner = ballots.iter().flatten().copied().find(has_majority);
-        (ballots, winner)
+        let has_new_vote = self.chairs.iter().zip(&ballots).any(|(chair, ballot)| *ballot == winner && self.is_renewed(chair));
+        if winner.is_none_or(|winner| winner == Ballot::Death) || has_new_vote {
+            return (ballots, winner);
+        }
+        // No rebuild could reach this verdict. These members vote again on the new program.
+        ballots.iter_mut().for_each(|ballot| _ = ballot.take_if(|ballot| Some(*ballot) == winner));
+        (ballots, None)
+    }
+
+    fn is_renewed(&self, chair: &Chair) -> bool {
+        chair.state.as_ref().is_some_and(|state| state.version == self.log.version.edition)
     }
 
     /// The nested call that the majority waits for.
@@ -196,7 +208,9 @@ impl Council {
         if !self.queued.is_empty() {
             return Some(self.queued.remove(0));
         }
-        if self.source.is_some_and(|(_, wins)| wins) {
+        // Without this pause, a pioneer might never reach the last verdict.
+        let is_close = |pioneer: usize| self.chairs[pioneer].is_present && self.chairs[pioneer].goal.is_none();
+        if self.source.is_some_and(|(_, wins)| wins) || self.pioneer.is_some_and(is_close) {
             return None;
         }
         let why = match self.ballots() {
@@ -268,6 +282,7 @@ impl Council {
                     chair.failure = None;
                 }
                 if chair.goal.is_none()
+                    && state.verified >= decided
                     && self.pioneer.take_if(|pioneer| *pioneer == member).is_some()
                     && state.version == self.wanted.edition
                 {
@@ -283,7 +298,7 @@ impl Council {
             Health::Empty if state.applied() > 0 => format!("has ended after call {}", state.applied()),
             Health::Empty => "has ended".into(),
             Health::Died(why) => format!("{why} at call {}", state.applied() + 1),
-            Health::Differs => format!("gives another reply to call {}", state.verified + 1),
+            Health::Differs => format!("{OTHER_REPLY} to call {}", state.verified + 1),
             Health::Stillborn(why) => why.clone(),
         };
         self.blame(member, &state, fault, now);
@@ -454,16 +469,13 @@ impl Council {
         let mut failures = self.chairs.iter().filter(|chair| chair.is_present).filter_map(|chair| chair.failure.clone());
         let is_stuck = failures.clone().count() > self.chairs.len() - self.majority()
             && self.chairs.iter().all(|chair| chair.failure.is_none() || chair.strikes > 1);
-        let is_renewed = |chair: &Chair| {
-            !chair.is_present
-                || self.is_current(chair) && chair.state.as_ref().is_some_and(|state| state.version == self.log.version.edition)
-        };
+        let is_renewed = |chair: &Chair| !chair.is_present || self.is_current(chair) && self.is_renewed(chair);
         // The missing member decides, because a single faulty one must never win.
-        let (ballots, winner) = self.ballots();
         let is_missing = |chair: &Chair| !chair.is_present || chair.failure.is_some();
-        let is_tied = winner.is_none()
-            && ballots.iter().any(Option::is_none)
-            && ballots.iter().zip(&self.chairs).all(|(ballot, chair)| ballot.is_some() || is_missing(chair));
+        let is_tied = self.ballots().1.is_none()
+            && self.chairs.iter().any(|chair| self.ballot(chair).is_some())
+            && self.chairs.iter().all(|chair| self.ballot(chair).is_some() || is_missing(chair))
+            && self.chairs.iter().any(|chair| self.ballot(chair).is_none());
         Roster {
             calls: self.log.decided,
             disagreements: self.log.disagreements,

@@ -10,12 +10,13 @@ use tests::cluster::RealCluster;
 
 /// Adds numbers. On the node whose network has the address in the file `liar`, it adds one too many.
 const SUM: &str = "
-import os, random, subprocess, sys, uuid
+import os, random, subprocess, sys, time, uuid
 total, here, factor = 0, os.path.dirname(__file__), int(sys.argv[1])
 for line in sys.stdin:
     verb, number = line.split(); note = ''
     if verb == 'die': sys.exit(3)
     if verb == 'lie': total += open(here + '/liar').read() in open('/proc/net/fib_trie').read()
+    while verb == 'wait' and factor == 3 and not os.path.exists(here + '/go'): open(here + '/waits', 'w'); time.sleep(0.3)
     if verb == 'random': note = random.random()
     if verb == 'uuid': note = uuid.uuid4()
     if verb in ('a', 'b'):
@@ -53,7 +54,7 @@ fn until_whole(cluster: &RealCluster) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn sums_survive_deaths_lies_and_repetitions() {
     let cluster = with_network();
     add(&cluster, "a --listen 7000");
@@ -88,7 +89,7 @@ fn sums_survive_deaths_lies_and_repetitions() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn a_nested_call_happens_once() {
     let cluster = with_network();
     ["a", "b --replicas 1"].iter().for_each(|options| add(&cluster, options));
@@ -99,11 +100,19 @@ fn a_nested_call_happens_once() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn a_restart_stops_at_another_reply() {
     let cluster = with_network();
     add(&cluster, "a");
-    assert_eq!([call(&cluster, 1, "a", "add 0"), call(&cluster, 1, "a", "add 4")], ["0", "4"]);
+    assert_eq!(call(&cluster, 1, "a", "wait 0"), "0");
+    // This call comes during the replay.
+    std::thread::scope(|scope| {
+        let restart = scope.spawn(|| refusal(&cluster, &format!("troupe restart a {}", program(&cluster, 3))));
+        soon("the replay has begun", || cluster.dir().join("state/waits").exists());
+        assert_eq!(call(&cluster, 1, "a", "add 4"), "4");
+        fs::write(cluster.dir().join("state/go"), "").unwrap();
+        assert!(restart.join().unwrap().contains("keeps its old program"));
+    });
     assert!(refusal(&cluster, &format!("troupe restart a {}", program(&cluster, 2))).contains("another reply to call 2"));
     assert_eq!(call(&cluster, 2, "a", "add 1"), "5");
     soon("status is calm", || codes(&cluster, 1).is_empty());
@@ -118,7 +127,7 @@ fn a_restart_stops_at_another_reply() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn random_members_stay_one() {
     if !has_criu() {
         return;
