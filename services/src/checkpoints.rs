@@ -13,6 +13,7 @@ use crate::messages::{CANNOT_RESTORE, Phase};
 use crate::store::Store;
 use bytes::Bytes;
 use node::failure::{Context, Outcome};
+use node::report::events::Kind;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::time::Duration;
@@ -20,8 +21,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// The size that the changes may have beyond that of a whole checkpoint.
 const CHANGES_BYTES: u64 = 16 << 20;
-/// The pause after an error of the journal.
-const RETRY: Duration = Duration::from_secs(2);
+/// The first and the longest pause after an error of the journal. It doubles, because each attempt may fill the pool for a moment.
+const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 /// A checkpoint counts as failing when it is this much later than announced.
 const LATE: Duration = Duration::from_secs(60);
 /// The seat's record has the time of the last checkpoint with this precision.
@@ -39,12 +40,13 @@ impl From<Stage> for Phase {
 
 /// Serves each cell of a service in turn.
 pub(crate) async fn attend(companion: Companion) -> Infallible {
+    let mut pause = RETRY.0;
     loop {
         let mut pipe = companion.attach().await;
         let (born, stage) = match pipe.from.recv().await {
             Some(FromCell::Hello(born, stage)) => (born, stage),
             _ => {
-                sleep(RETRY / 40).await;
+                sleep(RETRY.0 / 40).await;
                 continue;
             }
         };
@@ -54,17 +56,20 @@ pub(crate) async fn attend(companion: Companion) -> Infallible {
             continue;
         }
         companion.report(|inside| inside.phase = stage.map_or(Phase::Restoring, Phase::from));
-        let Err(error) = Box::pin(serve(&companion, &mut pipe, stage.is_none())).await else {
+        let Err(error) = Box::pin(serve(&companion, &mut pipe, stage.is_none(), &mut pause)).await else {
             companion.report(|inside| inside.phase = Phase::Unknown);
             continue;
         };
         drop(pipe);
+        let mut trouble = None;
         companion.report(|inside| match &inside.phase {
             Phase::Restoring => inside.phase = Phase::Stuck(format!("{CANNOT_RESTORE}: {error}")),
             Phase::Unknown => inside.phase = Phase::Stuck(format!("cannot start, because its first checkpoint fails: {error}")),
-            _ => inside.trouble = Some(error.message),
+            _ => trouble = Some(error.message),
         });
-        sleep(RETRY).await;
+        trouble.into_iter().for_each(|why| note_trouble(&companion, why));
+        sleep(pause).await;
+        pause = RETRY.1.min(2 * pause);
     }
 }
 
@@ -87,8 +92,8 @@ async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<u
     Ok((newest, complete))
 }
 
-/// Returns when the connection has ended.
-async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool) -> Outcome<()> {
+/// Returns when the connection has ended. Each checkpoint resets the `pause` after an error.
+async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool, pause: &mut Duration) -> Outcome<()> {
     let node = &companion.services.node;
     let (store, key, is_held) = (Store::open(node).await?, companion.service.data_key(), || companion.is_held());
     let files = Files::open(&store, &key).await?;
@@ -102,7 +107,7 @@ async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool) -> Outc
             Some(commit) => send_pieces(files.read().await?, &complete, commit, pipe).await?,
         }
     }
-    let (calls, mut draft, mut due) = (&companion.services.calls, None, None);
+    let (calls, mut draft, mut due, mut committed) = (&companion.services.calls, None, None, journal.bytes());
     let (mut inbox, mut callers) = (calls.open(&companion.service.name, companion.term), Vec::new());
     loop {
         let message = tokio::select! {
@@ -116,7 +121,7 @@ async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool) -> Outc
                 continue;
             }
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                companion.report(|inside| inside.trouble = Some("the next one is overdue".into()));
+                note_trouble(companion, "the next one is overdue".into());
                 due = None;
                 continue;
             }
@@ -126,14 +131,20 @@ async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool) -> Outc
             Some(FromCell::Begun) => due = Some(Instant::now() + LATE),
             Some(FromCell::Restored(stage)) => companion.report(|inside| inside.phase = stage.into()),
             Some(FromCell::Trouble(why)) => {
-                companion.report(|inside| (inside.phase, inside.trouble) = (Phase::Running, Some(why)));
+                companion.report(|inside| inside.phase = Phase::Running);
+                note_trouble(companion, why);
                 due = None;
                 callers.clear();
             }
             Some(FromCell::Part(part)) => {
                 due = due.map(|due: Instant| due.max(Instant::now() + LATE));
-                Box::pin(store_part(&mut journal, &mut draft, &part)).await?;
+                if let Err(error) = Box::pin(store_part(&mut journal, &mut draft, &part)).await {
+                    // The parts of a checkpoint that does not fit would keep the pool full.
+                    let _ = Box::pin(journal.abandon(committed)).await;
+                    return Err(error);
+                }
                 let Some(commit) = part.commit else { continue };
+                (committed, *pause) = (journal.bytes(), RETRY.0);
                 let is_long = journal.bytes() > 2 * journal.base_bytes() + CHANGES_BYTES;
                 let _ = pipe.to.send(ToCell::Stored(if is_long { Opening::Whole } else { Opening::Changes })).await;
                 due = commit.next_in.map(|time| Instant::now() + 2 * time + LATE);
@@ -178,11 +189,29 @@ async fn store_part(journal: &mut Journal<'_>, draft: &mut Option<Volume>, part:
     Ok(())
 }
 
+fn note_trouble(companion: &Companion, why: String) {
+    let (name, events) = (&companion.service.name, companion.services.node.events());
+    companion.report(|inside| {
+        if inside.trouble.replace(why.clone()).is_none() {
+            events.add_about(
+                Some(name.to_string()),
+                Kind::CheckpointFailed,
+                true,
+                format!("the checkpoints of service {name} fail: {why}"),
+            );
+        }
+    });
+}
+
 fn note_commit(companion: &Companion, commit: Commit) {
     let now = companion.services.node.wall_clock() / 1_000_000_000;
     companion.report(|inside| {
         (inside.trouble, inside.libraries) = (None, Some(commit.libraries));
-        inside.checkpoint_at = inside.checkpoint_at.filter(|last| last.abs_diff(now) < PRECISION_S).or(Some(now));
+        inside.checkpoint_at = inside
+            .checkpoint_at
+            .filter(|last| last.abs_diff(now) < PRECISION_S)
+            .or(Some(now))
+            .filter(|_| commit.stage != Stage::Unborn);
         inside.phase = commit.stage.into();
     });
 }

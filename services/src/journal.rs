@@ -171,10 +171,10 @@ impl<'a> Reader<'a> {
         if self.files.newest().await?.is_none_or(|newest| newest.generation != volume.generation) {
             return Err(Failure::new(format!("{}: its owner has replaced it meanwhile", self.files.cannot("read"))));
         }
-        if volume.end < volume.base || self.has_later_record(volume).await? && self.take(volume).await?.is_none() {
-            return Err(self.files.damage(volume.end));
+        if volume.end < volume.base || self.has_later_record(volume).await? {
+            // The owner may have added both records since the first look.
+            return self.take(volume).await?.map(Some).ok_or_else(|| self.files.damage(volume.end));
         }
-        self.volume = Some(volume);
         Ok(None)
     }
 
@@ -253,12 +253,17 @@ impl Writer<'_> {
 
     /// Empties the file of a volume that is not in use.
     pub(crate) async fn free(&self, volume: Volume) -> Outcome<()> {
-        Box::pin(self.files.fs.truncate_with(volume.file, 0, self.terms())).await.context(|| self.files.cannot("shorten"))?;
-        self.flush(&volume).await
+        self.shorten(&volume, 0).await
     }
 
-    async fn reserve(&self, volume: &mut Volume, bytes: u64) -> Outcome<()> {
-        let (from, to) = (volume.reserved.max(FIRST), (volume.end + bytes + STEP_BYTES).next_multiple_of(1 << 20));
+    async fn shorten(&self, volume: &Volume, size: u64) -> Outcome<()> {
+        Box::pin(self.files.fs.truncate_with(volume.file, size, self.terms())).await.context(|| self.files.cannot("shorten"))?;
+        self.flush(volume).await
+    }
+
+    /// Makes this much space certain for a volume.
+    pub(crate) async fn reserve(&self, volume: &mut Volume, bytes: u64) -> Outcome<()> {
+        let (from, to) = (volume.reserved.max(FIRST), (volume.end + bytes).next_multiple_of(1 << 20));
         if from < to {
             let reserving = self.files.fs.allocate_with(volume.file, Allocate::Reserve, from, to - from, false, self.terms());
             Box::pin(reserving).await.context(|| self.files.cannot("enlarge"))?;
@@ -292,13 +297,20 @@ impl Journal<'_> {
 
     /// Makes the room larger than this.
     pub(crate) async fn reserve(&mut self, bytes: u64) -> Outcome<()> {
-        self.writer.reserve(&mut self.volume, bytes).await
+        self.writer.reserve(&mut self.volume, bytes + STEP_BYTES).await
     }
 
     /// Adds a record, and makes it durable.
     pub(crate) async fn append(&mut self, record: &[u8]) -> Outcome<()> {
         self.writer.add(&mut self.volume, record).await?;
         self.writer.flush(&self.volume).await
+    }
+
+    /// Gives back the space of the next volume, and of the records beyond this size. This may follow an error.
+    pub(crate) async fn abandon(self, bytes: u64) -> Outcome<()> {
+        let (Journal { writer, volume }, draft) = (&self, self.draft());
+        writer.free(draft).await?;
+        writer.shorten(volume, (FIRST + bytes).clamp(volume.base, volume.end)).await
     }
 
     fn other(&self) -> Ino {

@@ -61,6 +61,8 @@ pub enum Kind {
     Daemon,
     /// The leader of a troupe gives a member a new program.
     MemberReplaced,
+    /// The checkpoints of a service on this node have begun to fail.
+    CheckpointFailed,
 }
 
 impl Kind {

@@ -29,11 +29,14 @@ const TICK: Duration = Duration::from_millis(500);
 const TURN: (Duration, usize, usize) = (Duration::from_millis(20), 1024, 4 << 20);
 /// The room in the journal that only removals may use.
 const SPARE_BYTES: u64 = 2 << 20;
+/// The room in the volume that is not in use. So a store whose log has filled the pool can still shorten it after `FLUSHALL`.
+const NEXT_BYTES: u64 = 512 << 10;
 /// The room that a record needs beside twice the size of its calls.
 const SLACK_BYTES: u64 = 64 << 10;
 /// The pause before the owner asks a full pool again.
 const RETRY: Duration = Duration::from_secs(2);
-/// The same after a compaction has failed. Each attempt takes the last space from other programs for a moment.
+/// The same after a compaction has failed, unless the data has shrunk. Each attempt takes the last space from other programs for
+/// a moment.
 const COMPACT_AGAIN: Duration = Duration::from_secs(60);
 /// The owner writes a new volume when the journal has twice the size of its data, and this much more.
 const GARBAGE_BYTES: u64 = 8 << 20;
@@ -86,8 +89,8 @@ enum Chore {
 /// The state of that work.
 enum Upkeep {
     Idle,
-    /// The records since the snapshot.
-    Compacting(Vec<Vec<u8>>),
+    /// The size of the snapshot's data, and the records since then.
+    Compacting(u64, Vec<Vec<u8>>),
     Freeing,
 }
 
@@ -108,8 +111,8 @@ struct Owner<'a> {
     backlog: VecDeque<Incoming>,
     waiters: Vec<Waiter>,
     upkeep: Upkeep,
-    /// No compaction begins before this moment.
-    compact_at: Instant,
+    /// The moment of the last compaction that has failed, and the size of its data.
+    failure: Option<(Instant, u64)>,
     chores: mpsc::UnboundedSender<Chore>,
     /// While the pool is full, the moment at which the owner asks it again.
     full_until: Option<Instant>,
@@ -125,18 +128,18 @@ pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
     let journal = reader.into_journal(home.is_held, home.seed()).await?;
     let ((chores, mut todo), (done, mut results), writer) =
         (mpsc::unbounded_channel(), mpsc::unbounded_channel(), journal.writer);
-    let now = Instant::now();
+    let _ = chores.send(Chore::Free(journal.draft()));
     let mut owner = Owner {
         home,
-        clock: (partition.now(), now),
+        clock: (partition.now(), Instant::now()),
         partition,
         memory,
         journal,
         scripts: services.machine.interpreter(),
         backlog: VecDeque::new(),
         waiters: Vec::new(),
-        upkeep: Upkeep::Idle,
-        compact_at: now,
+        upkeep: Upkeep::Freeing,
+        failure: None,
         chores,
         full_until: None,
     };
@@ -169,7 +172,12 @@ pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
 
 async fn do_chore(writer: Writer<'_>, chore: Chore) -> Outcome<Volume> {
     let (mut volume, snapshot, memory) = match chore {
-        Chore::Free(volume) => return writer.free(volume).await.map(|()| volume),
+        Chore::Free(mut volume) => {
+            writer.free(volume).await?;
+            // The store also works without that room.
+            let _ = writer.reserve(&mut volume, NEXT_BYTES).await;
+            return Ok(volume);
+        }
         Chore::Compact(volume, snapshot, memory) => (volume, snapshot, memory),
     };
     let (mut record, mut effects) = (Vec::new(), snapshot.effects().peekable());
@@ -210,7 +218,7 @@ impl Owner<'_> {
         }
         if !record.is_empty() {
             self.journal.append(&record).await?;
-            if let Upkeep::Compacting(later) = &mut self.upkeep {
+            if let Upkeep::Compacting(_, later) = &mut self.upkeep {
                 later.push(record);
             }
         }
@@ -282,15 +290,16 @@ impl Owner<'_> {
         let is_due = |data: u64| self.journal.bytes() > 2 * self.journal.base_bytes().min(data + GARBAGE_BYTES) + GARBAGE_BYTES;
         // The sum of the remembered answers takes time, so the turns rarely compute it.
         let is_due = is_due(self.partition.bytes()) && is_due(self.partition.bytes() + self.memory.bytes());
-        if is_due && matches!(self.upkeep, Upkeep::Idle) && self.compact_at <= Instant::now() {
-            self.upkeep = Upkeep::Compacting(Vec::new());
+        let has_hope = self.failure.is_none_or(|(at, data)| at.elapsed() >= COMPACT_AGAIN || self.partition.bytes() < data / 2);
+        if is_due && has_hope && matches!(self.upkeep, Upkeep::Idle) {
+            self.upkeep = Upkeep::Compacting(self.partition.bytes(), Vec::new());
             let _ = self.chores.send(Chore::Compact(self.journal.draft(), self.partition.snapshot(), self.memory.clone()));
         }
     }
 
     /// A chore that fails, as on a full pool, leaves the journal as it is.
     async fn end_chore(&mut self, result: Outcome<Volume>) -> Outcome<()> {
-        let Upkeep::Compacting(later) = std::mem::replace(&mut self.upkeep, Upkeep::Idle) else { return result.map(drop) };
+        let Upkeep::Compacting(data, later) = std::mem::replace(&mut self.upkeep, Upkeep::Idle) else { return result.map(drop) };
         self.upkeep = Upkeep::Freeing;
         let writer = self.journal.writer;
         let complete = async {
@@ -304,7 +313,7 @@ impl Owner<'_> {
             Ok(next) => self.journal.switch(next).await?,
             Err(error) => {
                 tracing::warn!("store {} keeps its long log for now: {error}", self.home.service.name);
-                self.compact_at = Instant::now() + COMPACT_AGAIN;
+                self.failure = Some((Instant::now(), data));
             }
         }
         let _ = self.chores.send(Chore::Free(self.journal.draft()));
