@@ -8,6 +8,7 @@
 mod criu;
 mod directory;
 mod hold;
+mod inputs;
 mod inspect;
 mod job;
 mod keep;

@@ -129,11 +129,16 @@ fn bind(Mount { here, expected, .. }: &Mount) -> io::Result<()> {
     }
 }
 
-fn become_user(user: &User) -> io::Result<()> {
-    // Many servers open /dev/stderr, which needs the rights to the pipe behind it.
+/// Many servers open /dev/stderr, which needs the rights to the pipe behind it.
+pub(super) fn lend_stderr(user: &str) -> io::Result<()> {
     if SFlag::from_bits_truncate(fstat(io::stderr())?.st_mode) == SFlag::S_IFIFO {
-        fchown(io::stderr(), Some(user.uid), None)?;
+        fchown(io::stderr(), User::from_name(user)?.map(|user| user.uid), None)?;
     }
+    Ok(())
+}
+
+fn become_user(user: &User) -> io::Result<()> {
+    lend_stderr(&user.name)?;
     initgroups(&CString::new(&*user.name)?, user.gid)?;
     setgid(user.gid)?;
     setuid(user.uid)?;

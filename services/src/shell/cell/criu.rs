@@ -3,7 +3,7 @@
 //! CRIU calls a hook while the processes stand still. The hook waits for the cell, which so gets a moment of its own.
 
 use super::job::{Job, end_all, open_process, set_next_pid};
-use super::{SCRATCH, TICK, wait_for};
+use super::{SCRATCH, TICK, inputs, wait_for};
 use crate::shell::launch::PATH;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::stat::Mode;
@@ -122,6 +122,7 @@ impl Criu {
         pipes: &[(&str, BorrowedFd<'_>)],
         meanwhile: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<Job> {
+        inputs::admit_growth(&self.images)?;
         let (mut command, mut copies) = (self.command("restore")?, Vec::new());
         command.arg("--restore-detached");
         for (label, pipe) in pipes {

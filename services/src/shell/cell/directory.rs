@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - A restore changes no file of the service before it has all contents.
+//! - A file keeps its inode if that still has its name. SQLite and `tail -F` compare the two.
 //! - A restore can be repeated from any state that an interrupted one has left.
 
 use crate::shell::failed;
@@ -19,6 +20,8 @@ use std::path::{Path, PathBuf};
 
 /// The subdirectory in which a restore gathers the contents of files.
 const STAGING: &str = ".pulsar-restore";
+/// A restore compares files in pieces of this size.
+const PIECE_BYTES: usize = 256 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Kind {
@@ -73,6 +76,25 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     } else {
         fs::set_permissions(path, Permissions::from_mode(mode))
     }
+}
+
+fn open_to_write(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).custom_flags(nix::libc::O_NOFOLLOW).open(path)
+}
+
+/// Gives a file the contents of another one. It writes only the pieces that differ.
+fn overwrite(file: &File, wanted: &File) -> io::Result<()> {
+    let size = wanted.metadata()?.len();
+    let (mut old, mut new) = (vec![0; PIECE_BYTES], vec![0; PIECE_BYTES]);
+    file.set_len(size)?;
+    for offset in (0..size).step_by(PIECE_BYTES) {
+        let length = (size - offset).min(PIECE_BYTES as u64) as usize;
+        file.read_exact_at(&mut old[..length], offset).and_then(|()| wanted.read_exact_at(&mut new[..length], offset))?;
+        if old[..length] != new[..length] {
+            file.write_all_at(&new[..length], offset)?;
+        }
+    }
+    Ok(())
 }
 
 impl Directory {
@@ -190,7 +212,7 @@ pub(super) struct Restore<'a> {
 
 impl Restore<'_> {
     fn open(&self, name: &[u8]) -> io::Result<File> {
-        File::options().write(true).custom_flags(nix::libc::O_NOFOLLOW).open(self.dir.staged(name))
+        open_to_write(&self.dir.staged(name))
     }
 
     /// Takes a part of a file, if the file needs it.
@@ -234,7 +256,14 @@ impl Restore<'_> {
                 Kind::Directory => fs::create_dir(path),
                 Kind::Symlink(target) => std::os::unix::fs::symlink(OsStr::from_bytes(target), path),
                 Kind::Link(first) => fs::hard_link(dir.path(first), path),
-                Kind::File => fs::rename(dir.staged(name), path),
+                Kind::File => {
+                    let is_same =
+                        |found: &&Entry| found.stamp.0 == entry.stamp.0 && matches!(found.kind, Kind::File | Kind::Link(_));
+                    match present.get(*name).filter(is_same).and_then(|_| open_to_write(&path).ok()) {
+                        Some(file) => File::open(dir.staged(name)).and_then(|staged| overwrite(&file, &staged)),
+                        None => fs::rename(dir.staged(name), path),
+                    }
+                }
             };
             made.map_err(dir.cannot("make", name))?;
         }
@@ -264,6 +293,7 @@ mod tests {
         }
         run("grep -q same same; test ! -e .pulsar-restore");
         let facts = |entries: Entries| Vec::from_iter(entries.into_iter().map(|(name, e)| (name, e.kind, e.mode, e.modified)));
+        assert_eq!(dir.list().unwrap()[&b"b"[..]].stamp.0, wanted[&b"b"[..]].stamp.0, "a changed file keeps its inode");
         assert_eq!(facts(dir.list().unwrap()), facts(wanted));
         assert_eq!(fs::read(root.path().join("d/a")).unwrap(), b"old\n");
     }

@@ -1,7 +1,9 @@
 //! Looks for what a program has that no checkpoint can bring back, and names it.
 
+use super::inputs::Input;
 use super::job::borrow_fd;
 use nix::fcntl::{Flock, FlockArg};
+use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,6 +59,9 @@ pub(super) struct Findings {
     /// The files in its directory that it can change through a mapping.
     pub mapped: BTreeSet<PathBuf>,
     pub locks: Vec<Lock>,
+    pub inputs: Vec<Input>,
+    /// The inputs that only this node has. Another node needs an equal file.
+    pub local_inputs: BTreeSet<String>,
 }
 
 /// A program must keep its files and connections within these bounds.
@@ -126,7 +131,7 @@ impl Bounds<'_> {
                     continue;
                 };
                 if !self.has(&path) {
-                    self.inspect_outside(pid, fd, &entry.path(), &path)?;
+                    self.inspect_outside(pid, fd, &entry.path(), &path, &mut found)?;
                 } else if seen.insert(path.clone()) {
                     match lock_on(&entry.path()) {
                         Some(_) if own.len() > 1 => return refuse(format!("it has several processes, and a lock on {path:?}")),
@@ -156,7 +161,7 @@ impl Bounds<'_> {
         Ok(())
     }
 
-    fn inspect_outside(&self, pid: i32, fd: RawFd, link: &Path, path: &Path) -> io::Result<()> {
+    fn inspect_outside(&self, pid: i32, fd: RawFd, link: &Path, path: &Path, found: &mut Findings) -> io::Result<()> {
         let (Ok(file), Ok(opened)) = (fs::metadata(link), fs::symlink_metadata(link)) else { return Ok(()) };
         let kind = file.file_type();
         if (kind.is_char_device() || kind.is_block_device()) && !PLAIN_DEVICES.iter().any(|plain| path == *plain) {
@@ -165,6 +170,12 @@ impl Bounds<'_> {
         // The link has the rights with which the file is open. CRIU keeps the contents of a file without a name.
         if kind.is_file() && file.nlink() > 0 && opened.mode() & 0o200 != 0 && path.is_absolute() {
             return refuse(format!("it has opened {path:?} for writing, outside --dir"));
+        }
+        if kind.is_file() && file.nlink() > 0 && statfs(link).is_ok_and(|fs| fs.filesystem_type() == FUSE_SUPER_MAGIC) {
+            found.inputs.push(Input { path: path.into(), inode: file.ino(), size: file.len() });
+        } else if kind.is_file() && file.nlink() > 0 && file.blocks() > 0 && found.local_inputs.len() < LIBRARIES_MAX {
+            // The files in /proc and /sys have no blocks.
+            found.local_inputs.extend(path.to_str().map(str::to_owned));
         }
         let socket = kind.is_socket().then(|| borrow_fd(pid, fd).ok()).flatten().map(socket2::Socket::from);
         let ends = socket.filter(|socket| socket.r#type().is_ok_and(|kind| kind == socket2::Type::STREAM));

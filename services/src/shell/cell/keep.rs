@@ -10,10 +10,10 @@ use super::directory::{Directory, Entries, Kind, Restore};
 use super::hold::{Queues, Rules};
 use super::inspect::{Bounds, Findings, Lock, fingerprint, is_deserted};
 use super::job::Job;
-use super::{Address, Daemon, TICK, furnish, must_end, wait_for};
+use super::{Address, Daemon, TICK, furnish, inputs, must_end, wait_for};
 use crate::cell::{Blob, Commit, FromCell, Opening, Part, Piece, Stage, ToCell};
 use crate::messages::CANNOT_RESTORE;
-use crate::shell::launch::Plan;
+use crate::shell::launch::{Plan, lend_stderr};
 use crate::shell::program::describe;
 use crate::shell::{failed, log};
 use bytes::Bytes;
@@ -74,6 +74,8 @@ struct Draft {
     before: Stored,
     sums: BTreeMap<Blob, Vec<[u8; 16]>>,
     opening: Option<Opening>,
+    /// A restore begins with zeros, so a whole checkpoint needs none.
+    is_whole: bool,
     pieces: Vec<Piece>,
     bytes: usize,
     manifest: Manifest,
@@ -104,6 +106,7 @@ impl Draft {
     /// Adds the blocks of a file that have changed. Sends them as soon as more than `kept` bytes wait. Returns the file's size.
     fn add(&mut self, blob: Blob, file: &File, kept: usize, daemon: &mut Daemon) -> io::Result<u64> {
         let (old, mut sums, mut offset) = (self.before.sums.remove(&blob).unwrap_or_default(), Vec::new(), 0);
+        let zeros = sums_of(&[0; BLOCK_BYTES]).next();
         loop {
             let mut bytes = Vec::with_capacity(READ_BYTES as usize);
             if file.take(READ_BYTES).read_to_end(&mut bytes)? == 0 {
@@ -112,7 +115,8 @@ impl Draft {
             }
             let first = sums.len();
             sums.extend(sums_of(&bytes));
-            let changed = Vec::from_iter((first..sums.len()).filter(|at| old.get(*at) != Some(&sums[*at])));
+            let is_known = |at: usize| if self.is_whole { Some(sums[at]) == zeros } else { old.get(at) == Some(&sums[at]) };
+            let changed = Vec::from_iter((first..sums.len()).filter(|at| !is_known(*at)));
             for run in changed.chunk_by(|a, b| a + 1 == *b) {
                 let start = (run[0] - first) * BLOCK_BYTES;
                 let bytes = Bytes::copy_from_slice(&bytes[start..bytes.len().min(start + run.len() * BLOCK_BYTES)]);
@@ -290,9 +294,11 @@ impl<'a> Cell<'a> {
         }
         images.into_values().try_for_each(|(file, size)| file.set_len(size))?;
         dir.into_iter().try_for_each(Restore::finish)?;
+        lend_stderr(&self.plan.user)?;
         let retake = || manifest.locks.iter().try_for_each(|lock| lock.retake(manifest.pid));
         let restore = || criu.restore(manifest.pid, &[(&manifest.output, io::stderr().as_fd())], retake);
         let job = (commit.stage == Stage::Alive).then(restore).transpose()?;
+        job.iter().for_each(|_| eprintln!("pulsar: the program continues from its checkpoint"));
         self.stage = Some(commit.stage);
         self.daemon.send(&FromCell::Restored(commit.stage));
         Ok(job)
@@ -371,7 +377,8 @@ impl<'a> Cell<'a> {
             job.status();
             std::thread::sleep(GATHER);
         }
-        let failure = match (status.success(), is_deserted()) {
+        // A daemon leaves its first process at once. A job that ends later may only have forgotten a helper.
+        let failure = match (status.success(), has_checkpoint || is_deserted()) {
             (true, true) => None,
             (true, false) => Some("has exited with code 0, but must stay in the foreground".into()),
             (false, _) => Some(describe(status)),
@@ -396,9 +403,10 @@ impl<'a> Cell<'a> {
     }
 
     fn draft(&mut self) -> Draft {
-        let opening = Some(if self.stored.is_some() { Opening::Changes } else { Opening::Whole });
+        let is_whole = self.stored.is_none();
+        let opening = Some(if is_whole { Opening::Whole } else { Opening::Changes });
         let before = self.stored.take().unwrap_or_default();
-        Draft { before, sums: BTreeMap::new(), opening, pieces: Vec::new(), bytes: 0, manifest: Manifest::default() }
+        Draft { before, sums: BTreeMap::new(), opening, is_whole, pieces: Vec::new(), bytes: 0, manifest: Manifest::default() }
     }
 
     /// Stores a checkpoint without a program. Returns false if that needs another attempt.
@@ -450,6 +458,7 @@ impl<'a> Cell<'a> {
         next_in: Option<Duration>,
     ) -> io::Result<()> {
         self.queues.as_mut().map(Queues::admit);
+        inputs::note(&criu.images, &found.inputs)?;
         for entry in fs::read_dir(&criu.images)? {
             let (name, path) = entry.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))?;
             let size = draft.add(Blob::Image(name.clone()), &File::open(&path)?, PART_BYTES, &mut self.daemon)?;
@@ -465,6 +474,7 @@ impl<'a> Cell<'a> {
             .into_iter()
             .map(|path| known.remove_entry(&path).unwrap_or_else(|| (path.clone(), fingerprint(&path))))
             .collect();
+        self.libraries.extend(found.local_inputs.into_iter().map(|path| (path.clone(), fingerprint(&path))));
         self.commit(draft, Stage::Alive, next_in)
     }
 

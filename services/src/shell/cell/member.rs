@@ -7,7 +7,7 @@ use super::inspect::{Bounds, is_idle};
 use super::job::Job;
 use super::{Address, Daemon, SCRATCH, TICK, furnish, must_end, wait_for};
 use crate::cell::{FromCell, ToCell};
-use crate::shell::launch::Plan;
+use crate::shell::launch::{Plan, lend_stderr};
 use crate::shell::program::describe;
 use crate::shell::{log, wire};
 use crate::troupe::LINE_BYTES_MAX;
@@ -240,7 +240,7 @@ impl Program for Lines {
         let restore = || {
             let Image { files, pid, labels: [input, output, errors], unread } =
                 postcard::from_bytes(image).map_err(io::Error::other)?;
-            self.criu.clear()?;
+            self.criu.clear().and_then(|()| lend_stderr(&self.plan.user))?;
             files.iter().try_for_each(|(name, bytes)| fs::write(self.criu.images.join(name.replace('/', "_")), bytes))?;
             let running = Running::new(|its_input, its_output| {
                 self.criu.restore(
