@@ -61,7 +61,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Service {{ $labels.name }} keeps starting anew.
-          description: Run 'pulsar ha logs {{ $labels.name }}'.
+          description: Run 'pulsar events' on its node. For a program, 'pulsar ha logs {{ $labels.name }}' shows more.
 
       - alert: PulsarStoreFilling
         expr: max by (cluster, name) (pulsar_kv_bytes / pulsar_kv_max_bytes) > 0.9

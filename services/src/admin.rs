@@ -166,7 +166,9 @@ impl Services {
             Order::Stop(name) => self.stop(name, answers).await?,
             Order::Start(name) => self.start(name, Start::IfDown, answers).await?,
             Order::Restart(name) => self.start(name, Start::Again, answers).await?,
-            Order::StartAnew(name) => self.start(name, Start::Anew, answers).await?,
+            Order::StartAnew(name) => {
+                format!("{name} has started anew\n{}", self.start(name.clone(), Start::Anew, answers).await?)
+            }
             Order::Remove(name) => self.remove(Kind::Service, name, answers).await?,
             Order::Delete(kind, name) => self.remove(kind, name, answers).await?,
             Order::Call(name, call) => self.call(&name, &call, answers).await?,
@@ -230,7 +232,7 @@ impl Services {
         let change: Change = Box::new(move |_, catalog| {
             if let Some(Service { name, spec, .. }) = catalog.get(&entries.entries[0].0.name) {
                 return Err(Failure::new(format!(
-                    "{} {name} exists; change it with 'pulsar apply', or remove it first",
+                    "{} {name} exists; choose another name, or change it with 'pulsar apply'",
                     spec.kind()
                 )));
             }
@@ -322,7 +324,11 @@ impl Services {
         });
         let world = self.edit(change, answers).await?;
         self.until_down(&world.catalog, &[name.clone()].into(), answers).await?;
-        Ok(format!("service {name} has stopped; 'pulsar ha start {name}' starts it again"))
+        let warning = world.trouble(find(&world.catalog, &name)?).map_or(
+            "",
+            |_| "\nwarning: its checkpoints have failed, so that start takes its directory back; copy its results first",
+        );
+        Ok(format!("service {name} has stopped; 'pulsar ha start {name}' starts it again{warning}"))
     }
 
     async fn start(self: &Arc<Self>, name: Name, how: Start, answers: &Answers) -> Outcome<String> {

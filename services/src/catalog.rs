@@ -130,7 +130,7 @@ impl Catalog {
             // A replay would run the old calls under the new values, without a trial.
             let fixed = known.differences(spec).into_iter().find(|(key, restarts)| *restarts && *key != "command");
             if let Some((key, _)) = fixed.filter(|_| spec.troupe.is_some()) {
-                return Err(Mistake::new(key, "it never changes in a troupe; put what changes into the command"));
+                return Err(Mistake::new(key, format!("the {key} of a troupe never changes; put what changes into the command")));
             }
         }
         let edition = self.edition;
@@ -199,7 +199,7 @@ impl Catalog {
                 Some(other) => format!("{} works in it too", other.title()),
                 None => continue,
             };
-            let text = format!("its directory returns to each checkpoint, but {why}; give it a directory of its own");
+            let text = format!("its directory returns to each checkpoint, but {why}; it needs a directory of its own");
             return Err((service.name.clone(), Mistake::new("dir", text)));
         }
         Ok(())
@@ -261,8 +261,11 @@ impl Catalog {
             (!keys.is_empty()).then(|| format!("change {} ({}), {effect}", new.name, keys.join(", ")))
         };
         let gone = self.wholes().filter(|old| next.get(&old.name).is_none());
-        let remove =
-            |old: &Service| format!("remove {}{}", old.name, if old.is_resident() { ", and delete its data" } else { "" });
+        let remove = |old: &Service| match old {
+            _ if old.is_resident() => format!("remove {}, and delete its data", old.name),
+            _ if old.spec.is_kept() => format!("remove {}, and delete its checkpoint", old.name),
+            _ => format!("remove {}", old.name),
+        };
         gone.map(remove).chain(next.wholes().filter_map(line)).collect()
     }
 }

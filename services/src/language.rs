@@ -140,7 +140,13 @@ fn entry(
 ) -> Result<Entry, LineMistake> {
     let (line, title) = (entry.line("").unwrap_or(1), format!("{} {}", entry.spec.kind(), entry.name));
     let DeValue::Table(pairs) = section.get_ref() else {
-        return Err((line, format!("{} must stand in a section like [service.NAME], with single brackets", entry.name)));
+        return Err((
+            line,
+            format!(
+                "{} must stand in a section like [service.NAME], [kv.NAME] or [troupe.NAME], with single brackets",
+                entry.name
+            ),
+        ));
     };
     let mut pairs = Vec::from_iter(pairs);
     pairs.sort_by_key(|(key, _)| key.span().start);
@@ -184,6 +190,7 @@ fn set(Entry { name, spec, .. }: &mut Entry, key: &str, value: &DeValue<'_>, rea
         ("env", _) => spec.env = texts(key, value)?.iter().map(|pair| spec::variable(pair)).collect::<Result<_, _>>()?,
         ("start_time", _) => spec.start_time = Some(spec::time(&one()?)?),
         ("stop_time", _) => spec.stop_time = Some(spec::time(&one()?)?),
+        ("keep", DeValue::Boolean(_)) => return Err("keep takes the time between two checkpoints, such as \"60s\"".into()),
         ("keep", _) => spec.keep = Some(spec::time(&one()?)?),
         ("hold", DeValue::Boolean(holds)) => spec.hold = *holds,
         ("hold", _) => return Err("hold takes true or false, without quotes".into()),

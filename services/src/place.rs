@@ -70,7 +70,9 @@ impl World {
         let why = if self.preference(node, &service.spec).is_none() {
             format!("is not selected by --on {}", service.spec.on.join(","))
         } else if !means.allows(user) {
-            format!("does not allow {user} (run 'pulsar allow {user}' there)")
+            // The command replaces the node's list.
+            let all = Vec::from_iter(means.allowed.iter().map(String::as_str).chain([user]));
+            format!("does not allow {user} (run 'pulsar allow {}' there)", all.join(" "))
         } else if let Some(obstacle) = means.obstacle.as_ref().filter(|_| !service.is_resident()) {
             obstacle.clone()
         } else if let Some(key) = self.missing_label(node, service) {
@@ -120,7 +122,11 @@ impl World {
                 self.lack(node, self.offers.get(&node).map_or(&nothing, |offer| &offer.means), service)?;
             Some(why)
         });
-        let rival = || Some(format!("is too close to {}", self.rivals(node, service).next()?.title()));
+        let rival = || {
+            let rival = self.rivals(node, service).next()?;
+            let verb = if self.holder(&rival.seat) == Some(node) { "already runs" } else { "has the same label as" };
+            Some(format!("{verb} {}", rival.title()))
+        };
         own.or_else(rival).or_else(|| Some(format!("must wait until {} stops the unit", self.stray_node(service)?)))
     }
 

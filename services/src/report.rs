@@ -79,6 +79,8 @@ impl World {
         let (record, (state, reason)) = (self.records.get(&service.seat), self.state_of(service));
         let trouble = self.trouble(service).filter(|_| state == ServiceState::Running);
         let reason = trouble.map_or(reason, |why| format!("runs, but its checkpoints fail: {why}"));
+        // No packet leaves such a service.
+        let state = if trouble.is_some() && service.spec.hold { ServiceState::Failing } else { state };
         let holder = self.holder(&service.seat).filter(|_| state != ServiceState::Stopped);
         ServiceStatus {
             name: service.name.to_string(),
@@ -107,14 +109,22 @@ impl World {
             let node = self.holder(&part.seat).map(|node| node_name(&self.config, node));
             summary.members.push(MemberStatus { node, state: format!("{standing:?}").to_lowercase(), applied });
         }
-        let Some(store) = whole.spec.store else { return summary };
-        for part in self.catalog.parts(&whole.name) {
+        for (part, store) in self.catalog.parts(&whole.name).filter_map(|part| Some((part, part.spec.store?))) {
             let ServiceStatus { seat, state, node, term, reason, .. } = self.status_of(part);
-            if summary.state == ServiceState::Running {
-                (summary.state, summary.reason) = (state, reason);
+            let Usage { keys, bytes, is_full, has_room } = self.usage(part).unwrap_or_default();
+            match (summary.state, state) {
+                (ServiceState::Running, ServiceState::Running) if is_full || !has_room => {
+                    summary.reason = "refuses writes".into()
+                }
+                (ServiceState::Running, ServiceState::Running) => {}
+                (ServiceState::Running, _) => (summary.state, summary.reason) = (state, reason),
+                _ => {}
             }
-            let Usage { keys, bytes, .. } = self.usage(part).unwrap_or_default();
             summary.partitions.push(PartitionStatus { seat, state, node, term, keys, bytes, max_bytes: store.partition_bytes() });
+        }
+        if let Some(faults) = Some(self.listeners(whole).faults).filter(|faults| !faults.is_empty() && summary.reason.is_empty())
+        {
+            summary.reason = format!("runs, but {}", faults.join(", "));
         }
         summary
     }
@@ -252,18 +262,28 @@ impl World {
         let what = format!("service {name} {}", status.reason);
         let logs = format!("'pulsar ha logs {name}' shows its output");
         let failing = |level, what| {
-            let action = format!("{logs}; correct the cause, and run 'pulsar ha restart {name}'");
+            let action = match status.checkpoint_at {
+                Some(_) => format!("{logs}; each start returns to its checkpoint, until you run 'pulsar ha start {name} --anew'"),
+                None => format!("{logs}; correct the cause, and run 'pulsar ha restart {name}'"),
+            };
             Problem { code: "service_failing".into(), level, what, action }
         };
         let down = |level, action| Problem { code: "service_down".into(), level, what: what.clone(), action };
         match (status.state, self.failure_of(service)) {
+            (ServiceState::Done, _) if service.spec.keep.is_none() => Some(Problem {
+                what: format!("service {name} has exited with code 0, so its clients get no answer"),
+                ..down(Level::Bad, format!("run 'pulsar ha start {name} --anew', or remove it"))
+            }),
             (ServiceState::Stopped | ServiceState::Done, _) => None,
             (ServiceState::Stuck, _) if status.reason.contains("checkpoint") => {
                 Some(down(Level::Bad, format!("correct the cause; 'pulsar ha start {name} --anew' gives its checkpoint up")))
             }
-            (ServiceState::Running, _) if self.trouble(service).is_some() => {
-                let effect =
-                    if service.spec.hold { "its clients get no answer" } else { "a failure loses its work since the last one" };
+            (ServiceState::Running | ServiceState::Failing, _) if self.trouble(service).is_some() => {
+                let effect = match status.checkpoint_at {
+                    _ if service.spec.hold => "its clients get no answer",
+                    Some(_) => "a failure loses its work since the last one",
+                    None => "a failure loses all its work",
+                };
                 let action = format!("correct the cause; until then, {effect}");
                 Some(Problem { code: "checkpoint_failing".into(), level: Level::Bad, what, action })
             }

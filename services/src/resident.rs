@@ -143,7 +143,7 @@ fn state_of(progress: &Progress, age: Duration) -> (ServiceState, String) {
         (None, None) => (ServiceState::Starting, "reads its log".into()),
         _ if age >= STALL => (ServiceState::Starting, "answers no call, because it waits for its disks".into()),
         (_, Some(Roster { is_stuck: true, failure: Some(why), .. })) => {
-            (ServiceState::Stuck, format!("cannot rebuild its members, because the program {why}"))
+            (ServiceState::Stuck, format!("has no working members, because the program {why}"))
         }
         (_, Some(Roster { has_majority: false, .. })) => (ServiceState::Starting, "waits for a majority of its members".into()),
         _ => (ServiceState::Running, String::new()),

@@ -261,10 +261,13 @@ impl Spec {
         self.check_listener()?;
         self.troupe.iter().try_for_each(|troupe| troupe.check(&self))?;
         if self.is_kept() && self.command.is_empty() {
-            return Err(Mistake::new(if self.hold { "hold" } else { "keep" }, "only a command can be checkpointed, and no unit"));
+            return Err(Mistake::new(
+                if self.hold { "hold" } else { "keep" },
+                "checkpoints need a command; they cannot keep a unit",
+            ));
         }
         if self.hold && self.ip.is_empty() {
-            return Err(Mistake::new("hold", "it holds the packets of an address; give the service one"));
+            return Err(Mistake::new("hold", "--hold needs an address; give the service one with --ip"));
         }
         self.check_texts()?;
         if self.ip.len() > ADDRESSES_MAX {
@@ -272,7 +275,7 @@ impl Spec {
         }
         for (key, time) in [("start_time", self.start_time), ("stop_time", self.stop_time), ("keep", self.keep)] {
             if time.is_some_and(|time| time.is_zero() || time > TIME_MAX) {
-                return Err(Mistake::new(key, "the time must be above zero, and at most a day"));
+                return Err(Mistake::new(key, format!("the time of {key} must be above zero, and at most a day")));
             }
         }
         if let Some(unit) = self.unit.as_mut().filter(|unit| !unit.ends_with(".service")) {

@@ -69,7 +69,7 @@ pub(crate) fn wrong_arity(name: &str) -> Reply {
 }
 
 pub(crate) fn unknown_subcommand(words: &[Bytes]) -> Reply {
-    Reply::error(format!("ERR unknown subcommand '{}'. Try {} HELP.", excerpt(&words[1]), excerpt(&words[0]).to_uppercase()))
+    Reply::error(format!("ERR unknown subcommand '{}' of {}", excerpt(&words[1]), excerpt(&words[0]).to_uppercase()))
 }
 
 /// Checks the number of words. A negative arity is a least number.

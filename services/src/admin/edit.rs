@@ -114,6 +114,15 @@ impl Services {
                 *selector = find_node(&world.config, selector).map_err(|error| Mistake::new("on", error.message))?.1.name.clone();
             }
         }
+        // A new service may wait for its labels. One that runs would stop.
+        if known.is_some_and(|known| known.spec.on != entry.spec.on)
+            && world.config.nodes.keys().all(|node| world.preference(*node, &entry.spec).is_none())
+        {
+            return Err(Mistake::new(
+                "on",
+                format!("{} selects no node; run 'pulsar node label' first", entry.spec.on.join(",")),
+            ));
+        }
         for node in world.config.nodes.values() {
             if let Some(own) = entry.spec.ip.iter().find(|own| node.addr.parse().is_ok_and(|at: SocketAddr| at.ip() == own.ip)) {
                 return Err(Mistake::new(

@@ -49,6 +49,7 @@ impl World {
         let seat = &service.seat;
         let stays = |&(node, term): &(NodeId, _)| {
             self.catalog.moves.get(seat).is_none_or(|order| order.term != term)
+                && self.preference(node, &service.spec).is_some()
                 && !(self.catalog.standby.contains(&node) && self.others_for(seat, node).next().is_some())
         };
         self.is_ready(&service.name) && self.holders.get(seat).is_some_and(stays)
@@ -162,10 +163,9 @@ impl Services {
         let mut lines = vec![format!("{waits}{} {}", cause.title(), status.reason)];
         // The first member's output speaks for a troupe.
         let name = &if cause.spec.troupe.is_some() && !cause.is_member() { name.part(1) } else { name.clone() };
-        let seat = world.catalog.get(name).map_or(name, |own| &own.seat);
-        if let Some(node) =
-            world.records.get(seat).and_then(|record| record.node()).filter(|_| status.starts > 0 && cause.spec.store.is_none())
-        {
+        let speaker = world.catalog.get(name).unwrap_or(cause);
+        let (seat, has_output) = (&speaker.seat, speaker.spec.store.is_none() && world.status_of(speaker).starts > 0);
+        if let Some(node) = world.records.get(seat).and_then(|record| record.node()).filter(|_| has_output) {
             let mut last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().lines;
             // The lines before the last start that has said anything may stem from another description.
             let start = last.windows(2).rposition(|pair| pair[0].contains(&format!(" pulsar: starting {name} on ")));
@@ -174,8 +174,11 @@ impl Services {
             lines.extend(last.iter().map(|line| format!("  {line}")));
         }
         lines.push(match cause.spec.kind() {
+            Kind::Service if status.checkpoint_at.is_some() => {
+                format!("the cluster keeps trying its checkpoint; 'pulsar ha start {name} --anew' gives that up")
+            }
             Kind::Service => format!("the cluster keeps trying; 'pulsar ha stop {name}' or 'pulsar ha remove {name}' ends that"),
-            kind => format!("the cluster keeps trying; '{} remove {}' ends that", kind.command(), name.whole()),
+            kind => format!("the cluster keeps trying; '{} remove {} --yes' ends that", kind.command(), name.whole()),
         });
         Failure::new(lines.join("\n"))
     }

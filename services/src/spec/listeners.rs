@@ -68,7 +68,7 @@ pub fn password(name: &Name, file: &[u8]) -> Result<PasswordHash, String> {
 impl Spec {
     pub(super) fn check_listener(&self) -> Result<(), Mistake> {
         if let Some(address) = self.listen.filter(|address| !address.ip().is_loopback() && self.password.is_none()) {
-            let why = format!("other machines can reach {address}, so it needs a password; name a file that holds one");
+            let why = format!("other machines can reach {address}, so it needs a password; name its file with --password-file");
             return Err(Mistake::new("listen", why));
         }
         match self.store {

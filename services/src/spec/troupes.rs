@@ -35,7 +35,7 @@ impl TroupeSpec {
                 Mistake::new("replicas", format!("it can have 1 to {REPLICAS_MAX} members"))
             }
             _ if self.timeout.is_zero() || self.timeout > TIME_MAX => {
-                Mistake::new("timeout", "the time must be above zero, and at most a day")
+                Mistake::new("timeout", "the timeout must be above zero, and at most a day")
             }
             _ if self.replace_after > TIME_MAX => Mistake::new("replace_after", "the time must be at most a day"),
             TroupeSpec { spread: Some(key), .. } if !is_key(key) => {

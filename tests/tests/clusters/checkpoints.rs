@@ -7,7 +7,7 @@ use cluster::testing::Rng;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::time::Duration;
-use tests::cluster::{RealCluster, clock, sh};
+use tests::cluster::{Options, RealCluster, clock, sh};
 
 /// Appends, overwrites, renames, stores into a mapping, and holds a lock. Each step depends on all earlier ones. It runs until its
 /// last argument names a file that exists, and then up to a multiple of 100 steps; or for this many steps.
@@ -24,6 +24,15 @@ while step % 100 or not (step >= int(end) if end.isdigit() else os.path.exists(e
     if step % 7 == 0: os.rename(next(n for n in os.listdir() if n.startswith('in')), f'in{step}')
     step += 1; time.sleep(0 if end.isdigit() else 0.01)
 page.flush()
+";
+/// Copies the lines of a file into a database, up to the line "3".
+const COPIER: &str = "
+import sqlite3, time
+db, lines, line = sqlite3.connect('db', isolation_level=None), open('../input'), ''
+db.execute('create table lines (line)')
+while line != '3':
+    line = lines.readline().strip(); time.sleep(0.05)
+    if line: db.execute('insert into lines values (?)', line); open(line, 'w').close()
 ";
 /// Counts the lines of all clients.
 const COUNTER: &str = "
@@ -81,7 +90,7 @@ fn survive_kills(count: usize) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn a_killed_job_leaves_the_same_files() {
     if has_criu() {
         survive_kills(2);
@@ -97,7 +106,7 @@ fn a_job_survives_twenty_kills() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn moves_and_restarts_lose_no_step() {
     if !has_criu() {
         return;
@@ -121,7 +130,7 @@ fn moves_and_restarts_lose_no_step() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn obstacles_are_named() {
     if !has_criu() {
         return;
@@ -133,6 +142,8 @@ fn obstacles_are_named() {
             .contains("for writing, outside --dir")
     );
     assert_eq!(codes(&cluster, 2), ["checkpoint_failing"]);
+    assert!(service(&cluster, 2, "a")["checkpoint_at"].is_null());
+    assert!((1..=3).any(|node| on(&cluster, node, "events").contains("the checkpoints of service a fail")));
     assert!(refusal(&cluster, "ha move a").contains("would lose its work"));
     assert!(add(&cluster, "b --keep 1s", "sh", "(sleep 999 &); exec sleep 999").contains("has lost its parent"));
     let connects = "import socket, time; s = socket.create_server(('127.0.0.1', 0)); c = socket.create_connection(s.getsockname()); time.sleep(999)";
@@ -149,7 +160,7 @@ fn obstacles_are_named() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn first_mistakes_and_late_obstacles_lose_nothing() {
     if !has_criu() {
         return;
@@ -183,8 +194,49 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
     fs::write(state.join("daemon.sh"), "sleep 999 &").unwrap();
     let line = format!("ha add daemon --keep 1h --on n1 -- sh {}/daemon.sh", state.display());
     assert!(refusal(&cluster, &line).contains("must stay in the foreground"));
+    fs::write(state.join("helped.sh"), "sleep 999 & until [ -e $1/end ]; do sleep 0.1; done").unwrap();
+    on(&cluster, 1, &format!("ha add helped --keep 1h -- sh {0}/helped.sh {0}", state.display()));
+    fs::write(state.join("end"), "").unwrap();
+    soon("a job with a helper is done", || service(&cluster, 1, "helped")["state"] == "done");
     on(&cluster, 1, "ha add checked --keep 1h --check false -- true");
     assert_eq!(service(&cluster, 1, "checked")["state"], "done");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+fn sqlite_and_a_growing_input_continue() {
+    if !has_criu() {
+        return;
+    }
+    let cluster = with_network();
+    sh(cluster.dir(), "mkdir n1/job; echo 1 >n1/input");
+    fs::write(cluster.dir().join("state/copy.py"), COPIER).unwrap();
+    let root = cluster.dir().display();
+    on(&cluster, 1, &format!("ha add copy --dir {root}/n1/job --keep 1h --on n1,n2 -- /usr/bin/python3 {root}/state/copy.py"));
+    sh(cluster.dir(), "echo 2 >>n3/input");
+    soon("the job has gone beyond its checkpoint", || sh(cluster.dir(), "ls n3/job").contains('2'));
+    cluster.kill(&[1]);
+    sh(cluster.dir(), "echo 3 >>n3/input");
+    soon("the job is done", || service(&cluster, 2, "copy")["state"] == "done");
+    assert_eq!(sh(cluster.dir(), "sqlite3 n3/job/db 'select group_concat(line) from lines'").trim(), "1,2,3");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+fn an_oversized_checkpoint_frees_its_space() {
+    if !has_criu() {
+        return;
+    }
+    let cluster = RealCluster::up(&Options { netns: true, disk_size: "300M", ..Options::default() });
+    let script = format!(
+        "import os, time\nwhile not os.path.exists('{}/state/go'): time.sleep(0.1)\nall = os.urandom(400 << 20); time.sleep(999)",
+        cluster.dir().display()
+    );
+    add(&cluster, "big --keep 1s", "/usr/bin/python3", &script);
+    fs::write(cluster.dir().join("state/go"), "").unwrap();
+    soon("status tells", || codes(&cluster, 2).contains(&"checkpoint_failing".into()));
+    let write = "dd if=/dev/zero of=n1/other bs=1M count=150 conv=fsync 2>/dev/null && echo fits; rm -f n1/other";
+    soon("other programs have space", || sh(cluster.dir(), write).contains("fits"));
 }
 
 /// Returns the longest wait for an answer.
@@ -237,7 +289,7 @@ fn count_through(faults: &[&str]) -> Duration {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn a_connection_outlives_its_node() {
     if has_criu() {
         count_through(&["kill", "move"]);

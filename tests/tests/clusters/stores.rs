@@ -63,7 +63,7 @@ pub(crate) fn refusal(cluster: &RealCluster, line: &str) -> String {
 
 /// The owners n2 and n3 crash, freeze and restart. The clients of n1 keep their connections.
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn histories_are_linearizable_through_deaths() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --partitions 2 --on n2,n3");
@@ -106,7 +106,7 @@ fn histories_are_linearizable_through_deaths() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn sessions_outlive_a_restart() {
     let cluster = with_network();
     fs::write(cluster.dir().join("state/password"), "secret\r\n").unwrap();
@@ -124,7 +124,7 @@ fn sessions_outlive_a_restart() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn scripts_run_as_nobody_within_limits() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --on n1");
@@ -142,7 +142,7 @@ fn scripts_run_as_nobody_within_limits() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn slow_reads_and_large_replies_harm_nobody() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --on n1");
@@ -171,7 +171,7 @@ fn slow_reads_and_large_replies_harm_nobody() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn a_store_lives_from_add_to_remove() {
     let cluster = with_network();
     assert!(refusal(&cluster, "kv add s --listen 0.0.0.0:6379").contains("needs a password"));
@@ -189,6 +189,8 @@ fn a_store_lives_from_add_to_remove() {
     soon("the store grows", || caller.ask("set {a}3 x") == "OK");
     fs::write(&file, "[kv.s]\nlisten = 6379").unwrap();
     assert!(refusal(&cluster, &format!("apply {}", file.display())).contains("never changes"));
+    fs::write(&file, "[kv.s]\nlisten = 6379\npartitions = 3\non = 'rack=a'").unwrap();
+    assert!(refusal(&cluster, &format!("apply {}", file.display())).contains("line 4: store s: rack=a selects no node"));
     fs::write(&file, "").unwrap();
     assert!(refusal(&cluster, &format!("apply {} --prune", file.display())).contains("--yes"));
     assert!(refusal(&cluster, "kv remove s").contains("--yes"));
@@ -204,21 +206,25 @@ fn a_store_lives_from_add_to_remove() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn a_full_pool_refuses_only_growth() {
     let cluster = RealCluster::up(&Options { netns: true, disk_size: "300M", ..Options::default() });
     on(&cluster, 1, "kv add s --listen 6379");
     let (mut caller, value) = (Caller::new(&cluster, 2), "x".repeat(1 << 20));
+    (0..20).for_each(|number| _ = caller.ask(&format!("set early{number} {value}")));
     inside(&cluster, 1, "cat /dev/zero >n1/filler 2>/dev/null || sync n1/filler");
     let count = (0..200).take_while(|number| caller.ask(&format!("set {number} {value}")) == "OK").count();
+    inside(&cluster, 1, "cat /dev/zero >>n1/filler 2>/dev/null || sync n1/filler");
     assert!(caller.ask("set a 1").contains("disks of the cluster are full"), "after {count} values");
-    assert_eq!([caller.ask("del 0"), caller.ask("dbsize")], ["1".into(), (count - 1).to_string()]);
+    assert_eq!([caller.ask("del 0"), caller.ask("dbsize")], ["1".into(), (20 + count - 1).to_string()]);
     soon("status tells", || codes(&cluster, 3).contains(&"kv_full".into()));
+    assert_eq!(caller.ask("flushall"), "OK");
+    soon("the log has made room", || caller.ask("set a 1") == "OK");
     assert_eq!(store(&cluster, 1)["term"], 1);
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
 fn status_names_a_port_in_use() {
     let cluster = with_network();
     on(&cluster, 1, "ha add other --on n2 -- python3 -m http.server -b 127.0.0.1 6379");

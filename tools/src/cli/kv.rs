@@ -9,7 +9,7 @@ use core::net::SocketAddr;
 use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::size::{Size, human};
-use node::report::status::{PartitionStatus, ServiceStatus};
+use node::report::status::{PartitionStatus, ServiceState, ServiceStatus};
 use services::Name;
 use services::admin::Order;
 use services::spec::{self, Kind, Spec, StoreSpec};
@@ -121,7 +121,9 @@ fn show(items: &[ServiceStatus], is_one: bool) {
         nodes.sort_unstable();
         nodes.dedup();
         let memory = format!("{} of {}", human(sum(|part| part.bytes)), human(sum(|part| part.max_bytes)));
-        [nodes.join(","), sum(|part| part.keys).to_string(), memory]
+        // Only an owner that serves knows its figures.
+        let known = |figure| if parts.iter().all(|part| part.state == ServiceState::Running) { figure } else { "-".into() };
+        [nodes.join(","), known(sum(|part| part.keys).to_string()), known(memory)]
     };
     let mut rows = vec![["NAME", "STATE", "OWNERS", "KEYS", "MEMORY", "LISTEN", "REASON"].map(String::from).to_vec()];
     for ServiceStatus { name, state, listen, reason, partitions, .. } in items {

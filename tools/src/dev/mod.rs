@@ -218,10 +218,11 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
     Ok(0)
 }
 
-/// Takes `--dir` out of the command of `dev on`, so that it may come last as with the other verbs. Only `ha` has its own `--dir`, so
-/// there it must name a local cluster.
+/// Takes `--dir` out of the command of `dev on`, so that it may come last as with the other verbs. Only `ha` and `troupe` have their
+/// own `--dir`, so there it must name a local cluster.
 fn without_dir(command: &[OsString]) -> (Option<PathBuf>, Vec<&OsString>) {
-    let is_ours = |path: &PathBuf| command.first().is_none_or(|verb| verb != "ha") || path.join(RECORD).exists();
+    let is_ours =
+        |path: &PathBuf| command.first().is_none_or(|verb| verb != "ha" && verb != "troupe") || path.join(RECORD).exists();
     let (mut dir, mut rest, mut words) = (None, Vec::new(), command.iter());
     while let Some(word) = words.next() {
         let joined = word.to_str().and_then(|word| word.strip_prefix("--dir=")).map(PathBuf::from);

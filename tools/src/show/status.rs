@@ -88,6 +88,9 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     }
     for s in &status.services {
         let level = match s.state {
+            ServiceState::Running if !s.reason.is_empty() || s.members.iter().any(|member| member.state != "current") => {
+                Level::Warning
+            }
             ServiceState::Running | ServiceState::Done => Level::Ok,
             ServiceState::Starting | ServiceState::Stopped => Level::Warning,
             ServiceState::Waiting | ServiceState::Failing | ServiceState::Stuck => Level::Bad,
