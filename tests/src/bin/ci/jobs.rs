@@ -27,6 +27,8 @@ pub(crate) enum Lane {
     Compute,
     /// It starts real clusters.
     Cluster,
+    /// It starts a cluster in namespaces. These keep all mounts of the machine alive, which only tests of this lane can bear.
+    Apart,
     /// It starts real clusters, and must meet no others. A plain `sync`, for example, waits for every frozen mount.
     Alone,
 }
@@ -76,7 +78,7 @@ pub(crate) fn run(jobs: Vec<Job>, logs: &Path) -> Result<Vec<Outcome>, String> {
     let _ = fs::remove_dir_all(logs);
     fs::create_dir_all(logs).map_err(|error| format!("cannot create {}: {error}", logs.display()))?;
     let queue = |lane| Mutex::new(jobs.iter().filter(|job| job.lane == lane).collect::<VecDeque<_>>());
-    let [compute, clusters, alone] = [Lane::Compute, Lane::Cluster, Lane::Alone].map(queue);
+    let [compute, clusters, apart, alone] = [Lane::Compute, Lane::Cluster, Lane::Apart, Lane::Alone].map(queue);
     let done = Mutex::new(Vec::new());
     let next = |queue: &Mutex<VecDeque<_>>| queue.lock().pop_front();
     let work = |queue| {
@@ -89,7 +91,9 @@ pub(crate) fn run(jobs: Vec<Job>, logs: &Path) -> Result<Vec<Outcome>, String> {
         for _ in 0..std::thread::available_parallelism().map_or(2, usize::from) {
             scope.spawn(|| work(&compute));
         }
-        std::thread::scope(|scope| (0..CLUSTERS).for_each(|_| drop(scope.spawn(|| work(&clusters)))));
+        for lane in [&clusters, &apart] {
+            std::thread::scope(|scope| (0..CLUSTERS).for_each(|_| drop(scope.spawn(|| work(lane)))));
+        }
         work(&alone);
     });
     let repeat = |(job, outcome): (&Job, Outcome)| {

@@ -1,8 +1,8 @@
 //! The steps, and the jobs that each of them consists of.
 //!
 //! The reason of an ignored test says when it runs. It begins with "needs" or "takes" for `ci`, with "quick:" for `ci quick`
-//! too, and with "long:" for `ci long` alone. A reason that contains "alone" keeps all other clusters away. Tests with other
-//! reasons run only by hand.
+//! too, and with "long:" for `ci long` alone. A reason that contains "alone" keeps all other clusters away, and "apart" those
+//! without that word. Tests with other reasons run only by hand.
 
 use crate::jobs::{Job, Lane};
 use crate::seeds;
@@ -139,7 +139,11 @@ impl Plan {
             let (step, lane) = match &reason {
                 Some(reason) if suite.name == "clusters" => (
                     if test.starts_with("programs::") { "programs" } else { "cluster" },
-                    if reason.contains("alone") { Lane::Alone } else { Lane::Cluster },
+                    match reason {
+                        _ if reason.contains("alone") => Lane::Alone,
+                        _ if reason.contains("apart") => Lane::Apart,
+                        _ => Lane::Cluster,
+                    },
                 ),
                 _ => (if test.starts_with("model::") { "model" } else { "unit" }, Lane::Compute),
             };
