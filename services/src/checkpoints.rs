@@ -17,12 +17,12 @@ use node::report::events::Kind;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// The size that the changes may have beyond that of a whole checkpoint.
 const CHANGES_BYTES: u64 = 16 << 20;
-/// The first and the longest pause after an error of the journal. It doubles, because each attempt may fill the pool for a moment.
-const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// The pause after an error of the journal, and the longest one while the pool lacks space.
+const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 /// A checkpoint counts as failing when it is this much later than announced.
 const LATE: Duration = Duration::from_secs(60);
 /// The seat's record has the time of the last checkpoint with this precision.
@@ -40,7 +40,6 @@ impl From<Stage> for Phase {
 
 /// Serves each cell of a service in turn.
 pub(crate) async fn attend(companion: Companion) -> Infallible {
-    let mut pause = RETRY.0;
     loop {
         let mut pipe = companion.attach().await;
         let (born, stage) = match pipe.from.recv().await {
@@ -56,7 +55,8 @@ pub(crate) async fn attend(companion: Companion) -> Infallible {
             continue;
         }
         companion.report(|inside| inside.phase = stage.map_or(Phase::Restoring, Phase::from));
-        let Err(error) = Box::pin(serve(&companion, &mut pipe, stage.is_none(), &mut pause)).await else {
+        let mut unfinished = 0;
+        let Err(error) = Box::pin(serve(&companion, &mut pipe, stage.is_none(), &mut unfinished)).await else {
             companion.report(|inside| inside.phase = Phase::Unknown);
             continue;
         };
@@ -68,8 +68,18 @@ pub(crate) async fn attend(companion: Companion) -> Infallible {
             _ => trouble = Some(error.message),
         });
         trouble.into_iter().for_each(|why| note_trouble(&companion, why));
-        sleep(pause).await;
-        pause = RETRY.1.min(2 * pause);
+        let _ = timeout(RETRY.1, Box::pin(until_room(&companion, unfinished))).await;
+    }
+}
+
+/// Waits until the pool has clearly more space than a checkpoint has taken in vain. Each attempt takes that from other programs.
+async fn until_room(companion: &Companion, bytes: u64) -> Option<()> {
+    loop {
+        sleep(RETRY.0).await;
+        let space = Store::open(&companion.services.node).await.ok()?.fs().stat_fs().await.ok()?;
+        if space.available * u64::from(space.block_size) >= bytes + bytes / 4 {
+            return Some(());
+        }
     }
 }
 
@@ -92,8 +102,8 @@ async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<u
     Ok((newest, complete))
 }
 
-/// Returns when the connection has ended. Each checkpoint resets the `pause` after an error.
-async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool, pause: &mut Duration) -> Outcome<()> {
+/// Returns when the connection has ended. `unfinished` counts the bytes since the last commit.
+async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool, unfinished: &mut u64) -> Outcome<()> {
     let node = &companion.services.node;
     let (store, key, is_held) = (Store::open(node).await?, companion.service.data_key(), || companion.is_held());
     let files = Files::open(&store, &key).await?;
@@ -138,13 +148,14 @@ async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool, pause: 
             }
             Some(FromCell::Part(part)) => {
                 due = due.map(|due: Instant| due.max(Instant::now() + LATE));
+                *unfinished += part.pieces.iter().map(|piece| piece.bytes.len() as u64).sum::<u64>();
                 if let Err(error) = Box::pin(store_part(&mut journal, &mut draft, &part)).await {
                     // The parts of a checkpoint that does not fit would keep the pool full.
                     let _ = Box::pin(journal.abandon(committed)).await;
                     return Err(error);
                 }
                 let Some(commit) = part.commit else { continue };
-                (committed, *pause) = (journal.bytes(), RETRY.0);
+                (committed, *unfinished) = (journal.bytes(), 0);
                 let is_long = journal.bytes() > 2 * journal.base_bytes() + CHANGES_BYTES;
                 let _ = pipe.to.send(ToCell::Stored(if is_long { Opening::Whole } else { Opening::Changes })).await;
                 due = commit.next_in.map(|time| Instant::now() + 2 * time + LATE);

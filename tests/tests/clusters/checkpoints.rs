@@ -235,8 +235,8 @@ fn an_oversized_checkpoint_frees_its_space() {
     add(&cluster, "big --keep 1s", "/usr/bin/python3", &script);
     fs::write(cluster.dir().join("state/go"), "").unwrap();
     soon("status tells", || codes(&cluster, 2).contains(&"checkpoint_failing".into()));
-    let write = "dd if=/dev/zero of=n1/other bs=1M count=150 conv=fsync 2>/dev/null && echo fits; rm -f n1/other";
-    soon("other programs have space", || sh(cluster.dir(), write).contains("fits"));
+    let write = "dd if=/dev/zero of=n1/other bs=1M count=280 conv=fsync 2>/dev/null && echo fits || sleep 1; rm -f n1/other";
+    soon("other programs get the space", || sh(cluster.dir(), write).contains("fits"));
 }
 
 /// Returns the longest wait for an answer.
