@@ -21,12 +21,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The longest pause between two turns.
 const TICK: Duration = Duration::from_millis(500);
 /// A turn begins no further call after this time, this number of calls, or calls and answers of this size.
 const TURN: (Duration, usize, usize) = (Duration::from_millis(20), 1024, 4 << 20);
+/// After a flush for at least this many calls, the owner waits this long for their clients' next ones. Busy clients would otherwise
+/// form two groups, and each would wait for the other one's flush too.
+const GATHER: (usize, Duration) = (8, Duration::from_millis(1));
 /// The room in the journal that only removals may use.
 const SPARE_BYTES: u64 = 2 << 20;
 /// The room in the volume that is not in use. So a store whose log has filled the pool can still shorten it after `FLUSHALL`.
@@ -145,7 +148,10 @@ pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
     };
     let turns = async {
         loop {
-            owner.turn().await?;
+            let flushed = owner.turn().await?;
+            if flushed >= GATHER.0 {
+                owner.gather(&mut inbox, flushed).await;
+            }
             let next = owner.waiters.iter().map(|waiter| waiter.until).fold(Instant::now() + TICK, Instant::min);
             let mut calls = Vec::new();
             tokio::select! {
@@ -195,7 +201,18 @@ async fn do_chore(writer: Writer<'_>, chore: Chore) -> Outcome<Volume> {
 }
 
 impl Owner<'_> {
-    async fn turn(&mut self) -> Outcome<()> {
+    /// Waits briefly for this many calls beyond those that have arrived.
+    async fn gather(&mut self, inbox: &mut mpsc::UnboundedReceiver<Incoming>, count: usize) {
+        let (wanted, until) = ((self.backlog.len() + inbox.len() + count).min(TURN.1), Instant::now() + GATHER.1);
+        while self.backlog.len() < wanted
+            && let Ok(Some(call)) = timeout_at(until, inbox.recv()).await
+        {
+            self.backlog.push_back(call);
+        }
+    }
+
+    /// Returns the number of calls that have waited for a flush.
+    async fn turn(&mut self) -> Outcome<usize> {
         let sizes = self.backlog.iter().scan(0, |sum, call| Some(std::mem::replace(sum, *sum + call.body.len())));
         let count = sizes.take_while(|before| *before < TURN.2).count();
         self.make_room(self.backlog.iter().take(count).map(|call| call.body.len() as u64).sum()).await;
@@ -216,6 +233,7 @@ impl Owner<'_> {
                 break;
             }
         }
+        let flushed = if record.is_empty() { 0 } else { answers.len() };
         if !record.is_empty() {
             self.journal.append(&record).await?;
             if let Upkeep::Compacting(_, later) = &mut self.upkeep {
@@ -227,7 +245,7 @@ impl Owner<'_> {
         self.begin_compaction();
         let (keys, bytes, has_room) = (self.partition.keys(), self.partition.bytes(), self.partition.room == Room::Plenty);
         self.home.report(Figures::Store(Usage { keys, bytes, is_full: bytes >= self.partition.bytes_max, has_room }));
-        Ok(())
+        Ok(flushed)
     }
 
     /// Reserves the space for calls of this size, and tells the partition what it may do.
