@@ -228,15 +228,20 @@ fn an_oversized_checkpoint_frees_its_space() {
         return;
     }
     let cluster = RealCluster::up(&Options { netns: true, disk_size: "300M", ..Options::default() });
-    let script = format!(
-        "import os, time\nwhile not os.path.exists('{}/state/go'): time.sleep(0.1)\nall = os.urandom(400 << 20); time.sleep(999)",
-        cluster.dir().display()
-    );
-    add(&cluster, "big --keep 1s", "/usr/bin/python3", &script);
-    fs::write(cluster.dir().join("state/go"), "").unwrap();
-    soon("status tells", || codes(&cluster, 2).contains(&"checkpoint_failing".into()));
-    let write = "dd if=/dev/zero of=n1/other bs=1M count=280 conv=fsync 2>/dev/null && echo fits || sleep 1; rm -f n1/other";
-    soon("other programs get the space", || sh(cluster.dir(), write).contains("fits"));
+    let script = "import os, time\nwhile not os.path.exists('go'): time.sleep(0.1)\n\
+                  all = os.urandom(400 << 20); open('full', 'w').close(); time.sleep(999)";
+    let dir = cluster.dir().join("n1/job");
+    fs::create_dir(&dir).unwrap();
+    add(&cluster, &format!("big --keep 1h --dir {}", dir.display()), "/usr/bin/python3", script);
+    fs::write(dir.join("go"), "").unwrap();
+    soon("the job has grown", || dir.join("full").exists());
+    assert!(refusal(&cluster, "ha restart big").contains("no space left"));
+    let is_small = |_| {
+        std::thread::sleep(Duration::from_millis(500));
+        let list: serde_json::Value = serde_json::from_str(&on(&cluster, 2, "fs list --json")).unwrap();
+        list["items"].as_array().unwrap().iter().all(|fs| fs["used_bytes"].as_u64().unwrap() < 32 << 20)
+    };
+    soon("the space stays free for 5 s", || (0..10).all(is_small));
 }
 
 /// Returns the longest wait for an answer.
