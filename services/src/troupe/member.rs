@@ -242,6 +242,8 @@ impl<P: Program> Member<P> {
                 let started = self.program.start(&command, limit);
                 self.begin(version, 0, started);
             }
+            // A member that continued from this image would hear the present call again.
+            Act::Save if self.state.waits_for.is_some() => self.image = Err("is amid a nested call".into()),
             Act::Save if can_copy && self.state.health == Health::Fine => {
                 (self.image, self.saved_at) = (self.program.save(), self.program.busy());
             }

@@ -27,7 +27,7 @@ const FIXED: [(&str, u64, [u64; 3]); 18] = [
 ];
 
 /// Each of these has found a bug.
-const REGRESSIONS: [&str; 13] = [
+const REGRESSIONS: [&str; 14] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -41,6 +41,7 @@ const REGRESSIONS: [&str; 13] = [
     "--seed 112001 --mode exact",
     "--seed 106183 --steps 30 --mode concurrent",
     "--seed 682 --steps 30 --mode services",
+    "--seed 11544 --steps 6 --mode troupes",
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
