@@ -8,7 +8,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tests::cluster::{Options, RealCluster};
+use tests::cluster::{Options, RealCluster, sh};
 use tests::keys::{Client, History};
 
 fn connect(cluster: &RealCluster, node: usize) -> Option<std::net::TcpStream> {
@@ -17,7 +17,7 @@ fn connect(cluster: &RealCluster, node: usize) -> Option<std::net::TcpStream> {
 
 /// Connects from a node's network.
 pub(crate) fn connect_to(cluster: &RealCluster, node: usize, address: &'static str) -> Option<std::net::TcpStream> {
-    let name = inside(cluster, node, "ip netns identify");
+    let name = sh(cluster.dir(), &format!("'{}' dev --dir . exec {node} -- ip netns identify", cluster.program().display()));
     let network = fs::File::open(format!("/run/netns/{}", name.trim())).expect("the node has a network");
     let enter = move || {
         nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET).expect("the test runs as root");
