@@ -92,6 +92,8 @@ pub enum ToCell {
     Order(Bytes, bool),
     /// Take a checkpoint now, unless one is under way.
     Checkpoint,
+    /// The daemon has dropped the checkpoint for this reason. The next one must be whole.
+    Refused(String),
 }
 
 /// From the cell to the daemon.

@@ -17,7 +17,7 @@ use node::report::events::Kind;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// The size that the changes may have beyond that of a whole checkpoint.
 const CHANGES_BYTES: u64 = 16 << 20;
@@ -38,8 +38,25 @@ impl From<Stage> for Phase {
     }
 }
 
+/// A checkpoint that has failed. Each attempt that does not fit takes the last space from other programs.
+struct Setback {
+    why: String,
+    /// The space that it has taken in vain.
+    bytes: u64,
+    at: Instant,
+}
+
+impl Setback {
+    /// Whether the pool still lacks clearly more space than that.
+    async fn lasts(&self, store: &Store) -> bool {
+        let is_short = |space: fs::StatFs| space.available * u64::from(space.block_size) < self.bytes + self.bytes / 4;
+        self.at.elapsed() < RETRY.1 && store.fs().stat_fs().await.is_ok_and(is_short)
+    }
+}
+
 /// Serves each cell of a service in turn.
 pub(crate) async fn attend(companion: Companion) -> Infallible {
+    let mut setback = None;
     loop {
         let mut pipe = companion.attach().await;
         let (born, stage) = match pipe.from.recv().await {
@@ -56,11 +73,12 @@ pub(crate) async fn attend(companion: Companion) -> Infallible {
         }
         companion.report(|inside| inside.phase = stage.map_or(Phase::Restoring, Phase::from));
         let mut unfinished = 0;
-        let Err(error) = Box::pin(serve(&companion, &mut pipe, stage.is_none(), &mut unfinished)).await else {
+        let Err(error) = Box::pin(serve(&companion, &mut pipe, stage.is_none(), &mut setback, &mut unfinished)).await else {
             companion.report(|inside| inside.phase = Phase::Unknown);
             continue;
         };
         drop(pipe);
+        setback = Some(Setback { why: error.message.clone(), bytes: unfinished, at: Instant::now() });
         let mut trouble = None;
         companion.report(|inside| match &inside.phase {
             Phase::Restoring => inside.phase = Phase::Stuck(format!("{CANNOT_RESTORE}: {error}")),
@@ -68,18 +86,7 @@ pub(crate) async fn attend(companion: Companion) -> Infallible {
             _ => trouble = Some(error.message),
         });
         trouble.into_iter().for_each(|why| note_trouble(&companion, why));
-        let _ = timeout(RETRY.1, Box::pin(until_room(&companion, unfinished))).await;
-    }
-}
-
-/// Waits until the pool has clearly more space than a checkpoint has taken in vain. Each attempt takes that from other programs.
-async fn until_room(companion: &Companion, bytes: u64) -> Option<()> {
-    loop {
         sleep(RETRY.0).await;
-        let space = Store::open(&companion.services.node).await.ok()?.fs().stat_fs().await.ok()?;
-        if space.available * u64::from(space.block_size) >= bytes + bytes / 4 {
-            return Some(());
-        }
     }
 }
 
@@ -103,7 +110,7 @@ async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<u
 }
 
 /// Returns when the connection has ended. `unfinished` counts the bytes since the last commit.
-async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool, unfinished: &mut u64) -> Outcome<()> {
+async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool, setback: &mut Option<Setback>, unfinished: &mut u64) -> Outcome<()> {
     let node = &companion.services.node;
     let (store, key, is_held) = (Store::open(node).await?, companion.service.data_key(), || companion.is_held());
     let files = Files::open(&store, &key).await?;
@@ -148,10 +155,24 @@ async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool, unfinis
             }
             Some(FromCell::Part(part)) => {
                 due = due.map(|due: Instant| due.max(Instant::now() + LATE));
+                // One part fits into the space that a failure gives back. It may say that the program is done.
+                if let Some(last) = setback.as_ref().filter(|_| part.opening.is_some())
+                    && (part.commit.is_some() || !Box::pin(last.lasts(&store)).await)
+                {
+                    *setback = None;
+                }
+                if let Some(Setback { why, .. }) = setback {
+                    if part.commit.is_some() {
+                        let _ = pipe.to.send(ToCell::Refused(why.clone())).await;
+                    }
+                    continue;
+                }
                 *unfinished += part.pieces.iter().map(|piece| piece.bytes.len() as u64).sum::<u64>();
                 if let Err(error) = Box::pin(store_part(&mut journal, &mut draft, &part)).await {
                     // The parts of a checkpoint that does not fit would keep the pool full.
-                    let _ = Box::pin(journal.abandon(committed)).await;
+                    if let Err(error) = Box::pin(journal.abandon(committed)).await {
+                        tracing::warn!(service = %companion.service.name, %error, "cannot free a failed checkpoint yet");
+                    }
                     return Err(error);
                 }
                 let Some(commit) = part.commit else { continue };

@@ -242,6 +242,9 @@ fn an_oversized_checkpoint_frees_its_space() {
         list["items"].as_array().unwrap().iter().all(|fs| fs["used_bytes"].as_u64().unwrap() < 32 << 20)
     };
     soon("the space stays free for 5 s", || (0..10).all(is_small));
+    on(&cluster, 1, "ha stop big");
+    on(&cluster, 1, "ha start big");
+    assert!(!dir.join("full").exists(), "the job continues from its last good checkpoint");
 }
 
 /// Returns the longest wait for an answer.

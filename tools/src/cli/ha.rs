@@ -363,7 +363,9 @@ pub(super) fn allow(place: &Place, args: &AllowArgs) -> Outcome<u8> {
         }
         let before = Settings::load(&file)?.allow;
         set_allowed(&file, &args.users)?;
-        before.iter().filter(|user| !args.users.contains(user)).for_each(|user| say!("{user} has left the list"));
+        for user in before.iter().filter(|user| !args.users.contains(user)) {
+            say!("{user} has left the list; services that need it leave this node, and 'pulsar ha status' shows where they run");
+        }
         match client.try_call(Request::RenewConsent, CHANGE) {
             Ok(Answer::Error { message }) => {
                 return Err(Failure::new(format!("{message}; 'pulsar restart' applies the setting")));

@@ -497,6 +497,7 @@ impl<'a> Cell<'a> {
                 self.stored = Some(Stored { entries: draft.manifest.entries.unwrap_or_default(), sums: draft.sums })
             }
             Some(ToCell::Stored(Opening::Whole)) => {}
+            Some(ToCell::Refused(why)) => return Err(io::Error::other(why)),
             other => {
                 self.is_obsolete |= matches!(other, Some(ToCell::Obsolete));
                 return Err(gone());
