@@ -35,6 +35,7 @@ mod release;
 mod replay;
 mod revisions;
 mod safeguards;
+mod snapshots;
 mod steps;
 pub mod stored;
 
@@ -47,6 +48,9 @@ pub(crate) use pool::{REGION, capacity};
 pub(crate) use replay::layout::{AREA_REGIONS_MAX, free_space_on};
 pub use revisions::Revisions;
 pub use safeguards::Safeguards;
+pub use snapshots::{
+    Attempt, Cut, Life, Origin, Replica, Run, SLOTS, SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotCommand, Snapshots, Title,
+};
 pub use steps::{Move, Sizing, Step};
 
 /// Everything the members agree on. Its encoding is stored on disk, so changing a field needs a new version in [`stored`].
@@ -94,6 +98,9 @@ pub struct Config {
     /// The growths, trims and clearings.
     #[serde(skip)]
     pub revisions: Revisions,
+    /// The snapshots of the file systems that have ever had one.
+    #[serde(skip)]
+    pub snapshots: BTreeMap<FsId, Snapshots>,
 }
 
 /// The limits on the use of a join token.

@@ -27,6 +27,12 @@ impl Version {
     pub const fn epoch(self) -> cluster::Epoch {
         cluster::Epoch((self.0 >> 64) as u64)
     }
+
+    /// The counter, which alone tells a version's age. A recovery gives old writes a new epoch.
+    #[must_use]
+    pub const fn counter(self) -> u64 {
+        self.0 as u64
+    }
 }
 
 /// The purpose of a block, from its owner's point of view. The tag stores it, so that a collector or a checker can sweep
@@ -49,6 +55,29 @@ pub enum Kind {
     Data = 5,
     /// An extended attribute's value, or an overflow of parent records.
     Attribute = 6,
+    /// A node of the tree that lists an inode's blocks in snapshots.
+    History = 7,
+    /// A copy of an overwritten block, for snapshots.
+    Kept = 8,
+    /// An inode that only snapshots need.
+    Removed = 9,
+}
+
+impl Kind {
+    /// Whether [`Mirrors::newer`] lists such blocks.
+    #[must_use]
+    pub fn is_tracked(self) -> bool {
+        matches!(self, Kind::Inode | Kind::History | Kind::Removed)
+    }
+}
+
+/// A part of the answer to a search for newer blocks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Newer {
+    /// The blocks, in order.
+    pub blocks: Vec<(BlockNo, Tag)>,
+    /// The index at which the search must continue in this mirror.
+    pub next: u32,
 }
 
 /// Information that a disk stores about a block besides its contents. Every write supplies it, and every read returns it.
@@ -246,6 +275,16 @@ pub trait Mirrors: Send + Sync + 'static {
 
     /// Reads the tags and versions of up to 16,384 blocks from `first` on, without their contents.
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>>;
+
+    /// Lists tracked blocks from `first` on whose counters are above `counter`, for at most one region that has any.
+    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, MirrorError>> {
+        Box::pin(async move {
+            let all = (first.index..).zip(self.tags(first, REGION_BLOCKS - first.index % REGION_BLOCKS).await?);
+            let next = first.index + all.size_hint().0 as u32;
+            let newer = all.filter(|(_, (tag, version))| tag.kind.is_tracked() && version.counter() > counter);
+            Ok(Newer { blocks: newer.map(|(index, (tag, _))| (BlockNo::new(first.mirror, index), tag)).collect(), next })
+        })
+    }
 
     /// Compares the versions of up to 16,384 blocks on all in-sync copies, and brings older copies up to date. Returns whether
     /// all copies agreed. A block that came back with its old tag has a valid checksum, so no read notices it.

@@ -32,9 +32,11 @@ pub const FORMAT_VERSION: u32 = 3;
 pub const FORMATS_READ: std::ops::RangeInclusive<u32> = 1..=FORMAT_VERSION;
 /// A feature: the log can have records that share their flush with their contents at home (`log::Record::is_hasty`).
 pub const FEATURE_ONE_FLUSH: u64 = 1;
+/// A feature: tags can have the kinds that snapshots need.
+pub const FEATURE_SNAPSHOTS: u64 = 2;
 /// Known feature bits. Each stands for something on the disk that an older program of the same format version would not
 /// understand. A program refuses a disk with an unknown bit.
-pub const FEATURES_KNOWN: u64 = FEATURE_ONE_FLUSH;
+pub const FEATURES_KNOWN: u64 = FEATURE_ONE_FLUSH | FEATURE_SNAPSHOTS;
 /// The lowest first block of the log.
 pub const LOG_START: u64 = 8;
 /// Minimum size of the log: 16 MiB, so that a few of the largest records fit.
@@ -501,6 +503,9 @@ impl Kind {
             4 => Kind::Extents,
             5 => Kind::Data,
             6 => Kind::Attribute,
+            7 => Kind::History,
+            8 => Kind::Kept,
+            9 => Kind::Removed,
             _ => return None,
         })
     }

@@ -17,6 +17,7 @@ pub mod format;
 mod log;
 mod message;
 mod probation;
+mod recency;
 mod replica;
 mod shell;
 pub mod testing;
@@ -26,8 +27,8 @@ mod window;
 mod zones;
 
 pub use api::{
-    BlockDevice, BlockRead, BlockWrite, Kind, MirrorError, Mirrors, Ownership, REGION_BLOCKS, RegionFree, Space, Tag, Version,
-    WriteGroup,
+    BlockDevice, BlockRead, BlockWrite, Kind, MirrorError, Mirrors, Newer, Ownership, REGION_BLOCKS, RegionFree, Space, Tag,
+    Version, WriteGroup,
 };
 pub use events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport};
 pub use format::{OpenError, format_disk};

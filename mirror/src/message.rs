@@ -176,6 +176,8 @@ pub(crate) enum Request {
     HasRoom,
     /// Counts the free blocks of copies on any disks of the node. It needs `Level::SHORTCUTS`. Reply: `Counts`.
     CountFree(Vec<(MirrorId, DiskId)>),
+    /// List the tracked blocks from `first` on whose counters are above this one. It needs `Level::SNAPSHOTS`.
+    Newer { mirror: MirrorId, first: u32, counter: u64 },
 }
 
 /// A block as a server has it. The message's parts hold its contents, if any.
@@ -285,6 +287,8 @@ pub(crate) enum Reply {
     Owners(Vec<(u32, bool)>),
     /// Numbers of blocks, in the order of the request.
     Counts(Vec<u64>),
+    /// The newer blocks and those with damaged tags, and the index at which the search continues.
+    Newer(Vec<(u32, Option<Tag>)>, u32),
 }
 
 /// A request or a reply, as it is sent.

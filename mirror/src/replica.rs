@@ -74,7 +74,9 @@ impl Incoming {
 
     /// Whether a slot's contents may bypass the log. A recovery needs a writer's structures exactly as they were sent.
     fn may_bypass(&self, slot: &Slot) -> bool {
-        self.head.fresh_data && slot.has_data && (slot.tag.kind == Kind::Data || self.head.mode != WriteMode::Normal)
+        self.head.fresh_data
+            && slot.has_data
+            && (matches!(slot.tag.kind, Kind::Data | Kind::Kept) || self.head.mode != WriteMode::Normal)
     }
 
     fn tag_blocks(&self) -> impl Iterator<Item = u32> {
@@ -179,6 +181,7 @@ pub(crate) struct DiskCore {
     /// An epoch, and the last group of each writer that was accepted in it.
     pub accepted: (Epoch, BTreeMap<(MirrorId, Writer), u64>),
     clock: u64,
+    pub recency: crate::recency::Recency,
     /// Set on open if part of the log cannot be read. The disk may then lack acknowledged writes.
     pub is_doubtful: bool,
     /// Set on open if an intact record at the end of the log lacks its contents at home. The caller must erase it before any
@@ -227,6 +230,7 @@ impl DiskCore {
             completed: BTreeMap::new(),
             accepted: (Epoch(0), BTreeMap::new()),
             clock: label.clock,
+            recency: crate::recency::Recency::new(label.clock),
             label,
             is_doubtful: false,
             has_torn_record: false,
@@ -346,6 +350,9 @@ impl DiskCore {
         }
         self.bitmap.set(addr, entry.is_allocated());
         self.zones.note(addr, entry.version.epoch());
+        if entry.tag.kind.is_tracked() {
+            self.recency.note(addr, entry.version.counter());
+        }
     }
 
     /// Marks the blocks from `first` on that are in use according to their current tags.

@@ -11,8 +11,9 @@
 //! node wants a token, or when `flush` is called.
 
 use bytes::Bytes;
+use cluster::config::{Life, Snapshots};
 use cluster::{BLOCK_SIZE, BlockNo};
-use mirror::Tag;
+use mirror::{BlockRead, Newer, Tag};
 use serde::{Deserialize, Serialize};
 use std::future::Future;
 use std::sync::Arc;
@@ -74,6 +75,9 @@ pub enum DiskError {
     /// The node was cut off. The operation's tokens and unwritten data are lost.
     #[error("this node was cut off from the cluster; data that it had not yet written is lost")]
     Lost,
+    /// A cut is under way, or the snapshots have changed. The caller gets its operation back, and must prepare it again.
+    #[error("the snapshots have changed")]
+    Outdated(Box<Operation>),
     /// The daemon is stopping.
     #[error("the daemon is shutting down")]
     Shutdown,
@@ -214,6 +218,8 @@ impl Write {
 pub struct Operation {
     /// The writes. A block may occur more than once: a rename writes an entry's block twice.
     pub writes: Vec<Write>,
+    /// The revision of the snapshots whose blocks the operation keeps.
+    pub revision: u64,
 }
 
 impl Operation {
@@ -385,6 +391,26 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// memory knows the other owner, the call fails with `Corrupt`. The caller must have read each structure that it overwrites.
     fn commit(&self, operation: Operation) -> Result<(), DiskError>;
 
+    /// The snapshots that a commit must respect.
+    fn snapshots(&self) -> Arc<Snapshots> {
+        Arc::default()
+    }
+
+    /// Waits until a cut that is under way has ended. The caller may hold tokens, because a cut needs none.
+    fn until_cut(&self) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+
+    /// The parts of a run that this node has not written since the last cut, as far as it remembers.
+    fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
+        vec![blocks]
+    }
+
+    /// This node's incarnation. It changes when the node loses its unwritten data.
+    fn life(&self) -> Life {
+        Life::default()
+    }
+
     /// The object's commits up to this mark are durable, or were undone.
     fn saved_until(&self, _object: ObjectId) -> CommitMark {
         CommitMark::default()
@@ -435,13 +461,29 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// The blocks of a mirror that has gone back to the pool count as free.
     fn tags(&self, first: BlockNo, count: u32) -> impl Future<Output = Result<Vec<Tag>, DiskError>> + Send;
 
+    /// Like `tags`, with the counter of each version.
+    fn dated_tags(&self, blocks: Extent) -> impl Future<Output = Result<Vec<(Tag, u64)>, DiskError>> + Send {
+        async move { Ok(self.stored(&Vec::from_iter(blocks.blocks())).await?.iter().map(|r| (r.tag, r.version.counter())).collect()) }
+    }
+
+    /// See `mirror::Mirrors::newer`.
+    fn newer(&self, first: BlockNo, counter: u64) -> impl Future<Output = Result<Newer, DiskError>> + Send {
+        async move {
+            let size = self.mirrors().into_iter().find(|(mirror, _)| *mirror == first.mirror).map_or(0, |(_, size)| size);
+            let blocks = Extent { start: first, len: size.saturating_sub(first.index).min(mirror::REGION_BLOCKS) };
+            let all = blocks.blocks().zip(self.dated_tags(blocks).await?);
+            let newer = all.filter(|(_, (tag, own))| tag.kind.is_tracked() && *own > counter);
+            Ok(Newer { blocks: newer.map(|(block, (tag, _))| (block, tag)).collect(), next: blocks.end().index })
+        }
+    }
+
     /// Skips blocks from `first` on that are certainly free on the disks, at most to the end of the mirror.
     fn skip_empty(&self, first: BlockNo) -> impl Future<Output = BlockNo> + Send {
         std::future::ready(first)
     }
 
     /// Reads blocks with their tags as they are on the disks, past tokens and caches. Any node may have newer versions.
-    fn stored(&self, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<(Tag, Block)>, DiskError>> + Send;
+    fn stored(&self, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<BlockRead>, DiskError>> + Send;
 
     /// Brings outdated copies of blocks up to date, and returns whether all agreed. See `mirror::Mirrors::compare`.
     fn compare(&self, _blocks: Extent) -> impl Future<Output = Result<bool, DiskError>> + Send {

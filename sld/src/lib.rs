@@ -15,7 +15,7 @@ pub use api::{
     After, Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, RUN_MAX,
     RUN_MIN, Upcalls, Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
 };
-pub use mirror::{Kind, Tag};
+pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;
 pub use shell::{
     Bequest, Claim, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, ReleaseError, Sld, Status, TokenSet,

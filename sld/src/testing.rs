@@ -16,8 +16,9 @@ use crate::api::{
 use crate::blocks::allocator::{Allocator, Outcome};
 use crate::tokens::holder::Forgotten;
 use bytes::Bytes;
+use cluster::config::{Life, Snapshots, Title};
 use cluster::{BLOCK_SIZE, BlockNo, MirrorId};
-use mirror::{REGION_BLOCKS, Tag};
+use mirror::{BlockRead, REGION_BLOCKS, Tag, Version};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -36,6 +37,24 @@ pub struct MemoryDisk {
 
 /// The contents of a disk: tag and data of every allocated block.
 pub type Image = BTreeMap<BlockNo, (Tag, Block)>;
+
+/// The snapshots of a disk, and the ages of its blocks.
+#[derive(Clone, Debug, Default)]
+pub struct Timeline {
+    /// The snapshots. The counter of each is its number.
+    pub snapshots: Arc<Snapshots>,
+    /// The counters of the blocks. A missing one is 1.
+    pub counters: BTreeMap<BlockNo, u64>,
+    /// The node's incarnation.
+    pub life: Life,
+}
+
+impl Timeline {
+    /// Gives a block the counter of a version that is written now.
+    pub fn write(&mut self, block: BlockNo) {
+        self.counters.insert(block, u64::from(self.snapshots.made.0) + 1);
+    }
+}
 
 struct Shared {
     state: Mutex<State>,
@@ -62,6 +81,7 @@ struct State {
     /// Versions that only another copy has.
     newer: Image,
     recorded: Option<Vec<Operation>>,
+    timeline: Timeline,
     upcalls: Option<Arc<dyn Upcalls>>,
 }
 
@@ -185,6 +205,21 @@ impl MemoryDisk {
         self.shared.state.lock().blocks.clone()
     }
 
+    /// Gives access to the snapshots and the ages.
+    pub fn with_timeline<T>(&self, change: impl FnOnce(&mut Timeline) -> T) -> T {
+        change(&mut self.shared.state.lock().timeline)
+    }
+
+    /// Changes the snapshots.
+    pub fn change_snapshots<T>(&self, change: impl FnOnce(&mut Snapshots) -> T) -> T {
+        self.with_timeline(|timeline| change(Arc::make_mut(&mut timeline.snapshots)))
+    }
+
+    /// Takes a snapshot.
+    pub fn cut(&self, title: Title) -> cluster::config::Cut {
+        self.change_snapshots(|all| all.add(all.made.next().0.into(), title))
+    }
+
     /// Starts to record committed operations, and drops what was recorded before.
     pub fn record(&self) {
         let mut state = self.shared.state.lock();
@@ -268,6 +303,11 @@ impl MemoryDisk {
             }
         }
         sorted
+    }
+
+    fn dated(&self, block: BlockNo) -> (Tag, u64) {
+        let state = self.shared.state.lock();
+        (state.blocks.get(&block).map_or_else(Tag::default, |(tag, _)| *tag), *state.timeline.counters.get(&block).unwrap_or(&1))
     }
 
     fn block(&self, block: BlockNo) -> Result<Block, DiskError> {
@@ -385,6 +425,9 @@ impl Disk for MemoryDisk {
             state.refused -= 1;
             return Err(DiskError::Lost);
         }
+        if operation.revision != state.timeline.snapshots.revision {
+            return Err(DiskError::Outdated(Box::new(operation)));
+        }
         let operation = in_single_blocks(operation);
         for (position, write) in operation.writes.iter().enumerate() {
             for after in &write.after {
@@ -394,6 +437,9 @@ impl Disk for MemoryDisk {
             }
             state.damaged.remove(&write.block);
             state.newer.remove(&write.block);
+            if state.timeline.snapshots.made.0 > 0 {
+                state.timeline.write(write.block);
+            }
             let space = state.mirrors.get_mut(&write.block.mirror);
             let Some(space) = space.filter(|s| write.block.index < s.blocks) else {
                 panic!("a write to block {}, which does not exist", write.block);
@@ -495,9 +541,24 @@ impl Disk for MemoryDisk {
         Ok(tags)
     }
 
-    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
-        let tag = |block| self.shared.state.lock().blocks.get(block).map_or_else(Tag::default, |(tag, _)| *tag);
-        blocks.iter().map(|block| Ok((tag(block), self.block(*block)?))).collect()
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<BlockRead>, DiskError> {
+        let read = |block: &BlockNo| {
+            let (data, (tag, counter)) = (self.block(*block)?, self.dated(*block));
+            Ok(BlockRead { data, tag, version: Version(counter.into()) })
+        };
+        blocks.iter().map(read).collect()
+    }
+
+    async fn dated_tags(&self, blocks: Extent) -> Result<Vec<(Tag, u64)>, DiskError> {
+        Ok(blocks.blocks().map(|block| self.dated(block)).collect())
+    }
+
+    fn snapshots(&self) -> Arc<Snapshots> {
+        self.shared.state.lock().timeline.snapshots.clone()
+    }
+
+    fn life(&self) -> Life {
+        self.shared.state.lock().timeline.life
     }
 
     async fn compare(&self, blocks: Extent) -> Result<bool, DiskError> {

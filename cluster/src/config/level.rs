@@ -25,8 +25,12 @@ impl Level {
     pub const SHORTCUTS: Level = Level(6);
     /// Services can have data of their own, and take calls from other nodes.
     pub const CALLS: Level = Level(7);
+    /// File systems can have snapshots, quotas and the flags of `chattr`.
+    pub const SNAPSHOTS: Level = Level(8);
+    /// The daemons raise the level up to this one by themselves. Higher ones wait for their first use.
+    pub const USUAL: Level = Level::CALLS;
     /// The level of this program.
-    pub const OWN: Level = Level::CALLS;
+    pub const OWN: Level = Level::SNAPSHOTS;
 
     /// The level after this one.
     #[must_use]

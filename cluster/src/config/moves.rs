@@ -271,6 +271,7 @@ impl Config {
         let fs = self.filesystems.remove(&id).ok_or_else(|| refuse(format!("there is no file system {id}")))?;
         self.pool.limits.remove(&id);
         self.pool.reserves.remove(&id);
+        self.snapshots.remove(&id);
         self.placement.spreads.remove(&id);
         self.discard(fs.mirrors);
         self.epoch = self.epoch.next();

@@ -7,7 +7,7 @@
 //! Excludes: when to grow (`sld` asks when it finds no free region), where copies go (`planner`), shrinking (`release`).
 
 use super::replay::layout;
-use super::{Applied, Config, DiskHealth, Drainee, FsInfo, Level, Step, refuse};
+use super::{Applied, Config, DiskHealth, Drainee, FsInfo, Level, SnapshotCommand, Step, refuse};
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS, Revision};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -92,6 +92,8 @@ pub enum PoolCommand {
     SetSpread(FsId, Option<String>),
     /// Sets the number of blocks that no trim takes from a file system. It needs [`Level::REVISIONS`].
     SetReserve(FsId, u64),
+    /// Changes the snapshots of a file system. It needs [`Level::SNAPSHOTS`].
+    Snapshots(FsId, SnapshotCommand),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -225,6 +227,7 @@ impl Config {
             PoolCommand::SetSpread(fs, key) => self.set_spread(*fs, key.as_deref())?,
             _ if self.level < Level::REVISIONS => return Err(refuse("not all nodes have reported a version with reserves yet")),
             PoolCommand::SetReserve(fs, reserve) => self.set_reserve(*fs, *reserve)?,
+            PoolCommand::Snapshots(fs, command) => self.change_snapshots(*fs, command)?,
         }
         Ok(Applied::Ok)
     }

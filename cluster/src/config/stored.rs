@@ -13,6 +13,7 @@ const SPREADS: u32 = 2;
 const MOVES: u32 = 3;
 const REVISIONS: u32 = 4;
 const RESERVES: u32 = 5;
+const SNAPSHOTS: u32 = 6;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -46,6 +47,9 @@ impl Config {
                 tagged.insert(REVISIONS, postcard::to_allocvec(&self.revisions)?);
                 tagged.insert(RESERVES, postcard::to_allocvec(&self.pool.reserves)?);
             }
+            if self.level >= Level::SNAPSHOTS {
+                tagged.insert(SNAPSHOTS, postcard::to_allocvec(&self.snapshots)?);
+            }
             bytes = postcard::to_extend(&(self.level, tagged), bytes)?;
         }
         Ok(bytes)
@@ -76,6 +80,7 @@ impl Config {
                     MOVES => self.placement.moves = postcard::from_bytes(&section)?,
                     REVISIONS => self.revisions = postcard::from_bytes(&section)?,
                     RESERVES => self.pool.reserves = postcard::from_bytes(&section)?,
+                    SNAPSHOTS => self.snapshots = postcard::from_bytes(&section)?,
                     _ => {}
                 }
             }

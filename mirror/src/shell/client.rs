@@ -361,7 +361,7 @@ impl Client {
         }
     }
 
-    async fn read_blocks(&self, blocks: Vec<BlockNo>) -> Result<Vec<BlockRead>, MirrorError> {
+    pub(super) async fn read_blocks(&self, blocks: Vec<BlockNo>) -> Result<Vec<BlockRead>, MirrorError> {
         let mut out: Vec<Option<BlockRead>> = vec![None; blocks.len()];
         for attempt in 1.. {
             let view = self.ready().await?;
@@ -531,7 +531,7 @@ impl Client {
     }
 
     /// Sends a request to the copies of a mirror until `accept` takes a reply.
-    async fn ask_any<T>(
+    pub(super) async fn ask_any<T>(
         &self,
         mirror: MirrorId,
         make: impl Fn() -> Request + Send + Sync,
@@ -815,6 +815,10 @@ impl Mirrors for Client {
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {
         let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
         Box::pin(async move { client.tags_of(first, count).await })
+    }
+
+    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<crate::api::Newer, MirrorError>> {
+        Box::pin(self.newer_than(first, counter))
     }
 
     fn compare(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<bool, MirrorError>> {

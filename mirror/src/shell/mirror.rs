@@ -4,7 +4,7 @@
 
 use crate::api::{BlockDevice, Mirrors, Tag, Version};
 use crate::events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ScrubReport};
-use crate::format::{FEATURE_ONE_FLUSH, OpenError, TagEntry, hex};
+use crate::format::{FEATURE_ONE_FLUSH, FEATURE_SNAPSHOTS, OpenError, TagEntry, hex};
 use crate::message::{Reply, Wire, WriteHead, WriteMode, Writer};
 use crate::replica::DiskCore;
 use crate::shell::client::Client;
@@ -285,8 +285,10 @@ impl Mirror {
                 let (mut views, upgraded) = (self.cluster.view(), Arc::clone(&disk));
                 tasks.spawn(async move {
                     // Until then, the node may go back to an older program.
-                    if views.wait_for(|view| view.config.level >= Level::SHORTCUTS).await.is_ok() {
-                        upgraded.note_feature(FEATURE_ONE_FLUSH).await;
+                    for (level, feature) in [(Level::SHORTCUTS, FEATURE_ONE_FLUSH), (Level::SNAPSHOTS, FEATURE_SNAPSHOTS)] {
+                        if views.wait_for(|view| view.config.level >= level).await.is_ok() {
+                            upgraded.note_feature(feature).await;
+                        }
                     }
                 });
                 tasks.spawn(clear::check_free_space(Arc::clone(&self.client), id, Arc::clone(&disk)));

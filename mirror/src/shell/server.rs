@@ -493,6 +493,7 @@ impl Server {
                 let next = copy.disk.with(|c| c.bitmap.skip_empty(copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks)));
                 Reply::Index((next - copy.base) as u32)
             }
+            Request::Newer { mirror, first, counter } => super::newer::answer(&copy(mirror)?, first, counter).await,
             Request::Owners { mirror, claims } => super::owners::answer(&copy(mirror)?, &claims).await,
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
             Request::Knows(_) => {

@@ -6,3 +6,4 @@ pub mod packed;
 pub mod search;
 pub mod vetting;
 pub mod writeback;
+pub mod young;

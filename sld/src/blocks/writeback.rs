@@ -788,11 +788,11 @@ impl WriteBack {
         }
     }
 
-    /// Whether a version frees an inode, and needs only versions that are wanted. It then follows them at once. Otherwise a crash
+    /// Whether a version frees or removes an inode, and needs only versions that are wanted. It then follows them at once. Otherwise a crash
     /// would keep the inodes of many removed names, and the collector would bring these files back.
     fn follows_at_once(&self, id: VersionId) -> bool {
         self.versions.get(&id).is_some_and(|v| {
-            v.content == Content::Free
+            (v.content == Content::Free || v.tag.kind == Kind::Removed)
                 && v.object == ObjectId::Inode(v.block.pack())
                 && v.data_of.is_empty()
                 && self.chains.get(&v.block).is_some_and(|chain| chain.front() == Some(&id))

@@ -27,6 +27,9 @@ impl State {
     /// Tells cache, losses and allocator about a write that the write-behind is about to get.
     fn prepare(&mut self, write: &Write) {
         self.cache.written(extent(write));
+        if !self.gate.snapshots.all.is_empty() && write.content != Content::Free {
+            self.gate.young.add(extent(write));
+        }
         for block in write.blocks() {
             if !self.losses.is_empty() && self.allocator.is_pending(block) && self.wb.newest(block).is_none() {
                 self.losses.renewed(block);
@@ -47,7 +50,7 @@ impl DiskShared {
             room.as_mut().enable();
             {
                 let mut state = self.state.lock();
-                let max = self.node.options.dirty_bytes;
+                let max = state.gate.dirty_limit(self.node.options.dirty_bytes, self.node.cluster.now());
                 let is_full = |file: &ObjectId| {
                     state.wb.bytes_of(*file) >= WATCHED_BYTES && state.handovers.is_watched(*file, self.node.cluster.now())
                 };
@@ -84,6 +87,9 @@ impl DiskShared {
             // An operation without its tokens began before the node was cut off.
             if !is_held || state.generation != generation {
                 return Err(DiskError::Lost);
+            }
+            if !state.gate.passes(operation.revision) {
+                return Err(DiskError::Outdated(Box::new(operation)));
             }
             if let Some(block) = operation.writes.iter().find_map(|write| state.foreign_block(write)) {
                 return Err(DiskError::Corrupt(block));

@@ -3,6 +3,7 @@
 //! One mutex guards write-behind, cache and allocator together, and a commit is one short section under it. One driver
 //! task hands groups to the mirrors, because their order matters.
 
+use super::cut::Gate;
 use super::fetch::Fetched;
 use super::handover::Handovers;
 use super::losses::Losses;
@@ -16,10 +17,12 @@ use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
 use crate::blocks::vetting::Vetting;
 use crate::blocks::writeback::{FlushId, Settled, Ticket, WriteBack};
+use crate::blocks::young::Young;
 use crate::calls::{self, Calls, Cause, waiting_for};
 use crate::tokens::holder::Forgotten;
+use cluster::config::{Life, Snapshots};
 use cluster::{BlockNo, FsId, MirrorId};
-use mirror::{MirrorError, Tag};
+use mirror::{BlockRead, Kind, MirrorError, Newer, Tag};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,6 +86,7 @@ pub(super) struct State {
     /// Until this time, the node asks for no region for windows.
     pub(super) windows_from: cluster::Instant,
     pub(super) handovers: Handovers,
+    pub(super) gate: Gate,
 }
 
 /// The state of a disk that all its clones share.
@@ -93,7 +97,7 @@ pub(super) struct DiskShared {
     pub(super) upcalls: OnceLock<Arc<dyn Upcalls>>,
     /// Wakes the driver.
     pub(super) kick: Notify,
-    /// Signalled when there are fewer dirty bytes.
+    /// Signalled when there are fewer dirty bytes, and when the gate changes.
     pub(super) room: Notify,
     /// Held by the caller that asks for regions, so that only one does so at a time.
     pub(super) leasing: tokio::sync::Mutex<()>,
@@ -127,6 +131,7 @@ impl DiskShared {
                 syncs_until: cluster::Instant(0),
                 windows_from: cluster::Instant(0),
                 handovers: Handovers::default(),
+                gate: Gate::default(),
             }),
             upcalls: OnceLock::new(),
             kick: Notify::new(),
@@ -204,6 +209,9 @@ impl DiskShared {
                 let mut state = self.state.lock();
                 state.vetting.answered(mirror, ticket, &refused);
                 state.wb.refuse(ticket, &refused);
+                if !refused.is_empty() {
+                    state.gate.young = Young::default();
+                }
             }
             Ok(Step::Written) => self.written(ticket),
             // The next view will say whether everything is lost, or the node is stopping.
@@ -417,6 +425,7 @@ impl DiskShared {
         let (lost, _) = state.wb.reset();
         state.vetting = Vetting::default();
         state.cache.clear();
+        state.gate.young = Young::default();
         state.allocator.reset();
         let waiting = std::mem::take(&mut state.flushes).into_values();
         state.broken.extend(waiting);
@@ -768,9 +777,36 @@ impl Disk for PulsarDisk {
         self.shared.node.mirrors.skip_empty(first).await
     }
 
-    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
-        let reads = self.shared.node.mirrors.read(blocks.to_vec()).await.map_err(super::fetch::disk_error)?;
-        Ok(reads.into_iter().map(|read| (read.tag, read.data)).collect())
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<BlockRead>, DiskError> {
+        self.shared.node.mirrors.read(blocks.to_vec()).await.map_err(super::fetch::disk_error)
+    }
+
+    async fn dated_tags(&self, blocks: Extent) -> Result<Vec<(Tag, u64)>, DiskError> {
+        let tags = self.shared.node.mirrors.tags(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;
+        Ok(tags.into_iter().map(|(tag, version)| (tag, version.counter())).collect())
+    }
+
+    async fn newer(&self, first: BlockNo, counter: u64) -> Result<Newer, DiskError> {
+        match self.shared.node.mirrors.newer(first, counter).await {
+            Err(_) if self.shared.is_released(first.mirror) => Ok(Newer { blocks: Vec::new(), next: u32::MAX }),
+            newer => newer.map_err(super::fetch::disk_error),
+        }
+    }
+
+    fn snapshots(&self) -> Arc<Snapshots> {
+        self.shared.state.lock().gate.snapshots.clone()
+    }
+
+    async fn until_cut(&self) {
+        self.shared.until_cut().await;
+    }
+
+    fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
+        self.shared.maybe_old(blocks)
+    }
+
+    fn life(&self) -> Life {
+        self.shared.state.lock().gate.life
     }
 
     async fn compare(&self, blocks: Extent) -> Result<bool, DiskError> {
@@ -820,7 +856,7 @@ impl State {
             self.allocator.durable(block, outcome);
         }
         settled.kept.into_iter().for_each(|block| self.allocator.stays(block));
-        for (block, object, tag, data) in settled.clean {
+        for (block, object, tag, data) in settled.clean.into_iter().filter(|(_, _, tag, _)| tag.kind != Kind::Kept) {
             self.cache.insert_written(object, block, tag, &data);
         }
         (settled.freed, settled.flushed.iter().filter_map(|flush| self.flushes.remove(flush)).collect())

@@ -126,6 +126,7 @@ impl DiskShared {
     /// Updates which mirrors can be written to, and which this node prefers: those with a copy here, or else all.
     pub(super) fn look_around(&self, config: &Config) {
         self.forget_released(config);
+        self.follow_cuts(config);
         let mirrors = config.filesystems.get(&self.fs).into_iter().flat_map(|fs| &fs.mirrors);
         let away: BTreeSet<MirrorId> = mirrors.clone().copied().filter(|mirror| !is_within_reach(config, *mirror)).collect();
         let me = self.node.cluster.local();

@@ -1,6 +1,7 @@
 //! Runs the cores, with the locks around them, the tasks and the messages. Works unchanged in the deterministic simulator.
 
 mod commit;
+mod cut;
 mod disk;
 mod fetch;
 mod handover;

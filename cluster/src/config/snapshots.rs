@@ -1,0 +1,415 @@
+//! The snapshots of each file system, with their schedule and their copies at other sites.
+//!
+//! Invariants:
+//! - Numbers and counters of snapshots ascend, and no number returns.
+//! - An attempt at a cut ends once, with or without a snapshot. A new epoch ends it too.
+//! - Each deletion stays in `unswept` until a sweep that began after it has ended.
+//!
+//! Excludes: the gate that stops the writers for a cut (`sld`), and the blocks that a snapshot keeps (`fs`).
+
+use super::{Applied, Config, Level, NAME_BYTES_MAX, refuse};
+use crate::ids::{Epoch, FsId, Incarnation, NodeId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// The maximum number of snapshots that users see. The other slots serve passing ones.
+pub const SNAPSHOTS_MAX: usize = 250;
+/// The slots. Each is the top byte of the inode numbers below one name in `.snapshots`.
+pub const SLOTS: RangeInclusive<u8> = 1..=254;
+/// The maximum number of targets of one file system.
+const REPLICAS_MAX: usize = 16;
+
+/// The number of a snapshot within its file system, or a count of cuts. The first snapshot has the number 1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Cut(pub u32);
+
+impl Cut {
+    /// The cut after this one.
+    #[must_use]
+    pub fn next(self) -> Cut {
+        Cut(self.0.saturating_add(1))
+    }
+}
+
+/// One incarnation of a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Life(pub NodeId, pub Incarnation);
+
+/// One attempt at a cut.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Attempt {
+    /// The epoch in which it runs.
+    pub epoch: Epoch,
+    /// The number of attempts that have ended before it.
+    pub number: u64,
+}
+
+/// The maker of a snapshot, who also deletes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// An administrator.
+    #[default]
+    Manual,
+    /// The schedule.
+    Schedule,
+    /// The replication to this target.
+    Replication(String),
+    /// A stream into this directory. The next streams delete it if a replication has sent it.
+    Received {
+        /// The directory's path within the file system.
+        dir: String,
+        /// Whether a replication has sent it.
+        is_replica: bool,
+    },
+    /// A daemon that compares another snapshot with the present.
+    Comparison(Life),
+    /// A daemon that counts the use of the quotas.
+    Count(Life),
+}
+
+/// The properties of a snapshot that its maker chooses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Title {
+    /// Its name in `.snapshots`.
+    pub name: String,
+    /// Its identity. A copy at another site has the same one.
+    pub uuid: [u8; 16],
+    /// The time of the cut, in seconds since 1970.
+    pub taken: u64,
+    /// Its maker.
+    pub origin: Origin,
+}
+
+/// A snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// Its number.
+    pub number: Cut,
+    /// It sees the versions of blocks up to this counter.
+    pub counter: u64,
+    /// One of [`SLOTS`].
+    pub slot: u8,
+    /// Its name and its maker.
+    pub title: Title,
+}
+
+impl Snapshot {
+    /// The daemon that needs the snapshot for a moment. Users do not see such a one.
+    #[must_use]
+    pub fn passing_for(&self) -> Option<Life> {
+        if let Origin::Comparison(life) | Origin::Count(life) = self.title.origin { Some(life) } else { None }
+    }
+}
+
+/// The number of scheduled snapshots to keep for each period.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// The number of hours.
+    pub hourly: u16,
+    /// The number of days.
+    pub daily: u16,
+    /// The number of weeks.
+    pub weekly: u16,
+    /// The number of months.
+    pub monthly: u16,
+    /// Whether the schedule deletes its oldest snapshots when space runs out.
+    pub deletes_when_full: bool,
+}
+
+/// The orders for a copy at another site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    /// The interval between two runs, in seconds.
+    pub every: u64,
+    /// The node that runs it while it is up.
+    pub node: NodeId,
+    /// The command that reaches the other site, if it is not `ssh`.
+    pub ssh: Option<String>,
+    /// The time of these orders, in seconds since 1970.
+    pub added: u64,
+    /// The last run that has ended well.
+    pub last: Option<Run>,
+    /// Why the runs since then have failed.
+    pub failure: Option<String>,
+}
+
+/// A run of a replication that has ended well.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    /// The time of the snapshot that the target has now, in seconds since 1970.
+    pub as_of: u64,
+    /// The size of the stream.
+    pub bytes: u64,
+    /// The duration of the run.
+    pub seconds: u64,
+}
+
+/// The snapshots of one file system.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshots {
+    /// The number of attempts that have ended.
+    pub attempts: u64,
+    /// The number of cuts and deletions. A commit must have been prepared for the current one.
+    pub revision: u64,
+    /// The number of cuts.
+    pub made: Cut,
+    /// The slot of the last cut. The slots take turns, because a kernel may remember the inodes of a deleted snapshot.
+    pub last_slot: u8,
+    /// The snapshots, oldest first.
+    pub all: Vec<Snapshot>,
+    /// The lowest counter among the deleted snapshots whose blocks may not be free yet.
+    pub unswept: Option<u64>,
+    /// The revision after the last deletion.
+    pub deleted: u64,
+    /// The schedule, if there is one.
+    pub schedule: Option<Schedule>,
+    /// The copies at other sites, by their targets.
+    pub replicas: BTreeMap<String, Replica>,
+    /// The inode with the accounts of the quotas, once there are any.
+    pub ledger: Option<u64>,
+}
+
+/// See [`super::PoolCommand::Snapshots`]. Add new ones at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotCommand {
+    /// Ends an attempt with a snapshot. Ignored if the attempt has ended.
+    Take {
+        /// The attempt for which all nodes have stopped their writers.
+        attempt: Attempt,
+        /// The highest counter that the nodes have reported.
+        counter: u64,
+        /// The snapshot's name and maker.
+        title: Title,
+        /// The ledger, if this cut switches the quotas on.
+        ledger: Option<u64>,
+    },
+    /// Ends an attempt without a snapshot.
+    Abandon(Attempt),
+    /// Deletes snapshots.
+    Delete(BTreeSet<Cut>),
+    /// A sweep has freed the blocks of all deletions up to this revision.
+    Swept(u64),
+    /// Sets or removes the schedule.
+    Schedule(Option<Schedule>),
+    /// Sets or removes the orders for a target.
+    Replicate(String, Option<Replica>),
+    /// A run for this target has ended.
+    Ran(String, Result<Run, String>),
+}
+
+impl Snapshots {
+    /// The snapshots that users see, oldest first.
+    pub fn shown(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
+        self.all.iter().filter(|snapshot| snapshot.passing_for().is_none())
+    }
+
+    /// The snapshot that users know by a name.
+    #[must_use]
+    pub fn named(&self, name: &str) -> Option<&Snapshot> {
+        self.shown().find(|snapshot| snapshot.title.name == name)
+    }
+
+    /// The first snapshot within a range of numbers.
+    #[must_use]
+    pub fn first_in(&self, numbers: RangeInclusive<Cut>) -> Option<&Snapshot> {
+        let later = self.all.get(self.all.partition_point(|snapshot| snapshot.number < *numbers.start()));
+        later.filter(|snapshot| snapshot.number <= *numbers.end())
+    }
+
+    /// The oldest snapshot that sees a version with this counter.
+    #[must_use]
+    pub fn first_to_see(&self, counter: u64) -> Option<Cut> {
+        self.all.get(self.all.partition_point(|snapshot| snapshot.counter < counter)).map(|snapshot| snapshot.number)
+    }
+
+    /// The snapshot for which the quotas are being counted.
+    #[must_use]
+    pub fn counting(&self) -> Option<Cut> {
+        self.all.iter().rev().find(|snapshot| matches!(snapshot.title.origin, Origin::Count(_))).map(|snapshot| snapshot.number)
+    }
+
+    /// The target whose replication needs a snapshot.
+    #[must_use]
+    pub fn holder<'a>(&self, snapshot: &'a Snapshot) -> Option<&'a str> {
+        match &snapshot.title.origin {
+            Origin::Replication(target) if self.replicas.contains_key(target) => Some(target),
+            _ => None,
+        }
+    }
+
+    /// Checks that a snapshot with this title can be added.
+    ///
+    /// # Errors
+    /// The reason, for an administrator.
+    pub fn admit(&self, title: &Title) -> Result<(), String> {
+        let name = &title.name;
+        let is_passing = matches!(title.origin, Origin::Comparison(_) | Origin::Count(_));
+        if !is_passing && !is_snapshot_name(name) {
+            return Err(format!("{name:?} cannot be the name of a snapshot: use 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 . _ - : +"));
+        }
+        if !is_passing && self.named(name).is_some() {
+            return Err(format!("there is a snapshot named {name} already"));
+        }
+        if self.all.len() >= SLOTS.len() || !is_passing && self.shown().count() >= SNAPSHOTS_MAX {
+            return Err(format!("a file system has at most {SNAPSHOTS_MAX} snapshots; 'pulsar snapshot delete' makes room"));
+        }
+        Ok(())
+    }
+
+    /// Adds a snapshot, which [`Snapshots::admit`] must have allowed.
+    pub fn add(&mut self, counter: u64, title: Title) -> Cut {
+        let mut slots = SLOTS.cycle().skip(self.last_slot.into()).take(SLOTS.len());
+        self.last_slot = slots.find(|slot| self.all.iter().all(|other| other.slot != *slot)).unwrap_or(*SLOTS.start());
+        (self.made, self.revision) = (self.made.next(), self.revision + 1);
+        let counter = self.all.last().map_or(counter, |last| last.counter.max(counter));
+        self.all.push(Snapshot { number: self.made, counter, slot: self.last_slot, title });
+        self.made
+    }
+
+    /// Deletes those of these snapshots that exist.
+    pub fn delete(&mut self, numbers: &BTreeSet<Cut>) {
+        let counters = self.all.extract_if(.., |snapshot| numbers.contains(&snapshot.number)).map(|snapshot| snapshot.counter);
+        if let Some(lowest) = counters.min() {
+            self.revision += 1;
+            (self.unswept, self.deleted) = (Some(self.unswept.map_or(lowest, |known| known.min(lowest))), self.revision);
+        }
+    }
+}
+
+/// Two dots mean a range of snapshots.
+fn is_snapshot_name(name: &str) -> bool {
+    let has_good_letters = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.:+".contains(&b));
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && has_good_letters && !name.starts_with(['-', '.']) && !name.contains("..")
+}
+
+static NO_SNAPSHOTS: std::sync::LazyLock<Snapshots> = std::sync::LazyLock::new(Snapshots::default);
+
+impl Config {
+    /// The snapshots of a file system.
+    #[must_use]
+    pub fn snapshots_of(&self, fs: FsId) -> &Snapshots {
+        self.snapshots.get(&fs).unwrap_or(&NO_SNAPSHOTS)
+    }
+
+    /// The attempt that can make the next cut of a file system.
+    #[must_use]
+    pub fn attempt(&self, fs: FsId) -> Attempt {
+        Attempt { epoch: self.epoch, number: self.snapshots_of(fs).attempts }
+    }
+
+    /// The last known incarnation of a node.
+    #[must_use]
+    pub fn life_of(&self, node: NodeId) -> Life {
+        Life(node, self.nodes.get(&node).map(|info| info.incarnation).unwrap_or_default())
+    }
+
+    /// Whether an incarnation has certainly ended. A newer one than this configuration knows has not.
+    #[must_use]
+    pub fn has_ended(&self, Life(node, incarnation): Life) -> bool {
+        match self.nodes.get(&node) {
+            Some(info) => incarnation < info.incarnation || incarnation == info.incarnation && !info.up,
+            None => node.0 < self.next.node,
+        }
+    }
+
+    pub(super) fn change_snapshots(&mut self, fs: FsId, command: &SnapshotCommand) -> Result<(), Applied> {
+        if self.level < Level::SNAPSHOTS {
+            return Err(refuse("not all nodes have reported a version with snapshots yet"));
+        }
+        self.filesystem(fs)?;
+        let current = self.attempt(fs);
+        let own = self.snapshots.entry(fs).or_default();
+        match command {
+            SnapshotCommand::Take { attempt, .. } | SnapshotCommand::Abandon(attempt) if *attempt != current => {}
+            SnapshotCommand::Take { counter, title, ledger, .. } => {
+                own.admit(title).map_err(refuse)?;
+                own.add(*counter, title.clone());
+                (own.attempts, own.ledger) = (own.attempts + 1, own.ledger.or(*ledger));
+            }
+            SnapshotCommand::Abandon(_) => own.attempts += 1,
+            SnapshotCommand::Delete(numbers) => own.delete(numbers),
+            SnapshotCommand::Swept(revision) => own.unswept = own.unswept.filter(|_| *revision < own.deleted),
+            SnapshotCommand::Schedule(schedule) => own.schedule = *schedule,
+            SnapshotCommand::Replicate(target, None) => _ = own.replicas.remove(target),
+            SnapshotCommand::Replicate(target, Some(replica)) => {
+                let last = own.replicas.remove(target).and_then(|old| old.last);
+                if own.replicas.len() >= REPLICAS_MAX {
+                    return Err(refuse(format!("a file system has at most {REPLICAS_MAX} targets")));
+                }
+                own.replicas.insert(target.clone(), Replica { last, ..replica.clone() });
+            }
+            SnapshotCommand::Ran(target, result) => {
+                if let Some(replica) = own.replicas.get_mut(target) {
+                    (replica.last, replica.failure) = (result.clone().ok().or(replica.last), result.clone().err());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::FsInfo;
+    use super::*;
+
+    const FS: FsId = FsId(1);
+
+    fn config() -> Config {
+        let info = FsInfo { name: "data".into(), uuid: [1; 16], copies: 1, mirrors: Vec::new(), formatted: true };
+        Config { level: Level::SNAPSHOTS, filesystems: [(FS, info)].into(), ..Config::default() }
+    }
+
+    fn take(config: &mut Config, attempt: Attempt, name: &str) -> Result<(), Applied> {
+        let title = Title { name: name.into(), ..Title::default() };
+        config.change_snapshots(FS, &SnapshotCommand::Take { attempt, counter: attempt.number + 10, title, ledger: None })
+    }
+
+    #[test]
+    fn an_ended_attempt_makes_no_snapshot() {
+        let mut config = config();
+        let abandoned = config.attempt(FS);
+        config.change_snapshots(FS, &SnapshotCommand::Abandon(abandoned)).unwrap();
+        take(&mut config, abandoned, "a").unwrap();
+        let of_old_epoch = config.attempt(FS);
+        config.epoch = config.epoch.next();
+        take(&mut config, of_old_epoch, "a").unwrap();
+        assert_eq!(config.snapshots_of(FS).all, []);
+    }
+
+    #[test]
+    fn a_later_deletion_needs_another_sweep() {
+        let mut config = config();
+        for name in ["a", "b"] {
+            let attempt = config.attempt(FS);
+            take(&mut config, attempt, name).unwrap();
+        }
+        let mut change = |command| config.change_snapshots(FS, &command).map(|()| config.snapshots_of(FS).clone()).unwrap();
+        let seen = change(SnapshotCommand::Delete([Cut(2)].into())).revision;
+        let last = change(SnapshotCommand::Delete([Cut(1)].into())).revision;
+        assert_eq!(change(SnapshotCommand::Swept(seen)).unswept, Some(10));
+        assert_eq!(change(SnapshotCommand::Swept(last)).unswept, None);
+    }
+
+    #[test]
+    fn slots_take_turns_and_never_collide() {
+        let mut all = Snapshots::default();
+        for n in 0..600 {
+            let title = Title { name: format!("s{n}"), ..Title::default() };
+            if all.admit(&title).is_err() {
+                all.delete(&[all.all[1].number].into());
+            }
+            all.add(n, title);
+            let slots = BTreeSet::from_iter(all.all.iter().map(|snapshot| snapshot.slot));
+            assert!(slots.len() == all.all.len() && slots.iter().all(|slot| SLOTS.contains(slot)));
+        }
+        assert_eq!(all.all.len(), SNAPSHOTS_MAX);
+    }
+
+    #[test]
+    fn names_are_no_paths_or_ranges() {
+        assert!(is_snapshot_name("2026-12-25T22.00.00Z"));
+        assert!(!["", "a/b", "a..b", ".a", "-a", "a@b", "a b"].into_iter().any(is_snapshot_name));
+    }
+}

@@ -1,0 +1,57 @@
+//! Finds the inodes and histories that have changed since a snapshot, on the server and on the client.
+
+use super::client::Client;
+use super::server::Copy;
+use crate::api::{MirrorError, Newer};
+use crate::message::{Reply, Request};
+use cluster::BlockNo;
+
+pub(super) async fn answer(copy: &Copy, first: u32, counter: u64) -> Reply {
+    let mut area = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
+    let blocks = copy.disk.with(|core| {
+        loop {
+            area.start = core.bitmap.skip_empty(area.clone());
+            match core.recency.first_of(area.clone(), counter) {
+                (blocks, false) if !blocks.is_empty() => area.start = blocks.end,
+                (blocks, _) => return blocks,
+            }
+        }
+    });
+    let Ok(entries) = copy.disk.tags(blocks.start, (blocks.end - blocks.start) as u32).await else { return Reply::Faulted };
+    let (mut newer, mut highest) = (Vec::new(), 0);
+    for (entry, index) in entries.into_iter().zip((blocks.start - copy.base) as u32..) {
+        if entry.is_none_or(|entry| entry.tag.kind.is_tracked()) {
+            let own = entry.map_or(u64::MAX, |entry| entry.version.counter());
+            highest = highest.max(own);
+            newer.extend((own > counter).then(|| (index, entry.map(|entry| entry.tag))));
+        }
+    }
+    let next = (blocks.end - copy.base) as u32;
+    copy.disk.with(|core| core.recency.learn(blocks, highest));
+    Reply::Newer(newer, next)
+}
+
+impl Client {
+    pub(super) async fn newer_than(&self, first: BlockNo, counter: u64) -> Result<Newer, MirrorError> {
+        let request = || Request::Newer { mirror: first.mirror, first: first.index, counter };
+        let accept = |reply| if let Reply::Newer(found, next) = reply { Some((found, next)) } else { None };
+        let (found, next) = self.ask_any(first.mirror, request, accept).await?;
+        let mut blocks = Vec::with_capacity(found.len());
+        for (index, tag) in found {
+            let block = BlockNo::new(first.mirror, index);
+            match tag {
+                Some(tag) => blocks.push((block, tag)),
+                // Reading a block repairs its tag.
+                None => match self.read_blocks(vec![block]).await {
+                    Ok(reads) => {
+                        let newer = reads.iter().filter(|read| read.tag.kind.is_tracked() && read.version.counter() > counter);
+                        blocks.extend(newer.map(|read| (block, read.tag)));
+                    }
+                    Err(MirrorError::Corrupt { .. }) => {}
+                    Err(error) => return Err(error),
+                },
+            }
+        }
+        Ok(Newer { blocks, next })
+    }
+}

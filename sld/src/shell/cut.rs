@@ -1,0 +1,156 @@
+//! Stops the writers of a file system for the cut of a snapshot. `docs/protocol.md` describes the steps.
+//!
+//! Invariants:
+//! - The gate opens only when the configuration shows the end of its attempt, and never on a timer alone.
+//! - This node's clock is past the counter of each snapshot before a commit that knows the snapshot.
+//! - A cut waits for no operation and no token.
+//!
+//! Excludes: the messages between the nodes (`node`), and the blocks that a snapshot keeps (`fs`).
+
+use super::disk::{DiskShared, PulsarDisk};
+use crate::api::{DiskError, Extent, FlushTarget};
+use crate::blocks::young::Young;
+use crate::calls::{Cause, waiting_for};
+use cluster::config::{Attempt, Life, PoolCommand, SnapshotCommand, Snapshots};
+use cluster::{Command, Config, Instant};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The limit on dirty bytes just before a cut. The writers wait while the node flushes these.
+const DIRTY_BYTES: usize = 2 << 20;
+/// That limit stays for this time after the first flush, because other nodes may take longer for theirs.
+const NARROW: Duration = Duration::from_secs(5);
+/// After this time behind the gate, a node ends the attempt itself.
+const HOLD_MAX: Duration = Duration::from_secs(5);
+/// The pause before it proposes that again.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// A disk's part in the cuts.
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    pub(super) snapshots: Arc<Snapshots>,
+    pub(super) life: Life,
+    pub(super) young: Young,
+    attempt: Attempt,
+    is_closed: bool,
+    narrow_until: Instant,
+}
+
+impl Gate {
+    /// Whether an operation for this revision of the snapshots may pass.
+    pub(super) fn passes(&self, revision: u64) -> bool {
+        !self.is_closed && revision == self.snapshots.revision
+    }
+
+    pub(super) fn dirty_limit(&self, usual: usize, now: Instant) -> usize {
+        if now < self.narrow_until { usual.min(DIRTY_BYTES) } else { usual }
+    }
+}
+
+impl DiskShared {
+    /// Takes over the snapshots of a configuration, and opens the gate if its attempt has ended.
+    pub(super) fn follow_cuts(&self, config: &Config) {
+        let (attempt, snapshots) = (config.attempt(self.fs), config.snapshots_of(self.fs));
+        let mut state = self.state.lock();
+        let gate = &mut state.gate;
+        // A disk starts with the newest view, which the node's task may not have reached.
+        if (attempt, snapshots.revision) < (gate.attempt, gate.snapshots.revision) {
+            return;
+        }
+        self.node.mirrors.witness(snapshots.all.last().map_or(0, |newest| newest.counter));
+        if snapshots.made != gate.snapshots.made {
+            gate.young = Young::default();
+        }
+        if *snapshots != *gate.snapshots {
+            gate.snapshots = Arc::new(snapshots.clone());
+        }
+        if attempt != gate.attempt {
+            (gate.attempt, gate.is_closed, gate.narrow_until) = (attempt, false, Instant(0));
+        }
+        gate.life = config.life_of(self.node.cluster.local());
+        drop(state);
+        self.room.notify_waiters();
+    }
+
+    async fn until_gate(&self, is_ready: impl Fn(&Gate) -> bool) {
+        loop {
+            let mut changed = std::pin::pin!(self.room.notified());
+            changed.as_mut().enable();
+            if is_ready(&self.state.lock().gate) || self.node.is_stopped() {
+                return;
+            }
+            waiting_for(Cause::Cluster, changed).await;
+        }
+    }
+
+    pub(super) async fn until_cut(&self) {
+        self.until_gate(|gate| !gate.is_closed).await;
+    }
+
+    pub(super) fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
+        let (state, mut old) = (self.state.lock(), Vec::<Extent>::new());
+        for start in blocks.blocks().filter(|block| !state.gate.young.has(*block)) {
+            match old.last_mut() {
+                _ if state.wb.touches(Extent { start, len: 1 }) => {}
+                Some(last) if last.end() == start => last.len += 1,
+                _ => old.push(Extent { start, len: 1 }),
+            }
+        }
+        old
+    }
+
+    /// Returns false if the node has stopped. The programs hear of any loss.
+    async fn flush_all(&self) -> bool {
+        self.flush_quietly(&[FlushTarget::All]).await != Err(DiskError::Shutdown)
+    }
+
+    async fn end_attempt(self: Arc<Self>, attempt: Attempt) {
+        let abandon = Command::Pool(PoolCommand::Snapshots(self.fs, SnapshotCommand::Abandon(attempt)));
+        tokio::select! {
+            biased;
+            () = self.until_gate(|gate| gate.attempt != attempt) => {}
+            _ = async {
+                tokio::time::sleep(HOLD_MAX).await;
+                loop {
+                    let _ = self.node.cluster.propose(abandon.clone()).await;
+                    tokio::time::sleep(RETRY).await;
+                }
+            } => {}
+        }
+    }
+}
+
+impl PulsarDisk {
+    /// Flushes, and lets little become dirty afterwards. Returns false if the node has stopped.
+    pub async fn prepare_cut(&self) -> bool {
+        let shared = &self.shared;
+        // The writers continue at full speed during the first flush. The second has only what they have added.
+        let is_flushed = shared.flush_all().await;
+        let narrow = || shared.state.lock().gate.narrow_until = shared.node.cluster.now() + NARROW;
+        narrow();
+        is_flushed && shared.flush_all().await && {
+            narrow();
+            true
+        }
+    }
+
+    /// Stops the writers until an attempt ends, and flushes. Returns this node's clock, or `None` if the attempt has ended.
+    pub async fn hold_for_cut(&self, attempt: Attempt) -> Option<u64> {
+        let shared = &self.shared;
+        shared.until_gate(|gate| gate.attempt >= attempt).await;
+        let was_closed = {
+            let gate = &mut shared.state.lock().gate;
+            (gate.attempt == attempt).then(|| std::mem::replace(&mut gate.is_closed, true))?
+        };
+        if !was_closed {
+            shared.node.spawn(shared.clone().end_attempt(attempt));
+        }
+        shared.flush_all().await.then(|| shared.node.mirrors.clock())
+    }
+
+    /// Waits until this node knows a revision of the snapshots, and flushes all that it has prepared for earlier ones.
+    pub async fn catch_up(&self, revision: u64) -> bool {
+        self.shared.until_gate(|gate| gate.snapshots.revision >= revision).await;
+        self.shared.flush_all().await
+    }
+}
