@@ -41,6 +41,15 @@ pub enum FsError {
     /// ENOSPC: the operation found no space.
     #[error("no space left on the file system")]
     NoSpace,
+    /// EDQUOT: the operation would take an account over its limit.
+    #[error("the quota is exceeded")]
+    OverQuota,
+    /// This node must get shares of the quotas first, without tokens. `FileSystem::again` does that.
+    #[error("the quotas are busy; try again")]
+    NeedsShare(Box<crate::quota::Demand>),
+    /// EXDEV: the operation would move a directory or a hard link to another project.
+    #[error("the names are under different quotas")]
+    CrossesBorder,
     /// EMLINK: the inode has reached its link limit.
     #[error("too many links")]
     TooManyLinks,
@@ -129,7 +138,9 @@ impl FsError {
             FsError::TooBig => libc::E2BIG,
             FsError::NotSupported => libc::EOPNOTSUPP,
             FsError::Busy => libc::EBUSY,
-            FsError::Again => libc::EAGAIN,
+            FsError::OverQuota => libc::EDQUOT,
+            FsError::CrossesBorder => libc::EXDEV,
+            FsError::Again | FsError::NeedsShare(_) => libc::EAGAIN,
             FsError::NoAddress => libc::ENXIO,
             FsError::Interrupted => libc::EINTR,
             FsError::Stale => libc::ESTALE,

@@ -7,9 +7,13 @@
 pub mod acl;
 pub mod error;
 pub mod ops;
+mod planted;
+pub mod quota;
 pub mod shell;
+pub mod snapshot;
 pub mod store;
 pub mod testing;
+pub mod transfer;
 pub mod upkeep;
 
 pub use error::{FsError, Result};

@@ -188,7 +188,7 @@ impl<D: Disk> FileSystem<D> {
         let mut tx = self.transaction();
         let write = inode.write(&mut tx, &[]);
         tx.classify(write, sld::WriteClass::Expendable);
-        tx.commit()?;
+        tx.commit().await?;
         Ok(true)
     }
 }

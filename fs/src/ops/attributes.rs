@@ -5,7 +5,7 @@ use super::time::next_timestamp;
 use super::{Caller, FileSystem, Locks, xattr};
 use crate::error::{FsError, Result};
 use crate::store::format::Time;
-use crate::store::inode::{Attributes, FileKind, HAS_CAPABILITY, Ino, Inode};
+use crate::store::inode::{APPEND_ONLY, Attributes, FileKind, HAS_CAPABILITY, IMMUTABLE, Ino, Inode};
 use nix::libc;
 use sld::{After, Disk, Mode};
 
@@ -125,6 +125,9 @@ impl<D: Disk> FileSystem<D> {
             return Err(FsError::Disk(sld::DiskError::Lost));
         }
         let set = permit(&inode.attributes(), set)?;
+        // Linux lets `touch` pass on a file that may only grow.
+        let is_touch = set == SetAttributes { atime: Some(SetTime::Now), mtime: Some(SetTime::Now), ..SetAttributes::default() };
+        inode.refuse_if(if is_touch { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
         let kind = inode.kind();
         let mut changed = Vec::new();
         // An empty change counts as a `chown` to the current owner.
@@ -157,7 +160,7 @@ impl<D: Disk> FileSystem<D> {
         for changed in changed {
             changed.free(&mut work.tx, inode, written);
         }
-        work.commit()?;
+        work.commit().await?;
         Ok(attributes)
     }
 }

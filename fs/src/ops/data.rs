@@ -70,8 +70,9 @@ impl Terms<'_> {
         }
     }
 
-    /// Call this before changing anything.
-    fn apply(&self, inode: &mut Inode) -> Result<()> {
+    /// Call this before changing anything. `barring` has the flags of `chattr` that forbid the change.
+    fn apply(&self, inode: &mut Inode, barring: u32) -> Result<()> {
+        inode.refuse_if(barring)?;
         if !(self.allowed)() {
             return Err(FsError::Disk(sld::DiskError::Lost));
         }

@@ -3,7 +3,7 @@
 use super::FileSystem;
 use crate::error::{FsError, Result};
 use crate::store::extent::RESIDUE;
-use crate::store::inode::{Attributes, Ino, Parent};
+use crate::store::inode::{APPEND_ONLY, Attributes, IMMUTABLE, Ino, Parent};
 use crate::store::parents;
 use crate::store::transaction::Source;
 use cluster::BlockNo;
@@ -197,13 +197,16 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Stale` if it is gone; those of the disk.
-    pub async fn open(&self, ino: Ino, _flags: OpenFlags) -> Result<Attributes> {
-        self.again(|| self.try_open(ino)).await
+    pub async fn open(&self, ino: Ino, flags: OpenFlags) -> Result<Attributes> {
+        self.again(|| self.try_open(ino, flags)).await
     }
 
-    async fn try_open(&self, ino: Ino) -> Result<Attributes> {
+    async fn try_open(&self, ino: Ino, flags: OpenFlags) -> Result<Attributes> {
         let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
         let inode = self.load(Source::disk(&self.disk), ino).await?;
+        if flags.write {
+            inode.refuse_if(if flags.append { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
+        }
         self.count_open(ino);
         if inode.flags & RESIDUE != 0 {
             self.found_tail(ino);

@@ -5,7 +5,7 @@ use super::work::Resolved;
 use super::{FileSystem, Locks, Work};
 use crate::error::{FsError, Result};
 use crate::store::directory::{Entry, check_name};
-use crate::store::inode::{Attributes, FileKind, Ino, Parent};
+use crate::store::inode::{APPEND_ONLY, Attributes, FileKind, IMMUTABLE, Ino, Parent};
 use crate::store::parents;
 use bytes::Bytes;
 use sld::{After, Disk, Mode, WriteId};
@@ -31,12 +31,20 @@ impl<D: Disk> FileSystem<D> {
         let mut locks = Locks::new([(new_parent.object(), Mode::Exclusive), (ino.object(), Mode::Exclusive)]);
         loop {
             let mut work = self.begin(&mut locks).await?;
-            work.load_dir(new_parent).await?;
+            let dir = work.load_dir(new_parent).await?;
+            dir.refuse_if(IMMUTABLE)?;
+            let project = dir.project;
             let inode = work.load(ino).await?;
             if inode.is_directory() {
                 return Err(FsError::NotPermitted);
             }
+            inode.refuse_if(IMMUTABLE | APPEND_ONLY)?;
             let is_orphan = inode.is_orphan();
+            if is_orphan {
+                inode.project = project;
+            } else if inode.project != project {
+                return Err(FsError::CrossesBorder);
+            }
             // An inode that has lost its last name cannot get another one.
             let is_gone = is_orphan && !self.is_nameless(ino);
             let Some(resolved) = work.resolve(new_parent, new_name, Mode::Shared).await? else {
@@ -52,7 +60,7 @@ impl<D: Disk> FileSystem<D> {
             }
             let (attributes, entry) = work.attach(ino, &resolved).await?;
             let entry_block = work.tx.block_of(entry);
-            let _held = work.commit()?;
+            let _held = work.commit().await?;
             self.remember_name(ino, entry_block);
             if is_orphan {
                 self.forget_nameless(ino);

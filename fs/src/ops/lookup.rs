@@ -23,6 +23,10 @@ pub struct StatFs {
     pub free: u64,
     /// Number of free blocks that this node can reach.
     pub available: u64,
+    /// The number of files that fit at most.
+    pub files: u64,
+    /// The number of further files that fit.
+    pub files_free: u64,
     /// Maximum length of a name.
     pub name_max: u32,
 }
@@ -65,6 +69,18 @@ impl<D: Disk> FileSystem<D> {
             }
             return Ok(work.inode(winner)?.attributes());
         }
+    }
+
+    /// Looks up a path below the root. It follows no symbolic link.
+    ///
+    /// # Errors
+    /// Those of [`FileSystem::lookup`].
+    pub async fn lookup_path(&self, path: &[u8]) -> Result<Attributes> {
+        let mut found = self.attributes(self.root()).await?;
+        for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+            found = self.lookup(found.ino, name).await?;
+        }
+        Ok(found)
     }
 
     /// The inode and the generation that a name leads to. Like a listing, this mostly needs no token of that inode.
@@ -245,6 +261,8 @@ impl<D: Disk> FileSystem<D> {
             blocks: usage.blocks,
             free: usage.free + usage.free_away,
             available: usage.free,
+            files: usage.blocks,
+            files_free: usage.free + usage.free_away,
             name_max: NAME_MAX as u32,
         })
     }

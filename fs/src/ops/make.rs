@@ -5,7 +5,7 @@ use crate::error::{FsError, Result};
 use crate::store::btree;
 use crate::store::directory::{Entry, check_name};
 use crate::store::format::{BODY_LEN, TARGET_MAX, Time};
-use crate::store::inode::{Attributes, Body, FileKind, Ino, Inode, Parent};
+use crate::store::inode::{Attributes, Body, FileKind, IMMUTABLE, Ino, Inode, Parent};
 use bytes::Bytes;
 use nix::libc;
 use sld::{After, Disk, Mode};
@@ -120,7 +120,7 @@ impl<D: Disk> FileSystem<D> {
             let entry = work.put(parent, resolved.hash, &bucket, seq, &after).await?;
             work.after_entry(parent, now, 0, entry)?;
             let entry_block = work.tx.block_of(entry);
-            let _held = work.commit()?;
+            let _held = work.commit().await?;
             self.remember_name(ino, entry_block);
             return Ok(inode.attributes());
         }
@@ -143,7 +143,7 @@ impl<D: Disk> FileSystem<D> {
         let dir = work.inodes.get(&parent).ok_or(FsError::Stale)?;
         let inherited = xattr::inherit(&mut work.tx, dir, &mut inode, caller.umask).await?;
         inode.write(&mut work.tx, &inherited.after);
-        let _held = work.commit()?;
+        let _held = work.commit().await?;
         // No other node can look for the inode before this node gives up its token.
         self.open_nameless(inode.ino);
         Ok(inode.attributes())
@@ -160,6 +160,7 @@ impl<D: Disk> FileSystem<D> {
         mode: u32,
         now: Time,
     ) -> Result<(Inode, D::Tokens)> {
+        work.inode(parent)?.refuse_if(IMMUTABLE)?;
         let is_directory = kind == FileKind::Directory;
         // Spread directories over the mirrors, and keep files near their directory.
         let near = if is_directory { None } else { Some(parent.block()) };
@@ -174,6 +175,6 @@ impl<D: Disk> FileSystem<D> {
                 mode |= libc::S_ISGID;
             }
         }
-        Ok((Inode::new(ino, self.next_generation(), mode, caller.uid, gid, now), adopted))
+        Ok((Inode { project: dir.project, ..Inode::new(ino, self.next_generation(), mode, caller.uid, gid, now) }, adopted))
     }
 }

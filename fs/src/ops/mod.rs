@@ -31,6 +31,7 @@ mod access;
 mod attributes;
 pub mod data;
 pub mod expected_generation;
+mod flags;
 mod handles;
 mod linger;
 mod link;
@@ -52,11 +53,12 @@ pub mod xattr;
 
 pub use access::{AccessPolicy, AccessTimes};
 pub use attributes::{Permit, SetAttributes, SetTime};
+pub use flags::Flags;
 pub use handles::{OpenFlags, Opens};
 pub use list::{Detail, DirEntry};
 pub use lookup::StatFs;
 pub use make::NewNode;
-pub(crate) use reclaim::attribute_blocks;
+pub(crate) use reclaim::{attribute_blocks, owned_blocks};
 pub use rename::RenameFlags;
 pub use rescue::LOST_AND_FOUND;
 pub(crate) use work::{Locks, Work};
@@ -131,6 +133,10 @@ pub struct FileSystem<D: Disk> {
     accesses: access::Accesses,
     /// Removed files whose blocks must still be freed.
     removed: reclaim::Removed,
+    /// This node's shares of the quotas.
+    pub(crate) shares: crate::quota::Shares,
+    /// The snapshots that were read last.
+    pub(crate) views: crate::snapshot::Views<D>,
     /// Called when an inode has lost its last name.
     on_removal: OnceLock<Box<OnRemoval>>,
 }
@@ -182,7 +188,7 @@ impl<D: Disk> FileSystem<D> {
         let write = inode.write(&mut tx, &[]);
         let tag = Tag { kind: Kind::Super, owner: 0, offset: 0, birth: 0 };
         tx.write(object, block, Bytes::from(superblock.encode(block)), tag, &[sld::After::Write(write)]);
-        tx.commit()?;
+        tx.commit().await?;
         disk.flush(&[FlushTarget::All]).await?;
         Ok(())
     }
@@ -252,8 +258,15 @@ impl<D: Disk> FileSystem<D> {
             lingering: linger::Lingering::default(),
             accesses: access::Accesses::default(),
             removed: reclaim::Removed::default(),
+            shares: Default::default(),
+            views: Default::default(),
             on_removal: OnceLock::new(),
         }
+    }
+
+    /// The same file system on another disk.
+    pub(crate) fn on<E: Disk>(&self, disk: E) -> FileSystem<E> {
+        FileSystem::new(disk, self.whole, self.superblock.clone(), self.clock.clone())
     }
 
     /// Sets the function to call when an inode has lost its last name. It can be set only once.
@@ -293,7 +306,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     pub(crate) fn transaction(&self) -> Transaction<'_, D> {
-        Transaction::new(&self.disk).with_features(self.superblock.features)
+        Transaction::new(&self.disk).with_features(self.superblock.features).with_shares(&self.shares)
     }
 
     /// Takes tokens, without waiting if this node can have them at once. An operation that changes something must call
@@ -345,12 +358,18 @@ impl<D: Disk> FileSystem<D> {
 }
 
 pub(crate) async fn load<D: Disk>(source: Source<'_, D>, ino: Ino) -> Result<Inode> {
+    let inode = load_even_removed(source, ino).await?;
+    if inode.age.until.is_some() {
+        return Err(FsError::Stale);
+    }
+    expected_generation::check(ino, inode.generation)?;
+    Ok(inode)
+}
+
+/// Also loads an inode that only snapshots need. It still owns its blocks.
+pub(crate) async fn load_even_removed<D: Disk>(source: Source<'_, D>, ino: Ino) -> Result<Inode> {
     match source.read(ino.object(), ino.block()).await {
-        Ok(bytes) => {
-            let inode = Inode::decode(&bytes, ino)?;
-            expected_generation::check(ino, inode.generation)?;
-            Ok(inode)
-        }
+        Ok(bytes) => Inode::decode(&bytes, ino),
         // A number that leads nowhere is treated like the number of a removed inode.
         Err(FsError::Disk(sld::DiskError::NoSuchBlock(_))) => Err(FsError::Stale),
         Err(error) => Err(error),

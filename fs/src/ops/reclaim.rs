@@ -271,6 +271,7 @@ impl<D: Disk> FileSystem<D> {
         loop {
             match attempt().await {
                 Err(FsError::Disk(DiskError::Lost)) if lost < LOST_MAX && allowed() => lost += 1,
+                Err(FsError::NeedsShare(demand)) => Box::pin(self.get_shares(&demand, &mut lost, allowed)).await?,
                 // The attempt has released its tokens, so others can remove something meanwhile.
                 Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,
                 // A large file is freed in batches, and the first one may be enough.
@@ -285,6 +286,16 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
+    /// Prepares the next attempt of an operation that lacked shares of the quotas.
+    async fn get_shares(&self, demand: &crate::quota::Demand, lost: &mut u32, allowed: Allowed<'_>) -> Result<()> {
+        match self.refill(demand).await {
+            Err(FsError::Disk(DiskError::Lost)) if *lost < LOST_MAX && allowed() => *lost += 1,
+            Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,
+            refilled => refilled?,
+        }
+        Ok(())
+    }
+
     /// Frees an inode if it has no name and no node has it open. Returns whether it was freed.
     ///
     /// # Errors
@@ -294,7 +305,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Runs a job, and runs it again if the node was cut off, or a part of the file system is unreachable.
-    async fn patiently<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
+    pub(crate) async fn patiently<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
@@ -302,6 +313,7 @@ impl<D: Disk> FileSystem<D> {
         loop {
             match attempt().await {
                 Err(FsError::Disk(DiskError::Lost)) if lost < LOST_MAX => lost += 1,
+                Err(FsError::NeedsShare(demand)) => Box::pin(self.get_shares(&demand, &mut lost, &|| true)).await?,
                 Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,
                 result => return result,
             }
@@ -344,7 +356,7 @@ impl<D: Disk> FileSystem<D> {
                 }
             }
             if work.free_small(ino, &[]).await? {
-                work.commit_expendable()?;
+                work.commit_expendable().await?;
                 return Ok(Some(true));
             }
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
@@ -360,7 +372,7 @@ impl<D: Disk> FileSystem<D> {
             } else {
                 free_entries(&mut work.tx, inode).await?;
             }
-            work.commit_expendable()?;
+            work.commit_expendable().await?;
             locks = Locks::new([(ino.object(), Mode::Exclusive)]);
             operations -= 1;
         }

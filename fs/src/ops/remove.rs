@@ -6,7 +6,7 @@ use super::{Caller, FileSystem, Locks, Work};
 use crate::error::{FsError, Result};
 use crate::store::directory::check_name;
 use crate::store::format::Time;
-use crate::store::inode::{Ino, Parent};
+use crate::store::inode::{APPEND_ONLY, IMMUTABLE, Ino, Parent};
 use crate::store::parents;
 use sld::{After, Disk, Mode, WriteId};
 
@@ -63,6 +63,9 @@ impl<D: Disk> FileSystem<D> {
                 // Damaged candidates are never directories. Their blocks are left to fsck.
                 (None, Some(_)) => false,
             };
+            for ino in winner.into_iter().chain([parent]) {
+                work.inode(ino)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;
+            }
             match (is_directory, directory) {
                 (true, false) => return Err(FsError::IsDirectory),
                 (false, true) => return Err(FsError::NotDirectory),
@@ -93,7 +96,7 @@ impl<D: Disk> FileSystem<D> {
                 let record = entry.record(parent, resolved.hash);
                 orphans.extend(work.drop_record(entry.ino, record, now, gone).await?);
             }
-            drop(work.commit()?);
+            drop(work.commit().await?);
             resolved.tell_damage();
             return Ok(orphans);
         }

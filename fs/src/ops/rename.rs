@@ -11,7 +11,7 @@ use super::{Caller, FileSystem, Locks, Work, xattr};
 use crate::error::{FsError, Result};
 use crate::store::directory::{Bucket, Entry, check_name};
 use crate::store::format::Time;
-use crate::store::inode::{FileKind, Ino, Inode, Parent};
+use crate::store::inode::{APPEND_ONLY, FileKind, IMMUTABLE, Ino, Inode, Parent};
 use crate::store::parents;
 use bytes::Bytes;
 use cluster::BlockNo;
@@ -133,6 +133,7 @@ impl<D: Disk> FileSystem<D> {
             if displaced.as_ref().is_some_and(|d| d.ino == moved.ino) {
                 return Ok((Vec::new(), None)); // Rule 6: two names of one inode.
             }
+            work.permit_rename((parent, moved.ino), (new_parent, displaced.as_ref().map(|entry| entry.ino)), exchange)?;
             let moves_directory = work.inode(moved.ino)?.is_directory();
             if moves_directory && new.damage.is_some() {
                 return Err(FsError::NotDirectory);
@@ -180,7 +181,7 @@ impl<D: Disk> FileSystem<D> {
                 _ => StandIn::Nobody,
             };
             let done = work.rename(&old, &new, stand_in).await?;
-            let held = work.commit()?;
+            let held = work.commit().await?;
             for (ino, block) in done.names {
                 self.remember_name(ino, block);
             }
@@ -198,7 +199,8 @@ impl<D: Disk> FileSystem<D> {
         let dir = work.inode(parent)?;
         let gid = if dir.mode & libc::S_ISGID != 0 { dir.gid } else { caller.gid };
         let mode = FileKind::CharDevice.mode_bits();
-        let mut inode = Inode::new(ino, self.next_generation(), mode, caller.uid, gid, self.now());
+        let mut inode =
+            Inode { project: dir.project, ..Inode::new(ino, self.next_generation(), mode, caller.uid, gid, self.now()) };
         let dir = work.inodes.get(&parent).ok_or(FsError::Stale)?;
         let inherited = xattr::inherit(&mut work.tx, dir, &mut inode, caller.umask).await?;
         Ok((inode, inherited.after))
@@ -277,6 +279,23 @@ impl Buckets {
 }
 
 impl<D: Disk> Work<'_, D> {
+    /// Checks the flags of `chattr` and the borders of projects. A file with one name joins the project of its new directory.
+    fn permit_rename(&mut self, (from, moved): (Ino, Ino), (to, displaced): (Ino, Option<Ino>), exchange: bool) -> Result<()> {
+        self.inode(to)?.refuse_if(IMMUTABLE)?;
+        for ino in [from, moved].into_iter().chain(displaced.into_iter().flat_map(|displaced| [to, displaced])) {
+            self.inode(ino)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;
+        }
+        let project = self.inode(to)?.project;
+        if self.inode(from)?.project != project {
+            let inode = self.inode(moved)?;
+            if exchange || inode.is_directory() || inode.links > 1 {
+                return Err(FsError::CrossesBorder);
+            }
+            inode.project = project;
+        }
+        Ok(())
+    }
+
     async fn put_both(
         &mut self,
         old: &Resolved,

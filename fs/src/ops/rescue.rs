@@ -39,7 +39,7 @@ impl<D: Disk> FileSystem<D> {
         wants.extend(records.iter().map(|record| (Ino(record.dir).object(), Mode::Shared)));
         let mut locks = Locks::new(wants);
         loop {
-            let mut work = self.begin(&mut locks).await?;
+            let mut work = self.begin_upkeep(&mut locks).await?;
             work.load_dir(home).await?;
             // A user who may change the root directory can have replaced it meanwhile.
             if !is_private(&work.inode(home)?.attributes()) {
@@ -83,7 +83,7 @@ impl<D: Disk> FileSystem<D> {
             }
             let (_, entry) = work.attach(ino, &resolved).await?;
             let entry_block = work.tx.block_of(entry);
-            let _held = work.commit()?;
+            let _held = work.commit().await?;
             self.remember_name(ino, entry_block);
             return Ok(true);
         }
@@ -91,7 +91,7 @@ impl<D: Disk> FileSystem<D> {
 
     /// Records the names of an inode in its block, if an earlier version of Pulsar wrote it without them.
     pub(crate) async fn add_names(&self, ino: Ino, names: Vec<(u64, Bytes)>) -> Result<()> {
-        let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self.begin_upkeep(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         match work.load(ino).await {
             Ok(inode) if inode.lacks_names() => {}
             Ok(_) | Err(FsError::Stale) => return Ok(()),
@@ -100,7 +100,7 @@ impl<D: Disk> FileSystem<D> {
         let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         inode.names = names;
         inode.write(&mut work.tx, &[]);
-        drop(work.commit()?);
+        drop(work.commit().await?);
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use crate::error::{FsError, Result};
 use crate::store::directory::{Bucket, Entry};
 use crate::store::format::Time;
 use crate::store::inode::{FileKind, Ino, Inode, MENDED, Parent};
-use crate::store::transaction::Transaction;
+use crate::store::transaction::{Duty, Transaction};
 use crate::store::{directory, parents};
 use sld::{After, Disk, Mode, ObjectId, Want, WriteClass, WriteId};
 use std::collections::BTreeMap;
@@ -132,6 +132,13 @@ impl<D: Disk> FileSystem<D> {
         self.disk.admit().await?;
         self.make_room_for_names().await?;
         self.begin_read(locks).await
+    }
+
+    /// Like `begin`, for the collector and for repairs. No quota refuses their changes.
+    pub(crate) async fn begin_upkeep(&self, locks: &mut Locks) -> Result<Work<'_, D>> {
+        let mut work = self.begin(locks).await?;
+        work.tx.set_duty(Duty::Upkeep);
+        Ok(work)
     }
 
     /// Takes the tokens for the next attempt.
@@ -376,14 +383,14 @@ impl<'a, D: Disk> Work<'a, D> {
     }
 
     /// Like `commit`, for changes that no program would miss after a crash.
-    pub(crate) fn commit_expendable(mut self) -> Result<Held<D>> {
+    pub(crate) async fn commit_expendable(mut self) -> Result<Held<D>> {
         (0..self.tx.len()).for_each(|write| self.tx.classify(WriteId(write), WriteClass::Expendable));
-        self.commit()
+        self.commit().await
     }
 
     /// Commits the transaction. The tokens stay held until the caller drops the result.
-    pub(crate) fn commit(self) -> Result<Held<D>> {
-        self.tx.commit()?;
+    pub(crate) async fn commit(self) -> Result<Held<D>> {
+        self.tx.commit().await?;
         if self.changes_names {
             self.fs.disk.hasten();
         }

@@ -16,7 +16,7 @@ use crate::store::format::{
     ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_AT, ATTRIBUTES_NEXT_AT, NAME_MAX, check_header, get_u32, get_u64, magic, put_header,
     put_u32, put_u64,
 };
-use crate::store::inode::{FileKind, HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, Inode};
+use crate::store::inode::{APPEND_ONLY, FileKind, HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IMMUTABLE, Inode};
 use crate::store::transaction::{Source, Transaction};
 use crate::{FileSystem, FsError, Ino, Result};
 use bytes::Bytes;
@@ -122,7 +122,7 @@ pub async fn chain<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<(Vec
     Ok((blocks, Bytes::from(stream)))
 }
 
-async fn all<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Attributes> {
+pub(crate) async fn all<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Attributes> {
     let mut attributes = Attributes::new();
     parse(inode.attributes_inline.clone(), inode.ino.block(), &mut attributes)?;
     if inode.attribute_block != 0 {
@@ -275,11 +275,12 @@ impl<D: Disk> FileSystem<D> {
         self.disk().admit().await?;
         let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
         let mut inode = self.load(Source::disk(self.disk()), ino).await?;
+        inode.refuse_if(IMMUTABLE | APPEND_ONLY)?;
         let mut tx = self.transaction();
         let changed = change_attributes(&mut tx, &mut inode, change).await?;
         inode.ctime = next_timestamp(self.now(), inode.ctime);
         changed.write(&mut tx, &inode);
-        tx.commit()
+        tx.commit().await
     }
 }
 

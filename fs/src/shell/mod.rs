@@ -6,6 +6,7 @@ mod kernel;
 pub mod meters;
 mod mount;
 mod outlive;
+pub mod receive;
 mod requests;
 mod serve;
 

@@ -1,4 +1,4 @@
-//! The B+tree of directories and of files' extents: `u64` keys, short values, and the root in the inode's body.
+//! The B+tree of directories, extents and histories: `u64` keys, short values, and a root that its [`Host`] keeps.
 //!
 //! Invariants:
 //! - A leaf's newest version is never durable before the path that leads to it. So a write that must come after an entry
@@ -20,12 +20,12 @@ mod node;
 pub use node::{Node, VALUE_MAX};
 
 use super::format::{BODY_LEN, NODE_AT, NODE_LEN, check_header, get_u64, magic, put_header, put_u64};
-use super::inode::{Body, Inode};
+use super::inode::Ino;
 use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{After, Disk, Kind, WriteId};
+use sld::{After, Disk, Kind, ObjectId, Tag, Write, WriteId};
 
 /// Maximum number of levels to follow. More levels mean a cycle of damaged pointers: 4 already hold 10⁸ extents.
 const LEVELS_MAX: usize = 12;
@@ -76,20 +76,52 @@ pub struct Leaf {
     pub high: Option<u64>,
 }
 
-pub(crate) fn kind_of(inode: &Inode) -> Kind {
-    if inode.is_directory() { Kind::Directory } else { Kind::Extents }
+/// Keeps the root of a tree: an inode in its body, or a history in a block of its own.
+pub trait Rooted: Send + Sync {
+    /// The inode that owns the nodes, and its generation.
+    fn owner(&self) -> (Ino, u64);
+    /// The block with the root.
+    fn home(&self) -> BlockNo;
+    /// The kind in the tags of the nodes.
+    fn node_kind(&self) -> Kind;
+    /// The root.
+    ///
+    /// # Errors
+    /// `Corrupt` if there is no tree.
+    fn root(&self) -> Result<&Node>;
+    /// Replaces the root in memory.
+    fn set_root(&mut self, root: Node);
+    /// The tree has got or lost nodes.
+    fn count_nodes(&mut self, more: i64);
+    /// The write of the block with the root.
+    fn write_root(&self, after: &[After]) -> Write;
+}
+
+/// Anything that keeps a root.
+pub type Host = dyn Rooted + 'static;
+
+impl Host {
+    fn object(&self) -> ObjectId {
+        self.owner().0.object()
+    }
+
+    pub(crate) fn node_tag(&self, low: u64) -> Tag {
+        let (ino, generation) = self.owner();
+        Tag { kind: self.node_kind(), owner: ino.0, offset: low, birth: generation as u32 }
+    }
 }
 
 /// Decodes a node from its block.
 ///
 /// # Errors
 /// `Corrupt` if it is not a node of this inode.
-pub fn decode_block(bytes: &Bytes, block: BlockNo, inode: &Inode) -> Result<Node> {
+pub fn decode_block(bytes: &Bytes, block: BlockNo, host: &Host) -> Result<Node> {
     check_header(bytes, magic::TREE, block)?;
-    if get_u64(bytes, 16) != inode.ino.0 || get_u64(bytes, 24) != inode.generation {
+    if (Ino(get_u64(bytes, 16)), get_u64(bytes, 24)) != host.owner() {
         return Err(FsError::corrupt(block, "the tree node belongs to another inode"));
     }
-    Node::decode(bytes.slice(NODE_AT..BLOCK_SIZE)).ok_or(FsError::corrupt(block, "the tree node is damaged"))
+    let len = if block == host.home() { BODY_LEN } else { NODE_LEN };
+    Node::decode(bytes.slice(NODE_AT..NODE_AT + len)).ok_or(FsError::corrupt(block, "the tree node is damaged"))
 }
 
 /// The generation of the inode that a block of a tree belongs to.
@@ -97,13 +129,13 @@ pub(crate) fn generation_of(bytes: &[u8], block: BlockNo) -> Option<u64> {
     check_header(bytes, magic::TREE, block).ok().map(|_| get_u64(bytes, 24))
 }
 
-fn encode_block(node: &Node, block: BlockNo, inode: &Inode, low: u64) -> Bytes {
+pub(super) fn encode_block(node: &Node, block: BlockNo, host: &Host, low: u64) -> Bytes {
     let mut bytes = vec![0; BLOCK_SIZE];
-    put_header(&mut bytes, magic::TREE, kind_of(inode), block);
-    put_u64(&mut bytes, 16, inode.ino.0);
-    put_u64(&mut bytes, 24, inode.generation);
+    put_header(&mut bytes, magic::TREE, host.node_kind(), block);
+    put_u64(&mut bytes, 16, host.owner().0.0);
+    put_u64(&mut bytes, 24, host.owner().1);
     put_u64(&mut bytes, 32, low);
-    bytes[NODE_AT..].copy_from_slice(node.bytes());
+    bytes[NODE_AT..][..node.bytes().len()].copy_from_slice(node.bytes());
     Bytes::from(bytes)
 }
 
@@ -112,18 +144,18 @@ fn child_of(node: &Node, index: usize, at: BlockNo) -> Result<BlockNo> {
     Ok(BlockNo::unpack(get_u64(&value, 0)))
 }
 
-async fn descend<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Result<Vec<Step>> {
+async fn descend<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Result<Vec<Step>> {
     let mut path = Vec::new();
-    descend_into(source, inode, key, &mut path).await?;
+    descend_into(source, host, key, &mut path).await?;
     Ok(path)
 }
 
 /// Follows the path to a key. After an error, `path` has the nodes that were readable.
-async fn descend_into<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64, path: &mut Vec<Step>) -> Result<()> {
-    path.push(Step { block: None, node: inode.root()?.clone(), index: 0, low: 0, high: None });
+async fn descend_into<D: Disk>(source: Source<'_, D>, host: &Host, key: u64, path: &mut Vec<Step>) -> Result<()> {
+    path.push(Step { block: None, node: host.root()?.clone(), index: 0, low: 0, high: None });
     loop {
         let last = &path[path.len() - 1];
-        let at = last.block.unwrap_or(inode.ino.block());
+        let at = last.block.unwrap_or(host.home());
         let level = last.node.level();
         if level == 0 {
             return Ok(());
@@ -133,7 +165,7 @@ async fn descend_into<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64, p
         }
         let (index, low, high) = last.child_for(key);
         let block = child_of(&last.node, index, at)?;
-        let mut node = decode_block(&source.read(inode.object(), block).await?, block, inode)?;
+        let mut node = decode_block(&source.read(host.object(), block).await?, block, host)?;
         if node.level() + 1 != level {
             return Err(FsError::corrupt(block, "a tree node at the wrong level"));
         }
@@ -148,10 +180,10 @@ async fn descend_into<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64, p
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn leaf<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Result<Leaf> {
-    let mut path = descend(source, inode, key).await?;
-    let step = path.pop().ok_or(FsError::corrupt(inode.ino.block(), "no root"))?;
-    Ok(Leaf { block: step.block.unwrap_or(inode.ino.block()), node: step.node, low: step.low, high: step.high })
+pub async fn leaf<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Result<Leaf> {
+    let mut path = descend(source, host, key).await?;
+    let step = path.pop().ok_or(FsError::corrupt(host.home(), "no root"))?;
+    Ok(Leaf { block: step.block.unwrap_or(host.home()), node: step.node, low: step.low, high: step.high })
 }
 
 /// One step of a walk over all leaves of a tree that may be damaged.
@@ -165,12 +197,12 @@ pub(crate) struct Visit {
 }
 
 /// Visits the leaf that covers a key. If a node on its path is damaged, the walk continues after that node's range.
-pub(crate) async fn visit<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Visit {
+pub(crate) async fn visit<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Visit {
     let mut path = Vec::new();
-    let mut found = descend_into(source, inode, key, &mut path).await;
+    let mut found = descend_into(source, host, key, &mut path).await;
     let entered = || path.iter().filter(|step| step.low == key);
     if let Some(step) = entered().find(|step| (1..step.node.len()).any(|at| step.node.key(at - 1) >= step.node.key(at))) {
-        found = Err(FsError::corrupt(step.block.unwrap_or(inode.ino.block()), "keys out of order"));
+        found = Err(FsError::corrupt(step.block.unwrap_or(host.home()), "keys out of order"));
     }
     let next = path.last().and_then(|last| if last.node.level() == 0 { last.high } else { last.child_for(key).2 });
     Visit {
@@ -184,8 +216,8 @@ pub(crate) async fn visit<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u6
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn get<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Result<Option<Bytes>> {
-    let leaf = leaf(source, inode, key).await?;
+pub async fn get<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Result<Option<Bytes>> {
+    let leaf = leaf(source, host, key).await?;
     let Ok(index) = leaf.node.search(key) else {
         return Ok(None);
     };
@@ -196,10 +228,10 @@ pub async fn get<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Res
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn floor<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Result<Option<(u64, Bytes)>> {
+pub async fn floor<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Result<Option<(u64, Bytes)>> {
     let mut key = key;
     loop {
-        let leaf = leaf(source, inode, key).await?;
+        let leaf = leaf(source, host, key).await?;
         let index = leaf.node.search(key).map_or_else(|i| i, |i| i + 1);
         if index > 0 && leaf.node.key(index - 1) >= leaf.low {
             let value = leaf.node.value(index - 1).ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))?;
@@ -216,11 +248,11 @@ pub async fn floor<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> R
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn range<D: Disk>(source: Source<'_, D>, inode: &Inode, from: u64, max: usize) -> Result<Vec<(u64, Bytes)>> {
+pub async fn range<D: Disk>(source: Source<'_, D>, host: &Host, from: u64, max: usize) -> Result<Vec<(u64, Bytes)>> {
     let mut found = Vec::new();
     let mut from = from;
     loop {
-        let leaf = leaf(source, inode, from).await?;
+        let leaf = leaf(source, host, from).await?;
         let start = leaf.node.search(from).unwrap_or_else(|i| i);
         for index in start..leaf.node.len() {
             let key = leaf.node.key(index);
@@ -237,17 +269,17 @@ pub async fn range<D: Disk>(source: Source<'_, D>, inode: &Inode, from: u64, max
 }
 
 /// The blocks of the nodes on the path from the root to a key.
-pub(crate) async fn path<D: Disk>(source: Source<'_, D>, inode: &Inode, key: u64) -> Result<Vec<BlockNo>> {
-    Ok(descend(source, inode, key).await?.iter().filter_map(|step| step.block).collect())
+pub(crate) async fn path<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Result<Vec<BlockNo>> {
+    Ok(descend(source, host, key).await?.iter().filter_map(|step| step.block).collect())
 }
 
 /// All blocks of the tree except the root's, children before their parents. The walk stops soon after it has found `max` blocks.
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn blocks<D: Disk>(source: Source<'_, D>, inode: &Inode, max: usize) -> Result<Vec<BlockNo>> {
+pub async fn blocks<D: Disk>(source: Source<'_, D>, host: &Host, max: usize) -> Result<Vec<BlockNo>> {
     let mut found = Vec::new();
-    let mut pending = vec![(inode.ino.block(), inode.root()?.clone())];
+    let mut pending = vec![(host.home(), host.root()?.clone())];
     while let Some((at, node)) = pending.pop() {
         if node.level() == 0 || found.len() > max {
             continue;
@@ -259,7 +291,7 @@ pub async fn blocks<D: Disk>(source: Source<'_, D>, inode: &Inode, max: usize) -
             let block = child_of(&node, index, at)?;
             found.push(block);
             if node.level() > 1 {
-                let mut child = decode_block(&source.read(inode.object(), block).await?, block, inode)?;
+                let mut child = decode_block(&source.read(host.object(), block).await?, block, host)?;
                 if child.level() + 1 != node.level() {
                     return Err(FsError::corrupt(block, "a tree node at the wrong level"));
                 }
@@ -279,12 +311,12 @@ pub async fn blocks<D: Disk>(source: Source<'_, D>, inode: &Inode, max: usize) -
 const MEND_MAX: usize = 32;
 
 /// Reads a child of an inner node. Returns `None` if the child is damaged.
-async fn readable<D: Disk>(source: Source<'_, D>, inode: &Inode, parent: &Step, index: usize) -> Result<Option<Step>> {
-    let block = child_of(&parent.node, index, parent.block.unwrap_or(inode.ino.block()))?;
+async fn readable<D: Disk>(source: Source<'_, D>, host: &Host, parent: &Step, index: usize) -> Result<Option<Step>> {
+    let block = child_of(&parent.node, index, parent.block.unwrap_or(host.home()))?;
     let low = if index == 0 { parent.low } else { parent.node.key(index) };
     let high = if index + 1 < parent.node.len() { Some(parent.node.key(index + 1)) } else { parent.high };
-    let child = match source.read(inode.object(), block).await {
-        Ok(bytes) => decode_block(&bytes, block, inode),
+    let child = match source.read(host.object(), block).await {
+        Ok(bytes) => decode_block(&bytes, block, host),
         Err(error) => Err(error),
     };
     match child {
@@ -303,13 +335,13 @@ async fn readable<D: Disk>(source: Source<'_, D>, inode: &Inode, parent: &Step, 
 ///
 /// # Errors
 /// Those of the disk; `Corrupt` if a pointer makes no sense.
-pub async fn damaged<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<(usize, u64)> {
+pub async fn damaged<D: Disk>(source: Source<'_, D>, host: &Host) -> Result<(usize, u64)> {
     let (mut count, mut aux) = (0, 0);
-    let mut pending = vec![Step { block: None, node: inode.root()?.clone(), index: 0, low: 0, high: None }];
+    let mut pending = vec![Step { block: None, node: host.root()?.clone(), index: 0, low: 0, high: None }];
     while let Some(step) = pending.pop() {
         aux = aux.max(step.node.aux());
         for index in 0..if step.node.level() == 0 { 0 } else { step.node.len() } {
-            match readable(source, inode, &step, index).await? {
+            match readable(source, host, &step, index).await? {
                 Some(child) => pending.push(child),
                 None => count += 1,
             }
@@ -323,20 +355,20 @@ pub async fn damaged<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<(u
 /// none is left.
 ///
 /// # Errors
-/// `NoSpace`, those of the disk, `Corrupt`. After an error the caller must not write `inode`.
-pub async fn mend<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, after: After) -> Result<usize> {
+/// `NoSpace`, those of the disk, `Corrupt`. After an error the caller must not write the host.
+pub async fn mend<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, after: After) -> Result<usize> {
     let mut count = 0;
-    let mut pending = vec![Step { block: None, node: inode.root()?.clone(), index: 0, low: 0, high: None }];
+    let mut pending = vec![Step { block: None, node: host.root()?.clone(), index: 0, low: 0, high: None }];
     while let Some(mut step) = pending.pop().filter(|_| count < MEND_MAX) {
         let (mut leaves, mut edges) = (Vec::new(), vec![after]);
         for index in 0..if step.node.level() == 0 { 0 } else { step.node.len() } {
-            if let Some(child) = readable(tx.source(), inode, &step, index).await? {
+            if let Some(child) = readable(tx.source(), host, &step, index).await? {
                 pending.push(child);
                 continue;
             }
             let low = if index == 0 { step.low } else { step.node.key(index) };
-            let (top, leaf) = empty_subtree(tx, inode, step.node.level() - 1, low, &mut edges).await?;
-            inode.blocks = inode.blocks.saturating_sub(1);
+            let (top, leaf) = empty_subtree(tx, host, step.node.level() - 1, low, &mut edges).await?;
+            host.count_nodes(-1);
             let key = step.node.key(index);
             step.node.remove(key);
             step.node.insert(key, &top.pack().to_le_bytes());
@@ -344,9 +376,9 @@ pub async fn mend<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, after
             count += 1;
         }
         if !leaves.is_empty() {
-            let pointers = [After::Write(write_node(tx, inode, &step, &edges))];
+            let pointers = [After::Write(write_node(tx, host, &step, &edges))];
             for leaf in leaves {
-                write_node(tx, inode, &leaf, &pointers);
+                write_node(tx, host, &leaf, &pointers);
             }
         }
     }
@@ -356,43 +388,43 @@ pub async fn mend<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, after
 /// Writes nodes of this level and all below it, with an empty leaf at the end. Returns the uppermost block and the leaf.
 async fn empty_subtree<D: Disk>(
     tx: &mut Transaction<'_, D>,
-    inode: &mut Inode,
+    host: &mut Host,
     level: u8,
     low: u64,
     edges: &mut Vec<After>,
 ) -> Result<(BlockNo, Step)> {
-    let mut block = alloc_node(tx, inode).await?;
+    let mut block = alloc_node(tx, host).await?;
     let mut node = Node::empty(0, NODE_LEN);
-    node.set_aux(inode.root()?.aux());
+    node.set_aux(host.root()?.aux());
     let leaf = Step { block: Some(block), node, index: 0, low, high: None };
-    edges.push(After::Write(write_node(tx, inode, &leaf, &[])));
+    edges.push(After::Write(write_node(tx, host, &leaf, &[])));
     for level in 1..=level {
         let mut node = Node::empty(level, NODE_LEN);
         node.insert(low, &block.pack().to_le_bytes());
-        block = alloc_node(tx, inode).await?;
+        block = alloc_node(tx, host).await?;
         let inner = Step { block: Some(block), node, index: 0, low, high: None };
-        edges.push(After::Write(write_node(tx, inode, &inner, edges)));
+        edges.push(After::Write(write_node(tx, host, &inner, edges)));
     }
     Ok((block, leaf))
 }
 
 /// Writes a node, after `after`. The root is written as part of the inode, other nodes to their own blocks.
-fn write_node<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, step: &Step, after: &[After]) -> WriteId {
+fn write_node<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, step: &Step, after: &[After]) -> WriteId {
     match step.block {
         None => {
-            inode.body = Body::Tree(step.node.clone());
-            inode.write(tx, after)
+            host.set_root(step.node.clone());
+            tx.push(host.write_root(after))
         }
         Some(block) => {
-            let tag = inode.tag(kind_of(inode), step.low);
-            tx.write(inode.object(), block, encode_block(&step.node, block, inode, step.low), tag, after)
+            let tag = host.node_tag(step.low);
+            tx.write(host.object(), block, encode_block(&step.node, block, host, step.low), tag, after)
         }
     }
 }
 
-async fn alloc_node<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode) -> Result<BlockNo> {
-    let extent = tx.alloc(Some(inode.ino.block()), 1).await?;
-    inode.blocks += 1;
+async fn alloc_node<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host) -> Result<BlockNo> {
+    let extent = tx.alloc(Some(host.home()), 1).await?;
+    host.count_nodes(1);
     Ok(extent.start)
 }
 
@@ -400,10 +432,10 @@ async fn alloc_node<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode) -> 
 /// nodes that must be split for it, come after `after`. Returns the write that makes the value durable.
 ///
 /// # Errors
-/// `NoSpace`, those of the disk, `Corrupt`. After an error `inode` may have changed, and the caller must not write it.
+/// `NoSpace`, those of the disk, `Corrupt`. After an error the host may have changed, and the caller must not write it.
 pub async fn insert<D: Disk>(
     tx: &mut Transaction<'_, D>,
-    inode: &mut Inode,
+    host: &mut Host,
     key: u64,
     value: &[u8],
     aux_min: u64,
@@ -413,7 +445,7 @@ pub async fn insert<D: Disk>(
         return Err(FsError::NoSpace);
     }
     loop {
-        let mut path = descend(tx.source(), inode, key).await?;
+        let mut path = descend(tx.source(), host, key).await?;
         let last = path.len() - 1;
         let leaf = &mut path[last];
         if leaf.node.fits(key, value.len()) {
@@ -421,7 +453,7 @@ pub async fn insert<D: Disk>(
             if leaf.node.aux() < aux_min {
                 leaf.node.set_aux(aux_min);
             }
-            return Ok(write_node(tx, inode, &path[last], after));
+            return Ok(write_node(tx, host, &path[last], after));
         }
         // Find the lowest node whose parent has room for another pointer, and split it. Then search again.
         let mut at = last;
@@ -429,32 +461,32 @@ pub async fn insert<D: Disk>(
             at -= 1;
         }
         if at == 0 {
-            grow(tx, inode, after).await?;
+            grow(tx, host, after).await?;
         } else {
-            split(tx, inode, &mut path, at, key, after).await?;
+            split(tx, host, &mut path, at, key, after).await?;
         }
     }
 }
 
 /// Moves the root's contents into a new child.
-async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, after: &[After]) -> Result<()> {
-    let root = inode.root()?.clone();
+async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, after: &[After]) -> Result<()> {
+    let root = host.root()?.clone();
     if root.level() as usize >= LEVELS_MAX {
         return Err(FsError::NoSpace);
     }
-    let block = alloc_node(tx, inode).await?;
+    let block = alloc_node(tx, host).await?;
     let child = Step { block: Some(block), node: root.resized(NODE_LEN), index: 0, low: 0, high: None };
     // The child needs no edges to the dependencies of its entries. Readers find it only through the inode's next version, which
     // comes after the current one.
-    let first = write_node(tx, inode, &child, after);
+    let first = write_node(tx, host, &child, after);
     let mut node = Node::empty(root.level() + 1, BODY_LEN);
     node.set_aux(root.aux());
     node.insert(0, &block.pack().to_le_bytes());
     let mut edges = after.to_vec();
     edges.push(After::Write(first));
-    let pointer = write_node(tx, inode, &Step { block: None, node, index: 0, low: 0, high: None }, &edges);
+    let pointer = write_node(tx, host, &Step { block: None, node, index: 0, low: 0, high: None }, &edges);
     // Write the child again, so that its newest version implies the pointer to it.
-    write_node(tx, inode, &child, &[After::Write(pointer)]);
+    write_node(tx, host, &child, &[After::Write(pointer)]);
     Ok(())
 }
 
@@ -462,26 +494,26 @@ async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, after: &[
 /// following insertion into it can be merged with that write.
 async fn split<D: Disk>(
     tx: &mut Transaction<'_, D>,
-    inode: &mut Inode,
+    host: &mut Host,
     path: &mut [Step],
     at: usize,
     key: u64,
     after: &[After],
 ) -> Result<()> {
-    let left_block = path[at].block.ok_or(FsError::corrupt(inode.ino.block(), "the root has no parent"))?;
+    let left_block = path[at].block.ok_or(FsError::corrupt(host.home(), "the root has no parent"))?;
     let node = path[at].node.clone();
     if node.len() < 2 {
         return Err(FsError::corrupt(left_block, "a tree node is full with one key"));
     }
     let middle = node.middle();
     let separator = node.key(middle);
-    let block = alloc_node(tx, inode).await?;
+    let block = alloc_node(tx, host).await?;
     let right =
         Step { block: Some(block), node: node.part(middle, node.len(), NODE_LEN), index: 0, low: separator, high: path[at].high };
     // The left node's current version already comes after everything that its entries had to come after.
     let mut edges = after.to_vec();
     edges.push(tx.after_block(left_block));
-    let first = write_node(tx, inode, &right, &edges);
+    let first = write_node(tx, host, &right, &edges);
     edges = after.to_vec();
     edges.push(After::Write(first));
     let parent = &mut path[at - 1];
@@ -494,14 +526,14 @@ async fn split<D: Disk>(
         parent.node.insert(parent.low, &first);
     }
     parent.node.insert(separator, &block.pack().to_le_bytes());
-    let pointer = [After::Write(write_node(tx, inode, &path[at - 1], &edges))];
+    let pointer = [After::Write(write_node(tx, host, &path[at - 1], &edges))];
     path[at].node = node.part(0, middle, NODE_LEN);
     if key >= separator {
-        write_node(tx, inode, &path[at], &pointer);
-        write_node(tx, inode, &right, &pointer);
+        write_node(tx, host, &path[at], &pointer);
+        write_node(tx, host, &right, &pointer);
     } else {
-        write_node(tx, inode, &right, &pointer);
-        write_node(tx, inode, &path[at], &pointer);
+        write_node(tx, host, &right, &pointer);
+        write_node(tx, host, &path[at], &pointer);
     }
     Ok(())
 }
@@ -510,25 +542,20 @@ async fn split<D: Disk>(
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn remove<D: Disk>(
-    tx: &mut Transaction<'_, D>,
-    inode: &mut Inode,
-    key: u64,
-    after: &[After],
-) -> Result<Option<WriteId>> {
-    let mut path = descend(tx.source(), inode, key).await?;
+pub async fn remove<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, key: u64, after: &[After]) -> Result<Option<WriteId>> {
+    let mut path = descend(tx.source(), host, key).await?;
     let last = path.len() - 1;
     if !path[last].node.remove(key) {
         return Ok(None);
     }
     if last == 0 || !path[last].node.is_empty() {
-        return Ok(Some(write_node(tx, inode, &path[last], after)));
+        return Ok(Some(write_node(tx, host, &path[last], after)));
     }
     // The leaf is empty. Remove it, and with it the inner nodes that have no other child.
     let mut edges = after.to_vec();
     // The leaf's own versions came after other writes (entries that moved elsewhere, removals). That order must hold
     // without the leaf.
-    let leaf_block = path[last].block.ok_or(FsError::corrupt(inode.ino.block(), "no leaf"))?;
+    let leaf_block = path[last].block.ok_or(FsError::corrupt(host.home(), "no leaf"))?;
     edges.push(tx.after_block(leaf_block));
     let mut top = last;
     while top > 1 && path[top - 1].node.len() == 1 {
@@ -543,11 +570,11 @@ pub async fn remove<D: Disk>(
     } else {
         if aux > path[0].node.aux() {
             // The counter must survive the leaf, so the root gets it first.
-            let mut root = inode.root()?.clone();
+            let mut root = host.root()?.clone();
             root.set_aux(aux);
             path[0].node.set_aux(aux);
-            inode.body = Body::Tree(root);
-            edges.push(After::Write(inode.write(tx, after)));
+            host.set_root(root);
+            edges.push(After::Write(tx.push(host.write_root(after))));
         }
         let index = path[top].index;
         let parent_len = path[top - 1].node.len();
@@ -560,19 +587,19 @@ pub async fn remove<D: Disk>(
             path[top - 1].node.remove(next);
             path[top - 1].node.insert(low, &pointer);
         } else {
-            heir = Some((trim_left(tx, inode, &path, top, &mut edges).await?, Edge::Right));
+            heir = Some((trim_left(tx, host, &path, top, &mut edges).await?, Edge::Right));
             let low = path[top - 1].node.key(index);
             path[top - 1].node.remove(low);
         }
     }
-    let unlinked = write_node(tx, inode, &path[top - 1], &edges);
+    let unlinked = write_node(tx, host, &path[top - 1], &edges);
     if let Some((block, edge)) = heir {
-        rewrite_edge(tx, inode, block, edge, unlinked).await?;
+        rewrite_edge(tx, host, block, edge, unlinked).await?;
     }
     let freed: Vec<BlockNo> = path[top..].iter().filter_map(|step| step.block).collect();
     for block in freed {
-        tx.free(inode.object(), block, &[After::Write(unlinked)]);
-        inode.blocks = inode.blocks.saturating_sub(1);
+        tx.free(host.object(), block, &[After::Write(unlinked)]);
+        host.count_nodes(-1);
     }
     Ok(Some(unlinked))
 }
@@ -588,17 +615,17 @@ enum Edge {
 /// The nodes' newest versions then imply that write. So an entry in the new range is never durable before readers can find it.
 async fn rewrite_edge<D: Disk>(
     tx: &mut Transaction<'_, D>,
-    inode: &mut Inode,
+    host: &mut Host,
     block: BlockNo,
     edge: Edge,
     after: WriteId,
 ) -> Result<()> {
     let mut block = block;
     loop {
-        let bytes = tx.source().read(inode.object(), block).await?;
-        let node = decode_block(&bytes, block, inode)?;
-        let tag = inode.tag(kind_of(inode), get_u64(&bytes, 32));
-        tx.write(inode.object(), block, bytes, tag, &[After::Write(after)]);
+        let bytes = tx.source().read(host.object(), block).await?;
+        let node = decode_block(&bytes, block, host)?;
+        let tag = host.node_tag(get_u64(&bytes, 32));
+        tx.write(host.object(), block, bytes, tag, &[After::Write(after)]);
         if node.level() == 0 || node.is_empty() {
             return Ok(());
         }
@@ -610,13 +637,13 @@ async fn rewrite_edge<D: Disk>(
 /// its right edge hold beyond their current range. Without this, entries that an interrupted split left behind would come back.
 async fn trim_left<D: Disk>(
     tx: &mut Transaction<'_, D>,
-    inode: &mut Inode,
+    host: &mut Host,
     path: &[Step],
     at: usize,
     edges: &mut Vec<After>,
 ) -> Result<BlockNo> {
     let parent = &path[at - 1];
-    let parent_block = parent.block.unwrap_or(inode.ino.block());
+    let parent_block = parent.block.unwrap_or(host.home());
     let high = path[at].low;
     let Some(mut index) = path[at].index.checked_sub(1) else {
         return Err(FsError::corrupt(parent_block, "no sibling"));
@@ -628,14 +655,14 @@ async fn trim_left<D: Disk>(
     loop {
         let block = child_of(&node, index, above)?;
         low = low.max(node.key(index));
-        let child = decode_block(&tx.source().read(inode.object(), block).await?, block, inode)?;
+        let child = decode_block(&tx.source().read(host.object(), block).await?, block, host)?;
         if child.level() + 1 != node.level() {
             return Err(FsError::corrupt(block, "a tree node at the wrong level"));
         }
         let mut trimmed = child.clone();
         if trimmed.truncate(high) {
             let step = Step { block: Some(block), node: trimmed.clone(), index, low, high: Some(high) };
-            edges.push(After::Write(write_node(tx, inode, &step, &[])));
+            edges.push(After::Write(write_node(tx, host, &step, &[])));
         } else {
             // An earlier trim may not be durable yet.
             edges.push(tx.after_block(block));

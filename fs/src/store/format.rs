@@ -39,7 +39,8 @@
 //!  56  4 × (i64 s, u32 ns) atime, mtime, ctime, btime
 //! 104  u64  data_version   grows with every change of the data
 //! 112  u32  flags          1: old data beyond the end, 2: security.capability, 4: access list, 8: default list,
-//!                         16: a repair of the directory has begun
+//!                         16: a repair has begun, 32: it has dropped the tree, 64: immutable, 128: append only,
+//!                         256: the ledger of the quotas
 //! 116  u32  subdirs        directories in this directory
 //! 120  u16  parents        records in the tail
 //! 122  u16  overflow       pointers to blocks with further parent records, in the tail
@@ -49,6 +50,9 @@
 //! 128  u16  body_len       bytes used, for inline bytes
 //! 132  u32  links          all parent records, inline and overflow
 //! 136  u64  attributes     first block of further extended attributes, or 0
+//! 144  u64  history        the root of its history, or 0
+//! 152  3 × u32             the numbers of cuts before its creation, its last change and its removal (0 while it lives)
+//! 164  u32  project
 //! 168  [24] spare          in the root: the superblock's hash_key and features. Otherwise, and from older programs, zeros
 //! 192  [2048] body
 //! 2240 [1856] tail: parents × (u64 dir, u64 hash, u64 seq), overflow × u64 block, attribute_len bytes,
@@ -75,7 +79,8 @@
 //!  40  contents
 //! ```
 //!
-//! Tree block (kind Directory or Extents): a header, then a node. The root node has no tree block: it is the inode's body.
+//! Tree block (kind Directory, Extents or History): a header, then a node. The root node has no tree block: it is the inode's body.
+//! Only a history has its root in a tree block, with the size of a body.
 //!
 //! ```text
 //!  16  u64  owner          the inode

@@ -9,7 +9,7 @@
 //!
 //! Excludes: the meaning of the body of a directory or file (`directory`, `extent`).
 
-use super::btree::Node;
+use super::btree::{Node, Rooted};
 use super::directory::check_name;
 use super::format::{
     ATTRIBUTES_ALWAYS, BODY_AT, BODY_LEN, FEATURE_LONG_ATTRIBUTES, HEADER_LEN, NAME_MAX, OVERFLOW_MAX, PARENT_LEN, SPARE_AT,
@@ -18,10 +18,11 @@ use super::format::{
 use super::transaction::Transaction;
 use crate::error::{FsError, Result};
 use bytes::Bytes;
+use cluster::config::Cut;
 use cluster::{BLOCK_SIZE, BlockNo};
 use nix::libc;
 use serde::{Deserialize, Serialize};
-use sld::{After, Disk, Kind, ObjectId, Tag, WriteId};
+use sld::{After, Content, Disk, Kind, ObjectId, Tag, Write, WriteClass, WriteId};
 use std::fmt;
 
 /// An inode's number: the packed number of its block.
@@ -110,6 +111,87 @@ pub const HAS_DEFAULT_ACL: u32 = 8;
 pub const MENDED: u32 = 16;
 /// Flag in [`Inode::flags`], only with [`MENDED`]: the file's old tree is gone, so only the tags know all its blocks.
 pub const EMPTIED: u32 = 32;
+/// Flag in [`Inode::flags`]: `chattr +i`.
+pub const IMMUTABLE: u32 = 64;
+/// Flag in [`Inode::flags`]: `chattr +a`.
+pub const APPEND_ONLY: u32 = 128;
+/// Flag in [`Inode::flags`]: the inode has the accounts of the quotas, and no name.
+pub const LEDGER: u32 = 256;
+
+/// An inode's place among the snapshots. Each commit sets it, whatever the operation has in memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Age {
+    /// The root of its history.
+    pub history: Option<BlockNo>,
+    /// The number of cuts before its creation.
+    pub born: Cut,
+    /// The number of cuts before its last change.
+    pub since: Cut,
+    /// The number of cuts before its removal, if only snapshots need it.
+    pub until: Option<Cut>,
+}
+
+impl Age {
+    /// Reads it from an inode's block.
+    pub(crate) fn of(bytes: &[u8]) -> Age {
+        Age {
+            history: Some(get_u64(bytes, 144)).filter(|root| *root != 0).map(BlockNo::unpack),
+            born: Cut(get_u32(bytes, 152)),
+            since: Cut(get_u32(bytes, 156)),
+            until: Some(Cut(get_u32(bytes, 160))).filter(|until| until.0 != 0),
+        }
+    }
+
+    fn put(self, bytes: &mut [u8]) {
+        put_u64(bytes, 144, self.history.map_or(0, BlockNo::pack));
+        put_u32(bytes, 152, self.born.0);
+        put_u32(bytes, 156, self.since.0);
+        put_u32(bytes, 160, self.until.unwrap_or_default().0);
+    }
+
+    /// An inode's block with this age.
+    pub(crate) fn stamp(self, block: &Bytes) -> Bytes {
+        if Age::of(block) == self {
+            return block.clone();
+        }
+        let mut bytes = block.to_vec();
+        self.put(&mut bytes);
+        bytes.into()
+    }
+
+    /// The kind in the tag of the inode's block.
+    pub(crate) fn kind(self) -> Kind {
+        if self.until.is_some() { Kind::Removed } else { Kind::Inode }
+    }
+}
+
+/// The accounts that pay for an inode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Payer {
+    /// The innermost project.
+    pub project: u32,
+    /// The owner.
+    pub uid: u32,
+    /// The group.
+    pub gid: u32,
+}
+
+impl Payer {
+    /// Reads the payer from an inode's block, with the number of blocks that the inode costs.
+    pub(crate) fn of(bytes: &[u8]) -> Option<(Payer, u64)> {
+        let payer = Payer { project: get_u32(bytes, 164), uid: get_u32(bytes, 28), gid: get_u32(bytes, 32) };
+        let is_charged = Inode::looks_like_one(bytes) && Age::of(bytes).until.is_none() && get_u32(bytes, 112) & LEDGER == 0;
+        is_charged.then(|| (payer, get_u64(bytes, 48).min(BLOCKS_MAX) + 1))
+    }
+}
+
+/// A damaged count of blocks must not overflow when it is turned into bytes.
+const BLOCKS_MAX: u64 = i64::MAX as u64 / BLOCK_SIZE as u64;
+
+/// Whether two blocks of an inode differ in more than the access time.
+pub(crate) fn differs_beyond_atime(a: &[u8], b: &[u8]) -> bool {
+    a[..56] != b[..56] || a[68..] != b[68..]
+}
 
 /// An inode's own record of one of its names. A directory entry is valid only if its inode has the matching record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -174,7 +256,7 @@ pub struct Inode {
     pub btime: Time,
     /// Grows with every change of the data.
     pub data_version: u64,
-    /// [`crate::store::extent::RESIDUE`], [`HAS_CAPABILITY`], [`HAS_ACCESS_ACL`], [`HAS_DEFAULT_ACL`], [`MENDED`], [`EMPTIED`].
+    /// [`crate::store::extent::RESIDUE`], [`HAS_CAPABILITY`], [`HAS_ACCESS_ACL`], [`HAS_DEFAULT_ACL`], and those after it.
     pub flags: u32,
     /// Number of directories in this directory. After a crash it can be too high, but never too low.
     pub subdirs: u32,
@@ -189,6 +271,10 @@ pub struct Inode {
     pub overflow: Vec<u64>,
     /// First block of further extended attributes, or 0.
     pub attribute_block: u64,
+    /// Its place among the snapshots.
+    pub age: Age,
+    /// The project that pays for it. 0 is the whole file system.
+    pub project: u32,
     /// In the root: [`crate::store::format::Superblock::spare`].
     pub spare: [u8; SPARE_LEN],
     /// Inline extended attributes, at most `attributes_room` bytes when they were set.
@@ -267,6 +353,8 @@ impl Inode {
             names: Vec::new(),
             overflow: Vec::new(),
             attribute_block: 0,
+            age: Age::default(),
+            project: 0,
             spare: [0; SPARE_LEN],
             attributes_inline: Bytes::new(),
             body,
@@ -446,8 +534,7 @@ impl Inode {
             gid: get_u32(bytes, 32),
             rdev: get_u32(bytes, 36),
             size: get_u64(bytes, 40),
-            // A damaged count must not overflow when it is turned into bytes.
-            blocks: get_u64(bytes, 48).min(i64::MAX as u64 / BLOCK_SIZE as u64),
+            blocks: get_u64(bytes, 48).min(BLOCKS_MAX),
             atime: time(56),
             mtime: time(68),
             ctime: time(80),
@@ -460,6 +547,8 @@ impl Inode {
             parents,
             overflow: (0..overflow).map(|i| get_u64(bytes, overflow_at + i * 8)).collect(),
             attribute_block: get_u64(bytes, 136),
+            age: Age::of(bytes),
+            project: get_u32(bytes, 164),
             spare: bytes[SPARE_AT..].first_chunk().copied().unwrap_or_default(),
             attributes_inline: bytes.slice(attributes_at..attributes_at + attributes),
             body,
@@ -490,6 +579,8 @@ impl Inode {
         put_u32(&mut bytes, 116, self.subdirs);
         put_u32(&mut bytes, 132, self.links);
         put_u64(&mut bytes, 136, self.attribute_block);
+        self.age.put(&mut bytes);
+        put_u32(&mut bytes, 164, self.project);
         bytes[SPARE_AT..][..SPARE_LEN].copy_from_slice(&self.spare);
         match &self.body {
             Body::None => {}
@@ -536,17 +627,22 @@ impl Inode {
 
     /// Writes the inode in its current state. The write comes after `after`.
     pub fn write<D: Disk>(&self, tx: &mut Transaction<'_, D>, after: &[After]) -> WriteId {
-        if self.kind() == FileKind::File && matches!(self.body, Body::Tree(_)) {
-            // A new name or size must not overtake data that a program has overwritten before.
-            return self.write_only_after(tx, &[after, &[After::DataOf(self.object())]].concat());
-        }
-        self.write_only_after(tx, after)
+        tx.push(self.write_root(after))
     }
 
     /// Like `write`, but the inode comes after a file's data only if `after` says so.
     pub(crate) fn write_only_after<D: Disk>(&self, tx: &mut Transaction<'_, D>, after: &[After]) -> WriteId {
-        let tag = self.tag(Kind::Inode, 0);
-        tx.write(self.object(), self.ino.block(), self.encode(), tag, after)
+        tx.write(self.object(), self.ino.block(), self.encode(), self.tag(self.age.kind(), 0), after)
+    }
+
+    /// Whether no entry needs to lead to the inode, and no removal frees it.
+    pub(crate) fn is_ledger(&self) -> bool {
+        self.flags & LEDGER != 0
+    }
+
+    /// Fails if the inode has one of these flags of `chattr`.
+    pub(crate) fn refuse_if(&self, flags: u32) -> Result<()> {
+        if self.flags & flags == 0 { Ok(()) } else { Err(FsError::NotPermitted) }
     }
 
     /// The root node of the inode's tree.
@@ -563,6 +659,40 @@ impl Inode {
     /// Replaces the body by an empty tree.
     pub fn make_tree(&mut self) {
         self.body = Body::Tree(Node::empty(0, BODY_LEN));
+    }
+}
+
+impl Rooted for Inode {
+    fn owner(&self) -> (Ino, u64) {
+        (self.ino, self.generation)
+    }
+
+    fn home(&self) -> BlockNo {
+        self.ino.block()
+    }
+
+    fn node_kind(&self) -> Kind {
+        if self.is_directory() { Kind::Directory } else { Kind::Extents }
+    }
+
+    fn root(&self) -> Result<&Node> {
+        Inode::root(self)
+    }
+
+    fn set_root(&mut self, root: Node) {
+        self.body = Body::Tree(root);
+    }
+
+    fn count_nodes(&mut self, more: i64) {
+        self.blocks = self.blocks.saturating_add_signed(more);
+    }
+
+    fn write_root(&self, after: &[After]) -> Write {
+        // A new name or size must not overtake data that a program has overwritten before.
+        let has_data = self.kind() == FileKind::File && matches!(self.body, Body::Tree(_));
+        let after = after.iter().copied().chain(has_data.then(|| After::DataOf(self.object()))).collect();
+        let (content, tag) = (Content::Data(self.encode()), self.tag(self.age.kind(), 0));
+        Write { block: self.home(), len: 1, object: self.object(), content, tag, class: WriteClass::Metadata, after }
     }
 }
 

@@ -5,6 +5,8 @@ pub mod btree;
 pub mod directory;
 pub mod extent;
 pub mod format;
+pub(crate) mod history;
 pub mod inode;
+mod keep;
 pub mod parents;
 pub mod transaction;

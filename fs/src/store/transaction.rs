@@ -3,13 +3,19 @@
 //! It wraps the disk's [`Operation`]. Reads through it see its own newest contents. Consecutive writes of one block become
 //! one write. If a transaction is dropped without a commit, it releases the blocks that it has allocated.
 //!
+//! Its commit keeps the blocks that snapshots see (`keep`), and charges the quotas.
+//!
 //! Excludes: tokens (the caller holds them), and the meaning of the blocks.
 
 use super::author;
 use crate::error::{FsError, Result};
+use crate::quota::{Shares, Transfer};
 use bytes::Bytes;
 use cluster::BlockNo;
-use sld::{After, Block, Content, Disk, Extent, InWindow, ObjectId, Operation, Tag, Use, Write, WriteClass, WriteId, ZEROS};
+use cluster::config::Snapshots;
+use sld::{
+    After, Block, Content, Disk, DiskError, Extent, InWindow, ObjectId, Operation, Tag, Use, Write, WriteClass, WriteId, ZEROS,
+};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -64,6 +70,19 @@ pub struct Transaction<'a, D: Disk> {
     allocated: Vec<Extent>,
     has_fetched: AtomicBool,
     features: u64,
+    shares: Option<&'a Shares>,
+    duty: Duty,
+}
+
+/// The rules that a commit must follow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Duty {
+    /// It keeps old blocks, charges the quotas, and respects their limits.
+    Program,
+    /// The same without the limits.
+    Upkeep,
+    /// It changes only blocks that no snapshot sees and no quota counts.
+    Bare,
 }
 
 impl<'a, D: Disk> Transaction<'a, D> {
@@ -76,6 +95,8 @@ impl<'a, D: Disk> Transaction<'a, D> {
             allocated: Vec::new(),
             has_fetched: AtomicBool::new(false),
             features: 0,
+            shares: None,
+            duty: Duty::Program,
         }
     }
 
@@ -84,6 +105,21 @@ impl<'a, D: Disk> Transaction<'a, D> {
     pub fn with_features(mut self, features: u64) -> Self {
         self.features = features;
         self
+    }
+
+    /// Lets the transaction charge the quotas.
+    pub(crate) fn with_shares(mut self, shares: &'a Shares) -> Self {
+        self.shares = Some(shares);
+        self
+    }
+
+    pub(crate) fn set_duty(&mut self, duty: Duty) {
+        self.duty = duty;
+    }
+
+    /// Whether this transaction has allocated a block.
+    pub(super) fn has_allocated(&self, block: BlockNo) -> bool {
+        self.allocated.iter().any(|extent| (extent.start..extent.end()).contains(&block))
     }
 
     /// The features of the file system that the transaction may use.
@@ -274,19 +310,53 @@ impl<'a, D: Disk> Transaction<'a, D> {
         id
     }
 
-    /// Commits the changes. Never waits.
+    /// Commits the changes. It waits only for a cut, and for the blocks that snapshots need.
     ///
     /// # Errors
-    /// `Refused`, and those of the disk. Nothing is applied in that case.
-    pub fn commit(mut self) -> Result<()> {
-        let op = std::mem::take(&mut self.op);
-        if op.writes.is_empty() {
-            return Ok(());
+    /// `Refused`, `NoSpace`, `OverQuota`, `NeedsShare`, and those of the disk. Nothing is applied in that case.
+    pub async fn commit(mut self) -> Result<()> {
+        let mut op = std::mem::take(&mut self.op);
+        while !op.writes.is_empty() {
+            let snapshots = self.disk.snapshots();
+            let committed = match snapshots.revision == 0 || self.duty == Duty::Bare {
+                true => self.submit(op, &snapshots, Vec::new()),
+                false => Box::pin(self.commit_under(op, &snapshots)).await,
+            };
+            match committed {
+                Err(FsError::Disk(DiskError::Outdated(original))) => op = *original,
+                committed => return committed.map(|()| self.allocated.clear()),
+            }
+            Box::pin(self.disk.until_cut()).await;
         }
-        author::check(&op)?;
-        self.disk.commit(op)?;
-        self.allocated.clear();
         Ok(())
+    }
+
+    async fn commit_under(&mut self, mut op: Operation, snapshots: &Snapshots) -> Result<()> {
+        let (plans, transfers) = self.survey(&mut op, snapshots).await?;
+        if plans.is_empty() {
+            return self.submit(op, snapshots, transfers);
+        }
+        let own = self.allocated.len();
+        self.newest.clear();
+        self.rebuild(&op, plans, snapshots.made).await?;
+        let rebuilt = std::mem::take(&mut self.op);
+        match self.submit(rebuilt, snapshots, transfers) {
+            Err(FsError::Disk(DiskError::Outdated(_))) => {
+                self.allocated.drain(own..).for_each(|extent| self.disk.unalloc(extent));
+                Err(DiskError::Outdated(op.into()).into())
+            }
+            committed => committed,
+        }
+    }
+
+    fn submit(&self, mut op: Operation, snapshots: &Snapshots, transfers: Vec<Transfer>) -> Result<()> {
+        author::check(&op)?;
+        op.revision = snapshots.revision;
+        let commit = || Ok(self.disk.commit(op)?);
+        match self.shares.filter(|_| !transfers.is_empty()) {
+            Some(shares) => shares.spend(self.disk.life(), snapshots.counting(), transfers, self.duty == Duty::Program, commit),
+            None => commit(),
+        }
     }
 }
 

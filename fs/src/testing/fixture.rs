@@ -192,7 +192,7 @@ impl Disk for CutOff {
         self.disk.tags(first, count).await
     }
 
-    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<sld::BlockRead>, DiskError> {
         // Lets a test change the file system in the middle of a survey.
         tokio::task::yield_now().await;
         self.disk.stored(blocks).await

@@ -13,10 +13,10 @@ mod survey;
 mod walk;
 
 pub use issue::{Issue, Name, Problem, cause};
-pub(crate) use walk::possible_size;
+pub(crate) use walk::{claim, possible_size};
 
 use super::frozen::{Frozen, Stored};
-use super::sweep::{Sweep, by_owner, inodes_in};
+use super::sweep::{Sweep, by_owner, owners_in};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, first_block};
 use crate::store::format::Superblock;
@@ -114,7 +114,7 @@ impl<D: Disk> FileSystem<D> {
             let mut tell = || progress("examining suspects", done, used.max(done));
             tell();
             let mut examiner = Examiner::new(self, &suspects, &mut report);
-            for block in inodes_in(&batch) {
+            for block in owners_in(&batch) {
                 examiner.inode(Ino(block.pack()), &mut tell).await?;
             }
             for (owner, blocks) in by_owner(&batch) {

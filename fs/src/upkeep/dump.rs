@@ -1,6 +1,6 @@
 //! Describes a block as text, for people who examine damage. It accepts any bytes.
 
-use crate::store::btree::Node;
+use crate::store::btree::{Node, Rooted};
 use crate::store::directory::Bucket;
 use crate::store::format::{ExtentRecord, NODE_AT, Superblock, get_u64};
 use crate::store::inode::{Body, Ino, Inode};
@@ -15,9 +15,9 @@ pub fn describe(block: BlockNo, kind: Kind, bytes: &Bytes) -> Vec<String> {
         Kind::Super => Superblock::decode(bytes, block).ok().map(|Superblock { label, root, features, created, .. }| {
             vec![format!("superblock of {label:?}: root {}, features {features:#x}, created {created}", Ino(root))]
         }),
-        Kind::Inode => Inode::decode(bytes, Ino(block.pack())).ok().map(|inode| of_inode(&inode)),
+        Kind::Inode | Kind::Removed => Inode::decode(bytes, Ino(block.pack())).ok().map(|inode| of_inode(&inode)),
         Kind::Directory | Kind::Extents => Node::decode(bytes.slice(NODE_AT..)).map(|node| of_node(&node, kind)),
-        Kind::Free | Kind::Data | Kind::Attribute => None,
+        Kind::Free | Kind::Data | Kind::Attribute | Kind::History | Kind::Kept => None,
     };
     decoded.unwrap_or_else(|| of_bytes(bytes))
 }
@@ -44,7 +44,7 @@ fn of_inode(inode: &Inode) -> Vec<String> {
     match &inode.body {
         Body::None => {}
         Body::Inline(bytes) => lines.extend(of_bytes(bytes)),
-        Body::Tree(root) => lines.extend(of_node(root, crate::store::btree::kind_of(inode))),
+        Body::Tree(root) => lines.extend(of_node(root, inode.node_kind())),
     }
     lines
 }

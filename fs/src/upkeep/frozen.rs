@@ -6,7 +6,7 @@
 use cluster::{BLOCK_SIZE, BlockNo, MirrorId};
 use lru::LruCache;
 use parking_lot::Mutex;
-use sld::{Block, Disk, DiskError, Extent, FlushTarget, Kind, ObjectId, Operation, Tag, Upcalls, Usage, Use, Want};
+use sld::{Block, BlockRead, Disk, DiskError, Extent, FlushTarget, Kind, ObjectId, Operation, Tag, Upcalls, Usage, Use, Want};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
@@ -16,7 +16,17 @@ const CACHE_BLOCKS: NonZeroUsize = NonZeroUsize::new((16 << 20) / BLOCK_SIZE).un
 /// The blocks of a file system as its disks store them.
 pub trait BlockSource: Send + Sync {
     /// See [`Disk::stored`].
-    fn stored(&self, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<(Tag, Block)>, DiskError>> + Send;
+    fn stored(&self, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<BlockRead>, DiskError>> + Send;
+    /// Reads blocks for their owners. A block that is free or has another owner fails by itself.
+    fn owned(
+        &self,
+        blocks: &[(ObjectId, BlockNo)],
+    ) -> impl Future<Output = Result<Vec<Result<Block, DiskError>>, DiskError>> + Send {
+        async move {
+            let stored = self.stored(&Vec::from_iter(blocks.iter().map(|(_, block)| *block))).await?;
+            Ok(blocks.iter().zip(stored).map(|((object, block), read)| owned(*object, *block, read)).collect())
+        }
+    }
     /// See [`Disk::tags`].
     fn tags(&self, first: BlockNo, count: u32) -> impl Future<Output = Result<Vec<Tag>, DiskError>> + Send;
     /// See [`Disk::skip_empty`].
@@ -29,7 +39,7 @@ pub trait BlockSource: Send + Sync {
 pub(crate) struct Stored<D>(pub(crate) D);
 
 impl<D: Disk> BlockSource for Stored<D> {
-    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<BlockRead>, DiskError> {
         self.0.stored(blocks).await
     }
 
@@ -52,12 +62,14 @@ pub struct Frozen<S>(Arc<Shared<S>>);
 struct Shared<S> {
     source: S,
     cache: Mutex<LruCache<(ObjectId, BlockNo), Block>>,
+    /// The inodes that a listing will read next. They come along with the first of them.
+    ahead: Mutex<Vec<(ObjectId, BlockNo)>>,
 }
 
 impl<S> Frozen<S> {
     /// A disk with the contents of a source.
     pub fn new(source: S) -> Self {
-        Frozen(Arc::new(Shared { source, cache: Mutex::new(LruCache::sparse(CACHE_BLOCKS)) }))
+        Frozen(Arc::new(Shared { source, cache: Mutex::new(LruCache::sparse(CACHE_BLOCKS)), ahead: Mutex::default() }))
     }
 
     /// The source that backs this disk.
@@ -74,19 +86,30 @@ impl<S> Clone for Frozen<S> {
 }
 
 impl<S: BlockSource> Frozen<S> {
-    /// Reads many blocks into memory at once. Later reads report any errors.
-    pub(crate) async fn preload(&self, blocks: &[BlockNo]) {
-        let stored = self.source().stored(blocks).await.unwrap_or_default();
-        let mut cache = self.0.cache.lock();
-        for (block, (tag, data)) in blocks.iter().zip(stored) {
-            // A block that stays in the cache must not keep the buffer of its neighbours alive.
-            cache.put((ObjectId::Inode(tag.owner), *block), Block::copy_from_slice(&data));
+    /// Reads many inodes into memory at once. Later reads report any errors.
+    pub(crate) async fn preload(&self, inodes: &[BlockNo]) {
+        self.preload_owned(&Vec::from_iter(inodes.iter().map(|block| (ObjectId::Inode(block.pack()), *block)))).await;
+    }
+
+    /// The same for any blocks.
+    pub(crate) async fn preload_owned(&self, blocks: &[(ObjectId, BlockNo)]) {
+        let missing = Vec::from_iter(blocks.iter().copied().filter(|key| !self.0.cache.lock().contains(key)));
+        if missing.is_empty() {
+            return;
         }
+        for (key, data) in missing.iter().zip(self.source().owned(&missing).await.unwrap_or_default()) {
+            data.into_iter().for_each(|data| self.remember(*key, &data));
+        }
+    }
+
+    pub(crate) fn remember(&self, key: (ObjectId, BlockNo), data: &[u8]) {
+        // A block that stays in the cache must not keep the buffer of its neighbours alive.
+        self.0.cache.lock().put(key, Block::copy_from_slice(data));
     }
 }
 
 /// Rejects a block that is free, or whose owner does not match the pointer.
-fn owned(object: ObjectId, block: BlockNo, (tag, data): (Tag, Block)) -> Result<Block, DiskError> {
+fn owned(object: ObjectId, block: BlockNo, BlockRead { tag, data, .. }: BlockRead) -> Result<Block, DiskError> {
     match tag.kind {
         Kind::Super => Ok(data),
         kind if kind != Kind::Free && object == ObjectId::Inode(tag.owner) => Ok(data),
@@ -111,6 +134,11 @@ impl<S: BlockSource + 'static> Disk for Frozen<S> {
     fn adopt(&self, _object: ObjectId) {}
 
     async fn read(&self, object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
+        let ahead = {
+            let mut ahead = self.0.ahead.lock();
+            if ahead.contains(&(object, block)) { std::mem::take(&mut *ahead) } else { Vec::new() }
+        };
+        self.preload_owned(&ahead).await;
         if let Some(data) = self.try_read(object, block) {
             return Ok(data);
         }
@@ -125,8 +153,14 @@ impl<S: BlockSource + 'static> Disk for Frozen<S> {
 
     /// Reads the contents of files, which are not kept in memory.
     async fn read_many(&self, object: ObjectId, blocks: &[BlockNo]) -> Result<Vec<Block>, DiskError> {
-        let stored = self.source().stored(blocks).await?;
-        blocks.iter().zip(stored).map(|(block, stored)| owned(object, *block, stored)).collect()
+        self.source().owned(&Vec::from_iter(blocks.iter().map(|block| (object, *block)))).await?.into_iter().collect()
+    }
+
+    fn read_ahead(&self, blocks: &[(ObjectId, BlockNo)]) {
+        let inodes = Vec::from_iter(blocks.iter().copied().filter(|(object, block)| *object == ObjectId::Inode(block.pack())));
+        if !inodes.is_empty() {
+            *self.0.ahead.lock() = inodes;
+        }
     }
 
     async fn alloc(&self, _use: Use, _near: Option<BlockNo>, _count: u32) -> Result<Extent, DiskError> {
@@ -174,7 +208,7 @@ impl<S: BlockSource + 'static> Disk for Frozen<S> {
         self.source().tags(first, count).await
     }
 
-    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Block)>, DiskError> {
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<BlockRead>, DiskError> {
         self.source().stored(blocks).await
     }
 

@@ -9,6 +9,7 @@
 //! - The unsettled names of a directory are settled.
 //! - An inode without its names gets them from its directories. Repairs need them (`Inode::names`).
 //! - Unfinished truncations are finished.
+//! - Blocks that only deleted snapshots needed are freed (`snapshot::expire`).
 //! - Wrong counts of blocks and directories are corrected (`counts`).
 //!
 //! It takes tokens only for directories, and for files that do not look sound on the disks (`screen`).
@@ -88,6 +89,9 @@ impl<D: Disk> FileSystem<D> {
         sweep.position = options.from.unwrap_or_default();
         let mut report = GcReport { blocks: sweep.sizes.blocks(), ..GcReport::default() };
         while let Some(batch) = sweep.next(self.disk()).await? {
+            if !options.dry_run {
+                report.skipped += self.expire_among(&batch).await?;
+            }
             let (inodes, owners) = self.suspects(&batch).await;
             for ino in inodes {
                 let done = self.collect_inode(ino, options, &mut report).await;
@@ -124,17 +128,17 @@ impl<D: Disk> FileSystem<D> {
             if !dry_run {
                 self.require_current(ino).await?;
                 self.require_whole(ino, u32::MAX).await?;
-                self.trim(ino, usize::MAX).await?;
+                self.patiently(|| self.trim(ino, usize::MAX)).await?;
             }
             report.truncations += 1;
         }
         if is_directory && !orphan {
             self.collect_names(ino, dry_run, report).await?;
         }
-        if !orphan && self.collect_counts(ino, dry_run).await? {
+        if !orphan && self.patiently(|| self.collect_counts(ino, dry_run)).await? {
             report.counts += 1;
         }
-        if ino == self.root() {
+        if ino == self.root() || inode.is_ledger() {
             return Ok(());
         }
         let (mut names, mut stale, mut hidden) = (Vec::new(), Vec::new(), Vec::new());
@@ -175,7 +179,7 @@ impl<D: Disk> FileSystem<D> {
             stale.append(&mut hidden);
         }
         for record in stale {
-            report.records += u64::from(self.drop_stale_record(ino, record, dry_run).await?);
+            report.records += u64::from(self.patiently(|| self.drop_stale_record(ino, record, dry_run)).await?);
         }
         if !orphan || is_lost {
             return Ok(());
@@ -197,7 +201,7 @@ impl<D: Disk> FileSystem<D> {
 
     /// Gives an inode that has lost its names one in `lost+found`. Returns false if the inode stays as it is.
     async fn collect_lost(&self, ino: Ino, records: &[Parent], dry_run: bool, report: &mut GcReport) -> Result<bool> {
-        let rescued = if dry_run { Ok(true) } else { self.rescue(ino, records).await };
+        let rescued = if dry_run { Ok(true) } else { self.patiently(|| self.rescue(ino, records)).await };
         match rescued {
             Ok(true) => {
                 tracing::warn!(%ino, dry_run, "an inode has no name; moving it to lost+found");
@@ -205,7 +209,14 @@ impl<D: Disk> FileSystem<D> {
                 Ok(true)
             }
             Ok(false) => Ok(false),
-            Err(error @ (FsError::NoSpace | FsError::Exists | FsError::NotDirectory | FsError::TooManyLinks)) => {
+            Err(
+                error @ (FsError::NoSpace
+                | FsError::OverQuota
+                | FsError::NotPermitted
+                | FsError::Exists
+                | FsError::NotDirectory
+                | FsError::TooManyLinks),
+            ) => {
                 tracing::warn!(%ino, %error, "an inode has no name, and cannot be moved to lost+found");
                 report.skipped += 1;
                 Ok(false)
@@ -238,7 +249,7 @@ impl<D: Disk> FileSystem<D> {
                     for candidate in &name.candidates {
                         self.require_current(candidate.ino).await?;
                     }
-                    self.settle(dir, &entry.name).await?;
+                    self.patiently(|| self.settle(dir, &entry.name)).await?;
                 }
             }
         }
@@ -248,7 +259,7 @@ impl<D: Disk> FileSystem<D> {
     async fn settle(&self, dir: Ino, name: &[u8]) -> Result<()> {
         let mut locks = Locks::new([(dir.object(), Mode::Exclusive)]);
         loop {
-            let mut work = self.begin(&mut locks).await?;
+            let mut work = self.begin_upkeep(&mut locks).await?;
             match work.load_dir(dir).await {
                 Ok(_) => {}
                 Err(FsError::NotFound | FsError::Stale | FsError::NotDirectory) => return Ok(()),
@@ -274,7 +285,7 @@ impl<D: Disk> FileSystem<D> {
             for entry in resolved.valid.iter().skip(1) {
                 orphans.extend(work.drop_record(entry.ino, entry.record(dir, resolved.hash), now, write).await?);
             }
-            drop(work.commit()?);
+            drop(work.commit().await?);
             self.free_later(orphans).await;
             return Ok(());
         }
@@ -311,7 +322,7 @@ impl<D: Disk> FileSystem<D> {
     /// Drops a parent record that has no entry. Returns false if it has one after all, or is gone.
     pub(crate) async fn drop_stale_record(&self, ino: Ino, record: Parent, dry_run: bool) -> Result<bool> {
         let mut locks = Locks::new([(ino.object(), Mode::Exclusive), (Ino(record.dir).object(), Mode::Shared)]);
-        let mut work = self.begin(&mut locks).await?;
+        let mut work = self.begin_upkeep(&mut locks).await?;
         let Err(leaf) = self.find_readable_entry(ino, record).await? else {
             return Ok(false);
         };
@@ -334,13 +345,13 @@ impl<D: Disk> FileSystem<D> {
         for block in change.free {
             work.tx.free(ino.object(), block, &[After::Write(write)]);
         }
-        work.commit()?;
+        work.commit().await?;
         Ok(true)
     }
 }
 
 /// Lets the run continue after an error that concerns one inode.
-fn skip_in_doubt(ino: Ino, result: Result<()>, report: &mut GcReport) -> Result<()> {
+pub(crate) fn skip_in_doubt(ino: Ino, result: Result<()>, report: &mut GcReport) -> Result<()> {
     match result {
         // The inode is gone or changing, or the mirror has just replaced an outdated copy and reported that.
         Err(FsError::Stale | FsError::Again) => Ok(()),

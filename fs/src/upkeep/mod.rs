@@ -5,4 +5,4 @@ pub mod dump;
 pub mod frozen;
 pub mod gc;
 pub mod repair;
-mod sweep;
+pub(crate) mod sweep;

@@ -10,6 +10,7 @@
 
 mod directories;
 mod extents;
+mod histories;
 mod inodes;
 
 use super::check::{Issue, Name, Problem, Progress, Report, damage};
@@ -49,6 +50,8 @@ pub enum Change {
     Names,
     /// Rebuilds the file's tree.
     Extents,
+    /// Drops the damaged parts of the inode's history.
+    History,
 }
 
 impl fmt::Display for Change {
@@ -65,6 +68,7 @@ impl fmt::Display for Change {
             Change::Counter(_) => write!(f, "raise its counter of names"),
             Change::Remove(name) => write!(f, "remove the entry {name}; a file without another name goes to lost+found"),
             Change::Names => write!(f, "give it its missing names back"),
+            Change::History => write!(f, "drop the damaged blocks from its snapshots; reading them there fails"),
             Change::Extents => write!(f, "rebuild its list of blocks; check its contents, because missing blocks read as zeros"),
         }
     }
@@ -88,6 +92,10 @@ impl<D: Disk> FileSystem<D> {
                 Problem::DamagedEntry(name) => Change::Child(name.clone()),
                 Problem::Inode(_) if *ino != self.root() && !found.issues.iter().any(|issue| leads_to(*ino, issue)) => {
                     Change::Inode
+                }
+                Problem::History(_) => Change::History,
+                Problem::Fields(_) | Problem::Tree(_) | Problem::WrongPointer(_) if self.is_removed(*ino).await => {
+                    Change::History
                 }
                 Problem::Fields(_) => Change::Fields,
                 Problem::CounterTooLow(seq) => Change::Counter(*seq),
@@ -189,6 +197,7 @@ impl<D: Disk> FileSystem<D> {
                 Change::Remove(name) => self.remove_entry(ino, name, is_whole).await,
                 Change::Names => self.mend_directory(ino, is_whole).await.map(drop),
                 Change::Extents => self.rebuild_extents(ino, files.remove(&ino), is_whole).await,
+                Change::History => self.mend_history(ino, is_whole).await,
             };
             // A program may have removed the inode meanwhile.
             let result = result

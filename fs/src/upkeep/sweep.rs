@@ -83,7 +83,7 @@ impl Sweep {
 /// Sorts the blocks of a batch by their owners, without the inodes themselves.
 pub(crate) fn by_owner(batch: &[(BlockNo, Tag)]) -> BTreeMap<u64, Vec<(BlockNo, Tag)>> {
     let mut owned: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (block, tag) in batch.iter().filter(|(_, tag)| !matches!(tag.kind, Kind::Inode | Kind::Super)) {
+    for (block, tag) in batch.iter().filter(|(_, tag)| !matches!(tag.kind, Kind::Inode | Kind::Removed | Kind::Super)) {
         owned.entry(tag.owner).or_default().push((*block, *tag));
     }
     owned
@@ -92,4 +92,9 @@ pub(crate) fn by_owner(batch: &[(BlockNo, Tag)]) -> BTreeMap<u64, Vec<(BlockNo, 
 /// The blocks of a batch that hold inodes.
 pub(crate) fn inodes_in(batch: &[(BlockNo, Tag)]) -> Vec<BlockNo> {
     batch.iter().filter(|(_, tag)| tag.kind == Kind::Inode).map(|(block, _)| *block).collect()
+}
+
+/// The same with the removed inodes that snapshots need.
+pub(crate) fn owners_in(batch: &[(BlockNo, Tag)]) -> Vec<BlockNo> {
+    batch.iter().filter(|(_, tag)| matches!(tag.kind, Kind::Inode | Kind::Removed)).map(|(block, _)| *block).collect()
 }

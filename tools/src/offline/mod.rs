@@ -118,7 +118,7 @@ impl Source {
     }
 
     /// Reads neighbouring blocks, each from the copy with its newest version.
-    async fn read_run(&self, first: BlockNo, count: u32) -> Result<Vec<(Tag, Bytes)>, DiskError> {
+    async fn read_run(&self, first: BlockNo, count: u32) -> Result<Vec<sld::BlockRead>, DiskError> {
         // A leftover entry may name a freed inode in a mirror that has gone back to the pool.
         if self.disks.config.is_released(first.mirror) {
             return Err(DiskError::NoSuchBlock(first));
@@ -146,14 +146,14 @@ impl Source {
         repairable.extend(found.take(room).map(|((best, _), index)| (BlockNo::new(first.mirror, index), best.is_some())));
         let checked = best.into_iter().zip(first.index..).map(|(best, index)| {
             let block = BlockNo::new(first.mirror, index);
-            best.ok_or(DiskError::Corrupt(block)).map(|(_, tag, data)| (tag, data))
+            best.ok_or(DiskError::Corrupt(block)).map(|(version, tag, data)| sld::BlockRead { data, tag, version })
         });
         checked.collect()
     }
 }
 
 impl BlockSource for Source {
-    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<(Tag, Bytes)>, DiskError> {
+    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<sld::BlockRead>, DiskError> {
         let runs: Vec<&[BlockNo]> =
             blocks.chunk_by(|a, b| a.mirror == b.mirror && a.index.checked_add(1) == Some(b.index)).collect();
         let mut stored = Vec::with_capacity(blocks.len());

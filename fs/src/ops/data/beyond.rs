@@ -111,7 +111,7 @@ impl<D: Disk> FileSystem<D> {
             let mut tx = self.transaction();
             let from = blocks_of(inode.size);
             self.cut(&mut tx, &mut inode, from, u64::MAX).await?;
-            tx.commit()?;
+            tx.commit().await?;
         }
         Ok(false)
     }
@@ -132,7 +132,7 @@ impl<D: Disk> FileSystem<D> {
             }
             let mut tx = self.transaction();
             self.cut(&mut tx, &mut inode, from, to).await?;
-            tx.commit()?;
+            tx.commit().await?;
         }
     }
 
@@ -158,7 +158,7 @@ impl<D: Disk> FileSystem<D> {
             }
             let after = extent::replace(&mut tx, &mut inode, first, at, &runs, &[]).await?;
             inode.write(&mut tx, &after);
-            tx.commit()?;
+            tx.commit().await?;
             from = at;
         }
     }

@@ -6,7 +6,7 @@ use super::{Allocate, BS, CHUNK, FREE_MAX, Fill, RESERVE_CHUNK, Step, Terms, blo
 use crate::store::extent;
 use crate::store::extent::RESIDUE;
 use crate::store::format::FILE_SIZE_MAX;
-use crate::store::inode::Body;
+use crate::store::inode::{APPEND_ONLY, Body, IMMUTABLE};
 use crate::store::transaction::Source;
 use crate::{Attributes, FileSystem, FsError, Ino, Result};
 use bytes::Bytes;
@@ -49,21 +49,21 @@ impl<D: Disk> FileSystem<D> {
         if size > inode.size && is_in_the_way(Source::disk(self.disk()), &inode, blocks_of(size)).await? {
             return Ok(Step::InTheWay(size));
         }
-        terms.apply(&mut inode)?;
+        terms.apply(&mut inode, IMMUTABLE | APPEND_ONLY)?;
         let mut tx = self.transaction();
         self.changed(&mut inode);
         if size > inode.size {
             let after = grow(&mut tx, &mut inode, size).await?;
             inode.size = size;
             inode.write(&mut tx, &after);
-            tx.commit()?;
+            tx.commit().await?;
             return Ok(Step::Done((inode.attributes(), true)));
         }
         inode.size = size;
         if let Body::Inline(bytes) = &inode.body {
             inode.body = Body::Inline(bytes.slice(..bytes.len().min(size as usize)));
             inode.write(&mut tx, &[]);
-            tx.commit()?;
+            tx.commit().await?;
             return Ok(Step::Done((inode.attributes(), true)));
         }
         // Cut even if the size stays the same, because blocks may be reserved beyond the end.
@@ -75,7 +75,7 @@ impl<D: Disk> FileSystem<D> {
             inode.write(&mut tx, &[]);
             true
         };
-        tx.commit()?;
+        tx.commit().await?;
         Ok(Step::Done((inode.attributes(), done)))
     }
 
@@ -149,7 +149,7 @@ impl<D: Disk> FileSystem<D> {
         if to > inode.size && is_in_the_way(Source::disk(self.disk()), &inode, blocks_of(shown)).await? {
             return Ok(Step::InTheWay(shown));
         }
-        terms.apply(&mut inode)?;
+        terms.apply(&mut inode, if matches!(fill, Fill::Reserve) { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
         let mut tx = self.transaction();
         let after = put(&mut tx, &mut inode, from, to, fill).await?.after;
         // As on other file systems, the times change even if all blocks existed already.
@@ -158,7 +158,7 @@ impl<D: Disk> FileSystem<D> {
             inode.size = inode.size.max(to);
         }
         inode.write(&mut tx, &after);
-        tx.commit()?;
+        tx.commit().await?;
         Ok(Step::Done(()))
     }
 
@@ -177,7 +177,7 @@ impl<D: Disk> FileSystem<D> {
         let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
         let mut inode = self.load(Source::disk(self.disk()), ino).await?;
         check_file(&inode)?;
-        terms.apply(&mut inode)?;
+        terms.apply(&mut inode, IMMUTABLE | APPEND_ONLY)?;
         let mut tx = self.transaction();
         self.changed(&mut inode);
         if let Body::Inline(bytes) = &inode.body {
@@ -186,7 +186,7 @@ impl<D: Disk> FileSystem<D> {
             bytes[offset.min(len) as usize..end.min(len) as usize].fill(0);
             inode.body = Body::Inline(Bytes::from(bytes));
             inode.write(&mut tx, &[]);
-            tx.commit()?;
+            tx.commit().await?;
             return Ok(true);
         }
         let (first, last) = (offset.div_ceil(BS), end / BS);
@@ -201,7 +201,7 @@ impl<D: Disk> FileSystem<D> {
         let (mut removed, done) = extent::remove(&mut tx, &mut inode, first, last.max(first), FREE_MAX, &[]).await?;
         removed.after.push(After::DataOf(inode.object()));
         self.write_and_free(&mut tx, &inode, removed);
-        tx.commit()?;
+        tx.commit().await?;
         Ok(done)
     }
 }

@@ -5,6 +5,7 @@ use super::put::{Put, put};
 use super::{Allowed, At, BS, CHUNK, Fill, Payload, Step, Terms, Written, blocks_of, check_file};
 use crate::ops::xattr::drop_capability;
 use crate::store::format::FILE_SIZE_MAX;
+use crate::store::inode::{APPEND_ONLY, IMMUTABLE};
 use crate::store::transaction::Source;
 use crate::{FileSystem, FsError, Ino, Result};
 use sld::{After, Disk, Mode, WriteClass};
@@ -35,6 +36,7 @@ impl<D: Disk> FileSystem<D> {
     pub(super) async fn write_parts(&self, ino: Ino, at: At, payload: &Payload, terms: Terms<'_>, again: Allowed<'_>) -> Written {
         let appends = at == At::End;
         let (mut at, mut done, mut began, mut most) = (at, 0, None, CHUNK);
+        let mut lack = FsError::NoSpace;
         while done < payload.len() {
             // Parts end at block boundaries, so that no block is written twice.
             let head = match at {
@@ -50,7 +52,8 @@ impl<D: Disk> FileSystem<D> {
             };
             let offset = match result {
                 Ok(offset) => offset,
-                Err(FsError::NoSpace) if head + len > BS => {
+                Err(error @ (FsError::NoSpace | FsError::OverQuota)) if head + len > BS => {
+                    lack = error;
                     // Write as much as fits, down to a single block.
                     most = blocks_of(head + len) / 2 * BS;
                     continue;
@@ -61,7 +64,7 @@ impl<D: Disk> FileSystem<D> {
             done += len;
             if appends && most < CHUNK {
                 // Another node may have appended meanwhile, and the rest must go after that.
-                return Written { offset, count: done, rest: Some(FsError::NoSpace) };
+                return Written { offset, count: done, rest: Some(lack) };
             }
             at = match at {
                 At::Within(_) => At::Within(offset.saturating_add(len)),
@@ -94,6 +97,7 @@ impl<D: Disk> FileSystem<D> {
             At::End => (inode.size, inode.size.saturating_add(len)),
             At::Within(offset) => (offset, offset.saturating_add(len).min(inode.size)),
         };
+        inode.refuse_if(if offset == inode.size { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
         if offset >= end {
             return Ok(Step::Done(offset));
         }
@@ -133,7 +137,7 @@ impl<D: Disk> FileSystem<D> {
             tx.classify(written, WriteClass::Times);
         }
         powerless.free(&mut tx, &inode, After::Write(written));
-        tx.commit()?;
+        tx.commit().await?;
         Ok(Step::Done(offset))
     }
 }

@@ -40,7 +40,7 @@ async fn change_after(fence: &Arc<Fence>, source: Source, meanwhile: impl FnOnce
     author::scope(author::MountId::default(), async {
         fence.admit(source, FILE).await?;
         meanwhile();
-        author::check(&Operation { writes: vec![write] })?;
+        author::check(&Operation { revision: 0, writes: vec![write] })?;
         author::committed(&[object], CommitMark(1));
         Ok(())
     })

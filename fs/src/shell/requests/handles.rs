@@ -409,7 +409,7 @@ mod tests {
         handles.flushed(one, LockOwner(10));
         let gone = |handle| handles.released(7, handle).map(|owner| owner.0).collect::<Vec<_>>();
         assert_eq!(gone(one), [20], "10 has closed it, and may have locked through another handle since");
-        assert_eq!(gone(one), []);
+        assert!(gone(one).is_empty());
         assert_eq!(gone(two), [10, 30]);
     }
 }

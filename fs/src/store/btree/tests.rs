@@ -1,6 +1,7 @@
 use super::*;
 use crate::store::format::Time;
 use crate::store::inode::Ino;
+use crate::store::inode::Inode;
 use cluster::MirrorId;
 use proptest::prelude::*;
 use sld::testing::MemoryDisk;
@@ -16,7 +17,7 @@ async fn new_inode(disk: &MemoryDisk, mode: u32) -> Inode {
     inode.make_tree();
     let mut tx = Transaction::new(disk);
     inode.write(&mut tx, &[]);
-    tx.commit().unwrap();
+    tx.commit().await.unwrap();
     inode
 }
 
@@ -64,14 +65,14 @@ fn run(steps: Vec<Step>) {
                     let value = vec![key as u8; len];
                     let mut tx = Transaction::new(&disk);
                     insert(&mut tx, &mut inode, key, &value, 0, &[]).await.unwrap();
-                    tx.commit().unwrap();
+                    tx.commit().await.unwrap();
                     model.insert(key, value);
                 }
                 Step::Remove(key) => {
                     let mut tx = Transaction::new(&disk);
                     let was = remove(&mut tx, &mut inode, key, &[]).await.unwrap().is_some();
                     inode.write(&mut tx, &[]);
-                    tx.commit().unwrap();
+                    tx.commit().await.unwrap();
                     assert_eq!(model.remove(&key).is_some(), was);
                 }
                 Step::RemoveRange(from, count) => {
@@ -81,7 +82,7 @@ fn run(steps: Vec<Step>) {
                         assert_eq!(model.remove(&key).is_some(), was);
                     }
                     inode.write(&mut tx, &[]);
-                    tx.commit().unwrap();
+                    tx.commit().await.unwrap();
                 }
                 Step::Floor(key) => {
                     let found = floor(Source::disk(&disk), &inode, key).await.unwrap();
@@ -93,7 +94,7 @@ fn run(steps: Vec<Step>) {
                 Step::Reload => {
                     let mut tx = Transaction::new(&disk);
                     inode.write(&mut tx, &[]);
-                    tx.commit().unwrap();
+                    tx.commit().await.unwrap();
                     let bytes = disk.read(inode.object(), inode.ino.block()).await.unwrap();
                     assert_eq!(Inode::decode(&bytes, inode.ino).unwrap(), inode);
                     check(&disk, &inode, &model).await;
@@ -128,7 +129,7 @@ fn a_tall_tree_grows_and_shrinks() {
         for i in 0..count {
             let mut tx = Transaction::new(&disk);
             insert(&mut tx, &mut inode, order(i), &[7; 16], 0, &[]).await.unwrap();
-            tx.commit().unwrap();
+            tx.commit().await.unwrap();
         }
         assert!(inode.root().unwrap().level() >= 2);
         assert_eq!(range(Source::disk(&disk), &inode, 0, usize::MAX).await.unwrap().len(), count as usize);
@@ -137,7 +138,7 @@ fn a_tall_tree_grows_and_shrinks() {
             let key = (i * 104_729) % count;
             assert!(remove(&mut tx, &mut inode, key, &[]).await.unwrap().is_some());
             inode.write(&mut tx, &[]);
-            tx.commit().unwrap();
+            tx.commit().await.unwrap();
         }
         check(&disk, &inode, &BTreeMap::new()).await;
         assert_eq!(inode.blocks, 0);
@@ -183,7 +184,7 @@ async fn change(
     if tx.newest(inode.ino.block()).is_none_or(|newest| newest < write) {
         inode.write(&mut tx, &[]);
     }
-    tx.commit().unwrap();
+    tx.commit().await.unwrap();
     (key, value, write, aux)
 }
 

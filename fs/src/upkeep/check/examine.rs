@@ -6,7 +6,7 @@ use super::survey::Accounts;
 use super::walk::{Part, Place, Pointer, Walk, claim, way_up};
 use super::{Name, Problem, Report, damage};
 use crate::error::{FsError, Result};
-use crate::ops::{FileSystem, load};
+use crate::ops::{FileSystem, load, load_even_removed};
 use crate::store::directory::{Entry, Listed};
 use crate::store::inode::{FileKind, Ino, Inode, Parent};
 use crate::store::transaction::Source;
@@ -62,7 +62,7 @@ impl<'a, D: Disk> Examiner<'a, D> {
             return Ok(());
         }
         let tokens = self.tokens(&[ino]).await?;
-        let inode = match damage(self.fs.load_tagged(ino).await)? {
+        let inode = match damage(self.fs.load_owner(ino).await)? {
             Ok(inode) => inode,
             Err(FsError::Stale) => return Ok(()),
             Err(error) => {
@@ -86,7 +86,7 @@ impl<'a, D: Disk> Examiner<'a, D> {
             tell();
         }
         walk.miscount().into_iter().for_each(|problem| self.report.add(ino, problem));
-        if ino == self.fs.root() {
+        if ino == self.fs.root() || inode.is_ledger() || inode.age.until.is_some() {
             Ok(())
         } else if inode.is_orphan() {
             self.orphan(&inode, has_names).await
@@ -131,11 +131,12 @@ impl<'a, D: Disk> Examiner<'a, D> {
             self.fs.show_in_tags(ino).await?;
             let _tokens = self.tokens(&[ino]).await?;
             self.fs.show_in_tags(ino).await?;
-            let Ok(inode) = damage(self.load(ino).await)? else { break };
+            let Ok(inode) = damage(load_even_removed(self.source, ino).await)? else { break };
             let current = Part::read(self.source, &inode, place).await?.pointers;
             let is_current = |block: &BlockNo| current.iter().any(|now| now.claim_on(*block) == piece.claim_on(*block));
             if let Some(block) = self.mismatches(piece).await?.into_iter().find(is_current) {
-                self.report.add(ino, Problem::WrongPointer(block));
+                let in_history = Problem::History(FsError::corrupt(block, "it does not belong there"));
+                self.report.add(ino, if let Place::History(_) = place { in_history } else { Problem::WrongPointer(block) });
                 break;
             }
         }

@@ -40,6 +40,8 @@ pub enum Problem {
     Tree(FsError),
     /// The inode's attributes or parent records are damaged, or its fields contradict each other.
     Fields(FsError),
+    /// The list of the inode's blocks in snapshots is damaged, or names a block that is not the inode's.
+    History(FsError),
     /// The inode points to a block that does not exist, or whose tag names another owner, kind or offset.
     WrongPointer(BlockNo),
     /// An entry leads to a damaged inode.
@@ -111,6 +113,7 @@ impl fmt::Display for Problem {
                 write!(f, "the root directory is damaged; if a repair fails, 'pulsar salvage' copies the files out")
             }
             Problem::Inode(error) | Problem::Tree(error) | Problem::Fields(error) => f.write_str(&cause(error)),
+            Problem::History(error) => write!(f, "its versions in snapshots are damaged: {}", cause(error)),
             Problem::WrongPointer(block) => write!(f, "it uses block {block}, which does not belong there"),
             Problem::DamagedEntry(name) => write!(f, "{name} leads to a damaged inode ({})", name.entry.ino),
             Problem::EntryWithoutInode(name) => write!(f, "{name} leads to an inode that is gone ({})", name.entry.ino),

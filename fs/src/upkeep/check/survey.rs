@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::ops::FileSystem;
 use crate::store::inode::{FileKind, Ino, Inode, Parent};
 use crate::upkeep::frozen::{Frozen, Stored};
-use crate::upkeep::sweep::{Sizes, inodes_in};
+use crate::upkeep::sweep::{Sizes, owners_in};
 use cluster::BlockNo;
 use lru::LruCache;
 use sld::{Disk, Kind, Tag};
@@ -81,9 +81,9 @@ impl<'a, D: Disk> Survey<'a, D> {
         tell: &mut (dyn FnMut() + Send),
     ) -> Result<()> {
         report.blocks_used += batch.len() as u64;
-        self.disk.preload(&inodes_in(batch)).await;
+        self.disk.preload(&owners_in(batch)).await;
         for (block, tag) in batch.iter().filter(|(_, tag)| tag.kind != Kind::Super) {
-            if tag.kind != Kind::Inode {
+            if !matches!(tag.kind, Kind::Inode | Kind::Removed) {
                 self.accounts.add(Ino(tag.owner), hash((*block, claim(*tag))).wrapping_neg());
             } else if let Ok(inode) = damage(peek(&self.disk, Ino(block.pack())).await)? {
                 self.add_inode(&inode, report, tell).await?;
@@ -96,10 +96,11 @@ impl<'a, D: Disk> Survey<'a, D> {
 
     async fn add_inode(&mut self, inode: &Inode, report: &mut Report, tell: &mut (dyn FnMut() + Send)) -> Result<()> {
         let (ino, mut walk) = (inode.ino, Walk::new(inode, self.fs.hash));
-        let mut is_suspect = inode.is_orphan() || (inode.is_directory() && inode.links > 1);
+        let is_live = inode.age.until.is_none() && !inode.is_ledger();
+        let mut is_suspect = is_live && (inode.is_orphan() || (inode.is_directory() && inode.links > 1));
         while let Some(part) = walk.next(&self.disk).await? {
             is_suspect |= !part.problems.is_empty();
-            for record in part.records.into_iter().filter(|_| ino != self.fs.root()) {
+            for record in part.records.into_iter().filter(|_| is_live && ino != self.fs.root()) {
                 self.accounts.add_name(record, (ino, inode.generation, inode.kind()), -1);
             }
             report.names += part.names.len() as u64;
@@ -124,7 +125,8 @@ impl<'a, D: Disk> Survey<'a, D> {
         if is_suspect || walk.miscount().is_some() {
             self.accounts.suspect(ino);
         }
-        *if inode.is_directory() { &mut report.directories } else { &mut report.files } += u64::from(!inode.is_orphan());
+        *if inode.is_directory() { &mut report.directories } else { &mut report.files } +=
+            u64::from(is_live && !inode.is_orphan());
         if inode.is_directory() && ino != self.fs.root() {
             self.look_for_cycle(inode).await?;
         }

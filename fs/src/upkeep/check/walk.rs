@@ -6,11 +6,12 @@
 
 use super::{Name, Problem, damage};
 use crate::error::{FsError, Result};
-use crate::ops::{attribute_blocks, load, xattr};
-use crate::store::btree::Node;
+use crate::ops::{attribute_blocks, load_even_removed, xattr};
+use crate::store::btree::{Node, Rooted};
 use crate::store::directory::{Bucket, Listed, NameHash};
 use crate::store::extent::{RESIDUE, Run};
 use crate::store::format::{BODY_LEN, FILE_SIZE_MAX};
+use crate::store::history::{History, Record};
 use crate::store::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
 use crate::store::transaction::Source;
 use crate::store::{btree, parents};
@@ -34,7 +35,7 @@ impl Pointer {
 }
 
 /// The fields of a tag that a pointer decides. The key of a tree node can change without a write of the node.
-pub(super) fn claim(tag: Tag) -> [u64; 3] {
+pub(crate) fn claim(tag: Tag) -> [u64; 3] {
     [tag.kind as u64, tag.owner, if tag.kind == Kind::Data { tag.offset } else { 0 }]
 }
 
@@ -45,6 +46,8 @@ pub(super) enum Place {
     Fields,
     /// The leaf that covers this key.
     Leaf(u64),
+    /// The leaf of its history that covers this key.
+    History(u64),
 }
 
 #[derive(Debug, Default)]
@@ -64,6 +67,7 @@ impl Part {
         let problem = match place {
             Place::Fields => damage(part.read_fields(source, inode).await)?.map_err(Problem::Fields),
             Place::Leaf(key) => damage(part.read_leaf(source, inode, key).await)?.map_err(Problem::Tree),
+            Place::History(key) => damage(part.read_history(source, inode, key).await)?.map_err(Problem::History),
         };
         part.problems.extend(problem.err());
         Ok(part)
@@ -91,7 +95,7 @@ impl Part {
         let Ok(root) = inode.root() else { return Ok(()) };
         let visit = btree::visit(source, inode, from).await;
         self.next = visit.next;
-        self.points_to(visit.entered, inode.tag(btree::kind_of(inode), 0));
+        self.points_to(visit.entered, inode.tag(inode.node_kind(), 0));
         let (leaf, bad) = (visit.leaf?, FsError::corrupt(inode.ino.block(), "its tree has a damaged entry"));
         for index in leaf.search(from).unwrap_or_else(|index| index)..leaf.len() {
             let (key, value) = (leaf.key(index), leaf.value(index).ok_or(bad.clone())?);
@@ -106,6 +110,20 @@ impl Part {
         }
         let highest = self.names.iter().flat_map(|name| &name.candidates).map(|entry| entry.seq).max();
         self.problems.extend(highest.filter(|seq| *seq > leaf.aux().max(root.aux())).map(Problem::CounterTooLow));
+        Ok(())
+    }
+
+    async fn read_history<D: Disk>(&mut self, source: Source<'_, D>, inode: &Inode, from: u64) -> Result<()> {
+        let Some(history) = History::of(source, inode).await? else { return Ok(()) };
+        let visit = btree::visit(source, &history, from).await;
+        self.next = visit.next;
+        self.points_to(visit.entered.into_iter().chain((from == 0).then(|| history.home())), inode.tag(Kind::History, 0));
+        let leaf = visit.leaf?;
+        for index in leaf.search(from).unwrap_or_else(|index| index)..leaf.len() {
+            let record = leaf.value(index).and_then(|value| Record::decode(leaf.key(index), &value));
+            let record = record.ok_or(FsError::corrupt(history.home(), "a record is damaged"))?;
+            self.pointers.extend(record.owned(inode.ino).map(|(blocks, tag)| Pointer { blocks, tag }));
+        }
         Ok(())
     }
 
@@ -131,7 +149,7 @@ pub(crate) fn possible_size(inode: &Inode) -> u64 {
 /// Reads an inode under its token.
 pub(super) async fn peek(disk: &impl Disk, ino: Ino) -> Result<Inode> {
     let _tokens = disk.acquire(&[(ino.object(), Mode::Shared)]).await?;
-    load(Source::disk(disk), ino).await
+    load_even_removed(Source::disk(disk), ino).await
 }
 
 pub(super) struct Walk<'a> {
@@ -154,13 +172,22 @@ impl<'a> Walk<'a> {
     /// Reads the next part. Returns `None` at the end, or if the inode is gone.
     pub(super) async fn next(&mut self, disk: &impl Disk) -> Result<Option<Part>> {
         let _tokens = disk.acquire(&[(self.inode.object(), Mode::Shared)]).await?;
-        let now = damage(load(Source::disk(disk), self.inode.ino).await)?.ok();
+        let now = damage(load_even_removed(Source::disk(disk), self.inode.ino).await)?.ok();
         self.is_inexact |= now.as_ref() != Some(self.inode);
         let Some((inode, place)) = now.filter(|now| now.generation == self.inode.generation).zip(self.next) else {
             return Ok(None);
         };
         let mut part = Part::read(Source::disk(disk), &inode, place).await?;
-        self.next = part.next.map(Place::Leaf);
+        if let Place::History(_) = place {
+            self.next = part.next.map(Place::History);
+            return Ok(Some(part));
+        }
+        self.next = part.next.map(Place::Leaf).or(inode.age.history.map(|_| Place::History(0)));
+        if inode.age.until.is_some() {
+            // Its names count only in snapshots.
+            (part.records, part.names, self.is_inexact) = (Vec::new(), Vec::new(), true);
+            part.problems.retain(|problem| matches!(problem, Problem::Tree(_) | Problem::Fields(_)));
+        }
         self.is_inexact |= part.problems.iter().any(|problem| matches!(problem, Problem::Tree(_) | Problem::Fields(_)));
         self.blocks += part.pointers.iter().map(|pointer| u64::from(pointer.blocks.len)).sum::<u64>();
         for listed in &part.names {
@@ -191,6 +218,7 @@ pub(super) async fn way_up(disk: &impl Disk, dir: &Inode, mut is_known: impl FnM
     let (mut way, mut seen, mut at) = (Vec::new(), std::collections::BTreeSet::new(), dir.clone());
     while let [record] = at.parents[..]
         && at.is_directory()
+        && at.age.until.is_none()
         && seen.insert(at.ino)
     {
         way.push((at.ino, record));

@@ -68,7 +68,7 @@ impl<D: Disk> FileSystem<D> {
         if !dry_run {
             self.require_current(ino).await?;
         }
-        let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self.begin_upkeep(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         match work.load(ino).await {
             Ok(inode) if State::of(inode) == began => {}
             Ok(_) | Err(FsError::Stale) => return Ok(false),
@@ -78,7 +78,7 @@ impl<D: Disk> FileSystem<D> {
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
             (inode.blocks, inode.subdirs) = (counted.blocks, counted.subdirs);
             inode.write(&mut work.tx, &[]);
-            work.commit()?;
+            work.commit().await?;
         }
         Ok(true)
     }

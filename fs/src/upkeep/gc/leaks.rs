@@ -7,10 +7,13 @@
 //! - The owner is current: all in-sync copies have the same versions of its structures.
 
 use crate::error::{FsError, Result};
-use crate::ops::{FileSystem, attribute_blocks};
+use crate::ops::{FileSystem, attribute_blocks, load_even_removed};
+use crate::planted::{self, Bug};
+use crate::store::btree::Rooted;
 use crate::store::extent::Run;
+use crate::store::history::{History, Record};
 use crate::store::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
-use crate::store::transaction::Source;
+use crate::store::transaction::{Duty, Source};
 use crate::store::{btree, extent};
 use cluster::BlockNo;
 use sld::{Disk, DiskError, Extent, FlushTarget, Kind, Mode, Tag};
@@ -33,11 +36,19 @@ impl<D: Disk> FileSystem<D> {
 
     /// Like `load`, but returns `Stale` only if the block's tag confirms that the inode is gone.
     pub(crate) async fn load_tagged(&self, ino: Ino) -> Result<Inode> {
-        let loaded = self.load(Source::disk(self.disk()), ino).await;
+        Some(self.load_owner(ino).await?).filter(|inode| inode.age.until.is_none()).ok_or(FsError::Stale)
+    }
+
+    /// The same with the removed inodes that snapshots need.
+    pub(crate) async fn load_owner(&self, ino: Ino) -> Result<Inode> {
+        let loaded = load_even_removed(Source::disk(self.disk()), ino).await;
         if matches!(loaded, Err(FsError::Stale)) {
             // A flush would end the freed inode's token. Tag and contents of one read always belong together.
             let stored = self.disk().stored(&[ino.block()]).await.unwrap_or_default();
-            if stored.iter().any(|(tag, bytes)| tag.kind == Kind::Inode && !Inode::looks_like_one(bytes)) {
+            if stored
+                .iter()
+                .any(|read| matches!(read.tag.kind, Kind::Inode | Kind::Removed) && !Inode::looks_like_one(&read.data))
+            {
                 return Err(FsError::corrupt(ino.block(), "the block holds no inode"));
             }
         }
@@ -46,7 +57,8 @@ impl<D: Disk> FileSystem<D> {
 
     /// Reads the owner of some blocks; `None` if it is gone.
     async fn owner(&self, ino: Ino) -> Result<Option<Inode>> {
-        match self.load_tagged(ino).await {
+        match self.load_owner(ino).await {
+            Ok(inode) if inode.age.until.is_some() && planted::is(Bug::RemovedOwnsNothing) => Ok(None),
             Ok(inode) if inode.flags & MENDED != 0 => Err(FsError::corrupt(ino.block(), "a repair still needs its blocks")),
             Err(FsError::Stale) => Ok(None),
             loaded => loaded.map(Some),
@@ -90,10 +102,13 @@ impl<D: Disk> FileSystem<D> {
         let _tokens = self.tokens(&[(owner.object(), Mode::Exclusive)]).await?;
         let leaks = self.confirm_leaks(owner, &leaks).await?;
         let mut tx = self.transaction();
+        // The commit gives a block that a snapshot sees the record that a crash has cost it.
+        let is_bare = planted::is(Bug::CollectorFrees) || planted::is(Bug::RemovedOwnsNothing);
+        tx.set_duty(if is_bare { Duty::Bare } else { Duty::Upkeep });
         for (block, _) in &leaks {
             tx.free(owner.object(), *block, &[]);
         }
-        tx.commit()?;
+        tx.commit().await?;
         tracing::info!(%owner, blocks = leaks.len(), "the collector has freed leaked blocks");
         Ok(leaks.len() as u64)
     }
@@ -111,6 +126,17 @@ impl<D: Disk> FileSystem<D> {
         {
             for block in structures(source, &inode).await? {
                 leaks.remove(&block);
+            }
+            if let Some(history) = History::of(source, &inode).await? {
+                history.nodes(source).await?.iter().for_each(|node| _ = leaks.remove(node));
+                let mut keep = |record: Record| {
+                    record
+                        .owned(owner)
+                        .into_iter()
+                        .flat_map(|(blocks, _)| blocks.blocks())
+                        .for_each(|block| _ = leaks.remove(&block));
+                };
+                history.visit(source, 0..u64::MAX, &mut keep).await?;
             }
             let mut from = 0;
             while inode.kind() == FileKind::File
@@ -131,7 +157,11 @@ impl<D: Disk> FileSystem<D> {
         let mut blocks = vec![ino.block()];
         let tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
         if let Some(inode) = self.owner(ino).await? {
-            blocks.extend(structures(Source::disk(self.disk()), &inode).await?);
+            let source = Source::disk(self.disk());
+            blocks.extend(structures(source, &inode).await?);
+            if let Some(history) = History::of(source, &inode).await? {
+                blocks.extend(history.nodes(source).await?);
+            }
         }
         drop(tokens);
         self.require_agreement(ino, blocks).await
@@ -191,6 +221,24 @@ pub(super) async fn structures<D: Disk>(source: Source<'_, D>, inode: &Inode) ->
 
 /// Counts the blocks at the start of a list that one search finds at the places in their tags.
 pub(super) async fn in_place<D: Disk>(source: Source<'_, D>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
+    let count = in_use(source, inode, blocks).await?;
+    let (0, Some((block, tag)), Some(history)) = (count, blocks.first(), History::of(source, inode).await?) else {
+        return Ok(count);
+    };
+    if tag.kind == Kind::History {
+        return Ok((*block == history.home() || btree::path(source, &history, tag.offset).await?.contains(block)).into());
+    }
+    let mut count = 0;
+    let mut note = |record: Record| {
+        let Some((kept, _)) = record.owned(inode.ino) else { return };
+        count = count.max(blocks.iter().take_while(|(block, _)| (kept.start..kept.end()).contains(block)).count());
+    };
+    history.around(source, if tag.kind == Kind::Kept { BlockNo::unpack(tag.offset) } else { *block }, &mut note).await?;
+    Ok(count)
+}
+
+/// The same without the blocks that only snapshots need.
+async fn in_use<D: Disk>(source: Source<'_, D>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
     let Some((block, tag)) = blocks.first() else { return Ok(0) };
     Ok(match (tag.kind, &inode.body) {
         (Kind::Attribute, _) => attachments(source, inode).await?.contains(block).into(),

@@ -6,7 +6,7 @@
 use super::counts;
 use super::leaks::{Tagged, in_place};
 use crate::error::Result;
-use crate::ops::{FileSystem, load};
+use crate::ops::{FileSystem, load, load_even_removed};
 use crate::store::extent::RESIDUE;
 use crate::store::inode::{Ino, MENDED};
 use crate::store::parents;
@@ -55,7 +55,7 @@ impl<D: Disk> FileSystem<D> {
 }
 
 async fn uses_all(source: Source<'_, impl Disk>, owner: Ino, mut blocks: &[(BlockNo, Tag)]) -> Result<bool> {
-    let inode = load(source, owner).await?;
+    let inode = load_even_removed(source, owner).await?;
     while let count @ 1.. = in_place(source, &inode, blocks).await? {
         blocks = &blocks[count..];
     }

@@ -6,14 +6,16 @@ use super::IsWhole;
 use super::inodes::{own_parent, store};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Work};
+use crate::planted::{self, Bug};
 use crate::store::extent::Run;
 use crate::store::format::FILE_SIZE_MAX;
+use crate::store::history::{History, Place, Record};
 use crate::store::inode::{EMPTIED, FileKind, Ino, Inode, MENDED};
 use crate::store::transaction::Source;
 use crate::store::{btree, extent};
 use crate::upkeep::check::{Progress, damage};
 use crate::upkeep::sweep::Sweep;
-use cluster::BLOCK_SIZE;
+use cluster::{BLOCK_SIZE, BlockNo};
 use sld::{Disk, Kind, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +28,8 @@ const BIRTH_UNKNOWN: u32 = 1;
 pub(super) struct Found {
     /// The inode before the search.
     before: Inode,
+    /// The runs that the file has given up, and that only snapshots need: each start with its end.
+    kept: BTreeMap<BlockNo, BlockNo>,
     /// The runs according to the tags, in disk order.
     runs: Vec<Run>,
     /// Whether some tags are lost, so that the file may have further blocks.
@@ -38,10 +42,10 @@ fn is_replaced(inode: &Inode) -> bool {
 }
 
 /// A key of the old tree with its run. Without a run, the file's blocks up to the next key are unknown.
-type Record = (u64, Option<Run>);
+type Known = (u64, Option<Run>);
 
 /// Keeps the records that the tags confirm, and takes the other parts of the file from the tags. `tagged` is in disk order.
-fn combine(records: &[Record], tagged: &[Run]) -> Vec<Run> {
+fn combine(records: &[Known], tagged: &[Run]) -> Vec<Run> {
     let is_confirmed = |run: &Run| {
         let around = tagged[..tagged.partition_point(|other| other.start <= run.start)].last();
         around.and_then(|around| around.clip(run.at, run.end())).is_some_and(|same| same == Run { unwritten: false, ..*run })
@@ -60,7 +64,7 @@ fn combine(records: &[Record], tagged: &[Run]) -> Vec<Run> {
 
 impl<D: Disk> FileSystem<D> {
     /// Reads what is left of a closed file's tree.
-    async fn old_records(&self, inode: &Inode) -> Result<Vec<Record>> {
+    async fn old_records(&self, inode: &Inode) -> Result<Vec<Known>> {
         let (mut records, mut next) = (Vec::new(), Some(0));
         while let Some(from) = next {
             let _tokens = self.tokens(&[(inode.object(), Mode::Shared)]).await?;
@@ -76,6 +80,18 @@ impl<D: Disk> FileSystem<D> {
         Ok(records)
     }
 
+    async fn kept_in_place(&self, ino: Ino) -> Result<BTreeMap<BlockNo, BlockNo>> {
+        let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
+        let (source, mut kept) = (Source::disk(self.disk()), BTreeMap::new());
+        if let Ok(Some(history)) = damage(async { History::of(source, &self.load(source, ino).await?).await }.await)? {
+            let stays = |record: &Record| record.place == Place::Stays && !planted::is(Bug::RepairIgnoresHistory);
+            let mut note = |record: Record| kept.extend(stays(&record).then(|| (record.blocks.start, record.blocks.end())));
+            // Blocks of a damaged part count as the file's. If that makes the tags ambiguous, the repair says so.
+            let _ = damage(history.visit(source, 0..u64::MAX, &mut note).await)?;
+        }
+        Ok(kept)
+    }
+
     /// Closes files to programs, and finds their blocks. The caller must pass each result to `rebuild_extents`.
     pub(super) async fn search_extents(&self, files: &BTreeSet<Ino>, progress: Progress<'_>) -> Result<BTreeMap<Ino, Found>> {
         let mut found = BTreeMap::new();
@@ -86,9 +102,10 @@ impl<D: Disk> FileSystem<D> {
                 && !before.is_orphan()
                 && (before.root().is_ok() || before.flags & EMPTIED != 0)
             {
-                store(work, &Inode { flags: before.flags | MENDED, ..before.clone() }, &|| true)?;
+                store(work, &Inode { flags: before.flags | MENDED, ..before.clone() }, &|| true).await?;
                 self.show_in_tags(*ino).await?;
-                found.insert(*ino, Found { before, runs: Vec::new(), is_partial: false });
+                let kept = self.kept_in_place(*ino).await?;
+                found.insert(*ino, Found { before, kept, runs: Vec::new(), is_partial: false });
             }
         }
         let mut sweep = Sweep::new(self.disk());
@@ -96,9 +113,10 @@ impl<D: Disk> FileSystem<D> {
             && let Some(batch) = sweep.next(self.disk()).await?
         {
             for (start, tag) in batch.into_iter().filter(|(_, tag)| tag.kind == Kind::Data) {
-                let Some(Found { before, runs, .. }) = found.get_mut(&Ino(tag.owner)) else { continue };
+                let Some(Found { before, kept, runs, .. }) = found.get_mut(&Ino(tag.owner)) else { continue };
                 // A crash may have leaked blocks of an earlier inode with the same number.
-                let is_own = [before.generation as u32, BIRTH_UNKNOWN].contains(&tag.birth);
+                let is_own = [before.generation as u32, BIRTH_UNKNOWN].contains(&tag.birth)
+                    && kept.range(..=start).next_back().is_none_or(|(_, end)| *end <= start);
                 match runs.last_mut() {
                     _ if !is_own || tag.offset > FILE_SIZE_MAX / BLOCK_SIZE as u64 => {}
                     Some(last) if (last.extent().end(), last.end()) == (start, tag.offset) => last.len += 1,
@@ -113,24 +131,24 @@ impl<D: Disk> FileSystem<D> {
 
     /// Replaces a file's tree, and opens the file to programs again. Keeps the old tree if the tags leave a doubt.
     pub(super) async fn rebuild_extents(&self, ino: Ino, found: Option<Found>, is_whole: IsWhole<'_>) -> Result<()> {
-        let Found { before, runs, is_partial } = found.ok_or(FsError::Stale)?;
+        let Found { before, runs, is_partial, .. } = found.ok_or(FsError::Stale)?;
         let has_tree = before.flags & EMPTIED == 0;
         let runs = combine(&if has_tree { self.old_records(&before).await? } else { vec![(0, None)] }, &runs);
         let (work, mut inode) = self.edit_again(&before).await?;
         if has_tree && (is_partial || runs.windows(2).any(|pair| pair[0].end() > pair[1].at)) {
             inode.flags &= !MENDED;
-            store(work, &inode, &|| true)?;
+            store(work, &inode, &|| true).await?;
             return Err(FsError::corrupt(ino.block(), "the tags of the file's blocks are lost or ambiguous"));
         }
         inode.flags |= EMPTIED;
         inode.make_tree();
         inode.blocks = runs.iter().map(|run| u64::from(run.len)).sum();
-        store(work, &inode, is_whole)?;
+        store(work, &inode, is_whole).await?;
         for some in runs.chunks(RUNS_MAX) {
             let (mut work, mut inode) = self.edit_again(&before).await?;
             let after = extent::replace(&mut work.tx, &mut inode, some[0].at, u64::MAX, some, &[]).await?;
             inode.write(&mut work.tx, &after);
-            work.commit()?;
+            work.commit().await?;
         }
         let (work, mut inode) = self.edit_again(&before).await?;
         if is_replaced(&inode) {
@@ -139,7 +157,7 @@ impl<D: Disk> FileSystem<D> {
         inode.flags &= !(MENDED | EMPTIED);
         inode.data_version += 1;
         // A node that was cut off has lost the earlier steps, and is in a newer epoch.
-        store(work, &inode, is_whole)
+        store(work, &inode, is_whole).await
     }
 
     /// Like `edit`, but fails if a program has removed the file, which frees its blocks.

@@ -4,7 +4,8 @@ use super::IsWhole;
 use super::directories::COUNTER_MARGIN;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, Work, first_block, xattr};
-use crate::store::inode::{Body, EMPTIED, FileKind, HAS_ACCESS_ACL, Ino, Inode, MENDED, Parent};
+use crate::store::inode::{Age, Body, EMPTIED, FileKind, HAS_ACCESS_ACL, Ino, Inode, MENDED, Parent};
+use crate::store::transaction::Duty;
 use crate::store::{btree, directory, parents};
 use crate::upkeep::check::{Name, damage, possible_size};
 use crate::upkeep::sweep::Sweep;
@@ -19,19 +20,19 @@ pub(super) fn own_parent(ino: Ino) -> Parent {
 }
 
 /// Writes an inode, and commits the work unless a copy has gone missing.
-pub(super) fn store<D: Disk>(mut work: Work<'_, D>, inode: &Inode, is_whole: IsWhole<'_>) -> Result<()> {
+pub(super) async fn store<D: Disk>(mut work: Work<'_, D>, inode: &Inode, is_whole: IsWhole<'_>) -> Result<()> {
     inode.write(&mut work.tx, &[]);
-    commit(work, is_whole)
+    commit(work, is_whole).await
 }
 
-fn commit<D: Disk>(work: Work<'_, D>, is_whole: IsWhole<'_>) -> Result<()> {
-    if is_whole() { work.commit().map(drop) } else { Err(FsError::Again) }
+async fn commit<D: Disk>(work: Work<'_, D>, is_whole: IsWhole<'_>) -> Result<()> {
+    if is_whole() { work.commit().await.map(drop) } else { Err(FsError::Again) }
 }
 
 impl<D: Disk> FileSystem<D> {
     /// Begins a change of one inode.
     pub(super) async fn edit(&self, ino: Ino) -> Result<(Work<'_, D>, Inode)> {
-        let work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let work = self.begin_upkeep(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         let inode = self.load(work.tx.source(), ino).await?;
         Ok((work, inode))
     }
@@ -41,7 +42,7 @@ impl<D: Disk> FileSystem<D> {
         if self.superblock().hash_key == [0; 16] {
             return Err(FsError::corrupt(block, "the key of the names is lost"));
         }
-        let mut work = self.begin(&mut Locks::new([(self.whole(), Mode::Exclusive)])).await?;
+        let mut work = self.begin_upkeep(&mut Locks::new([(self.whole(), Mode::Exclusive)])).await?;
         work.tx.write(
             self.whole(),
             block,
@@ -49,18 +50,26 @@ impl<D: Disk> FileSystem<D> {
             Tag { kind: Kind::Super, ..Tag::default() },
             &[],
         );
-        work.commit().map(drop)
+        work.commit().await.map(drop)
     }
 
     /// Replaces a damaged inode by an empty one that belongs to root. The next round fills it. A directory keeps its name.
     /// A file loses it, because its size is unknown, and programs must not take the remains for the original.
     pub(super) async fn replace_inode(&self, ino: Ino, name: Option<(Ino, &Name)>, is_whole: IsWhole<'_>) -> Result<()> {
-        let work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self.begin_upkeep(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         let error = match damage(self.load_tagged(ino).await)? {
             Ok(_) | Err(FsError::Stale) => return Ok(()),
             Err(error) => error,
         };
         let tags = damage(self.disk().tags(ino.block(), 1).await.map_err(FsError::from))?.unwrap_or_default();
+        if tags.iter().any(|tag| tag.kind == Kind::Removed) && !matches!(error, FsError::TooNew(_)) {
+            // Only snapshots needed it. They report the empty inode as damage, until it expires.
+            let made = self.disk().snapshots().made;
+            let age = Age { since: made, until: Some(made), ..Age::default() };
+            work.tx.set_duty(Duty::Bare);
+            return store(work, &Inode { age, ..Inode::new(ino, 1, FileKind::File.mode_bits(), 0, 0, self.now()) }, is_whole)
+                .await;
+        }
         if matches!(error, FsError::TooNew(_)) || tags.iter().any(|tag| tag.kind != Kind::Inode) {
             return Err(error);
         }
@@ -80,14 +89,14 @@ impl<D: Disk> FileSystem<D> {
             }
             _ => inode.add_record(own_parent(ino), name.map_or(&[], |(_, name)| &name.entry.name)),
         }
-        store(work, &inode, is_whole)
+        store(work, &inode, is_whole).await
     }
 
     /// Replaces the damaged root directory by an empty one. The next round fills it.
     pub(super) async fn replace_root(&self, is_whole: IsWhole<'_>) -> Result<()> {
         let (root, now) = (self.root(), self.now());
         let generation = self.generation_in_tree(root).await?.unwrap_or(now.as_nanos()).max(1);
-        let work = self.begin(&mut Locks::new([(root.object(), Mode::Exclusive)])).await?;
+        let work = self.begin_upkeep(&mut Locks::new([(root.object(), Mode::Exclusive)])).await?;
         match damage(self.load(work.tx.source(), root).await)? {
             Ok(inode) if inode.is_directory() => return Ok(()),
             Err(error @ FsError::TooNew(_)) => return Err(error),
@@ -97,7 +106,7 @@ impl<D: Disk> FileSystem<D> {
         let mut inode = Inode { flags: MENDED, links: 1, spare: self.superblock().spare(), ..empty };
         inode.parents.push(own_parent(root));
         raise(&mut inode, now.as_nanos().saturating_add(COUNTER_MARGIN));
-        store(work, &inode, is_whole)
+        store(work, &inode, is_whole).await
     }
 
     /// The generation that the blocks of a directory's tree name. Only an inode with this generation can read them.
@@ -106,7 +115,7 @@ impl<D: Disk> FileSystem<D> {
         while let Some(batch) = sweep.next(self.disk()).await? {
             for (block, _) in batch.into_iter().filter(|(_, tag)| (tag.kind, tag.owner) == (Kind::Directory, dir.0)) {
                 let stored = self.disk().stored(&[block]).await.unwrap_or_default();
-                if let Some(generation) = stored.first().and_then(|(_, bytes)| btree::generation_of(bytes, block)) {
+                if let Some(generation) = stored.first().and_then(|read| btree::generation_of(&read.data, block)) {
                     return Ok(Some(generation));
                 }
             }
@@ -139,18 +148,18 @@ impl<D: Disk> FileSystem<D> {
             inode.mode &= !0o077;
         }
         (inode.flags, inode.size) = (flags, possible_size(&inode));
-        store(work, &inode, is_whole)
+        store(work, &inode, is_whole).await
     }
 
     pub(super) async fn raise_counter(&self, dir: Ino, seq: u64, is_whole: IsWhole<'_>) -> Result<()> {
         let (work, mut inode) = self.edit(dir).await?;
         raise(&mut inode, seq);
-        store(work, &inode, is_whole)
+        store(work, &inode, is_whole).await
     }
 
     /// Removes an entry if it is unchanged. Its inode keeps the parent record, so the collector never frees it.
     pub(super) async fn remove_entry(&self, dir: Ino, Name { hash, entry }: &Name, is_whole: IsWhole<'_>) -> Result<()> {
-        let mut work = self.begin(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
+        let mut work = self.begin_upkeep(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
         let inode = work.load_dir(dir).await?.clone();
         let (mut bucket, leaf) = directory::bucket(work.tx.source(), &inode, *hash).await?;
         if !bucket.entries.contains(entry) {
@@ -160,7 +169,7 @@ impl<D: Disk> FileSystem<D> {
         work.before_entry(dir, self.now(), false)?;
         let gone = work.put(dir, *hash, &bucket, directory::counter(&inode, &leaf)?, &[After::Block(entry.ino.block())]).await?;
         work.after_entry(dir, self.now(), 0, gone)?;
-        commit(work, is_whole)
+        commit(work, is_whole).await
     }
 }
 

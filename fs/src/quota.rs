@@ -1,0 +1,99 @@
+//! Quotas for directories, users and groups. Each commit compares its inodes with their old blocks, so no operation has quota code.
+//!
+//! The *ledger* has each account's limit and use, and each node's *share* of the rest. A node spends its share in memory.
+//!
+//! Invariants:
+//! - A node spends a share only after the ledger has it durably. So the shares of a dead node cover all that it has spent.
+//! - A node has a durable *slot* in the ledger while it may have changes that the accounts lack. A dead slot calls for a count.
+//! - A commit that lacks a share has no effect. Its operation gets one without tokens, and begins again.
+//!
+//! Excludes: the snapshot for a count, and the notice that recalls shares (both in `node`).
+
+mod count;
+mod ledger;
+mod projects;
+mod shares;
+
+pub use ledger::{Account, Amount, Limit, Project, Who};
+pub use shares::{Demand, Recall};
+pub(crate) use shares::{Shares, Transfer};
+
+use crate::error::Result;
+use crate::ops::{FileSystem, StatFs};
+use crate::store::inode::Ino;
+use ledger::Ledger;
+use sld::{Disk, Mode};
+use std::time::Duration;
+
+/// `df` must answer even while the ledger is out of reach.
+const STAT_TIME_MAX: Duration = Duration::from_secs(2);
+
+impl<D: Disk> FileSystem<D> {
+    /// Whether the file system counts the use of its accounts.
+    #[must_use]
+    pub fn has_quotas(&self) -> bool {
+        self.disk().snapshots().ledger.is_some()
+    }
+
+    /// All accounts, each with the limit that applies to it. The caller should recall the shares first, or recent changes are missing.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub async fn accounts(&self) -> Result<Vec<(Who, Account)>> {
+        if !self.has_quotas() {
+            return Ok(Vec::new());
+        }
+        let ledger = Ledger::open(self, Mode::Shared).await?;
+        let mut all = ledger.accounts().await?;
+        for (who, account) in &mut all {
+            account.limit = Some(ledger.limit_of(*who, account).await?);
+        }
+        Ok(all)
+    }
+
+    /// Changes the limit of an account. It binds a node after that has returned its shares.
+    ///
+    /// # Errors
+    /// `NoSpace`, those of the disk.
+    pub async fn change_limit(&self, who: Who, change: &(dyn Fn(Option<Limit>) -> Option<Limit> + Sync)) -> Result<()> {
+        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+        let account = ledger.account(who).await?;
+        ledger.set(who, &Account { limit: change(account.limit), ..account }).await?;
+        ledger.save().await
+    }
+
+    /// Like `stat_fs`, within the tightest limits of the projects above an inode.
+    ///
+    /// # Errors
+    /// Those of `stat_fs`.
+    pub async fn stat_fs_at(&self, ino: Ino) -> Result<StatFs> {
+        let whole = self.stat_fs().await?;
+        if !self.has_quotas() {
+            return Ok(whole);
+        }
+        let limited = tokio::time::timeout(STAT_TIME_MAX, Box::pin(self.within_quotas(ino, whole))).await;
+        Ok(limited.ok().and_then(Result::ok).unwrap_or(whole))
+    }
+
+    async fn within_quotas(&self, ino: Ino, mut stat: StatFs) -> Result<StatFs> {
+        let project = self.inode(ino).await?.project;
+        let ledger = Ledger::open(self, Mode::Shared).await?;
+        let mut tightest = [u64::MAX; 2];
+        for (who, account) in ledger.chain(project).await? {
+            let (limit, used) = (account.limit.unwrap_or_default(), account.used + self.shares.unsettled(who));
+            let room = |limit: u64, used: i64| limit.saturating_sub(used.max(0) as u64);
+            if let Some(blocks) = limit.blocks.filter(|limit| room(*limit, used.blocks) < tightest[0]) {
+                tightest[0] = room(blocks, used.blocks);
+                (stat.blocks, stat.free, stat.available) = (blocks, stat.free.min(tightest[0]), stat.available.min(tightest[0]));
+            }
+            if let Some(files) = limit.files.filter(|limit| room(*limit, used.files) < tightest[1]) {
+                tightest[1] = room(files, used.files);
+                (stat.files, stat.files_free) = (files, stat.files_free.min(tightest[1]));
+            }
+        }
+        Ok(stat)
+    }
+}
+
+#[cfg(test)]
+mod tests;

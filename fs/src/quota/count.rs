@@ -1,0 +1,103 @@
+//! Counts the use of all accounts in a snapshot, while programs write.
+//!
+//! The nodes keep their changes after the cut apart. So each account is the count plus these changes, and a repeated count is harmless.
+
+use super::ledger::{Account, Amount, Ledger, Who};
+use crate::error::{FsError, Result};
+use crate::ops::FileSystem;
+use crate::planted::{self, Bug};
+use crate::snapshot::{AsOf, Changed, REQUEST_INODES};
+use crate::store::inode::Payer;
+use crate::upkeep::check::Progress;
+use crate::upkeep::frozen::BlockSource;
+use crate::upkeep::sweep::owners_in;
+use cluster::config::{Life, Snapshot};
+use sld::{Disk, Mode, ObjectId};
+use std::collections::BTreeMap;
+
+impl<D: Disk> FileSystem<D> {
+    /// The incarnations whose changes the accounts may lack. One that has ended calls for a count.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub async fn open_slots(&self) -> Result<Vec<Life>> {
+        Ledger::open(self, Mode::Shared).await?.slots().await
+    }
+
+    /// Makes the ledger call for a count.
+    ///
+    /// # Errors
+    /// `NoSpace`, those of the disk.
+    pub async fn call_for_count(&self) -> Result<()> {
+        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+        ledger.call_for_count().await?;
+        ledger.save().await
+    }
+
+    /// Corrects all accounts by a snapshot of the origin `Count`. `had_ended` says which incarnations had ended before its cut.
+    /// Their shares become free, and their slots among `slots` close.
+    ///
+    /// # Errors
+    /// `Again` if the snapshot is gone; `NoSpace`; those of the disk.
+    pub async fn count(
+        &self,
+        snapshot: &Snapshot,
+        slots: &[Life],
+        had_ended: &(dyn Fn(Life) -> bool + Sync),
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        // Afterwards the nodes have only changes that came after the cut.
+        self.recall_shares().await?;
+        let (mut sums, mut accounts) = (BTreeMap::new(), BTreeMap::new());
+        for (payer, amount) in self.sum_inodes(snapshot, progress).await? {
+            let projects = Ledger::open(self, Mode::Shared).await?.chain(payer.project).await?.into_iter().map(|(who, _)| who);
+            for who in projects.chain([Who::User(payer.uid), Who::Group(payer.gid)]) {
+                sums.entry(who).and_modify(|sum| *sum = *sum + amount).or_insert(amount);
+            }
+        }
+        accounts
+            .extend(Ledger::open(self, Mode::Shared).await?.accounts().await?.into_iter().map(|(who, _)| (who, Amount::ZERO)));
+        accounts.extend(sums);
+        for some in Vec::from_iter(accounts).chunks(REQUEST_INODES) {
+            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+            if self.disk().snapshots().counting() != Some(snapshot.number) {
+                return Err(FsError::Again);
+            }
+            for (who, counted) in some {
+                let mut account: Account = ledger.account(*who).await?;
+                let is_recent = account.recent.0 == snapshot.number && !planted::is(Bug::CountDropsRecent);
+                account.used = if is_recent { *counted + account.recent.1 } else { *counted };
+                account.shares.retain(|(holder, _)| !had_ended(*holder));
+                ledger.set(*who, &account).await?;
+            }
+            ledger.save().await?;
+        }
+        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+        let closing = if planted::is(Bug::ClosesLaterSlots) { ledger.slots().await? } else { slots.to_vec() };
+        for slot in closing.into_iter().filter(|slot| had_ended(*slot) || planted::is(Bug::ClosesLaterSlots)) {
+            ledger.set_slot(slot, false).await?;
+        }
+        ledger.save().await
+    }
+
+    async fn sum_inodes(&self, snapshot: &Snapshot, progress: Progress<'_>) -> Result<BTreeMap<Payer, Amount>> {
+        let (mut all, mut sums, source) =
+            (Changed::after(self.disk(), 0), BTreeMap::new(), AsOf::new(self.disk().clone(), snapshot));
+        while let Some(batch) = all.next(self.disk()).await? {
+            for some in owners_in(&batch).chunks(REQUEST_INODES) {
+                if self.disk().snapshots().counting() != Some(snapshot.number) {
+                    return Err(FsError::Again);
+                }
+                let (done, total) = all.progress();
+                progress("counting files", done, total);
+                let inodes = Vec::from_iter(some.iter().map(|block| (ObjectId::Inode(block.pack()), *block)));
+                // A damaged inode costs nothing.
+                for (payer, blocks) in source.owned(&inodes).await?.iter().flatten().filter_map(|block| Payer::of(block)) {
+                    let sum: &mut Amount = sums.entry(payer).or_default();
+                    *sum = *sum + Amount { blocks: blocks as i64, files: 1 };
+                }
+            }
+        }
+        Ok(sums)
+    }
+}

@@ -1,0 +1,281 @@
+//! The inode whose tree has the accounts. One write changes an account with all its shares.
+//!
+//! The tree stores these types, so their fields never change.
+
+use crate::error::{FsError, Result};
+use crate::ops::{FileSystem, Locks, Work};
+use crate::store::btree;
+use crate::store::inode::{FileKind, Ino, Inode, LEDGER, Parent};
+use crate::store::transaction::Duty;
+use cluster::config::{Cut, Life};
+use cluster::{Incarnation, NodeId};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sld::{Disk, DiskError, FlushTarget, Mode};
+use std::ops::{Add, Neg, Sub};
+
+/// The maximum number of projects above an inode.
+pub(super) const DEPTH_MAX: usize = 32;
+/// The class of the keys of slots.
+const SLOTS: u64 = 3 << 32;
+/// The slot of this node calls for a count, although no daemon has died.
+const NOBODY: NodeId = NodeId(0);
+
+/// The owner of an account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Who {
+    /// A directory with all below it. Project 0 is the root.
+    Project(u32),
+    /// A user.
+    User(u32),
+    /// A group.
+    Group(u32),
+}
+
+impl Who {
+    /// The id whose limit holds for all users or groups without one of their own. It spares root.
+    pub const EVERY: u32 = u32::MAX;
+
+    fn key(self) -> u64 {
+        match self {
+            Who::Project(id) => id.into(),
+            Who::User(id) => 1 << 32 | u64::from(id),
+            Who::Group(id) => 2 << 32 | u64::from(id),
+        }
+    }
+
+    fn of_key(key: u64) -> Option<Who> {
+        [Who::Project, Who::User, Who::Group].get((key >> 32) as usize).map(|who| who(key as u32))
+    }
+}
+
+/// A use, or a change of one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Amount {
+    /// The blocks, with those of the inodes themselves.
+    pub blocks: i64,
+    /// The inodes.
+    pub files: i64,
+}
+
+impl Amount {
+    pub(super) const ZERO: Amount = Amount { blocks: 0, files: 0 };
+
+    /// Combines the blocks of two amounts, and their files.
+    pub(super) fn zip(self, other: Amount, combine: impl Fn(i64, i64) -> i64) -> Amount {
+        Amount { blocks: combine(self.blocks, other.blocks), files: combine(self.files, other.files) }
+    }
+
+    /// Whether a change adds more than some room. A reduction always fits.
+    pub(super) fn exceeds(self, room: Amount) -> bool {
+        self.blocks > room.blocks.max(0) || self.files > room.files.max(0)
+    }
+}
+
+impl Add for Amount {
+    type Output = Amount;
+
+    fn add(self, other: Amount) -> Amount {
+        self.zip(other, i64::saturating_add)
+    }
+}
+
+impl Sub for Amount {
+    type Output = Amount;
+
+    fn sub(self, other: Amount) -> Amount {
+        self.zip(other, i64::saturating_sub)
+    }
+}
+
+impl Neg for Amount {
+    type Output = Amount;
+
+    fn neg(self) -> Amount {
+        Amount::ZERO - self
+    }
+}
+
+/// The limits of an account.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limit {
+    /// The limit on blocks, if there is one.
+    pub blocks: Option<u64>,
+    /// The limit on files, if there is one.
+    pub files: Option<u64>,
+}
+
+/// The directory of a project.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Project {
+    /// The directory.
+    pub dir: Ino,
+    /// Its generation.
+    pub generation: u64,
+    /// The project around it, which pays for its inodes too.
+    pub parent: u32,
+    /// Whether the administrator has removed it, so that its inodes return to the project around it.
+    pub is_dissolved: bool,
+    /// Whether all inodes below the directory name the right project.
+    pub is_marked: bool,
+}
+
+/// An account.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Account {
+    /// Its own limits, if the administrator has set some.
+    pub limit: Option<Limit>,
+    /// Its use, as far as the nodes have settled it.
+    pub used: Amount,
+    /// How much each node may add to that.
+    pub(super) shares: Vec<(Life, Amount)>,
+    /// The part of the use that has changed after the cut of a count.
+    pub(super) recent: (Cut, Amount),
+    /// The directory, if the account is that of a project below the root.
+    pub project: Option<Project>,
+}
+
+/// The ledger under its token.
+pub(super) struct Ledger<'a, D: Disk> {
+    work: Work<'a, D>,
+    inode: Inode,
+    /// This node's incarnation when it got the token.
+    pub(super) life: Life,
+}
+
+impl<D: Disk> FileSystem<D> {
+    /// Makes a ledger that calls for a count. A cut must then switch it on.
+    ///
+    /// # Errors
+    /// `NoSpace`, those of the disk.
+    pub async fn make_ledger(&self) -> Result<Ino> {
+        let mut work = self.begin(&mut Locks::new([])).await?;
+        work.tx.set_duty(Duty::Bare);
+        let ino = Ino(work.tx.alloc(Some(self.root().block()), 1).await?.start.pack());
+        let _adopted = self.disk().adopt(ino.object());
+        // The check expects nothing of the values in the tree of a link.
+        let mut inode = Inode::new(ino, self.next_generation(), FileKind::Symlink.mode_bits(), 0, 0, self.now());
+        inode.flags = LEDGER;
+        inode.add_record(Parent { dir: ino.0, hash: 0, seq: 0 }, b"quotas");
+        inode.make_tree();
+        let mut ledger = Ledger { work, inode, life: self.disk().life() };
+        ledger.call_for_count().await?;
+        ledger.save().await.map(|()| ino)
+    }
+
+    pub(super) async fn flush_ledger(&self, ledger: Ino, life: Life) -> Result<()> {
+        self.disk().flush_quietly(&[FlushTarget::Object(ledger.object())]).await?;
+        // A loss of expendable blocks causes no error.
+        if self.disk().life() == life { Ok(()) } else { Err(DiskError::Lost.into()) }
+    }
+}
+
+impl<'a, D: Disk> Ledger<'a, D> {
+    pub(super) async fn open(fs: &'a FileSystem<D>, mode: Mode) -> Result<Self> {
+        let ino = Ino(fs.disk().snapshots().ledger.ok_or(FsError::Invalid("the file system has no quotas"))?);
+        let mut locks = Locks::new([(ino.object(), mode)]);
+        let mut work = if mode == Mode::Shared { fs.begin_read(&mut locks).await? } else { fs.begin(&mut locks).await? };
+        work.tx.set_duty(Duty::Bare);
+        let inode = fs.load(work.tx.source(), ino).await?;
+        Ok(Ledger { work, inode, life: fs.disk().life() })
+    }
+
+    fn decode<T: DeserializeOwned>(&self, value: &[u8]) -> Result<T> {
+        postcard::from_bytes(value).map_err(|_| FsError::corrupt(self.inode.ino.block(), "an account of the quotas is damaged"))
+    }
+
+    async fn get<T: DeserializeOwned + Default>(&self, key: u64) -> Result<T> {
+        btree::get(self.work.tx.source(), &self.inode, key).await?.map_or_else(|| Ok(T::default()), |value| self.decode(&value))
+    }
+
+    async fn put<T: Serialize + DeserializeOwned + Default + PartialEq + Sync>(&mut self, key: u64, value: &T) -> Result<()> {
+        if self.get::<T>(key).await.as_ref() == Ok(value) {
+            return Ok(());
+        }
+        if *value == T::default() {
+            btree::remove(&mut self.work.tx, &mut self.inode, key, &[]).await?;
+        } else {
+            let value = postcard::to_stdvec(value).map_err(|_| FsError::TooBig)?;
+            btree::insert(&mut self.work.tx, &mut self.inode, key, &value, 0, &[]).await?;
+        }
+        self.inode.write(&mut self.work.tx, &[]);
+        Ok(())
+    }
+
+    pub(super) async fn account(&self, who: Who) -> Result<Account> {
+        self.get(who.key()).await
+    }
+
+    pub(super) async fn set(&mut self, who: Who, account: &Account) -> Result<()> {
+        self.put(who.key(), account).await
+    }
+
+    pub(super) async fn accounts(&self) -> Result<Vec<(Who, Account)>> {
+        let all = btree::range(self.work.tx.source(), &self.inode, 0, usize::MAX).await?;
+        all.into_iter()
+            .filter_map(|(key, value)| Some((Who::of_key(key)?, value)))
+            .map(|(w, v)| Ok((w, self.decode(&v)?)))
+            .collect()
+    }
+
+    /// The limits that bind an account.
+    pub(super) async fn limit_of(&self, who: Who, account: &Account) -> Result<Limit> {
+        let limit = match (who, account.limit) {
+            (Who::User(1..), None) => self.account(Who::User(Who::EVERY)).await?.limit,
+            (Who::Group(1..), None) => self.account(Who::Group(Who::EVERY)).await?.limit,
+            (_, own) => own,
+        };
+        Ok(limit.unwrap_or_default())
+    }
+
+    /// The account of a project, and those of the projects around it.
+    pub(super) async fn chain(&self, mut project: u32) -> Result<Vec<(Who, Account)>> {
+        let mut chain = Vec::new();
+        while chain.len() <= DEPTH_MAX {
+            let account = self.account(Who::Project(project)).await?;
+            let parent = account.project.unwrap_or_default().parent;
+            chain.push((Who::Project(project), account));
+            if project == 0 {
+                return Ok(chain);
+            }
+            project = parent;
+        }
+        Err(FsError::corrupt(self.inode.ino.block(), "the projects of the quotas form a cycle"))
+    }
+
+    pub(super) async fn slots(&self) -> Result<Vec<Life>> {
+        let mut slots = Vec::new();
+        for (key, value) in btree::range(self.work.tx.source(), &self.inode, SLOTS, usize::MAX).await? {
+            slots.extend(self.decode::<Vec<Incarnation>>(&value)?.into_iter().map(|own| Life(NodeId(key as u32), own)));
+        }
+        Ok(slots)
+    }
+
+    pub(super) async fn set_slot(&mut self, Life(node, own): Life, is_open: bool) -> Result<()> {
+        let key = SLOTS | u64::from(node.0);
+        let others = self.get::<Vec<Incarnation>>(key).await?.into_iter().filter(|other| *other != own);
+        // The newest of the dead incarnations stands for all.
+        self.put(key, &Vec::from_iter(others.max().into_iter().chain(is_open.then_some(own)))).await
+    }
+
+    pub(super) async fn call_for_count(&mut self) -> Result<()> {
+        let last = self.slots().await?.into_iter().filter(|slot| slot.0 == NOBODY).max().map_or(0, |slot| slot.1.0);
+        self.set_slot(Life(NOBODY, Incarnation(last + 1)), true).await
+    }
+
+    /// Commits the changes, and returns the token.
+    pub(super) async fn commit(self) -> Result<()> {
+        self.work.commit_expendable().await.map(drop)
+    }
+
+    /// Commits the changes, and makes the ledger durable.
+    pub(super) async fn save(self) -> Result<()> {
+        let (fs, ino, life) = (self.work.fs, self.ino(), self.life);
+        self.commit().await?;
+        fs.flush_ledger(ino, life).await
+    }
+
+    pub(super) fn ino(&self) -> Ino {
+        self.inode.ino
+    }
+}

@@ -1,0 +1,169 @@
+//! Makes a directory a project, or dissolves one. Both mark the inodes below it, while programs use them.
+//!
+//! A walk marks each directory before it lists it. So new inodes inherit the mark, and a rename can hide a name only for one pass.
+
+use super::ledger::{Account, DEPTH_MAX, Ledger, Project, Who};
+use crate::error::{FsError, Result};
+use crate::ops::{Detail, FileSystem, Locks};
+use crate::store::inode::{FileKind, Ino};
+use crate::store::parents;
+use crate::upkeep::check::{Progress, damage};
+use sld::{Disk, Mode};
+use std::collections::BTreeSet;
+
+/// The number of names that a walk keeps in memory for one directory.
+const PORTION: usize = 1024;
+
+/// A walk that moves inodes from one project to another.
+struct Marking {
+    from: u32,
+    to: u32,
+    marked: u64,
+    /// The other projects that the walk has met.
+    inner: BTreeSet<u32>,
+}
+
+impl<D: Disk> FileSystem<D> {
+    /// The project whose directory this is, if it has one.
+    ///
+    /// # Errors
+    /// `NotDirectory`, `Stale`, those of the disk.
+    pub async fn project_at(&self, dir: Ino) -> Result<Option<u32>> {
+        let inode = self.inode(dir).await?;
+        if !inode.is_directory() {
+            return Err(FsError::NotDirectory);
+        }
+        let is_own = |own: Project| (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false);
+        let found = self.accounts().await?.into_iter().find(|(_, account)| account.project.is_some_and(is_own));
+        Ok(if let Some((Who::Project(id), _)) = found { Some(id) } else { (dir == self.root()).then_some(0) })
+    }
+
+    /// Gives a directory a project, which [`FileSystem::mark_projects`] must fill. Only one caller may change projects at a time.
+    ///
+    /// # Errors
+    /// `Invalid` if projects would nest too deeply; `NoSpace`, `Stale`, those of the disk.
+    pub async fn add_project(&self, dir: Ino) -> Result<u32> {
+        let inode = self.inode(dir).await?;
+        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+        let mut inner_depth = 0;
+        let mut id = 1;
+        for (who, _) in ledger.accounts().await? {
+            let Who::Project(other) = who else { continue };
+            let chain = ledger.chain(other).await?;
+            inner_depth = chain.iter().position(|(who, _)| *who == Who::Project(inode.project)).unwrap_or(0).max(inner_depth);
+            id = other + 1;
+        }
+        // All projects beside the new one might lie below it.
+        if ledger.chain(inode.project).await?.len() + inner_depth >= DEPTH_MAX {
+            return Err(FsError::Invalid("quotas nest at most 30 deep"));
+        }
+        let project = Project { dir, generation: inode.generation, parent: inode.project, ..Project::default() };
+        ledger.set(Who::Project(id), &Account { project: Some(project), ..Account::default() }).await?;
+        ledger.save().await.map(|()| id)
+    }
+
+    /// Removes the limits of a project. [`FileSystem::mark_projects`] must then return its inodes to the project around it.
+    ///
+    /// # Errors
+    /// `NoSpace`, those of the disk.
+    pub async fn dissolve_project(&self, id: u32) -> Result<()> {
+        self.change_project(id, &|account, project| {
+            (account.limit, project.is_dissolved, project.is_marked) = (None, true, false);
+        })
+        .await
+    }
+
+    async fn change_project(&self, id: u32, change: &(dyn Fn(&mut Account, &mut Project) + Sync)) -> Result<()> {
+        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+        let mut account = ledger.account(Who::Project(id)).await?;
+        let mut project = account.project.ok_or(FsError::Stale)?;
+        let parent = project.parent;
+        change(&mut account, &mut project);
+        if project.parent != parent && account.used.files != 0 {
+            // Its use moves to other accounts, although no inode changes.
+            ledger.call_for_count().await?;
+        }
+        ledger.set(Who::Project(id), &Account { project: Some(project), ..account }).await?;
+        ledger.save().await
+    }
+
+    /// Finishes all markings. Only one caller may do that at a time.
+    ///
+    /// # Errors
+    /// `NoSpace`, those of the disk. A later call continues.
+    pub async fn mark_projects(&self, progress: Progress<'_>) -> Result<()> {
+        for (who, account) in self.accounts().await? {
+            let (Who::Project(id), Some(project)) = (who, account.project.filter(|project| !project.is_marked)) else { continue };
+            let (from, to) = if project.is_dissolved { (id, project.parent) } else { (project.parent, id) };
+            let (mut marking, life) = (Marking { from, to, marked: 0, inner: BTreeSet::new() }, self.disk().life());
+            if self.inode(project.dir).await.is_ok_and(|dir| dir.generation == project.generation) {
+                while self.mark_tree(project.dir, &mut marking, progress).await? {}
+            }
+            self.recall_shares().await?;
+            for inner in marking.inner {
+                let adopt =
+                    |_: &mut Account, inner: &mut Project| inner.parent = if inner.parent == from { to } else { inner.parent };
+                let _ = damage(self.change_project(inner, &adopt).await)?;
+            }
+            self.recall_shares().await?;
+            // An earlier loss of a program is no reason to mark again.
+            let _ = self.disk().flush_quietly(&[sld::FlushTarget::All]).await;
+            if self.disk().life() != life {
+                return Err(sld::DiskError::Lost.into());
+            }
+            self.change_project(id, &|_, project| project.is_marked = true).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the pass has marked anything.
+    async fn mark_tree(&self, top: Ino, marking: &mut Marking, progress: Progress<'_>) -> Result<bool> {
+        let (before, mut seen, mut pending) = (marking.marked, 0, Vec::new());
+        pending.extend(Box::pin(self.mark(None, top, marking)).await?.then_some((top, 2)));
+        while let Some((dir, cookie)) = pending.pop() {
+            let mut entries = Vec::new();
+            let mut take = |entry| {
+                entries.push(entry);
+                entries.len() < PORTION
+            };
+            match damage(Box::pin(self.read_directory_unnoticed(dir, cookie, &mut take, Detail::Attributes)).await) {
+                Ok(_) | Err(FsError::NotDirectory) => {}
+                Err(error) => return Err(error),
+            }
+            pending.extend(entries.last().filter(|_| entries.len() == PORTION).map(|last| (dir, last.next_cookie)));
+            for entry in entries {
+                if Box::pin(self.mark(Some(dir), entry.ino, marking)).await? && entry.kind == FileKind::Directory {
+                    pending.push((entry.ino, 2));
+                }
+                seen += 1;
+                progress("marking files", seen, 0);
+            }
+        }
+        Ok(marking.marked > before)
+    }
+
+    /// Marks an inode if it is still in a directory. Returns whether it has the new project.
+    async fn mark(&self, dir: Option<Ino>, ino: Ino, marking: &mut Marking) -> Result<bool> {
+        let Ok(inode) = damage(self.inode(ino).await)? else { return Ok(false) };
+        if inode.project != marking.from {
+            marking.inner.extend((inode.project != marking.to && inode.is_directory()).then_some(inode.project));
+            return Ok(inode.project == marking.to);
+        }
+        let (from, to) = (marking.from, marking.to);
+        let is_marked = damage(self.patiently(|| self.try_mark(dir, ino, from, to)).await)? == Ok(true);
+        marking.marked += u64::from(is_marked);
+        Ok(is_marked)
+    }
+
+    async fn try_mark(&self, dir: Option<Ino>, ino: Ino, from: u32, to: u32) -> Result<bool> {
+        let mut work = self.begin_upkeep(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut inode = self.load(work.tx.source(), ino).await?;
+        let records = parents::all(work.tx.source(), &inode).await?;
+        if inode.project != from || dir.is_some_and(|dir| records.iter().all(|record| record.dir != dir.0)) {
+            return Ok(false);
+        }
+        inode.project = to;
+        inode.write(&mut work.tx, &[]);
+        work.commit_expendable().await.map(|_| true)
+    }
+}

@@ -1,0 +1,325 @@
+//! The effect of each record on a directory.
+//!
+//! Invariants:
+//! - Each path is opened name by name from the target, without following a link or entering a mount. So no record reaches outside.
+//! - Only regular files are opened for writing.
+//! - A record that has taken effect already changes nothing.
+//!
+//! A mode or a flag of `chattr` may forbid a step. The receiver then lifts it, and a later record sets it again.
+
+use super::{ReceiveError, Result};
+use crate::transfer::record::{Facts, NewInode, Path, Record};
+use crate::{FileKind, Time};
+use rustix::fs::{self, AtFlags, FallocateFlags, FileType, Gid, IFlags, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::io::{self, Errno};
+use std::fs::File;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+
+pub(super) const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const BARRING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
+/// The limit of Linux on the names of an inode's attributes.
+const NAMES_BYTES: usize = 64 << 10;
+/// The most zeros that the receiver writes for one hole, if the target knows no holes.
+const ZEROS_MAX: u64 = 1 << 40;
+
+/// The numbers of inodes that lack something, because the target or the receiver's user does not allow it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Omissions {
+    /// Those without their owner or group.
+    pub owners: u64,
+    /// Those without some extended attribute, or without their flags.
+    pub attributes: u64,
+}
+
+/// The path by which calls without a descriptor reach an open inode. It does not follow a symbolic link that is open.
+fn reopened(inode: &impl AsFd) -> String {
+    format!("/proc/self/fd/{}", inode.as_fd().as_raw_fd())
+}
+
+fn kind_of(inode: &impl AsFd) -> io::Result<FileType> {
+    Ok(FileType::from_raw_mode(fs::fstat(inode)?.st_mode))
+}
+
+fn done_if(repeated: Errno, result: io::Result<()>) -> io::Result<()> {
+    if result == Err(repeated) { Ok(()) } else { result }
+}
+
+fn change_flags(inode: &OwnedFd, change: impl Fn(IFlags) -> IFlags) -> io::Result<()> {
+    if !matches!(kind_of(inode)?, FileType::RegularFile | FileType::Directory) {
+        return Ok(());
+    }
+    let open = fs::open(reopened(inode), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    let flags = fs::ioctl_getflags(&open)?;
+    if change(flags) == flags { Ok(()) } else { fs::ioctl_setflags(&open, change(flags)) }
+}
+
+/// Lifts all that keeps the owner from changing an inode. The step that needs this reports any failure.
+fn unlock(inode: &OwnedFd) {
+    let _ = change_flags(inode, |flags| flags - BARRING);
+    let Ok(stat) = fs::fstat(inode) else { return };
+    let wanted = match FileType::from_raw_mode(stat.st_mode) {
+        FileType::Directory => Mode::RWXU,
+        FileType::RegularFile => Mode::RUSR | Mode::WUSR,
+        _ => return,
+    };
+    if !rustix::process::geteuid().is_root() && !Mode::from_raw_mode(stat.st_mode).contains(wanted) {
+        let _ = fs::chmod(reopened(inode), Mode::from_raw_mode(stat.st_mode) | wanted);
+    }
+}
+
+/// Runs a step on names. If the target forbids it, unlocks their directories and inodes, and runs it again.
+fn insist<T>(names: &[(&OwnedFd, &[u8])], step: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    match step() {
+        Err(Errno::PERM | Errno::ACCESS) => {}
+        result => return result,
+    }
+    for (dir, name) in names {
+        unlock(dir);
+        fs::openat(dir, *name, HANDLE, Mode::empty()).iter().for_each(unlock);
+    }
+    step()
+}
+
+fn times(atime: Time, mtime: Time) -> Timestamps {
+    // Larger values of the nanoseconds have special meanings.
+    let [last_access, last_modification] =
+        [atime, mtime].map(|time| Timespec { tv_sec: time.seconds, tv_nsec: time.nanos.min(999_999_999).into() });
+    Timestamps { last_access, last_modification }
+}
+
+/// Runs a step that the times of a directory must not show.
+pub(super) fn keeping_times(dir: &OwnedFd, step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let stat = fs::fstat(dir)?;
+    step()?;
+    let modified = Time { seconds: stat.st_mtime, nanos: stat.st_mtime_nsec as u32 };
+    // Only the owner may do this, and others need not.
+    let _ = fs::futimens(dir, &times(Time { seconds: stat.st_atime, nanos: stat.st_atime_nsec as u32 }, modified));
+    Ok(())
+}
+
+pub(super) fn make_directory(dir: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
+    done_if(Errno::EXIST, keeping_times(dir, || fs::mkdirat(dir, name, Mode::RWXU)))?;
+    fs::openat(dir, name, DIRECTORY, Mode::empty())
+}
+
+pub(super) fn names_in(dir: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
+    let names = fs::Dir::read_from(dir)?.map(|entry| Ok(entry?.file_name().to_bytes().to_vec()));
+    names.filter(|name| !matches!(name.as_deref(), Ok(b"." | b".."))).collect()
+}
+
+/// Opens a name, unless a mount covers it.
+fn open_within(dir: &OwnedFd, name: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
+    fs::openat2(dir, name, flags, Mode::empty(), fs::ResolveFlags::BENEATH | fs::ResolveFlags::NO_XDEV)
+}
+
+/// Removes a name with all below it. It keeps one directory open, whatever the depth.
+pub(super) fn remove_all(top: &OwnedFd, name: &[u8]) -> io::Result<()> {
+    // Each level has the names that are left in its directory. The last of them leads to the next level.
+    let (mut dir, mut levels) = (io::dup(top)?, vec![vec![name.to_vec()]]);
+    while let Some(names) = levels.last_mut() {
+        let Some(name) = names.last() else {
+            levels.pop();
+            let Some(name) = levels.last_mut().and_then(Vec::pop) else { break };
+            dir = if levels.len() == 1 { io::dup(top)? } else { fs::openat(&dir, "..", DIRECTORY, Mode::empty())? };
+            insist(&[(&dir, &name)], || fs::unlinkat(&dir, &name[..], AtFlags::REMOVEDIR))?;
+            continue;
+        };
+        match insist(&[(&dir, name)], || fs::unlinkat(&dir, &name[..], AtFlags::empty())) {
+            Ok(()) | Err(Errno::NOENT) => _ = names.pop(),
+            Err(Errno::ISDIR) => {
+                dir = insist(&[(&dir, name)], || open_within(&dir, name, DIRECTORY))?;
+                levels.push(names_in(&dir)?);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// The target of a stream.
+pub(super) struct Tree {
+    root: OwnedFd,
+    staging: OwnedFd,
+    /// The directory of the last record, and the file of the last write. A record that removes a name closes both.
+    dir: Option<(Vec<u8>, OwnedFd)>,
+    file: Option<(Path, File)>,
+    pub(super) omissions: Omissions,
+}
+
+impl Tree {
+    pub(super) fn new(root: &OwnedFd, own: &OwnedFd, staging: &str) -> io::Result<Tree> {
+        Ok(Tree {
+            root: io::dup(root)?,
+            staging: make_directory(own, staging)?,
+            dir: None,
+            file: None,
+            omissions: Omissions::default(),
+        })
+    }
+
+    pub(super) fn apply(&mut self, record: &Record) -> Result<()> {
+        let (verb, path, result) = match record {
+            Record::Barrier => return Ok(()),
+            Record::Begin(..) | Record::End => return Err(ReceiveError::Mismatch("the stream begins twice".into())),
+            Record::Remove(path) => ("remove", path, self.remove(path, None)),
+            Record::Take(path, number) => ("move", path, self.remove(path, Some(*number))),
+            Record::Hold(path, number) => ("link", path, self.hold(path, *number)),
+            Record::Put(path, number) => ("move a file to", path, self.put(path, *number)),
+            Record::Make(path, inode) => ("make", path, self.make(path, inode)),
+            Record::Link(path, existing) => ("link", path, self.link(path, existing)),
+            Record::Write(path, offset, bytes) => ("write", path, self.write(path, *offset, bytes)),
+            Record::Punch(path, offset, len) => ("make a hole in", path, self.punch(path, *offset, *len)),
+            Record::Facts(path, facts) => ("set the attributes of", path, self.set(path, facts)),
+        };
+        result.map_err(|error| ReceiveError::Target(format!("{verb} {path}"), error.into()))
+    }
+
+    /// The directory of a path, and its last name.
+    fn place<'p>(&mut self, path: &'p Path) -> io::Result<(OwnedFd, &'p [u8])> {
+        let name = path.names().last().filter(|_| path.is_proper()).ok_or(Errno::INVAL)?;
+        let above = &path.0[..path.0.len() - name.len()];
+        let dir = match self.dir.take() {
+            Some((known, dir)) if known == above => dir,
+            _ => {
+                let mut names = above.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
+                names.try_fold(io::dup(&self.root)?, |dir, name| open_within(&dir, name, HANDLE | OFlags::DIRECTORY))?
+            }
+        };
+        self.dir = Some((above.to_vec(), io::dup(&dir)?));
+        Ok((dir, name))
+    }
+
+    fn inode(&mut self, path: &Path) -> io::Result<OwnedFd> {
+        if path.0.is_empty() {
+            return io::dup(&self.root);
+        }
+        let (dir, name) = self.place(path)?;
+        open_within(&dir, name, HANDLE)
+    }
+
+    fn file(&mut self, path: &Path) -> io::Result<&File> {
+        if self.file.as_ref().is_none_or(|(known, _)| known != path) {
+            let inode = self.inode(path)?;
+            if kind_of(&inode)? != FileType::RegularFile {
+                return Err(Errno::INVAL);
+            }
+            let open = || fs::open(reopened(&inode), OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
+            self.file = Some((path.clone(), insist(&[(&inode, b"")], open)?.into()));
+        }
+        self.file.as_ref().map(|(_, file)| file).ok_or(Errno::BADF)
+    }
+
+    /// Removes a name. With a number, its inode waits in the staging directory.
+    fn remove(&mut self, path: &Path, number: Option<u64>) -> io::Result<()> {
+        let (dir, name) = self.place(path)?;
+        (self.dir, self.file) = (None, None);
+        let Some(staged) = number.map(|number| number.to_string()) else { return remove_all(&dir, name) };
+        done_if(Errno::NOENT, insist(&[(&dir, name)], || fs::renameat(&dir, name, &self.staging, &staged)))
+    }
+
+    fn hold(&mut self, path: &Path, number: u64) -> io::Result<()> {
+        let (dir, name) = self.place(path)?;
+        let inode = open_within(&dir, name, HANDLE)?;
+        let link = || fs::linkat(&dir, name, &self.staging, number.to_string(), AtFlags::empty());
+        done_if(Errno::EXIST, insist(&[(&inode, b"")], link))
+    }
+
+    fn put(&mut self, path: &Path, number: u64) -> io::Result<()> {
+        let ((dir, name), staged) = (self.place(path)?, number.to_string());
+        if fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
+            return Ok(());
+        }
+        let is_directory = kind_of(&open_within(&self.staging, staged.as_bytes(), HANDLE)?)? == FileType::Directory;
+        insist(&[(&dir, name), (&self.staging, staged.as_bytes())], || match is_directory {
+            true => fs::renameat(&self.staging, &staged, &dir, name),
+            false => fs::linkat(&self.staging, &staged, &dir, name, AtFlags::empty()),
+        })
+    }
+
+    fn make(&mut self, path: &Path, NewInode { kind, rdev, target }: &NewInode) -> io::Result<()> {
+        let ((dir, name), wanted) = (self.place(path)?, FileType::from_raw_mode(kind.mode_bits()));
+        let made = insist(&[(&dir, name)], || match kind {
+            FileKind::Directory => fs::mkdirat(&dir, name, Mode::RWXU),
+            FileKind::Symlink => fs::symlinkat(&target[..], &dir, name),
+            _ => fs::mknodat(&dir, name, wanted, Mode::RUSR | Mode::WUSR, (*rdev).into()),
+        });
+        if made == Err(Errno::EXIST) && kind_of(&open_within(&dir, name, HANDLE)?)? == wanted { Ok(()) } else { made }
+    }
+
+    fn link(&mut self, path: &Path, existing: &Path) -> io::Result<()> {
+        let (inode, (from, old), (dir, name)) = (self.inode(existing)?, self.place(existing)?, self.place(path)?);
+        done_if(Errno::EXIST, insist(&[(&inode, b""), (&dir, name)], || fs::linkat(&from, old, &dir, name, AtFlags::empty())))
+    }
+
+    fn write(&mut self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.file(path)?.write_all_at(bytes, offset).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
+    }
+
+    fn punch(&mut self, path: &Path, offset: u64, len: u64) -> io::Result<()> {
+        let file = self.file(path)?;
+        match fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len) {
+            Err(Errno::OPNOTSUPP) if len <= ZEROS_MAX => {}
+            punched => return punched,
+        }
+        let (end, zeros) = (offset.saturating_add(len).min(fs::fstat(file)?.st_size as u64), vec![0; 1 << 20]);
+        (offset..end).step_by(zeros.len()).try_for_each(|at| self.write(path, at, &zeros[..zeros.len().min((end - at) as usize)]))
+    }
+
+    fn set(&mut self, path: &Path, facts: &Facts) -> io::Result<()> {
+        let inode = self.inode(path)?;
+        let (stat, at) = (fs::fstat(&inode)?, reopened(&inode));
+        let kind = FileType::from_raw_mode(stat.st_mode);
+        if kind == FileType::RegularFile && stat.st_size as u64 != facts.size {
+            fs::ftruncate(self.file(path)?, facts.size)?;
+        }
+        self.file = None;
+        // The times come first, because they reveal a flag that forbids all the rest.
+        insist(&[(&inode, b"")], || fs::utimensat(fs::CWD, &at, &times(facts.atime, facts.mtime), AtFlags::empty()))?;
+        let mut mode = Mode::from_raw_mode(facts.mode & 0o7777);
+        if (stat.st_uid, stat.st_gid) != (facts.uid, facts.gid) {
+            let ids =
+                (facts.uid != u32::MAX && facts.gid != u32::MAX).then(|| (Uid::from_raw(facts.uid), Gid::from_raw(facts.gid)));
+            match ids
+                .ok_or(Errno::INVAL)
+                .and_then(|(uid, gid)| fs::chownat(&inode, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH))
+            {
+                // A program must not run with the rights of the wrong owner.
+                Err(Errno::PERM | Errno::INVAL) => {
+                    (self.omissions.owners, mode) = (self.omissions.owners + 1, mode - Mode::SUID - Mode::SGID)
+                }
+                changed => changed?,
+            }
+        }
+        let mut is_whole = set_xattrs(&inode, facts)?;
+        if kind != FileType::Symlink {
+            fs::chmod(&at, mode)?;
+        }
+        let flags = IFlags::from_bits_truncate(facts.flags.of_linux());
+        is_whole &= flags.is_empty() || change_flags(&inode, |own| own | flags).is_ok();
+        self.omissions.attributes += u64::from(!is_whole);
+        Ok(())
+    }
+}
+
+/// Gives an inode exactly these extended attributes. Returns false if the target refuses some.
+fn set_xattrs(inode: &OwnedFd, facts: &Facts) -> io::Result<bool> {
+    let (at, mut list) = (reopened(inode), Vec::with_capacity(NAMES_BYTES));
+    done_if(Errno::OPNOTSUPP, fs::listxattr(&at, rustix::buffer::spare_capacity(&mut list)).map(drop))?;
+    // The target's own policy labels its files.
+    let is_surplus = |name: &&[u8]| !name.is_empty() && *name != b"security.selinux" && !facts.xattrs.contains_key(*name);
+    let removals = list.split(|byte| *byte == 0).filter(is_surplus).map(|name| (name, None));
+    let mut is_whole = true;
+    for (name, value) in removals.chain(facts.xattrs.iter().map(|(name, value)| (&name[..], Some(value)))) {
+        let step =
+            || value.map_or_else(|| fs::removexattr(&at, name), |value| fs::setxattr(&at, name, value, XattrFlags::empty()));
+        match insist(&[(inode, b"")], step) {
+            Ok(()) => {}
+            // ext4 has one block for all attributes of an inode, and says that it lacks space.
+            Err(Errno::OPNOTSUPP | Errno::PERM | Errno::ACCESS | Errno::NOSPC | Errno::TOOBIG | Errno::RANGE) => is_whole = false,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(is_whole)
+}

@@ -1,0 +1,246 @@
+//! Reads snapshots, and frees their blocks after a deletion.
+//!
+//! [`AsOf`] shows the blocks of one snapshot, and the ordinary read operations do the rest. It reads past tokens and caches. Only
+//! after a miss does it take an inode's token, so a backup seldom disturbs a writer.
+//!
+//! Excludes: the cut (`sld`), and how a commit keeps old blocks (`store::keep`).
+
+mod expire;
+mod space;
+
+pub use space::Held;
+
+use crate::error::{FsError, Result};
+use crate::ops::{FileSystem, load_even_removed};
+use crate::store::history::History;
+use crate::store::inode::{Age, Ino};
+use crate::store::transaction::Source;
+use crate::upkeep::frozen::{BlockSource, Frozen, Stored};
+use crate::upkeep::sweep::Sizes;
+use cluster::config::{Cut, Snapshot};
+use cluster::{BlockNo, MirrorId};
+use parking_lot::Mutex;
+use sld::{Block, BlockRead, Disk, DiskError, Kind, Mode, ObjectId, Tag};
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+/// The name under which the root shows the snapshots.
+pub const DIRECTORY: &str = ".snapshots";
+/// The number of inodes in one request.
+pub(crate) const REQUEST_INODES: usize = 256;
+/// The number of snapshots that keep their caches.
+const VIEWS_MAX: usize = 4;
+
+/// A file system as one snapshot sees it.
+pub type View<D> = FileSystem<Frozen<AsOf<D>>>;
+
+type Read<T> = std::result::Result<T, DiskError>;
+
+/// The views that were used last, the newest at the end. Their type is erased, because a view is a file system too.
+pub(crate) struct Views<D>(Mutex<Vec<(Cut, Arc<dyn Any + Send + Sync>)>>, PhantomData<D>);
+
+impl<D> Default for Views<D> {
+    fn default() -> Self {
+        Views(Mutex::default(), PhantomData)
+    }
+}
+
+impl<D: Disk> FileSystem<D> {
+    /// Opens a snapshot. After its deletion, reads fail or return its contents.
+    #[must_use]
+    pub fn as_of(&self, snapshot: &Snapshot) -> Arc<View<D>> {
+        let mut views = self.views.0.lock();
+        let known = views.extract_if(.., |(number, _)| *number == snapshot.number).next();
+        let view = known
+            .and_then(|(_, view)| view.downcast().ok())
+            .unwrap_or_else(|| Arc::new(self.on(Frozen::new(AsOf::new(self.disk().clone(), snapshot)))));
+        if views.len() == VIEWS_MAX {
+            views.remove(0);
+        }
+        views.push((snapshot.number, view.clone()));
+        view
+    }
+}
+
+/// Reads blocks as the disks store them. A damaged one fails by itself.
+pub(crate) async fn read_each(disk: &impl Disk, blocks: &[BlockNo]) -> Read<Vec<Read<BlockRead>>> {
+    let is_local = |error: &DiskError| matches!(error, DiskError::Corrupt(_) | DiskError::NoSuchBlock(_));
+    match if blocks.is_empty() { Ok(Vec::new()) } else { disk.stored(blocks).await } {
+        Err(error) if is_local(&error) => {}
+        reads => return Ok(reads?.into_iter().map(Ok).collect()),
+    }
+    let mut reads = Vec::with_capacity(blocks.len());
+    for block in blocks {
+        match disk.stored(&[*block]).await {
+            Err(error) if !is_local(&error) => return Err(error),
+            read => reads.push(read.and_then(|mut read| read.pop().ok_or(DiskError::NoSuchBlock(*block)))),
+        }
+    }
+    Ok(reads)
+}
+
+/// Reads some inodes and the roots of their histories, in two requests.
+async fn preload_roots<D: Disk>(stored: &Frozen<Stored<D>>, inodes: &[Ino]) {
+    stored.preload(&Vec::from_iter(inodes.iter().map(|ino| ino.block()))).await;
+    let root = |ino: &Ino| Some((ino.object(), Age::of(&stored.try_read(ino.object(), ino.block())?).history?));
+    stored.preload_owned(&Vec::from_iter(inodes.iter().filter_map(root))).await;
+}
+
+/// A disk without tokens that has read some inodes and the roots of their histories.
+pub(crate) async fn preloaded<D: Disk>(disk: &D, inodes: &[Ino]) -> Frozen<Stored<D>> {
+    let stored = Frozen::new(Stored(disk.clone()));
+    preload_roots(&stored, inodes).await;
+    stored
+}
+
+/// Walks over the inodes and histories that have changed after a counter.
+pub(crate) struct Changed {
+    sizes: Sizes,
+    position: BlockNo,
+    counter: u64,
+    passed: u64,
+}
+
+impl Changed {
+    pub(crate) fn after(disk: &impl Disk, counter: u64) -> Changed {
+        Changed { sizes: Sizes::of(disk), position: BlockNo::default(), counter, passed: 0 }
+    }
+
+    pub(crate) async fn next(&mut self, disk: &impl Disk) -> Result<Option<Vec<(BlockNo, Tag)>>> {
+        tokio::task::yield_now().await;
+        let Some(rest) = self.sizes.next(self.position, u32::MAX) else { return Ok(None) };
+        let newer = disk.newer(rest.start, self.counter).await?;
+        self.position = BlockNo::new(rest.start.mirror, newer.next.clamp(rest.start.index + 1, rest.end().index));
+        self.passed += u64::from(self.position.index - rest.start.index);
+        Ok(Some(newer.blocks))
+    }
+
+    /// The blocks that the walk has passed, and all.
+    pub(crate) fn progress(&self) -> (u64, u64) {
+        (self.passed, self.sizes.blocks())
+    }
+}
+
+/// The blocks of a disk as one snapshot sees them.
+pub struct AsOf<D> {
+    disk: D,
+    number: Cut,
+    counter: u64,
+}
+
+/// The places in a request of the blocks that have changed since the snapshot, by owner and block.
+type Misses = BTreeMap<Ino, BTreeMap<BlockNo, Vec<usize>>>;
+
+impl<D: Disk> AsOf<D> {
+    /// The blocks of a snapshot of this disk.
+    pub fn new(disk: D, snapshot: &Snapshot) -> Self {
+        AsOf { disk, number: snapshot.number, counter: snapshot.counter }
+    }
+
+    /// Judges the present version of a block. `None` if the snapshot needs a copy.
+    fn judge(&self, ino: Ino, block: BlockNo, read: &Read<BlockRead>) -> Option<Read<Block>> {
+        let gone = Some(Err(DiskError::NoSuchBlock(block)));
+        match read {
+            Ok(read) if read.tag.kind == Kind::Super => Some(Ok(read.data.clone())),
+            Ok(read) if block != ino.block() => {
+                let is_seen = read.tag.kind != Kind::Free && read.tag.owner == ino.0 && read.version.counter() <= self.counter;
+                is_seen.then(|| Ok(read.data.clone()))
+            }
+            Ok(read) if matches!(read.tag.kind, Kind::Inode | Kind::Removed) => match Age::of(&read.data) {
+                age if age.born >= self.number || age.until.is_some_and(|until| until < self.number) => gone,
+                age => (age.since < self.number).then(|| Ok(Age { until: None, ..age }.stamp(&read.data))),
+            },
+            Ok(_) => gone,
+            Err(error) => (block == ino.block()).then(|| Err(error.clone())),
+        }
+    }
+
+    /// Finds the copies of an inode's blocks. A damaged or changing history hides them.
+    async fn places<E: Disk>(&self, source: Source<'_, E>, ino: Ino, blocks: &[BlockNo]) -> Read<Vec<Option<BlockNo>>> {
+        let found = async {
+            match History::of(source, &load_even_removed(source, ino).await?).await? {
+                Some(history) => history.copies(source, blocks, self.number).await,
+                None => Ok(Vec::new()),
+            }
+        };
+        match found.await {
+            Err(FsError::Disk(error @ (DiskError::Lost | DiskError::Shutdown))) => Err(error),
+            found => Ok(found.unwrap_or_default()),
+        }
+    }
+
+    /// Reads copies, and takes those whose tags prove that they are the right ones.
+    async fn take(&self, places: Vec<(Ino, BlockNo, BlockNo)>, misses: &mut Misses, results: &mut [Read<Block>]) -> Read<()> {
+        let reads = read_each(&self.disk, &Vec::from_iter(places.iter().map(|(.., copy)| *copy))).await?;
+        for ((ino, block, _), read) in places.into_iter().zip(reads) {
+            let is_right = |Tag { kind, owner, offset, birth }| {
+                (kind, owner, offset) == (Kind::Kept, ino.0, block.pack()) && birth <= self.number.0
+            };
+            if let Some(read) = read.ok().filter(|read| is_right(read.tag)) {
+                let wanted = misses.get_mut(&ino).and_then(|blocks| blocks.remove(&block));
+                wanted.into_iter().flatten().for_each(|at| results[at] = Ok(read.data.clone()));
+            }
+        }
+        misses.retain(|_, blocks| !blocks.is_empty());
+        Ok(())
+    }
+
+    async fn find_copies(&self, stored: Frozen<Stored<D>>, mut misses: Misses, results: &mut [Read<Block>]) -> Read<()> {
+        preload_roots(&stored, &Vec::from_iter(misses.keys().copied())).await;
+        for has_token in [false, true] {
+            let mut places = Vec::new();
+            for (ino, blocks) in &misses {
+                let blocks = Vec::from_iter(blocks.keys().copied());
+                let found = if has_token {
+                    let _tokens = self.disk.acquire(&[(ino.object(), Mode::Shared)]).await?;
+                    self.places(Source::disk(&self.disk), *ino, &blocks).await?
+                } else {
+                    self.places(Source::disk(&stored), *ino, &blocks).await?
+                };
+                places.extend(blocks.into_iter().zip(found).filter_map(|(block, copy)| Some((*ino, block, copy?))));
+            }
+            self.take(places, &mut misses, results).await?;
+        }
+        Ok(())
+    }
+}
+
+impl<D: Disk> BlockSource for AsOf<D> {
+    async fn owned(&self, blocks: &[(ObjectId, BlockNo)]) -> Read<Vec<Read<Block>>> {
+        let reads = read_each(&self.disk, &Vec::from_iter(blocks.iter().map(|(_, block)| *block))).await?;
+        let (mut results, mut misses, stored) = (Vec::new(), Misses::new(), Frozen::new(Stored(self.disk.clone())));
+        for (at, (&(object, block), read)) in blocks.iter().zip(&reads).enumerate() {
+            let ObjectId::Inode(ino) = object else { return Err(DiskError::NoSuchBlock(block)) };
+            results.push(self.judge(Ino(ino), block, read).unwrap_or_else(|| {
+                read.iter().filter(|_| block.pack() == ino).for_each(|read| stored.remember((object, block), &read.data));
+                misses.entry(Ino(ino)).or_default().entry(block).or_default().push(at);
+                Err(DiskError::Corrupt(block))
+            }));
+        }
+        if !misses.is_empty() {
+            Box::pin(self.find_copies(stored, misses, &mut results)).await?;
+        }
+        Ok(results)
+    }
+
+    async fn stored(&self, blocks: &[BlockNo]) -> Read<Vec<BlockRead>> {
+        self.disk.stored(blocks).await
+    }
+
+    async fn tags(&self, first: BlockNo, count: u32) -> Read<Vec<Tag>> {
+        self.disk.tags(first, count).await
+    }
+
+    async fn skip_empty(&self, first: BlockNo) -> BlockNo {
+        self.disk.skip_empty(first).await
+    }
+
+    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
+        self.disk.mirrors()
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,69 @@
+//! Sums the blocks that only snapshots hold. It reads without tokens, so running changes make the sums approximate.
+
+use super::expire::with_past;
+use super::{Changed, REQUEST_INODES, preloaded};
+use crate::error::Result;
+use crate::ops::{FileSystem, load_even_removed};
+use crate::store::history::{History, Record};
+use crate::store::inode::Ino;
+use crate::store::transaction::Source;
+use crate::upkeep::check::{Progress, damage};
+use cluster::config::{Cut, Snapshots};
+use sld::Disk;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The numbers of blocks that ranges of snapshots hold.
+#[derive(Clone, Debug, Default)]
+pub struct Held(BTreeMap<(Cut, Cut), u64>);
+
+impl Held {
+    fn add(&mut self, first: Cut, last: Cut, blocks: u64) {
+        *self.0.entry((first, last)).or_default() += blocks;
+    }
+
+    /// The number of blocks that the deletion of some snapshots would free.
+    #[must_use]
+    pub fn freed_by(&self, deleted: &BTreeSet<Cut>, snapshots: &Snapshots) -> u64 {
+        let is_freed = |(first, last): (Cut, Cut)| {
+            let mut holders = snapshots.shown().map(|held| held.number).filter(|held| (first..=last).contains(held)).peekable();
+            holders.peek().is_some() && holders.all(|holder| deleted.contains(&holder))
+        };
+        self.0.iter().filter(|(range, _)| is_freed(**range)).map(|(_, blocks)| blocks).sum()
+    }
+
+    async fn add_inode<D: Disk>(&mut self, source: Source<'_, D>, ino: Ino) -> Result<()> {
+        let inode = load_even_removed(source, ino).await?;
+        let first = inode.age.born.next();
+        inode.age.until.into_iter().for_each(|until| self.add(first, until, inode.blocks + 1));
+        let Some(history) = History::of(source, &inode).await? else { return Ok(()) };
+        self.add(first, inode.age.since, history.nodes(source).await?.len() as u64);
+        let mut add = |record: Record| self.add(record.first, record.last, record.owned(ino).map_or(0, |(b, _)| b.len.into()));
+        history.visit(source, 0..u64::MAX, &mut add).await
+    }
+}
+
+impl<D: Disk> FileSystem<D> {
+    /// Finds out what the snapshots hold.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub async fn held(&self, progress: Progress<'_>) -> Result<Held> {
+        let Some(counter) = self.disk().snapshots().all.first().map(|oldest| oldest.counter) else { return Ok(Held::default()) };
+        let (mut changed, mut inodes, mut held) = (Changed::after(self.disk(), counter), BTreeSet::new(), Held::default());
+        while let Some(batch) = changed.next(self.disk()).await? {
+            let (done, total) = changed.progress();
+            progress("searching for changes", done, total);
+            inodes.extend(with_past(&batch));
+        }
+        let inodes = Vec::from_iter(inodes);
+        for (done, some) in (0..).step_by(REQUEST_INODES).zip(inodes.chunks(REQUEST_INODES)) {
+            progress("counting blocks", done, inodes.len() as u64);
+            let stored = preloaded(self.disk(), some).await;
+            for ino in some {
+                // `fsck` reports the damage.
+                let _ = damage(held.add_inode(Source::disk(&stored), *ino).await)?;
+            }
+        }
+        Ok(held)
+    }
+}

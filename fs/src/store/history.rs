@@ -1,0 +1,266 @@
+//! An inode's history: the blocks that it has overwritten or freed while a snapshot saw them. `docs/format.md` has the bytes.
+//!
+//! Invariants:
+//! - A record lives while a snapshot in its range exists. Nothing counts references.
+//! - A record lies within one window. So a search for a block reads only the records of that window.
+//! - No two records have the same place. After a crash, two can serve the same block and snapshot.
+//!
+//! Excludes: when records come (`keep`) and go (`snapshot::expire`).
+
+use super::btree::{self, Host, Node, Rooted};
+use super::format::{BODY_LEN, get_u16, get_u32, get_u64};
+use super::inode::{Ino, Inode};
+use super::transaction::{Source, Transaction};
+use crate::error::{FsError, Result};
+use cluster::BlockNo;
+use cluster::config::{Cut, Snapshots};
+use sld::{After, Content, Disk, Extent, Kind, Tag, Write, WriteClass, WriteId};
+use std::ops::Range;
+
+/// The number of blocks in a window.
+const WINDOW: u32 = sld::RUN_MAX;
+/// The low bits of a key, which tell the records of one block apart.
+const SLOT_BITS: u32 = 8;
+const RECORD_LEN: usize = 27;
+/// The number of records that one read of the tree returns.
+pub(crate) const PORTION: usize = 256;
+
+/// Where snapshots find the blocks of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Place {
+    /// The inode has overwritten the blocks. Their copies begin here.
+    Copy(BlockNo),
+    /// The inode has given the blocks up, and they stay where they are.
+    Stays,
+    /// The old block was damaged.
+    Lost,
+}
+
+/// Says where some snapshots find a run of blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) blocks: Extent,
+    pub(crate) first: Cut,
+    pub(crate) last: Cut,
+    pub(crate) place: Place,
+    /// The kind and the offset in the tag of the first block.
+    pub(crate) kind: Kind,
+    pub(crate) offset: u64,
+}
+
+impl Record {
+    pub(crate) fn serves(&self, snapshot: Cut) -> bool {
+        (self.first..=self.last).contains(&snapshot)
+    }
+
+    /// Whether a snapshot needs the record. One that this node does not know yet may.
+    pub(crate) fn is_needed(&self, snapshots: &Snapshots) -> bool {
+        self.last > snapshots.made && !crate::planted::is(crate::planted::Bug::OldView)
+            || snapshots.first_in(self.first..=self.last).is_some()
+    }
+
+    pub(crate) fn covers(&self, block: BlockNo) -> bool {
+        (self.blocks.start..self.blocks.end()).contains(&block)
+    }
+
+    /// Adds the next block to the record, if its tag continues the run.
+    pub(crate) fn absorb(&mut self, next: &Record) -> bool {
+        let continues = (self.blocks.end(), self.first, self.place) == (next.blocks.start, next.first, next.place)
+            && (self.kind, self.offset.wrapping_add(self.blocks.len.into())) == (next.kind, next.offset)
+            && self.kind == Kind::Data
+            && !next.blocks.start.index.is_multiple_of(WINDOW);
+        self.blocks.len += u32::from(continues);
+        continues
+    }
+
+    /// The blocks that the record owns, with the tag of the first one.
+    pub(crate) fn owned(&self, ino: Ino) -> Option<(Extent, Tag)> {
+        let tag = |kind, offset| Tag { kind, owner: ino.0, offset, birth: self.first.0 };
+        match self.place {
+            Place::Copy(start) => Some((Extent { start, ..self.blocks }, tag(Kind::Kept, self.blocks.start.pack()))),
+            Place::Stays => Some((self.blocks, tag(self.kind, self.offset))),
+            Place::Lost => None,
+        }
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let place = match self.place {
+            Place::Copy(start) => start.pack(),
+            Place::Stays => self.blocks.start.pack(),
+            Place::Lost => 0,
+        };
+        let (first, last, len) = (self.first.0.to_le_bytes(), self.last.0.to_le_bytes(), (self.blocks.len as u16).to_le_bytes());
+        [&first[..], &last, &place.to_le_bytes(), &len, &[self.kind as u8], &self.offset.to_le_bytes()].concat()
+    }
+
+    pub(crate) fn decode(key: u64, value: &[u8]) -> Option<Record> {
+        let blocks = Extent { start: BlockNo::unpack(key >> SLOT_BITS), len: get_u16(value, 16).into() };
+        let place = match BlockNo::unpack(get_u64(value, 8)) {
+            place if place == blocks.start => Place::Stays,
+            place if place.pack() == 0 => Place::Lost,
+            place => Place::Copy(place.index.checked_add(blocks.len).map(|_| place)?),
+        };
+        let (first, last, kind) = (Cut(get_u32(value, 0)), Cut(get_u32(value, 4)), Kind::from_u8(*value.get(18)?)?);
+        let is_sound = value.len() == RECORD_LEN && (1..=WINDOW - blocks.start.index % WINDOW).contains(&blocks.len);
+        is_sound.then_some(Record { blocks, first, last, place, kind, offset: get_u64(value, 19) })
+    }
+}
+
+fn key_of(block: BlockNo) -> u64 {
+    block.pack() << SLOT_BITS
+}
+
+/// The keys of the records that begin with one of these blocks.
+fn keys(first: BlockNo, last: BlockNo) -> Range<u64> {
+    key_of(first)..key_of(last).saturating_add(1 << SLOT_BITS)
+}
+
+fn window_of(block: BlockNo) -> BlockNo {
+    BlockNo::new(block.mirror, block.index - block.index % WINDOW)
+}
+
+/// The tree of one inode's records.
+#[derive(Clone, Debug)]
+pub(crate) struct History {
+    owner: (Ino, u64),
+    home: BlockNo,
+    root: Node,
+}
+
+impl Rooted for History {
+    fn owner(&self) -> (Ino, u64) {
+        self.owner
+    }
+
+    fn home(&self) -> BlockNo {
+        self.home
+    }
+
+    fn node_kind(&self) -> Kind {
+        Kind::History
+    }
+
+    fn root(&self) -> Result<&Node> {
+        Ok(&self.root)
+    }
+
+    fn set_root(&mut self, root: Node) {
+        self.root = root;
+    }
+
+    fn count_nodes(&mut self, _more: i64) {}
+
+    fn write_root(&self, after: &[After]) -> Write {
+        let (content, tag) = (Content::Data(btree::encode_block(&self.root, self.home, self, 0)), Host::node_tag(self, 0));
+        let object = self.owner.0.object();
+        Write { block: self.home, len: 1, object, content, tag, class: WriteClass::Metadata, after: after.to_vec() }
+    }
+}
+
+impl History {
+    /// A history without records, in memory.
+    pub(crate) fn empty(inode: &Inode, home: BlockNo) -> History {
+        History { owner: (inode.ino, inode.generation), home, root: Node::empty(0, BODY_LEN) }
+    }
+
+    /// Reads the root of an inode's history, if it has one.
+    pub(crate) async fn of<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Option<History>> {
+        let Some(home) = inode.age.history else { return Ok(None) };
+        let mut history = History::empty(inode, home);
+        history.root = btree::decode_block(&source.read(inode.object(), home).await?, home, &history)?;
+        Ok(Some(history))
+    }
+
+    /// Up to `max` records from a key on, with their keys.
+    pub(crate) async fn records<D: Disk>(&self, source: Source<'_, D>, from: u64, max: usize) -> Result<Vec<(u64, Record)>> {
+        let decode = |(key, value): (u64, bytes::Bytes)| Some((key, Record::decode(key, &value)?));
+        let records = btree::range(source, self, from, max).await?.into_iter().map(decode);
+        records.collect::<Option<_>>().ok_or(FsError::corrupt(self.home, "a record of its history is damaged"))
+    }
+
+    /// Shows each record with one of these keys.
+    pub(crate) async fn visit<D: Disk>(
+        &self,
+        source: Source<'_, D>,
+        mut keys: Range<u64>,
+        show: &mut (dyn FnMut(Record) + Send),
+    ) -> Result<()> {
+        // Most searches need only a few records.
+        let mut count = 8;
+        loop {
+            let found = self.records(source, keys.start, count).await?;
+            found.iter().filter(|(key, _)| *key < keys.end).for_each(|(_, record)| show(*record));
+            match found.last() {
+                Some((key, _)) if found.len() == count && *key < keys.end => (keys.start, count) = (key + 1, PORTION),
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    /// Shows at least the records that cover a block.
+    pub(crate) async fn around<D: Disk>(
+        &self,
+        source: Source<'_, D>,
+        block: BlockNo,
+        show: &mut (dyn FnMut(Record) + Send),
+    ) -> Result<()> {
+        let window = window_of(block);
+        self.visit(source, keys(window, BlockNo::new(window.mirror, window.index + (WINDOW - 1))), show).await
+    }
+
+    /// Finds a snapshot's copies of some blocks, which must ascend.
+    pub(crate) async fn copies<D: Disk>(
+        &self,
+        source: Source<'_, D>,
+        blocks: &[BlockNo],
+        snapshot: Cut,
+    ) -> Result<Vec<Option<BlockNo>>> {
+        let mut all = Vec::with_capacity(blocks.len());
+        for blocks in blocks.chunk_by(|a, b| window_of(*a) == window_of(*b)) {
+            let (first, last, mut found) = (blocks[0], blocks[blocks.len() - 1], vec![None; blocks.len()]);
+            // A database has many records in a window, but each begins at its own block.
+            for keys in [keys(first, last), key_of(window_of(first))..key_of(first)] {
+                let mut note = |record: Record| {
+                    let (Place::Copy(copy), true) = (record.place, record.serves(snapshot)) else { return };
+                    let from = blocks.partition_point(|block| *block < record.blocks.start);
+                    for (block, found) in blocks.iter().zip(&mut found).skip(from).take_while(|(b, _)| record.covers(**b)) {
+                        *found = Some(BlockNo::new(copy.mirror, copy.index + (block.index - record.blocks.start.index)));
+                    }
+                };
+                self.visit(source, keys, &mut note).await?;
+                if found.iter().all(Option::is_some) {
+                    break;
+                }
+            }
+            all.extend(found);
+        }
+        Ok(all)
+    }
+
+    /// Adds a record. Returns the write that makes it durable.
+    pub(crate) async fn add<D: Disk>(
+        &mut self,
+        tx: &mut Transaction<'_, D>,
+        record: &Record,
+        after: &[After],
+    ) -> Result<WriteId> {
+        let mut free = keys(record.blocks.start, record.blocks.start);
+        if free.start >> SLOT_BITS != record.blocks.start.pack() {
+            return Err(FsError::Invalid("snapshots need mirrors with numbers below 2²⁴"));
+        }
+        while btree::get(tx.source(), self, free.start).await?.is_some() {
+            free.start += 1;
+            if free.is_empty() {
+                return Err(FsError::NoSpace);
+            }
+        }
+        btree::insert(tx, self, free.start, &record.encode(), 0, after).await
+    }
+
+    /// The blocks of the tree, with the root last.
+    pub(crate) async fn nodes<D: Disk>(&self, source: Source<'_, D>) -> Result<Vec<BlockNo>> {
+        let mut nodes = btree::blocks(source, self, usize::MAX).await?;
+        nodes.push(self.home);
+        Ok(nodes)
+    }
+}

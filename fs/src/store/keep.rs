@@ -1,0 +1,324 @@
+//! Keeps the blocks that snapshots see. Each commit passes here, so no operation knows about snapshots.
+//!
+//! Invariants:
+//! - An overwrite comes after its record, and the record after its copy. An inode's own block is the first that gets a copy.
+//! - A freed block that a snapshot sees stays where it is. Its record takes the place of the free, with the same edges. An earlier
+//!   record could outlive a crash beside the live pointer, and its expiry would free live data.
+//! - The newest version of a history's root implies the inode's pointer to it.
+//! - A freed inode that snapshots need becomes a *removed* one, and keeps its blocks.
+
+use super::btree::Rooted;
+use super::history::{History, Place, Record};
+use super::inode::{Age, Ino, Inode, Payer, differs_beyond_atime};
+use super::transaction::{Source, Transaction};
+use crate::error::{FsError, Result};
+use crate::planted::{self, Bug};
+use crate::quota::Transfer;
+use bytes::Bytes;
+use cluster::BlockNo;
+use cluster::config::{Cut, Snapshots};
+use sld::{After, Block, Content, Disk, DiskError, Extent, Kind, ObjectId, Operation, Tag, Write, WriteClass, WriteId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The number of tags in one request.
+const TAGS_MAX: u32 = 16_384;
+
+/// The additions that one inode needs. Numbers of writes are those of the original operation.
+pub(super) struct Plan {
+    /// The inode before the operation, and its block.
+    inode: Inode,
+    block: Block,
+    /// Its age after the operation, unless that removes it.
+    age: Age,
+    /// The record for the inode's own block.
+    own: Option<Record>,
+    /// The old blocks below each write that overwrites some.
+    copies: Vec<(usize, Record, Vec<Block>)>,
+    /// The old blocks among those that each write frees.
+    stays: BTreeMap<usize, Vec<Record>>,
+    /// The write that frees the inode, if snapshots still need it.
+    removal: Option<usize>,
+    history: Option<History>,
+}
+
+fn extent(write: &Write) -> Extent {
+    Extent { start: write.block, len: write.len }
+}
+
+fn one(start: BlockNo) -> Extent {
+    Extent { start, len: 1 }
+}
+
+/// Gives all versions of an inode in an operation this age.
+fn stamp(operation: &mut Operation, ino: Ino, age: Age) {
+    for write in operation.writes.iter_mut().filter(|write| write.block == ino.block()) {
+        if let Content::Data(block) = &mut write.content {
+            *block = age.stamp(block);
+        }
+    }
+}
+
+impl Plan {
+    /// The record for one old block, if a snapshot sees it.
+    fn record(&self, snapshots: &Snapshots, block: BlockNo, (tag, counter): (Tag, u64), place: Place) -> Option<Record> {
+        let is_content = !matches!(tag.kind, Kind::Free | Kind::History | Kind::Kept) && tag.owner == self.inode.ino.0;
+        let newest = snapshots.all.last()?.number;
+        let last = self.age.until.map_or(newest, |until| until.min(newest));
+        let first = snapshots.first_in(snapshots.first_to_see(counter)?.max(self.age.born.next())..=last)?.number;
+        is_content.then_some(Record { blocks: one(block), first, last, place, kind: tag.kind, offset: tag.offset })
+    }
+
+    fn needs_history(&self) -> bool {
+        self.own.is_some() || !self.copies.is_empty() || !self.stays.is_empty()
+    }
+}
+
+impl<D: Disk> Transaction<'_, D> {
+    /// Gives the inodes of an operation their ages, and finds what it must keep and what it costs.
+    pub(super) async fn survey(&self, operation: &mut Operation, snapshots: &Snapshots) -> Result<(Vec<Plan>, Vec<Transfer>)> {
+        let owner = |write: &Write| match write.object {
+            ObjectId::Inode(ino) if write.tag.kind != Kind::Super => Some(Ino(ino)),
+            _ => None,
+        };
+        let (mut plans, mut transfers) = (Vec::new(), Vec::new());
+        for ino in BTreeSet::from_iter(operation.writes.iter().filter_map(owner)) {
+            let last = operation.writes.iter().rev().find(|write| write.block == ino.block()).map(|write| write.content.clone());
+            let is_new = self.has_allocated(ino.block());
+            let old = if is_new { None } else { self.stored_inode(ino, last.is_some()).await? };
+            if let Some(last) = last.filter(|_| snapshots.ledger.is_some()) {
+                let new = if let Content::Data(block) = &last { Payer::of(block) } else { None };
+                Transfer::add(&mut transfers, old.as_ref().and_then(|block| Payer::of(block)), new);
+            }
+            match old {
+                Some(block) => plans.extend(self.plan(operation, ino, block, snapshots).await?),
+                // The snapshots must report a damaged inode that a repair replaces, and not omit it.
+                None => {
+                    let born = if is_new { snapshots.made } else { Cut(0) };
+                    stamp(operation, ino, Age { born, since: snapshots.made, ..Age::default() });
+                }
+            }
+        }
+        Ok((plans, transfers))
+    }
+
+    /// The block of an inode before the operation. `None` if it is free, or if a repair replaces it.
+    async fn stored_inode(&self, ino: Ino, is_written: bool) -> Result<Option<Block>> {
+        match Source::disk(self.disk()).read(ino.object(), ino.block()).await {
+            Ok(block) => Ok(Inode::looks_like_one(&block).then_some(block)),
+            Err(FsError::Disk(DiskError::NoSuchBlock(_))) => Ok(None),
+            Err(error) if error.is_damage() && is_written => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns `None` if the operation only needs its stamps.
+    async fn plan(&self, operation: &mut Operation, ino: Ino, block: Block, snapshots: &Snapshots) -> Result<Option<Plan>> {
+        let old = Age::of(&block);
+        let own = || operation.writes.iter().enumerate().filter(|(_, write)| write.object == ino.object());
+        let seer = snapshots.first_in(old.since.next()..=snapshots.made).filter(|_| old.until.is_none()).map(|seer| seer.number);
+        let freed = own().find(|(_, write)| write.block == ino.block() && write.content == Content::Free).map(|(at, _)| at);
+        let removal = freed.filter(|_| seer.is_some() || old.history.is_some());
+        let changes = |write: &Write| match &write.content {
+            Content::Data(new) if write.block == ino.block() => differs_beyond_atime(&old.stamp(new), &block),
+            _ => true,
+        };
+        let is_changed = own().any(|(at, write)| freed.is_none_or(|freed| at < freed) && changes(write));
+        let age = if is_changed && old.until.is_none() { Age { since: snapshots.made, ..old } } else { old };
+        let newest = snapshots.all.last().map(|newest| newest.number).filter(|newest| *newest > old.born);
+        let is_seen = is_changed && newest.is_some() && (freed.is_none() || removal.is_some());
+        let (overwritten, given_up) = if is_seen { self.maybe_old(operation, ino, freed) } else { Default::default() };
+        let own = seer.zip(newest).filter(|_| is_changed).map(|(first, last)| Record {
+            blocks: one(ino.block()),
+            first,
+            last,
+            place: Place::Lost,
+            kind: Kind::Inode,
+            offset: 0,
+        });
+        let needs_plan = own.is_some() || removal.is_some() || !overwritten.is_empty() || !given_up.is_empty();
+        let Some(inode) = needs_plan.then(|| Inode::decode(&block, ino).ok()).flatten() else {
+            stamp(operation, ino, age);
+            return Ok(None);
+        };
+        let mut plan = Plan { inode, block, age, own, copies: Vec::new(), stays: BTreeMap::new(), removal, history: None };
+        self.read_overwritten(&mut plan, &overwritten, snapshots).await?;
+        for (at, blocks) in given_up {
+            self.date_freed(&mut plan, at, blocks, snapshots).await?;
+        }
+        Ok(Some(plan))
+    }
+
+    /// The blocks of an inode whose ages the disks must tell: those that writes overwrite, and those that they free.
+    #[allow(clippy::type_complexity, reason = "both lists pair a write's number with blocks")]
+    fn maybe_old(&self, operation: &Operation, ino: Ino, end: Option<usize>) -> (Vec<(usize, BlockNo)>, Vec<(usize, Extent)>) {
+        let (mut overwritten, mut freed, mut written) = (Vec::new(), Vec::<(usize, Extent)>::new(), BTreeSet::new());
+        for (at, write) in operation.writes.iter().enumerate().take(end.unwrap_or(usize::MAX)) {
+            if write.object != ino.object() || write.block == ino.block() || write.class == WriteClass::FreshData {
+                continue;
+            }
+            let old = self.disk().maybe_old(extent(write)).into_iter().flat_map(Extent::blocks);
+            for block in old.filter(|block| !self.has_allocated(*block)) {
+                match freed.last_mut() {
+                    _ if write.content != Content::Free => overwritten.extend(written.insert(block).then_some((at, block))),
+                    _ if written.contains(&block) => {}
+                    Some((of, run)) if *of == at && run.end() == block && run.len < TAGS_MAX => run.len += 1,
+                    _ => freed.push((at, one(block))),
+                }
+            }
+        }
+        (overwritten, freed)
+    }
+
+    async fn read_overwritten(&self, plan: &mut Plan, blocks: &[(usize, BlockNo)], snapshots: &Snapshots) -> Result<()> {
+        let reads = crate::snapshot::read_each(self.disk(), &Vec::from_iter(blocks.iter().map(|(_, block)| *block))).await?;
+        let unknown = Tag { kind: Kind::Data, owner: plan.inode.ino.0, ..Tag::default() };
+        for ((at, block), read) in blocks.iter().zip(reads) {
+            let dated = read.as_ref().map_or((unknown, 0), |read| (read.tag, read.version.counter()));
+            // The copy gets its place later.
+            let place = if read.is_ok() { Place::Copy(BlockNo::default()) } else { Place::Lost };
+            let Some(record) = plan.record(snapshots, *block, dated, place) else { continue };
+            let data = read.ok().map(|read| read.data);
+            if let Some((_, last, all)) = plan.copies.last_mut().filter(|(of, ..)| of == at)
+                && last.absorb(&record)
+            {
+                all.extend(data);
+            } else {
+                plan.copies.push((*at, record, Vec::from_iter(data)));
+            }
+        }
+        Ok(())
+    }
+
+    async fn date_freed(&self, plan: &mut Plan, at: usize, blocks: Extent, snapshots: &Snapshots) -> Result<()> {
+        let tags = match self.disk().dated_tags(blocks).await.map_err(FsError::from) {
+            // A block that stays in vain only waits for its snapshots.
+            Err(error) if error.is_damage() => {
+                let tag = Tag { kind: Kind::Data, owner: plan.inode.ino.0, ..Tag::default() };
+                (0..blocks.len).map(|n| (tag.nth(n), 0)).collect()
+            }
+            tags => tags?,
+        };
+        for (block, dated) in blocks.blocks().zip(tags) {
+            let Some(record) = plan.record(snapshots, block, dated, Place::Stays) else { continue };
+            let records = plan.stays.entry(at).or_default();
+            if !records.last_mut().is_some_and(|last| last.absorb(&record)) {
+                records.push(record);
+            }
+        }
+        Ok(())
+    }
+
+    /// Builds the operation anew within this transaction, with the additions of the plans.
+    pub(super) async fn rebuild(&mut self, original: &Operation, mut plans: Vec<Plan>, made: Cut) -> Result<()> {
+        let mut before: BTreeMap<usize, Vec<After>> = BTreeMap::new();
+        for plan in plans.iter_mut().filter(|plan| plan.needs_history()) {
+            self.open_history(plan).await?;
+            for (at, record, data) in std::mem::take(&mut plan.copies) {
+                let records = self.copy(plan, record, &data).await?;
+                before.entry(at).or_default().extend(records.into_iter().filter(|_| !planted::is(Bug::OverwriteBeforeRecord)));
+            }
+        }
+        let mut ids: Vec<Vec<WriteId>> = Vec::with_capacity(original.writes.len());
+        for (at, write) in original.writes.iter().enumerate() {
+            let mut after = before.remove(&at).unwrap_or_default();
+            for edge in &write.after {
+                match edge {
+                    After::Write(id) => after.extend(ids[id.0].iter().copied().map(After::Write)),
+                    other => after.push(*other),
+                }
+            }
+            let write = Write { after, ..write.clone() };
+            ids.push(match plans.iter_mut().find(|plan| plan.inode.object() == write.object) {
+                Some(plan) => self.replace(plan, at, write, made).await?,
+                None => vec![self.push(write)],
+            });
+        }
+        if original.writes.iter().all(|write| write.class == WriteClass::Expendable) {
+            (0..self.len()).for_each(|write| self.classify(WriteId(write), WriteClass::Expendable));
+        }
+        Ok(())
+    }
+
+    /// Reads or makes an inode's history, and keeps the inode's own block.
+    async fn open_history(&mut self, plan: &mut Plan) -> Result<()> {
+        plan.history = History::of(self.source(), &plan.inode).await?;
+        let is_new = plan.history.is_none();
+        if is_new {
+            let home = self.alloc(Some(plan.inode.ino.block()), 1).await?.start;
+            (plan.history, plan.age.history) = (Some(History::empty(&plan.inode, home)), Some(home));
+        }
+        let mut after = Vec::new();
+        if let Some(record) = plan.own {
+            after = self.copy(plan, record, std::slice::from_ref(&plan.block)).await?;
+        }
+        let Some(history) = plan.history.as_ref().filter(|_| is_new || plan.own.is_some()) else { return Ok(()) };
+        if after.is_empty() {
+            after.push(After::Write(self.push(history.write_root(&[]))));
+        }
+        let Plan { inode, age, block, .. } = &*plan;
+        let pointer = self.write(inode.object(), inode.ino.block(), age.stamp(block), inode.tag(age.kind(), 0), &after);
+        if is_new && !planted::is(Bug::RecordBeforePointer) {
+            self.push(history.write_root(&[After::Write(pointer)]));
+        }
+        Ok(())
+    }
+
+    /// Writes copies of blocks, and their records. Returns the edges to the records.
+    async fn copy(&mut self, plan: &mut Plan, mut rest: Record, mut data: &[Block]) -> Result<Vec<After>> {
+        let (ino, mut edges) = (plan.inode.ino, Vec::new());
+        let history = plan.history.as_mut().ok_or(FsError::Stale)?;
+        if data.is_empty() {
+            return Ok(vec![After::Write(history.add(self, &rest, &[]).await?)]);
+        }
+        while !data.is_empty() {
+            // Beside its inode, a copy and its record need only one flush.
+            let place = match data.len() {
+                1 => self.alloc(Some(ino.block()), 1).await?,
+                count => self.alloc_data(ino.block(), Some(ino.block()), count as u32).await?,
+            };
+            let record = Record { blocks: Extent { len: place.len, ..rest.blocks }, place: Place::Copy(place.start), ..rest };
+            let (blocks, tag) = record.owned(ino).ok_or(FsError::Stale)?;
+            let content = Content::Data(Bytes::from(data[..place.len as usize].concat()));
+            let (object, class) = (ino.object(), WriteClass::FreshData);
+            let copy = self.push(Write { block: blocks.start, len: blocks.len, object, content, tag, class, after: Vec::new() });
+            let after = Vec::from_iter((!planted::is(Bug::RecordBeforeCopy)).then_some(After::Write(copy)));
+            edges.push(After::Write(history.add(self, &record, &after).await?));
+            data = &data[place.len as usize..];
+            (rest.blocks.start, rest.offset) = (record.blocks.end(), rest.offset.wrapping_add(place.len.into()));
+        }
+        Ok(edges)
+    }
+
+    /// Adds the writes that take the place of an original one.
+    async fn replace(&mut self, plan: &mut Plan, at: usize, mut write: Write, made: Cut) -> Result<Vec<WriteId>> {
+        if plan.removal.is_some_and(|removal| removal < at) && write.content == Content::Free {
+            return Ok(Vec::new());
+        }
+        if plan.removal == Some(at) {
+            plan.age.until = Some(made);
+            (write.content, write.tag) = (Content::Data(plan.block.clone()), plan.inode.tag(Kind::Removed, 0));
+        }
+        if let (Content::Data(block), true) = (&mut write.content, write.block == plan.inode.ino.block()) {
+            *block = plan.age.stamp(block);
+            plan.block = block.clone();
+        }
+        let (Some(records), Some(history)) = (plan.stays.remove(&at), &mut plan.history) else {
+            return Ok(vec![self.push(write)]);
+        };
+        let (mut ids, mut next) = (Vec::new(), write.block);
+        let mut free_until = |tx: &mut Self, blocks: Extent| {
+            let len = blocks.start.index - next.index;
+            let free = (len > 0).then(|| tx.push(Write { block: next, len, ..write.clone() }));
+            next = blocks.end();
+            free
+        };
+        for record in &records {
+            ids.extend(free_until(self, record.blocks));
+            let after = if planted::is(Bug::RecordBeforeUnlink) { &[][..] } else { &write.after };
+            ids.push(history.add(self, record, after).await?);
+        }
+        ids.extend(free_until(self, Extent { start: extent(&write).end(), len: 0 }));
+        ids.dedup();
+        Ok(ids)
+    }
+}

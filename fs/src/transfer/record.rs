@@ -1,0 +1,241 @@
+//! The format of a stream. `docs/format.md` describes its frames.
+//!
+//! Invariant: the types are the format of version 1. So their fields never change, and new variants need a new version.
+
+use crate::ops::Flags;
+use crate::store::directory::check_name;
+use crate::{FileKind, Time};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+
+const MAGIC: &[u8; 8] = b"PLSRSEND";
+const VERSION: u32 = 1;
+/// The size limit of a record.
+pub const RECORD_BYTES_MAX: usize = 2 << 20;
+
+type Checksum = [u8; 16];
+
+/// A path below the target, without a leading slash. The empty one is the target itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Path(pub Bytes);
+
+impl Path {
+    /// The path of a name in this directory.
+    #[must_use]
+    pub fn join(&self, name: &[u8]) -> Path {
+        Path([&self.0[..], if self.0.is_empty() { b"" } else { b"/" }, name].concat().into())
+    }
+
+    /// The names, from the top down.
+    pub fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.split(|byte| *byte == b'/').filter(|_| !self.0.is_empty())
+    }
+
+    /// Whether the path leads downwards, and not into the receiver's own directory.
+    #[must_use]
+    pub fn is_proper(&self) -> bool {
+        self.names().all(|name| check_name(name).is_ok() && name != b"." && name != b"..")
+            && self.names().next() != Some(super::OWN_DIRECTORY.as_bytes())
+    }
+}
+
+impl std::fmt::Display for Path {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?}", String::from_utf8_lossy(if self.0.is_empty() { b"." } else { &self.0 }))
+    }
+}
+
+/// A snapshot, as both sites know it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    /// Its name.
+    pub name: String,
+    /// Its identity.
+    pub uuid: [u8; 16],
+    /// The time of its cut, in seconds since 1970.
+    pub taken: u64,
+}
+
+/// The subject of a stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Subject {
+    /// The snapshot that the target must have. `None` if it must be empty.
+    pub from: Option<Version>,
+    /// The snapshot that it has afterwards.
+    pub to: Version,
+    /// The directory of the source that the target stands for.
+    pub dir: Path,
+    /// Whether a replication sends it.
+    pub is_replica: bool,
+}
+
+/// A new inode.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewInode {
+    /// Its type.
+    pub kind: FileKind,
+    /// The number of a device, in the kernel's encoding.
+    pub rdev: u32,
+    /// The target of a symbolic link.
+    pub target: Bytes,
+}
+
+/// All attributes of an inode.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Facts {
+    /// The size, which counts only for a regular file.
+    pub size: u64,
+    /// The permission bits.
+    pub mode: u32,
+    /// The owner.
+    pub uid: u32,
+    /// The group.
+    pub gid: u32,
+    /// The last access.
+    pub atime: Time,
+    /// The last change of the data.
+    pub mtime: Time,
+    /// The flags of `chattr`.
+    pub flags: Flags,
+    /// The extended attributes, with the access lists.
+    pub xattrs: BTreeMap<Vec<u8>, Bytes>,
+}
+
+/// One step. The receiver may repeat all steps since the last barrier. Numbers are those of the source's inodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Record {
+    /// The first record, with the number of records that the sender skips after it.
+    Begin(Subject, u64),
+    /// Remove a name, with all below it.
+    Remove(Path),
+    /// Move a name into the staging directory.
+    Take(Path, u64),
+    /// Give a file a further name in the staging directory.
+    Hold(Path, u64),
+    /// Make all earlier records durable, because later ones change the meaning of their paths.
+    Barrier,
+    /// Give an inode of the staging directory a name.
+    Put(Path, u64),
+    /// Make an inode.
+    Make(Path, NewInode),
+    /// Give the second path's inode the first as a further name.
+    Link(Path, Path),
+    /// Write bytes at an offset.
+    Write(Path, u64, Bytes),
+    /// Make a hole at an offset, with a length.
+    Punch(Path, u64, u64),
+    /// Set the size and all attributes.
+    Facts(Path, Facts),
+    /// The last record.
+    End,
+}
+
+fn checksum(previous: &Checksum, record: &[u8]) -> Checksum {
+    let mut sum = Checksum::default();
+    blake3::Hasher::new().update(previous).update(record).finalize_xof().fill(&mut sum);
+    sum
+}
+
+/// Turns records into frames.
+#[derive(Debug)]
+pub struct Encoder {
+    /// The bytes that the caller has not taken yet.
+    pub bytes: Vec<u8>,
+    previous: Checksum,
+}
+
+impl Default for Encoder {
+    fn default() -> Self {
+        Encoder { bytes: [&MAGIC[..], &VERSION.to_le_bytes()].concat(), previous: Checksum::default() }
+    }
+}
+
+impl Encoder {
+    /// Adds a record. Returns false if it is too large.
+    pub fn add(&mut self, record: &Record) -> bool {
+        let Some(encoded) = postcard::to_stdvec(record).ok().filter(|bytes| bytes.len() <= RECORD_BYTES_MAX) else {
+            return false;
+        };
+        self.previous = checksum(&self.previous, &encoded);
+        [&(encoded.len() as u32).to_le_bytes()[..], &self.previous, &encoded]
+            .iter()
+            .for_each(|part| self.bytes.extend_from_slice(part));
+        true
+    }
+}
+
+/// Why a receiver refuses a stream.
+#[derive(Debug, thiserror::Error)]
+pub enum StreamError {
+    /// It has no proper beginning.
+    #[error("the input is not a stream of 'pulsar send'")]
+    Foreign,
+    /// Its version is unknown.
+    #[error("the stream has version {0}, and this program reads only version {VERSION}; upgrade it")]
+    Version(u32),
+    /// It ends before its last record.
+    #[error("the stream is cut off after {0} bytes")]
+    Cut(u64),
+    /// A frame fails its checks.
+    #[error("the stream is damaged after {0} bytes")]
+    Damaged(u64),
+    /// The input fails.
+    #[error("cannot read the stream: {0}")]
+    Input(io::Error),
+}
+
+/// Checks frames, and returns their records.
+#[derive(Debug)]
+pub struct Decoder<R> {
+    input: R,
+    /// The size of the good frames so far.
+    pub bytes: u64,
+    previous: Checksum,
+}
+
+impl<R: Read> Decoder<R> {
+    /// Reads the beginning of a stream. Returns its subject, and the number of records that the sender has skipped.
+    ///
+    /// # Errors
+    /// If the stream is foreign, damaged or cut off.
+    pub fn open(input: R) -> Result<(Self, Subject, u64), StreamError> {
+        let (mut decoder, mut magic, mut version) = (Decoder { input, bytes: 0, previous: Checksum::default() }, [0; 8], [0; 4]);
+        decoder.fill(&mut magic)?;
+        if magic != *MAGIC {
+            return Err(StreamError::Foreign);
+        }
+        decoder.fill(&mut version)?;
+        decoder.bytes = 12;
+        match u32::from_le_bytes(version) {
+            VERSION => {}
+            other => return Err(StreamError::Version(other)),
+        }
+        let Record::Begin(subject, skipped) = decoder.record()? else { return Err(StreamError::Foreign) };
+        Ok((decoder, subject, skipped))
+    }
+
+    fn fill(&mut self, buffer: &mut [u8]) -> Result<(), StreamError> {
+        self.input.read_exact(buffer).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => StreamError::Cut(self.bytes),
+            _ => StreamError::Input(error),
+        })
+    }
+
+    /// Reads the next record.
+    ///
+    /// # Errors
+    /// If the stream is damaged or cut off.
+    pub fn record(&mut self) -> Result<Record, StreamError> {
+        let (mut length, mut sum) = ([0; 4], Checksum::default());
+        self.fill(&mut length).and_then(|()| self.fill(&mut sum))?;
+        let length = Some(u32::from_le_bytes(length) as usize).filter(|length| *length <= RECORD_BYTES_MAX);
+        let mut encoded = vec![0; length.ok_or(StreamError::Damaged(self.bytes))?];
+        self.fill(&mut encoded)?;
+        let record = (checksum(&self.previous, &encoded) == sum).then(|| postcard::from_bytes(&encoded).ok()).flatten();
+        let record = record.ok_or(StreamError::Damaged(self.bytes))?;
+        (self.previous, self.bytes) = (sum, self.bytes + 20 + encoded.len() as u64);
+        Ok(record)
+    }
+}
