@@ -249,7 +249,8 @@ impl<D: Disk> Transaction<'_, D> {
         }
         let mut after = Vec::new();
         if let Some(record) = plan.own {
-            after = self.copy(plan, record, std::slice::from_ref(&plan.block)).await?;
+            let old = [plan.block.clone()];
+            after = self.copy(plan, record, &old).await?;
         }
         let Some(history) = plan.history.as_ref().filter(|_| is_new || plan.own.is_some()) else { return Ok(()) };
         if after.is_empty() {
