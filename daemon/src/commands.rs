@@ -150,6 +150,9 @@ impl Commands {
             Request::Losses => Ok(Answer::Losses(self.node.all_losses().await)),
             Request::AcknowledgeLosses => self.node.acknowledge_losses().await.map(Answer::done),
             Request::Services(order) => Box::pin(self.services.carry_out(order, answers)).await,
+            Request::Snapshots(fs, order) => Box::pin(self.node.order_snapshots(&fs, order, answers)).await,
+            Request::Quotas(fs, order) => Box::pin(self.node.order_quotas(&fs, order, answers)).await,
+            Request::Transfer(order) => Box::pin(self.transfer(order, fd, answers)).await,
             Request::RenewConsent => self.renew_consent().map(|()| Answer::done("")),
             Request::Sync => {
                 self.node.sync().await?;

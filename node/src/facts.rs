@@ -2,16 +2,16 @@
 
 use crate::node::Node;
 use crate::questions::{
-    Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply, NodeFacts, PromiseReply, Question, Reply,
-    ScrubFacts, ScrubReply, ServicesReply,
+    CutReply, Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply, NodeFacts, PromiseReply, Question,
+    Reply, ScrubFacts, ScrubReply, ServicesReply,
 };
 use crate::report::answer::{TaskAction, Waits, Work};
 use crate::report::status::{DiskFacts, Facts, MountInfo, SCHEMA_VERSION, SpaceUse, Status};
 use crate::report::{resyncs, status};
+use cluster::NodeId;
 use cluster::config::{Config, Level};
-use cluster::{BLOCK_SIZE, NodeId};
 use mirror::ScrubReport;
-use sld::{Disk, Usage};
+use sld::Disk;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -55,6 +55,7 @@ impl Node {
             Question::GrantsAfter(epoch) => GrantsReply { grants: self.locks.grants_after(epoch) }.seal(),
             Question::Holders(objects) => HoldersReply { holders: self.holders(&objects) }.seal(),
             Question::Services(_) => ServicesReply::default().seal(),
+            Question::Cut(_) => CutReply::default().seal(),
         }
     }
 
@@ -111,6 +112,7 @@ impl Node {
             quorums,
             mounts,
             uptime_s: self.cluster.now().since(self.started).as_secs(),
+            now_s: self.wall_seconds(),
             ..Facts::default()
         };
         for id in config.filesystems.keys() {
@@ -154,12 +156,7 @@ impl Node {
             let (disk, name) = (self.sld.disk(*id), fs.name.clone());
             asking.spawn(async move { (name, tokio::time::timeout(PEERS_TIME_MAX, disk.usage()).await) });
         }
-        let known = |(name, usage): (String, _)| {
-            let Ok(Ok(usage)) = usage else { return None };
-            let Usage { blocks, free, free_away, .. } = usage;
-            let block = BLOCK_SIZE as u64;
-            Some((name, SpaceUse { size_bytes: blocks * block, used_bytes: blocks.saturating_sub(free + free_away) * block }))
-        };
+        let known = |(name, usage)| if let Ok(Ok(usage)) = usage { Some((name, SpaceUse::of(usage))) } else { None };
         asking.join_all().await.into_iter().filter_map(known).collect()
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 const ASK_AGAIN: Duration = Duration::from_secs(10);
 
 impl Node {
-    /// Raises the level as far as the nodes allow.
+    /// Raises the level as far as the nodes allow. Beyond the usual level, it stops at this one.
     ///
     /// # Errors
     /// If it stays below this one.
@@ -20,7 +20,7 @@ impl Node {
         loop {
             let config = self.config();
             let is_enough = config.level >= level;
-            if config.level >= Level::OWN || is_enough && config.nodes.values().any(|node| !node.up) {
+            if config.level >= level.max(Level::USUAL) || is_enough && config.nodes.values().any(|node| !node.up) {
                 return Ok(());
             }
             let facts = self.ask::<NodeFacts>(&Vec::from_iter(config.up()), ()).await;
@@ -36,6 +36,7 @@ impl Node {
                 Level::SHRINKING => "a version that can trim and drain",
                 Level::PLANNER => "a version that knows labels",
                 Level::CALLS => "a version that knows 'pulsar kv'",
+                Level::SNAPSHOTS => "a version that knows snapshots",
                 _ => "a version that knows reserves",
             };
             return Err(Failure::new(format!("this needs {version} on all nodes; upgrade or start {}", behind.join(", "))));
@@ -45,7 +46,7 @@ impl Node {
     pub(crate) async fn raise_level_soon(self: Arc<Self>) {
         let mut views = self.cluster().view();
         // A busy node may miss a question, and the configuration may then stay the same for months.
-        while self.require(Level::OWN).await.is_err()
+        while self.require(Level::USUAL).await.is_err()
             && !matches!(tokio::time::timeout(ASK_AGAIN, views.changed()).await, Ok(Err(_)))
         {}
     }

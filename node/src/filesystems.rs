@@ -44,6 +44,11 @@ impl Node {
         let opened = open.get_or_try_init(async || {
             let host = self.host.clone();
             let fs = Arc::new(FileSystem::mount(self.sld.disk(id), Arc::new(move || time(host.wall_ns()))).await?);
+            let notices = self.notices();
+            fs.on_recall(Box::new(move || {
+                let notices = notices.clone();
+                Box::pin(async move { notices.tell(Notice::Recall(id).object()).await })
+            }));
             self.spawn(prefetch(fs.clone(), id, self.cluster.view()));
             fs::Result::Ok(fs)
         });

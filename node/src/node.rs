@@ -10,6 +10,7 @@ use crate::lost_blocks::LostBlocks;
 use crate::outlook::Outlook;
 use crate::peers::{Peers, ServicesAnswerer};
 use crate::questions::{Reply, ServicesReply};
+use crate::report::answer::Answer;
 use crate::report::events::{EventLog, Kind, room_text};
 use crate::report::status;
 use crate::report::status::MountInfo;
@@ -25,7 +26,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, mpsc};
 use tokio::task::JoinSet;
 
 /// Returns the Raft leader and the voter sets that currently need a majority.
@@ -233,6 +234,11 @@ pub async fn in_full<T: Send + 'static>(work: impl Future<Output = Outcome<T>> +
     tokio::spawn(work)
         .await
         .unwrap_or_else(|_| Err(Failure::new("pulsard failed while it carried out this command; see its log")))
+}
+
+/// Reports progress to a client. A slow client may miss steps, but not the end.
+pub(crate) fn tell(answers: &mpsc::Sender<Answer>) -> impl FnMut(&str, u64, u64) + Send {
+    |text, done, total| drop(answers.try_send(Answer::Progress { text: text.into(), done, total }))
 }
 
 pub(crate) fn find_fs(config: &Config, name: &str) -> Outcome<FsId> {

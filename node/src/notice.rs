@@ -1,11 +1,13 @@
 //! Notices that concern a whole node. They travel as notices about tasks that no file system has.
 
 use crate::node::Node;
-use cluster::NodeId;
+use cluster::{FsId, NodeId};
 use sld::ObjectId;
 
 const FLUSH: ObjectId = ObjectId::Task(u32::MAX, 1);
 const RESTARTING: u32 = u32::MAX - 1;
+/// The services have the number between.
+const RECALL: u32 = u32::MAX - 3;
 
 /// A node's announcement to all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +16,8 @@ pub enum Notice {
     Flush,
     /// The daemon of this node restarts at once, so the leader waits for the next one.
     Restarting(NodeId),
+    /// Return your shares of the quotas of this file system.
+    Recall(FsId),
 }
 
 impl Notice {
@@ -21,7 +25,16 @@ impl Notice {
         match object {
             FLUSH => Some(Notice::Flush),
             ObjectId::Task(RESTARTING, node) => Some(Notice::Restarting(NodeId(node))),
+            ObjectId::Task(RECALL, fs) => Some(Notice::Recall(FsId(fs))),
             _ => None,
+        }
+    }
+
+    pub(crate) fn object(self) -> ObjectId {
+        match self {
+            Notice::Flush => FLUSH,
+            Notice::Restarting(node) => ObjectId::Task(RESTARTING, node.0),
+            Notice::Recall(fs) => ObjectId::Task(RECALL, fs.0),
         }
     }
 }
@@ -29,16 +42,13 @@ impl Notice {
 impl Node {
     /// Returns when all other nodes have acted on a notice.
     pub async fn announce(&self, notice: Notice) {
-        let object = match notice {
-            Notice::Flush => FLUSH,
-            Notice::Restarting(node) => ObjectId::Task(RESTARTING, node.0),
-        };
-        self.notices.tell(object).await;
+        self.notices.tell(notice.object()).await;
     }
 
     pub(crate) async fn act_on(&self, notice: Notice) {
         match notice {
             Notice::Restarting(other) => self.cluster.expect_restart(other),
+            Notice::Recall(fs) => self.return_shares(fs).await,
             Notice::Flush => {
                 // If this node is also stopping, it cannot flush later. So it first waits until local programs have stopped writing.
                 let _ = self.ending.subscribe().wait_for(|ending| !ending).await;

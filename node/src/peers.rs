@@ -5,7 +5,7 @@
 //!
 //! Excludes: the questions and their replies (`questions`).
 
-use crate::questions::{Envelope, Question, Reply, ServicesReply};
+use crate::questions::{CutReply, CutStep, Envelope, Question, Reply, ServicesReply};
 use bytes::Bytes;
 use cluster::{BoxFuture, Channel, Cluster, Message, NodeId, Peer, Receiver, Transport};
 use parking_lot::Mutex;
@@ -22,6 +22,8 @@ use tokio::time::Instant;
 const WAITING_MAX: usize = 256;
 /// The maximum number of questions that the services answer at a time.
 const ANSWERING_MAX: usize = 16;
+/// The maximum number of steps for snapshots at a time.
+const STEPS_MAX: usize = 64;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -36,13 +38,18 @@ pub(crate) type Answerer = Arc<dyn Fn(Question) -> Envelope + Send + Sync>;
 /// Answers the questions that the services of other nodes ask. It may take its time.
 pub type ServicesAnswerer = Arc<dyn Fn(Value) -> BoxFuture<'static, Option<Value>> + Send + Sync>;
 
+/// Takes a step for a snapshot.
+pub(crate) type Stepper = Arc<dyn Fn(CutStep) -> Option<BoxFuture<'static, CutReply>> + Send + Sync>;
+
 /// The other daemons.
 pub(crate) struct Peers {
     transport: Arc<dyn Transport>,
     waiting: Mutex<Waiting>,
     answer: Answerer,
-    /// With the runtime and the permits for its answers.
-    services: OnceLock<(ServicesAnswerer, Handle, Arc<Semaphore>)>,
+    /// Runs the answers that take time. Each kind has permits of its own.
+    runtime: Handle,
+    steps: (Stepper, Arc<Semaphore>),
+    services: OnceLock<(ServicesAnswerer, Arc<Semaphore>)>,
 }
 
 #[derive(Default)]
@@ -57,31 +64,45 @@ fn encode(wire: &Wire) -> Message {
 
 impl Peers {
     /// Starts to answer questions.
-    pub(crate) fn start(cluster: &dyn Cluster, answer: Answerer) -> Arc<Peers> {
+    pub(crate) fn start(cluster: &dyn Cluster, answer: Answerer, step: Stepper) -> Arc<Peers> {
         let transport = cluster.transport();
-        let peers =
-            Arc::new(Peers { transport: transport.clone(), waiting: Mutex::default(), answer, services: OnceLock::new() });
+        let peers = Arc::new(Peers {
+            transport: transport.clone(),
+            waiting: Mutex::default(),
+            answer,
+            runtime: Handle::current(),
+            steps: (step, Arc::new(Semaphore::new(STEPS_MAX))),
+            services: OnceLock::new(),
+        });
         transport.register(Channel::Admin, Arc::new(Ear(Arc::downgrade(&peers))));
         peers
     }
 
     pub(crate) fn answer_for_services(&self, answer: ServicesAnswerer) {
-        let _ = self.services.set((answer, Handle::current(), Arc::new(Semaphore::new(ANSWERING_MAX))));
+        let _ = self.services.set((answer, Arc::new(Semaphore::new(ANSWERING_MAX))));
     }
 
-    /// Lets the services answer a question in a task. Returns false if they cannot.
-    fn pass_on(&self, to: NodeId, id: u64, question: &Question) -> bool {
-        let (Question::Services(question), Some((answer, runtime, permits))) = (question, self.services.get()) else {
-            return false;
+    /// Answers a question in a task, if it needs one and gets a permit.
+    fn pass_on(&self, to: NodeId, id: u64, question: &Question) -> Option<()> {
+        let (permit, facts): (_, BoxFuture<'static, Envelope>) = match question {
+            Question::Services(question) => {
+                let (answer, permits) = self.services.get()?;
+                let (permit, answer) = (permits.clone().try_acquire_owned().ok()?, answer(question.clone()));
+                (permit, Box::pin(async { ServicesReply { services: answer.await }.seal() }))
+            }
+            Question::Cut(step) => {
+                let ((take, permits), step) = (self.steps.clone(), *step);
+                let reply = async move { if let Some(reply) = take(step) { reply.await } else { CutReply::default() } };
+                (permits.try_acquire_owned().ok()?, Box::pin(async { reply.await.seal() }))
+            }
+            _ => return None,
         };
-        let Ok(permit) = permits.clone().try_acquire_owned() else { return false };
-        let (answer, transport) = (answer(question.clone()), self.transport.clone());
-        runtime.spawn(async move {
-            let facts = ServicesReply { services: answer.await }.seal();
-            transport.send(to, Channel::Admin, encode(&Wire::Facts { id, facts }));
+        let transport = self.transport.clone();
+        self.runtime.spawn(async move {
+            transport.send(to, Channel::Admin, encode(&Wire::Facts { id, facts: facts.await }));
             drop(permit);
         });
-        true
+        Some(())
     }
 
     /// Queries several nodes concurrently. Omits nodes that time out.
@@ -131,7 +152,7 @@ impl Receiver for Ear {
     fn receive(&self, from: Peer, message: Message) {
         let Some(peers) = self.0.upgrade() else { return };
         match serde_json::from_slice(&message.head) {
-            Ok(Wire::Question { id, question }) if peers.pass_on(from.node, id, &question) => {}
+            Ok(Wire::Question { id, question }) if peers.pass_on(from.node, id, &question).is_some() => {}
             Ok(Wire::Question { id, question }) => {
                 let facts = (peers.answer)(question);
                 peers.transport.send(from.node, Channel::Admin, encode(&Wire::Facts { id, facts }));

@@ -7,8 +7,8 @@ use crate::report::locks::LockReport;
 use crate::report::losses::{Loss, Marks};
 use crate::report::status::{DiskFacts, MountInfo, Resync};
 use crate::stalls::Progress;
-use cluster::config::Level;
-use cluster::{MirrorId, NodeId};
+use cluster::config::{Attempt, Level};
+use cluster::{FsId, MirrorId, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -55,6 +55,7 @@ replies! {
     GrantsReply(about: cluster::Epoch) => GrantsAfter(about),
     HoldersReply(about: Vec<sld::ObjectId>) => Holders(about),
     ServicesReply(about: Value) => Services(about),
+    CutReply(about: CutStep) => Cut(about),
 }
 
 /// A question to a daemon.
@@ -81,6 +82,26 @@ pub(crate) enum Question {
     Holders(Vec<sld::ObjectId>),
     /// Pass this to the services, and reply when they have answered.
     Services(Value),
+    /// Take this step for a snapshot, and reply after it.
+    Cut(CutStep),
+}
+
+/// A node's part in making or deleting a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum CutStep {
+    /// Flush, and let little become dirty.
+    Prepare(FsId),
+    /// Stop the writers until this attempt ends, and flush.
+    Hold(FsId, Attempt),
+    /// Learn of this revision of the snapshots, and flush.
+    CatchUp(FsId, u64),
+}
+
+/// The result of such a step; `None` if it has failed. After `Hold`, it is the counter of the node's last write.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct CutReply {
+    pub clock: Option<u64>,
 }
 
 /// Facts that only the node itself knows.
@@ -222,7 +243,7 @@ mod tests {
 
     #[test]
     fn promises_keep_their_released_form() {
-        let promise = sld::Promise { fs: cluster::FsId(1), revision: cluster::Revision(2), mirrors: [MirrorId(3)].into() };
+        let promise = sld::Promise { fs: FsId(1), revision: cluster::Revision(2), mirrors: [MirrorId(3)].into() };
         assert_eq!(json!(Question::Promise(promise)), json!({ "promise": { "fs": 1, "epoch": 2, "mirrors": [3] } }));
     }
 }

@@ -81,7 +81,7 @@ impl Node {
         };
         let done = tokio::select! {
             biased;
-            () = self.write_back_everywhere() => true,
+            _ = async { tokio::join!(self.close_accounts(), self.write_back_everywhere()) } => true,
             () = tokio::time::sleep(LEAVING_MAX) => false,
             () = alone => false,
         };

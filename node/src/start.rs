@@ -148,7 +148,9 @@ impl Node {
         }));
         let weak = Arc::downgrade(self);
         let answer = Arc::new(move |question| weak.upgrade().map(|node| node.answer(question)).unwrap_or_default());
-        let _ = self.peers.set(Peers::start(&*self.cluster, answer));
+        let weak = Arc::downgrade(self);
+        let step = Arc::new(move |step| weak.upgrade().map(|node| node.take_step(step)));
+        let _ = self.peers.set(Peers::start(&*self.cluster, answer, step));
         let (cluster, events) = (self.cluster.clone(), self.events.clone());
         self.spawn(async move { follow_view(&*cluster, &events).await });
         let (cluster, served) = (self.cluster.clone(), self.served.clone());
@@ -172,6 +174,7 @@ impl Node {
         self.spawn(self.clone().follow_plans());
         self.spawn(self.clone().trim_regularly());
         self.spawn(self.clone().repair_reverted());
+        self.spawn(self.clone().tend_snapshots());
     }
 }
 

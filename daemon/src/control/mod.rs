@@ -12,6 +12,8 @@ pub mod server;
 pub(crate) mod shell;
 
 use node::report::answer::{Answer, DrainTarget, FsSetting, TaskAction};
+use node::report::quotas::QuotaOrder;
+use node::report::snapshots::SnapshotOrder;
 use node::report::status::SCHEMA_VERSION;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -223,6 +225,10 @@ pub enum Request {
     AcknowledgeLosses,
     /// Change or report the services.
     Services(services::admin::Order),
+    /// Change or report the snapshots of the file system with this name.
+    Snapshots(String, SnapshotOrder),
+    /// Change or report the quotas of the file system with this name.
+    Quotas(String, QuotaOrder),
     /// Read the setting `allow` again.
     RenewConsent,
     /// Flush all data that programs on this node have written.
@@ -235,6 +241,8 @@ pub enum Request {
     Resumed,
     /// Stop the daemon cleanly: it flushes its data, and releases its tokens. Its mounts stay.
     Stop,
+    /// Compare snapshots, send them, or replicate them.
+    Transfer(crate::transfer::Order),
 }
 
 /// A file system to create.

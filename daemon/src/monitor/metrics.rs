@@ -128,6 +128,14 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         if let Some(used) = fs.used_bytes {
             out.gauge("fs_used_bytes", "The space in use.", &labels, used);
         }
+        out.gauge("fs_snapshots", "The number of snapshots.", &labels, fs.snapshots.count);
+        if let Some(age) = fs.snapshots.age_s {
+            out.gauge("fs_snapshot_age_seconds", "The age of the newest snapshot.", &labels, age);
+        }
+        for replica in &fs.snapshots.replicas {
+            let labels = [cluster, ("fs", &fs.name), ("target", &replica.target)];
+            out.gauge("replica_lag_seconds", "The age of the copy at another site.", &labels, replica.lag_s);
+        }
     }
 }
 

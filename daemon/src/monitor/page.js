@@ -103,7 +103,11 @@ function diskRow(disk, current) {
 // A node that is cut off knows only an old state.
 const levelOf = (good, current) => (!current ? "unknown" : good ? "ok" : "bad");
 const copies = (fs) => (fs.spread ? `${fs.copies}, spread by ${fs.spread}` : fs.copies);
-const fsRow = (fs) => [fs.name, copies(fs), fs.used_bytes === null ? "unknown" : space(fs.used_bytes, fs.size_bytes)];
+const minutes = (seconds) => `${Math.floor(seconds / 60).toLocaleString()} min`;
+const snapshots = ({ count, age_s }) => (count ? `${count}, the newest ${minutes(age_s)} old` : "none");
+const replicas = (all) => all.map(({ target, lag_s }) => `${target}: ${minutes(lag_s)} behind`).join(", ") || "none";
+const used = (fs) => (fs.used_bytes === null ? "unknown" : space(fs.used_bytes, fs.size_bytes));
+const fsRow = (fs) => [fs.name, copies(fs), used(fs), snapshots(fs.snapshots), replicas(fs.snapshots.replicas)];
 const serviceState = (text) => (text === "stopped" ? text : state({ running: "ok", done: "ok", starting: "warning" }[text] ?? "bad", text));
 function serviceRow({ name, kind, node, seat, addresses, listen, partitions, members, checkpoint_at, starts, reason, ...service }) {
   const nodes = partitions ? [...new Set(partitions.map((part) => part.node).filter(Boolean))].join(" ") : (node ?? "");
@@ -152,7 +156,7 @@ function draw({ status, rates, tasks, events }) {
     progress: progress(status, tasks),
     services: table(["Service", "Kind", "State", "Node", "Group", "Addresses", "Starts", "Detail"], status.services.map(serviceRow)),
     nodes: table(nodeHeads, status.nodes.map((node) => nodeRow(node, status.current))),
-    filesystems: table(["Name", "Copies", "Used"], status.filesystems.map(fsRow)),
+    filesystems: table(["Name", "Copies", "Used", "Snapshots", "Other sites"], status.filesystems.map(fsRow)),
     disks: table(["Disk", "Node", "State", "Errors", "Allocated", "Path"], status.disks.map((d) => diskRow(d, status.current))),
     work: work(rates),
     events: table(["Time", "Event"], events.map(eventRow)),

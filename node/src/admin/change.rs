@@ -187,7 +187,7 @@ impl Node {
         for (node, facts) in self.ask_all::<NodeFacts>(()).await {
             let advice = if self.cluster.lease_valid() { "try again" } else { "this node has no majority: see 'pulsar status'" };
             let facts = facts.ok_or_else(|| Failure::new(format!("{node} did not report its mounts; {advice}")))?;
-            let here = facts.mounts.iter().filter(|mount| is_meant(&node, &mount.fs));
+            let here = facts.mounts.iter().filter(|mount| is_meant(&node, mount.fs.split('@').next().unwrap_or_default()));
             found.extend(here.map(|mount| format!("{} ({node})", mount.dir)));
         }
         Ok(found)

@@ -3,6 +3,8 @@
 use super::events::Event;
 use super::locks::LockReport;
 use super::losses::LossReport;
+use super::quotas::QuotaList;
+use super::snapshots::SnapshotList;
 use super::status::{ServiceStatus, Status};
 use cluster::shell::meter::Reading;
 use serde::{Deserialize, Serialize};
@@ -64,11 +66,17 @@ pub enum Answer {
         /// One entry for each.
         items: Vec<ServiceStatus>,
     },
+    /// The snapshots of a file system.
+    Snapshots(SnapshotList),
+    /// The accounts of a file system.
+    Quotas(QuotaList),
     /// The request failed.
     Error {
         /// The event, its place, and the remedy.
         message: String,
     },
+    /// The result of an order about streams.
+    Transfer(super::transfer::TransferReport),
 }
 
 impl Answer {

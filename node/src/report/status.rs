@@ -13,9 +13,11 @@ mod outside;
 mod problems;
 pub(crate) mod reverted;
 mod services;
+mod snapshots;
 pub mod stalls;
 
 pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceState, ServiceStatus};
+pub use snapshots::{ReplicaLag, SnapshotSummary};
 
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Config, Member, MemberState, MirrorInfo};
@@ -73,6 +75,8 @@ pub struct Facts {
     pub unhealable: Option<Vec<NodeId>>,
     /// Seconds since the daemon started.
     pub uptime_s: u64,
+    /// Seconds since 1970.
+    pub now_s: u64,
 }
 
 /// A node's report about one of its disks. The fields are `None` if the node does not answer.
@@ -97,6 +101,15 @@ pub struct SpaceUse {
 }
 
 impl SpaceUse {
+    pub(crate) fn of(sld::Usage { blocks, free, free_away, .. }: sld::Usage) -> SpaceUse {
+        SpaceUse { size_bytes: blocks * BLOCK, used_bytes: blocks.saturating_sub(free + free_away) * BLOCK }
+    }
+
+    /// Whether a schedule of snapshots pauses.
+    pub(crate) fn is_short(&self) -> bool {
+        self.size_bytes.saturating_sub(self.used_bytes) < self.size_bytes / 20
+    }
+
     fn is_full(&self) -> bool {
         self.size_bytes.saturating_sub(self.used_bytes) < self.size_bytes / 100
     }
@@ -278,6 +291,9 @@ pub struct FsStatus {
     /// The key of the labels that must differ between its copies.
     #[serde(default)]
     pub spread: Option<String>,
+    /// Its snapshots, and its copies at other sites.
+    #[serde(default)]
+    pub snapshots: SnapshotSummary,
 }
 
 /// The full report of `pulsar status`.
@@ -356,7 +372,7 @@ impl Status {
     }
 }
 
-const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
+pub(crate) const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
 
 /// The name of a layer, as it is printed.
 #[must_use]
@@ -475,6 +491,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     problems(view, facts, &lost, &mut status.problems);
     status.problems.extend(facts.losses.iter().map(lost::problem));
     stalls::report(&mut status, &facts.stalls);
+    snapshots::add_problems(config, facts, &mut status.problems);
     reverted::add_problems(config, &mut status.problems);
     status.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
     status

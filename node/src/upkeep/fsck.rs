@@ -7,7 +7,7 @@
 use super::repair;
 use crate::collector::Collector;
 use crate::failure::{Context, Failure, Outcome};
-use crate::node::Node;
+use crate::node::{Node, tell};
 use crate::report::answer::{Answer, TaskReport};
 use crate::report::check::report_of;
 use crate::report::status::node_name;
@@ -21,11 +21,6 @@ use tokio::sync::mpsc;
 
 /// The interval between checks of the moves that a repair waits for.
 const LOOK: Duration = Duration::from_millis(500);
-
-/// Reports progress to a client. A slow client may miss steps, but not the end.
-fn tell(answers: &mpsc::Sender<Answer>) -> impl FnMut(&str, u64, u64) + Send {
-    |text, done, total| drop(answers.try_send(Answer::Progress { text: text.into(), done, total }))
-}
 
 impl Node {
     /// Checks a file system in use, without changing anything.

@@ -6,5 +6,6 @@ mod plans;
 pub mod repair;
 mod reverts;
 pub(crate) mod scrub;
+mod snapshots;
 pub(crate) mod sweep;
 mod trim;

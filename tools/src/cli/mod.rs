@@ -16,11 +16,17 @@ mod locks;
 mod losses;
 mod mkfs;
 mod mount;
+mod quota;
+mod receive;
 mod recover;
 #[cfg(test)]
 mod reference;
+mod replicate;
 mod restart;
+mod restore;
 mod salvage;
+mod send;
+mod snapshot;
 mod status;
 mod tasks;
 mod token;
@@ -168,6 +174,14 @@ enum Command {
         #[arg(default_value = "status")]
         verb: Verb,
     },
+    /// Create, list, compare, restore, schedule or delete snapshots
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
+    /// Limit the space and the files of directories, users and groups
+    #[command(subcommand)]
+    Quota(quota::QuotaCommand),
+    /// Show the space and the files below a directory with a quota, at once
+    Du(quota::DuArgs),
     /// Name the users as whom this node runs services
     Allow(ha::AllowArgs),
     /// Run programs, units and addresses that move to another node when theirs fails
@@ -213,6 +227,13 @@ enum Command {
     Install(install::InstallArgs),
     /// Stop this node, and remove what 'pulsar install' has written. Settings, state and disks remain
     Uninstall(install::InstallArgs),
+    /// Keep a copy of a file system at another site
+    #[command(subcommand)]
+    Replicate(replicate::ReplicateCommand),
+    /// Write a snapshot, or its changes since another one, to standard output
+    Send(send::SendArgs),
+    /// Apply a stream of 'pulsar send' to a directory. It needs no cluster
+    Receive(receive::ReceiveArgs),
     /// Run the daemon (same as pulsard)
     #[command(hide = true)]
     Daemon(DaemonArgs),
@@ -470,6 +491,7 @@ pub fn main_as(name: &str) -> ExitCode {
             .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     match name {
+        _ if args.first().is_some_and(|own| own == daemon::transfer::RECEIVER) => run(help::command(), args, EXIT_USAGE, pulsar),
         "pulsard" => run(DaemonCli::command(), args, EXIT_USAGE, |c: DaemonCli| daemon(&c.place, &c.args)),
         "mkfs.pulsarfs" => run(MkfsCli::command(), args, EXIT_USAGE, |c: MkfsCli| mkfs::run(&c.place, &c.args)),
         "mount.pulsarfs" => run(MountCli::command(), args, EXIT_USAGE, |c: MountCli| mount::run(&c.place, &c.args)),
@@ -552,6 +574,9 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         }
         Command::Balance { verb } => leave::watch(place, Request::Balance(verb.into())),
         Command::Mkfs(args) | Command::Fs(FsCommand::Create(args)) => mkfs::run(place, &args),
+        Command::Snapshot(command) => snapshot::run(place, command),
+        Command::Quota(command) => quota::run(place, command),
+        Command::Du(args) => quota::du(place, &args),
         Command::Allow(args) => ha::allow(place, &args),
         Command::Ha(command) => ha::run(place, command),
         Command::Kv(command) => kv::run(place, command),
@@ -562,6 +587,9 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Gc(args) => tasks::gc(place, &args),
         Command::Scrub(args) => tasks::scrub(place, &args),
         Command::Explain { code } => explain::run(code.as_deref()),
+        Command::Replicate(command) => replicate::run(place, command),
+        Command::Send(args) => send::run(place, args),
+        Command::Receive(args) => receive::run(place, &args),
         Command::Sync => tasks::sync(place),
         Command::Dev(args) => dev::run(&args),
         Command::Install(args) => install::run(&args),

@@ -187,14 +187,17 @@ fn of_filesystems(config: &Config, facts: &Facts, add: Add<'_>) {
         );
     }
     for (name, _) in facts.space.iter().filter(|(_, space)| space.is_full()) {
+        let has_snapshots = config.fs_named(name).is_some_and(|(fs, _)| config.snapshots_of(fs).shown().next().is_some());
+        let remove =
+            if has_snapshots { format!("delete snapshots ('pulsar snapshot list {name}')") } else { "remove files".into() };
         add(
             "fs_full",
             Level::Warning,
             format!("file system {name} has less than 1 % of its space left"),
             match config.fs_named(name).and_then(|(fs, _)| config.limit_of(fs)) {
-                Some(None) => "remove files, or add disks ('pulsar disk add') or nodes".into(),
-                Some(Some(_)) => format!("remove files, raise the limit ('pulsar fs set {name} limit=SIZE'), or add disks"),
-                None => format!("remove files, or add disks ('pulsar disk add') and run 'pulsar fs grow {name}'"),
+                Some(None) => format!("{remove}, or add disks ('pulsar disk add') or nodes"),
+                Some(Some(_)) => format!("{remove}, raise the limit ('pulsar fs set {name} limit=SIZE'), or add disks"),
+                None => format!("{remove}, or add disks ('pulsar disk add') and run 'pulsar fs grow {name}'"),
             },
         );
     }

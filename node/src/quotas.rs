@@ -1,0 +1,205 @@
+//! Sets and reports quotas, and counts their use after a crash.
+//!
+//! Invariants:
+//! - Only the holder of one token counts, or changes projects.
+//! - A limit is set after the count of its account, and the command returns after all nodes have returned their old shares.
+//!
+//! Excludes: the accounts and the shares (`fs::quota`).
+
+use crate::failure::{Context, Failure, Outcome};
+use crate::node::{Node, PulsarFs, in_full, tell};
+use crate::report::answer::Answer;
+use crate::report::quotas::{QuotaList, QuotaOrder, QuotaStatus, Subject};
+use crate::report::status::{BLOCK, SCHEMA_VERSION};
+use crate::snapshots::Task;
+use cluster::FsId;
+use cluster::config::{Level, Origin};
+use fs::quota::{Account, Limit, Who};
+use fs::upkeep::check::Progress;
+use fs::{FsError, Ino};
+use sld::Disk;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// The interval between two looks at the free space during a count.
+const LOOK: Duration = Duration::from_secs(1);
+/// A count gives way if less than this part of the space is free, because its snapshot could make removals fail.
+const COUNT_NEEDS: u64 = 200;
+
+/// The account of an owner. `None` for a directory that has none.
+async fn who_is(fs: &PulsarFs, subject: Subject) -> Outcome<Option<Who>> {
+    Ok(match subject {
+        Subject::Root => Some(Who::Project(0)),
+        Subject::Directory(dir) => fs.project_at(Ino(dir)).await.context(|| "cannot use the directory".into())?.map(Who::Project),
+        Subject::User(id) => Some(Who::User(id.unwrap_or(Who::EVERY))),
+        Subject::Group(id) => Some(Who::Group(id.unwrap_or(Who::EVERY))),
+    })
+}
+
+/// `None` for the account of a directory that is gone, and for one that says nothing.
+async fn status_of(fs: &PulsarFs, who: Who, account: &Account) -> Option<QuotaStatus> {
+    let limit = account.limit.unwrap_or_default();
+    let id = |id| (id != Who::EVERY).then_some(id);
+    let (subject, path) = match who {
+        Who::Project(0) => (Subject::Root, Some("/".into())),
+        Who::Project(_) => {
+            let project = account.project.filter(|project| !project.is_dissolved)?;
+            fs.attributes(project.dir).await.ok().filter(|dir| dir.generation == project.generation)?;
+            let path = fs.path_of(project.dir).await.ok()??;
+            (Subject::Directory(project.dir.0), Some(format!("/{}", String::from_utf8_lossy(&path))))
+        }
+        _ if account.used.files == 0 && limit == Limit::default() => return None,
+        Who::User(user) => (Subject::User(id(user)), None),
+        Who::Group(group) => (Subject::Group(id(group)), None),
+    };
+    let [blocks, files] = [account.used.blocks, account.used.files].map(|used| used.try_into().unwrap_or(0));
+    let limit_bytes = limit.blocks.map(|blocks| blocks.saturating_mul(BLOCK));
+    Some(QuotaStatus { subject, path, used_bytes: blocks * BLOCK, limit_bytes, files, limit_files: limit.files })
+}
+
+async fn until_full(fs: &PulsarFs) {
+    loop {
+        tokio::time::sleep(LOOK).await;
+        if fs.disk().usage().await.is_ok_and(|usage| usage.free < usage.blocks / COUNT_NEEDS) {
+            return;
+        }
+    }
+}
+
+impl Node {
+    /// Carries out an order for the quotas of a file system.
+    ///
+    /// # Errors
+    /// What is wrong with the order, or why the cluster cannot carry it out.
+    pub async fn order_quotas(
+        self: &Arc<Self>,
+        name: &str,
+        order: QuotaOrder,
+        answers: &mpsc::Sender<Answer>,
+    ) -> Outcome<Answer> {
+        self.until_member().await?;
+        let (id, fs) = self.filesystem(name).await?;
+        let shown = match order {
+            QuotaOrder::List(only) => return self.list_quotas(&fs, only).await.map(Answer::Quotas),
+            QuotaOrder::Set { subject, .. } => Some(subject),
+            QuotaOrder::Recount | QuotaOrder::Remove(_) if !fs.has_quotas() => {
+                return Err(Failure::new(format!("{name} has no quotas")));
+            }
+            QuotaOrder::Recount | QuotaOrder::Remove(_) => None,
+        };
+        let (node, changed, answers) = (self.clone(), fs.clone(), answers.clone());
+        in_full(async move { node.change_quotas(id, &changed, order, &mut tell(&answers)).await }).await?;
+        match order {
+            QuotaOrder::Remove(_) => Ok(Answer::done("the quota is removed")),
+            _ => self.list_quotas(&fs, shown).await.map(Answer::Quotas),
+        }
+    }
+
+    async fn list_quotas(&self, fs: &PulsarFs, only: Option<Subject>) -> Outcome<QuotaList> {
+        let what = || "cannot read the accounts".to_owned();
+        let mut list = QuotaList { schema_version: SCHEMA_VERSION, ..QuotaList::default() };
+        if !fs.has_quotas() {
+            return Ok(list);
+        }
+        let wanted = if let Some(subject) = only { Some(who_is(fs, subject).await?) } else { None };
+        fs.recall_shares().await.context(what)?;
+        for (who, account) in fs.accounts().await.context(what)? {
+            if wanted.is_none_or(|wanted| wanted == Some(who)) {
+                list.accounts.extend(status_of(fs, who, &account).await);
+            }
+        }
+        Ok(QuotaList { is_counting: self.needs_count(fs).await.context(what)?, ..list })
+    }
+
+    async fn change_quotas(self: &Arc<Self>, id: FsId, fs: &PulsarFs, order: QuotaOrder, progress: Progress<'_>) -> Outcome<()> {
+        let what = || "cannot change the quota".to_owned();
+        self.require(Level::SNAPSHOTS).await?;
+        let _turn = Task::Quotas.turn(id, fs, progress).await?;
+        match order {
+            QuotaOrder::Set { subject, bytes, files } => {
+                if self.config().snapshots_of(id).ledger.is_none() {
+                    self.cut_for_count(id, Some(fs.make_ledger().await.context(what)?)).await?;
+                }
+                // A new project may lie in one whose marking a crash has interrupted.
+                fs.mark_projects(progress).await.context(what)?;
+                let who = match (who_is(fs, subject).await?, subject) {
+                    (None, Subject::Directory(dir)) => Who::Project(fs.add_project(Ino(dir)).await.context(what)?),
+                    (who, _) => who.unwrap_or(Who::Project(0)),
+                };
+                self.complete_accounts(id, fs, progress).await?;
+                let change = |old: Option<Limit>| {
+                    let old = old.unwrap_or_default();
+                    Some(Limit { blocks: bytes.after(old.blocks, BLOCK), files: files.after(old.files, 1) })
+                };
+                fs.change_limit(who, &change).await.context(what)?;
+            }
+            QuotaOrder::Remove(subject) => match who_is(fs, subject).await? {
+                None => return Err(Failure::new("the directory has no quota of its own; see 'pulsar quota list'")),
+                Some(Who::Project(project @ 1..)) => {
+                    fs.mark_projects(progress).await.context(what)?;
+                    fs.dissolve_project(project).await.context(what)?;
+                    fs.recall_shares().await.context(what)?;
+                    self.complete_accounts(id, fs, progress).await?;
+                }
+                Some(who) => fs.change_limit(who, &|_| None).await.context(what)?,
+            },
+            QuotaOrder::Recount => {
+                fs.call_for_count().await.context(what)?;
+                self.complete_accounts(id, fs, progress).await?;
+            }
+            QuotaOrder::List(_) => {}
+        }
+        fs.recall_shares().await.context(what)
+    }
+
+    /// Whether a daemon has died with changes that the accounts lack, or a marking has not ended.
+    pub(crate) async fn needs_count(&self, fs: &PulsarFs) -> Result<bool, FsError> {
+        let (slots, config) = (fs.open_slots().await?, self.config());
+        let is_unmarked = |(_, account): &(Who, Account)| account.project.is_some_and(|project| !project.is_marked);
+        Ok(slots.into_iter().any(|slot| config.has_ended(slot)) || fs.accounts().await?.iter().any(is_unmarked))
+    }
+
+    /// Ends all markings, and counts if the ledger calls for it. The caller holds the token of [`Task::Quotas`].
+    pub(crate) async fn complete_accounts(self: &Arc<Self>, id: FsId, fs: &PulsarFs, progress: Progress<'_>) -> Outcome<()> {
+        let counted = async {
+            fs.mark_projects(progress).await.context(|| "cannot mark the files of a quota".into())?;
+            tokio::select! {
+                biased;
+                counted = self.count(id, fs, progress) => counted,
+                () = until_full(fs) => Err(Failure::new("the count of the quotas needs 0.5 % of free space; remove some files")),
+            }
+        };
+        let counted = counted.await;
+        let config = self.config();
+        let hidden = config.snapshots_of(id).all.iter().filter(|snapshot| matches!(snapshot.title.origin, Origin::Count(_)));
+        self.delete_snapshots(id, hidden.map(|snapshot| snapshot.number).collect()).await.and(counted)
+    }
+
+    async fn count(self: &Arc<Self>, id: FsId, fs: &PulsarFs, progress: Progress<'_>) -> Outcome<()> {
+        let what = || "cannot count the files".to_owned();
+        let (slots, before) = (fs.open_slots().await.context(what)?, self.config());
+        if !slots.iter().any(|slot| before.has_ended(*slot)) {
+            return Ok(());
+        }
+        let snapshot = self.cut_for_count(id, None).await?;
+        fs.count(&snapshot, &slots, &|life| before.has_ended(life), progress).await.context(what)
+    }
+
+    /// Settles this node's changes for good, so that the end of this daemon calls for no count.
+    pub async fn close_accounts(&self) {
+        for fs in self.opened() {
+            if let Err(error) = fs.tend_shares(true).await {
+                tracing::warn!(%error, "cannot settle the quotas, so the cluster will count them again");
+            }
+        }
+    }
+
+    /// Gives this node's shares back, because another node needs them.
+    pub(crate) async fn return_shares(&self, id: FsId) {
+        let Some(fs) = self.open.lock().get(&id).and_then(|fs| fs.get().cloned()) else { return };
+        if let Err(error) = fs.return_shares().await {
+            tracing::warn!(%error, "cannot return this node's shares of the quotas");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The orders and the reports of `pulsar snapshot`.
+
+use cluster::config::{Cut, Schedule, Snapshots};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// An order for the snapshots of one file system.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SnapshotOrder {
+    /// Take one. Without a name, it gets the time as its name.
+    Create(Option<String>),
+    /// List them.
+    List {
+        /// Whether to find out what they hold. That reads each inode that has changed since the oldest.
+        with_space: bool,
+    },
+    /// Delete some, and free their blocks.
+    Delete {
+        /// Names, and ranges such as `A..B`.
+        names: Vec<String>,
+        /// Only report the consequences.
+        dry_run: bool,
+    },
+    /// Set or remove the schedule.
+    Schedule(Option<Schedule>),
+}
+
+/// The snapshots of a file system.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotList {
+    /// See [`super::status::SCHEMA_VERSION`].
+    pub schema_version: u32,
+    /// The snapshots, oldest first.
+    pub snapshots: Vec<SnapshotStatus>,
+    /// The space that the deletion of all would free.
+    pub held_bytes: Option<u64>,
+    /// Whether deleted snapshots still hold space.
+    pub is_freeing: bool,
+    /// The schedule, if there is one.
+    pub schedule: Option<Schedule>,
+}
+
+/// One snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotStatus {
+    /// Its name in `.snapshots`.
+    pub name: String,
+    /// Its identity. A copy at another site has the same one.
+    pub uuid: String,
+    /// The time of its cut, in seconds since 1970.
+    pub taken: u64,
+    /// The space that the deletion of this one alone would free.
+    pub frees_bytes: Option<u64>,
+    /// The target of the replication that needs it.
+    pub held_by: Option<String>,
+}
+
+/// Finds the snapshots that names and ranges mean. A range includes its ends, and may lack one of them.
+pub(crate) fn select(snapshots: &Snapshots, names: &[String]) -> Result<BTreeSet<Cut>, String> {
+    let find = |name: &str| snapshots.named(name).map(|found| found.number).ok_or_else(|| format!("has no snapshot {name:?}"));
+    let mut selected = BTreeSet::new();
+    for name in names {
+        let (first, last) = match name.rsplit_once("..").filter(|ends| *ends != ("", "")) {
+            None => find(name).map(|only| (only, only))?,
+            Some(("", last)) => (Cut::default(), find(last)?),
+            Some((first, "")) => (find(first)?, snapshots.made),
+            Some((first, last)) => (find(first)?, find(last)?),
+        };
+        if first > last {
+            return Err(format!("has no snapshots in {name}, because the older one must come first"));
+        }
+        selected.extend(snapshots.shown().map(|shown| shown.number).filter(|number| (first..=last).contains(number)));
+    }
+    Ok(selected)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::config::Title;
+
+    #[test]
+    fn ranges_include_their_ends() {
+        let mut all = Snapshots::default();
+        ["a", "b", "c", "d"].into_iter().for_each(|name| _ = all.add(1, Title { name: name.into(), ..Title::default() }));
+        let numbers = |name: &str| select(&all, &[name.into()]).ok().map(|cuts| Vec::from_iter(cuts.iter().map(|cut| cut.0)));
+        assert_eq!(["b", "b..c", "..b", "c.."].map(numbers), [vec![2], vec![2, 3], vec![1, 2], vec![3, 4]].map(Some));
+        assert!(["..", "c..b", "x", "a..x", ""].into_iter().all(|bad| numbers(bad).is_none()));
+    }
+}

@@ -1,0 +1,93 @@
+//! Finds the schedules and the copies at other sites that have fallen behind.
+
+use super::{Facts, Level, Problem};
+use crate::report::size::duration;
+use crate::snapshots::schedule;
+use cluster::config::{Config, Replica, SNAPSHOTS_MAX, Snapshots};
+use serde::{Deserialize, Serialize};
+
+/// A copy lags if it has missed this many runs.
+const INTERVALS_MAX: u64 = 3;
+
+/// The snapshots of a file system, in short.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotSummary {
+    /// Their number.
+    pub count: u64,
+    /// The age of the newest one.
+    pub age_s: Option<u64>,
+    /// The copies at other sites.
+    pub replicas: Vec<ReplicaLag>,
+}
+
+/// The age of a copy at another site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaLag {
+    /// The copy's place.
+    pub target: String,
+    /// The age of the snapshot that it has. Before its first run has ended, the age of its orders.
+    pub lag_s: u64,
+}
+
+fn lag(replica: &Replica, now: u64) -> u64 {
+    now.saturating_sub(replica.last.map_or(replica.added, |run| run.as_of))
+}
+
+pub(super) fn summary(snapshots: &Snapshots, now: u64) -> SnapshotSummary {
+    let replicas = snapshots.replicas.iter().map(|(target, own)| ReplicaLag { target: target.clone(), lag_s: lag(own, now) });
+    let age_s = snapshots.shown().next_back().map(|newest| now.saturating_sub(newest.title.taken));
+    SnapshotSummary { count: snapshots.shown().count() as u64, age_s, replicas: replicas.collect() }
+}
+
+pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
+    let mut add = |code: &str, what, action| out.push(Problem { code: code.into(), level: Level::Warning, what, action });
+    for (id, info) in &config.filesystems {
+        let (name, snapshots) = (&info.name, config.snapshots_of(*id));
+        let delete = format!("delete snapshots ('pulsar snapshot list {name}' shows what each frees)");
+        let behind = match schedule::lateness(snapshots, facts.now_s) {
+            _ if snapshots.schedule.is_none() => None,
+            _ if facts.space.get(name).is_some_and(super::SpaceUse::is_short) => {
+                Some(("less than 5 % of its space is free".into(), format!("{delete}, or add space")))
+            }
+            _ if snapshots.shown().count() >= SNAPSHOTS_MAX => Some((format!("it has {SNAPSHOTS_MAX} already"), delete)),
+            late => late.map(|age| {
+                (format!("the last one is {} old", duration(age)), "'pulsar events' on the first node says why".into())
+            }),
+        };
+        if let Some((why, action)) = behind {
+            add("snapshots_paused", format!("file system {name} gets no scheduled snapshots: {why}"), action);
+        }
+        for (target, replica) in &snapshots.replicas {
+            let lag = lag(replica, facts.now_s);
+            if lag > replica.every.saturating_mul(INTERVALS_MAX) {
+                let state = if replica.last.is_some() { "is behind by" } else { "has not been complete for" };
+                let why = replica.failure.as_ref().map_or_else(String::new, |why| format!(": {why}"));
+                let action = "'pulsar replicate status' shows the last run; check the other site, and the way to it".into();
+                add("replica_lags", format!("the copy of {name} at {target} {state} {}{why}", duration(lag)), action);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::report::status::{Facts, SpaceUse, assess};
+    use crate::testing::{facts, three, view};
+    use cluster::config::{Replica, Schedule};
+
+    #[test]
+    fn lagging_copies_and_paused_schedules_warn() {
+        let mut config = three();
+        let (id, name) = config.filesystems.iter().map(|(id, fs)| (*id, fs.name.clone())).next().unwrap();
+        let own = config.snapshots.entry(id).or_default();
+        own.schedule = Some(Schedule { hourly: 1, ..Schedule::default() });
+        own.replicas.insert("b2".into(), Replica { every: 60, added: 1000, ..Replica::default() });
+        let codes = |now_s, used_bytes| {
+            let space = [(name.clone(), SpaceUse { size_bytes: 1000, used_bytes })].into();
+            let problems = assess(&view(config.clone()), &Facts { now_s, space, ..facts() }).problems;
+            Vec::from_iter(problems.into_iter().map(|problem| problem.code))
+        };
+        assert!(codes(1180, 950).is_empty());
+        assert_eq!(codes(1181, 951), ["snapshots_paused", "replica_lags"]);
+    }
+}

@@ -1,0 +1,120 @@
+//! The reports about comparisons of snapshots, and about copies at other sites.
+
+use super::status::hex;
+use fs::transfer::Scope;
+use fs::transfer::record::Version;
+use serde::{Deserialize, Serialize};
+
+/// The result of an order about streams.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TransferReport {
+    /// The lines of a comparison.
+    Differences(Vec<DifferenceLine>),
+    /// The snapshots from which a stream into a directory can start.
+    Bases(Vec<SnapshotId>),
+    /// The part of a file system that a restore covers.
+    Scope(Scope),
+    /// The replications of all file systems.
+    Replicas(Vec<ReplicaStatus>),
+}
+
+/// One line of `pulsar snapshot diff`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DifferenceLine {
+    /// The kind of the difference.
+    pub change: Change,
+    /// The path within the file system. Unprintable bytes are escaped.
+    pub path: String,
+    /// The new path after a rename.
+    pub to: Option<String>,
+}
+
+/// The kind of a difference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Change {
+    /// A new name.
+    Added,
+    /// A name that is gone.
+    Removed,
+    /// Other contents or attributes.
+    Modified,
+    /// Another name.
+    Renamed,
+}
+
+impl std::fmt::Display for DifferenceLine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let sign = match self.change {
+            Change::Added => '+',
+            Change::Removed => '-',
+            Change::Modified => 'M',
+            Change::Renamed => 'R',
+        };
+        write!(f, "{sign} {}", self.path)?;
+        self.to.iter().try_for_each(|to| write!(f, " -> {to}"))
+    }
+}
+
+/// A snapshot. Its name can differ between the sites.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotId {
+    /// Its name.
+    pub name: String,
+    /// Its identity, in hexadecimal digits.
+    pub uuid: String,
+}
+
+impl From<&Version> for SnapshotId {
+    fn from(version: &Version) -> Self {
+        SnapshotId { name: version.name.clone(), uuid: hex(&version.uuid) }
+    }
+}
+
+/// The output of `pulsar receive --state --json`. The daemon of another site reads it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetReport {
+    /// See [`super::status::SCHEMA_VERSION`].
+    pub schema_version: u32,
+    /// The snapshot of the last complete stream.
+    pub current: Option<SnapshotId>,
+    /// The stream that has arrived in part.
+    pub partial: Option<PartialStream>,
+    /// The snapshots from which a stream can start, if the target is on Pulsar.
+    pub snapshots: Vec<SnapshotId>,
+}
+
+/// A stream that has arrived in part.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartialStream {
+    /// The snapshot from which it starts, unless it is a whole stream.
+    pub from: Option<SnapshotId>,
+    /// The snapshot to which it leads.
+    pub to: SnapshotId,
+    /// The argument of `pulsar send --resume`.
+    pub position: u64,
+}
+
+/// One line of `pulsar replicate status`. Times are seconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaStatus {
+    /// Name of the file system.
+    pub fs: String,
+    /// The target.
+    pub target: String,
+    /// The node that runs it while it is up.
+    pub node: String,
+    /// The interval between two runs.
+    pub every_s: u64,
+    /// The time of the snapshot that the target has.
+    pub as_of: Option<u64>,
+    /// The time until the next run is due.
+    pub next_in_s: u64,
+    /// The size of the last good run's stream.
+    pub last_bytes: Option<u64>,
+    /// The duration of that run.
+    pub last_s: Option<u64>,
+    /// Why the runs since then have failed.
+    pub failure: Option<String>,
+}

@@ -1,0 +1,212 @@
+//! Makes and deletes snapshots. `docs/protocol.md` describes the steps of a cut.
+//!
+//! Invariants:
+//! - A snapshot exists only if each node of one recovered epoch has stopped its writers and flushed.
+//! - A slow node fails a cut before any writer stops.
+//! - No sweep begins before each node has flushed what it had prepared for the deleted snapshots.
+//!
+//! Excludes: the gate (`sld`), the kept blocks (`fs`), and the work that needs no command (`upkeep::snapshots`).
+
+mod commands;
+pub(crate) mod schedule;
+
+use crate::failure::{Context, Failure, Outcome};
+use crate::node::{NEWS_TIME_MAX, Node, PulsarFs, propose};
+use crate::questions::{CutReply, CutStep};
+use crate::report::status::node_name;
+use cluster::config::{Attempt, Command, Config, Cut, Level, MemberState, Origin, PoolCommand, Snapshot, SnapshotCommand, Title};
+use cluster::{BoxFuture, FsId, Layer, NodeId, View};
+use fs::Ino;
+use fs::upkeep::check::Progress;
+use sld::{Disk, Mode, ObjectId, PulsarDisk};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// A coordinator begins no attempt after this time.
+const TRYING_MAX: Duration = Duration::from_secs(15);
+/// The time for a flush of all that a node has written.
+const FLUSH_MAX: Duration = Duration::from_secs(15);
+/// The longest time that the writers wait for a slow node.
+const HOLD_MAX: Duration = Duration::from_secs(3);
+/// The pause before the next attempt.
+const PAUSE: Duration = Duration::from_millis(200);
+/// The interval between two signs of life during a wait for another node's task.
+const TURN_LOOK: Duration = Duration::from_secs(3);
+
+/// The tasks of a file system that one node runs at a time. The collector is number 1.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Task {
+    Expiry = 2,
+    Quotas = 3,
+}
+
+impl Task {
+    /// Takes the task's token.
+    pub(crate) async fn turn(self, id: FsId, fs: &PulsarFs, progress: Progress<'_>) -> Outcome<<PulsarDisk as Disk>::Tokens> {
+        let wanted = [(ObjectId::Task(id.0, self as u32), Mode::Exclusive)];
+        loop {
+            match timeout(TURN_LOOK, fs.disk().acquire(&wanted)).await {
+                Ok(tokens) => return tokens.context(|| "cannot begin".into()),
+                Err(_) => progress("waiting for the same work of a daemon", 0, 0),
+            }
+        }
+    }
+}
+
+/// Why the cluster cannot cut now.
+fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
+    let config = &view.config;
+    let mut own = config.mirrors.values().filter(|mirror| mirror.fs == fs);
+    if !view.member || view.recovered != Layer::Fs {
+        Some("the cluster is recovering, or this node has no majority")
+    } else if !own.all(|mirror| mirror.members.iter().any(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))) {
+        Some("a part of the file system has no current copy within reach")
+    } else {
+        None
+    }
+}
+
+impl Node {
+    /// The seconds since 1970.
+    pub(crate) fn wall_seconds(&self) -> u64 {
+        self.wall_clock() / 1_000_000_000
+    }
+
+    /// Makes a snapshot. It gets a new identity unless the caller gives one.
+    ///
+    /// # Errors
+    /// If the name is bad or taken, some node is too old, or the cluster cannot flush.
+    pub async fn take_snapshot(
+        self: &Arc<Self>,
+        fs: &str,
+        name: String,
+        origin: Origin,
+        uuid: Option<[u8; 16]>,
+    ) -> Outcome<Snapshot> {
+        let (id, _) = self.filesystem(fs).await?;
+        let title = Title { name, uuid: uuid.unwrap_or_else(|| self.host.random()), taken: 0, origin };
+        // A typing error must not switch the feature on.
+        self.config().snapshots_of(id).admit(&title).map_err(Failure::new)?;
+        self.require(Level::SNAPSHOTS).await?;
+        self.cut(id, title, None).await
+    }
+
+    /// Makes a snapshot that only this daemon sees, for a count. It switches a new ledger on.
+    pub(crate) async fn cut_for_count(self: &Arc<Self>, fs: FsId, ledger: Option<Ino>) -> Outcome<Snapshot> {
+        let origin = Origin::Count(self.config().life_of(self.cluster.local()));
+        self.cut(fs, Title { uuid: self.host.random(), origin, ..Title::default() }, ledger).await
+    }
+
+    /// A caller that leaves must not keep the writers waiting, so the attempts run in a task of their own.
+    async fn cut(self: &Arc<Self>, fs: FsId, title: Title, ledger: Option<Ino>) -> Outcome<Snapshot> {
+        let (node, (sender, receiver)) = (self.clone(), tokio::sync::oneshot::channel());
+        self.spawn(async move { _ = sender.send(node.try_cuts(fs, title, ledger).await) });
+        receiver.await.context(|| "the daemon is stopping".into())?
+    }
+
+    async fn try_cuts(&self, fs: FsId, title: Title, ledger: Option<Ino>) -> Outcome<Snapshot> {
+        let began = Instant::now();
+        let is_own = |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
+        loop {
+            self.config().snapshots_of(fs).admit(&title).map_err(Failure::new)?;
+            let tried = self.try_cut(fs, &title, ledger).await;
+            let config = self.config();
+            if let Some(made) = config.snapshots_of(fs).all.iter().find(is_own) {
+                // A program on another node may look for it as soon as the command returns.
+                let _ = self.step(&config, CutStep::CatchUp(fs, config.snapshots_of(fs).revision), NEWS_TIME_MAX).await;
+                return Ok(made.clone());
+            }
+            if began.elapsed() > TRYING_MAX {
+                let why =
+                    tried.err().map_or_else(|| "other cuts or a change of the cluster came first".into(), |why| why.message);
+                return Err(Failure::new(format!("no snapshot was taken: {why}; see 'pulsar status', and try again")));
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Only the configuration tells whether the attempt has made the snapshot.
+    async fn try_cut(&self, fs: FsId, title: &Title, ledger: Option<Ino>) -> Outcome<()> {
+        let ready = || {
+            let view = self.cluster.view().borrow().clone();
+            obstacle(&view, fs).map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))
+        };
+        self.step(&*ready()?, CutStep::Prepare(fs), FLUSH_MAX).await?;
+        let config = ready()?;
+        let attempt = config.attempt(fs);
+        let taken = async {
+            let counter = self.step(&config, CutStep::Hold(fs, attempt), HOLD_MAX).await?;
+            let (title, ledger) = (Title { taken: self.wall_seconds(), ..title.clone() }, ledger.map(|ino| ino.0));
+            self.change_snapshots(fs, SnapshotCommand::Take { attempt, counter, title, ledger }).await
+        };
+        let taken = taken.await;
+        if taken.is_err() {
+            self.change_snapshots(fs, SnapshotCommand::Abandon(attempt)).await?;
+        }
+        self.until_ended(fs, attempt).await;
+        taken
+    }
+
+    async fn until_ended(&self, fs: FsId, attempt: Attempt) {
+        let _ = self.cluster.view().wait_for(|view| view.config.attempt(fs) != attempt).await;
+    }
+
+    /// Makes all nodes of a configuration take a step. Returns the highest of their clocks.
+    async fn step(&self, config: &Config, step: CutStep, limit: Duration) -> Outcome<u64> {
+        let nodes = Vec::from_iter(config.up());
+        let replies = self.ask_within::<CutReply>(&nodes, step, limit).await;
+        let clock_of = |node: &NodeId| {
+            let clock = replies.get(node).and_then(|reply| reply.clock);
+            clock.ok_or_else(|| Failure::new(format!("node {} has not flushed in time", node_name(config, *node))))
+        };
+        nodes.iter().try_fold(0, |highest, node| Ok(clock_of(node)?.max(highest)))
+    }
+
+    /// Takes a step for a coordinator. This opens the disk, so the gate also binds a later mount.
+    pub(crate) fn take_step(&self, step: CutStep) -> BoxFuture<'static, CutReply> {
+        let (CutStep::Prepare(fs) | CutStep::Hold(fs, _) | CutStep::CatchUp(fs, _)) = step;
+        let disk = self.config().filesystems.contains_key(&fs).then(|| self.sld.disk(fs));
+        let clock = async move {
+            match step {
+                CutStep::Prepare(_) => disk?.prepare_cut().await.then_some(0),
+                CutStep::Hold(_, attempt) => disk?.hold_for_cut(attempt).await,
+                CutStep::CatchUp(_, revision) => disk?.catch_up(revision).await.then_some(0),
+            }
+        };
+        // The coordinator has given up by then.
+        Box::pin(async { CutReply { clock: timeout(FLUSH_MAX, clock).await.ok().flatten() } })
+    }
+
+    /// Changes the record of a file system's snapshots.
+    ///
+    /// # Errors
+    /// If the cluster refuses that. Without a majority this waits.
+    pub async fn change_snapshots(&self, fs: FsId, command: SnapshotCommand) -> Outcome<()> {
+        propose(&*self.cluster, Command::Pool(PoolCommand::Snapshots(fs, command))).await.map(drop)
+    }
+
+    /// Deletes snapshots. The upkeep frees their blocks.
+    ///
+    /// # Errors
+    /// As [`Node::change_snapshots`].
+    pub async fn delete_snapshots(&self, fs: FsId, numbers: BTreeSet<Cut>) -> Outcome<()> {
+        if numbers.is_empty() { Ok(()) } else { self.change_snapshots(fs, SnapshotCommand::Delete(numbers)).await }
+    }
+
+    /// Frees the blocks of all deleted snapshots. Returns the number of damaged inodes that keep theirs.
+    pub(crate) async fn free_deleted(&self, name: &str, progress: Progress<'_>) -> Outcome<u64> {
+        let (id, fs) = self.filesystem(name).await?;
+        let _turn = Task::Expiry.turn(id, &fs, progress).await?;
+        let config = self.config();
+        let snapshots = config.snapshots_of(id);
+        let Some(counter) = snapshots.unswept else { return Ok(0) };
+        if !config.suspects(id).is_empty() {
+            return Err(Failure::new("the repair after the accepted loss must end first"));
+        }
+        self.step(&config, CutStep::CatchUp(id, snapshots.revision), FLUSH_MAX).await?;
+        let skipped = fs.expire(counter, progress).await.context(|| "the sweep has stopped".into())?;
+        self.change_snapshots(id, SnapshotCommand::Swept(snapshots.revision)).await.map(|()| skipped)
+    }
+}

@@ -1,0 +1,244 @@
+//! `pulsar quota` and `pulsar du`.
+
+use super::Place;
+use super::cluster::unexpected;
+use super::snapshot::ask;
+use crate::show::{json, table};
+use clap::{Args, Subcommand};
+use daemon::control::Request;
+use daemon::mounts::table::mounted;
+use nix::sys::stat::{major, minor};
+use nix::unistd::{Gid, Group, Uid, User};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::report::answer::Answer;
+use node::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
+use node::report::size::{Size, human};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The root of a mount that an older version has made has this inode number.
+const FUSE_ROOT: u64 = 1;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum QuotaCommand {
+    /// Set the limits of a directory, a user or a group. Without a limit, it only counts for 'pulsar du'
+    Set {
+        #[command(flatten)]
+        owner: Owner,
+        /// The limit on space, such as 500G, or 'none' [default: as before]
+        #[arg(long, value_parser = size_limit)]
+        size: Option<NewLimit>,
+        /// The limit on files and directories, such as 50k or 1M, or 'none' [default: as before]
+        #[arg(long, value_name = "N", value_parser = files_limit)]
+        files: Option<NewLimit>,
+    },
+    /// List the use and the limits of directories, users and groups
+    List {
+        /// Name of the file system, or a directory in it
+        #[arg(value_name = "FS|DIR")]
+        target: PathBuf,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove a quota
+    Remove(Owner),
+    /// Count all files again. The cluster does that by itself after a crash
+    Recount {
+        /// Name of the file system, or a directory in it
+        #[arg(value_name = "FS|DIR")]
+        target: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Owner {
+    /// A directory, with a slash in its path; or the name of a file system
+    #[arg(value_name = "FS|DIR")]
+    target: PathBuf,
+    /// This user, by name or number, in the whole file system
+    #[arg(long, group = "who", value_parser = user)]
+    user: Option<u32>,
+    /// This group, by name or number, in the whole file system
+    #[arg(long, group = "who", value_parser = group)]
+    group: Option<u32>,
+    /// Each user but root who has no quota of their own
+    #[arg(long, group = "who")]
+    every_user: bool,
+    /// Each group but root's that has no quota of its own
+    #[arg(long, group = "who")]
+    every_group: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct DuArgs {
+    /// A directory that 'pulsar quota set' has named
+    dir: PathBuf,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+fn size_limit(text: &str) -> Result<NewLimit, String> {
+    if text.trim().eq_ignore_ascii_case("none") {
+        return Ok(NewLimit::Unlimited);
+    }
+    match text.parse()? {
+        Size(bytes @ ..4096) => Err(format!("{bytes} bytes is less than a block; add a unit, as in 500G, or write 'none'")),
+        Size(bytes) => Ok(NewLimit::Of(bytes)),
+    }
+}
+
+fn files_limit(text: &str) -> Result<NewLimit, String> {
+    let lower = text.trim().to_ascii_lowercase().replace('_', "");
+    let units = [('k', 1e3), ('m', 1e6), ('g', 1e9)];
+    let (number, unit) =
+        units.into_iter().find_map(|(mark, unit)| Some((lower.strip_suffix(mark)?, unit))).unwrap_or((&lower, 1.0));
+    match number.trim_end().parse::<f64>().map(|number| (number * unit).round()) {
+        _ if lower == "none" => Ok(NewLimit::Unlimited),
+        // "1.000" means a thousand in many countries.
+        Ok(files) if (1.0..1e15).contains(&files) && (number != lower || !number.contains('.')) => Ok(NewLimit::Of(files as u64)),
+        _ => Err(format!("'{text}' is not a number of files; write 5000, 50k, 1M or 'none'")),
+    }
+}
+
+fn id_of(text: &str, kind: &str, by_name: Option<u32>) -> Result<u32, String> {
+    let id = by_name.or_else(|| text.parse().ok()).filter(|id| *id != u32::MAX);
+    id.ok_or_else(|| format!("this machine knows no {kind} '{text}'; give a name that it knows, or a number"))
+}
+
+fn user(text: &str) -> Result<u32, String> {
+    id_of(text, "user", User::from_name(text).ok().flatten().map(|user| user.uid.as_raw()))
+}
+
+fn group(text: &str) -> Result<u32, String> {
+    id_of(text, "group", Group::from_name(text).ok().flatten().map(|group| group.gid.as_raw()))
+}
+
+/// The file system of a directory, and the directory.
+fn locate(dir: &Path) -> Outcome<(String, Subject)> {
+    let found = std::fs::metadata(dir).context(|| format!("cannot find {}", dir.display()))?;
+    let device = format!("{}:{}", major(found.dev()), minor(found.dev()));
+    let fs = mounted()?.into_iter().find(|mount| mount.device == device).map(|mount| mount.source);
+    let refuse = |why| Err(Failure::new(format!("{} {why}", dir.display())));
+    match fs {
+        None => refuse("is not in a mount of Pulsar"),
+        Some(_) if !found.is_dir() => refuse("is not a directory"),
+        Some(fs) if fs.contains('@') || found.ino() >> 56 != 0 => refuse("is in a snapshot, which has no quotas"),
+        Some(fs) => Ok((fs, if found.ino() == FUSE_ROOT { Subject::Root } else { Subject::Directory(found.ino()) })),
+    }
+}
+
+/// A word without a slash is a file system, so the working directory never changes what a command means.
+fn resolve(target: &Path) -> Outcome<(String, Subject)> {
+    match target.to_str() {
+        Some(name) if !name.contains('/') && ![".", ".."].contains(&name) => Ok((name.into(), Subject::Root)),
+        _ => locate(target),
+    }
+}
+
+impl Owner {
+    fn resolve(&self) -> Outcome<(String, Subject)> {
+        let (fs, dir) = resolve(&self.target)?;
+        let person = match *self {
+            Owner { user: Some(_), .. } | Owner { every_user: true, .. } => Subject::User(self.user),
+            Owner { group: Some(_), .. } | Owner { every_group: true, .. } => Subject::Group(self.group),
+            _ => return Ok((fs, dir)),
+        };
+        if self.target != Path::new(&fs) {
+            let text =
+                format!("the quota of a user or a group holds in the whole file system; write {fs} instead of the directory");
+            return Err(Failure::new(text).code(EXIT_USAGE));
+        }
+        Ok((fs, person))
+    }
+}
+
+pub(super) fn run(place: &Place, command: QuotaCommand) -> Outcome<u8> {
+    let (fs, order, as_json) = match command {
+        QuotaCommand::Set { owner, size, files } => {
+            let (fs, subject) = owner.resolve()?;
+            (fs, QuotaOrder::Set { subject, bytes: size.unwrap_or_default(), files: files.unwrap_or_default() }, false)
+        }
+        QuotaCommand::Remove(owner) => owner.resolve().map(|(fs, subject)| (fs, QuotaOrder::Remove(subject), false))?,
+        QuotaCommand::List { target, json } => (resolve(&target)?.0, QuotaOrder::List(None), json),
+        QuotaCommand::Recount { target } => (resolve(&target)?.0, QuotaOrder::Recount, false),
+    };
+    match ask(place, Request::Quotas(fs, order))? {
+        Answer::Quotas(list) if as_json => json(&list)?,
+        Answer::Quotas(list) => show(&list),
+        Answer::Done { text } => say!("{text}"),
+        other => return Err(unexpected(&other)),
+    }
+    Ok(0)
+}
+
+pub(super) fn du(place: &Place, args: &DuArgs) -> Outcome<u8> {
+    let ((fs, subject), dir) = (locate(&args.dir)?, args.dir.display());
+    let list = match ask(place, Request::Quotas(fs, QuotaOrder::List(Some(subject))))? {
+        Answer::Quotas(list) => list,
+        other => return Err(unexpected(&other)),
+    };
+    let Some(account) = list.accounts.first() else {
+        let path = std::path::absolute(&args.dir).unwrap_or_else(|_| args.dir.clone());
+        return Err(Failure::new(format!(
+            "nothing counts {dir} yet; 'pulsar quota set {}' begins that, without a limit",
+            path.display()
+        )));
+    };
+    if args.json {
+        json(&list)?;
+    } else {
+        say!("{}\t{} files\t{dir}", human(account.used_bytes), account.files);
+        warn_of_count(&list);
+    }
+    Ok(0)
+}
+
+fn name_of(account: &QuotaStatus) -> String {
+    let named = |kind, id: u32, name: Option<String>| format!("{kind} {}", name.unwrap_or_else(|| id.to_string()));
+    match account.subject {
+        Subject::Root | Subject::Directory(_) => account.path.as_deref().unwrap_or_default().escape_debug().to_string(),
+        Subject::User(None) => "every user".into(),
+        Subject::Group(None) => "every group".into(),
+        Subject::User(Some(id)) => named("user", id, User::from_uid(Uid::from_raw(id)).ok().flatten().map(|user| user.name)),
+        Subject::Group(Some(id)) => named("group", id, Group::from_gid(Gid::from_raw(id)).ok().flatten().map(|group| group.name)),
+    }
+}
+
+fn show(list: &QuotaList) {
+    let row = |account: &QuotaStatus| {
+        let is_default = matches!(account.subject, Subject::User(None) | Subject::Group(None));
+        let [used, files] =
+            [human(account.used_bytes), account.files.to_string()].map(|own| if is_default { "-".into() } else { own });
+        let limits = [account.limit_bytes.map(human), account.limit_files.map(|files| files.to_string())];
+        let [limit, files_limit] = limits.map(|limit| limit.unwrap_or_else(|| "none".into()));
+        vec![name_of(account), used, limit, files, files_limit]
+    };
+    if list.accounts.is_empty() {
+        say!("no quotas");
+    } else {
+        let heads = ["WHO", "USED", "LIMIT", "FILES", "FILE LIMIT"].map(String::from).to_vec();
+        table(&Vec::from_iter(std::iter::once(heads).chain(list.accounts.iter().map(row))));
+    }
+    warn_of_count(list);
+}
+
+fn warn_of_count(list: &QuotaList) {
+    if list.is_counting {
+        eprintln!("these figures may lack some changes until the cluster has counted the files");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_read_as_people_type_them() {
+        assert_eq!(["1M", "50 k", "1.5m", "7"].map(files_limit), [1_000_000, 50_000, 1_500_000, 7].map(|n| Ok(NewLimit::Of(n))));
+        assert!(["0", "-1", "1.000", "1,000", "many", "inf"].into_iter().all(|bad| files_limit(bad).is_err()));
+        assert_eq!((size_limit("5 GiB"), size_limit("None")), (Ok(NewLimit::Of(5 << 30)), Ok(NewLimit::Unlimited)));
+        assert!(size_limit("500").is_err_and(|why| why.contains("add a unit")));
+    }
+}
