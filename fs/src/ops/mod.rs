@@ -61,6 +61,7 @@ pub use make::NewNode;
 pub(crate) use reclaim::{attribute_blocks, owned_blocks};
 pub use rename::RenameFlags;
 pub use rescue::LOST_AND_FOUND;
+pub(crate) use stream::Streams;
 pub(crate) use work::{Locks, Work};
 
 use crate::error::{FsError, Result};
@@ -379,7 +380,7 @@ pub(crate) async fn load_even_removed<D: Disk>(source: Source<'_, D>, ino: Ino) 
 #[cfg(test)]
 mod crash_tests;
 #[cfg(test)]
-mod exhaustive_tests;
+pub(crate) mod exhaustive_tests;
 #[cfg(test)]
 mod removal_tests;
 #[cfg(test)]

@@ -19,4 +19,4 @@ pub use mount::{
 pub use outlive::handover::{Farewell, Passed, Paused, requeue};
 pub use outlive::{Ledger, OldTables, Remains, WaitingRoom};
 pub use requests::hidden_root::HiddenRoot;
-pub use serve::{Delay, MountHandle, OnLoss, ServeOptions, Server, serve};
+pub use serve::{Delay, EnableFlags, MountHandle, OnLoss, ServeOptions, Server, serve};

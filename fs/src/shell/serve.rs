@@ -29,10 +29,13 @@ use super::requests::lock_limit::LockLimit;
 use super::requests::lost_files::LostFiles;
 use super::requests::peer::{Peer, SiblingMounts};
 use super::requests::rename_race::Renames;
+use super::requests::route::Router;
 use super::requests::translate::Identity;
 use super::requests::vanished::Vanished;
 use crate::store::author::{self, MountId};
 use crate::{AccessTimes, FileSystem, Ino};
+use cluster::BoxFuture;
+use cluster::config::Cut;
 use fuser::{Config, Session, SessionACL};
 use parking_lot::Mutex;
 use sld::{CommitMark, Disk, Locks, Mode, Notices, ObjectId, Upcalls};
@@ -52,6 +55,9 @@ const THREADS_MAX: usize = 8;
 const TEND: Duration = Duration::from_millis(500);
 /// How long the kernel may cache a reply by default.
 const LIFETIME: Duration = Duration::from_secs(1);
+
+/// Makes sure that all nodes enforce the flags of `chattr`. Returns false if one of them cannot.
+pub type EnableFlags = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// How a mount is served.
 #[derive(Clone)]
@@ -76,6 +82,10 @@ pub struct ServeOptions {
     pub ledger: Arc<Ledger>,
     /// For a new mount that is still [`Detached`](super::Detached).
     pub hidden_root: Option<HiddenRoot>,
+    /// The snapshot that the mount shows instead of the live file system. Such a mount ignores `locks` and `access_times`.
+    pub pinned: Option<Cut>,
+    /// The mount calls this before it sets a flag.
+    pub enable_flags: EnableFlags,
 }
 
 impl Default for ServeOptions {
@@ -91,6 +101,8 @@ impl Default for ServeOptions {
             access_times: AccessTimes::default(),
             ledger: Arc::default(),
             hidden_root: None,
+            pinned: None,
+            enable_flags: Arc::new(|| Box::pin(std::future::ready(true))),
         }
     }
 }
@@ -164,7 +176,17 @@ impl<D: Disk> Server<D> {
     /// Those of `serve`.
     pub fn resume(&self, fuse: OwnedFd, options: ServeOptions, predecessor: Option<Remains>) -> io::Result<(MountHandle, Delay)> {
         let runtime = Handle::current();
-        self.keep_access_times(options.access_times);
+        // The mount of a snapshot has no share in the live files. So it hears of no change, and costs the other mounts nothing.
+        let (mounts, options) = match options.pinned {
+            Some(number) => {
+                options.ledger.note(Fact::Pinned(number));
+                (Arc::default(), ServeOptions { locks: None, notices: None, ..options })
+            }
+            None => {
+                self.keep_access_times(options.access_times);
+                (self.mounts.clone(), options)
+            }
+        };
         let (cache, door) = (Arc::new(KernelCache::new(options.ledger.clone())), Arc::<Door>::default());
         let hidden = HiddenRoot::of(options.hidden_root, &options.ledger);
         let identity = Identity::new(self.fs.root(), hidden.clone(), cache.clone());
@@ -172,10 +194,10 @@ impl<D: Disk> Server<D> {
         let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &door, options.directory.clone(), root, runtime.clone())?;
         let (stop, stopped) = watch::channel(false);
         let (state, states) = watch::channel(State::Starting);
-        let siblings = SiblingMounts::join(&self.mounts.live);
+        let siblings = SiblingMounts::join(&mounts.live);
         let handles = Arc::new(Handles::new(options.ledger.clone()));
         if let Some((locks, _)) = &options.locks {
-            *self.mounts.locks.lock() = Arc::downgrade(locks);
+            *mounts.locks.lock() = Arc::downgrade(locks);
             let handles = Arc::downgrade(&handles);
             let identity = identity.clone();
             locks.on_lost(Box::new(move |objects| {
@@ -188,13 +210,13 @@ impl<D: Disk> Server<D> {
             }));
         }
         if let Some(notices) = &options.notices {
-            self.mounts.handle_notices(notices, &self.fs);
+            mounts.handle_notices(notices, &self.fs);
         }
-        self.mounts.add_ledger(&options.ledger);
+        mounts.add_ledger(&options.ledger);
         let fence = Arc::new(Fence::new(&options.ledger));
-        self.mounts.fences.lock().push(Arc::downgrade(&fence));
+        mounts.fences.lock().push(Arc::downgrade(&fence));
         let cx = Arc::new(Context {
-            id: MountId(self.mounts.made.fetch_add(1, Ordering::Relaxed)),
+            id: MountId(mounts.made.fetch_add(1, Ordering::Relaxed)),
             notifier: Notifier::new(invalidator.device(), door.clone()),
             trials: Trials::default(),
             linger: Linger::default(),
@@ -209,7 +231,7 @@ impl<D: Disk> Server<D> {
             notices: options.notices,
             renames: Renames::default(),
             vanished: Vanished::default(),
-            reports: self.mounts.reports.clone(),
+            reports: mounts.reports.clone(),
             fs: self.fs.clone(),
             siblings,
             cache: cache.clone(),
@@ -219,6 +241,9 @@ impl<D: Disk> Server<D> {
             lifetime: options.lifetime,
             stuck: options.stuck,
             identity,
+            pinned: options.pinned,
+            ahead: Arc::default(),
+            enable_flags: options.enable_flags,
             node: options.locks.as_ref().map_or(cluster::NodeId(0), |l| l.1),
             locks: options.locks.map(|l| l.0),
             lock_limit: Arc::new(LockLimit::new(options.locks_per_user)),
@@ -226,7 +251,7 @@ impl<D: Disk> Server<D> {
             stop: stopped.clone(),
         });
         let peer: Arc<dyn Peer> = cx.clone();
-        self.mounts.peers.lock().push(Arc::downgrade(&peer));
+        mounts.peers.lock().push(Arc::downgrade(&peer));
         drop(peer);
         let greeting = predecessor.map(|predecessor| {
             // The requests that have waited may need probes at once.
@@ -262,8 +287,8 @@ impl<D: Disk> Server<D> {
         let (delay, delayed) = std::sync::mpsc::channel();
         let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
             let session = match greeting {
-                Some(greeting) => greeting.resume(Fuse(cx.clone(), Some(greeting)), fuse, config),
-                None => Session::from_fd(Fuse(cx.clone(), None), fuse, SessionACL::All, config),
+                Some(greeting) => greeting.resume(Router(Fuse(cx.clone(), Some(greeting))), fuse, config),
+                None => Session::from_fd(Router(Fuse(cx.clone(), None)), fuse, SessionACL::All, config),
             };
             let result = session.and_then(|session| {
                 cx.greeting.get().map(|greeting| cx.abilities.set(greeting.abilities(&cx.invalidator.device())));

@@ -7,9 +7,10 @@
 //! Excludes: reading, writing and looking up, for which a descriptor or a path is enough.
 
 use super::Rights;
-use super::rights::Capability::{Chown, Fowner, Fsetid, SysAdmin};
-use crate::{Attributes, FileKind, FsError, Result, SetAttributes};
+use super::rights::Capability::{Chown, Fowner, Fsetid, LinuxImmutable, SysAdmin};
+use crate::{Attributes, FileKind, FileSystem, FsError, Ino, Result, SetAttributes};
 use nix::libc::{S_ISGID, S_ISUID};
+use sld::Disk;
 
 fn is_owner(caller: &Rights, found: &Attributes) -> bool {
     caller.is_user(found.uid) || caller.has_for(Fowner, found)
@@ -20,9 +21,19 @@ pub(crate) fn acts_as_group(caller: &Rights, gid: u32) -> bool {
     caller.is_in_group(gid) || caller.has(Fsetid)
 }
 
-/// Whether the caller can see `trusted.` attributes.
-pub(crate) fn sees_trusted(caller: &Rights) -> bool {
-    caller.has(SysAdmin)
+/// The names of the extended attributes that the caller can see.
+pub(crate) async fn list_xattr<D: Disk>(caller: &Rights, fs: &FileSystem<D>, ino: Ino) -> Result<Vec<u8>> {
+    let names = fs.list_xattr(ino, true).await?;
+    let has_trusted = names.split(|byte| *byte == 0).any(|name| name.starts_with(b"trusted."));
+    if has_trusted && !caller.has(SysAdmin) { fs.list_xattr(ino, false).await } else { Ok(names) }
+}
+
+/// Checks a change of the flags of `chattr`.
+///
+/// # Errors
+/// `NotPermitted`.
+pub(crate) fn change_flags(caller: &Rights) -> Result<()> {
+    if caller.has(LinuxImmutable) { Ok(()) } else { Err(FsError::NotPermitted) }
 }
 
 /// Whether a file keeps its set-id bits when the caller changes its data.

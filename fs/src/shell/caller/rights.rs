@@ -17,6 +17,7 @@ pub(crate) enum Capability {
     Chown = 0,
     Fowner = 3,
     Fsetid = 4,
+    LinuxImmutable = 9,
     SysAdmin = 21,
 }
 

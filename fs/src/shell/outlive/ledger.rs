@@ -16,6 +16,7 @@ use super::slots;
 use super::slots::{Slots, Words};
 use crate::shell::kernel::resume::Greeting;
 use cluster::Epoch;
+use cluster::config::Cut;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use sld::locks::{LockKind, LockRange, LockSpace, LockTarget};
@@ -73,6 +74,8 @@ pub(crate) enum Fact {
     Mapper { node: u64, handle: u64, process: u32 },
     /// Node 1 is a hidden root, and the file system's root has its own number.
     HiddenRoot,
+    /// The mount shows this snapshot. Its name may belong to another one by now.
+    Pinned(Cut),
 }
 
 /// A mount's record of a loss that no `fsync` has reported.
@@ -125,6 +128,7 @@ impl Fact {
             Fact::Barred { session, at } => [12, session.into(), at, 0, 0],
             Fact::Mapper { node, handle, process } => [13, node, handle, process.into(), 0],
             Fact::HiddenRoot => [20, 0, 0, 0, 0],
+            Fact::Pinned(number) => [21, number.0.into(), 0, 0, 0],
         }
     }
 
@@ -151,6 +155,7 @@ impl Fact {
             12 => Fact::Barred { session: a as u32, at: b },
             13 => Fact::Mapper { node: a, handle: b, process: c as u32 },
             20 => Fact::HiddenRoot,
+            21 => Fact::Pinned(Cut(a as u32)),
             _ => return None,
         })
     }
@@ -302,6 +307,12 @@ impl Ledger {
         Epoch(self.get(Head::Epoch))
     }
 
+    /// The snapshot that the mount shows, if it is not the live file system.
+    #[must_use]
+    pub fn pinned(&self) -> Option<Cut> {
+        self.facts().into_iter().find_map(|fact| if let Fact::Pinned(number) = fact { Some(number) } else { None })
+    }
+
     /// Notes that this node still holds the noted locks in an epoch.
     pub(crate) fn note_epoch(&self, epoch: Epoch) {
         self.raise(Head::Epoch, epoch.0);
@@ -366,6 +377,7 @@ mod tests {
             Fact::Barred { session: 1, at: 2 },
             Fact::Mapper { node: 1, handle: 2, process: 3 },
             Fact::HiddenRoot,
+            Fact::Pinned(Cut(7)),
         ];
         let (ledger, mut slot) = (Ledger::create().unwrap(), None);
         facts.iter().chain(&facts).for_each(|fact| ledger.note(*fact));

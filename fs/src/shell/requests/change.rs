@@ -144,8 +144,11 @@ impl<D: Disk> Context<D> {
             () = is_given_up, if stored => Err(FsError::Refused),
             () = is_stopping, if stored => Err(FsError::Refused),
         };
-        if stored && matches!(result, Err(FsError::Refused)) {
-            self.drop_stores(self.identity.ino(ino));
+        match result {
+            Err(FsError::Refused) if stored => self.drop_stores(self.identity.ino(ino)),
+            // A flag of `chattr` forbids these stores. No acknowledged data is lost.
+            Err(FsError::NotPermitted) if stored => self.hide_stores(self.identity.ino(ino)),
+            _ => {}
         }
         if let Some(changing) = changing {
             changing.finish().await;

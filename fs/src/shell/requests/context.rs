@@ -7,6 +7,7 @@ use super::handles::{self, Handles};
 use super::linger::Linger;
 use super::lock_limit::LockLimit;
 use super::lost_files::LostFiles;
+use super::past::Ahead;
 use super::peer::{Peer, SiblingMounts};
 use super::publish;
 use super::rename_race::Renames;
@@ -26,8 +27,10 @@ use crate::shell::kernel::notifier::Notifier;
 use crate::shell::kernel::page_twins::Twins;
 use crate::shell::kernel::resume::{Abilities, Greeting};
 use crate::shell::outlive::Ledger;
+use crate::shell::serve::EnableFlags;
 use crate::store::author::{self, MountId};
 use crate::{Attributes, DirEntry, FileSystem, FsError, Ino};
+use cluster::config::Cut;
 use fuser::{Errno, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags};
 use sld::{Disk, Locks, Notices};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -59,6 +62,10 @@ pub(crate) struct Context<D: Disk> {
     pub(crate) stuck: Lifetime,
     pub(crate) siblings: SiblingMounts,
     pub(crate) identity: Identity,
+    /// The snapshot that the mount shows instead of the live file system.
+    pub(crate) pinned: Option<Cut>,
+    pub(crate) ahead: Arc<Ahead>,
+    pub(crate) enable_flags: EnableFlags,
     /// Notifies other nodes of changes that their kernels would not ask about.
     pub(crate) notices: Option<Arc<Notices>>,
     pub(crate) renames: Renames,

@@ -6,17 +6,19 @@
 //! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this can be
 //!   invalidated.
 //!
-//! Excludes: where an operation runs (`drive`), error numbers (`translate`), what the kernel has cached (`kernel`).
+//! Excludes: where an operation runs (`drive`), error numbers (`translate`), what the kernel has cached (`kernel`), and snapshots
+//! (`past`).
 
 use super::change::{AttributeChange, Change, SetIds};
 use super::context::{Context, is_list};
 use super::drive::{OnKill, operation};
+use super::ioctl::Command;
 use super::locks::{self, LockCall};
 use super::peer::Peer;
 use super::publish::Occasion;
 use super::translate::errno;
 use super::{handles, translate};
-use crate::ops::data::{Allocate, At, Payload, Seek};
+use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::expected_generation;
 use crate::ops::xattr::SetMode;
 use crate::shell::caller::{Rights, Thread, permissions};
@@ -57,7 +59,7 @@ const UNNOTICED: u64 = 2;
 /// The higher bits count the mount's crashes. The ledger omits directories, so a crash closes them for the file system.
 const CRASHES: u32 = 2;
 
-/// The file system as `fuser` sees it, with the greeting of a session that another daemon has begun.
+/// The live file system, with the greeting of a session that another daemon has begun.
 pub(crate) struct Fuse<D: Disk>(pub(crate) Arc<Context<D>>, pub(crate) Option<Greeting>);
 
 fn maker(owner: Owner, pid: u32, umask: u32) -> Caller {
@@ -79,7 +81,7 @@ fn written(result: Result<u64, FsError>, reply: ReplyWrite) {
 }
 
 /// Answers a request for bytes. The kernel first asks for their length, with a size of 0.
-fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
+pub(super) fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
     match result {
         Ok(bytes) if size == 0 => reply.size(u32::try_from(bytes.len()).unwrap_or(u32::MAX)),
         Ok(bytes) if bytes.len() > size as usize => reply.error(Errno::ERANGE),
@@ -90,7 +92,7 @@ fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
 
 impl<D: Disk> Fuse<D> {
     /// The kernel sends no ids if it allows id-mapped mounts. It names the owner of each new inode instead.
-    fn rights(&self, request: &Request) -> Rights {
+    pub(super) fn rights(&self, request: &Request) -> Rights {
         Rights::new(Thread(request.pid()), request.uid().zip(request.gid()), self.0.invalidator.device_number())
     }
 
@@ -186,6 +188,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                     cx.make_way(&found, parent, &name).await;
                     cx.entry(Occasion { place: Some((parent, &name)), ..nameless }, Ok(found), reply).await;
                 }
+                Err(FsError::NotFound) if cx.is_place_of_shelf(parent, &name) => Box::pin(cx.find_shelf(start, reply)).await,
                 Err(FsError::NotFound) => cx.missing(start, parent, &name, reply),
                 // A damaged inode can be removed or replaced only if the look-up succeeds. The kernel caches nothing of this
                 // reply, so that reading attributes and opening fail.
@@ -340,6 +343,9 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
         operation!(self, request, RMDIR, changes(parent, reply), |cx, start, thread| {
+            if let Err(error) = cx.spare_shelf(parent, &name).await {
+                return reply.error(errno(&error));
+            }
             let _changing = cx.change_name(parent, &name);
             let result = cx.by_name(thread, cx.fs.rmdir(&Caller::default(), cx.identity.ino(parent), &name)).await;
             cx.removed_name(thread, parent, &name, &result);
@@ -710,11 +716,13 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         });
     }
 
-    fn statfs(&self, request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
+    fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
         operation!(self, request, STATFS, |cx, start, thread| {
             cx.serve_umount_command(thread).await;
-            match cx.fs.stat_fs().await {
-                Ok(s) => reply.statfs(s.blocks, s.free, s.available, s.blocks, s.free, s.block_size, s.name_max, s.block_size),
+            match cx.fs.stat_fs_at(cx.identity.ino(ino)).await {
+                Ok(s) => {
+                    reply.statfs(s.blocks, s.free, s.available, s.files, s.files_free, s.block_size, s.name_max, s.block_size)
+                }
                 Err(error) => reply.error(errno(&error)),
             }
         });
@@ -774,12 +782,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let caller = self.rights(request);
         operation!(self, request, GETXATTR, |cx, start, thread| {
-            let mut names = cx.fs.list_xattr(cx.identity.ino(ino), true).await;
-            let has_trusted = |names: &Vec<u8>| names.split(|byte| *byte == 0).any(|name| name.starts_with(b"trusted."));
-            if names.as_ref().is_ok_and(has_trusted) && !permissions::sees_trusted(&caller) {
-                names = cx.fs.list_xattr(cx.identity.ino(ino), false).await;
-            }
-            sized(names, size, reply);
+            sized(permissions::list_xattr(&caller, &cx.fs, cx.identity.ino(ino)).await, size, reply);
         });
     }
 
@@ -809,24 +812,17 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
         handle: FileHandle,
         _flags: fuser::IoctlFlags,
         command: u32,
-        _data: &[u8],
+        data: &[u8],
         _size: u32,
         reply: ReplyIoctl,
     ) {
         if self.0.handles.has_lost_locks(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
-        if !translate::asks_for_generation(command) {
-            return reply.error(Errno::ENOTTY);
+        match Command::parse(command, data) {
+            Ok(command) => self.control(request, (ino, handle), command, reply),
+            Err(error) => reply.error(error),
         }
-        operation!(self, request, IOCTL, |cx, start, thread| {
-            let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
-            match cx.fs.attributes(node).await {
-                // The reply is an `int`, although the command's number stands for a `long`.
-                Ok(attributes) => reply.ioctl(0, &(attributes.generation as u32).to_ne_bytes()),
-                Err(error) => reply.error(errno(&error)),
-            }
-        });
     }
 
     fn fallocate(
@@ -872,12 +868,10 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
     fn lseek(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         operation!(self, request, LSEEK, |cx, start, thread| {
             let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
-            let seek = match whence {
-                nix::libc::SEEK_DATA => Seek::Data,
-                nix::libc::SEEK_HOLE => Seek::Hole,
-                _ => return reply.error(Errno::EINVAL),
+            let (offset, seek) = match translate::seek(offset, whence) {
+                Ok(asked) => asked,
+                Err(error) => return reply.error(errno(&error)),
             };
-            let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
             if cx.may_hide_stores(ino.0) {
                 // `cp` skips holes, and the extents lack the stores into mappings.
                 cx.write_back(ino, thread).await;

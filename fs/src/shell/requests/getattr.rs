@@ -19,7 +19,7 @@ const UMOUNT_MAX: Duration = Duration::from_secs(2);
 
 /// Returns when the thread should get an error instead of waiting any longer. `umount` asks for the attributes of the mount, and
 /// works without them. If it waited for the cluster, a machine that has lost the other nodes could not shut down.
-async fn does_without(thread: u32, is_root: bool) {
+pub(super) async fn does_without(thread: u32, is_root: bool) {
     if !is_root || !Thread(thread).is_umount() {
         return std::future::pending().await;
     }

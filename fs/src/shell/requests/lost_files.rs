@@ -94,7 +94,11 @@ impl<D: Disk> Context<D> {
             self.fs.disk().restore_loss(ino.object());
             self.note_loss(ino);
         }
-        // The kernel keeps the pages, and would show them to readers.
+        self.hide_stores(ino);
+    }
+
+    /// Purges refused pages. The kernel keeps them, and would show them to readers.
+    pub(crate) fn hide_stores(&self, ino: Ino) {
         self.cache.outdate_pages(ino.0);
         self.revoked(ino.0, None);
     }

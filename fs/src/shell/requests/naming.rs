@@ -42,6 +42,9 @@ impl<D: Disk> Context<D> {
         places: [Place<'_>; 2],
         flags: RenameFlags,
     ) -> Result<(), FsError> {
+        for (directory, name) in places {
+            self.spare_shelf(directory, name).await?;
+        }
         let [(from, name), (to, new_name)] = places.map(|(directory, name)| (self.identity.ino(directory), name));
         self.fence.admit(Source::Thread(Thread(caller.pid)), to).await?;
         self.warn_at_rename(from, name).await?;

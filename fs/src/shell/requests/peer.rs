@@ -26,8 +26,8 @@ pub(crate) trait Peer: Send + Sync {
     fn refuse_stores(&self);
     /// An inode has lost its last name.
     fn removed(&self, attributes: &Attributes);
-    /// An inode has a new owner, group or special mode bits. Refreshes the kernel's attributes if it may check permissions
-    /// against them.
+    /// An inode has a new owner, group or special mode bits, or is about to get a flag of `chattr`. Fetches the stores into its
+    /// mappings, and refreshes the kernel's attributes if it may check permissions against them.
     fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
     /// All tokens are lost, and the node's lease has already expired.
     fn reset(&self);
@@ -90,6 +90,9 @@ impl<D: Disk> Peer for Context<D> {
     fn given(&self, ino: u64) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let node = self.identity.node(Ino(ino));
+            if self.may_hide_stores(node) {
+                self.invalidator.launder(vec![node]).await;
+            }
             if self.cache.is_within_reach(node, self.fs.is_open(Ino(ino))) {
                 self.invalidator.look(node).await;
             }

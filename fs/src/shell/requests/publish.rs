@@ -124,7 +124,12 @@ impl<D: Disk> Context<D> {
     /// Replies to a look-up that has found nothing.
     pub(crate) fn missing(self: &Arc<Self>, start: Moment, parent: INodeNo, name: &[u8], reply: ReplyEntry) {
         let lease = if self.caches_missing(start, parent, name) { self.lease() } else { Duration::ZERO };
-        match self.cache.record_name(start, (parent.0, name), Target::MISSING, lease) {
+        self.reply_missing(self.cache.record_name(start, (parent.0, name), Target::MISSING, lease), reply);
+    }
+
+    /// Tells the kernel that a name is missing, and for how long it may assume that.
+    pub(crate) fn reply_missing(&self, lifetime: Duration, reply: ReplyEntry) {
+        match lifetime {
             Duration::ZERO => reply.error(Errno::ENOENT),
             lifetime => {
                 let nothing = FileAttr { ino: INodeNo(0), ..self.identity.unknown(self.fs.root(), FileKind::File) };

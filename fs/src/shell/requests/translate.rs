@@ -1,7 +1,7 @@
 //! Translates between the types of the file system and those of `fuser`.
 
 use super::hidden_root::HiddenRoot;
-use crate::ops::data::Allocate;
+use crate::ops::data::{Allocate, Seek};
 use crate::ops::expected_generation;
 use crate::shell::kernel::cached::KernelCache;
 use crate::{Attributes, FileKind, FsError, Ino, NewNode, SetTime, Time};
@@ -124,9 +124,14 @@ impl Identity {
     }
 }
 
-/// Whether an `ioctl` asks for the inode's generation (`FS_IOC_GETVERSION`, also from a 32-bit process).
-pub(crate) fn asks_for_generation(command: u32) -> bool {
-    [0x8008_7601, 0x8004_7601].contains(&command)
+/// The start and the goal of an LSEEK.
+pub(crate) fn seek(offset: i64, whence: i32) -> Result<(u64, Seek), FsError> {
+    let what = match whence {
+        libc::SEEK_DATA => Seek::Data,
+        libc::SEEK_HOLE => Seek::Hole,
+        _ => return Err(FsError::Invalid("the kernel seeks to other places by itself")),
+    };
+    Ok((u64::try_from(offset).map_err(|_| FsError::NoAddress)?, what))
 }
 
 /// The error number for the kernel. Damage and errors of the disk are logged.

@@ -1,0 +1,135 @@
+//! Sends each request to the live file system (`fuse`) or to a snapshot (`past`).
+//!
+//! Invariants:
+//! - The live file system gets no inode of a snapshot. So no change can reach one.
+//! - The table names every request that `fuse` answers. The library refuses all others.
+
+use super::fuse::Fuse;
+use fuser::{
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags, KernelConfig, LockOwner,
+    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr,
+    StatxMask, TimeOrNow, WriteFlags,
+};
+use sld::Disk;
+use std::ffi::OsStr;
+use std::io;
+use std::path::Path;
+use std::time::SystemTime;
+
+/// A mount as `fuser` sees it.
+pub(crate) struct Router<D: Disk>(pub(crate) Fuse<D>);
+
+/// Each row has a request, its inodes, and the answer if one of them belongs to a snapshot.
+macro_rules! route {
+    ($fuse:ident, $request:ident: $($name:ident($($arg:ident: $type:ty),*) for $($node:ident),+ => $past:expr;)*) => {$(
+        fn $name(&self, $request: &Request, $($arg: $type),*) {
+            let $fuse = &self.0;
+            if $($fuse.0.is_past($node))||+ { $past } else { $fuse.$name($request, $($arg),*) }
+        }
+    )*};
+}
+
+impl<D: Disk> Filesystem for Router<D> {
+    fn init(&mut self, request: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        self.0.init(request, config)
+    }
+
+    fn interrupt(&self, request: &Request, id: RequestId) -> Result<(), Errno> {
+        self.0.interrupt(request, id)
+    }
+
+    /// One record counts the look-ups of both kinds of inodes.
+    fn forget(&self, request: &Request, ino: INodeNo, lookups: u64) {
+        self.0.forget(request, ino, lookups);
+    }
+
+    // These requests read.
+    route! { fuse, request:
+        lookup(dir: INodeNo, name: &OsStr, reply: ReplyEntry) for dir => fuse.lookup_past(request, dir, name, reply);
+        getattr(ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr)
+            for ino => fuse.stat_past(request, ino, handle, move |found| match found {
+                Ok((ttl, attributes)) => reply.attr(&ttl, &attributes),
+                Err(error) => reply.error(error),
+            });
+        statx(ino: INodeNo, handle: Option<FileHandle>, flags: u32, mask: StatxMask, reply: ReplyStatx)
+            for ino => fuse.stat_past(request, ino, handle, move |found| match found {
+                Ok((ttl, attributes)) => reply.statx(&ttl, &StatxAttr { btime: Some(attributes.crtime), ..attributes.into() }),
+                Err(error) => reply.error(error),
+            });
+        readlink(ino: INodeNo, reply: ReplyData) for ino => fuse.readlink_past(request, ino, reply);
+        open(ino: INodeNo, flags: OpenFlags, kill: bool, reply: ReplyOpen) for ino => fuse.open_past(request, ino, flags, reply);
+        opendir(ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) for ino => fuse.open_past(request, ino, flags, reply);
+        read(ino: INodeNo, handle: FileHandle, at: u64, size: u32, flags: OpenFlags, owner: Option<LockOwner>, reply: ReplyData)
+            for ino => fuse.read_past(request, (ino, handle), at, size, reply);
+        lseek(ino: INodeNo, handle: FileHandle, at: i64, whence: i32, reply: ReplyLseek)
+            for ino => fuse.lseek_past(request, (ino, handle), at, whence, reply);
+        readdir(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectory)
+            for ino => fuse.readdir_past(request, (ino, handle), at, reply);
+        readdirplus(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectoryPlus)
+            for ino => fuse.readdirplus_past(request, (ino, handle), at, reply);
+        getxattr(ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr)
+            for ino => fuse.getxattr_past(request, ino, name, size, reply);
+        listxattr(ino: INodeNo, size: u32, reply: ReplyXattr) for ino => fuse.listxattr_past(request, ino, size, reply);
+        ioctl(ino: INodeNo, handle: FileHandle, flags: IoctlFlags, command: u32, data: &[u8], size: u32, reply: ReplyIoctl)
+            for ino => fuse.ioctl_past(request, (ino, handle), command, data, reply);
+        statfs(ino: INodeNo, reply: ReplyStatfs) for ino => fuse.statfs(request, fuse.0.identity.root_node(), reply);
+    }
+
+    // A snapshot has no open files, no unwritten data and no writers to lock out.
+    route! { fuse, request:
+        access(ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) for ino => reply.ok();
+        flush(ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) for ino => reply.ok();
+        release(ino: INodeNo, handle: FileHandle, flags: OpenFlags, owner: Option<LockOwner>, flush: bool, reply: ReplyEmpty)
+            for ino => reply.ok();
+        releasedir(ino: INodeNo, handle: FileHandle, flags: OpenFlags, reply: ReplyEmpty) for ino => reply.ok();
+        fsync(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) for ino => reply.ok();
+        fsyncdir(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) for ino => reply.ok();
+        syncfs(ino: INodeNo, reply: ReplyEmpty) for ino => reply.ok();
+        getlk(ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, typ: i32, pid: u32, reply: ReplyLock)
+            for ino => reply.locked(0, 0, nix::libc::F_UNLCK, 0);
+        setlk(
+            ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, typ: i32, pid: u32, sleep: bool,
+            reply: ReplyEmpty
+        ) for ino => reply.ok();
+        flock(ino: INodeNo, handle: FileHandle, owner: LockOwner, typ: i32, pid: u32, sleep: bool, reply: ReplyEmpty)
+            for ino => reply.ok();
+    }
+
+    // These requests change something.
+    route! { fuse, request:
+        setattr(
+            ino: INodeNo, mode: Option<u32>, uid: Option<u32>, gid: Option<u32>, size: Option<u64>, atime: Option<TimeOrNow>,
+            mtime: Option<TimeOrNow>, ctime: Option<SystemTime>, handle: Option<FileHandle>, crtime: Option<SystemTime>,
+            chgtime: Option<SystemTime>, bkuptime: Option<SystemTime>, flags: Option<BsdFileFlags>, kill: bool, reply: ReplyAttr
+        ) for ino => reply.error(Errno::EROFS);
+        mknod(dir: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, owner: Owner, reply: ReplyEntry)
+            for dir => reply.error(Errno::EROFS);
+        mkdir(dir: INodeNo, name: &OsStr, mode: u32, umask: u32, owner: Owner, reply: ReplyEntry)
+            for dir => reply.error(Errno::EROFS);
+        symlink(dir: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) for dir => reply.error(Errno::EROFS);
+        create(dir: INodeNo, name: &OsStr, mode: u32, umask: u32, flags: i32, kill: bool, owner: Owner, reply: ReplyCreate)
+            for dir => reply.error(Errno::EROFS);
+        tmpfile(dir: INodeNo, mode: u32, umask: u32, flags: i32, kill: bool, owner: Owner, reply: ReplyCreate)
+            for dir => reply.error(Errno::EROFS);
+        link(ino: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) for ino, dir => reply.error(Errno::EROFS);
+        unlink(dir: INodeNo, name: &OsStr, reply: ReplyEmpty) for dir => reply.error(Errno::EROFS);
+        rmdir(dir: INodeNo, name: &OsStr, reply: ReplyEmpty) for dir => reply.error(Errno::EROFS);
+        rename(from: INodeNo, old: &OsStr, to: INodeNo, new: &OsStr, flags: RenameFlags, owner: Option<Owner>, reply: ReplyEmpty)
+            for from, to => reply.error(Errno::EROFS);
+        setxattr(ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, position: u32, reply: ReplyEmpty)
+            for ino => reply.error(Errno::EROFS);
+        removexattr(ino: INodeNo, name: &OsStr, reply: ReplyEmpty) for ino => reply.error(Errno::EROFS);
+        write(
+            ino: INodeNo, handle: FileHandle, at: u64, data: &[u8], how: WriteFlags, flags: OpenFlags, owner: Option<LockOwner>,
+            reply: ReplyWrite
+        ) for ino => reply.error(Errno::EROFS);
+        fallocate(ino: INodeNo, handle: FileHandle, at: u64, length: u64, mode: i32, reply: ReplyEmpty)
+            for ino => reply.error(Errno::EROFS);
+        // After this error, the kernel copies by itself.
+        copy_file_range(
+            from: INodeNo, source: FileHandle, from_at: u64, to: INodeNo, target: FileHandle, to_at: u64, length: u64,
+            flags: CopyFileRangeFlags, reply: ReplyWrite
+        ) for from, to => reply.error(Errno::EXDEV);
+    }
+}
