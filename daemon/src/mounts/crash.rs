@@ -82,15 +82,15 @@ impl Mounts {
         let what = || "cannot take it from its holder".to_owned();
         // These can wait for long. Meanwhile the holder lets users kill programs and unmount.
         self.until_recovered().await?;
-        self.server(&mounted.fs).await?;
-        let (_, fs) = self.node.filesystem(&mounted.fs).await?;
+        self.server(mounted.source().fs).await?;
+        let (_, fs) = self.node.filesystem(mounted.source().fs).await?;
         block_in_place(|| holder.take()).context(what)?;
         let ledger = Arc::new(Ledger::open(parcel.ledger.as_fd()).context(what)?);
         let remains = Remains::read(&ledger).context(what)?;
         let claims = remains.claims(&fs, &ledger).await;
         let mut lost = self.node.locks().0.reclaim(claims, self.node.grants_after(remains.epoch())).await;
         lost.extend(remains.spoiled());
-        let _recorded = Inherited::new(&self.node, &mounted.fs, ledger.unsaved().into_keys().collect());
+        let _recorded = Inherited::new(&self.node, mounted.source().fs, ledger.unsaved().into_keys().collect());
         let session = Session { fuse: parcel.fuse, predecessor: Some(remains), ledger, holder: Some(holder), hidden_root: None };
         self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await.map(|()| lost.len())
     }

@@ -21,20 +21,22 @@ mod holds;
 mod inner;
 pub mod loss_notes;
 pub mod restart;
+mod source;
 pub mod table;
 pub mod utab;
 mod writable;
 
 pub(super) use crash::Held;
 pub(super) use holds::Holds;
+pub use source::Source;
 
 use crate::mounts::holder::{MountHolder, MountHolders};
 use crate::mounts::table::Mounted;
 use crate::settings::{LOCKS_PER_USER, Settings, write_atomically};
-use cluster::config::Config;
+use cluster::config::{Config, Level};
 use cluster::{BoxFuture, FsId, Layer};
 use fs::ops::Opens;
-use fs::shell::{Begun, HiddenRoot, Ledger, MountHandle, Paused, Remains, ServeOptions, Server, Unmount};
+use fs::shell::{Begun, EnableFlags, HiddenRoot, Ledger, MountHandle, Paused, Remains, ServeOptions, Server, Unmount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node::failure::{Context, Failure, Outcome};
 use node::report::events::{EventLog, Kind};
@@ -64,6 +66,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// A mount in the record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Remembered {
+    /// The text of its [`Source`].
     pub fs: String,
     dir: PathBuf,
     options: Vec<String>,
@@ -114,6 +117,10 @@ impl Session {
 }
 
 impl Remembered {
+    fn source(&self) -> Source<'_> {
+        Source::of(&self.fs)
+    }
+
     /// Whether this is the mount that the last daemon left.
     fn is(&self, there: &Mounted) -> bool {
         there.source == self.fs && (self.device.is_empty() || self.device == there.device)
@@ -306,6 +313,19 @@ impl Mounts {
         Ok(server)
     }
 
+    /// `chattr` can only print an error number, so an event gives the reason for a refusal.
+    fn enable_flags(&self) -> EnableFlags {
+        let node = Arc::downgrade(&self.node);
+        Arc::new(move || {
+            let node = node.upgrade();
+            Box::pin(async move {
+                let Some(node) = node else { return false };
+                let refuse = |e: &Failure| node.events().add(Kind::Mount, true, format!("chattr has failed: {e}"));
+                node.config().level >= Level::SNAPSHOTS || node.require(Level::SNAPSHOTS).await.inspect_err(refuse).is_ok()
+            })
+        })
+    }
+
     /// Drops the servers of file systems that were deleted.
     pub(super) async fn close_deleted(&self, config: &Config) {
         self.servers.lock().await.retain(|fs, _| config.filesystems.contains_key(fs));
@@ -338,12 +358,17 @@ impl Mounts {
 
     async fn serve(self: &Arc<Self>, fs: &str, dir: &Path, options: Vec<String>, session: Session) -> Outcome<()> {
         let Session { fuse, predecessor, ledger, holder, hidden_root } = session;
-        let server = self.server(fs).await?;
+        let source = Source::of(fs);
+        let server = self.server(source.fs).await?;
+        let pinned = match ledger.pinned() {
+            None => source.pin(&self.node).await?,
+            inherited => inherited,
+        };
         // That may have taken long, and the user may have unmounted it meanwhile.
         if predecessor.is_none() && is_unmounted(&fuse) {
             return Err(Failure::new(format!("{} was unmounted before {fs} could be reached", dir.display())));
         }
-        let opened = self.node.filesystem(fs).await?.1;
+        let opened = self.node.filesystem(source.fs).await?.1;
         let disk = opened.disk().clone();
         let serve = ServeOptions {
             directory: Some(dir.to_path_buf()),
@@ -355,6 +380,8 @@ impl Mounts {
             notices: Some(self.node.notices()),
             ledger: ledger.clone(),
             hidden_root: hidden_root.clone(),
+            pinned,
+            enable_flags: self.enable_flags(),
             ..ServeOptions::default()
         };
         let for_holder = fuse.try_clone().context(|| format!("cannot serve {fs}"))?;
@@ -453,7 +480,9 @@ impl Mounts {
             mounted.fs.clone()
         };
         self.remember();
-        self.server(&fs).await?.keep_access_times(times);
+        if Source::of(&fs).snapshot.is_none() {
+            self.server(&fs).await?.keep_access_times(times);
+        }
         Ok(())
     }
 
@@ -510,7 +539,7 @@ impl Mounts {
 
     async fn resume(self: &Arc<Self>, Handed { mounted, session }: Handed, opens: Option<Opens>) -> Outcome<()> {
         self.until_recovered().await?;
-        self.node.filesystem(&mounted.fs).await?.1.restore_opens(opens.unwrap_or_default());
+        self.node.filesystem(mounted.source().fs).await?.1.restore_opens(opens.unwrap_or_default());
         self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await
     }
 
@@ -531,7 +560,7 @@ impl Mounts {
         let record = Record::read(&self.file).unwrap_or_default();
         self.state.lock().missing = record.mounts;
         for mount in handed {
-            let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(&mount.mounted.fs));
+            let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(mount.mounted.source().fs));
             let holder = mount.session.holder.as_ref().map(MountHolder::process);
             if let Err(e) = self.resume(mount, opens).await {
                 holder.into_iter().for_each(|holder| self.holders.retire(holder));
@@ -596,7 +625,8 @@ impl Mounts {
             None if !stays => {}
             _ => return Ok(()),
         }
-        self.server(&mounted.fs).await?;
+        self.server(mounted.source().fs).await?;
+        mounted.source().pin(&self.node).await?;
         // Meanwhile the user may have unmounted it, or mounted it again.
         let dead = there()?;
         if dead.as_ref().map(|dead| dead.ids) != before.map(|before| before.ids) {

@@ -201,9 +201,10 @@ impl Commands {
             self.machine.listeners.pause().await.context(|| "cannot save the clients of the stores".into())?;
         let services = (self.services.expect_restart(must).await?, clients);
         let (passing, holds) = self.mounts.pause().await?;
-        for Passing { mounted: Remembered { fs, .. }, .. } in &passing {
-            opens.insert(fs.clone(), self.node.filesystem(fs).await?.1.save_opens().await);
+        for fs in passing.iter().map(|passing| passing.mounted.source().fs) {
+            opens.insert(fs.to_owned(), self.node.filesystem(fs).await?.1.save_opens().await);
         }
+        self.node.close_accounts().await;
         self.node.write_back().await;
         self.node.announce(Notice::Restarting(cluster.local())).await;
         cluster.view().wait_for(|view| view.recovered == Layer::Fs).await.context(what)?;

@@ -36,6 +36,7 @@ impl Mounts {
         }
         let is_writable = |mounted: &Remembered| {
             mounted.device != super::ELSEWHERE
+                && mounted.source().snapshot.is_none()
                 && table::MountOptions::parse(&mounted.options, true).is_ok_and(|options| !options.parsed.is_read_only())
         };
         let usable = live.into_iter().filter(|(id, mounted)| !detached.gone.contains(id) && is_writable(mounted));

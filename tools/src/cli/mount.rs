@@ -10,7 +10,7 @@ use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::mounts::table::{
     MountOptions, check_possible, in_namespace, kernel_lacks, mount_kernel, mount_point, mounted_at, take_away,
 };
-use daemon::mounts::utab;
+use daemon::mounts::{Source, utab};
 use fs::shell::{Begun, Detached, SOURCE_PREFIX};
 use nix::sys::signal::{SigSet, Signal};
 use node::failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome};
@@ -23,7 +23,7 @@ use std::time::Duration;
 /// `mount.pulsarfs`.
 #[derive(Clone, Debug, Args)]
 pub struct MountArgs {
-    /// Name of the file system, as given to mkfs.pulsarfs
+    /// Name of the file system, as given to mkfs.pulsarfs; NAME@SNAPSHOT mounts a snapshot, read-only
     pub name: String,
     /// Directory on which to mount it
     pub dir: PathBuf,
@@ -58,7 +58,9 @@ const STARTED: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(250);
 
 pub(super) fn run(place: &Place, args: &MountArgs) -> Outcome<u8> {
-    let options = MountOptions::parse(&args.options, args.sloppy)?;
+    // mount(8) passes `rw` unless the user says `ro`, and the last option wins.
+    let forced = Source::of(&args.name).snapshot.map(|_| "ro".to_owned());
+    let options = MountOptions::parse(&Vec::from_iter(args.options.iter().cloned().chain(forced)), args.sloppy)?;
     mount(place, args, &options).map_err(|e| if e.code == EXIT_USAGE { e.code(EXIT_MOUNT) } else { e })?;
     Ok(0)
 }

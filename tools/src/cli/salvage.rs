@@ -20,6 +20,9 @@ pub(super) struct SalvageArgs {
     /// Copy only this file system [default: all]
     #[arg(long, value_name = "NAME")]
     fs: Option<String>,
+    /// Copy the files as this snapshot has them [default: their last state]
+    #[arg(long, value_name = "NAME")]
+    snapshot: Option<String>,
 }
 
 pub(super) fn run(args: SalvageArgs) -> Outcome<u8> {
@@ -27,7 +30,7 @@ pub(super) fn run(args: SalvageArgs) -> Outcome<u8> {
     umask(Mode::from_bits_truncate(0o077));
     let bar = Bar::default();
     let shown = bar.clone();
-    let what = What { disks: args.disks, to: args.to, fs: args.fs };
+    let what = What { disks: args.disks, to: args.to, fs: args.fs, snapshot: args.snapshot };
     let complete = salvage(&what, &move |done, total| shown.show("copying", done, total));
     bar.clear();
     Ok(if complete? { exit::CLEAN } else { exit::UNCORRECTED })

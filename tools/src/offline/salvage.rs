@@ -10,10 +10,11 @@
 
 use super::{Disks, Source, age, failed, open, run};
 use bytes::Bytes;
-use cluster::config::FsInfo;
-use cluster::{BLOCK_SIZE, BlockNo};
+use cluster::config::{FsInfo, Snapshot};
+use cluster::{BLOCK_SIZE, BlockNo, FsId};
 use fs::ops::data::Seek;
-use fs::upkeep::frozen::Frozen;
+use fs::snapshot::AsOf;
+use fs::upkeep::frozen::{BlockSource, Frozen};
 use fs::{Attributes, DirEntry, FileKind, FileSystem, FsError, Ino, Time};
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, fstatfs};
@@ -42,6 +43,8 @@ pub struct What {
     pub to: PathBuf,
     /// Only this file system.
     pub fs: Option<String>,
+    /// The snapshot to copy instead of the last state. File systems without it are left out.
+    pub snapshot: Option<String>,
 }
 
 /// A progress callback. Receives the completed and the total number of blocks.
@@ -71,17 +74,25 @@ pub fn salvage(what: &What, tell: &Tell) -> Outcome<bool> {
 async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
     let disks = Arc::new(open(&what.disks).await?);
     age::describe(&disks.config, &disks.given).iter().for_each(|line| say!("{line}"));
-    let wanted = |info: &&FsInfo| info.formatted && what.fs.as_ref().is_none_or(|name| *name == info.name);
-    let systems: Vec<&FsInfo> = disks.config.filesystems.values().filter(wanted).collect();
+    let wanted = |(_, info): &(&FsId, &FsInfo)| info.formatted && what.fs.as_ref().is_none_or(|name| *name == info.name);
+    let mut systems = Vec::from_iter(disks.config.filesystems.iter().filter(wanted).map(|(id, info)| (*id, info)));
     if systems.is_empty() {
         return Err(disks.lack(match &what.fs {
             Some(name) => format!("there is no file system {name} on these disks"),
             None => "there is no file system on these disks".into(),
         }));
     }
+    let snapshot_in = |id| what.snapshot.as_ref().and_then(|name| disks.config.snapshots_of(id).named(name));
+    if let Some(name) = &what.snapshot {
+        let known = list_snapshots(&disks, &systems);
+        systems.retain(|(id, _)| snapshot_in(*id).is_some());
+        if systems.is_empty() {
+            return Err(disks.lack(format!("there is no snapshot {name} on these disks; they have {known}")));
+        }
+    }
     std::fs::create_dir_all(&what.to).context(|| format!("cannot create {}", what.to.display()))?;
     let mut complete = true;
-    for info in systems {
+    for (id, info) in systems {
         let top = what.to.join(&info.name);
         let exists = |e: &io::Error| e.kind() == io::ErrorKind::AlreadyExists;
         match std::fs::create_dir(&top) {
@@ -90,12 +101,34 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
             }
             made => made.context(|| format!("cannot create {}", top.display()))?,
         }
-        complete &= salvage_one(&disks, info, top, tell).await?;
+        let stored = Source::new(&disks, info);
+        complete &= match snapshot_in(id) {
+            Some(snapshot) => salvage_one(&disks, (id, info), AsOf::new(Frozen::new(stored), snapshot), top, tell).await?,
+            None => salvage_one(&disks, (id, info), stored, top, tell).await?,
+        };
     }
     Ok(complete)
 }
 
-async fn salvage_one(disks: &Arc<Disks>, info: &FsInfo, top: PathBuf, tell: &Tell) -> Outcome<bool> {
+/// The names of the snapshots of some file systems, for a message.
+fn list_snapshots(disks: &Disks, systems: &[(FsId, &FsInfo)]) -> String {
+    let names = systems.iter().flat_map(|(id, info)| {
+        disks
+            .config
+            .snapshots_of(*id)
+            .shown()
+            .map(move |snapshot: &Snapshot| format!("{} (of {})", snapshot.title.name, info.name))
+    });
+    Some(Vec::from_iter(names).join(", ")).filter(|list| !list.is_empty()).unwrap_or_else(|| "none".into())
+}
+
+async fn salvage_one(
+    disks: &Disks,
+    (id, info): (FsId, &FsInfo),
+    source: impl BlockSource + 'static,
+    top: PathBuf,
+    tell: &Tell,
+) -> Outcome<bool> {
     let name = &info.name;
     let missing = disks.missing(info);
     if !missing.is_empty() {
@@ -108,7 +141,7 @@ async fn salvage_one(disks: &Arc<Disks>, info: &FsInfo, top: PathBuf, tell: &Tel
     doubts.iter().for_each(|doubt| say!("{doubt}"));
     // A flush reports only the errors that occur after its descriptor was opened.
     let target = File::open(&top).context(|| format!("cannot open {}", top.display()))?;
-    let fs = FileSystem::open_damaged(Frozen::new(Source::new(disks, info)), Arc::new(Time::default)).await;
+    let fs = FileSystem::open_damaged(Frozen::new(source), Arc::new(Time::default)).await;
     let mut work = Salvage {
         fs,
         name: name.clone(),
@@ -130,6 +163,9 @@ async fn salvage_one(disks: &Arc<Disks>, info: &FsInfo, top: PathBuf, tell: &Tel
         tell,
     };
     let inodes = work.survey().await;
+    if !disks.config.snapshots_of(id).all.is_empty() {
+        work.count_blocks(&inodes).await;
+    }
     let root = work.fs.root();
     let attributes = work.fs.attributes(root).await.ok();
     work.enter(root, work.top.clone(), attributes);
@@ -154,8 +190,8 @@ fn show_time(time: Time) -> Option<String> {
     Some(humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string())
 }
 
-struct Salvage<'a> {
-    fs: FileSystem<Frozen<Source>>,
+struct Salvage<'a, S: BlockSource + 'static> {
+    fs: FileSystem<Frozen<S>>,
     name: String,
     top: PathBuf,
     is_root: bool,
@@ -187,7 +223,7 @@ fn is_fatal(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(EDQUOT | EIO | ENOSPC | EROFS))
 }
 
-impl Salvage<'_> {
+impl<S: BlockSource> Salvage<'_, S> {
     fn problem(&mut self, path: &Path, what: &str) {
         self.problems += 1;
         let path = path.strip_prefix(&self.top).unwrap_or(path);
@@ -217,7 +253,8 @@ impl Salvage<'_> {
                 };
                 for (tag, i) in tags.iter().zip(index..) {
                     self.total += u64::from(tag.kind == Kind::Data);
-                    if tag.kind == Kind::Inode {
+                    // A snapshot may still see a removed inode.
+                    if matches!(tag.kind, Kind::Inode | Kind::Removed) {
                         inodes.insert(Ino(BlockNo::new(mirror, i).pack()));
                     }
                 }
@@ -225,6 +262,15 @@ impl Salvage<'_> {
             }
         }
         inodes
+    }
+
+    /// Counts the blocks to copy again, because tags do not tell which state of the file system has a block.
+    async fn count_blocks(&mut self, inodes: &BTreeSet<Ino>) {
+        self.total = 0;
+        for ino in inodes {
+            let file = self.fs.attributes(*ino).await.ok().filter(|found| found.kind == FileKind::File);
+            self.total += file.map_or(0, |file| (file.blocks512 * 512).div_ceil(BLOCK_SIZE as u64));
+        }
     }
 
     /// Records a directory that was made for an inode.
