@@ -21,6 +21,7 @@ pub mod process;
 pub mod rates;
 pub mod settings;
 mod timeouts;
+pub mod transfer;
 pub mod warnings;
 mod watchdog;
 

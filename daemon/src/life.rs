@@ -283,6 +283,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
         }
     });
     node.spawn(commands.clone().follow_leavers());
+    node.spawn(commands.clone().follow_replicas());
     let serving = server.run(commands.clone());
     tokio::pin!(serving);
     let mut left = false;

@@ -16,4 +16,4 @@ pub use send::Sink;
 pub const OWN_DIRECTORY: &str = ".pulsar-receive";
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

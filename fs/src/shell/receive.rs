@@ -10,7 +10,7 @@
 mod tree;
 
 use crate::transfer::OWN_DIRECTORY;
-use crate::transfer::record::{Decoder, Record, StreamError, Subject, Version};
+use crate::transfer::record::{self, Decoder, Record, StreamError, Subject, Version};
 use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,9 @@ pub use tree::Omissions;
 
 const STATE: &str = "state.json";
 const DRAFT: &str = "state.new";
+/// The staging directories of a stream and of a restore.
+const STAGING: &str = "staging";
+const RESTORING: &str = "restore";
 /// The interval at which the receiver stores its position.
 const SAVE_EVERY: Duration = Duration::from_secs(5);
 
@@ -34,6 +37,8 @@ const SAVE_EVERY: Duration = Duration::from_secs(5);
 pub struct TargetState {
     /// The snapshot of the last complete stream.
     pub current: Option<Version>,
+    /// The directory of the source that this stream has carried.
+    pub source: record::Path,
     /// The stream that it has in part, and the number of its durable records.
     pub running: Option<(Subject, u64)>,
 }
@@ -50,6 +55,14 @@ pub enum ReceiveError {
     /// The target has refused something.
     #[error("cannot {0}: {1}")]
     Target(String, io::Error),
+}
+
+impl ReceiveError {
+    /// Whether the same stream can succeed if it arrives whole.
+    #[must_use]
+    pub fn is_of_stream(&self) -> bool {
+        matches!(self, ReceiveError::Stream(_))
+    }
 }
 
 type Result<T> = std::result::Result<T, ReceiveError>;
@@ -99,6 +112,10 @@ impl<'a> Target<'a> {
     pub fn open(dir: &Path, sync: Sync<'a>) -> Result<Self> {
         let root = rustix::fs::open(dir, DIRECTORY - OFlags::NOFOLLOW, Mode::empty()).map_err(cannot("open it"))?;
         let own = tree::make_directory(&root, OWN_DIRECTORY).map_err(cannot("write in it"))?;
+        // Another owner could exchange the inodes that wait there.
+        if rustix::fs::fstat(&own).map_err(cannot("open it"))?.st_uid != rustix::process::geteuid().as_raw() {
+            return Err(ReceiveError::Mismatch(format!("its directory {OWN_DIRECTORY} belongs to another user")));
+        }
         match rustix::fs::flock(&own, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Err(ReceiveError::Mismatch("another stream is arriving there".into())),
             locked => locked.map_err(cannot("lock it"))?,
@@ -107,10 +124,7 @@ impl<'a> Target<'a> {
     }
 
     /// Whether it has no names but the receiver's own directory and an empty `lost+found`.
-    ///
-    /// # Errors
-    /// If it cannot be listed.
-    pub fn is_empty(&self) -> Result<bool> {
+    fn is_empty(&self) -> Result<bool> {
         let is_empty = |name: &[u8]| {
             let dir = rustix::fs::openat(&self.root, name, DIRECTORY, Mode::empty());
             dir.and_then(|dir| tree::names_in(&dir)).is_ok_and(|names| names.is_empty())
@@ -120,10 +134,7 @@ impl<'a> Target<'a> {
     }
 
     /// Makes all changes durable, and then the state.
-    ///
-    /// # Errors
-    /// If the target refuses.
-    pub fn save(&self) -> Result<()> {
+    fn save(&self) -> Result<()> {
         (self.sync)(&self.root).map_err(cannot("make its changes durable"))?;
         let write = || {
             let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -135,17 +146,19 @@ impl<'a> Target<'a> {
         write().map_err(cannot("store its state"))
     }
 
+    /// Whether the target has a part of this stream.
+    #[must_use]
+    pub fn continues(&self, subject: &Subject) -> bool {
+        let identity = |subject: &Subject| (subject.from.as_ref().map(|from| from.uuid), subject.to.uuid, subject.dir.clone());
+        self.state.running.as_ref().is_some_and(|(own, _)| identity(own) == identity(subject))
+    }
+
     /// The number of records of a stream that the target has. Fails if it cannot take the stream.
     fn position_in(&self, subject: &Subject, skipped: u64) -> Result<u64> {
         let mismatch = |text: String| Err(ReceiveError::Mismatch(text));
-        let TargetState { current, running } = &self.state;
-        let is_same = |a: &Option<Version>, b: &Option<Version>| a.as_ref().map(|a| a.uuid) == b.as_ref().map(|b| b.uuid);
+        let TargetState { current, source, running } = &self.state;
         let position = match (running, current) {
-            (Some((own, position)), _)
-                if is_same(&own.from, &subject.from) && (own.to.uuid, &own.dir) == (subject.to.uuid, &subject.dir) =>
-            {
-                *position
-            }
+            (Some((_, position)), _) if self.continues(subject) => *position,
             (Some((own, position)), _) => {
                 let (name, from) =
                     (&own.to.name, own.from.as_ref().map(|from| format!(" --from {}", from.name)).unwrap_or_default());
@@ -153,11 +166,14 @@ impl<'a> Target<'a> {
                     "it has a part of {name}; finish that with 'pulsar send FS@{name}{from} --resume {position}'"
                 ));
             }
-            (None, Some(own)) if !is_same(current, &subject.from) => {
+            (None, Some(own)) if subject.from.as_ref().is_none_or(|from| from.uuid != own.uuid) => {
                 return mismatch(format!(
                     "it has the snapshot {0}, so the stream must come from 'pulsar send --from {0}'",
                     own.name
                 ));
+            }
+            (None, Some(_)) if *source != subject.dir => {
+                return mismatch(format!("it is a copy of the directory {source}, so 'pulsar send' needs that as --dir"));
             }
             (None, None) if subject.from.is_some() => {
                 return mismatch("it has received nothing yet, so the stream must come from 'pulsar send' without --from".into());
@@ -176,15 +192,12 @@ impl<'a> Target<'a> {
     ///
     /// # Errors
     /// If the stream is bad, or does not fit the target. The stored position lets another stream continue.
-    pub fn receive(
-        &mut self,
-        stream: &mut Decoder<impl Read>,
-        subject: &Subject,
-        skipped: u64,
-        tell: &mut dyn FnMut(u64),
-    ) -> Result<Omissions> {
+    pub fn receive(&mut self, stream: &mut Decoder<impl Read>, subject: &Subject, skipped: u64) -> Result<Omissions> {
         let mut position = self.position_in(subject, skipped)?;
-        let mut tree = Tree::new(&self.root, &self.own, "staging").map_err(cannot("write in it"))?;
+        if self.state.running.is_none() {
+            self.clear(STAGING)?;
+        }
+        let mut tree = Tree::new(&self.root, &self.own, STAGING).map_err(cannot("write in it"))?;
         let mut store = |position| {
             self.state.running = Some((subject.clone(), position));
             self.save().map(|()| Instant::now())
@@ -196,7 +209,6 @@ impl<'a> Target<'a> {
                 Ok(record) => record,
                 Err(error) => return store(position).and(Err(error.into())),
             };
-            tell(stream.bytes);
             if number == position {
                 tree.apply(&record)?;
                 position += 1;
@@ -209,14 +221,24 @@ impl<'a> Target<'a> {
         Ok(tree.omissions)
     }
 
-    /// Records that the target has a snapshot.
+    /// Records that the target has a snapshot of a directory of the source.
     ///
     /// # Errors
     /// If the target refuses.
-    pub fn finish(&mut self, version: Option<Version>) -> Result<()> {
-        tree::remove_all(&self.own, b"staging").map_err(cannot("empty its staging directory"))?;
-        self.state = TargetState { current: version, running: None };
-        self.save()
+    pub fn finish(&mut self, version: &Version, source: &record::Path) -> Result<()> {
+        (self.state.current, self.state.source) = (Some(version.clone()), source.clone());
+        self.end_stream()
+    }
+
+    /// The state comes first, because a stream that continues needs the staging directory.
+    fn end_stream(&mut self) -> Result<()> {
+        self.state.running = None;
+        self.save()?;
+        self.clear(STAGING)
+    }
+
+    fn clear(&self, staging: &str) -> Result<()> {
+        tree::remove_all(&self.own, staging.as_bytes()).map_err(cannot("empty its staging directory"))
     }
 
     /// Applies a stream between two snapshots of the target itself. It stores no position, because a new stream can start anywhere.
@@ -224,16 +246,19 @@ impl<'a> Target<'a> {
     /// # Errors
     /// If the stream is bad, or the target refuses.
     pub fn restore(&mut self, stream: &mut Decoder<impl Read>) -> Result<Omissions> {
-        let clear = || tree::remove_all(&self.own, b"restore").map_err(cannot("empty its staging directory"));
-        clear()?;
-        let mut tree = Tree::new(&self.root, &self.own, "restore").map_err(cannot("write in it"))?;
+        // The position of a partial stream means nothing in the restored tree.
+        if self.state.running.is_some() {
+            self.end_stream()?;
+        }
+        self.clear(RESTORING)?;
+        let mut tree = Tree::new(&self.root, &self.own, RESTORING).map_err(cannot("write in it"))?;
         loop {
             match stream.record()? {
                 Record::End => break,
                 record => tree.apply(&record)?,
             }
         }
-        clear().and_then(|()| (self.sync)(&self.root).map_err(cannot("make its changes durable")))?;
+        self.clear(RESTORING).and_then(|()| (self.sync)(&self.root).map_err(cannot("make its changes durable")))?;
         Ok(tree.omissions)
     }
 }
@@ -246,3 +271,6 @@ impl Drop for Target<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -9,16 +9,19 @@ use crate::store::directory::{Bucket, Entry};
 use crate::store::extent::Run;
 use crate::store::format::{ATTRIBUTES_AT, BODY_LEN, NODE_AT, NODE_LEN, magic, put_header, put_u64};
 use crate::store::{btree, parents};
+use crate::transfer::record::{self, Encoder, Record, Subject};
 use crate::upkeep::dump;
 use crate::{Body, ExtentRecord, FileKind, Ino, Inode, Parent, Source, Superblock, Time};
 use bytes::Bytes;
-use cluster::testing::fuzz::{Decoder, ready, resized};
+use cluster::testing::fuzz::{Decoder, encode, ready, resized, variants};
 use cluster::{BLOCK_SIZE, BlockNo, MirrorId};
 use sld::Kind;
 use sld::testing::MemoryDisk;
 
 const BLOCK: BlockNo = BlockNo::new(MirrorId(1), 5);
 const INO: Ino = Ino(BLOCK.pack());
+/// The owner of a node. A node in its owner's own block would be a root.
+const ABOVE: Ino = Ino(INO.0 + 1);
 const PARENT: Parent = Parent { dir: 1, hash: 2, seq: 3 };
 const EXTENT: ExtentRecord = ExtentRecord { start: BLOCK, len: 9, flags: 0 };
 const ATTRIBUTE: &[u8] = b"\x06\x05\0\0\0user.avalue";
@@ -32,24 +35,47 @@ pub fn all() -> Vec<Decoder> {
     vec![
         Decoder::new("superblock", superblock, [Superblock { label: "home".into(), ..Superblock::default() }.encode(BLOCK)]),
         Decoder::new("inode", inode, kinds.map(inode_sample)),
-        Decoder::new("tree", tree, nodes.map(|node| owned(magic::TREE, Kind::Extents, NODE_AT, node.bytes()))),
+        Decoder::new("tree", tree, nodes.map(|node| owned(ABOVE, magic::TREE, Kind::Extents, NODE_AT, node.bytes()))),
         Decoder::new("bucket", bucket, [bucket_sample().repeat(2)]),
         Decoder::new("extent", extent, [EXTENT.encode()]),
-        Decoder::new("parents", overflow, [owned(magic::PARENTS, Kind::Attribute, 32, &[2, 0])]),
-        Decoder::new("xattr", attribute_block, [owned(magic::ATTRIBUTES, Kind::Attribute, ATTRIBUTES_AT, &attributes)]),
+        Decoder::new("parents", overflow, [owned(INO, magic::PARENTS, Kind::Attribute, 32, &[2, 0])]),
+        Decoder::new("xattr", attribute_block, [owned(INO, magic::ATTRIBUTES, Kind::Attribute, ATTRIBUTES_AT, &attributes)]),
+        Decoder::new("stream-record", stream_record, variants::<Record>().map(|record| encode(&record))),
+        Decoder::new("stream", stream, [stream_with(&encode(&Record::End))]),
         Decoder::new("acl", acl, [[&[2, 0, 0, 0], acl_entries.as_flattened()].concat()]),
     ]
+}
+
+/// A stream with one record after its beginning.
+fn stream_with(record: &[u8]) -> Vec<u8> {
+    let mut bytes = Encoder::default().bytes;
+    let sum = record::frame(&mut bytes, &[0; 16], &encode(&Record::Begin(Subject::default(), 0)));
+    record::frame(&mut bytes, &sum, record);
+    bytes
+}
+
+fn stream(bytes: &[u8]) -> Option<()> {
+    let record = record::Decoder::open(bytes).ok()?.0.record().ok()?;
+    assert_eq!(postcard::from_bytes(&encode(&record)).ok().as_ref(), Some(&record));
+    if let Record::Make(path, _) | Record::Remove(path) = record {
+        assert!(!path.is_proper() || path.split().is_none_or(|(dir, name)| dir.join(&name) == path), "{path}");
+    }
+    Some(())
+}
+
+fn stream_record(bytes: &[u8]) -> Option<()> {
+    stream(&stream_with(bytes))
 }
 
 fn owner(kind: FileKind) -> Inode {
     Inode::new(INO, 0, kind.mode_bits(), 0, 0, Time::default())
 }
 
-/// Builds the start of a block that belongs to [`owner`].
-fn owned(magic: u32, kind: Kind, at: usize, contents: &[u8]) -> Vec<u8> {
+/// Builds the start of a block that belongs to an inode.
+fn owned(owner: Ino, magic: u32, kind: Kind, at: usize, contents: &[u8]) -> Vec<u8> {
     let mut header = vec![0; at];
     put_header(&mut header, magic, kind, BLOCK);
-    put_u64(&mut header, 16, INO.0);
+    put_u64(&mut header, 16, owner.0);
     [&header, contents].concat()
 }
 
@@ -108,7 +134,7 @@ fn inode(bytes: &[u8]) -> Option<()> {
 }
 
 fn tree(bytes: &[u8]) -> Option<()> {
-    btree::decode_block(&block(bytes), BLOCK, &owner(FileKind::File)).ok().map(edit)
+    btree::decode_block(&block(bytes), BLOCK, &Inode { ino: ABOVE, ..owner(FileKind::File) }).ok().map(edit)
 }
 
 fn edit(mut node: Node) {

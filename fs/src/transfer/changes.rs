@@ -18,6 +18,7 @@ use crate::upkeep::check::Progress;
 use bytes::Bytes;
 use cluster::BLOCK_SIZE;
 use cluster::config::{Cut, Snapshot};
+use serde::{Deserialize, Serialize};
 use sld::{Disk, Kind, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -28,7 +29,7 @@ const BS: u64 = BLOCK_SIZE as u64;
 const TOP: Ino = Ino(0);
 
 /// The part of a file system that a comparison covers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     /// The top directory. All paths begin there.
     pub dir: Path,
@@ -300,6 +301,7 @@ impl<'a, D: Disk> Pair<'a, D> {
             }
             pending.retain(|ino| !judged.contains_key(ino));
         }
+        self.live.require_snapshots(&[self.numbers.0, self.numbers.1])?;
         Ok(judged.into_values().flatten().collect())
     }
 
@@ -334,6 +336,7 @@ impl<'a, D: Disk> Pair<'a, D> {
                     self.sides[1].walk(ino, further).await?;
                 }
             }
+            [Some(old), Some(_)] if was_inside && old.is_directory() => self.sides[0].walk(ino, further).await?,
             _ => {}
         }
         let is_renamed = (0..2).any(|side| change.only_in(side).next().is_some());
@@ -381,10 +384,16 @@ impl<'a, D: Disk> Pair<'a, D> {
 }
 
 impl<D: Disk> FileSystem<D> {
+    /// Fails if one of these snapshots is deleted. Its inodes then vanish one by one, and would look like removed ones.
+    pub(super) fn require_snapshots(&self, numbers: &[Cut]) -> Result<()> {
+        let all = self.disk().snapshots();
+        numbers.iter().try_for_each(|number| all.first_in(*number..=*number).map(drop).ok_or(FsError::Stale))
+    }
+
     /// Compares two snapshots. The lines are in the order of their paths.
     ///
     /// # Errors
-    /// `NotFound` or `NotDirectory` if a snapshot lacks the scope's directory; `Corrupt`; those of the disk.
+    /// `NotFound` or `NotDirectory` if a snapshot lacks the scope's directory; `Stale` if it is deleted; those of the disk.
     pub async fn diff(&self, from: &Snapshot, to: &Snapshot, scope: &Scope, progress: Progress<'_>) -> Result<Vec<Difference>> {
         let mut lines = Vec::new();
         for change in Pair::open(self, from, to, scope).await?.changes(progress).await? {

@@ -33,6 +33,13 @@ impl Path {
         self.0.split(|byte| *byte == b'/').filter(|_| !self.0.is_empty())
     }
 
+    /// The directory, and the last name.
+    #[must_use]
+    pub fn split(&self) -> Option<(Path, Bytes)> {
+        let start = self.0.len() - self.names().last()?.len();
+        Some((Path(self.0.slice(..start.saturating_sub(1))), self.0.slice(start..)))
+    }
+
     /// Whether the path leads downwards, and not into the receiver's own directory.
     #[must_use]
     pub fn is_proper(&self) -> bool {
@@ -138,6 +145,13 @@ fn checksum(previous: &Checksum, record: &[u8]) -> Checksum {
     sum
 }
 
+/// Gives an encoded record its frame. Returns the frame's checksum.
+pub(crate) fn frame(bytes: &mut Vec<u8>, previous: &Checksum, record: &[u8]) -> Checksum {
+    let sum = checksum(previous, record);
+    [&(record.len() as u32).to_le_bytes()[..], &sum, record].iter().for_each(|part| bytes.extend_from_slice(part));
+    sum
+}
+
 /// Turns records into frames.
 #[derive(Debug)]
 pub struct Encoder {
@@ -158,10 +172,7 @@ impl Encoder {
         let Some(encoded) = postcard::to_stdvec(record).ok().filter(|bytes| bytes.len() <= RECORD_BYTES_MAX) else {
             return false;
         };
-        self.previous = checksum(&self.previous, &encoded);
-        [&(encoded.len() as u32).to_le_bytes()[..], &self.previous, &encoded]
-            .iter()
-            .for_each(|part| self.bytes.extend_from_slice(part));
+        self.previous = frame(&mut self.bytes, &self.previous, &encoded);
         true
     }
 }

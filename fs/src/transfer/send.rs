@@ -228,6 +228,7 @@ impl<D: Disk> FileSystem<D> {
         if sender.skipped > 0 {
             return Err(FsError::Invalid("the position lies beyond the end of the stream"));
         }
+        self.require_snapshots(&[to.number])?;
         sender.add(Record::End).await
     }
 }

@@ -50,7 +50,7 @@ enum TokenCommand {
 }
 
 /// Parses a human-readable duration.
-fn time(text: &str) -> Result<Duration, String> {
+pub(super) fn time(text: &str) -> Result<Duration, String> {
     let why = |e| format!("{e}; write 30m, 1h or 2d");
     // A capital M would mean months.
     let time = humantime::parse_duration(&text.trim().to_ascii_lowercase()).map_err(why)?;

@@ -1,0 +1,256 @@
+//! The daemon's part in comparisons, streams and copies at other sites.
+//!
+//! - `source` compares snapshots and writes streams.
+//! - `target` keeps the snapshots of a directory that receives streams.
+//! - `replicas` has the orders and the timetable of the replications, and `run` carries out one run.
+//! - `link` starts the receiver, here or through ssh.
+//!
+//! Invariant: a reader that stalls holds up only its own stream. The sender holds no token of a file while it waits.
+//!
+//! Excludes: the effect of a stream. The command `pulsar receive` applies it through ordinary system calls.
+
+mod link;
+mod replicas;
+mod run;
+mod source;
+mod target;
+
+pub use link::{Address, RECEIVER};
+
+use crate::commands::Commands;
+use cluster::config::{Origin, Snapshot, SnapshotCommand, Snapshots};
+use fs::transfer::Scope;
+use fs::transfer::record::{Path, Subject};
+use node::failure::{Context, Failure, Outcome};
+use node::report::answer::Answer;
+use node::report::transfer::TransferReport;
+use node::{Node, PulsarFs, name_at};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use sld::Disk;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// The beginning of the error of a stream whose reader has closed its end.
+pub const READER_GONE: &str = "the receiver has gone";
+/// The interval at which a client hears of the progress. It gives up on a silent daemon.
+const TELL_EVERY: Duration = Duration::from_millis(250);
+
+/// A request about streams. `fs` is the name of a file system.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Order {
+    /// Compare two states of a file system.
+    Diff {
+        /// The file system.
+        fs: String,
+        /// The names of the two snapshots. `None` stands for the present.
+        sides: (Option<String>, Option<String>),
+        /// The part to compare.
+        scope: Scope,
+    },
+    /// Write a stream to the socket that comes with this request.
+    Send {
+        /// The file system.
+        fs: String,
+        /// The snapshot that the receiver has.
+        from: Option<String>,
+        /// The snapshot to send.
+        to: String,
+        /// The part to send, if the user has chosen one.
+        scope: Option<Scope>,
+        /// The number of records that the receiver has.
+        position: u64,
+    },
+    /// Find the part of a snapshot that a restore of this path covers.
+    Locate {
+        /// The file system.
+        fs: String,
+        /// The snapshot's name.
+        snapshot: String,
+        /// The path within the file system.
+        path: Path,
+    },
+    /// Take the snapshot that precedes a restore. The answer is its name.
+    SavePresent {
+        /// The file system.
+        fs: String,
+    },
+    /// List the snapshots from which a stream into a directory can start.
+    Bases {
+        /// The file system.
+        fs: String,
+        /// The directory.
+        dir: Path,
+    },
+    /// Take the snapshot of a stream that has arrived in a directory. The answer is its name.
+    Received {
+        /// The file system.
+        fs: String,
+        /// The directory.
+        dir: Path,
+        /// The stream's subject.
+        subject: Subject,
+    },
+    /// Add a replication, or change it. This node becomes the one that runs it.
+    Add {
+        /// The file system.
+        fs: String,
+        /// An [`Address`].
+        target: String,
+        /// The interval between two runs.
+        every_s: u64,
+        /// The command that replaces `ssh`.
+        ssh: Option<String>,
+    },
+    /// End a replication.
+    Remove {
+        /// The file system.
+        fs: String,
+        /// Its target.
+        target: String,
+    },
+    /// Run a replication now.
+    Run {
+        /// The file system.
+        fs: String,
+        /// Its target.
+        target: String,
+        /// Whether the run may undo foreign changes there, or fill a target that has lost all.
+        force: bool,
+    },
+    /// Report the replications.
+    Status,
+}
+
+/// The last step of long work.
+#[derive(Default)]
+struct Meter(Mutex<(String, u64, u64)>);
+
+impl Meter {
+    fn set(&self, text: &str, done: u64, total: u64) {
+        let mut step = self.0.lock();
+        text.clone_into(&mut step.0);
+        (step.1, step.2) = (done, total);
+    }
+
+    async fn tell(&self, answers: &mpsc::Sender<Answer>) -> std::convert::Infallible {
+        loop {
+            tokio::time::sleep(TELL_EVERY).await;
+            let (text, done, total) = self.0.lock().clone();
+            // A slow client may miss steps.
+            let _ = answers.try_send(Answer::Progress { text, done, total });
+        }
+    }
+}
+
+/// An open file system.
+#[derive(Clone)]
+struct Opened {
+    node: Arc<Node>,
+    id: cluster::FsId,
+    name: String,
+    fs: Arc<PulsarFs>,
+}
+
+impl Opened {
+    async fn new(node: &Arc<Node>, name: &str) -> Outcome<Opened> {
+        node.until_member().await?;
+        let (id, fs) = node.filesystem(name).await?;
+        Ok(Opened { node: node.clone(), id, name: name.into(), fs })
+    }
+
+    fn snapshots(&self) -> Snapshots {
+        self.node.config().snapshots_of(self.id).clone()
+    }
+
+    fn named(&self, name: &str) -> Outcome<Snapshot> {
+        let missing = || Failure::new(format!("{0} has no snapshot {name}; 'pulsar snapshot list {0}' shows them", self.name));
+        self.snapshots().named(name).cloned().ok_or_else(missing)
+    }
+
+    /// Takes a snapshot. It appends a number to a name that is in use.
+    async fn take(&self, name: &str, origin: Origin, uuid: Option<[u8; 16]>) -> Outcome<Snapshot> {
+        let (all, mut free) = (self.snapshots(), name.to_owned());
+        for number in (2..).take(all.all.len()) {
+            if all.named(&free).is_some() {
+                free = format!("{name:.48}+{number}");
+            }
+        }
+        self.node.take_snapshot(&self.name, free, origin, uuid).await
+    }
+
+    /// Takes a snapshot whose name has a prefix and the time.
+    async fn take_dated(&self, prefix: &str, origin: Origin) -> Outcome<Snapshot> {
+        self.take(&format!("{prefix}-{}", name_at(now(&self.node))), origin, None).await
+    }
+
+    async fn delete<'a>(&self, snapshots: impl Iterator<Item = &'a Snapshot>) -> Outcome<()> {
+        self.node.delete_snapshots(self.id, snapshots.map(|snapshot| snapshot.number).collect()).await
+    }
+
+    async fn change(&self, command: SnapshotCommand) -> Outcome<()> {
+        self.node.change_snapshots(self.id, command).await
+    }
+
+    /// The origin of a snapshot that ends with this daemon.
+    fn passing(&self) -> Origin {
+        Origin::Comparison(self.fs.disk().life())
+    }
+}
+
+/// The time of day in seconds since 1970.
+fn now(node: &Node) -> u64 {
+    Duration::from_nanos(node.wall_clock()).as_secs()
+}
+
+fn socket(fd: Option<OwnedFd>) -> Outcome<tokio::net::UnixStream> {
+    let socket = std::os::unix::net::UnixStream::from(fd.ok_or_else(|| Failure::new("the request came without a socket"))?);
+    let socket = socket.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(socket));
+    socket.context(|| "cannot use the socket of the request".into())
+}
+
+impl Commands {
+    /// Carries out an order, and reports its progress.
+    pub(crate) async fn transfer(&self, order: Order, fd: Option<OwnedFd>, answers: &mpsc::Sender<Answer>) -> Outcome<Answer> {
+        let meter = Meter::default();
+        tokio::select! {
+            biased;
+            answer = self.carry_out(order, fd, &meter) => answer,
+            never = meter.tell(answers) => match never {},
+        }
+    }
+
+    async fn carry_out(&self, order: Order, fd: Option<OwnedFd>, meter: &Meter) -> Outcome<Answer> {
+        let open = |fs| Opened::new(&self.node, fs);
+        let report = |report| Ok(Answer::Transfer(report));
+        match &order {
+            Order::Diff { fs, sides, scope } => {
+                report(TransferReport::Differences(open(fs).await?.diff(sides, scope, meter).await?))
+            }
+            Order::Send { fs, from, to, scope, position } => {
+                let fs = open(fs).await?;
+                let stream = fs.stream(from.as_deref(), to, scope.clone(), *position)?;
+                fs.send(&stream, socket(fd)?, Duration::MAX, meter).await.map(|_| Answer::done(""))
+            }
+            Order::Locate { fs, snapshot, path } => report(TransferReport::Scope(open(fs).await?.locate(snapshot, path).await?)),
+            Order::SavePresent { fs } => {
+                Ok(Answer::done(open(fs).await?.take_dated("before-restore", Origin::Manual).await?.title.name))
+            }
+            Order::Bases { fs, dir } => report(TransferReport::Bases(open(fs).await?.bases(dir))),
+            Order::Received { fs, dir, subject } => open(fs).await?.keep_received(dir, subject).await.map(Answer::done),
+            Order::Add { fs, target, every_s, ssh } => {
+                self.add_replica(&open(fs).await?, target, *every_s, ssh.clone()).await.map(Answer::done)
+            }
+            Order::Remove { fs, target } => self.remove_replica(&open(fs).await?, target).await.map(Answer::done),
+            Order::Run { fs, target, force } => {
+                self.replicate_now(&open(fs).await?, target, *force, meter).await.map(Answer::done)
+            }
+            Order::Status => {
+                self.node.until_member().await.and_then(|()| report(TransferReport::Replicas(replicas::status(&self.node))))
+            }
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! One run of a replication: it asks the target what it has, and sends what it lacks.
+//!
+//! Invariant: the source keeps the snapshots that the target has, or has in part. Only the target's answer tells which these are.
+
+use super::link::converse;
+use super::source::Stream;
+use super::{Address, Meter, Opened};
+use cluster::config::{Origin, Replica, Run, Snapshot, SnapshotCommand, Snapshots};
+use fs::transfer::Scope;
+use node::failure::{Context, Failure, Outcome};
+use node::report::status::hex;
+use node::report::transfer::{SnapshotId, TargetReport};
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a target may take to report its state.
+const STATE_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long a receiver may take nothing. One record can make it remove a large tree.
+const STALL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// The next stream for a target.
+#[derive(Debug, PartialEq, Eq)]
+enum Plan {
+    /// The rest of a stream, from a position.
+    Resume(Option<Snapshot>, Snapshot, u64),
+    /// A new snapshot, after one that both sites have.
+    Advance(Option<Snapshot>),
+}
+
+fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> Outcome<Plan> {
+    let is = |snapshot: &Snapshot, id: &SnapshotId| hex(&snapshot.title.uuid) == id.uuid;
+    let gone = |id: &SnapshotId| {
+        Failure::new(format!("the target builds on the snapshot {}, which the source lacks; choose an empty directory", id.name))
+    };
+    let find = |id: &SnapshotId| own.shown().find(|snapshot| is(snapshot, id)).cloned().ok_or_else(|| gone(id));
+    if let Some(partial) = &target.partial {
+        let sides = partial.from.as_ref().map(find).transpose().and_then(|from| Ok((from, find(&partial.to)?)));
+        // With `force`, a target on Pulsar returns to one of its snapshots.
+        if sides.is_ok() || !force || target.snapshots.is_empty() {
+            return sides.map(|(from, to)| Plan::Resume(from, to, partial.position));
+        }
+    }
+    // A snapshot that has come from the target is common too. That is so after a fail-over, and after the way back.
+    let is_common = |snapshot: &&Snapshot| {
+        let has_come = matches!(&snapshot.title.origin, Origin::Received { dir, .. } if dir == "/");
+        target.current.iter().chain(target.snapshots.iter().filter(|_| has_come)).any(|id| is(snapshot, id))
+    };
+    match (own.shown().rev().find(is_common), &target.current) {
+        (None, Some(current)) => Err(gone(current)),
+        (None, None) if has_run && !force => Err(Failure::new(
+            "the target has lost its state; check that its disk is mounted, or fill it again with 'pulsar replicate run --force'",
+        )),
+        (common, _) => Ok(Plan::Advance(common.cloned())),
+    }
+}
+
+pub(super) struct Runner<'a> {
+    pub(super) fs: &'a Opened,
+    pub(super) target: &'a str,
+    pub(super) address: Address,
+    pub(super) replica: Replica,
+    /// The file with this node's settings.
+    pub(super) config: &'a Path,
+    pub(super) force: bool,
+    pub(super) meter: &'a Meter,
+}
+
+impl Runner<'_> {
+    fn receiver(&self, options: &[&str]) -> tokio::process::Command {
+        self.address.receiver(self.replica.ssh.as_deref(), self.config, options)
+    }
+
+    async fn plan(&self) -> Outcome<Plan> {
+        self.meter.set("asking the target", 0, 0);
+        let ((), printed) = converse(self.receiver(&["--state", "--json"]), STATE_TIME_MAX, |_| async { Ok(()) }).await?;
+        let report = serde_json::from_slice(&printed.output);
+        let report = report.context(|| "cannot read the target's state; its login must print nothing".into())?;
+        plan(&self.fs.snapshots(), &report, self.replica.last.is_some(), self.force)
+    }
+
+    /// Deletes this replication's snapshots but one.
+    async fn release(&self, needed: Option<&Snapshot>, spared: usize) -> Outcome<()> {
+        let (all, origin) = (self.fs.snapshots(), Origin::Replication(self.target.into()));
+        let own =
+            Vec::from_iter(all.shown().rev().filter(|snapshot| snapshot.title.origin == origin && Some(*snapshot) != needed));
+        self.fs.delete(own.into_iter().skip(spared)).await
+    }
+
+    /// Sends a stream, and records it. Also returns the receiver's warnings.
+    async fn deliver(&self, from: Option<Snapshot>, to: Snapshot, position: u64) -> Outcome<(Run, String)> {
+        let (began, stream) = (Instant::now(), Stream { from, to, scope: Scope::default(), position });
+        let receiver = self.receiver(if self.force { &["--force"] } else { &[] });
+        let feed = |input| self.fs.send(&stream, input, STALL_TIME_MAX, self.meter);
+        let (bytes, printed) = converse(receiver, STALL_TIME_MAX, feed).await?;
+        let run = Run { as_of: stream.to.title.taken, bytes, seconds: began.elapsed().as_secs() };
+        self.fs.change(SnapshotCommand::Ran(self.target.into(), Ok(run))).await?;
+        self.release(Some(&stream.to), 0).await?;
+        Ok((run, printed.warnings))
+    }
+
+    /// Brings the target up to date. Returns the last stream's figures, and the receiver's warnings.
+    pub(super) async fn run(&self) -> Outcome<(Run, String)> {
+        let common = match self.plan().await? {
+            Plan::Advance(common) => common,
+            Plan::Resume(from, to, position) => self.deliver(from, to.clone(), position).await.map(|_| Some(to))?,
+        };
+        // The stream of the last failed run may still be on its way.
+        self.release(common.as_ref(), 1).await?;
+        self.meter.set("taking a snapshot", 0, 0);
+        let to = self.fs.take_dated("replica", Origin::Replication(self.target.into())).await?;
+        self.deliver(common, to, 0).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::config::Title;
+    use node::report::transfer::PartialStream;
+
+    fn id(number: u8) -> SnapshotId {
+        SnapshotId { name: number.to_string(), uuid: hex(&[number; 16]) }
+    }
+
+    #[test]
+    fn runs_build_on_the_common_snapshot() {
+        let mut own = Snapshots::default();
+        let came_back = Origin::Received { dir: "/".into(), is_replica: false };
+        for (number, origin) in (0..).zip([Origin::Replication("t".into()), came_back, Origin::Manual]) {
+            own.add(0, Title { name: number.to_string(), uuid: [number; 16], taken: 0, origin });
+        }
+        let at = |number: usize| own.all[number].clone();
+        let has = |current: Option<u8>, snapshots: &[u8]| TargetReport {
+            current: current.map(id),
+            snapshots: snapshots.iter().copied().map(id).collect(),
+            ..TargetReport::default()
+        };
+        let partial = |to| TargetReport {
+            partial: Some(PartialStream { from: Some(id(0)), to: id(to), position: 7 }),
+            ..has(Some(0), &[0])
+        };
+        let next = |target, force| plan(&own, &target, true, force).ok();
+        assert_eq!(next(has(Some(0), &[]), false), Some(Plan::Advance(Some(at(0)))));
+        assert_eq!(next(has(Some(0), &[0, 1, 2]), false), Some(Plan::Advance(Some(at(1)))));
+        assert_eq!(next(partial(2), false), Some(Plan::Resume(Some(at(0)), at(2), 7)));
+        assert_eq!([false, true].map(|force| next(partial(9), force)), [None, Some(Plan::Advance(Some(at(0))))]);
+        assert_eq!([false, true].map(|force| next(has(None, &[]), force)), [None, Some(Plan::Advance(None))]);
+        assert_eq!(next(has(Some(9), &[]), true), None);
+    }
+}

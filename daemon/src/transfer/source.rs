@@ -1,0 +1,179 @@
+//! Compares snapshots, and writes streams.
+
+use super::{Meter, Opened};
+use cluster::config::{Origin, Snapshot};
+use fs::transfer::record::{Path, Subject, Version};
+use fs::transfer::{Difference, Scope};
+use fs::{FileKind, FsError};
+use node::failure::{Context, Failure, Outcome};
+use node::in_full;
+use node::report::names::show_path;
+use node::report::size::human;
+use node::report::transfer::{Change, DifferenceLine};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc;
+
+/// The number of batches that wait for the reader.
+const BATCHES_MAX: usize = 4;
+
+/// A stream to write.
+pub(super) struct Stream {
+    pub(super) from: Option<Snapshot>,
+    pub(super) to: Snapshot,
+    pub(super) scope: Scope,
+    /// The number of records that the receiver has.
+    pub(super) position: u64,
+}
+
+pub(super) fn version(snapshot: &Snapshot) -> Version {
+    Version { name: snapshot.title.name.clone(), uuid: snapshot.title.uuid, taken: snapshot.title.taken }
+}
+
+/// One side of a comparison. A snapshot of the present ends with it.
+struct Side(Opened, Snapshot);
+
+impl Drop for Side {
+    fn drop(&mut self) {
+        if self.1.passing_for().is_some() {
+            let (fs, snapshot) = (self.0.clone(), self.1.clone());
+            self.0.node.spawn(async move {
+                if let Err(error) = fs.delete([&snapshot].into_iter()).await {
+                    tracing::warn!("cannot delete the snapshot of a comparison: {error}");
+                }
+            });
+        }
+    }
+}
+
+fn line(difference: &Difference, scope: &Scope) -> DifferenceLine {
+    let show = |path: &Path| show_path(&path.names().fold(scope.dir.clone(), |above, name| above.join(name)).0);
+    let (change, to) = match difference {
+        Difference::Added(_) => (Change::Added, None),
+        Difference::Removed(_) => (Change::Removed, None),
+        Difference::Modified(_) => (Change::Modified, None),
+        Difference::Renamed(_, to) => (Change::Renamed, Some(show(to))),
+    };
+    DifferenceLine { change, path: show(difference.path()), to }
+}
+
+impl Opened {
+    async fn side(&self, name: Option<&str>) -> Outcome<Side> {
+        let this = self.clone();
+        match name {
+            Some(name) => Ok(Side(this, self.named(name)?)),
+            None => in_full(async move { this.take("present", this.passing(), None).await.map(|taken| Side(this, taken)) }).await,
+        }
+    }
+
+    /// The type of a path in a snapshot, or in the present.
+    async fn kind(&self, snapshot: Option<&Snapshot>, path: &Path) -> Outcome<Option<FileKind>> {
+        let found = match snapshot {
+            Some(snapshot) => Box::pin(self.fs.as_of(snapshot).lookup_path(&path.0)).await,
+            None => Box::pin(self.fs.lookup_path(&path.0)).await,
+        };
+        match found {
+            Err(FsError::NotFound | FsError::NotDirectory) => Ok(None),
+            found => {
+                found.map(|found| Some(found.kind)).context(|| format!("cannot find {} in {}", show_path(&path.0), self.name))
+            }
+        }
+    }
+
+    async fn require_directory(&self, snapshot: &Snapshot, dir: &Path) -> Outcome<()> {
+        if self.kind(Some(snapshot), dir).await? == Some(FileKind::Directory) {
+            return Ok(());
+        }
+        let at = if snapshot.passing_for().is_some() { String::new() } else { format!("@{}", snapshot.title.name) };
+        Err(Failure::new(format!("{}{at} has no directory {}", self.name, show_path(&dir.0))))
+    }
+
+    pub(super) async fn diff(
+        &self,
+        (from, to): &(Option<String>, Option<String>),
+        scope: &Scope,
+        meter: &Meter,
+    ) -> Outcome<Vec<DifferenceLine>> {
+        let (from, to) = (self.side(from.as_deref()).await?, self.side(to.as_deref()).await?);
+        self.require_directory(&from.1, &scope.dir).await?;
+        self.require_directory(&to.1, &scope.dir).await?;
+        let differences =
+            Box::pin(self.fs.diff(&from.1, &to.1, scope, &mut |text, done, total| meter.set(text, done, total))).await;
+        let differences = differences.map_err(|error| self.explain("compare", error))?;
+        Ok(differences.iter().map(|difference| line(difference, scope)).collect())
+    }
+
+    fn explain(&self, verb: &str, error: FsError) -> Failure {
+        let why = if error == FsError::Stale { "somebody has deleted a snapshot meanwhile".into() } else { error.to_string() };
+        Failure::new(format!("cannot {verb} the snapshots of {}: {why}", self.name))
+    }
+
+    /// The part that a restore of a path covers. A directory is its own top, so that no name crosses the border of its quota.
+    pub(super) async fn locate(&self, snapshot: &str, path: &Path) -> Outcome<Scope> {
+        let (shown, fs) = (show_path(&path.0), &self.name);
+        let Some(then) = self.kind(Some(&self.named(snapshot)?), path).await? else {
+            return Err(Failure::new(format!(
+                "{fs}@{snapshot} has no {shown}; 'pulsar snapshot diff {fs} {snapshot}' lists the changes"
+            )));
+        };
+        let stays_directory = then == FileKind::Directory && self.kind(None, path).await? == Some(then);
+        let Some((dir, name)) = path.split().filter(|_| !stays_directory) else {
+            return Ok(Scope { dir: path.clone(), only: None });
+        };
+        if self.kind(None, &dir).await? != Some(FileKind::Directory) {
+            return Err(Failure::new(format!("the directory {} is gone; restore that, or create it first", show_path(&dir.0))));
+        }
+        Ok(Scope { dir, only: Some(name) })
+    }
+
+    /// The stream that a command asks for.
+    pub(super) fn stream(&self, from: Option<&str>, to: &str, scope: Option<Scope>, position: u64) -> Outcome<Stream> {
+        let (from, to) = (from.map(|name| self.named(name)).transpose()?, self.named(to)?);
+        // The other site knows such a snapshot as the contents of that directory, and the whole file system would not fit it.
+        if let Some(Snapshot { title, .. }) = from.as_ref().filter(|_| scope.is_none())
+            && let Origin::Received { dir, .. } = &title.origin
+            && dir != "/"
+        {
+            let (name, whole) = (&title.name, "or '--dir /' for the whole file system");
+            return Err(Failure::new(format!("{name} has arrived in the directory {dir}; add '--dir {dir}', {whole}")));
+        }
+        Ok(Stream { from, to, scope: scope.unwrap_or_default(), position })
+    }
+
+    /// Writes a stream, and returns its size. The reader may take `patience` for each batch.
+    pub(super) async fn send(
+        &self,
+        stream: &Stream,
+        mut to: impl AsyncWrite + Unpin,
+        patience: Duration,
+        meter: &Meter,
+    ) -> Outcome<u64> {
+        let Stream { from, scope, position, .. } = stream;
+        for snapshot in from.iter().chain([&stream.to]) {
+            self.require_directory(snapshot, &scope.dir).await?;
+        }
+        let is_replica = matches!(stream.to.title.origin, Origin::Replication(_));
+        let subject = Subject { from: from.as_ref().map(version), to: version(&stream.to), dir: scope.dir.clone(), is_replica };
+        let ((sink, mut batches), written) = (mpsc::channel(BATCHES_MAX), &AtomicU64::new(0));
+        let sending = async move {
+            let mut progress = |text: &str, done, total| match written.load(Ordering::Relaxed) {
+                0 => meter.set(text, done, total),
+                bytes => meter.set(&format!("{} sent", human(bytes)), done, total),
+            };
+            let sent =
+                Box::pin(self.fs.send((from.as_ref(), &stream.to), scope, (subject, *position), &sink, &mut progress)).await;
+            sent.map_err(|error| self.explain("send", error))
+        };
+        let writing = async {
+            while let Some(batch) = batches.recv().await {
+                let stalled = |_| Failure::new(format!("the receiver has taken nothing for {} s", patience.as_secs()));
+                let write = tokio::time::timeout(patience, to.write_all(&batch)).await.map_err(stalled)?;
+                write.context(|| super::READER_GONE.into())?;
+                written.fetch_add(batch.len() as u64, Ordering::Relaxed);
+            }
+            Ok(())
+        };
+        tokio::try_join!(sending, writing).map(|_| written.load(Ordering::Relaxed))
+    }
+}

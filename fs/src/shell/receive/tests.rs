@@ -1,0 +1,311 @@
+use super::*;
+use crate::ops::{Flags, xattr};
+use crate::testing::fixture::{Fixture, Random, fixture};
+use crate::transfer::Scope;
+use crate::transfer::record::{Encoder, Facts, NewInode};
+use crate::transfer::tests::{Rights, path, records, walk};
+use crate::{FileKind, NewNode, RenameFlags, SetAttributes, Source, Time};
+use cluster::config::Snapshot;
+use rustix::fs::IFlags;
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+const NO_SYNC: Sync<'_> = &|_| Ok(());
+
+/// A temporary directory that goes away also with immutable files. It has the target, `copy`.
+struct Room(tempfile::TempDir);
+
+impl Room {
+    fn new() -> Room {
+        let room = Room(tempfile::tempdir().unwrap());
+        std::fs::create_dir(room.copy()).unwrap();
+        room
+    }
+
+    fn copy(&self) -> PathBuf {
+        self.0.path().join("copy")
+    }
+
+    fn rights(&self) -> Rights {
+        let (probe, device) = (self.0.path().join("probe"), self.0.path().join("device"));
+        let file = File::create(&probe).unwrap();
+        let flags = rustix::fs::ioctl_getflags(&file).unwrap_or(IFlags::empty());
+        Rights {
+            owners: std::os::unix::fs::chown(&probe, Some(40_000), Some(40_000)).is_ok(),
+            devices: rustix::fs::mknodat(rustix::fs::CWD, device, rustix::fs::FileType::CharacterDevice, Mode::RUSR, 259).is_ok(),
+            flags: [flags | IFlags::APPEND, flags].iter().all(|flags| rustix::fs::ioctl_setflags(&file, *flags).is_ok()),
+        }
+    }
+
+    fn receive(&self, stream: &[u8]) -> Result<()> {
+        let ((mut stream, subject, skipped), mut target) = (Decoder::open(stream)?, Target::open(&self.copy(), NO_SYNC)?);
+        target.receive(&mut stream, &subject, skipped)?;
+        target.finish(&subject.to, &subject.dir)
+    }
+
+    fn restore(&self, stream: &[u8]) {
+        Target::open(&self.copy(), NO_SYNC).unwrap().restore(&mut Decoder::open(stream).unwrap().0).unwrap();
+    }
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        let _ = rustix::fs::open(self.0.path(), DIRECTORY, Mode::empty()).and_then(|dir| tree::remove_all(&dir, b"copy"));
+    }
+}
+
+/// All that a copy must keep of a name.
+#[derive(Debug, PartialEq, Eq)]
+struct Shown {
+    mode: u32,
+    owner: Option<(u32, u32)>,
+    rdev: u64,
+    mtime: Time,
+    flags: u32,
+    contents: (usize, blake3::Hash),
+    xattrs: BTreeMap<Vec<u8>, blake3::Hash>,
+    /// The first name of its inode.
+    first: record::Path,
+}
+
+type Listing = BTreeMap<record::Path, Shown>;
+
+async fn of_snapshot(f: &Fixture, snapshot: &Snapshot, dir: &record::Path, rights: Rights) -> Listing {
+    let view = f.fs.as_of(snapshot);
+    let (mut all, mut firsts) = (walk(&view, view.lookup_path(&dir.0).await.unwrap().ino).await, BTreeMap::new());
+    all.sort_by(|a, b| a.path.cmp(&b.path));
+    let mut listing = Listing::new();
+    for found in all {
+        let inode = view.inode(found.ino).await.unwrap();
+        let bytes = match inode.kind() {
+            FileKind::File => view.read_unnoticed(found.ino, 0, 1 << 20).await.unwrap().contiguous(),
+            FileKind::Symlink => view.read_link(found.ino).await.unwrap(),
+            _ => bytes::Bytes::new(),
+        };
+        let xattrs = xattr::all(Source::disk(view.disk()), &inode).await.unwrap();
+        let shown = Shown {
+            mode: inode.mode,
+            owner: rights.owners.then_some((inode.uid, inode.gid)),
+            rdev: inode.rdev.into(),
+            mtime: inode.mtime,
+            flags: Flags::of(&inode).of_linux(),
+            contents: (bytes.len(), blake3::hash(&bytes)),
+            xattrs: xattrs.into_iter().map(|(name, value)| (name, blake3::hash(&value))).collect(),
+            first: firsts.entry(found.ino).or_insert(found.path.clone()).clone(),
+        };
+        listing.insert(found.path, shown);
+    }
+    // Without the owner, the receiver drops the set-id bits.
+    listing.values_mut().filter(|_| !rights.owners).for_each(|shown| shown.mode &= !0o6000);
+    listing
+}
+
+fn of_directory(top: &Path, rights: Rights) -> Listing {
+    let (mut pending, mut listing, mut firsts) = (std::collections::BTreeSet::from([path("")]), Listing::new(), BTreeMap::new());
+    while let Some(inner) = pending.pop_first() {
+        let at = top.join(OsStr::from_bytes(&inner.0));
+        let (stat, mut buffer) = (at.symlink_metadata().unwrap(), [0; 4096]);
+        if stat.is_dir() {
+            let names = at.read_dir().unwrap().map(|entry| inner.join(entry.unwrap().file_name().as_bytes()));
+            pending.extend(names.filter(record::Path::is_proper));
+        }
+        let link = || at.read_link().map(|target| target.into_os_string().into_encoded_bytes()).unwrap_or_default();
+        let bytes = if stat.is_file() { std::fs::read(&at).unwrap() } else { link() };
+        let flags =
+            (stat.is_file() || stat.is_dir()).then(|| rustix::fs::ioctl_getflags(File::open(&at).unwrap()).ok()).flatten();
+        let mut value = |name: &str| rustix::fs::lgetxattr(&at, name, &mut buffer).ok().map(|len| blake3::hash(&buffer[..len]));
+        let shown = Shown {
+            mode: stat.mode() & if rights.owners { !0 } else { !0o6000 },
+            owner: rights.owners.then_some((stat.uid(), stat.gid())),
+            rdev: stat.rdev(),
+            mtime: Time { seconds: stat.mtime(), nanos: stat.mtime_nsec() as u32 },
+            flags: flags.map_or(0, |flags| (flags & (IFlags::IMMUTABLE | IFlags::APPEND)).bits()),
+            contents: (bytes.len(), blake3::hash(&bytes)),
+            xattrs: ["user.a", "user.b"].into_iter().filter_map(|name| Some((name.into(), value(name)?))).collect(),
+            first: firsts.entry(stat.ino()).or_insert(inner.clone()).clone(),
+        };
+        listing.insert(inner, shown);
+    }
+    listing
+}
+
+async fn assert_equal(f: &Fixture, snapshot: &Snapshot, scope: &Scope, room: &Room, case: &str) {
+    let (wanted, got) = (of_snapshot(f, snapshot, &scope.dir, room.rights()).await, of_directory(&room.copy(), room.rights()));
+    for name in wanted.keys().chain(got.keys()) {
+        assert_eq!(wanted.get(name), got.get(name), "{name} of {} in {case}", snapshot.title.name);
+    }
+}
+
+/// Cuts a stream twice. Each time the receiver also forgets some records, as after a crash.
+async fn receive_in_parts(
+    f: &Fixture,
+    sides: (Option<&Snapshot>, &Snapshot),
+    scope: &Scope,
+    room: &Room,
+    random: &mut Random,
+) -> Result<()> {
+    let mut stream = f.try_stream(sides, scope, 0).await.unwrap();
+    let all = records(&stream).unwrap();
+    for _ in 0..2 {
+        let cut = room.receive(&stream[..random.below(stream.len() as u64) as usize]).unwrap_err();
+        assert!(cut.is_of_stream(), "{cut}");
+        let mut target = Target::open(&room.copy(), NO_SYNC)?;
+        let Some((_, position)) = &mut target.state.running else { continue };
+        let since_barrier = all[..*position as usize].iter().rev().take_while(|record| **record != Record::Barrier).count();
+        *position -= random.below(since_barrier as u64 + 1);
+        stream = f.try_stream(sides, scope, random.below(2) * *position).await.unwrap();
+        target.save()?;
+    }
+    room.receive(&stream)
+}
+
+/// Odd seeds send a subtree, and half of all cut their streams. At the end, restores return to older snapshots.
+#[tokio::test]
+async fn random_trees_arrive_equal() {
+    for seed in 0..std::env::var("FS_TRANSFER_SEEDS").map_or(8, |seeds| seeds.parse().unwrap()) {
+        let (f, room, mut random, case) = (fixture(&[6000]).await, Room::new(), Random::new(seed), format!("seed {seed}"));
+        let (scope, rights) = (Scope { dir: path(["", "sub"][seed as usize % 2]), only: None }, room.rights());
+        for dir in ["sub", "sub/a", "sub/b"] {
+            f.make_at(dir, NewNode::Directory).await;
+        }
+        let mut sent: Vec<Snapshot> = Vec::new();
+        for _ in 0..5 {
+            f.churn(&mut random, 30, rights, &["sub"]).await;
+            f.snap();
+            f.churn(&mut random, 10, rights, &["sub"]).await;
+            let to = f.snap();
+            f.churn(&mut random, 10, rights, &["sub"]).await;
+            let received = match seed % 4 {
+                0 | 1 => room.receive(&f.try_stream((sent.last(), &to), &scope, 0).await.unwrap()),
+                _ => receive_in_parts(&f, (sent.last(), &to), &scope, &room, &mut random).await,
+            };
+            received.unwrap_or_else(|error| panic!("{error} for {} in {case}", to.title.name));
+            assert_equal(&f, &to, &scope, &room, &case).await;
+            sent.push(to);
+        }
+        for (from, to) in [(4, 3), (3, 0), (0, 4)] {
+            room.restore(&f.try_stream((Some(&sent[from]), &sent[to]), &scope, 0).await.unwrap());
+            assert_equal(&f, &sent[to], &scope, &room, &format!("a restore of {case}")).await;
+        }
+    }
+}
+
+/// The directories have several leaves, and one becomes the top.
+#[tokio::test]
+async fn large_directories_swap_and_shrink() {
+    let (f, room, scope) = (fixture(&[6000]).await, Room::new(), Scope { dir: path("top"), only: None });
+    for dir in ["top", "top/a", "top/b"] {
+        f.make_at(dir, NewNode::Directory).await;
+    }
+    for number in 0..300 {
+        f.make_at(&format!("top/a/{number:040}"), NewNode::File).await;
+    }
+    let mut last = None;
+    for step in 0..3 {
+        if step == 1 {
+            for number in (0..300).step_by(7) {
+                f.move_to(&format!("top/a/{number:040}"), &format!("top/b/{}", number % 5), RenameFlags::Replace).await;
+            }
+            f.move_to("top/a", "top/b", RenameFlags::Exchange).await;
+        } else if step == 2 {
+            f.move_to("top/b", "next", RenameFlags::Replace).await;
+            f.move_to("top", "next/old", RenameFlags::Replace).await;
+            f.move_to("next", "top", RenameFlags::Replace).await;
+        }
+        let to = f.snap();
+        room.receive(&f.try_stream((last.as_ref(), &to), &scope, 0).await.unwrap()).unwrap();
+        assert_equal(&f, &to, &scope, &room, "the swaps").await;
+        last = Some(to);
+    }
+}
+
+#[tokio::test]
+async fn a_target_refuses_streams_that_misfit() {
+    let (f, room, whole) = (fixture(&[1000]).await, Room::new(), Scope::default());
+    f.make_at("d", NewNode::Directory).await;
+    let (a, b, c) = (f.snap(), f.snap(), f.snap());
+    let stream = async |from, to| f.try_stream((from, to), &whole, 0).await.unwrap();
+    let refuses = |stream: Vec<u8>, why: &str| {
+        let error = room.receive(&stream).unwrap_err().to_string();
+        assert!(error.contains(why), "{error}");
+    };
+    std::fs::write(room.copy().join("mine"), "").unwrap();
+    refuses(stream(None, &a).await, "needs an empty directory");
+    std::fs::remove_file(room.copy().join("mine")).unwrap();
+    refuses(stream(Some(&a), &b).await, "without --from");
+    refuses(f.try_stream((None, &a), &whole, 1).await.unwrap(), "--resume 0");
+    assert_eq!(room.copy().read_dir().unwrap().count(), 0);
+    room.receive(&stream(None, &a).await).unwrap();
+    refuses(stream(Some(&b), &c).await, "--from s1");
+    refuses(f.try_stream((Some(&a), &b), &Scope { dir: path("d"), only: None }, 0).await.unwrap(), "--dir");
+    let next = stream(Some(&a), &b).await;
+    refuses(next[..next.len() - 1].to_vec(), "cut off");
+    refuses(stream(Some(&a), &c).await, "FS@s2 --from s1 --resume 1");
+    room.restore(&stream(Some(&b), &a).await);
+    assert_eq!(TargetState::of(&room.copy()).unwrap().running, None);
+    let _other = Target::open(&room.copy(), NO_SYNC).unwrap();
+    refuses(next, "another stream");
+}
+
+#[tokio::test]
+async fn restoring_one_name_spares_the_others() {
+    let (f, room) = (fixture(&[1000]).await, Room::new());
+    let files = [f.file(b"wanted").await, f.file(b"other").await];
+    let old = f.snap();
+    for file in files {
+        f.fs.set_attributes(&crate::Caller::default(), file, SetAttributes { size: Some(9), ..Default::default() })
+            .await
+            .unwrap();
+    }
+    f.move_to("wanted", "moved", RenameFlags::Replace).await;
+    let new = f.snap();
+    room.receive(&f.try_stream((None, &new), &Scope::default(), 0).await.unwrap()).unwrap();
+    room.restore(&f.try_stream((Some(&new), &old), &Scope { dir: path(""), only: Some("wanted".into()) }, 0).await.unwrap());
+    assert_eq!(["wanted", "other", "moved"].map(|name| room.copy().join(name).metadata().unwrap().len()), [0, 9, 9]);
+}
+
+/// The target has a symbolic link to a directory beside it, and one to a file there.
+#[test]
+fn no_record_reaches_outside_the_target() {
+    let room = Room::new();
+    let (outside, rights) = (room.0.path().join("outside"), room.rights());
+    std::fs::create_dir(&outside).unwrap();
+    std::fs::write(outside.join("f"), "mine").unwrap();
+    let before = of_directory(&outside, rights);
+    let node = |kind, target: &str| NewInode { kind, rdev: 0, target: path(target).0 };
+    let facts = Facts { mode: 0o777, uid: 7, xattrs: [(b"user.a".into(), "x".into())].into(), ..Facts::default() };
+    let absolute = outside.join("f").display().to_string();
+    let leaving =
+        ["..", "../outside/f", "../outside/new", &absolute, "dir/f", "dir/new", "dir/../outside/f", ".pulsar-receive/x"];
+    for text in leaving.into_iter().chain(["file", "dir", "dir/", "dir/."]) {
+        let at = || path(text);
+        let attempts = [
+            vec![Record::Write(at(), 0, "theirs".into())],
+            vec![Record::Punch(at(), 0, 2)],
+            vec![Record::Facts(at(), facts.clone())],
+            vec![Record::Make(at(), node(FileKind::File, ""))],
+            vec![Record::Link(at(), path("own"))],
+            vec![Record::Link(path("alias"), at()), Record::Write(path("alias"), 0, "theirs".into())],
+            vec![Record::Hold(at(), 1), Record::Put(path("alias"), 1), Record::Facts(path("alias"), facts.clone())],
+            vec![Record::Hold(path("own"), 1), Record::Put(at(), 1)],
+            vec![Record::Take(at(), 1)],
+            vec![Record::Remove(at())],
+        ];
+        for attempt in attempts {
+            let links = [("dir", "../outside"), ("file", "../outside/f")].map(|(name, to)| (name, node(FileKind::Symlink, to)));
+            let made =
+                links.into_iter().chain([("own", node(FileKind::File, ""))]).map(|(name, new)| Record::Make(path(name), new));
+            let mut encoder = Encoder::default();
+            let all = [Record::Begin(Subject::default(), 0)].into_iter().chain(made).chain(attempt.clone()).chain([Record::End]);
+            assert!(all.into_iter().all(|record| encoder.add(&record)));
+            let mut target = Target::open(&room.copy(), NO_SYNC).unwrap();
+            let result = target.restore(&mut Decoder::open(&encoder.bytes[..]).unwrap().0);
+            assert!(result.is_err() || !leaving.contains(&text), "{attempt:?}");
+            assert_eq!(of_directory(&outside, rights), before, "{attempt:?}");
+            ["dir", "file", "own", "alias"].iter().for_each(|name| tree::remove_all(&target.root, name.as_bytes()).unwrap());
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Streams, restores and replications. The tests need root and /dev/fuse. `ci` runs them.
+
+use tests::cluster::{Options, RealCluster, sh};
+
+/// The file system `copy` stands for the second site, and a script stands for ssh.
+const SCRIPT: &str = r#"
+cat >ssh <<END
+#!/bin/sh
+until [ "\$1" = -- ]; do shift; done; shift 2
+PATH='$PWD/bin':\$PATH PULSAR_CONFIG='$PULSAR_CONFIG' exec sh -c "\$*"
+END
+chmod +x ssh; mkdir bin copy; ln -s "$program" bin/pulsar; PATH=$PWD/bin:$PATH
+list() { (cd "$1"; find . -name .pulsar-receive -prune -o -printf '%p %y %m %T@ %l\n' -type f -exec cksum {} \; | sort); }
+same() { list "$1" >one; list "$2" >other; diff one other; }
+refused() { why=$1; shift; if "$@" 2>errors; then exit 1; fi; grep -e "$why" errors; }
+pulsar mkfs copy; pulsar mount copy copy; trap 'umount -l copy' EXIT
+
+mkdir n2/d; seq 200000 >n2/d/f; ln n2/d/f n2/link; truncate -s 9M n2/hole
+pulsar snapshot create dev a
+pulsar send dev@a | head -c 1200000 | refused '--resume' pulsar receive plain
+pulsar send dev@a --resume "$(pulsar receive plain --state | grep -o '[0-9]*.$' | tr -d "'")" | pulsar receive plain
+same n2 plain; test plain/link -ef plain/d/f
+
+there="ssh://b$PWD/copy" back="ssh://a$PWD/n1"
+pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
+mv n2/d n2/e; echo more >>n2/link
+pulsar snapshot diff dev a | grep -x 'R /d -> /e'
+pulsar replicate run dev; same n2 copy
+
+echo unsent >n2/unsent; echo new >copy/e/new
+refused '+ /e/new' pulsar replicate run dev
+pulsar replicate remove dev "$there"
+pulsar replicate add copy "$back" --every 1h --ssh "$PWD/ssh"
+pulsar replicate run copy "$back" --force; same n2 copy
+grep unsent n2/.snapshots/before-restore-*/unsent
+pulsar replicate remove copy "$back"
+
+pulsar snapshot restore dev a; same n2 plain
+pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
+pulsar replicate run dev; same copy plain
+"#;
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_copy_fails_over_and_back() {
+    let cluster = RealCluster::up(&Options::default());
+    let (program, config) = (cluster.program().display(), cluster.config(1));
+    let script = format!("program='{program}'; export PULSAR_CONFIG='{}'{SCRIPT}", config.display());
+    std::fs::write(cluster.dir().join("script"), script).expect("a script");
+    sh(cluster.dir(), "sh -eux script");
+    cluster.fsck(1);
+}

@@ -1,0 +1,136 @@
+//! `pulsar receive`: applies a stream to a directory. Only a directory on Pulsar needs a daemon, which takes its snapshots.
+
+use super::Place;
+use super::restore::{Site, warn_of};
+use crate::show::json;
+use clap::Args;
+use fs::shell::receive::{Target, TargetState};
+use fs::transfer::record::{Decoder, Subject};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::report::names::show_name;
+use node::report::size::human;
+use node::report::status::SCHEMA_VERSION;
+use node::report::transfer::{PartialStream, SnapshotId, TargetReport};
+use std::io::{BufReader, IsTerminal};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+/// The number of foreign changes that a refusal names.
+const CHANGES_SHOWN: usize = 3;
+
+/// `pulsar receive`.
+#[derive(Clone, Debug, Args)]
+pub(super) struct ReceiveArgs {
+    /// The directory, on any file system. The first stream needs an empty or a new one
+    dir: PathBuf,
+    /// Only print what the directory has received
+    #[arg(long)]
+    state: bool,
+    /// Undo the changes that others have made in a directory on Pulsar. A snapshot keeps them
+    #[arg(long, conflicts_with = "state")]
+    force: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
+    let TargetState { current, running, .. } = TargetState::of(dir).context(|| dir.display().to_string())?;
+    let partial = running.map(|(Subject { from, to, .. }, position)| PartialStream {
+        from: from.as_ref().map(SnapshotId::from),
+        to: (&to).into(),
+        position,
+    });
+    let site = if dir.exists() { Site::of(place, dir)? } else { None };
+    let snapshots = site.map(|site| site.bases()).transpose()?.unwrap_or_default();
+    Ok(TargetReport { schema_version: SCHEMA_VERSION, current: current.as_ref().map(SnapshotId::from), partial, snapshots })
+}
+
+fn print_state(dir: &Path, TargetReport { current, partial, .. }: &TargetReport) {
+    let name = |id: &SnapshotId| show_name(id.name.as_bytes());
+    match (partial, current) {
+        (Some(PartialStream { from, to, position }), _) => {
+            let from = from.as_ref().map(|from| format!(" --from {}", name(from))).unwrap_or_default();
+            say!("{} has a part of {1}; continue with 'pulsar send FS@{1}{from} --resume {position}'", dir.display(), name(to));
+        }
+        (None, Some(current)) => say!("{} has {}", dir.display(), name(current)),
+        (None, None) => say!("{} has received nothing", dir.display()),
+    }
+}
+
+/// Makes sure that a directory on Pulsar equals the snapshot from which a stream starts.
+fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool) -> Outcome<()> {
+    let is_partial = target.state.running.is_some();
+    let Some(from) = subject.from.as_ref().filter(|_| !target.continues(subject) && (force || !is_partial)) else {
+        return Ok(());
+    };
+    let (wanted, is_current) = (SnapshotId::from(from), target.state.current.as_ref().is_some_and(|own| own.uuid == from.uuid));
+    let Some(SnapshotId { name, .. }) = site.bases()?.into_iter().find(|base| base.uuid == wanted.uuid) else {
+        if is_current && !force {
+            let name = show_name(from.name.as_bytes());
+            return Err(Failure::new(format!(
+                "its snapshot {name} is deleted, so it cannot check for changes; --force skips the check"
+            )));
+        }
+        return Ok(());
+    };
+    let changes = site.diff((Some(name.clone()), None))?;
+    if !changes.is_empty() && !force {
+        let some = Vec::from_iter(changes.iter().take(CHANGES_SHOWN).map(ToString::to_string)).join(", ");
+        let count = changes.len();
+        return Err(Failure::new(format!(
+            "it has {count} changes since {name} ({some}); --force undoes them, and keeps them in a snapshot"
+        )));
+    }
+    if !changes.is_empty() {
+        let saved = site.restore(target, &name)?;
+        eprintln!("the snapshot {saved} keeps the {} changes that were undone", changes.len());
+    }
+    if force || !is_current {
+        target.finish(from, &subject.dir).map_err(|error| Failure::new(error.to_string()))?;
+    }
+    Ok(())
+}
+
+/// Returns the name of the snapshot, and the size of the stream.
+fn receive(place: &Place, ReceiveArgs { dir, force, .. }: &ReceiveArgs) -> Outcome<(String, u64)> {
+    let plain = |error: &dyn std::fmt::Display| Failure::new(error.to_string());
+    let input = BufReader::with_capacity(256 << 10, std::io::stdin().lock());
+    let (mut stream, subject, skipped) = Decoder::open(input).map_err(|error| plain(&error))?;
+    if subject.from.is_none() && !dir.exists() {
+        std::fs::create_dir(dir).context(|| "cannot create it".into())?;
+    }
+    let site = Site::of(place, dir)?;
+    let sync = |root: &OwnedFd| site.as_ref().map_or_else(|| Ok(rustix::fs::syncfs(root)?), |site| site.sync(root));
+    let mut target = Target::open(dir, &sync).map_err(|error| plain(&error))?;
+    site.iter().try_for_each(|site| prepare(site, &mut target, &subject, *force))?;
+    let omissions = target.receive(&mut stream, &subject, skipped).map_err(|error| match &target.state.running {
+        Some((_, position)) if error.is_of_stream() => Failure::new(format!("{error}; send it again with --resume {position}")),
+        _ => plain(&error),
+    })?;
+    let name = site.as_ref().map_or_else(|| Ok(show_name(subject.to.name.as_bytes())), |site| site.keep(&subject))?;
+    target.finish(&subject.to, &subject.dir).map_err(|error| plain(&error))?;
+    warn_of(omissions);
+    Ok((name, stream.bytes))
+}
+
+pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
+    let dir = &args.dir;
+    if !args.state {
+        if std::io::stdin().is_terminal() {
+            return Err(Failure::new("the input must be a stream of 'pulsar send'; --state needs none").code(EXIT_USAGE));
+        }
+        let (name, bytes) = receive(place, args).context(|| format!("cannot receive into {}", dir.display()))?;
+        if !args.json {
+            say!("{} has {name}, after a stream of {}", dir.display(), human(bytes));
+            return Ok(0);
+        }
+    }
+    let report = report(place, dir)?;
+    if args.json {
+        json(&report)?;
+    } else {
+        print_state(dir, &report);
+    }
+    Ok(0)
+}

@@ -1,0 +1,203 @@
+//! `pulsar snapshot diff` and `pulsar snapshot restore`.
+//!
+//! A restore takes a snapshot of the present. It then applies the stream from that one to the older one, through a mount.
+
+use super::Place;
+use super::cluster::{CHANGE, unexpected};
+use super::send::{ask, ask_text, inner_path, with_stream};
+use crate::show::json;
+use clap::Args;
+use daemon::control::Request;
+use daemon::control::client::Client;
+use daemon::mounts::table::{Mounted, mounted, mounted_at};
+use daemon::transfer::Order;
+use fs::shell::receive::{Omissions, Target};
+use fs::transfer::Scope;
+use fs::transfer::record::{Decoder, Subject};
+use node::failure::{Context, Failure, Outcome};
+use node::report::answer::Answer;
+use node::report::names::show_path;
+use node::report::status::SCHEMA_VERSION;
+use node::report::transfer::{DifferenceLine, SnapshotId, TransferReport};
+use std::ffi::OsStr;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// How long the daemon may take to make the changes of this node durable.
+const FLUSH_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// `pulsar snapshot diff`.
+#[derive(Clone, Debug, Args)]
+pub(super) struct DiffArgs {
+    /// Name of the file system
+    fs: String,
+    /// The first snapshot
+    from: String,
+    /// The second snapshot [default: the present]
+    to: Option<String>,
+    /// Compare only this directory, as a path from the root of the file system
+    #[arg(long, value_name = "PATH")]
+    dir: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// `pulsar snapshot restore`.
+#[derive(Clone, Debug, Args)]
+pub(super) struct RestoreArgs {
+    /// Name of the file system. This node must have mounted it
+    fs: String,
+    /// The snapshot to return to
+    snapshot: String,
+    /// A file or directory, as a path below the mount point or from the root of the file system [default: all]
+    path: Option<PathBuf>,
+    /// Only show what would change
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// A part of a file system of this machine's daemon.
+pub(super) struct Site {
+    client: Client,
+    fs: String,
+    scope: Scope,
+}
+
+/// The mounts of a daemon that this process sees.
+fn mounts_of(client: &Client) -> Outcome<Vec<Mounted>> {
+    match client.call(Request::Status, CHANGE)? {
+        Answer::Status(status) => {
+            status.mounts.iter().filter_map(|mount| mounted_at(Path::new(&mount.dir)).transpose()).collect()
+        }
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// The device of a directory, as a table of mounts shows it.
+fn device(dir: &Path) -> Outcome<String> {
+    let device = dir.metadata().context(|| format!("cannot open {}", dir.display()))?.dev();
+    Ok(format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
+}
+
+impl Site {
+    /// Finds a directory, if it lies on Pulsar.
+    pub(super) fn of(place: &Place, dir: &Path) -> Outcome<Option<Site>> {
+        let (device, dir) = (device(dir)?, dir.canonicalize().context(|| format!("cannot open {}", dir.display()))?);
+        let above = mounted()?.into_iter().filter(|mount| mount.device == device && dir.starts_with(&mount.dir));
+        let Some(mount) = above.max_by_key(|mount| mount.dir.components().count()) else { return Ok(None) };
+        // The mount may be a bind mount of a subdirectory. The daemon's own one shows the root.
+        let (client, full) = (place.client()?, mount.root.join(dir.strip_prefix(&mount.dir).unwrap_or(&dir)));
+        let whole = mounts_of(&client)?.into_iter().find(|whole| whole.device == device);
+        let Some((inside, fs)) = whole.and_then(|whole| Some((full.strip_prefix(&whole.root).ok()?, whole.source))) else {
+            let mount = mount.dir.display();
+            return Err(Failure::new(format!("another daemon serves {mount}; name its settings with --config or PULSAR_CONFIG")));
+        };
+        Ok(Some(Site { client, fs, scope: Scope { dir: inner_path(inside)?, only: None } }))
+    }
+
+    /// Makes the changes through a mount durable. Many kernels do not pass `syncfs` on.
+    pub(super) fn sync(&self, root: &OwnedFd) -> std::io::Result<()> {
+        rustix::fs::syncfs(root)?;
+        self.client.call(Request::FlushIfPossible, FLUSH_TIME_MAX).map(drop).map_err(std::io::Error::other)
+    }
+
+    /// The snapshots from which a stream can start, newest first.
+    pub(super) fn bases(&self) -> Outcome<Vec<SnapshotId>> {
+        match ask(&self.client, Order::Bases { fs: self.fs.clone(), dir: self.scope.dir.clone() })? {
+            Answer::Transfer(TransferReport::Bases(bases)) => Ok(bases),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Compares two snapshots. `None` stands for the present.
+    pub(super) fn diff(&self, sides: (Option<String>, Option<String>)) -> Outcome<Vec<DifferenceLine>> {
+        match ask(&self.client, Order::Diff { fs: self.fs.clone(), sides, scope: self.scope.clone() })? {
+            Answer::Transfer(TransferReport::Differences(lines)) => Ok(lines),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Takes the snapshot of a stream that has arrived, and returns its name.
+    pub(super) fn keep(&self, subject: &Subject) -> Outcome<String> {
+        ask_text(&self.client, Order::Received { fs: self.fs.clone(), dir: self.scope.dir.clone(), subject: subject.clone() })
+    }
+
+    /// Returns to a snapshot. Returns the name of the snapshot that keeps the present.
+    pub(super) fn restore(&self, target: &mut Target<'_>, snapshot: &str) -> Outcome<String> {
+        let (fs, scope) = (self.fs.clone(), Some(self.scope.clone()));
+        let saved = ask_text(&self.client, Order::SavePresent { fs: fs.clone() })?;
+        let order = Order::Send { fs, from: Some(saved.clone()), to: snapshot.into(), scope, position: 0 };
+        let restored = with_stream(&self.client, order, |stream| {
+            let opened = Decoder::open(std::io::BufReader::new(stream)).map_err(Into::into);
+            opened.and_then(|(mut stream, ..)| target.restore(&mut stream)).map_err(|error| Failure::new(error.to_string()))
+        });
+        let advice =
+            |failure| format!("the restore has stopped halfway: {failure}. Run it again; {saved} keeps the state before it");
+        warn_of(restored.map_err(|failure| Failure::new(advice(failure)))?);
+        Ok(saved)
+    }
+}
+
+/// Says what a target has refused.
+pub(super) fn warn_of(Omissions { owners, attributes }: Omissions) {
+    if owners > 0 {
+        eprintln!("warning: {owners} files lack their owner or group; only root can set these");
+    }
+    if attributes > 0 {
+        eprintln!("warning: {attributes} files lack extended attributes or flags that the target refuses");
+    }
+}
+
+fn print(differences: &[DifferenceLine], as_json: bool) -> Outcome<u8> {
+    if as_json {
+        json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "differences": differences }))?;
+    } else {
+        differences.iter().for_each(|line| say!("{line}"));
+    }
+    Ok(0)
+}
+
+pub(super) fn diff(place: &Place, DiffArgs { fs, from, to, dir, json }: DiffArgs) -> Outcome<u8> {
+    let site = Site { client: place.client()?, fs, scope: Scope { dir: inner_path(&dir.unwrap_or_default())?, only: None } };
+    print(&site.diff((Some(from), to))?, json)
+}
+
+pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, json: as_json }: RestoreArgs) -> Outcome<u8> {
+    let (client, path) = (place.client()?, path.unwrap_or_default());
+    let mounts = Vec::from_iter(mounts_of(&client)?.into_iter().filter(|mount| mount.source == fs));
+    let path = inner_path(mounts.iter().find_map(|mount| path.strip_prefix(&mount.dir).ok()).unwrap_or(&path))?;
+    let scope = match ask(&client, Order::Locate { fs: fs.clone(), snapshot: snapshot.clone(), path: path.clone() })? {
+        Answer::Transfer(TransferReport::Scope(scope)) => scope,
+        other => return Err(unexpected(&other)),
+    };
+    let site = Site { client, fs, scope };
+    if dry_run {
+        return print(&site.diff((None, Some(snapshot)))?, as_json);
+    }
+    let Some(mount) = mounts.iter().find(|mount| !mount.flags.iter().any(|flag| flag == "ro")) else {
+        return Err(Failure::new(format!(
+            "a restore needs a writable mount on this node; run 'pulsar mount {} DIR' first",
+            site.fs
+        )));
+    };
+    let dir = mount.dir.join(OsStr::from_bytes(&site.scope.dir.0));
+    if device(&dir)? != mount.device {
+        return Err(Failure::new(format!("another mount covers {}; unmount it first", dir.display())));
+    }
+    let sync = |root: &OwnedFd| site.sync(root);
+    let mut target = Target::open(&dir, &sync).context(|| format!("cannot restore in {}", dir.display()))?;
+    let (saved, path) = (site.restore(&mut target, &snapshot)?, show_path(&path.0));
+    if as_json {
+        json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "path": path, "snapshot": snapshot, "saved": saved }))?;
+    } else {
+        say!("{path} of {} is as in {snapshot} again; the snapshot {saved} keeps the state before", site.fs);
+    }
+    Ok(0)
+}
