@@ -23,10 +23,10 @@ use crate::shell::kernel::cached::Moment;
 use crate::shell::meters;
 use crate::shell::mount::TRANSFER_MAX;
 use crate::store::author;
-use crate::{DirEntry, FileKind, FsError, Result};
+use crate::{DirEntry, FsError, Result};
 use fuser::{
-    Errno, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, OpenAccMode, OpenFlags, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyXattr, Request,
+    Errno, FileAttr, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyXattr, Request,
 };
 use shelf::SHELF;
 use site::{Shown, Site};
@@ -41,8 +41,8 @@ const FOR_EXEC: i32 = 0x20;
 
 /// An open file or directory.
 type Opened = (INodeNo, FileHandle);
-/// Takes an entry with its number for programs, and its attributes if the listing has them. Returns whether it wants more.
-type Sink<'a> = &'a mut (dyn FnMut(INodeNo, &DirEntry, Option<Shown>) -> bool + Send);
+/// Takes a listed entry, and returns whether it wants more.
+type Sink<'a> = &'a mut (dyn FnMut(&DirEntry, Shown) -> bool + Send);
 
 impl<D: Disk> Fuse<D> {
     pub(super) fn lookup_past(&self, request: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -148,8 +148,8 @@ impl<D: Disk> Fuse<D> {
 
     pub(super) fn readdir_past(&self, request: &Request, dir: Opened, offset: u64, mut reply: ReplyDirectory) {
         operation!(self, request, READDIR, |cx, start, thread| {
-            let mut add = |number, entry: &DirEntry, _| {
-                !reply.add(number, entry.next_cookie, translate::kind(entry.kind), OsStr::from_bytes(&entry.name))
+            let mut add = |entry: &DirEntry, shown: Shown| {
+                !reply.add(shown.attributes.ino, entry.next_cookie, translate::kind(entry.kind), OsStr::from_bytes(&entry.name))
             };
             match cx.list_past(dir, offset, Detail::Names, &mut add).await {
                 Ok(()) => reply.ok(),
@@ -161,11 +161,14 @@ impl<D: Disk> Fuse<D> {
     pub(super) fn readdirplus_past(&self, request: &Request, dir: Opened, offset: u64, mut reply: ReplyDirectoryPlus) {
         operation!(self, request, READDIR, |cx, start, thread| {
             let mut has_entries = false;
-            let mut add = |number, entry: &DirEntry, shown: Option<Shown>| {
-                let Shown { attributes, lifetime, generation } = shown.unwrap_or_else(|| cx.no_inode(entry.kind));
-                let (name, cookie) = (OsStr::from_bytes(&entry.name), entry.next_cookie);
-                let fits = !reply.add_with_ttls(number, cookie, name, &lifetime, &lifetime, &attributes, generation);
-                shown.filter(|_| fits).iter().for_each(|shown| cx.count_lookup(start, shown));
+            let mut add = |entry: &DirEntry, shown: Shown| {
+                let (Shown { attributes, lifetime, generation }, name) = (shown, OsStr::from_bytes(&entry.name));
+                let fits =
+                    !reply.add_with_ttls(attributes.ino, entry.next_cookie, name, &lifetime, &lifetime, &attributes, generation);
+                // The kernel takes only the names of `.` and `..`.
+                if fits && name != "." && name != ".." {
+                    cx.count_lookup(start, &shown);
+                }
                 has_entries |= fits;
                 fits
             };
@@ -237,15 +240,15 @@ impl<D: Disk> Context<D> {
 
     async fn list_past(&self, (node, handle): Opened, offset: u64, detail: Detail, sink: Sink<'_>) -> Result<()> {
         if node == SHELF {
-            self.list_shelf(offset, sink).await;
+            self.list_shelf(offset, detail, sink).await;
             return Ok(());
         }
         let site = self.site(node, Some(handle))?;
         site.view.check_complete(site.ino).await?;
-        let mut pass_on = |entry: DirEntry| match &entry.name[..] {
-            b".." if self.is_on_shelf(&site) => sink(SHELF, &entry, None),
-            b"." | b".." => sink(self.past_number(&site, entry.ino), &entry, None),
-            _ => sink(self.past_number(&site, entry.ino), &entry, entry.attributes.map(|found| self.show(&site, &found))),
+        let mut pass_on = |entry: DirEntry| match &entry.attributes {
+            _ if entry.name == ".." && self.is_on_shelf(&site) => sink(&entry, self.shelf()),
+            Some(found) if entry.ino != self.fs.root() => sink(&entry, self.show(&site, found)),
+            _ => sink(&entry, self.stand_in(site.number, self.past_number(&site, entry.ino), entry.kind)),
         };
         site.view.read_directory_unnoticed(site.ino, offset, &mut pass_on, detail).await
     }
@@ -253,12 +256,6 @@ impl<D: Disk> Context<D> {
     /// Whether a site is a directory directly in `.snapshots`.
     fn is_on_shelf(&self, site: &Site<D>) -> bool {
         self.pinned.is_none() && site.ino == self.fs.root()
-    }
-
-    /// With these attributes, the kernel takes only the name of a listed entry.
-    fn no_inode(&self, kind: FileKind) -> Shown {
-        let attributes = FileAttr { ino: INodeNo(0), ..self.identity.unknown(self.fs.root(), kind) };
-        Shown { attributes, lifetime: Duration::ZERO, generation: Generation(0) }
     }
 
     /// Replies to a look-up with an inode.

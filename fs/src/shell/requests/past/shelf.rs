@@ -7,10 +7,12 @@ use super::super::publish::Occasion;
 use super::super::translate::errno;
 use super::Sink;
 use super::site::{Shown, node_in};
+use crate::ops::Detail;
 use crate::shell::kernel::cached::{Moment, ReplyKind};
 use crate::snapshot::DIRECTORY;
 use crate::{DirEntry, FileKind, FsError, Ino, Result};
 use bytes::Bytes;
+use cluster::config::{Cut, Snapshot};
 use fuser::{Errno, FileAttr, Generation, INodeNo, ReplyEntry};
 use sld::Disk;
 use std::time::{Duration, UNIX_EPOCH};
@@ -78,23 +80,34 @@ impl<D: Disk> Context<D> {
         if disk.snapshots().named(name).is_none() {
             disk.until_cut().await;
         }
-        let root = self.root_of(disk.snapshots().named(name).ok_or(FsError::NotFound)?);
-        match root.view.attributes(root.ino).await {
-            Ok(found) => Ok(Shown { lifetime: BRIEF, ..self.show(&root, &found) }),
-            Err(_) if disk.snapshots().first_in(root.number..=root.number).is_none() => Err(FsError::NotFound),
-            Err(error) => Err(error),
-        }
+        let all = disk.snapshots();
+        let snapshot = all.named(name).ok_or(FsError::NotFound)?;
+        let is_deleted = || disk.snapshots().first_in(snapshot.number..=snapshot.number).is_none();
+        self.show_root(snapshot).await.map_err(|error| if is_deleted() { FsError::NotFound } else { error })
     }
 
-    /// Lists the snapshots, oldest first. It reads none of them.
-    pub(super) async fn list_shelf(&self, offset: u64, sink: Sink<'_>) {
+    async fn show_root(&self, snapshot: &Snapshot) -> Result<Shown> {
+        let root = self.root_of(snapshot);
+        Ok(Shown { lifetime: BRIEF, ..self.show(&root, &root.view.attributes(root.ino).await?) })
+    }
+
+    /// Lists the snapshots, oldest first. A damaged one does not hide the others.
+    pub(super) async fn list_shelf(&self, offset: u64, detail: Detail, sink: Sink<'_>) {
         self.fs.disk().until_cut().await;
-        let (all, root) = (self.fs.disk().snapshots(), self.fs.root());
-        let dots = [(".", SHELF, 1), ("..", self.identity.shown(root), DOTS)];
-        let names = all.shown().map(|one| (&*one.title.name, node_in(one.slot, root), DOTS + u64::from(one.number.0)));
-        for (name, number, next_cookie) in dots.into_iter().chain(names).filter(|(.., cookie)| *cookie > offset) {
-            let (name, kind) = (Bytes::copy_from_slice(name.as_bytes()), FileKind::Directory);
-            if !sink(number, &DirEntry { ino: root, name, generation: 0, kind, next_cookie, attributes: None }, None) {
+        let (all, root, kind) = (self.fs.disk().snapshots(), self.fs.root(), FileKind::Directory);
+        let mut pass_on = |name: &str, next_cookie, shown| {
+            let name = Bytes::copy_from_slice(name.as_bytes());
+            next_cookie <= offset
+                || sink(&DirEntry { ino: root, name, generation: 0, kind, next_cookie, attributes: None }, shown)
+        };
+        if !pass_on(".", 1, self.shelf()) || !pass_on("..", DOTS, self.stand_in(Cut(0), self.identity.shown(root), kind)) {
+            return;
+        }
+        let cookie = |snapshot: &Snapshot| DOTS + u64::from(snapshot.number.0);
+        for snapshot in Vec::from_iter(all.shown().filter(|snapshot| cookie(snapshot) > offset)) {
+            let found = if detail == Detail::Names { None } else { self.show_root(snapshot).await.ok() };
+            let shown = found.unwrap_or_else(|| self.stand_in(snapshot.number, node_in(snapshot.slot, root), kind));
+            if !pass_on(&snapshot.title.name, cookie(snapshot), shown) {
                 return;
             }
         }

@@ -9,7 +9,7 @@ use super::super::context::Context;
 use super::super::translate::errno;
 use crate::shell::kernel::cached::{Answer, Moment};
 use crate::snapshot::View;
-use crate::{Attributes, FsError, Ino, Result};
+use crate::{Attributes, FileKind, FsError, Ino, Result};
 use cluster::config::{Cut, Snapshot, Snapshots};
 use fuser::{Errno, FileAttr, FileHandle, Generation, INodeNo};
 use nix::libc::{S_ISGID, S_ISUID, S_IXGRP};
@@ -112,6 +112,12 @@ impl<D: Disk> Context<D> {
             return Shown { attributes, lifetime, generation: Generation(0) };
         }
         Shown { attributes, lifetime, generation: Generation(site.number.0.into()) }
+    }
+
+    /// Only the number and the type of a listed inode. The kernel asks for the rest before it uses the inode.
+    pub(super) fn stand_in(&self, snapshot: Cut, number: INodeNo, kind: FileKind) -> Shown {
+        let attributes = FileAttr { ino: number, ..self.identity.unknown(self.fs.root(), kind) };
+        Shown { attributes, lifetime: Duration::ZERO, generation: Generation(snapshot.0.into()) }
     }
 
     /// Remembers an inode's generation until the kernel forgets the inode. The ledger passes it to the next daemon.
