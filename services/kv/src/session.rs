@@ -33,6 +33,8 @@ const AHEAD: (usize, usize) = (512, 1 << 20);
 const READ_BYTES: usize = 16 << 10;
 /// The session runs no command while this much waits for its client. Many clients read only after they have sent a whole pipeline.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
+/// Meanwhile, the session takes this much of that pipeline.
+const BACKLOG_BYTES_MAX: usize = 64 << 20;
 /// The session ends if its client takes no byte of the replies for this long.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(60);
 /// A blocked command asks again after this time, in case that it has missed its turn.
@@ -133,7 +135,9 @@ impl Session {
             if is_over && self.output.is_empty() || !owners.can_hold(bytes) {
                 return Ending::Closed;
             }
-            let reads = has_input && !is_over && self.input.len() < REQUEST_BYTES_MAX + READ_BYTES;
+            let is_backed_up = self.is_admitted && self.output.len() >= OUTPUT_BYTES_MAX;
+            let room = if is_backed_up { BACKLOG_BYTES_MAX } else { REQUEST_BYTES_MAX + READ_BYTES };
+            let reads = has_input && !is_over && self.input.len() < room;
             self.fit_buffers();
             let has_output = !self.output.is_empty();
             tokio::select! {

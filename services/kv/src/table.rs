@@ -102,6 +102,16 @@ impl Value {
         }
     }
 
+    /// Gives back the room of former items, because the limit of the memory does not count it.
+    fn shrink(&mut self) {
+        match self {
+            Value::Hash(fields) if fields.capacity() > 4 * fields.len() => Arc::make_mut(fields).shrink_to_fit(),
+            Value::List(items) if items.capacity() > 4 * items.len() => Arc::make_mut(items).shrink_to_fit(),
+            Value::Set(members) if members.capacity() > 4 * members.len() => Arc::make_mut(members).shrink_to_fit(),
+            _ => {}
+        }
+    }
+
     fn is_void(&self) -> bool {
         match self {
             Value::String(_) => false,
@@ -294,6 +304,8 @@ impl Table {
         self.bytes = self.bytes + added - removed;
         if entry.value.is_void() {
             self.remove(&key);
+        } else if removed > added {
+            entry.value.shrink();
         }
     }
 }
@@ -408,4 +420,30 @@ fn rebuild(key: &Key, entry: &Entry) -> Vec<Effect> {
     };
     effects.extend(entry.deadline.map(|deadline| Effect::Deadline(key.clone(), Some(deadline))));
     effects
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn former_items_keep_no_room() {
+        let (key, words) = (Key { db: 0, name: "a".into() }, Vec::from_iter((0..1000).map(|n| Bytes::from(n.to_string()))));
+        let cases = [
+            [Effect::Push(key.clone(), End::Left, words.clone()), Effect::Pop(key.clone(), End::Left, 999)],
+            [Effect::SetFields(key.clone(), words.clone()), Effect::RemoveFields(key.clone(), words[1..].into())],
+            [Effect::AddMembers(key.clone(), words.clone()), Effect::RemoveMembers(key.clone(), words[1..].into())],
+        ];
+        for effects in cases {
+            let mut table = Table::default();
+            effects.into_iter().for_each(|effect| table.apply(effect));
+            let room = match &table.get(&key).unwrap().value {
+                Value::Hash(fields) => fields.capacity(),
+                Value::List(items) => items.capacity(),
+                Value::Set(members) => members.capacity(),
+                Value::String(_) => unreachable!(),
+            };
+            assert!(room <= 4, "{room}");
+        }
+    }
 }

@@ -184,6 +184,22 @@ async fn slow_patterns_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_may_send_before_it_reads() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let (store, (mut client, server)) = (Store::new(1), tokio::io::duplex(1 << 20));
+    let set = format!("*3\r\n$3\r\nset\r\n$1\r\na\r\n$1000000\r\n{}\r\n", "x".repeat(1_000_000));
+    let pipeline = [set.clone(), "get a\n".repeat(70), set.repeat(10)].concat();
+    let talk = async move {
+        client.write_all(pipeline.as_bytes()).await.expect("the session must take the whole pipeline");
+        let mut replies = vec![0; 70 * 1_000_012 + 11 * 5];
+        client.read_exact(&mut replies).await.unwrap();
+        assert!(replies.ends_with("+OK\r\n".repeat(10).as_bytes()));
+    };
+    let mut session = Session::default();
+    tokio::join!(session.serve(tokio::io::split(server), &store, std::future::pending()), talk);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_blocked_client_takes_a_later_item() {
     let (store, (client, server)) = (Store::new(1), tokio::io::duplex(64));
     let (mut session, (mut reader, mut writer)) = (Session::default(), tokio::io::split(client));

@@ -87,6 +87,8 @@ enum Chore {
     Compact(Volume, Snapshot, Memory),
     /// Empty the volume that is not in use.
     Free(Volume),
+    /// Reserve room in that volume, which is empty.
+    Reserve(Volume),
 }
 
 /// The state of that work.
@@ -131,7 +133,7 @@ pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
     let journal = reader.into_journal(home.is_held, home.seed()).await?;
     let ((chores, mut todo), (done, mut results), writer) =
         (mpsc::unbounded_channel(), mpsc::unbounded_channel(), journal.writer);
-    let _ = chores.send(Chore::Free(journal.draft()));
+    let _ = chores.send(Chore::Reserve(journal.draft()));
     let mut owner = Owner {
         home,
         clock: (partition.now(), Instant::now()),
@@ -178,8 +180,10 @@ pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
 
 async fn do_chore(writer: Writer<'_>, chore: Chore) -> Outcome<Volume> {
     let (mut volume, snapshot, memory) = match chore {
-        Chore::Free(mut volume) => {
-            writer.free(volume).await?;
+        Chore::Free(mut volume) | Chore::Reserve(mut volume) => {
+            if matches!(chore, Chore::Free(_)) {
+                writer.free(volume).await?;
+            }
             // The store also works without that room.
             let _ = writer.reserve(&mut volume, NEXT_BYTES).await;
             return Ok(volume);
