@@ -249,8 +249,8 @@ impl Services {
             names.iter().flat_map(|name| (0..world.catalog.get(name).map_or(1, |own| own.spec.parts())).map(|at| name.part(at)));
         let ready = self.until_ready(&Vec::from_iter(parts), answers).await?;
         for name in names {
-            if let Some(why) = self.until_renewed(name, answers).await? {
-                return Err(Failure::new(format!("troupe {name} keeps its old program, because the new one {why}")));
+            if let Some(refusal) = self.until_renewed(name, answers).await? {
+                return Err(Failure::new(refusal));
             }
         }
         self.until_listening(names, answers).await.map(|()| ready)
@@ -291,12 +291,15 @@ impl Services {
             note(answers, format!("keep {}, which the file omits; --prune removes it", service.name)).await;
         }
         if plan.is_empty() && world.catalog.retiring.is_empty() {
-            return Ok("nothing to change".into());
+            // An earlier command may have ended before its troupe has refused the program.
+            let refusal = names.iter().find_map(|name| world.refusal(world.catalog.get(name)?));
+            return refusal.map_or(Ok("nothing to change".into()), |refusal| Err(Failure::new(refusal)));
         }
         if dry_run {
             return Ok("nothing was changed".into());
         }
-        let world = self.edit(change, answers).await?;
+        let (before, world) = (world, self.edit(change, answers).await?);
+        Box::pin(self.renew_troupes(&before, &world.catalog, answers)).await?;
         let should_run = |name: &Name| world.catalog.get(name).is_some_and(|service| world.stopped_before(service).is_none());
         let ready = self.until_serving(&Vec::from_iter(names.into_iter().filter(should_run)), answers).await?;
         Ok(if ready.is_empty() { "done".into() } else { ready })
@@ -316,7 +319,7 @@ impl Services {
     }
 
     async fn stop(self: &Arc<Self>, name: Name, answers: &Answers) -> Outcome<String> {
-        let own = name.clone();
+        let (warnings, own) = (Box::pin(self.save_before_stop(&name, answers)).await?, name.clone());
         let change: Change = Box::new(move |_, catalog| {
             find(catalog, &own)?;
             catalog.get_mut(&own).into_iter().for_each(|service| service.is_stopped = true);
@@ -324,11 +327,7 @@ impl Services {
         });
         let world = self.edit(change, answers).await?;
         self.until_down(&world.catalog, &[name.clone()].into(), answers).await?;
-        let warning = world.trouble(find(&world.catalog, &name)?).map_or(
-            "",
-            |_| "\nwarning: its checkpoints have failed, so that start takes its directory back; copy its results first",
-        );
-        Ok(format!("service {name} has stopped; 'pulsar ha start {name}' starts it again{warning}"))
+        Ok(format!("service {name} has stopped; 'pulsar ha start {name}' starts it again{warnings}"))
     }
 
     async fn start(self: &Arc<Self>, name: Name, how: Start, answers: &Answers) -> Outcome<String> {

@@ -56,6 +56,9 @@ pub(crate) struct Service {
     /// The last change that needs a new start.
     pub edition: Edition,
     pub is_stopped: bool,
+    /// The change that has added it.
+    #[serde(default)]
+    pub added: Edition,
     /// The change that has added it, or has given up its checkpoints.
     #[serde(default)]
     pub born: Edition,
@@ -144,6 +147,7 @@ impl Catalog {
                     home,
                     edition,
                     is_stopped: false,
+                    added: edition,
                     born: edition,
                     excused: Edition(0),
                 });

@@ -110,7 +110,13 @@ async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<u
 }
 
 /// Returns when the connection has ended. `unfinished` counts the bytes since the last commit.
-async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool, setback: &mut Option<Setback>, unfinished: &mut u64) -> Outcome<()> {
+async fn serve(
+    companion: &Companion,
+    pipe: &mut Pipe,
+    must_begin: bool,
+    setback: &mut Option<Setback>,
+    unfinished: &mut u64,
+) -> Outcome<()> {
     let node = &companion.services.node;
     let (store, key, is_held) = (Store::open(node).await?, companion.service.data_key(), || companion.is_held());
     let files = Files::open(&store, &key).await?;
@@ -146,7 +152,11 @@ async fn serve(companion: &Companion, pipe: &mut Pipe, must_begin: bool, setback
         match message {
             None | Some(FromCell::Hello(..) | FromCell::Member(_)) => return Ok(()),
             Some(FromCell::Begun) => due = Some(Instant::now() + LATE),
-            Some(FromCell::Restored(stage)) => companion.report(|inside| inside.phase = stage.into()),
+            Some(FromCell::Restored(stage)) => {
+                // The program is again one whose checkpoint has worked.
+                companion.report(|inside| (inside.phase, inside.trouble) = (stage.into(), None));
+                setback.take_if(|_| stage == Stage::Alive);
+            }
             Some(FromCell::Trouble(why)) => {
                 companion.report(|inside| inside.phase = Phase::Running);
                 note_trouble(companion, why);

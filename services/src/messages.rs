@@ -198,6 +198,8 @@ pub struct Roster {
     pub version: Option<Edition>,
     /// The wanted version, if it has failed its trial, with the reason.
     pub refused: Option<(Edition, String)>,
+    /// Whether the program of that version works, but disagrees with the log.
+    pub refused_differs: bool,
     /// Why the rebuild of a member has failed. The text ends a sentence about its program.
     pub failure: Option<String>,
     /// Whether so many fail that no majority is left.
@@ -207,6 +209,17 @@ pub struct Roster {
 }
 
 impl Roster {
+    /// Says why a troupe has refused this edition of its program, and what helps.
+    pub(crate) fn refusal(&self, name: &Name, edition: Edition) -> Option<(String, String)> {
+        let (_, why) = self.refused.as_ref().filter(|(refused, _)| *refused == edition)?;
+        let advice = if self.refused_differs {
+            format!("'pulsar troupe restart {name} --accept-loss' with the new command takes it anyway")
+        } else {
+            format!("'pulsar troupe logs {name}' shows its output")
+        };
+        Some((format!("troupe {name} keeps its old program, because the new one {why}"), advice))
+    }
+
     /// The same without the figures that change with each call.
     pub(crate) fn health(&self) -> Roster {
         let members = self.members.iter().map(|(standing, _)| (*standing, 0)).collect();

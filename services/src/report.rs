@@ -90,7 +90,7 @@ impl World {
             reason,
             seat: service.seat.to_string(),
             addresses: service.spec.ip.iter().map(ToString::to_string).collect(),
-            starts: record.map_or(0, |record| record.starts(&service.name)),
+            starts: record.map_or(0, |record| record.starts(service)),
             ineligible: self.refusals(service),
             kind: service.spec.kind(),
             listen: service.spec.listen.map(|address| address.to_string()),
@@ -150,13 +150,14 @@ impl World {
                     format!("correct the program, and run 'pulsar troupe restart {name}'; --accept-loss takes other replies");
                 degraded(Level::Bad, format!("troupe {name} {}", status.reason), action)
             }
-            (ServiceState::Running, Some(Roster { refused: Some((_, why)), .. })) => {
-                let action = format!("apply the old command again, or run 'pulsar troupe restart {name} --accept-loss'");
-                diverging(format!("troupe {name} keeps its old program, because the new one {why}"), action)
+            (ServiceState::Running, Some(roster @ Roster { refused: Some((edition, _)), .. })) => {
+                let (what, advice) = roster.refusal(name, *edition)?;
+                diverging(what, format!("apply the old command again; {advice}"))
             }
             (ServiceState::Running, Some(Roster { is_diverging: true, .. })) => {
-                let action =
-                    format!("look for clocks and random numbers in the program, or for a bad machine in 'pulsar events'; {look}");
+                let action = format!(
+                    "look for clocks, random numbers and parallel nested calls in the program, or for a bad machine in 'pulsar events'; {look}"
+                );
                 diverging(format!("the members of troupe {name} often disagree"), action)
             }
             (ServiceState::Running, roster) => {

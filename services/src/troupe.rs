@@ -29,8 +29,6 @@ use std::time::Duration;
 pub const LINE_BYTES_MAX: usize = 1 << 20;
 /// The size limit of an id.
 const ID_BYTES_MAX: usize = 256;
-/// Begins the fault of a program that works, but disagrees with the log.
-pub(crate) const OTHER_REPLY: &str = "gives another reply";
 /// How long a caller waits for a majority.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(24 * 3600);
 

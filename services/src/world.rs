@@ -54,6 +54,8 @@ pub(crate) struct Record {
     pub mark: Mark,
     pub progress: Progress,
     history: History,
+    /// The catalog at the start of the term.
+    began: Edition,
     /// The starts in earlier terms.
     starts: BTreeMap<Name, u64>,
     /// The state of each cell at its last checkpoint, in any term.
@@ -87,8 +89,11 @@ impl Record {
         history
     }
 
-    pub(crate) fn starts(&self, service: &Name) -> u64 {
-        self.starts.get(service).unwrap_or(&0) + self.progress.members.get(service).map_or(0, |member| member.starts)
+    /// Leaves out the starts of a removed service that had the same name.
+    pub(crate) fn starts(&self, service: &Service) -> u64 {
+        let earlier = self.starts.get(&service.name).filter(|_| service.added <= self.began);
+        let own = self.progress.members.get(&service.name).filter(|_| service.added <= self.began.max(self.progress.edition));
+        earlier.unwrap_or(&0) + own.map_or(0, |member| member.starts)
     }
 
     pub(crate) fn checkpoint(&self, service: &Service) -> Option<&Inside> {
@@ -104,7 +109,8 @@ impl Record {
             mark: Mark::Held,
             progress: Progress { term, basis, ..Progress::default() },
             history: self.history(basis),
-            starts: catalog.group(seat).map(|service| (service.name.clone(), self.starts(&service.name))).collect(),
+            began: catalog.edition,
+            starts: catalog.group(seat).map(|service| (service.name.clone(), self.starts(service))).collect(),
             checkpoints: catalog.group(seat).filter_map(|own| Some((own.name.clone(), self.checkpoint(own)?.clone()))).collect(),
         }
     }
@@ -206,5 +212,29 @@ impl World {
             Some(matches!(member.state, ServiceState::Running | ServiceState::Done) && member.runs == Some(service.edition))
         };
         is_ready().unwrap_or(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::tests::catalog;
+    use crate::messages::Condition;
+
+    #[test]
+    fn a_new_service_counts_its_own_starts() {
+        let mut catalog = catalog("a").unwrap();
+        let (old, owner) = (catalog.services[0].clone(), (NodeId(1), Incarnation::default()));
+        let term = |before: &Record, catalog: &Catalog| {
+            let mut record = before.succeed(owner, catalog, &old.name);
+            let member = Condition { state: ServiceState::Running, reason: String::new(), runs: None, starts: 2, inside: None };
+            record.progress.members.insert(old.name.clone(), member);
+            record
+        };
+        let last = term(&term(&Record::default(), &catalog), &catalog);
+        assert_eq!(last.starts(&old), 4);
+        (catalog.edition, catalog.services) = (Edition(2), Vec::new());
+        catalog.set(&old.name, &old.spec, None).unwrap();
+        assert_eq!([&last, &term(&last, &catalog)].map(|record| record.starts(&catalog.services[0])), [0, 2]);
     }
 }

@@ -1,13 +1,13 @@
 //! Takes a checkpoint before a change interrupts a kept service.
 //!
-//! The cell takes another one at its end. But that one comes after the change, so its failure could refuse nothing.
+//! The cell takes another one at its end. But that one comes after the change, so its failure could refuse nothing, and warn nobody.
 
-use super::Answers;
 use super::wait::Pace;
-use crate::Services;
+use super::{Answers, find};
 use crate::catalog::{Catalog, Service};
 use crate::messages::{Inside, Phase};
 use crate::world::World;
+use crate::{Name, Services};
 use bytes::Bytes;
 use node::failure::{Failure, Outcome};
 
@@ -17,6 +17,9 @@ impl World {
         let Some((owner, new)) = self.holder(&old.seat).zip(next.get(&old.name).filter(|new| new.born == old.born)) else {
             return false;
         };
+        if self.stopped_before(old).is_some() {
+            return false;
+        }
         let Some(place) = next.active(&new.seat).position(|other| other.name == new.name) else { return false };
         let restarts = |new: &Service| self.catalog.get(&new.name).is_none_or(|old| old.edition != new.edition);
         let leaves = |new: &Service| self.preference(owner, &new.spec).is_none();
@@ -40,6 +43,21 @@ impl Services {
             }
         }
         Ok(())
+    }
+
+    /// Waits for a new checkpoint of a service, and of those that stop with it. Returns a further line for each failure.
+    pub(super) async fn save_before_stop(&self, name: &Name, answers: &Answers) -> Outcome<String> {
+        let (world, mut warnings) = (self.look().await?, String::new());
+        let ending = world.catalog.active(&find(&world.catalog, name)?.seat).skip_while(|other| other.name != *name);
+        for service in Vec::from_iter(ending.filter(|service| service.spec.is_kept())) {
+            if let Some(why) = self.checkpoint(service, answers).await? {
+                warnings += &format!(
+                    "\nwarning: the checkpoints of {} have failed, because {why}; its next start takes its directory back, so copy its results first",
+                    service.name
+                );
+            }
+        }
+        Ok(warnings)
     }
 
     /// Returns why the checkpoint has failed. A program that does not run needs none.

@@ -2,10 +2,11 @@
 
 use super::edit::Change;
 use super::{Answers, find_as};
-use crate::catalog::{Catalog, Service};
+use crate::catalog::{Catalog, Edition, Service};
 use crate::messages::{Roster, ServiceState, Standing};
 use crate::spec::{Kind, Spec};
-use crate::troupe::{Call, OTHER_REPLY, PATIENCE, Refusal};
+use crate::troupe::{Call, PATIENCE, Refusal};
+use crate::world::World;
 use crate::{Name, Services};
 use node::failure::{Failure, Outcome};
 use node::report::answer::Answer;
@@ -22,6 +23,14 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 fn set_command(catalog: &mut Catalog, name: &Name, command: &[String]) {
     let parts = catalog.services.iter_mut().filter(|part| part.name.whole() == *name);
     parts.for_each(|part| part.spec.command = command.into());
+}
+
+impl World {
+    /// Says why a troupe has refused the program that the catalog names.
+    pub(super) fn refusal(&self, leader: &Service) -> Option<String> {
+        let (what, advice) = self.roster(leader)?.refusal(&leader.name, leader.edition)?;
+        Some(format!("{what}; {advice}"))
+    }
 }
 
 impl Services {
@@ -69,7 +78,28 @@ impl Services {
             Ok(())
         });
         let new = find_as(&self.edit(change, answers).await?.catalog, &name, Kind::Troupe)?.edition;
-        let Some(why) = self.until_renewed(&name, answers).await? else { return Ok(format!("all members of {name} run anew")) };
+        match self.renew_or_undo(old, new, answers).await? {
+            Some(refusal) => Err(Failure::new(refusal)),
+            None => Ok(format!("all members of {name} run anew")),
+        }
+    }
+
+    /// Waits for each troupe with members that has got a new program since `before`. Fails if any has refused that.
+    pub(super) async fn renew_troupes(self: &Arc<Self>, before: &World, now: &Catalog, answers: &Answers) -> Outcome<()> {
+        let mut failures = Vec::new();
+        let has_members = |roster: &Roster| roster.members.iter().any(|(standing, _)| *standing != Standing::Absent);
+        for old in Vec::from_iter(before.catalog.wholes().filter(|old| before.roster(old).is_some_and(has_members))) {
+            if let Some(new) = now.get(&old.name).filter(|new| new.born == old.born && new.edition != old.edition) {
+                let refusal = self.renew_or_undo(old.clone(), new.edition, answers).await;
+                failures.extend(refusal.unwrap_or_else(|error| Some(error.message)));
+            }
+        }
+        if failures.is_empty() { Ok(()) } else { Err(Failure::new(failures.join("\n"))) }
+    }
+
+    /// Waits until a troupe runs the edition `new`. If it refuses that, the catalog names its old program again, and the result says why.
+    async fn renew_or_undo(self: &Arc<Self>, old: Service, new: Edition, answers: &Answers) -> Outcome<Option<String>> {
+        let Some(refusal) = self.until_renewed(&old.name, answers).await? else { return Ok(None) };
         let change: Change = Box::new(move |_, catalog| {
             if let Some(leader) = catalog.get_mut(&old.name).filter(|leader| leader.edition == new) {
                 leader.edition = old.edition;
@@ -77,13 +107,7 @@ impl Services {
             }
             Ok(())
         });
-        self.edit(change, answers).await?;
-        let advice = if why.contains(OTHER_REPLY) {
-            "--accept-loss takes it anyway".into()
-        } else {
-            format!("'pulsar troupe logs {name}' shows its output")
-        };
-        Err(Failure::new(format!("troupe {name} keeps its old program, because the new one {why}; {advice}")))
+        self.edit(change, answers).await.map(|_| Some(refusal))
     }
 
     /// Waits until all members of a troupe run its newest version. Returns why the troupe has refused that.
@@ -97,8 +121,10 @@ impl Services {
             };
             let has_arrived =
                 world.is_ready(name) || world.live(name).is_some_and(|record| record.progress.basis == leader.edition);
+            if let Some(refusal) = world.refusal(leader).filter(|_| has_arrived) {
+                return Ok(Some(refusal));
+            }
             match world.roster(leader).filter(|_| has_arrived) {
-                Some(Roster { refused: Some((edition, why)), .. }) if *edition == leader.edition => return Ok(Some(why.clone())),
                 Some(roster)
                     if roster.version == Some(leader.edition)
                         && roster.has_majority

@@ -6,7 +6,6 @@
 //! - The log takes a version only when a member has reached every verdict in it. Each later reply needs a vote of that version.
 //! - A member gets a new program only while its old one has no vote that counts, or the others can do without it.
 
-use super::OTHER_REPLY;
 use super::log::{Entry, Log, Version};
 use super::member::{Health, Index, Nested, State, Step};
 use crate::catalog::Edition;
@@ -93,6 +92,8 @@ pub(super) struct Council {
     /// The member that tries that version.
     pioneer: Option<usize>,
     refused: Option<(Edition, String)>,
+    /// Whether the program of that version works, but disagrees with the log.
+    refused_differs: bool,
     image: Option<Image>,
     wants_image: bool,
     /// The member that makes the next image, and whether its replies then win.
@@ -120,6 +121,7 @@ impl Council {
             chairs: Vec::from_iter((0..replicas).map(|_| Chair::default())),
             pioneer: None,
             refused: None,
+            refused_differs: false,
             image,
             wants_image: false,
             source: None,
@@ -298,7 +300,7 @@ impl Council {
             Health::Empty if state.applied() > 0 => format!("has ended after call {}", state.applied()),
             Health::Empty => "has ended".into(),
             Health::Died(why) => format!("{why} at call {}", state.applied() + 1),
-            Health::Differs => format!("{OTHER_REPLY} to call {}", state.verified + 1),
+            Health::Differs => format!("gives another reply to call {}", state.verified + 1),
             Health::Stillborn(why) => why.clone(),
         };
         self.blame(member, &state, fault, now);
@@ -315,7 +317,7 @@ impl Council {
         if self.pioneer.take_if(|pioneer| *pioneer == member).is_some() {
             // A member whose cell has ended says nothing about the new version.
             if state.version == self.wanted.edition {
-                self.refused = Some((self.wanted.edition, fault));
+                (self.refused, self.refused_differs) = (Some((self.wanted.edition, fault)), state.health == Health::Differs);
             }
             return;
         }
@@ -335,7 +337,11 @@ impl Council {
                 self.queued.extend((state.health == Health::Differs).then_some(Entry::Disagreement));
                 self.news.push((member, fault));
             }
-            (_, Some(_)) => (chair.failure, chair.shuns_image, self.wants_image) = (Some(fault), chair.is_restored, true),
+            (health, Some(_)) => {
+                // Only the failure of a program that ends by itself may outlast a rebuild that works.
+                chair.ended_after.take_if(|_| *health != Health::Empty);
+                (chair.failure, chair.shuns_image, self.wants_image) = (Some(fault), chair.is_restored, true);
+            }
         }
         (chair.strikes, chair.struck_at) = (chair.strikes + 1, Some(now));
     }
@@ -483,9 +489,30 @@ impl Council {
             has_majority: current >= self.majority() && !is_tied,
             version: Some(self.log.version.edition).filter(|_| self.chairs.iter().all(is_renewed)),
             refused: self.refused.clone().filter(|(edition, _)| *edition == self.wanted.edition),
+            refused_differs: self.refused_differs,
             failure: failures.next(),
             is_stuck,
             is_diverging: false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rebuild_that_works_ends_the_failure() {
+        let (mut log, now) = (Log::default(), Instant::now());
+        (log.base, log.decided) = (1, 1);
+        let mut council = Council::new(log, None, 3);
+        let state = |health, verified| State { health, verified, ..State::default() };
+        [Health::Fine, Health::Empty].into_iter().for_each(|health| council.hear(0, state(health, 1), now));
+        council.begin(0, Plan::Start(Version::default()));
+        council.hear(0, state(Health::Differs, 0), now);
+        assert!(council.roster().failure.is_some());
+        council.begin(0, Plan::Restore);
+        council.hear(0, state(Health::Fine, 1), now);
+        assert_eq!(council.roster().failure, None);
     }
 }

@@ -170,7 +170,8 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
     let script = "cat input || exit 1; while [ ! -e $1/go ]; do sleep 0.1; done; exec sleep 999 3>$1/outside";
     fs::create_dir(&dir).unwrap();
     fs::write(state.join("job.sh"), script).unwrap();
-    let line = format!("ha add job --dir {} --keep 1h -- sh {1}/job.sh {1}", dir.display(), state.display());
+    on(&cluster, 1, "ha add base -- sleep 999");
+    let line = format!("ha add job --with base --dir {} --keep 1h -- sh {1}/job.sh {1}", dir.display(), state.display());
     assert!(refusal(&cluster, &line).contains("input"));
     fs::write(dir.join("input"), "the correction").unwrap();
     on(&cluster, 1, "ha start job");
@@ -183,13 +184,27 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
 
     // Only CRIU sees this obstacle.
     let script = "import os, socket, sys, time\nbase = os.path.dirname(sys.argv[0])\nwhile not os.path.exists(base + '/late'): time.sleep(0.1)\n\
-                  s = socket.socket(socket.AF_UNIX); s.connect(base + '/socket'); time.sleep(999)";
+                  s = socket.socket(socket.AF_UNIX); s.connect(base + '/socket'); s.recv(1); sys.exit(1)";
     let listener = std::os::unix::net::UnixListener::bind(state.join("socket")).unwrap();
     fs::write(state.join("late.py"), script).unwrap();
     on(&cluster, 1, &format!("ha add late --keep 1h -- /usr/bin/python3 {}/late.py", state.display()));
     fs::write(state.join("late"), "").unwrap();
-    let _connection = listener.accept().unwrap();
+    let connection = listener.accept().unwrap();
     assert!(refusal(&cluster, "ha move late").contains("would lose its work"));
+    // The restored program has no obstacle. Then it gets one that no checkpoint has met yet.
+    fs::remove_file(state.join("late")).unwrap();
+    drop(connection);
+    soon("the restore ends the trouble", || {
+        let late = service(&cluster, 1, "late");
+        late["starts"] == 2 && late["state"] == "running" && late["reason"] == ""
+    });
+    fs::write(state.join("late"), "").unwrap();
+    let _connection = listener.accept().unwrap();
+    assert!(on(&cluster, 1, "ha stop late").contains("warning: the checkpoints of late have failed"));
+    assert!(on(&cluster, 1, "ha stop job").contains("warning: the checkpoints of job have failed"));
+    on(&cluster, 1, "ha start job");
+    soon("the obstacle is back", || service(&cluster, 1, "job")["reason"].as_str().is_some_and(|why| why.contains("outside")));
+    assert!(on(&cluster, 1, "ha stop base").contains("warning: the checkpoints of job have failed"));
 
     fs::write(state.join("daemon.sh"), "sleep 999 &").unwrap();
     let line = format!("ha add daemon --keep 1h --on n1 -- sh {}/daemon.sh", state.display());
@@ -213,11 +228,17 @@ fn sqlite_and_a_growing_input_continue() {
     fs::write(cluster.dir().join("state/copy.py"), COPIER).unwrap();
     let root = cluster.dir().display();
     on(&cluster, 1, &format!("ha add copy --dir {root}/n1/job --keep 1h --on n1,n2 -- /usr/bin/python3 {root}/state/copy.py"));
+    on(&cluster, 1, "ha stop copy");
+    sh(cluster.dir(), "chmod 750 n3/job; mv n3/input n3/old; cp n3/old n3/input");
+    assert!(refusal(&cluster, "ha start copy").contains("another file has replaced its input"));
+    sh(cluster.dir(), "mv n3/old n3/input");
+    on(&cluster, 1, "ha start copy");
+    let owner = owner_after(&cluster, 3, "copy", 0).0;
     sh(cluster.dir(), "echo 2 >>n3/input");
     soon("the job has gone beyond its checkpoint", || sh(cluster.dir(), "ls n3/job").contains('2'));
-    cluster.kill(&[1]);
+    cluster.kill(&[owner]);
     sh(cluster.dir(), "echo 3 >>n3/input");
-    soon("the job is done", || service(&cluster, 2, "copy")["state"] == "done");
+    soon("the job is done", || service(&cluster, 3, "copy")["state"] == "done");
     assert_eq!(sh(cluster.dir(), "sqlite3 n3/job/db 'select group_concat(line) from lines'").trim(), "1,2,3");
 }
 

@@ -114,6 +114,10 @@ fn a_restart_stops_at_another_reply() {
         assert!(restart.join().unwrap().contains("keeps its old program"));
     });
     assert!(refusal(&cluster, &format!("troupe restart a {}", program(&cluster, 2))).contains("another reply to call 2"));
+    let (file, old) = (cluster.dir().join("state/all.toml"), on(&cluster, 1, "apply --print"));
+    fs::write(&file, old.replace("\"1\"]", "\"2\"]")).unwrap();
+    assert!(refusal(&cluster, &format!("apply {}", file.display())).contains("--accept-loss"));
+    assert_eq!(on(&cluster, 1, "apply --print"), old, "the catalog must name the program that runs");
     assert_eq!(call(&cluster, 2, "a", "add 1"), "5");
     soon("status is calm", || codes(&cluster, 1).is_empty());
     assert_eq!(call(&cluster, 2, "a", "quit 0"), "5");

@@ -16,8 +16,8 @@ use services::spec::{self, Kind, Spec, StoreSpec};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
-/// A fail-over takes less time than this.
-const SILENT_WAIT: std::time::Duration = std::time::Duration::from_secs(10);
+/// A call that waits says so once a second. A fail-over takes fewer seconds than this.
+const SILENT_WAITS: u64 = 10;
 
 /// More than any password.
 const FILE_BYTES_MAX: u64 = 4096;
@@ -108,15 +108,16 @@ pub(super) fn delete(place: &Place, kind: Kind, name: Name, is_confirmed: bool) 
 
 /// Carries out a command whose output may be binary.
 pub(super) fn print_output(place: &Place, order: Order) -> Outcome<u8> {
-    let (mut out, mut written) = (std::io::stdout().lock(), Ok(()));
-    let (began, mut has_told) = (std::time::Instant::now(), false);
+    let (mut out, mut written, mut waits) = (std::io::stdout().lock(), Ok(()), 0);
     ask_with(place, order, |answer| match answer {
         Answer::Output { bytes } if written.is_ok() => {
             written = out.write_all(&Vec::from_iter(bytes.chars().map(|byte| byte as u8)));
         }
-        Answer::Progress { text, .. } if !has_told && began.elapsed() > SILENT_WAIT => {
-            eprintln!("{text}; 'pulsar status' may say why");
-            has_told = true;
+        Answer::Progress { text, total: 0, .. } => {
+            waits += 1;
+            if waits == SILENT_WAITS {
+                eprintln!("{text}; 'pulsar status' may say why");
+            }
         }
         _ => {}
     })?;

@@ -16,12 +16,20 @@ use std::process::{Child, Command, Stdio};
 
 /// Keeps libraries in the images that an upgrade has deleted.
 const GHOST_LIMIT: &str = "--ghost-limit=512M";
+/// Lets a program continue after a `chmod` of its files, as it would without a failure. CRIU knows this since version 3.18.
+const ANY_MODE: &str = "--skip-file-rwx-check";
 
 /// Finds CRIU in the daemon's path, or in the usual places.
 pub(super) fn find() -> Option<PathBuf> {
     let own = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&own).chain(std::env::split_paths(PATH)).filter(|dir| dir.is_absolute());
     dirs.map(|dir| dir.join("criu")).find(|path| path.is_file())
+}
+
+/// Whether this node's CRIU has an option.
+fn knows(option: &str) -> bool {
+    let help = find().and_then(|criu| Command::new(criu).arg("--help").env_remove(super::PLAN).output().ok());
+    help.is_some_and(|help| String::from_utf8_lossy(&help.stdout).contains(option))
 }
 
 /// The name under which CRIU knows a pipe that leaves the program.
@@ -124,7 +132,7 @@ impl Criu {
     ) -> io::Result<Job> {
         inputs::admit_growth(&self.images)?;
         let (mut command, mut copies) = (self.command("restore")?, Vec::new());
-        command.arg("--restore-detached");
+        command.arg("--restore-detached").args(knows(ANY_MODE).then_some(ANY_MODE));
         for (label, pipe) in pipes {
             let copy = pipe.try_clone_to_owned()?;
             fcntl(&copy, FcntlArg::F_SETFD(FdFlag::empty()))?;

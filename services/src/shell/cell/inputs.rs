@@ -2,6 +2,8 @@
 //!
 //! CRIU refuses a file whose size has changed. But the program would have seen that growth without a failure too.
 
+use ::fs::shell::MOUNT_TYPES;
+use nix::sys::stat::{major, minor};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
@@ -32,13 +34,31 @@ pub(super) fn note(images: &Path, inputs: &[Input]) -> io::Result<()> {
 }
 
 /// Takes the sizes of those inputs out of the images that are still the same files, and have not shrunk.
+///
+/// Fails for one that another file has replaced. CRIU would continue in that one, if it had the same size.
 pub(super) fn admit_growth(images: &Path) -> io::Result<()> {
     let Ok(list) = fs::read(images.join(LIST)) else { return Ok(()) };
     let (inputs, mut image): (Vec<Input>, _) =
         (postcard::from_bytes(&list).map_err(io::Error::other)?, fs::read(images.join(FILES))?);
-    let is_same = |input: &&Input| fs::metadata(&input.path).is_ok_and(|now| now.ino() == input.inode && now.len() >= input.size);
-    inputs.iter().filter(is_same).for_each(|input| hide_size(&mut image, &input.path));
+    for Input { path, inode, size } in &inputs {
+        match fs::metadata(path) {
+            Ok(now) if now.ino() == *inode && now.len() >= *size => hide_size(&mut image, path),
+            Ok(now) if now.ino() != *inode && is_on_pulsar(&now) => {
+                return Err(io::Error::other(format!("another file has replaced its input {path:?}")));
+            }
+            _ => {}
+        }
+    }
     fs::write(images.join(FILES), image)
+}
+
+/// Other file systems of FUSE may give one file different numbers on different nodes.
+fn is_on_pulsar(file: &fs::Metadata) -> bool {
+    let (mounts, device) =
+        (fs::read("/proc/self/mountinfo").unwrap_or_default(), format!("{}:{}", major(file.dev()), minor(file.dev())));
+    let is_its_mount = |line: &&str| line.split(' ').nth(2) == Some(&device);
+    let is_pulsar = |line: &str| MOUNT_TYPES.iter().any(|kind| line.contains(&format!(" - {kind} ")));
+    String::from_utf8_lossy(&mounts).lines().filter(is_its_mount).any(is_pulsar)
 }
 
 fn hide_size(image: &mut [u8], path: &Path) {

@@ -355,7 +355,8 @@ impl<'a> Cell<'a> {
                         eprintln!("pulsar: a checkpoint has failed: {why}");
                     }
                     self.daemon.send(&FromCell::Trouble(why));
-                    if is_last && *last_chance.get_or_insert(if known.is_none() { began + GRACE } else { began }) <= began {
+                    let may_pass = known.is_none() && error.kind() != io::ErrorKind::StorageFull;
+                    if is_last && *last_chance.get_or_insert(if may_pass { began + GRACE } else { began }) <= began {
                         eprintln!("pulsar: the work since the last good checkpoint is lost");
                         break;
                     }
@@ -497,7 +498,7 @@ impl<'a> Cell<'a> {
                 self.stored = Some(Stored { entries: draft.manifest.entries.unwrap_or_default(), sums: draft.sums })
             }
             Some(ToCell::Stored(Opening::Whole)) => {}
-            Some(ToCell::Refused(why)) => return Err(io::Error::other(why)),
+            Some(ToCell::Refused(why)) => return Err(io::Error::new(io::ErrorKind::StorageFull, why)),
             other => {
                 self.is_obsolete |= matches!(other, Some(ToCell::Obsolete));
                 return Err(gone());
