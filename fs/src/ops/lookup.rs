@@ -153,6 +153,11 @@ impl<D: Disk> FileSystem<D> {
         Ok(self.inode(ino).await?.attributes())
     }
 
+    /// Whether an inode holds the accounts of the quotas, and so is no file of a user.
+    pub async fn is_ledger(&self, ino: Ino) -> bool {
+        self.inode(ino).await.is_ok_and(|inode| inode.is_ledger())
+    }
+
     /// One of an inode's paths, relative to the root directory and without a leading slash. Returns `None` if the inode has
     /// no name. Use it only in messages, since the path can change at any time.
     ///

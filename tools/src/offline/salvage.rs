@@ -338,7 +338,7 @@ impl<S: BlockSource> Salvage<'_, S> {
             let Ok(names) = self.fs.remembered_names(ino).await else { continue };
             match first {
                 Some(first) => self.link_again(&first, &names)?,
-                None if names.is_empty() => {}
+                None if names.is_empty() || self.fs.is_ledger(ino).await => {}
                 None => waiting.push((ino, names)),
             }
         }
