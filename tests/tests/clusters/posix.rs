@@ -668,18 +668,18 @@ fn space_is_counted_as_documented() {
     }
 }
 
-/// semantics.md: "`FS_IOC_GETFLAGS` (`chattr`) returns `ENOTTY`."
+/// semantics.md: "Other `ioctl` commands return `ENOTTY`."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn unsupported_calls_return_errors() {
-    const FS_IOC_GETFLAGS: u64 = 0x8008_6601;
+    const FS_IOC_GETFSLABEL: u64 = 0x8100_9431;
     let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
     let root = cluster.mount(1);
     let path = root.join("file");
     fs::write(&path, "file").expect("a file");
     let file = File::open(&path).expect("it opens");
-    let mut flags = [0u32; 2];
-    // SAFETY: the descriptor is open, and the buffer has room for a `long`.
-    let result = unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_GETFLAGS as _, flags.as_mut_ptr()) };
+    let mut label = [0u8; 256];
+    // SAFETY: the descriptor is open, and the buffer has the size that the command's number states.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_GETFSLABEL as _, label.as_mut_ptr()) };
     assert_eq!((result, io::Error::last_os_error().raw_os_error()), (-1, Some(libc::ENOTTY)));
 }
