@@ -33,6 +33,7 @@ const IDLE_LOCKS_MAX: usize = 4096;
 #[derive(Clone)]
 pub struct MemoryDisk {
     shared: Arc<Shared>,
+    life: Life,
 }
 
 /// The contents of a disk: tag and data of every allocated block.
@@ -45,8 +46,6 @@ pub struct Timeline {
     pub snapshots: Arc<Snapshots>,
     /// The counters of the blocks. A missing one is 1.
     pub counters: BTreeMap<BlockNo, u64>,
-    /// The node's incarnation.
-    pub life: Life,
 }
 
 impl Timeline {
@@ -196,7 +195,14 @@ impl MemoryDisk {
             }
         }
         let zeros = Bytes::from(vec![0; BLOCK_SIZE]);
-        MemoryDisk { shared: Arc::new(Shared { state: Mutex::new(state), locks: Mutex::new(HashMap::new()), zeros }) }
+        let shared = Arc::new(Shared { state: Mutex::new(state), locks: Mutex::new(HashMap::new()), zeros });
+        MemoryDisk { shared, life: Life::default() }
+    }
+
+    /// The same disk for another node or incarnation.
+    #[must_use]
+    pub fn of(&self, life: Life) -> Self {
+        MemoryDisk { life, ..self.clone() }
     }
 
     /// The current contents of the disk.
@@ -310,6 +316,12 @@ impl MemoryDisk {
         (state.blocks.get(&block).map_or_else(Tag::default, |(tag, _)| *tag), *state.timeline.counters.get(&block).unwrap_or(&1))
     }
 
+    /// As on a real disk, only its owner sees a snapshot's copy.
+    fn block_for(&self, object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
+        let (tag, _) = self.dated(block);
+        if tag.kind == mirror::Kind::Kept && object != ObjectId::Inode(tag.owner) { Ok(ZEROS) } else { self.block(block) }
+    }
+
     fn block(&self, block: BlockNo) -> Result<Block, DiskError> {
         let state = self.shared.state.lock();
         match state.mirrors.get(&block.mirror) {
@@ -382,12 +394,12 @@ impl Disk for MemoryDisk {
         MemoryTokens { shared: Vec::new(), exclusive: vec![guard] }
     }
 
-    async fn read(&self, _object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
-        self.block(block)
+    async fn read(&self, object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
+        self.block_for(object, block)
     }
 
-    fn try_read(&self, _object: ObjectId, block: BlockNo) -> Option<Block> {
-        self.block(block).ok()
+    fn try_read(&self, object: ObjectId, block: BlockNo) -> Option<Block> {
+        self.block_for(object, block).ok()
     }
 
     async fn read_many(&self, _object: ObjectId, blocks: &[BlockNo]) -> Result<Vec<Block>, DiskError> {
@@ -558,7 +570,7 @@ impl Disk for MemoryDisk {
     }
 
     fn life(&self) -> Life {
-        self.shared.state.lock().timeline.life
+        self.life
     }
 
     async fn compare(&self, blocks: Extent) -> Result<bool, DiskError> {

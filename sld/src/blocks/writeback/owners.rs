@@ -7,7 +7,7 @@ use super::{Settled, Ticket, Version, VersionId, WriteBack};
 use crate::api::{Content, Extent, ObjectId, WriteClass};
 use crate::blocks::vetting::kept;
 use cluster::BlockNo;
-use mirror::Ownership;
+use mirror::{Kind, Ownership};
 use std::collections::BTreeSet;
 
 /// Whether a write to blocks that are not new needs a claim.
@@ -37,7 +37,9 @@ impl WriteBack {
     /// Like `newest`, without the claims of other objects.
     #[must_use]
     pub fn newest_for(&self, object: ObjectId, block: BlockNo) -> Option<Content> {
-        self.versions_of(block).find(|v| !v.has_claim || v.object == object).map(|v| v.content_of(block))
+        let newest = self.versions_of(block).find(|v| !v.has_claim || v.object == object)?;
+        // An old inode number can lead to the copy of another inode, which would look like damage.
+        Some(if newest.tag.kind == Kind::Kept && newest.object != object { Content::Free } else { newest.content_of(block) })
     }
 
     /// Whether another object has allocated a block, as far as the versions tell.
@@ -78,5 +80,22 @@ impl WriteBack {
             Content::Data(_) | Content::Zeros => settled.lost.extend(refused.map(|block| (block, v.object))),
         }
         v.len = len;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Operation, Tag, Write};
+
+    #[test]
+    fn only_its_owner_sees_a_copy() {
+        let (mut wb, mut operation, block) = (WriteBack::default(), Operation::new(), BlockNo::new(cluster::MirrorId(1), 7));
+        let (object, content) = (ObjectId::Inode(3), Content::Data(vec![1; cluster::BLOCK_SIZE].into()));
+        let (tag, class) = (Tag { kind: Kind::Kept, owner: 3, ..Tag::default() }, WriteClass::FreshData);
+        operation.push(Write { block, len: 1, object, content: content.clone(), tag, class, after: Vec::new() });
+        wb.commit(cluster::Instant(0), operation, |_| true);
+        let seen = [object, ObjectId::Inode(block.pack())].map(|reader| wb.newest_for(reader, block));
+        assert_eq!(seen, [Some(content), Some(Content::Free)]);
     }
 }
