@@ -19,7 +19,7 @@ pub(crate) enum Bug {
 
 #[cfg(test)]
 thread_local! {
-    pub(crate) static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+    static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
 #[cfg(test)]
@@ -30,4 +30,17 @@ pub(crate) fn is(bug: Bug) -> bool {
 #[cfg(not(test))]
 pub(crate) const fn is(_: Bug) -> bool {
     false
+}
+
+/// Runs a test, which must pass. It must then fail with each of these bugs.
+#[cfg(test)]
+pub(crate) fn require_found(bugs: &[Bug], test: impl AsyncFn()) {
+    let run = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(test());
+    run();
+    for bug in bugs {
+        PLANTED.set(Some(*bug));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
+        PLANTED.set(None);
+        assert!(result.is_err(), "the test does not find {bug:?}");
+    }
 }

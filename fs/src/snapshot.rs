@@ -20,7 +20,7 @@ use crate::upkeep::sweep::Sizes;
 use cluster::config::{Cut, Snapshot};
 use cluster::{BlockNo, MirrorId};
 use parking_lot::Mutex;
-use sld::{Block, BlockRead, Disk, DiskError, Kind, Mode, ObjectId, Tag};
+use sld::{Block, BlockRead, Disk, DiskError, FlushTarget, Kind, Mode, ObjectId, Tag};
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -195,6 +195,8 @@ impl<D: Disk> AsOf<D> {
                 let blocks = Vec::from_iter(blocks.keys().copied());
                 let found = if has_token {
                     let _tokens = self.disk.acquire(&[(ino.object(), Mode::Shared)]).await?;
+                    // One disk may show this node's overwrite before another disk has the copy.
+                    let _ = self.disk.flush_quietly(&[FlushTarget::Object(ino.object())]).await;
                     self.places(Source::disk(&self.disk), *ino, &blocks).await?
                 } else {
                     self.places(Source::disk(&stored), *ino, &blocks).await?
@@ -242,5 +244,7 @@ impl<D: Disk> BlockSource for AsOf<D> {
     }
 }
 
+#[cfg(test)]
+mod crash_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -17,7 +17,7 @@ use crate::upkeep::gc::GcOptions;
 use sld::testing::{Image, MemoryDisk};
 
 const SIZES: [u32; 1] = [96];
-const OPERATIONS: usize = 16;
+pub(crate) const OPERATIONS: usize = 16;
 
 type Fs = FileSystem<MemoryDisk>;
 /// For each name: the generation of its inode, and the contents if it is a file.
@@ -27,7 +27,7 @@ fn places(fs: &Fs, dir: Ino) -> [(Ino, &'static [u8]); 3] {
     [(fs.root(), b"a"), (fs.root(), b"b"), (dir, b"c")]
 }
 
-async fn perform(fs: &Fs, dir: Ino, operation: usize, byte: u8) -> Result<()> {
+pub(crate) async fn perform(fs: &Fs, dir: Ino, operation: usize, byte: u8) -> Result<()> {
     let [a, b, c] = places(fs, dir);
     let file = fs.lookup(a.0, a.1).await.map(|found| found.ino);
     let rename = async |from: (Ino, &[u8]), to: (Ino, &[u8]), flags| fs.rename(&ROOT, from.0, from.1, to.0, to.1, flags).await;

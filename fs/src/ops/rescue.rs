@@ -81,6 +81,9 @@ impl<D: Disk> FileSystem<D> {
                 is_taken = true;
                 continue;
             }
+            // Users could neither see nor remove the file, if it kept its place in their directory's quota.
+            let project = work.inode(home)?.project;
+            work.inodes.get_mut(&ino).filter(|inode| !inode.is_directory()).into_iter().for_each(|inode| inode.project = project);
             let (_, entry) = work.attach(ino, &resolved).await?;
             let entry_block = work.tx.block_of(entry);
             let _held = work.commit().await?;

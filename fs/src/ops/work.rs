@@ -134,10 +134,17 @@ impl<D: Disk> FileSystem<D> {
         self.begin_read(locks).await
     }
 
-    /// Like `begin`, for the collector and for repairs. No quota refuses their changes.
+    /// Like `begin`, for the collector. No quota refuses its changes.
     pub(crate) async fn begin_upkeep(&self, locks: &mut Locks) -> Result<Work<'_, D>> {
         let mut work = self.begin(locks).await?;
         work.tx.set_duty(Duty::Upkeep);
+        Ok(work)
+    }
+
+    /// Like `begin`, for a repair.
+    pub(crate) async fn begin_repair(&self, locks: &mut Locks) -> Result<Work<'_, D>> {
+        let mut work = self.begin(locks).await?;
+        work.tx.set_duty(Duty::Repair);
         Ok(work)
     }
 

@@ -65,6 +65,10 @@ impl<D: Disk> FileSystem<D> {
             }
             for (who, counted) in some {
                 let mut account: Account = ledger.account(*who).await?;
+                // A later count has overtaken this one, and has ended.
+                if account.recent.0 > snapshot.number {
+                    return Err(FsError::Again);
+                }
                 let is_recent = account.recent.0 == snapshot.number && !planted::is(Bug::CountDropsRecent);
                 account.used = if is_recent { *counted + account.recent.1 } else { *counted };
                 account.shares.retain(|(holder, _)| !had_ended(*holder));

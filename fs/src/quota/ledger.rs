@@ -7,11 +7,13 @@ use crate::ops::{FileSystem, Locks, Work};
 use crate::store::btree;
 use crate::store::inode::{FileKind, Ino, Inode, LEDGER, Parent};
 use crate::store::transaction::Duty;
+use crate::upkeep::check::damage;
+use crate::upkeep::repair::IsWhole;
 use cluster::config::{Cut, Life};
 use cluster::{Incarnation, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sld::{Disk, DiskError, FlushTarget, Mode};
+use sld::{After, Disk, DiskError, FlushTarget, Mode};
 use std::ops::{Add, Neg, Sub};
 
 /// The maximum number of projects above an inode.
@@ -153,14 +155,39 @@ impl<D: Disk> FileSystem<D> {
         work.tx.set_duty(Duty::Bare);
         let ino = Ino(work.tx.alloc(Some(self.root().block()), 1).await?.start.pack());
         let _adopted = self.disk().adopt(ino.object());
+        let mut ledger = Ledger { work, inode: self.empty_ledger(ino), life: self.disk().life() };
+        ledger.call_for_count().await?;
+        ledger.save().await.map(|()| ino)
+    }
+
+    fn empty_ledger(&self, ino: Ino) -> Inode {
         // The check expects nothing of the values in the tree of a link.
         let mut inode = Inode::new(ino, self.next_generation(), FileKind::Symlink.mode_bits(), 0, 0, self.now());
         inode.flags = LEDGER;
         inode.add_record(Parent { dir: ino.0, hash: 0, seq: 0 }, b"quotas");
         inode.make_tree();
-        let mut ledger = Ledger { work, inode, life: self.disk().life() };
-        ledger.call_for_count().await?;
-        ledger.save().await.map(|()| ino)
+        inode
+    }
+
+    /// Replaces the damaged blocks of the ledger by empty ones. A count restores the use of their accounts, but not the limits.
+    pub(crate) async fn mend_ledger(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
+        loop {
+            let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+            work.tx.set_duty(Duty::Bare);
+            let mut inode = match damage(self.load(work.tx.source(), ino).await)? {
+                Err(error @ FsError::TooNew(_)) => return Err(error),
+                loaded => loaded.unwrap_or_else(|_| self.empty_ledger(ino)),
+            };
+            let replaced = btree::mend(&mut work.tx, &mut inode, After::Block(ino.block())).await?;
+            inode.write(&mut work.tx, &[]);
+            if !is_whole() {
+                return Err(FsError::Again);
+            }
+            work.commit().await?;
+            if replaced == 0 {
+                return Ok(());
+            }
+        }
     }
 
     pub(super) async fn flush_ledger(&self, ledger: Ino, life: Life) -> Result<()> {
@@ -253,9 +280,13 @@ impl<'a, D: Disk> Ledger<'a, D> {
 
     pub(super) async fn set_slot(&mut self, Life(node, own): Life, is_open: bool) -> Result<()> {
         let key = SLOTS | u64::from(node.0);
-        let others = self.get::<Vec<Incarnation>>(key).await?.into_iter().filter(|other| *other != own);
-        // The newest of the dead incarnations stands for all.
-        self.put(key, &Vec::from_iter(others.max().into_iter().chain(is_open.then_some(own)))).await
+        let mut slots: Vec<Incarnation> = self.get(key).await?;
+        slots.retain(|other| *other != own);
+        if is_open {
+            // The newest of the dead incarnations stands for all.
+            slots = slots.into_iter().max().into_iter().chain([own]).collect();
+        }
+        self.put(key, &slots).await
     }
 
     pub(super) async fn call_for_count(&mut self) -> Result<()> {

@@ -38,7 +38,8 @@ impl<D: Disk> FileSystem<D> {
         Ok(if let Some((Who::Project(id), _)) = found { Some(id) } else { (dir == self.root()).then_some(0) })
     }
 
-    /// Gives a directory a project, which [`FileSystem::mark_projects`] must fill. Only one caller may change projects at a time.
+    /// Gives a directory a project, which [`FileSystem::mark_projects`] must fill. Only one caller may change projects at a time,
+    /// and it must finish all earlier markings first.
     ///
     /// # Errors
     /// `Invalid` if projects would nest too deeply; `NoSpace`, `Stale`, those of the disk.

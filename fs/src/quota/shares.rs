@@ -73,6 +73,10 @@ impl Demand {
         }
         Some(changes)
     }
+
+    fn only_reduces(&self) -> bool {
+        self.changes(|_| Some(0)).is_some_and(|changes| changes.values().all(|change| !change.exceeds(Amount::ZERO)))
+    }
 }
 
 /// The changes of an account that the ledger lacks.
@@ -107,13 +111,15 @@ struct State {
     accounts: BTreeMap<Who, Local>,
     /// The time of the last change, if the ledger may have a slot of this node.
     slot: Option<Instant>,
+    /// Whether reductions pass without a share, because the ledger is damaged or cannot grow. A count must then follow.
+    is_lax: bool,
 }
 
 impl State {
     /// Forgets all of an earlier incarnation. A count will find its changes.
     fn follow(&mut self, life: Life) -> &mut State {
         if self.life < life {
-            *self = State { life, ..State::default() };
+            *self = State { life, is_lax: self.is_lax, ..State::default() };
         }
         self
     }
@@ -160,7 +166,9 @@ impl Shares {
         commit: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let (mut state, demand) = (self.state.lock(), Demand { transfers, is_limited });
-        let Some(changes) = state.follow(life).cover(&demand)? else { return Err(FsError::NeedsShare(demand.into())) };
+        let Some(changes) = state.follow(life).cover(&demand)? else {
+            return if state.is_lax && demand.only_reduces() { commit() } else { Err(FsError::NeedsShare(demand.into())) };
+        };
         commit()?;
         state.slot = Some(Instant::now());
         for (who, change) in changes {
@@ -193,14 +201,17 @@ impl Account {
         self.shares.extract_if(.., |(holder, _)| *holder == life).next().map(|(_, share)| share - unsettled.all)
     }
 
-    /// Gives a node a share, and returns the node's room. That is less than it needs if the account lacks the rest.
+    /// Gives a node a share, and returns the node's room. That is less than it needs if the account lacks the rest. It is negative
+    /// above the limit, so that removals make no room before they reach the limit.
     fn grant(&mut self, life: Life, limit: Limit, need: Amount, nodes: i64) -> Amount {
+        if self.shares.len() >= SHARES_MAX && limit != Limit::default() {
+            return Amount { blocks: -ENDLESS, files: -ENDLESS };
+        }
         let limit = limit.as_amount();
         let counts = |holder: &Life| holder.0 != life.0 || !planted::is(Bug::DeadShareIsFree);
         let held = self.shares.iter().filter(|(holder, _)| counts(holder));
         let taken = held.fold(self.used, |sum, (_, share)| sum + share.zip(Amount::ZERO, i64::max));
-        let free = if self.shares.len() < SHARES_MAX { limit - taken } else { Amount::ZERO };
-        let share = free.zip(need, |free, need| (free / (2 * nodes)).min(SHARE_MAX).max(need).min(free).max(0));
+        let share = (limit - taken).zip(need, |free, need| (free / (2 * nodes)).min(SHARE_MAX).max(need).min(free));
         let share = share.zip(limit, |share, limit| if limit == ENDLESS { 0 } else { share });
         self.shares.extend((limit.blocks != ENDLESS || limit.files != ENDLESS).then_some((life, share)));
         share.zip(limit, |share, limit| if limit == ENDLESS { ENDLESS } else { share })
@@ -239,7 +250,16 @@ impl<D: Disk> FileSystem<D> {
     pub(crate) async fn refill(&self, demand: &Demand) -> Result<()> {
         let mut recalls = 0;
         loop {
-            let Visit::Short(accounts, is_taken) = self.visit_ledger(demand).await? else { return Ok(()) };
+            let (accounts, is_taken) = match self.visit_ledger(demand).await {
+                Ok(Visit::Covered) => return Ok(()),
+                Ok(Visit::Short(accounts, is_taken)) => (accounts, is_taken),
+                // Only removals can end a lack of space.
+                Err(error) if (error == FsError::NoSpace || error.is_damage()) && demand.only_reduces() => {
+                    self.shares.state.lock().is_lax = true;
+                    return Ok(());
+                }
+                Err(error) => return Err(error),
+            };
             // Only a recall shows the removals on other nodes.
             if recalls == RECALLS_MAX || recalls > 0 && !is_taken {
                 let mut state = self.shares.state.lock();
@@ -344,7 +364,8 @@ impl<D: Disk> FileSystem<D> {
     /// `NoSpace`, those of the disk.
     pub async fn return_shares(&self) -> Result<()> {
         let _turn = self.shares.turn.lock().await;
-        self.settle_accounts(self.drop_terms()).await
+        // A count that has recalled the shares would add the unsettled changes twice.
+        self.settle_accounts(self.drop_terms()).await.inspect_err(|_| self.shares.state.lock().is_lax = true)
     }
 
     /// Settles this node's changes. Closes its slot if it is idle, or if the caller says so. Call this every few seconds.
@@ -353,6 +374,9 @@ impl<D: Disk> FileSystem<D> {
     /// `NoSpace`, those of the disk.
     pub async fn tend_shares(&self, must_close: bool) -> Result<()> {
         let _turn = self.shares.turn.lock().await;
+        if std::mem::take(&mut self.shares.state.lock().is_lax) {
+            self.call_for_count().await.inspect_err(|_| self.shares.state.lock().is_lax = true)?;
+        }
         let life = self.disk().life();
         let (changed, slot) = {
             let mut state = self.shares.state.lock();

@@ -1,1 +1,384 @@
+use super::*;
+use crate::ops::data::{At, Payload};
+use crate::ops::tests::{ROOT, fresh};
+use crate::planted::{self, Bug};
+use crate::store::inode::Payer;
+use crate::testing::workload::{Workload, seeds};
+use crate::{Caller, FsError, NewNode, RenameFlags, SetAttributes};
+use cluster::config::{Cut, Life, Origin, Title};
+use cluster::{BLOCK_SIZE, Incarnation, NodeId};
+use parking_lot::Mutex;
+use sld::Kind;
+use sld::testing::MemoryDisk;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
+type Fs = FileSystem<MemoryDisk>;
+
+/// Nodes that share a disk in memory. A crash there loses only a node's shares and unsettled changes.
+struct Nodes {
+    all: Arc<Mutex<Vec<Arc<Fs>>>>,
+}
+
+impl Nodes {
+    /// Switches the quotas on.
+    async fn new(count: u32, blocks: u32) -> Nodes {
+        let (first, nodes) = (fresh(&[blocks]).await, Nodes { all: Arc::default() });
+        let all = (1..=count).map(|node| nodes.start(&first, Life(NodeId(node), Incarnation(1))));
+        *nodes.all.lock() = all.collect();
+        let ledger = first.make_ledger().await.unwrap();
+        first.disk().change_snapshots(|all| all.ledger = Some(ledger.0));
+        nodes.count(async {}).await;
+        nodes
+    }
+
+    fn start(&self, like: &Fs, life: Life) -> Arc<Fs> {
+        let (fs, all) = (like.on(like.disk().of(life)), Arc::downgrade(&self.all));
+        fs.on_recall(Box::new(move || {
+            let all = Weak::upgrade(&all).unwrap().lock().clone();
+            Box::pin(async move {
+                for other in all.iter().filter(|other| other.disk().life() != life) {
+                    other.return_shares().await.unwrap();
+                }
+            })
+        }));
+        fs.into()
+    }
+
+    fn get(&self, node: usize) -> Arc<Fs> {
+        self.all.lock()[node].clone()
+    }
+
+    fn crash(&self, node: usize) {
+        let old = self.get(node);
+        let Life(id, Incarnation(number)) = old.disk().life();
+        self.all.lock()[node] = self.start(&old, Life(id, Incarnation(number + 1)));
+    }
+
+    fn lives(&self) -> Vec<Life> {
+        self.all.lock().iter().map(|fs| fs.disk().life()).collect()
+    }
+
+    /// Counts as the daemon of the first node does. `meanwhile` begins after the cut.
+    async fn count(&self, meanwhile: impl Future<Output = ()>) {
+        let (fs, lives) = (self.get(0), self.lives());
+        let slots = fs.open_slots().await.unwrap();
+        let number = fs.disk().cut(Title { origin: Origin::Count(lives[0]), ..Title::default() });
+        let had_ended = |life: Life| lives.iter().all(|own| own.0 != life.0 || own.1 > life.1);
+        let (snapshots, progress) = (fs.disk().snapshots(), &mut |_: &str, _, _| {});
+        let ((), counted) =
+            tokio::join!(biased; meanwhile, fs.count(snapshots.all.last().unwrap(), &slots, &had_ended, progress));
+        counted.unwrap();
+        self.delete(number).await;
+    }
+
+    async fn delete(&self, number: Cut) {
+        let fs = self.get(0);
+        fs.disk().change_snapshots(|all| all.delete(&[number].into()));
+        fs.expire(0, &mut |_, _, _| {}).await.unwrap();
+    }
+
+    async fn calls_for_count(&self) -> bool {
+        self.get(0).open_slots().await.unwrap().iter().any(|slot| !self.lives().contains(slot))
+    }
+
+    async fn limit(&self, who: Who, blocks: Option<u64>, files: Option<u64>) {
+        self.get(0).change_limit(who, &|_| Some(Limit { blocks, files })).await.unwrap();
+        self.get(0).recall_shares().await.unwrap();
+    }
+
+    async fn dir(&self, parent: Ino, name: &str) -> Ino {
+        self.get(0).make(&ROOT, parent, name.as_bytes(), NewNode::Directory, 0o755).await.unwrap().ino
+    }
+
+    async fn project(&self, dir: Ino) -> u32 {
+        let id = self.get(0).add_project(dir).await.unwrap();
+        self.get(0).mark_projects(&mut |_, _, _| {}).await.unwrap();
+        id
+    }
+
+    /// The use of each account, according to the inodes on the disk.
+    async fn truth(&self) -> BTreeMap<Who, Amount> {
+        let (fs, mut truth) = (self.get(0), BTreeMap::<Who, Amount>::new());
+        let accounts = BTreeMap::from_iter(fs.accounts().await.unwrap());
+        let above = |id: &u32| Some(accounts.get(&Who::Project(*id))?.project?.parent);
+        let inodes = fs.disk().image().into_values().filter(|(tag, _)| tag.kind == Kind::Inode);
+        for (payer, blocks) in inodes.filter_map(|(_, block)| Payer::of(&block)) {
+            let projects = std::iter::successors(Some(payer.project), above).map(Who::Project);
+            for who in projects.chain([Who::User(payer.uid), Who::Group(payer.gid)]) {
+                let sum = truth.entry(who).or_default();
+                *sum = *sum + Amount { blocks: blocks as i64, files: 1 };
+            }
+        }
+        truth
+    }
+
+    async fn require_exact(&self, context: &str) {
+        self.get(0).recall_shares().await.unwrap();
+        let accounts = self.get(0).accounts().await.unwrap().into_iter().map(|(who, account)| (who, account.used));
+        assert_eq!(BTreeMap::from_iter(accounts.filter(|(_, used)| *used != Amount::ZERO)), self.truth().await, "{context}");
+    }
+}
+
+async fn file(fs: &Fs, uid: u32, dir: Ino, name: &str) -> Result<Ino> {
+    Ok(fs.make(&Caller { uid, gid: uid, ..ROOT }, dir, name.as_bytes(), NewNode::File, 0o644).await?.ino)
+}
+
+async fn append(fs: &Fs, ino: Ino, blocks: usize) -> Result<()> {
+    fs.write(ino, At::End, Payload::new(0, &vec![1; blocks * BLOCK_SIZE]), false).await.map(drop)
+}
+
+/// Appends until not even one block fits, and lets other tasks run in between.
+async fn fill(fs: &Fs, ino: Ino) -> Result<()> {
+    while append(fs, ino, 5).await.is_ok() {
+        tokio::task::yield_now().await;
+    }
+    loop {
+        append(fs, ino, 1).await?;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn random_operations_overshoot_no_limit() {
+    let mut refusals = 0;
+    for seed in seeds(4) {
+        let nodes = Nodes::new(3, 8192).await;
+        let root = nodes.get(0).root();
+        let outer = nodes.dir(root, "outer").await;
+        let inner = nodes.dir(outer, "inner").await;
+        let projects = [nodes.project(outer).await, nodes.project(inner).await].map(Who::Project);
+        let limits = [(projects[0], 300, 60), (projects[1], 120, 200), (Who::User(1), 200, 50), (Who::Group(2), 250, 40)];
+        for (who, blocks, files) in limits {
+            nodes.limit(who, Some(blocks), Some(files)).await;
+        }
+        let mut workload = Workload { open: None, ..Workload::new(seed, vec![root, outer, inner]) };
+        for step in 0..300 {
+            let (node, context) = (workload.random.below(3) as usize, format!("seed {seed}, step {step}"));
+            match workload.step(&nodes.get(node)).await {
+                Err(FsError::OverQuota) => refusals += 1,
+                done => done.expect(&context),
+            }
+            match workload.random.below(60) {
+                0..6 => nodes.get(node).tend_shares(step % 4 == 0).await.unwrap(),
+                6..16 => tokio::time::advance(Duration::from_secs(1)).await,
+                16 => nodes.crash(node),
+                17 if nodes.calls_for_count().await => nodes.count(async {}).await,
+                18 => _ = nodes.get(0).disk().cut(Title::default()),
+                _ => {}
+            }
+            let truth = nodes.truth().await;
+            for (who, blocks, files) in limits {
+                let used = truth.get(&who).copied().unwrap_or_default();
+                assert!(used.blocks <= blocks as i64 && used.files <= files as i64, "{context}: {who:?} has {used:?}");
+            }
+        }
+        if nodes.calls_for_count().await {
+            nodes.count(async {}).await;
+        }
+        nodes.require_exact(&format!("seed {seed}")).await;
+        assert_eq!(nodes.get(0).report().await.issues, []);
+    }
+    assert!(refusals > 20, "{refusals}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_fill_a_quota_to_its_end() {
+    let nodes = Nodes::new(3, 2048).await;
+    nodes.limit(Who::User(Who::EVERY), Some(500), None).await;
+    let write = async |node: usize| {
+        let fs = nodes.get(node);
+        assert_eq!(fill(&fs, file(&fs, 7, fs.root(), &node.to_string()).await.unwrap()).await, Err(FsError::OverQuota));
+    };
+    tokio::join!(biased; write(0), write(1), write(2));
+    assert_eq!(nodes.truth().await[&Who::User(7)], Amount { blocks: 500, files: 3 });
+    // The limit spares root, and a removal on one node makes room on another.
+    let (fs, other) = (nodes.get(0), nodes.get(1));
+    append(&fs, file(&fs, 0, fs.root(), "large").await.unwrap(), 600).await.unwrap();
+    fs.unlink(&ROOT, fs.root(), b"0").await.unwrap();
+    tokio::time::advance(Duration::from_secs(1)).await;
+    append(&other, file(&other, 7, fs.root(), "again").await.unwrap(), 50).await.unwrap();
+    nodes.require_exact("filled").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn moves_and_new_owners_carry_the_charge() {
+    let nodes = Nodes::new(1, 1024).await;
+    let (fs, root) = (nodes.get(0), nodes.get(0).root());
+    let outer = nodes.dir(root, "outer").await;
+    let inner = nodes.dir(outer, "inner").await;
+    let (small, large) = (file(&fs, 1, root, "small").await.unwrap(), file(&fs, 1, root, "large").await.unwrap());
+    append(&fs, small, 9).await.and(append(&fs, large, 29).await).unwrap();
+    // The outer project comes later, and adopts the inner one.
+    let [inner_id, outer_id] = [nodes.project(inner).await, nodes.project(outer).await];
+    nodes.count(async {}).await;
+    nodes.limit(Who::Project(outer_id), Some(20), None).await;
+    nodes.limit(Who::User(2), Some(20), None).await;
+    nodes.dir(root, "dir").await;
+    let enter = async |name: &str| fs.rename(&ROOT, root, name.as_bytes(), inner, name.as_bytes(), RenameFlags::Replace).await;
+    assert_eq!(fs.link(small, inner, b"link").await, Err(FsError::CrossesBorder));
+    assert_eq!([enter("dir").await, enter("large").await], [Err(FsError::CrossesBorder), Err(FsError::OverQuota)]);
+    enter("small").await.unwrap();
+    let give = async |ino| fs.set_attributes(&ROOT, ino, SetAttributes { uid: Some(2), ..SetAttributes::default() }).await;
+    assert_eq!([give(large).await.err(), give(small).await.err()], [Some(FsError::OverQuota), None]);
+    nodes.require_exact("moved").await;
+    let truth = nodes.truth().await;
+    let accounts = [Who::Project(outer_id), Who::Project(inner_id), Who::User(1), Who::User(2)];
+    assert_eq!(accounts.map(|who| truth[&who].blocks), [12, 11, 30, 10]);
+    let stat = fs.stat_fs_at(small).await.unwrap();
+    assert_eq!((stat.blocks, stat.available), (20, 8));
+    fs.dissolve_project(outer_id).await.and(fs.mark_projects(&mut |_, _, _| {}).await).unwrap();
+    enter("large").await.unwrap();
+    nodes.count(async {}).await;
+    assert!(!nodes.truth().await.contains_key(&Who::Project(outer_id)));
+    nodes.require_exact("dissolved").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lowered_limit_allows_only_removals() {
+    let nodes = Nodes::new(1, 1024).await;
+    let fs = nodes.get(0);
+    let ino = file(&fs, 1, fs.root(), "file").await.unwrap();
+    append(&fs, ino, 300).await.unwrap();
+    nodes.limit(Who::User(1), Some(100), None).await;
+    fs.write(ino, At::Offset(0), Payload::new(0, b"in place"), false).await.unwrap();
+    fs.truncate(ino, 200 * BLOCK_SIZE as u64).await.unwrap();
+    assert_eq!(append(&fs, ino, 1).await, Err(FsError::OverQuota));
+    fs.truncate(ino, 50 * BLOCK_SIZE as u64).await.unwrap();
+    assert_eq!(fill(&fs, ino).await, Err(FsError::OverQuota));
+    assert_eq!(nodes.truth().await[&Who::User(1)].blocks, 100);
+}
+
+async fn crash_and_count() {
+    let nodes = Nodes::new(3, 4096).await;
+    let root = nodes.get(0).root();
+    nodes.limit(Who::User(1), Some(100), None).await;
+    let ino = file(&nodes.get(1), 1, root, "file").await.unwrap();
+    append(&nodes.get(1), ino, 30).await.unwrap();
+    nodes.crash(1);
+    assert_eq!(fill(&nodes.get(1), ino).await, Err(FsError::OverQuota));
+    assert!(nodes.truth().await[&Who::User(1)].blocks <= 100 && nodes.calls_for_count().await);
+    let mut workload = Workload { open: None, ..Workload::new(1, vec![root]) };
+    let write = async {
+        for step in 0..40 {
+            let fs = nodes.get(step % 3);
+            workload.step(&fs).await.or_else(|error| if error == FsError::OverQuota { Ok(()) } else { Err(error) }).unwrap();
+            fs.tend_shares(false).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+    };
+    nodes.count(write).await;
+    assert!(!nodes.calls_for_count().await);
+    nodes.require_exact("counted").await;
+    // A node that dies during a count calls for another one.
+    let die = async {
+        file(&nodes.get(2), 5, root, "late").await.unwrap();
+        nodes.crash(2);
+    };
+    nodes.count(die).await;
+    assert!(nodes.calls_for_count().await);
+    nodes.count(async {}).await;
+    nodes.require_exact("counted again").await;
+}
+
+#[test]
+fn a_count_is_exact_while_programs_write() {
+    planted::require_found(&[Bug::DeadShareIsFree, Bug::CountDropsRecent, Bug::ClosesLaterSlots], crash_and_count);
+}
+
+/// The count closes the slot of the first incarnation, when the third has one too.
+#[tokio::test]
+async fn a_count_spares_a_later_dead_slot() {
+    let nodes = Nodes::new(2, 256).await;
+    let live_and_die = async |name| {
+        file(&nodes.get(1), 1, nodes.get(1).root(), name).await.unwrap();
+        nodes.crash(1);
+    };
+    live_and_die("first").await;
+    let meanwhile = async {
+        live_and_die("second").await;
+        file(&nodes.get(1), 1, nodes.get(1).root(), "third").await.unwrap();
+    };
+    nodes.count(meanwhile).await;
+    assert!(nodes.calls_for_count().await);
+}
+
+#[tokio::test]
+async fn an_overtaken_count_changes_nothing() {
+    let nodes = Nodes::new(1, 256).await;
+    let fs = nodes.get(0);
+    fs.disk().cut(Title { origin: Origin::Count(nodes.lives()[0]), ..Title::default() });
+    let slow = fs.disk().snapshots().all[0].clone();
+    nodes.count(async { _ = file(&fs, 0, fs.root(), "file").await.unwrap() }).await;
+    assert_eq!(fs.count(&slow, &[], &|_| false, &mut |_, _, _| {}).await, Err(FsError::Again));
+    nodes.require_exact("overtaken").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_nodes_share_one_account() {
+    let nodes = Nodes::new(150, 1024).await;
+    nodes.limit(Who::Project(0), Some(1 << 40), Some(1 << 40)).await;
+    for node in 0..150 {
+        file(&nodes.get(node), 0, nodes.get(0).root(), &node.to_string()).await.unwrap();
+    }
+    nodes.require_exact("many").await;
+}
+
+/// The ledger cannot grow then, but the removals need no entry in it.
+#[tokio::test(start_paused = true)]
+async fn a_full_disk_allows_removals() {
+    let nodes = Nodes::new(1, 512).await;
+    let fs = nodes.get(0);
+    let filler = file(&fs, 1, fs.root(), "filler").await.unwrap();
+    assert_eq!(fill(&fs, filler).await, Err(FsError::NoSpace));
+    fs.tend_shares(true).await.unwrap();
+    for id in 2.. {
+        if fs.change_limit(Who::User(id), &|_| Some(Limit::default())).await == Err(FsError::NoSpace) {
+            break;
+        }
+    }
+    // Each digit more leaves less room for a slot.
+    for blocks in (0..9).map(|digits| Some(1 << (7 * digits))) {
+        let _ = fs.change_limit(Who::User(2), &|_| Some(Limit { blocks, files: blocks })).await;
+    }
+    assert_eq!(fs.call_for_count().await, Err(FsError::NoSpace));
+    fs.unlink(&ROOT, fs.root(), b"filler").await.unwrap();
+    fs.tend_shares(false).await.unwrap();
+    assert!(nodes.calls_for_count().await);
+    nodes.count(async {}).await;
+    nodes.require_exact("emptied").await;
+}
+
+#[tokio::test]
+async fn repairs_mend_the_ledger_and_count_again() {
+    for victim in [Kind::Inode, Kind::Extents] {
+        let nodes = Nodes::new(1, 1024).await;
+        let (fs, root) = (nodes.get(0), nodes.get(0).root());
+        for uid in 0..150 {
+            file(&fs, uid, root, &uid.to_string()).await.unwrap();
+        }
+        fs.tend_shares(true).await.unwrap();
+        let owners = [fs.disk().snapshots().ledger.unwrap(), fs.lookup(root, b"7").await.unwrap().ino.0];
+        let image = fs.disk().image().into_iter();
+        image.filter(|(_, (tag, _))| tag.kind == victim && owners.contains(&tag.owner)).for_each(|(at, _)| fs.disk().damage(at));
+        assert!(file(&fs, 1, root, "new").await.is_err_and(|error| error.is_damage()));
+        assert_eq!(fs.repair_all().await.unwrap().issues, [], "{victim:?}");
+        file(&fs, 1, root, "new").await.unwrap();
+        assert!(nodes.calls_for_count().await);
+        nodes.count(async {}).await;
+        nodes.require_exact("repaired").await;
+    }
+}
+
+#[tokio::test]
+async fn a_rescued_file_leaves_its_quota() {
+    let nodes = Nodes::new(1, 4096).await;
+    let (fs, dir) = (nodes.get(0), nodes.dir(nodes.get(0).root(), "dir").await);
+    let project = Who::Project(nodes.project(dir).await);
+    let (tag, empty) = fs.disk().image()[&dir.block()].clone();
+    let lost = file(&fs, 0, dir, "lost").await.unwrap();
+    fs.disk().overwrite(dir.block(), tag, empty);
+    let records = fs.records(lost).await.unwrap();
+    assert_eq!(fs.patiently(|| fs.rescue(lost, &records)).await, Ok(true));
+    nodes.require_exact("after the rescue").await;
+    assert_eq!(nodes.truth().await[&project].files, 1);
+}

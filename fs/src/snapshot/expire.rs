@@ -22,8 +22,12 @@ use sld::{After, Disk, FlushTarget, Kind, Mode, Tag};
 use std::collections::BTreeSet;
 
 /// The inodes that have a history or are removed, according to some tags.
-pub(super) fn with_past(tagged: &[(BlockNo, Tag)]) -> BTreeSet<Ino> {
-    tagged.iter().filter(|(_, tag)| matches!(tag.kind, Kind::History | Kind::Removed)).map(|(_, tag)| Ino(tag.owner)).collect()
+pub(super) fn with_past<'a>(tagged: impl IntoIterator<Item = &'a (BlockNo, Tag)>) -> BTreeSet<Ino> {
+    tagged
+        .into_iter()
+        .filter(|(_, tag)| matches!(tag.kind, Kind::History | Kind::Removed))
+        .map(|(_, tag)| Ino(tag.owner))
+        .collect()
 }
 
 /// Whether a removed inode can go, apart from its history.
@@ -68,12 +72,14 @@ impl<D: Disk> FileSystem<D> {
     /// Those of the disk.
     pub async fn expire(&self, counter: u64, progress: Progress<'_>) -> Result<u64> {
         let (mut changed, mut skipped) = (Changed::after(self.disk(), counter), 0);
-        let life = self.disk().life();
-        while let Some(batch) = changed.next(self.disk()).await? {
+        // The nodes of a large history lie in many batches, and each visit reads all of them.
+        let (life, mut large) = (self.disk().life(), BTreeSet::new());
+        while let Some(mut batch) = changed.next(self.disk()).await? {
+            batch.retain(|(_, tag)| tag.kind != Kind::History || tag.offset == 0 || large.insert(tag.owner));
             let (done, total) = changed.progress();
             for some in batch.chunks(4 * REQUEST_INODES) {
                 progress("freeing blocks", done, total);
-                skipped += self.expire_among(some).await?;
+                skipped += self.expire_inodes(with_past(some)).await?;
             }
         }
         // An earlier loss of a program is no reason to sweep again.
@@ -81,10 +87,14 @@ impl<D: Disk> FileSystem<D> {
         if self.disk().life() == life { Ok(skipped) } else { Err(sld::DiskError::Lost.into()) }
     }
 
-    /// The same for the owners of some blocks.
+    /// The same for the removed inodes among some blocks, and for the histories whose roots are there.
     pub(crate) async fn expire_among(&self, tagged: &[(BlockNo, Tag)]) -> Result<u64> {
+        self.expire_inodes(with_past(tagged.iter().filter(|(_, tag)| tag.offset == 0))).await
+    }
+
+    async fn expire_inodes(&self, inodes: BTreeSet<Ino>) -> Result<u64> {
         let mut report = GcReport::default();
-        for some in Vec::from_iter(with_past(tagged)).chunks(REQUEST_INODES) {
+        for some in Vec::from_iter(inodes).chunks(REQUEST_INODES) {
             let (stored, snapshots, mut due) = (preloaded(self.disk(), some).await, self.disk().snapshots(), Vec::new());
             for ino in some {
                 due.extend((has_work(Source::disk(&stored), *ino, &snapshots).await != Ok(false)).then_some(*ino));

@@ -3,7 +3,7 @@
 use super::expire::with_past;
 use super::{Changed, REQUEST_INODES, preloaded};
 use crate::error::Result;
-use crate::ops::{FileSystem, load_even_removed};
+use crate::ops::{FileSystem, load_even_removed, owned_blocks};
 use crate::store::history::{History, Record};
 use crate::store::inode::Ino;
 use crate::store::transaction::Source;
@@ -34,11 +34,18 @@ impl Held {
     async fn add_inode<D: Disk>(&mut self, source: Source<'_, D>, ino: Ino) -> Result<()> {
         let inode = load_even_removed(source, ino).await?;
         let first = inode.age.born.next();
-        inode.age.until.into_iter().for_each(|until| self.add(first, until, inode.blocks + 1));
-        let Some(history) = History::of(source, &inode).await? else { return Ok(()) };
-        self.add(first, inode.age.since, history.nodes(source).await?.len() as u64);
-        let mut add = |record: Record| self.add(record.first, record.last, record.owned(ino).map_or(0, |(b, _)| b.len.into()));
-        history.visit(source, 0..u64::MAX, &mut add).await
+        if let Some(until) = inode.age.until {
+            // A crash may have left its count wrong, and no collector corrects that any more.
+            self.add(first, until, owned_blocks(source, &inode).await?.map_or(inode.blocks, |owned| owned.len() as u64) + 1);
+        }
+        let (Some(history), mut last) = (History::of(source, &inode).await?, inode.age.since) else { return Ok(()) };
+        let mut add = |record: Record| {
+            last = last.max(record.last);
+            self.add(record.first, record.last, record.owned(ino).map_or(0, |(blocks, _)| blocks.len.into()));
+        };
+        history.visit(source, 0..u64::MAX, &mut add).await?;
+        self.add(first, last, history.nodes(source).await?.len() as u64);
+        Ok(())
     }
 }
 

@@ -85,16 +85,17 @@ impl<D: Disk> Transaction<'_, D> {
             let last = operation.writes.iter().rev().find(|write| write.block == ino.block()).map(|write| write.content.clone());
             let is_new = self.has_allocated(ino.block());
             let old = if is_new { None } else { self.stored_inode(ino, last.is_some()).await? };
-            if let Some(last) = last.filter(|_| snapshots.ledger.is_some()) {
-                let new = if let Content::Data(block) = &last { Payer::of(block) } else { None };
-                Transfer::add(&mut transfers, old.as_ref().and_then(|block| Payer::of(block)), new);
+            let new = if let Some(Content::Data(block)) = &last { Some(&block[..]) } else { None };
+            if last.is_some() && snapshots.ledger.is_some() {
+                Transfer::add(&mut transfers, old.as_deref().and_then(Payer::of), new.and_then(Payer::of));
             }
             match old {
                 Some(block) => plans.extend(self.plan(operation, ino, block, snapshots).await?),
                 // The snapshots must report a damaged inode that a repair replaces, and not omit it.
                 None => {
                     let born = if is_new { snapshots.made } else { Cut(0) };
-                    stamp(operation, ino, Age { born, since: snapshots.made, ..Age::default() });
+                    let history = new.and_then(|block| Age::of(block).history);
+                    stamp(operation, ino, Age { history, born, since: snapshots.made, until: None });
                 }
             }
         }

@@ -81,6 +81,8 @@ pub(crate) enum Duty {
     Program,
     /// The same without the limits.
     Upkeep,
+    /// It only keeps old blocks, because the ledger may be damaged too. A count follows.
+    Repair,
     /// It changes only blocks that no snapshot sees and no quota counts.
     Bare,
 }
@@ -265,6 +267,8 @@ impl<'a, D: Disk> Transaction<'a, D> {
     /// Frees a run of blocks. If the last write frees the blocks before them on the same terms, it takes these as well.
     pub fn free_run(&mut self, object: ObjectId, run: Extent, after: &[After]) -> WriteId {
         if let Some(last) = self.op.writes.last_mut()
+            // The commit may replace the free of an inode.
+            && ![last.block, run.start].iter().any(|block| object == ObjectId::Inode(block.pack()))
             && (last.object, &last.content, last.after.as_slice()) == (object, &Content::Free, after)
             && (Extent { start: last.block, len: last.len }).end() == run.start
         {
@@ -353,7 +357,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
         author::check(&op)?;
         op.revision = snapshots.revision;
         let commit = || Ok(self.disk.commit(op)?);
-        match self.shares.filter(|_| !transfers.is_empty()) {
+        match self.shares.filter(|_| !transfers.is_empty() && self.duty != Duty::Repair) {
             Some(shares) => shares.spend(self.disk.life(), snapshots.counting(), transfers, self.duty == Duty::Program, commit),
             None => commit(),
         }

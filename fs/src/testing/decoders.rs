@@ -8,7 +8,7 @@ use crate::store::btree::{Node, VALUE_MAX};
 use crate::store::directory::{Bucket, Entry};
 use crate::store::extent::Run;
 use crate::store::format::{ATTRIBUTES_AT, BODY_LEN, NODE_AT, NODE_LEN, magic, put_header, put_u64};
-use crate::store::{btree, parents};
+use crate::store::{btree, history, parents};
 use crate::transfer::record::{self, Encoder, Record, Subject};
 use crate::upkeep::dump;
 use crate::{Body, ExtentRecord, FileKind, Ino, Inode, Parent, Source, Superblock, Time};
@@ -38,6 +38,7 @@ pub fn all() -> Vec<Decoder> {
         Decoder::new("tree", tree, nodes.map(|node| owned(ABOVE, magic::TREE, Kind::Extents, NODE_AT, node.bytes()))),
         Decoder::new("bucket", bucket, [bucket_sample().repeat(2)]),
         Decoder::new("extent", extent, [EXTENT.encode()]),
+        Decoder::new("history", history_record, [[&[0; 16][..], &[9, 0, Kind::Data as u8], &[0; 8]].concat()]),
         Decoder::new("parents", overflow, [owned(INO, magic::PARENTS, Kind::Attribute, 32, &[2, 0])]),
         Decoder::new("xattr", attribute_block, [owned(INO, magic::ATTRIBUTES, Kind::Attribute, ATTRIBUTES_AT, &attributes)]),
         Decoder::new("stream-record", stream_record, variants::<Record>().map(|record| encode(&record))),
@@ -162,6 +163,14 @@ fn extent(bytes: &[u8]) -> Option<()> {
         let run = Run::decode(at, &Bytes::copy_from_slice(bytes), &owner(FileKind::File)).ok()?;
         assert_eq!(run.clip(run.end() - 1, u64::MAX).map(|last| last.len), Some(1));
     }
+    Some(())
+}
+
+fn history_record(bytes: &[u8]) -> Option<()> {
+    let record = history::Record::decode(BLOCK.pack() << 8, bytes)?;
+    assert!(
+        record.covers(BLOCK) && record.owned(INO).is_none_or(|(kept, _)| kept.blocks().count() == record.blocks.len as usize)
+    );
     Some(())
 }
 

@@ -4,3 +4,5 @@ pub mod crash;
 pub mod decoders;
 #[cfg(test)]
 pub(crate) mod fixture;
+#[cfg(test)]
+pub(crate) mod workload;

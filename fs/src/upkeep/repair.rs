@@ -52,6 +52,8 @@ pub enum Change {
     Extents,
     /// Drops the damaged parts of the inode's history.
     History,
+    /// Drops the damaged accounts of the quotas.
+    Ledger,
 }
 
 impl fmt::Display for Change {
@@ -68,6 +70,7 @@ impl fmt::Display for Change {
             Change::Counter(_) => write!(f, "raise its counter of names"),
             Change::Remove(name) => write!(f, "remove the entry {name}; a file without another name goes to lost+found"),
             Change::Names => write!(f, "give it its missing names back"),
+            Change::Ledger => write!(f, "drop the damaged quotas; check the limits with 'pulsar quota list', and set them again"),
             Change::History => write!(f, "drop the damaged blocks from its snapshots; reading them there fails"),
             Change::Extents => write!(f, "rebuild its list of blocks; check its contents, because missing blocks read as zeros"),
         }
@@ -88,6 +91,7 @@ impl<D: Disk> FileSystem<D> {
                 | Problem::Tree(FsError::TooNew(_))
                 | Problem::Fields(FsError::TooNew(_)) => continue,
                 Problem::Superblock(_) => Change::Superblock,
+                Problem::Inode(_) | Problem::Tree(_) if self.disk().snapshots().ledger == Some(ino.0) => Change::Ledger,
                 Problem::NoRoot if self.superblock().hash_key != [0; 16] => Change::Root,
                 Problem::DamagedEntry(name) => Change::Child(name.clone()),
                 Problem::Inode(_) if *ino != self.root() && !found.issues.iter().any(|issue| leads_to(*ino, issue)) => {
@@ -174,7 +178,12 @@ impl<D: Disk> FileSystem<D> {
             if plan.is_empty() {
                 break;
             }
-            tried.extend(self.apply(plan, is_whole, progress).await?);
+            let applied = self.apply(plan, is_whole, progress).await;
+            if self.has_quotas() {
+                // A later round mends a damaged ledger.
+                let _ = damage(self.patiently(|| self.call_for_count()).await)?;
+            }
+            tried.extend(applied?);
             found = self.check(progress).await?;
         }
         Ok((tried, found))
@@ -185,19 +194,27 @@ impl<D: Disk> FileSystem<D> {
         let (dirs, files) = (all(Change::Names), all(Change::Extents));
         let names = if dirs.is_empty() { Vec::new() } else { self.lost_names(&dirs, progress).await? };
         let mut files = self.search_extents(&files, progress).await?;
-        let mut tried = Vec::new();
+        let replaced = |(ino, change): &(Ino, Change)| match change {
+            Change::Child(name) => Some(name.entry.ino),
+            change => matches!(change, Change::Root | Change::Inode).then_some(*ino),
+        };
+        let histories = self.search_histories(&plan.iter().filter_map(replaced).collect(), progress).await?;
+        let (past, mut tried) = (|ino| histories.get(&ino).copied(), Vec::new());
         for (ino, change) in plan {
             let result = match &change {
                 Change::Superblock => self.rewrite_superblock().await,
-                Change::Child(name) => self.replace_inode(name.entry.ino, Some((ino, name)), is_whole).await,
-                Change::Root => self.replace_root(is_whole).await,
-                Change::Inode => self.replace_inode(ino, None, is_whole).await,
+                Change::Child(name) => {
+                    self.replace_inode(name.entry.ino, Some((ino, name)), past(name.entry.ino), is_whole).await
+                }
+                Change::Root => self.replace_root(past(ino), is_whole).await,
+                Change::Inode => self.replace_inode(ino, None, past(ino), is_whole).await,
                 Change::Fields => self.mend_fields(ino, is_whole).await,
                 Change::Counter(seq) => self.raise_counter(ino, *seq, is_whole).await,
                 Change::Remove(name) => self.remove_entry(ino, name, is_whole).await,
                 Change::Names => self.mend_directory(ino, is_whole).await.map(drop),
                 Change::Extents => self.rebuild_extents(ino, files.remove(&ino), is_whole).await,
                 Change::History => self.mend_history(ino, is_whole).await,
+                Change::Ledger => self.mend_ledger(ino, is_whole).await,
             };
             // A program may have removed the inode meanwhile.
             let result = result

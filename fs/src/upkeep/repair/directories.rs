@@ -103,7 +103,7 @@ impl<D: Disk> FileSystem<D> {
     pub(super) async fn mend_directory(&self, dir: Ino, is_whole: IsWhole<'_>) -> Result<usize> {
         let mut replaced = 0;
         loop {
-            let mut work = self.begin_upkeep(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
+            let mut work = self.begin_repair(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
             work.load_dir(dir).await?;
             let inode = work.inodes.get_mut(&dir).ok_or(FsError::Stale)?;
             let (damaged, counter) = btree::damaged(work.tx.source(), inode).await?;
@@ -156,7 +156,7 @@ impl<D: Disk> FileSystem<D> {
         // Clear the flag only after the names are durable.
         self.disk().flush_quietly(&[FlushTarget::All]).await?;
         for dir in dirs {
-            let mut work = self.begin_upkeep(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
+            let mut work = self.begin_repair(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
             match work.load_dir(*dir).await {
                 Ok(inode) if inode.flags & MENDED != 0 => {}
                 Err(error) if is_fatal(&error) => return Err(error),
@@ -175,7 +175,7 @@ impl<D: Disk> FileSystem<D> {
         let dir = Ino(record.dir);
         let mut locks = Locks::new([(dir.object(), Mode::Exclusive), (ino.object(), Mode::Exclusive)]);
         loop {
-            let mut work = self.begin_upkeep(&mut locks).await?;
+            let mut work = self.begin_repair(&mut locks).await?;
             work.load_dir(dir).await?;
             let inode = work.load(ino).await?.clone();
             let is_there = parents::all(work.tx.source(), &inode).await?.contains(&record);
@@ -196,7 +196,7 @@ impl<D: Disk> FileSystem<D> {
             drop(held);
             break;
         }
-        self.drop_stale_record(ino, record, false).await?;
+        self.patiently(|| self.drop_stale_record(ino, record, false)).await?;
         Ok(true)
     }
 }

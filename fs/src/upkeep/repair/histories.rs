@@ -1,16 +1,65 @@
-//! Drops the damaged parts of histories, and of removed inodes. The live file stays as it is.
+//! Drops the damaged parts of histories, and of removed inodes. The live file stays as it is. Finds the histories of
+//! damaged inodes, so that their snapshots outlive them.
 
 use super::IsWhole;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, load_even_removed};
+use crate::snapshot::{Changed, read_each};
 use crate::store::btree;
+use crate::store::format::Time;
 use crate::store::history::{History, PORTION, Record};
-use crate::store::inode::{Age, Ino, Inode};
+use crate::store::inode::{Age, FileKind, Ino, Inode};
 use crate::store::transaction::{Duty, Source, Transaction};
-use crate::upkeep::check::{claim, damage};
-use sld::{After, Disk, Mode};
+use crate::upkeep::check::{Progress, claim, damage};
+use cluster::BlockNo;
+use sld::{After, Block, Disk, Kind, Mode, Tag};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The history of a damaged inode. Of several, the greatest is the right one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Past {
+    pub(super) generation: u64,
+    level: u8,
+    root: BlockNo,
+}
+
+impl Past {
+    fn decode(ino: Ino, root: BlockNo, bytes: &Block) -> Option<Past> {
+        let generation = btree::generation_of(bytes, root)?;
+        let owner = Inode::new(ino, generation, FileKind::File.mode_bits(), 0, 0, Time::default());
+        // The other nodes are too large for a root.
+        Some(Past { generation, level: btree::decode_block(bytes, root, &History::empty(&owner, root)).ok()?.level(), root })
+    }
+
+    /// Gives the history to the inode that replaces its owner. A tag knows only the low half of a generation.
+    pub(super) fn pass_to(self, inode: &mut Inode) {
+        if [self.generation, u64::from(self.generation as u32)].contains(&inode.generation) {
+            (inode.generation, inode.age.history) = (self.generation, Some(self.root));
+        }
+    }
+}
 
 impl<D: Disk> FileSystem<D> {
+    /// Finds the histories of damaged inodes by their tags.
+    pub(super) async fn search_histories(&self, inodes: &BTreeSet<Ino>, progress: Progress<'_>) -> Result<BTreeMap<Ino, Past>> {
+        let (mut found, mut all) = (BTreeMap::new(), Changed::after(self.disk(), 0));
+        while !inodes.is_empty()
+            && !self.disk().snapshots().all.is_empty()
+            && let Some(batch) = all.next(self.disk()).await?
+        {
+            let (done, total) = all.progress();
+            progress("searching for snapshots", done, total);
+            let may_be_root = |tag: &Tag| (tag.kind, tag.offset) == (Kind::History, 0) && inodes.contains(&Ino(tag.owner));
+            for (block, tag) in batch.into_iter().filter(|(_, tag)| may_be_root(tag)) {
+                let read = read_each(self.disk(), &[block]).await?.into_iter().flatten().next();
+                if let Some(past) = read.and_then(|read| Past::decode(Ino(tag.owner), block, &read.data)) {
+                    found.entry(Ino(tag.owner)).and_modify(|best| *best = past.max(*best)).or_insert(past);
+                }
+            }
+        }
+        Ok(found)
+    }
+
     pub(super) async fn is_removed(&self, ino: Ino) -> bool {
         let Ok(_tokens) = self.tokens(&[(ino.object(), Mode::Shared)]).await else { return false };
         load_even_removed(Source::disk(self.disk()), ino).await.is_ok_and(|inode| inode.age.until.is_some())

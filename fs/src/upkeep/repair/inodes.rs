@@ -2,6 +2,7 @@
 
 use super::IsWhole;
 use super::directories::COUNTER_MARGIN;
+use super::histories::Past;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, Work, first_block, xattr};
 use crate::store::inode::{Age, Body, EMPTIED, FileKind, HAS_ACCESS_ACL, Ino, Inode, MENDED, Parent};
@@ -32,7 +33,7 @@ async fn commit<D: Disk>(work: Work<'_, D>, is_whole: IsWhole<'_>) -> Result<()>
 impl<D: Disk> FileSystem<D> {
     /// Begins a change of one inode.
     pub(super) async fn edit(&self, ino: Ino) -> Result<(Work<'_, D>, Inode)> {
-        let work = self.begin_upkeep(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let work = self.begin_repair(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         let inode = self.load(work.tx.source(), ino).await?;
         Ok((work, inode))
     }
@@ -42,7 +43,7 @@ impl<D: Disk> FileSystem<D> {
         if self.superblock().hash_key == [0; 16] {
             return Err(FsError::corrupt(block, "the key of the names is lost"));
         }
-        let mut work = self.begin_upkeep(&mut Locks::new([(self.whole(), Mode::Exclusive)])).await?;
+        let mut work = self.begin_repair(&mut Locks::new([(self.whole(), Mode::Exclusive)])).await?;
         work.tx.write(
             self.whole(),
             block,
@@ -55,8 +56,14 @@ impl<D: Disk> FileSystem<D> {
 
     /// Replaces a damaged inode by an empty one that belongs to root. The next round fills it. A directory keeps its name.
     /// A file loses it, because its size is unknown, and programs must not take the remains for the original.
-    pub(super) async fn replace_inode(&self, ino: Ino, name: Option<(Ino, &Name)>, is_whole: IsWhole<'_>) -> Result<()> {
-        let mut work = self.begin_upkeep(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+    pub(super) async fn replace_inode(
+        &self,
+        ino: Ino,
+        name: Option<(Ino, &Name)>,
+        past: Option<Past>,
+        is_whole: IsWhole<'_>,
+    ) -> Result<()> {
+        let mut work = self.begin_repair(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         let error = match damage(self.load_tagged(ino).await)? {
             Ok(_) | Err(FsError::Stale) => return Ok(()),
             Err(error) => error,
@@ -89,14 +96,16 @@ impl<D: Disk> FileSystem<D> {
             }
             _ => inode.add_record(own_parent(ino), name.map_or(&[], |(_, name)| &name.entry.name)),
         }
+        past.into_iter().for_each(|past| past.pass_to(&mut inode));
         store(work, &inode, is_whole).await
     }
 
     /// Replaces the damaged root directory by an empty one. The next round fills it.
-    pub(super) async fn replace_root(&self, is_whole: IsWhole<'_>) -> Result<()> {
+    pub(super) async fn replace_root(&self, past: Option<Past>, is_whole: IsWhole<'_>) -> Result<()> {
         let (root, now) = (self.root(), self.now());
-        let generation = self.generation_in_tree(root).await?.unwrap_or(now.as_nanos()).max(1);
-        let work = self.begin_upkeep(&mut Locks::new([(root.object(), Mode::Exclusive)])).await?;
+        let generation =
+            self.generation_in_tree(root).await?.or(past.map(|past| past.generation)).unwrap_or(now.as_nanos()).max(1);
+        let work = self.begin_repair(&mut Locks::new([(root.object(), Mode::Exclusive)])).await?;
         match damage(self.load(work.tx.source(), root).await)? {
             Ok(inode) if inode.is_directory() => return Ok(()),
             Err(error @ FsError::TooNew(_)) => return Err(error),
@@ -105,6 +114,7 @@ impl<D: Disk> FileSystem<D> {
         let empty = Inode::new(root, generation, FileKind::Directory.mode_bits() | 0o700, 0, 0, now);
         let mut inode = Inode { flags: MENDED, links: 1, spare: self.superblock().spare(), ..empty };
         inode.parents.push(own_parent(root));
+        past.into_iter().for_each(|past| past.pass_to(&mut inode));
         raise(&mut inode, now.as_nanos().saturating_add(COUNTER_MARGIN));
         store(work, &inode, is_whole).await
     }
@@ -159,7 +169,7 @@ impl<D: Disk> FileSystem<D> {
 
     /// Removes an entry if it is unchanged. Its inode keeps the parent record, so the collector never frees it.
     pub(super) async fn remove_entry(&self, dir: Ino, Name { hash, entry }: &Name, is_whole: IsWhole<'_>) -> Result<()> {
-        let mut work = self.begin_upkeep(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
+        let mut work = self.begin_repair(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
         let inode = work.load_dir(dir).await?.clone();
         let (mut bucket, leaf) = directory::bucket(work.tx.source(), &inode, *hash).await?;
         if !bucket.entries.contains(entry) {
