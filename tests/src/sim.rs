@@ -18,6 +18,7 @@ mod moves;
 mod planted;
 pub mod registers;
 pub mod seats;
+pub mod snapshots;
 pub mod stack;
 pub mod stores;
 pub mod sweep;
@@ -66,6 +67,8 @@ pub enum Mode {
     Stores,
     /// Callers on all nodes use two troupes. Each call must count once.
     Troupes,
+    /// The exact or the concurrent workload, beside snapshots and quotas. No snapshot may change, and no account may be wrong.
+    Snapshots,
 }
 
 /// A bug that is planted on purpose.
@@ -148,7 +151,7 @@ impl Planted {
             _ if self == Planted::EndlessLease => 120,
             Mode::Exact => 200,
             Mode::Troupes => 10,
-            Mode::Concurrent | Mode::Linear | Mode::Lasting | Mode::Services | Mode::Stores => 60,
+            Mode::Concurrent | Mode::Linear | Mode::Lasting | Mode::Services | Mode::Stores | Mode::Snapshots => 60,
         };
         let pooled = self == Planted::FalsePromises || matches!(mode, Mode::Services | Mode::Troupes);
         Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self), pooled }
@@ -225,7 +228,8 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             options.regions = options.regions.map(|regions| regions * world::POOL_FACTOR);
         }
         // One run in five begins beside a node of version 0.2.0.
-        if plan.seed % 5 == 4 && plan.planted.is_none() && !matches!(plan.mode, Mode::Lasting | Mode::Stores | Mode::Troupes) {
+        let needs_new_nodes = matches!(plan.mode, Mode::Lasting | Mode::Stores | Mode::Troupes | Mode::Snapshots);
+        if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
             options.level = cluster::config::Level::SHRINKING;
         }
         if plan.mode == Mode::Lasting {
@@ -263,8 +267,9 @@ pub fn crash_point(
 async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
     let faults = plan.faults == Faults::All;
     match plan.mode {
-        Mode::Exact => exact::run(world, plan.seed, plan.steps, faults).await?,
-        Mode::Concurrent => concurrent::run(world, plan.steps, faults, plan.planted == Some(Planted::NoFsync)).await?,
+        Mode::Exact => exact::run(world, plan.seed, plan.steps, faults, None).await?,
+        Mode::Concurrent => concurrent::run(world, plan.steps, faults, plan.planted == Some(Planted::NoFsync), None).await?,
+        Mode::Snapshots => snapshots::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.

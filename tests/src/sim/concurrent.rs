@@ -5,6 +5,7 @@
 //! it over the old one. It reads the registers of all nodes, and creates and removes files in a shared directory.
 
 use super::registers::{Register, Version};
+use super::snapshots::Gallery;
 use super::stack::StackDisk;
 use super::world::{PATIENCE, World};
 use super::{Planted, trim};
@@ -51,11 +52,11 @@ impl Shared {
         }
     }
 
-    fn fail(&self, what: String) {
+    pub(super) fn fail(&self, what: String) {
         self.failure.lock().get_or_insert(what);
     }
 
-    fn count(&self, what: &'static str) {
+    pub(super) fn count(&self, what: &'static str) {
         *self.counts.lock().entry(what).or_default() += 1;
     }
 
@@ -74,7 +75,7 @@ impl Shared {
     }
 }
 
-fn path(register: usize) -> String {
+pub(super) fn path(register: usize) -> String {
     format!("r{register}")
 }
 
@@ -355,11 +356,13 @@ pub(super) struct Programs {
     tasks: Vec<Vec<JoinHandle<()>>>,
     /// The node that runs the check and the collector beside its programs.
     keeper: Option<usize>,
+    /// The snapshots, if the nodes take some.
+    gallery: Option<Arc<Gallery>>,
 }
 
 impl Programs {
     pub(super) fn new(shared: Arc<Shared>, nodes: usize) -> Programs {
-        Programs { shared, keeper: None, tasks: (0..nodes).map(|_| Vec::new()).collect() }
+        Programs { shared, keeper: None, gallery: None, tasks: (0..nodes).map(|_| Vec::new()).collect() }
     }
 
     /// Starts a short script of each kind on a node, if it is up.
@@ -406,6 +409,9 @@ impl Programs {
                 });
             self.tasks[node].extend([tokio::spawn(trim), tokio::spawn(program.spread())]);
         }
+        if let Some((gallery, running)) = self.gallery.clone().zip(world.node(node)) {
+            self.tasks[node].extend(gallery.start(self.shared.clone(), running, fs.clone(), world.rng.fork()));
+        }
         if self.keeper == Some(node) {
             self.tasks[node].push(tokio::spawn(check_and_collect(self.shared.clone(), fs)));
         }
@@ -431,10 +437,17 @@ impl Drop for Programs {
 ///
 /// # Errors
 /// If a read was wrong, data was lost, or a node made no progress.
-pub async fn run(world: &mut World, steps: usize, faults: bool, no_fsync: bool) -> Result<(), String> {
+pub async fn run(
+    world: &mut World,
+    steps: usize,
+    faults: bool,
+    no_fsync: bool,
+    gallery: Option<Arc<Gallery>>,
+) -> Result<(), String> {
     let nodes = world.len();
     let shared = Arc::new(Shared::new(nodes, no_fsync));
     let mut programs = Programs::new(shared.clone(), nodes);
+    programs.gallery = gallery;
     programs.keeper = Some(world.rng.clone().below(2 * nodes as u64) as usize);
     world.has_moved |= world.is_pooled();
     prepare(world, &programs).await?;

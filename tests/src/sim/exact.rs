@@ -2,6 +2,7 @@
 //! not notice. Before a node fails, its changes are made durable, so nothing may be lost.
 
 use super::disks::{self, Disks};
+use super::snapshots::Album;
 use super::stack::StackDisk;
 use super::world::{PATIENCE, World};
 use crate::driver::node::NodeDriver;
@@ -26,7 +27,7 @@ struct Run<'a> {
 ///
 /// # Errors
 /// The first difference, or an expected event that did not happen.
-pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Result<(), String> {
+pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool, mut album: Option<Album>) -> Result<(), String> {
     let nodes = world.len();
     let profile = Profile { nodes, limit: true, ..Profile::default() };
     let driver = NodeDriver::new((0..nodes).map(|n| world.fs(n)).collect());
@@ -47,12 +48,19 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Re
         if got.is_ok() {
             world.cover("operation succeeded");
         }
+        if let Some(album) = &mut album {
+            album
+                .step(world, node, &run.oracle, &comparer)
+                .await
+                .map_err(|e| format!("after step {at}: {e}\n{}", world.dump()))?;
+        }
         if world.rng.percent(20) {
             let pause = world.rng.below(3000);
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
     }
     run.end().await?;
+    album.unwrap_or_default().check_all(run.world).await?;
     let Run { mut driver, mut oracle, .. } = run;
     for node in 0..nodes {
         let compared = compare_trees(&mut driver, node, &mut oracle, &mut comparer);

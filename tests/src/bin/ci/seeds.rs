@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
-const FIXED: [(&str, u64, [u64; 3]); 18] = [
+const FIXED: [(&str, u64, [u64; 3]); 20] = [
     ("", 1, [4, 8, 60]),
     ("--nodes 5", 1, [1, 4, 30]),
     ("--nodes 4 --reserved", 1, [1, 6, 20]),
@@ -21,6 +21,8 @@ const FIXED: [(&str, u64, [u64; 3]); 18] = [
     ("--mode services --steps 30 --nodes 5", 501, [0, 4, 60]),
     ("--mode stores --steps 30", 1, [2, 10, 200]),
     ("--mode troupes --steps 20", 1, [1, 6, 200]),
+    ("--mode snapshots --steps 25", 1, [1, 4, 100]),
+    ("--mode snapshots --steps 60 --nodes 5", 201, [0, 0, 20]),
     ("--mode linear", 1, [2, 10, 30]),
     ("--mode linear --faults none", 1, [0, 3, 20]),
     ("--mode linear --nodes 5", 1, [0, 4, 10]),
