@@ -169,6 +169,10 @@ impl<D: Disk> Sender<'_, D> {
                 }
             }
         }
+        // The receiver empties its staging directory after this.
+        if arrivals.iter().any(|(_, change)| !change.names[0].is_empty()) {
+            self.add(Record::Barrier).await?;
+        }
         Ok(())
     }
 

@@ -7,7 +7,7 @@
 //!
 //! A mode or a flag of `chattr` may forbid a step. The receiver then lifts it, and a later record sets it again.
 
-use super::{ReceiveError, Result};
+use super::{ReceiveError, Result, cannot};
 use crate::transfer::record::{Facts, NewInode, Path, Record};
 use crate::{FileKind, Time};
 use rustix::fs::{self, AtFlags, FallocateFlags, FileType, Gid, IFlags, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
@@ -145,6 +145,8 @@ pub(super) struct Tree {
     /// The directory of the last record, and the file of the last write. A record that removes a name closes both.
     dir: Option<(Vec<u8>, OwnedFd)>,
     file: Option<(Path, File)>,
+    /// Whether all names have arrived.
+    is_filling: bool,
     pub(super) omissions: Omissions,
 }
 
@@ -155,11 +157,18 @@ impl Tree {
             staging: make_directory(own, staging)?,
             dir: None,
             file: None,
+            is_filling: false,
             omissions: Omissions::default(),
         })
     }
 
     pub(super) fn apply(&mut self, record: &Record) -> Result<()> {
+        if matches!(record, Record::Write(..) | Record::Punch(..) | Record::Facts(..)) && !self.is_filling {
+            self.is_filling = true;
+            // Later the removal of a waiting name would lift the flags that its inode has got.
+            let clear = |names: Vec<Vec<u8>>| names.iter().try_for_each(|name| remove_all(&self.staging, name));
+            names_in(&self.staging).and_then(clear).map_err(cannot("empty its staging directory"))?;
+        }
         let (verb, path, result) = match record {
             Record::Barrier => return Ok(()),
             Record::Begin(..) | Record::End => return Err(ReceiveError::Mismatch("the stream begins twice".into())),
