@@ -9,7 +9,7 @@ use super::{Address, Meter, Opened, now};
 use crate::commands::Commands;
 use crate::settings::Settings;
 use cluster::FsId;
-use cluster::config::{Config, Origin, Replica, SnapshotCommand};
+use cluster::config::{Config, Level, Origin, Replica, SnapshotCommand};
 use node::Node;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::events::Kind;
@@ -97,6 +97,7 @@ impl Commands {
         }
         let (target, node) = (address.to_string(), self.node.cluster().local());
         let replica = Replica { every, node, ssh, added: now(&self.node), last: None, failure: None };
+        self.node.require(Level::SNAPSHOTS).await?;
         let file = fs.consent(&Settings::load(&self.config)?, &target, &replica);
         let record = || {
             let dir = file.parent().unwrap_or(&file);

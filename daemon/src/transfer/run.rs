@@ -79,7 +79,7 @@ impl Runner<'_> {
         plan(&self.fs.snapshots(), &report, self.replica.last.is_some(), self.force)
     }
 
-    /// Deletes this replication's snapshots but one.
+    /// Deletes this replication's snapshots, except the needed one and a number of the newest.
     async fn release(&self, needed: Option<&Snapshot>, spared: usize) -> Outcome<()> {
         let (all, origin) = (self.fs.snapshots(), Origin::Replication(self.target.into()));
         let own =
@@ -87,29 +87,31 @@ impl Runner<'_> {
         self.fs.delete(own.into_iter().skip(spared)).await
     }
 
-    /// Sends a stream, and records it. Also returns the receiver's warnings.
-    async fn deliver(&self, from: Option<Snapshot>, to: Snapshot, position: u64) -> Outcome<(Run, String)> {
+    /// Sends a stream, and records it as a further part of a run. Returns the receiver's warnings.
+    async fn deliver(&self, run: &mut Run, from: Option<Snapshot>, to: Snapshot, position: u64) -> Outcome<String> {
         let (began, stream) = (Instant::now(), Stream { from, to, scope: Scope::default(), position });
         let receiver = self.receiver(if self.force { &["--force"] } else { &[] });
         let feed = |input| self.fs.send(&stream, input, STALL_TIME_MAX, self.meter);
         let (bytes, printed) = converse(receiver, STALL_TIME_MAX, feed).await?;
-        let run = Run { as_of: stream.to.title.taken, bytes, seconds: began.elapsed().as_secs() };
-        self.fs.change(SnapshotCommand::Ran(self.target.into(), Ok(run))).await?;
+        *run = Run { as_of: stream.to.title.taken, bytes: run.bytes + bytes, seconds: run.seconds + began.elapsed().as_secs() };
+        self.fs.change(SnapshotCommand::Ran(self.target.into(), Ok(*run))).await?;
         self.release(Some(&stream.to), 0).await?;
-        Ok((run, printed.warnings))
+        Ok(printed.warnings)
     }
 
-    /// Brings the target up to date. Returns the last stream's figures, and the receiver's warnings.
+    /// Brings the target up to date. Returns the figures, and the receiver's warnings.
     pub(super) async fn run(&self) -> Outcome<(Run, String)> {
+        let mut run = Run::default();
         let common = match self.plan().await? {
             Plan::Advance(common) => common,
-            Plan::Resume(from, to, position) => self.deliver(from, to.clone(), position).await.map(|_| Some(to))?,
+            Plan::Resume(from, to, position) => self.deliver(&mut run, from, to.clone(), position).await.map(|_| Some(to))?,
         };
         // The stream of the last failed run may still be on its way.
         self.release(common.as_ref(), 1).await?;
         self.meter.set("taking a snapshot", 0, 0);
         let to = self.fs.take_dated("replica", Origin::Replication(self.target.into())).await?;
-        self.deliver(common, to, 0).await
+        let warnings = self.deliver(&mut run, common, to, 0).await?;
+        Ok((run, warnings))
     }
 }
 

@@ -15,6 +15,7 @@ same() { list "$1" >one; list "$2" >other; diff one other; }
 refused() { why=$1; shift; if "$@" 2>errors; then exit 1; fi; grep -e "$why" errors; }
 pulsar mkfs copy; pulsar mount copy copy; trap 'umount -l copy' EXIT
 
+pulsar replicate add copy "$PWD/first"; pulsar replicate remove copy "$PWD/first"
 mkdir n2/d; seq 200000 >n2/d/f; ln n2/d/f n2/link; truncate -s 9M n2/hole
 pulsar snapshot create dev a
 pulsar send dev@a | head -c 1200000 | refused '--resume' pulsar receive plain

@@ -4,13 +4,14 @@ use super::Place;
 use super::restore::{Site, warn_of};
 use crate::show::json;
 use clap::Args;
+use fs::ops::LOST_AND_FOUND;
 use fs::shell::receive::{Target, TargetState};
 use fs::transfer::record::{Decoder, Subject};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::names::show_name;
 use node::report::size::human;
 use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{PartialStream, SnapshotId, TargetReport};
+use node::report::transfer::{DifferenceLine, PartialStream, SnapshotId, TargetReport};
 use std::io::{BufReader, IsTerminal};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -58,6 +59,15 @@ fn print_state(dir: &Path, TargetReport { current, partial, .. }: &TargetReport)
     }
 }
 
+/// Drops the collector's changes. After a crash it moves files to `lost+found`, and that must not stop a replication.
+fn foreign(mut changes: Vec<DifferenceLine>) -> Vec<DifferenceLine> {
+    let is_rescued = |path: &String| path.split('/').nth(1).is_some_and(|top| top.as_bytes() == LOST_AND_FOUND);
+    if changes.extract_if(.., |line| is_rescued(&line.path) && line.to.iter().all(is_rescued)).count() > 0 {
+        changes.retain(|line| line.path != "/");
+    }
+    changes
+}
+
 /// Makes sure that a directory on Pulsar equals the snapshot from which a stream starts.
 fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool) -> Outcome<()> {
     let is_partial = target.state.running.is_some();
@@ -74,7 +84,7 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
         }
         return Ok(());
     };
-    let changes = site.diff((Some(name.clone()), None))?;
+    let changes = foreign(site.diff((Some(name.clone()), None))?);
     if !changes.is_empty() && !force {
         let some = Vec::from_iter(changes.iter().take(CHANGES_SHOWN).map(ToString::to_string)).join(", ");
         let count = changes.len();
@@ -133,4 +143,23 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
         print_state(dir, &report);
     }
     Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use node::report::transfer::Change;
+
+    #[test]
+    fn rescued_files_are_no_foreign_changes() {
+        let count = |paths: &[&str]| {
+            foreign(
+                paths.iter().map(|path| DifferenceLine { change: Change::Modified, path: (*path).into(), to: None }).collect(),
+            )
+            .len()
+        };
+        assert_eq!(count(&["/", "/lost+found", "/lost+found/state.json"]), 0);
+        assert_eq!(count(&["/lost+found/a", "/d/lost+found", "/lost+founder"]), 2);
+        assert_eq!(count(&["/"]), 1);
+    }
 }

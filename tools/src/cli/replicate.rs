@@ -75,7 +75,7 @@ fn line(replica: &ReplicaStatus) -> String {
     let last =
         replica.last_bytes.zip(replica.last_s).map(|(bytes, seconds)| format!("; last run {} in {seconds} s", human(bytes)));
     let failure = replica.failure.as_ref().map(|why| format!("\n  FAILED: {why}"));
-    format!("{fs} -> {target}: {state}, {next} on {node}{}{}", last.unwrap_or_default(), failure.unwrap_or_default())
+    format!("{fs} -> {target}: {state}, {next}{}; node {node}{}", last.unwrap_or_default(), failure.unwrap_or_default())
 }
 
 fn status(client: &Client, as_json: bool) -> Outcome<u8> {
