@@ -182,7 +182,10 @@ impl Tree {
             Record::Punch(path, offset, len) => ("make a hole in", path, self.punch(path, *offset, *len)),
             Record::Facts(path, facts) => ("set the attributes of", path, self.set(path, facts)),
         };
-        result.map_err(|error| ReceiveError::Target(format!("{verb} {path}"), error.into()))
+        result.map_err(|error| {
+            let place = if error == Errno::XDEV { " across the border of a mount or of a directory quota" } else { "" };
+            ReceiveError::Target(format!("{verb} {path}{place}"), error.into())
+        })
     }
 
     /// The directory of a path, and its last name.
