@@ -14,7 +14,7 @@ use daemon::transfer::Order;
 use fs::shell::receive::{Omissions, Target};
 use fs::transfer::Scope;
 use fs::transfer::record::{Decoder, Subject};
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::names::show_path;
 use node::report::status::SCHEMA_VERSION;
@@ -169,10 +169,22 @@ pub(super) fn diff(place: &Place, DiffArgs { fs, from, to, dir, json }: DiffArgs
     print(&site.diff((Some(from), to))?, json)
 }
 
+/// The path within a file system with these mount points. A relative one begins in the working directory, so `.` is not the root.
+fn within<'a>(mut mounts: impl Iterator<Item = &'a Path>, path: &Path) -> Outcome<fs::transfer::record::Path> {
+    let full = std::path::absolute(path).context(|| format!("cannot find {}", path.display()))?;
+    match mounts.find_map(|mount| full.strip_prefix(mount).ok()) {
+        None if path.is_relative() => {
+            let text = format!("{} is in no mount of this file system; a path from its root begins with '/'", full.display());
+            Err(Failure::new(text).code(EXIT_USAGE))
+        }
+        inside => inner_path(inside.unwrap_or(path)),
+    }
+}
+
 pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, json: as_json }: RestoreArgs) -> Outcome<u8> {
-    let (client, path) = (place.client()?, path.unwrap_or_default());
+    let (client, path) = (place.client()?, path.unwrap_or_else(|| "/".into()));
     let mounts = Vec::from_iter(mounts_of(&client)?.into_iter().filter(|mount| mount.source == fs));
-    let path = inner_path(mounts.iter().find_map(|mount| path.strip_prefix(&mount.dir).ok()).unwrap_or(&path))?;
+    let path = within(mounts.iter().map(|mount| mount.dir.as_path()), &path)?;
     let scope = match ask(&client, Order::Locate { fs: fs.clone(), snapshot: snapshot.clone(), path: path.clone() })? {
         Answer::Transfer(TransferReport::Scope(scope)) => scope,
         other => return Err(unexpected(&other)),
@@ -200,4 +212,19 @@ pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, 
         say!("{path} of {} is as in {snapshot} again; the snapshot {saved} keeps the state before", site.fs);
     }
     Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dot_means_the_working_directory() {
+        let here = std::env::current_dir().unwrap();
+        let find = |mount: &Path, path: &str| within([mount].into_iter(), Path::new(path)).ok();
+        let inner = |path: &Path| inner_path(path).ok();
+        assert_eq!(find(here.parent().unwrap(), "."), inner(Path::new(here.file_name().unwrap())));
+        let mount = here.join("mount");
+        assert_eq!([".", "etc", "/etc"].map(|path| find(&mount, path)), [None, None, inner(Path::new("etc"))]);
+    }
 }
