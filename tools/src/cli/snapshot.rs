@@ -45,7 +45,7 @@ pub(super) enum SnapshotCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Show or replace the schedule, which takes snapshots and deletes its old ones
+    /// Show or change the schedule, which takes snapshots and deletes its old ones
     Schedule(ScheduleArgs),
     /// List the names that differ between two snapshots, or between one and the present
     Diff(restore::DiffArgs),
@@ -53,11 +53,11 @@ pub(super) enum SnapshotCommand {
     Restore(restore::RestoreArgs),
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(super) struct ScheduleArgs {
     /// Name of the file system
     fs: String,
-    /// Keep a snapshot for each of the last N hours
+    /// Keep a snapshot for each of the last N hours, or none with 0 [default: as before]
     #[arg(long, value_name = "N")]
     hourly: Option<u16>,
     /// The same for days. They begin at midnight in UTC
@@ -75,6 +75,19 @@ pub(super) struct ScheduleArgs {
     /// Remove the schedule. Its snapshots stay
     #[arg(long, conflicts_with_all = ["hourly", "daily", "weekly", "monthly", "delete_when_full"])]
     off: bool,
+}
+
+impl ScheduleArgs {
+    /// An omitted period stays, because the schedule would delete its snapshots at once.
+    fn change(&self, old: Schedule) -> Schedule {
+        Schedule {
+            hourly: self.hourly.unwrap_or(old.hourly),
+            daily: self.daily.unwrap_or(old.daily),
+            weekly: self.weekly.unwrap_or(old.weekly),
+            monthly: self.monthly.unwrap_or(old.monthly),
+            deletes_when_full: self.delete_when_full,
+        }
+    }
 }
 
 /// Sends a request, and shows its progress on a terminal.
@@ -119,14 +132,16 @@ fn list(place: &Place, fs: String, with_space: bool) -> Outcome<SnapshotList> {
 }
 
 fn schedule(place: &Place, args: ScheduleArgs) -> Outcome<()> {
-    let periods = [args.hourly, args.daily, args.weekly, args.monthly];
-    if periods == [None; 4] && !args.delete_when_full && !args.off {
-        say!("{}", list(place, args.fs, false)?.schedule.map_or_else(|| "no schedule".into(), describe));
+    if args.off {
+        return carry_out(place, args.fs, SnapshotOrder::Schedule(None));
+    }
+    let old = list(place, args.fs.clone(), false)?.schedule;
+    if [args.hourly, args.daily, args.weekly, args.monthly] == [None; 4] && !args.delete_when_full {
+        say!("{}", old.map_or_else(|| "no schedule".into(), describe));
         return Ok(());
     }
-    let [hourly, daily, weekly, monthly] = periods.map(Option::unwrap_or_default);
-    let schedule = Schedule { hourly, daily, weekly, monthly, deletes_when_full: args.delete_when_full };
-    carry_out(place, args.fs, SnapshotOrder::Schedule((!args.off).then_some(schedule)))
+    let new = args.change(old.unwrap_or_default());
+    carry_out(place, args.fs, SnapshotOrder::Schedule(Some(new)))
 }
 
 fn describe(Schedule { hourly, daily, weekly, monthly, deletes_when_full }: Schedule) -> String {
@@ -152,4 +167,16 @@ fn show(list: &SnapshotList) {
         say!("the cluster is freeing the space of deleted snapshots");
     }
     list.schedule.into_iter().for_each(|schedule| say!("{}", describe(schedule)));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_omitted_period_keeps_its_snapshots() {
+        let old = Schedule { hourly: 24, daily: 14, monthly: 6, ..Schedule::default() };
+        let args = ScheduleArgs { hourly: Some(48), daily: Some(0), ..ScheduleArgs::default() };
+        assert_eq!(args.change(old), Schedule { hourly: 48, daily: 0, ..old });
+    }
 }
