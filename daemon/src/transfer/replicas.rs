@@ -40,6 +40,12 @@ fn due_in(replica: &Replica, now: u64) -> u64 {
     if left > replica.every.saturating_mul(2) { 0 } else { left }
 }
 
+/// Whether a whole interval has passed since a run was due.
+fn is_overdue(replica: &Replica, now: u64) -> bool {
+    let due = replica.last.map_or(replica.added, |last| last.as_of.saturating_add(replica.every));
+    now.saturating_sub(due) > replica.every
+}
+
 /// All replications, each with its file system and its target.
 fn all(config: &Config) -> impl Iterator<Item = (FsId, &str, &String, &Replica)> {
     config.filesystems.iter().flat_map(|(id, fs)| {
@@ -49,6 +55,11 @@ fn all(config: &Config) -> impl Iterator<Item = (FsId, &str, &String, &Replica)>
 
 pub(super) fn status(node: &Node) -> Vec<ReplicaStatus> {
     let config = node.config();
+    // A node that is down records no failure.
+    let orphaned = |replica: &Replica| {
+        let is_orphaned = !config.up().contains(&replica.node) && is_overdue(replica, now(node));
+        is_orphaned.then(|| format!("{} is down, and no other node has ended a run in time", node_name(&config, replica.node)))
+    };
     let describe = |(_, fs, target, replica): (_, &str, &String, &Replica)| ReplicaStatus {
         fs: fs.into(),
         target: target.clone(),
@@ -58,7 +69,7 @@ pub(super) fn status(node: &Node) -> Vec<ReplicaStatus> {
         next_in_s: due_in(replica, now(node)),
         last_bytes: replica.last.map(|last| last.bytes),
         last_s: replica.last.map(|last| last.seconds),
-        failure: replica.failure.clone(),
+        failure: replica.failure.clone().or_else(|| orphaned(replica)),
     };
     all(&config).map(describe).collect()
 }
@@ -230,5 +241,6 @@ mod tests {
     fn a_wrong_clock_stops_no_replication() {
         let replica = Replica { every: 60, last: Some(Run { as_of: 1000, ..Run::default() }), ..Replica::default() };
         assert_eq!([100, 999, 1050, 1060, 5000].map(|now| due_in(&replica, now)), [0, 61, 10, 0, 0]);
+        assert_eq!([100, 1120, 1121].map(|now| is_overdue(&replica, now)), [false, false, true]);
     }
 }

@@ -35,10 +35,10 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
     };
     let find = |id: &SnapshotId| own.shown().find(|snapshot| is(snapshot, id)).cloned().ok_or_else(|| gone(id));
     if let Some(partial) = &target.partial {
-        let sides = partial.from.as_ref().map(find).transpose().and_then(|from| Ok((from, find(&partial.to)?)));
-        // With `force`, a target on Pulsar returns to one of its snapshots.
-        if sides.is_ok() || !force || target.snapshots.is_empty() {
-            return sides.map(|(from, to)| Plan::Resume(from, to, partial.position));
+        // With `force`, a target on Pulsar returns to the stream's base. So it gets rid of a stream that can never end.
+        let can_return = partial.from.as_ref().is_some_and(|from| target.snapshots.iter().any(|own| own.uuid == from.uuid));
+        if !(force && can_return) {
+            return Ok(Plan::Resume(partial.from.as_ref().map(find).transpose()?, find(&partial.to)?, partial.position));
         }
     }
     // A snapshot that has come from the target is common too. That is so after a fail-over, and after the way back.
@@ -146,6 +146,7 @@ mod tests {
         assert_eq!(next(has(Some(0), &[]), false), Some(Plan::Advance(Some(at(0)))));
         assert_eq!(next(has(Some(0), &[0, 1, 2]), false), Some(Plan::Advance(Some(at(1)))));
         assert_eq!(next(partial(2), false), Some(Plan::Resume(Some(at(0)), at(2), 7)));
+        assert_eq!(next(partial(2), true), Some(Plan::Advance(Some(at(0)))));
         assert_eq!([false, true].map(|force| next(partial(9), force)), [None, Some(Plan::Advance(Some(at(0))))]);
         assert_eq!([false, true].map(|force| next(has(None, &[]), force)), [None, Some(Plan::Advance(None))]);
         assert_eq!(next(has(Some(9), &[]), true), None);

@@ -68,8 +68,18 @@ fn foreign(mut changes: Vec<DifferenceLine>) -> Vec<DifferenceLine> {
     changes
 }
 
+/// Refuses the first stream of a replication into its own file system. Each run would copy the copy again.
+fn refuse_own_source(site: &Site, target: &Target<'_>, subject: &Subject) -> Outcome<()> {
+    let (is_first, sent) = (subject.is_replica && subject.from.is_none(), SnapshotId::from(&subject.to));
+    if is_first && !target.continues(subject) && site.bases()?.iter().any(|own| own.uuid == sent.uuid) {
+        return Err(Failure::new("it lies in the file system that the replication copies; choose a directory outside"));
+    }
+    Ok(())
+}
+
 /// Makes sure that a directory on Pulsar equals the snapshot from which a stream starts.
 fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool) -> Outcome<()> {
+    refuse_own_source(site, target, subject)?;
     let is_partial = target.state.running.is_some();
     let Some(from) = subject.from.as_ref().filter(|_| !target.continues(subject) && (force || !is_partial)) else {
         return Ok(());
