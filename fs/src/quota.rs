@@ -84,8 +84,7 @@ impl<D: Disk> FileSystem<D> {
             let room = |limit: u64, used: i64| limit.saturating_sub(used.max(0) as u64);
             if let Some(blocks) = limit.blocks.filter(|limit| room(*limit, used.blocks) < tightest[0]) {
                 tightest[0] = room(blocks, used.blocks);
-                // `df` shows the size minus `free` as used, also if the limit exceeds the free space.
-                (stat.blocks, stat.free, stat.available) = (blocks, tightest[0], stat.available.min(tightest[0]));
+                (stat.blocks, stat.free, stat.available) = (blocks, stat.free.min(tightest[0]), stat.available.min(tightest[0]));
             }
             if let Some(files) = limit.files.filter(|limit| room(*limit, used.files) < tightest[1]) {
                 tightest[1] = room(files, used.files);
