@@ -130,7 +130,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         }
         out.gauge("fs_snapshots", "The number of snapshots.", &labels, fs.snapshots.count);
         if let Some(age) = fs.snapshots.age_s {
-            out.gauge("fs_snapshot_age_seconds", "The age of the newest snapshot.", &labels, age);
+            out.gauge("snapshot_age_seconds", "The age of the newest snapshot.", &labels, age);
         }
         for replica in &fs.snapshots.replicas {
             let labels = [cluster, ("fs", &fs.name), ("target", &replica.target)];
