@@ -17,10 +17,11 @@ fn fill(path: &Path) -> Option<i32> {
     std::iter::repeat_with(|| file.write_all(&chunk)).find_map(Result::err)?.raw_os_error()
 }
 
-/// The bytes and the files that a quota must charge for a directory.
+/// The bytes and the files that a quota must charge for a directory. `st_blocks` has the inode's own block only for a directory.
 fn cost(dir: &Path) -> (u64, u64) {
-    let blocks = sh(dir, "find . -printf '%b\\n'");
-    blocks.lines().fold((0, 0), |(bytes, files), line| (bytes + 512 * line.parse::<u64>().expect("a number") + 4096, files + 1))
+    let inodes = sh(dir, "find . -printf '%y %b\\n'");
+    let blocks = inodes.lines().map(|line| line[2..].parse::<u64>().expect("a number") / 8 + u64::from(!line.starts_with('d')));
+    blocks.fold((0, 0), |(bytes, files), blocks| (bytes + 4096 * blocks, files + 1))
 }
 
 /// The bytes and the files of a directory's account, once no count is due.
