@@ -50,7 +50,7 @@ impl DiskShared {
             room.as_mut().enable();
             {
                 let mut state = self.state.lock();
-                let max = state.gate.dirty_limit(self.node.options.dirty_bytes, self.node.cluster.now());
+                let max = state.gate.narrowing.limit(self.node.options.dirty_bytes, self.node.cluster.now());
                 let is_full = |file: &ObjectId| {
                     state.wb.bytes_of(*file) >= WATCHED_BYTES && state.handovers.is_watched(*file, self.node.cluster.now())
                 };
@@ -113,9 +113,10 @@ impl DiskShared {
             // Each commit asks for a little, so that it holds the lock only briefly. That is more than the commit adds,
             // so it is enough.
             let (max, unwanted) = (self.node.options.dirty_bytes, state.wb.unwanted_bytes());
-            let is_due = unwanted > max / 4;
+            let (is_due, added) = (unwanted > max / 4, state.wb.dirty_bytes().saturating_sub(before));
+            state.gate.narrowing.add(added);
             if is_due {
-                let portion = (4 * state.wb.dirty_bytes().saturating_sub(before)).max(PORTION_BYTES);
+                let portion = (4 * added).max(PORTION_BYTES);
                 state.wb.want_old(Instant(0), 0, (max / 8).max(unwanted.saturating_sub(portion)));
             }
             for wake in settled.flushed.iter().filter_map(|flush| state.flushes.remove(flush)) {

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// The limit on dirty bytes just before a cut. The writers wait while the node flushes these.
 const DIRTY_BYTES: usize = 2 << 20;
-/// That limit stays for this time after the first flush, because other nodes may take longer for theirs.
+/// A lower limit stays for this time after each request, because other nodes may take longer for their flushes.
 const NARROW: Duration = Duration::from_secs(5);
 /// After this time behind the gate, a node ends the attempt itself.
 const HOLD_MAX: Duration = Duration::from_secs(5);
@@ -33,17 +33,37 @@ pub(super) struct Gate {
     pub(super) young: Young,
     attempt: Attempt,
     is_closed: bool,
-    narrow_until: Instant,
+    pub(super) narrowing: Narrowing,
+}
+
+/// A falling limit on dirty bytes. A sudden one would stop the writers until the disks have taken the whole write-behind.
+#[derive(Debug, Default)]
+pub(super) struct Narrowing {
+    bytes: usize,
+    until: Instant,
+}
+
+impl Narrowing {
+    pub(super) fn limit(&self, usual: usize, now: Instant) -> usize {
+        if now < self.until { usual.min(self.bytes.max(DIRTY_BYTES)) } else { usual }
+    }
+
+    /// Lowers the limit to the bytes that are dirty now. Returns whether it has reached its floor.
+    fn tighten(&mut self, dirty: usize, now: Instant) -> bool {
+        *self = Narrowing { bytes: self.limit(dirty, now), until: now + NARROW };
+        self.bytes <= DIRTY_BYTES
+    }
+
+    /// Each new byte lowers the limit by one. So the writers get half of the disks' speed.
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
 }
 
 impl Gate {
     /// Whether an operation for this revision of the snapshots may pass.
     pub(super) fn passes(&self, revision: u64) -> bool {
         !self.is_closed && revision == self.snapshots.revision
-    }
-
-    pub(super) fn dirty_limit(&self, usual: usize, now: Instant) -> usize {
-        if now < self.narrow_until { usual.min(DIRTY_BYTES) } else { usual }
     }
 }
 
@@ -65,7 +85,7 @@ impl DiskShared {
             gate.snapshots = Arc::new(snapshots.clone());
         }
         if attempt != gate.attempt {
-            (gate.attempt, gate.is_closed, gate.narrow_until) = (attempt, false, Instant(0));
+            (gate.attempt, gate.is_closed, gate.narrowing) = (attempt, false, Narrowing::default());
         }
         gate.life = config.life_of(self.node.cluster.local());
         drop(state);
@@ -124,13 +144,21 @@ impl PulsarDisk {
     /// Flushes, and lets little become dirty afterwards. Returns false if the node has stopped.
     pub async fn prepare_cut(&self) -> bool {
         let shared = &self.shared;
-        // The writers continue at full speed during the first flush. The second has only what they have added.
-        let is_flushed = shared.flush_all().await;
-        let narrow = || shared.state.lock().gate.narrow_until = shared.node.cluster.now() + NARROW;
-        narrow();
-        is_flushed && shared.flush_all().await && {
-            narrow();
-            true
+        let tighten = || {
+            let mut state = shared.state.lock();
+            let dirty = state.wb.dirty_bytes();
+            state.gate.narrowing.tighten(dirty, shared.node.cluster.now())
+        };
+        // Each flush at least halves the limit.
+        loop {
+            let is_narrow = tighten();
+            if !shared.flush_all().await {
+                return false;
+            }
+            if is_narrow {
+                tighten();
+                return true;
+            }
         }
     }
 
@@ -152,5 +180,21 @@ impl PulsarDisk {
     pub async fn catch_up(&self, revision: u64) -> bool {
         self.shared.until_gate(|gate| gate.snapshots.revision >= revision).await;
         self.shared.flush_all().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_falls_with_each_commit() {
+        let (mut narrowing, now, usual) = (Narrowing::default(), Instant(1), 100 * DIRTY_BYTES);
+        assert!(!narrowing.tighten(40 * DIRTY_BYTES, now));
+        narrowing.add(10 * DIRTY_BYTES);
+        assert!(!narrowing.tighten(31 * DIRTY_BYTES, now));
+        assert_eq!([now, now + NARROW].map(|now| narrowing.limit(usual, now)), [30 * DIRTY_BYTES, usual]);
+        narrowing.add(usual);
+        assert!(narrowing.limit(usual, now) == DIRTY_BYTES && narrowing.tighten(2 * DIRTY_BYTES, now));
     }
 }
