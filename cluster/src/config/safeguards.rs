@@ -72,6 +72,11 @@ impl Config {
 
     /// Records that a mirror reverts. The caller must start the next epoch.
     pub(super) fn note_reverted(&mut self, mirror: MirrorId) {
+        // The snapshots revert too. With their old identities, a second site would take them for its own copies.
+        let snapshots = self.mirrors.get(&mirror).and_then(|mirror| self.snapshots.get_mut(&mirror.fs));
+        for super::Snapshot { title, .. } in snapshots.into_iter().flat_map(|snapshots| &mut snapshots.all) {
+            title.uuid = u128::from_le_bytes(title.uuid).wrapping_add(1).to_le_bytes();
+        }
         if self.has_safeguards() {
             self.safeguards.suspect.insert(mirror, self.epoch.next());
             self.safeguards.unacknowledged.insert(mirror, self.epoch.next());

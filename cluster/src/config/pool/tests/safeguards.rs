@@ -53,6 +53,14 @@ fn reverted_mirrors_await_repair_and_acknowledgement() {
 }
 
 #[test]
+fn reverted_snapshots_get_new_identities() {
+    let mut config = shrinkable(&[100; 3]);
+    config.snapshots.entry(FS).or_default().add(1, crate::config::Title { uuid: [7; 16], ..Default::default() });
+    revert(&mut config);
+    assert_ne!(config.snapshots_of(FS).all[0].title.uuid, [7; 16]);
+}
+
+#[test]
 fn safeguards_need_all_nodes() {
     let mut config = shrinkable(&[100; 3]);
     assert!(!run(&mut config, Command::Pool(PoolCommand::EnableSafeguards([NodeId(1), NodeId(2)].into()))));
