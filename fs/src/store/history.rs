@@ -251,10 +251,21 @@ impl History {
         while btree::get(tx.source(), self, free.start).await?.is_some() {
             free.start += 1;
             if free.is_empty() {
-                return Err(FsError::NoSpace);
+                return Box::pin(self.replace_unneeded(tx, record, after)).await;
             }
         }
         btree::insert(tx, self, free.start, &record.encode(), 0, after).await
+    }
+
+    /// A sweep that is late can leave all slots of a block to deleted snapshots.
+    async fn replace_unneeded<D: Disk>(&mut self, tx: &mut Transaction<'_, D>, new: &Record, after: &[After]) -> Result<WriteId> {
+        let (snapshots, ino) = (tx.disk().snapshots(), self.owner.0);
+        let mut slots = self.records(tx.source(), key_of(new.blocks.start), 1 << SLOT_BITS).await?.into_iter();
+        let (key, old) =
+            slots.find(|(_, old)| old.place != Place::Stays && !old.is_needed(&snapshots)).ok_or(FsError::NoSpace)?;
+        let replaced = btree::insert(tx, self, key, &new.encode(), 0, after).await?;
+        old.owned(ino).into_iter().for_each(|(copy, _)| _ = tx.free_run(ino.object(), copy, &[After::Write(replaced)]));
+        Ok(replaced)
     }
 
     /// The blocks of the tree, with the root last.
