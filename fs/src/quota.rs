@@ -51,14 +51,15 @@ impl<D: Disk> FileSystem<D> {
         Ok(all)
     }
 
-    /// Changes the limit of an account. It binds a node after that has returned its shares.
+    /// Changes the limit that applies to an account. It binds a node after that has returned its shares.
     ///
     /// # Errors
     /// `NoSpace`, those of the disk.
-    pub async fn change_limit(&self, who: Who, change: &(dyn Fn(Option<Limit>) -> Option<Limit> + Sync)) -> Result<()> {
+    pub async fn change_limit(&self, who: Who, change: &(dyn Fn(Limit) -> Option<Limit> + Sync)) -> Result<()> {
         let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
         let account = ledger.account(who).await?;
-        ledger.set(who, &Account { limit: change(account.limit), ..account }).await?;
+        let limit = change(ledger.limit_of(who, &account).await?);
+        ledger.set(who, &Account { limit, ..account }).await?;
         ledger.save().await
     }
 
@@ -84,11 +85,13 @@ impl<D: Disk> FileSystem<D> {
             let room = |limit: u64, used: i64| limit.saturating_sub(used.max(0) as u64);
             if let Some(blocks) = limit.blocks.filter(|limit| room(*limit, used.blocks) < tightest[0]) {
                 tightest[0] = room(blocks, used.blocks);
-                (stat.blocks, stat.free, stat.available) = (blocks, stat.free.min(tightest[0]), stat.available.min(tightest[0]));
+                (stat.blocks, stat.free, stat.available) = (blocks, tightest[0], stat.available.min(tightest[0]));
             }
             if let Some(files) = limit.files.filter(|limit| room(*limit, used.files) < tightest[1]) {
                 tightest[1] = room(files, used.files);
-                (stat.files, stat.files_free) = (files, stat.files_free.min(tightest[1]));
+                // `df` shows the difference of these two as used.
+                stat.files_free = stat.files_free.min(tightest[1]);
+                stat.files = files - tightest[1] + stat.files_free;
             }
         }
         Ok(stat)

@@ -39,6 +39,8 @@ const JOBS_MAX: usize = 1024;
 const MOMENT: Duration = Duration::from_secs(1);
 /// How long an operation that found no space waits for removed files to be freed before it retries.
 const PORTION: Duration = Duration::from_millis(100);
+/// How often an operation above a quota waits so long. The removed files may belong to other accounts.
+const PORTIONS_MAX: u32 = 30;
 /// Number of times that an operation restarts after the node was cut off in the middle of it.
 const LOST_MAX: u32 = 64;
 /// Polling interval while this node does not know which inodes other nodes have open.
@@ -251,8 +253,8 @@ impl<D: Disk> FileSystem<D> {
         }
     }
 
-    /// Runs an operation, and runs it again if the node was cut off before the commit: nothing is lost then. If there is no
-    /// space, it frees removed files and retries, and then does the same with files that a rename has replaced. If only an
+    /// Runs an operation, and runs it again if the node was cut off before the commit: nothing is lost then. If space or quota
+    /// lacks, it frees removed files and retries, and then does the same with files that a rename has replaced. If only an
     /// unreachable part of the file system can have space, it waits for that part.
     pub(crate) async fn again<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
     where
@@ -267,23 +269,45 @@ impl<D: Disk> FileSystem<D> {
         F: Future<Output = Result<T>>,
     {
         self.removed.operations.fetch_add(1, Ordering::Relaxed);
-        let (mut lost, mut replaced) = (0, true);
+        let (mut lost, mut replaced, mut portions) = (0, true, 0);
         loop {
-            match attempt().await {
-                Err(FsError::Disk(DiskError::Lost)) if lost < LOST_MAX && allowed() => lost += 1,
-                Err(FsError::NeedsShare(demand)) => Box::pin(self.get_shares(&demand, &mut lost, allowed)).await?,
-                // The attempt has released its tokens, so others can remove something meanwhile.
-                Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,
-                // A large file is freed in batches, and the first one may be enough.
-                Err(FsError::NoSpace) if timeout(PORTION, self.free_removed()).await.unwrap_or(true) => {}
-                Err(FsError::NoSpace) if replaced && self.lingers() => {
-                    replaced = false;
-                    self.let_all_go().await;
-                    self.free_removed().await;
+            let lack = match attempt().await {
+                Err(FsError::Disk(DiskError::Lost)) if lost < LOST_MAX && allowed() => {
+                    lost += 1;
+                    continue;
                 }
+                Err(FsError::NeedsShare(demand)) => match Box::pin(self.get_shares(&demand, &mut lost, allowed)).await {
+                    Ok(()) => continue,
+                    Err(lack @ FsError::OverQuota) => lack,
+                    Err(error) => return Err(error),
+                },
+                // The attempt has released its tokens, so others can remove something meanwhile.
+                Err(FsError::Disk(DiskError::OutOfReach)) => {
+                    tokio::time::sleep(UNTIL_BACK).await;
+                    continue;
+                }
+                Err(lack @ (FsError::NoSpace | FsError::OverQuota)) => lack,
                 result => return result,
+            };
+            portions += u32::from(lack == FsError::OverQuota);
+            if portions > PORTIONS_MAX || !Box::pin(self.make_room(&mut replaced)).await {
+                return Err(lack);
             }
         }
+    }
+
+    /// Frees some removed files, or once all that a rename has replaced. Returns false if there were none.
+    async fn make_room(&self, replaced: &mut bool) -> bool {
+        // A large file is freed in batches, and the first one may be enough.
+        if timeout(PORTION, self.free_removed()).await.unwrap_or(true) {
+            return true;
+        }
+        let lingers = self.lingers() && std::mem::take(replaced);
+        if lingers {
+            self.let_all_go().await;
+            self.free_removed().await;
+        }
+        lingers
     }
 
     /// Prepares the next attempt of an operation that lacked shares of the quotas.

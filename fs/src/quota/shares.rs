@@ -24,6 +24,8 @@ const ENDLESS: i64 = i64::MAX / 2;
 const SHARES_MAX: usize = 36;
 /// How long a refusal stays true.
 const REFUSAL: Duration = Duration::from_secs(1);
+/// How long a node frees its removed files before it returns its shares.
+const FREEING: Duration = Duration::from_millis(200);
 /// How often a node recalls the shares of others that keep taking new ones.
 const RECALLS_MAX: u32 = 8;
 /// A node closes its slot after this time without a change. Its crash then costs no count.
@@ -102,13 +104,14 @@ struct Local {
     unsettled: Unsettled,
     /// The room that this node may still use, and the project around the account. `None` until the ledger has told both.
     terms: Option<(Amount, u32)>,
-    refused: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     life: Life,
     accounts: BTreeMap<Who, Local>,
+    /// The recent refusals. They outlive a recall, or two nodes at a limit would recall each other without a pause.
+    refused: BTreeMap<Who, Instant>,
     /// The time of the last change, if the ledger may have a slot of this node.
     slot: Option<Instant>,
     /// Whether reductions pass without a share, because the ledger is damaged or cannot grow. A count must then follow.
@@ -131,12 +134,21 @@ impl State {
         let mut is_covered = true;
         for (who, change) in &changes {
             let is_short = terms(*who).is_none_or(|(room, _)| demand.is_limited && change.exceeds(room));
-            if is_short && self.accounts.get(who).and_then(|local| local.refused).is_some_and(|at| at.elapsed() < REFUSAL) {
+            if is_short && terms(*who).is_some() && self.has_refused(*who) {
                 return Err(FsError::OverQuota);
             }
             is_covered &= !is_short;
         }
         Ok(is_covered.then_some(changes))
+    }
+
+    fn has_refused(&self, who: Who) -> bool {
+        self.refused.get(&who).is_some_and(|at| at.elapsed() < REFUSAL)
+    }
+
+    fn refuse(&mut self, accounts: Vec<Who>) {
+        self.refused.retain(|_, at| at.elapsed() < REFUSAL);
+        accounts.into_iter().for_each(|who| _ = self.refused.entry(who).or_insert_with(Instant::now));
     }
 
     fn settled(&mut self, who: Who, part: Unsettled) {
@@ -261,10 +273,9 @@ impl<D: Disk> FileSystem<D> {
                 Err(error) => return Err(error),
             };
             // Only a recall shows the removals on other nodes.
-            if recalls == RECALLS_MAX || recalls > 0 && !is_taken {
-                let mut state = self.shares.state.lock();
-                let known = state.accounts.iter_mut().filter(|(who, local)| accounts.contains(who) && local.terms.is_some());
-                known.for_each(|(_, local)| local.refused = Some(Instant::now()));
+            let is_current = recalls > 0 || accounts.iter().any(|who| self.shares.state.lock().has_refused(*who));
+            if recalls == RECALLS_MAX || is_current && !is_taken {
+                self.shares.state.lock().refuse(accounts);
                 return Err(FsError::OverQuota);
             }
             self.recall_from_others().await;
@@ -295,7 +306,7 @@ impl<D: Disk> FileSystem<D> {
                 if local.terms.is_some_and(|(room, _)| !need.exceeds(room)) {
                     continue;
                 }
-                (local.terms, local.refused) = (None, None);
+                local.terms = None;
                 local.unsettled
             };
             let mut account = ledger.account(who).await?;
@@ -316,6 +327,9 @@ impl<D: Disk> FileSystem<D> {
             return Err(DiskError::Lost.into());
         }
         for (who, _, room) in grants {
+            if is_taken || !short.contains(&who) {
+                state.refused.remove(&who);
+            }
             state.accounts.entry(who).or_default().terms = Some((room, parents.get(&who).copied().unwrap_or(0)));
         }
         Ok(if short.is_empty() { Visit::Covered } else { Visit::Short(short, is_taken) })
@@ -354,7 +368,7 @@ impl<D: Disk> FileSystem<D> {
     /// Ends all spending, and returns the accounts that this node knows.
     fn drop_terms(&self) -> Vec<Who> {
         let mut state = self.shares.state.lock();
-        state.follow(self.disk().life()).accounts.values_mut().for_each(|local| (local.terms, local.refused) = (None, None));
+        state.follow(self.disk().life()).accounts.values_mut().for_each(|local| local.terms = None);
         state.accounts.keys().copied().collect()
     }
 
@@ -363,6 +377,8 @@ impl<D: Disk> FileSystem<D> {
     /// # Errors
     /// `NoSpace`, those of the disk.
     pub async fn return_shares(&self) -> Result<()> {
+        // Another node may wait for the room of the files that this one has removed.
+        let _ = tokio::time::timeout(FREEING, Box::pin(self.free_removed())).await;
         let _turn = self.shares.turn.lock().await;
         // A count that has recalled the shares would add the unsettled changes twice.
         self.settle_accounts(self.drop_terms()).await.inspect_err(|_| self.shares.state.lock().is_lax = true)

@@ -18,12 +18,13 @@ type Fs = FileSystem<MemoryDisk>;
 /// Nodes that share a disk in memory. A crash there loses only a node's shares and unsettled changes.
 struct Nodes {
     all: Arc<Mutex<Vec<Arc<Fs>>>>,
+    recalls: Arc<Mutex<u32>>,
 }
 
 impl Nodes {
     /// Switches the quotas on.
     async fn new(count: u32, blocks: u32) -> Nodes {
-        let (first, nodes) = (fresh(&[blocks]).await, Nodes { all: Arc::default() });
+        let (first, nodes) = (fresh(&[blocks]).await, Nodes { all: Arc::default(), recalls: Arc::default() });
         let all = (1..=count).map(|node| nodes.start(&first, Life(NodeId(node), Incarnation(1))));
         *nodes.all.lock() = all.collect();
         let ledger = first.make_ledger().await.unwrap();
@@ -33,8 +34,9 @@ impl Nodes {
     }
 
     fn start(&self, like: &Fs, life: Life) -> Arc<Fs> {
-        let (fs, all) = (like.on(like.disk().of(life)), Arc::downgrade(&self.all));
+        let (fs, all, recalls) = (like.on(like.disk().of(life)), Arc::downgrade(&self.all), self.recalls.clone());
         fs.on_recall(Box::new(move || {
+            *recalls.lock() += 1;
             let all = Weak::upgrade(&all).unwrap().lock().clone();
             Box::pin(async move {
                 for other in all.iter().filter(|other| other.disk().life() != life) {
@@ -75,7 +77,7 @@ impl Nodes {
     async fn delete(&self, number: Cut) {
         let fs = self.get(0);
         fs.disk().change_snapshots(|all| all.delete(&[number].into()));
-        fs.expire(0, &mut |_, _, _| {}).await.unwrap();
+        fs.expire(0, true, &mut |_, _, _| {}).await.unwrap();
     }
 
     async fn calls_for_count(&self) -> bool {
@@ -201,6 +203,47 @@ async fn nodes_fill_a_quota_to_its_end() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_large_removal_makes_room_at_once() {
+    let nodes = Nodes::new(2, 4096).await;
+    nodes.limit(Who::User(1), Some(1000), None).await;
+    let (fs, root) = (nodes.get(0), nodes.get(0).root());
+    for remover in [0, 1, 0].map(|node| nodes.get(node)) {
+        remover.free_in_background();
+        let ino = file(&fs, 1, root, "large").await.unwrap();
+        for _ in 0..8 {
+            append(&fs, ino, 100).await.unwrap();
+        }
+        remover.unlink(&ROOT, root, b"large").await.unwrap();
+        tokio::time::advance(Duration::from_secs(1)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_own_limit_keeps_the_common_one() {
+    let nodes = Nodes::new(1, 256).await;
+    let fs = nodes.get(0);
+    nodes.limit(Who::User(Who::EVERY), Some(50), None).await;
+    fs.change_limit(Who::User(7), &|old| Some(Limit { files: Some(9), ..old })).await.unwrap();
+    assert_eq!(fill(&fs, file(&fs, 7, fs.root(), "file").await.unwrap()).await, Err(FsError::OverQuota));
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_nodes_recall_once_a_second() {
+    let nodes = Nodes::new(2, 1024).await;
+    nodes.limit(Who::User(1), Some(50), None).await;
+    let ino = file(&nodes.get(0), 1, nodes.get(0).root(), "file").await.unwrap();
+    assert_eq!(fill(&nodes.get(0), ino).await, Err(FsError::OverQuota));
+    *nodes.recalls.lock() = 0;
+    for turn in 0..20 {
+        assert_eq!(append(&nodes.get(turn % 2), ino, 1).await, Err(FsError::OverQuota));
+    }
+    assert!(*nodes.recalls.lock() <= 2);
+    nodes.limit(Who::User(1), Some(150), None).await;
+    assert_eq!(fill(&nodes.get(1), ino).await, Err(FsError::OverQuota));
+    assert_eq!(nodes.truth().await[&Who::User(1)].blocks, 150);
+}
+
+#[tokio::test(start_paused = true)]
 async fn moves_and_new_owners_carry_the_charge() {
     let nodes = Nodes::new(1, 1024).await;
     let (fs, root) = (nodes.get(0), nodes.get(0).root());
@@ -226,6 +269,9 @@ async fn moves_and_new_owners_carry_the_charge() {
     assert_eq!(accounts.map(|who| truth[&who].blocks), [12, 11, 30, 10]);
     let stat = fs.stat_fs_at(small).await.unwrap();
     assert_eq!((stat.blocks, stat.available), (20, 8));
+    nodes.limit(Who::Project(outer_id), Some(1 << 30), Some(1 << 30)).await;
+    let stat = fs.stat_fs_at(small).await.unwrap();
+    assert!(stat.blocks - stat.free == 12 && stat.files - stat.files_free == 3 && stat.available < 1024, "{stat:?}");
     fs.dissolve_project(outer_id).await.and(fs.mark_projects(&mut |_, _, _| {}).await).unwrap();
     enter("large").await.unwrap();
     nodes.count(async {}).await;
