@@ -2,14 +2,14 @@
 //!
 //! Invariants:
 //! - Only the holder of one token counts, or changes projects.
-//! - A limit is set after the count of its account, and the command returns after all nodes have returned their old shares.
+//! - A first limit is set after the count of its account, and the command returns after all nodes have returned their old shares.
 //!
 //! Excludes: the accounts and the shares (`fs::quota`).
 
 use crate::failure::{Context, Failure, Outcome};
 use crate::node::{Node, PulsarFs, in_full, tell};
 use crate::report::answer::Answer;
-use crate::report::quotas::{QuotaList, QuotaOrder, QuotaStatus, Subject};
+use crate::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
 use crate::report::status::{BLOCK, SCHEMA_VERSION};
 use crate::snapshots::Task;
 use cluster::FsId;
@@ -35,6 +35,14 @@ async fn who_is(fs: &PulsarFs, subject: Subject) -> Outcome<Option<Who>> {
         Subject::User(id) => Some(Who::User(id.unwrap_or(Who::EVERY))),
         Subject::Group(id) => Some(Who::Group(id.unwrap_or(Who::EVERY))),
     })
+}
+
+/// The account of an owner, if it has a limit. Such an account has been counted.
+async fn limited_account(fs: &PulsarFs, subject: Subject) -> Outcome<Option<Who>> {
+    let accounts = fs.accounts().await.context(|| "cannot read the accounts".into())?;
+    let who = if accounts.is_empty() { None } else { who_is(fs, subject).await? };
+    Ok(who
+        .filter(|who| accounts.iter().any(|(own, account)| own == who && account.limit.unwrap_or_default() != Limit::default())))
 }
 
 /// `None` for the account of a directory that is gone, and for one that says nothing.
@@ -78,7 +86,15 @@ impl Node {
         order: QuotaOrder,
         answers: &mpsc::Sender<Answer>,
     ) -> Outcome<Answer> {
-        self.until_member().await?;
+        self.unless_out(name, answers, Box::pin(self.follow_quota_order(name, order, answers))).await
+    }
+
+    async fn follow_quota_order(
+        self: &Arc<Self>,
+        name: &str,
+        order: QuotaOrder,
+        answers: &mpsc::Sender<Answer>,
+    ) -> Outcome<Answer> {
         let (id, fs) = self.filesystem(name).await?;
         let shown = match order {
             QuotaOrder::List(only) => return self.list_quotas(&fs, only).await.map(Answer::Quotas),
@@ -115,11 +131,24 @@ impl Node {
     async fn change_quotas(self: &Arc<Self>, id: FsId, fs: &PulsarFs, order: QuotaOrder, progress: Progress<'_>) -> Outcome<()> {
         let what = || "cannot change the quota".to_owned();
         self.require(Level::SNAPSHOTS).await?;
+        let set = async |who, bytes: NewLimit, files: NewLimit| {
+            let change = |old: Limit| Some(Limit { blocks: bytes.after(old.blocks, BLOCK), files: files.after(old.files, 1) });
+            fs.change_limit(who, &change).await.context(what)
+        };
+        // After a crash, refusals come early until the count ends. So a higher limit must not wait for that count.
+        if let QuotaOrder::Set { subject, bytes, files } = order
+            && let Some(who) = limited_account(fs, subject).await?
+        {
+            set(who, bytes, files).await?;
+            return fs.recall_shares().await.context(what);
+        }
         let _turn = Task::Quotas.turn(id, fs, progress).await?;
         match order {
             QuotaOrder::Set { subject, bytes, files } => {
                 if self.config().snapshots_of(id).ledger.is_none() {
-                    self.cut_for_count(id, Some(fs.make_ledger().await.context(what)?)).await?;
+                    let first = self.cut_for_count(id, Some(fs.make_ledger().await.context(what)?)).await?;
+                    // Under a snapshot, the marking would copy each inode.
+                    self.delete_snapshots(id, [first.number].into()).await?;
                 }
                 // A new project may lie in one whose marking a crash has interrupted.
                 fs.mark_projects(progress).await.context(what)?;
@@ -128,11 +157,7 @@ impl Node {
                     (who, _) => who.unwrap_or(Who::Project(0)),
                 };
                 self.complete_accounts(id, fs, progress).await?;
-                let change = |old: Option<Limit>| {
-                    let old = old.unwrap_or_default();
-                    Some(Limit { blocks: bytes.after(old.blocks, BLOCK), files: files.after(old.files, 1) })
-                };
-                fs.change_limit(who, &change).await.context(what)?;
+                set(who, bytes, files).await?;
             }
             QuotaOrder::Remove(subject) => match who_is(fs, subject).await? {
                 None => return Err(Failure::new("the directory has no quota of its own; see 'pulsar quota list'")),

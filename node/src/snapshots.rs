@@ -11,8 +11,9 @@ mod commands;
 pub(crate) mod schedule;
 
 use crate::failure::{Context, Failure, Outcome};
-use crate::node::{NEWS_TIME_MAX, Node, PulsarFs, propose};
+use crate::node::{NEWS_TIME_MAX, Node, PulsarFs, find_fs, propose, tell};
 use crate::questions::{CutReply, CutStep};
+use crate::report::answer::Answer;
 use crate::report::status::node_name;
 use cluster::config::{Attempt, Command, Config, Cut, Level, MemberState, Origin, PoolCommand, Snapshot, SnapshotCommand, Title};
 use cluster::{BoxFuture, FsId, Layer, NodeId, View};
@@ -22,17 +23,22 @@ use sld::{Disk, Mode, ObjectId, PulsarDisk};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 /// A coordinator begins no attempt after this time.
 const TRYING_MAX: Duration = Duration::from_secs(15);
+/// How long a coordinator waits until each node has little left to write. A slow link can need minutes for a full write-behind.
+const DRAIN_MAX: Duration = Duration::from_secs(120);
+/// How long a command waits for a cluster that cannot serve the file system.
+const OUTAGE_MAX: Duration = Duration::from_secs(20);
 /// The time for a flush of all that a node has written.
 const FLUSH_MAX: Duration = Duration::from_secs(15);
 /// The longest time that the writers wait for a slow node.
 const HOLD_MAX: Duration = Duration::from_secs(3);
 /// The pause before the next attempt.
 const PAUSE: Duration = Duration::from_millis(200);
-/// The interval between two signs of life during a wait for another node's task.
+/// The interval between two signs of life during a wait.
 const TURN_LOOK: Duration = Duration::from_secs(3);
 
 /// The tasks of a file system that one node runs at a time. The collector is number 1.
@@ -72,6 +78,33 @@ impl Node {
     /// The seconds since 1970.
     pub(crate) fn wall_seconds(&self) -> u64 {
         self.wall_clock() / 1_000_000_000
+    }
+
+    /// Carries out a command, and tells its client that the daemon lives. An outage of the file system ends the wait.
+    pub(crate) async fn unless_out(
+        &self,
+        fs: &str,
+        answers: &mpsc::Sender<Answer>,
+        command: BoxFuture<'_, Outcome<Answer>>,
+    ) -> Outcome<Answer> {
+        self.until_member().await?;
+        let (id, mut served) = (find_fs(&self.config(), fs)?, Instant::now());
+        let outage = async {
+            loop {
+                sleep(TURN_LOOK).await;
+                tell(answers)("", 0, 0);
+                match obstacle(&self.cluster.view().borrow(), id) {
+                    None => served = Instant::now(),
+                    Some(why) if served.elapsed() > OUTAGE_MAX => return why,
+                    Some(_) => {}
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = command => answer,
+            why = outage => Err(Failure::new(format!("{why}; see 'pulsar status'. A change may still take effect later"))),
+        }
     }
 
     /// Makes a snapshot. It gets a new identity unless the caller gives one.
@@ -133,7 +166,14 @@ impl Node {
             let view = self.cluster.view().borrow().clone();
             obstacle(&view, fs).map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))
         };
-        self.step(&*ready()?, CutStep::Prepare(fs), FLUSH_MAX).await?;
+        // Each request keeps the quick nodes ready, too.
+        let began = Instant::now();
+        while let Err(slow) = self.step(&*ready()?, CutStep::Prepare(fs), HOLD_MAX).await {
+            if began.elapsed() > DRAIN_MAX {
+                return Err(slow);
+            }
+            sleep(PAUSE).await;
+        }
         let config = ready()?;
         let attempt = config.attempt(fs);
         let taken = async {
@@ -198,6 +238,7 @@ impl Node {
     /// Frees the blocks of all deleted snapshots. Returns the number of damaged inodes that keep theirs.
     pub(crate) async fn free_deleted(&self, name: &str, progress: Progress<'_>) -> Outcome<u64> {
         let (id, fs) = self.filesystem(name).await?;
+        obstacle(&self.cluster.view().borrow(), id).map_or(Ok(()), |why| Err(Failure::new(why)))?;
         let _turn = Task::Expiry.turn(id, &fs, progress).await?;
         let config = self.config();
         let snapshots = config.snapshots_of(id);
@@ -206,7 +247,8 @@ impl Node {
             return Err(Failure::new("the repair after the accepted loss must end first"));
         }
         self.step(&config, CutStep::CatchUp(id, snapshots.revision), FLUSH_MAX).await?;
-        let skipped = fs.expire(counter, progress).await.context(|| "the sweep has stopped".into())?;
+        let are_all_up = config.up().len() == config.nodes.len();
+        let skipped = fs.expire(counter, are_all_up, progress).await.context(|| "the sweep has stopped".into())?;
         self.change_snapshots(id, SnapshotCommand::Swept(snapshots.revision)).await.map(|()| skipped)
     }
 }

@@ -4,6 +4,7 @@
 //! - A block is freed after the removal of its record.
 //! - A block that the live file uses is never freed, whatever a record says.
 //! - A removed inode is freed once no snapshot sees it, and its history is empty.
+//! - Orphans belong to the collector, unless space lacks. A program may wait for its daemon with such a file open.
 
 use super::{Changed, REQUEST_INODES, preloaded};
 use crate::error::Result;
@@ -20,6 +21,9 @@ use cluster::BlockNo;
 use cluster::config::Snapshots;
 use sld::{After, Disk, FlushTarget, Kind, Mode, Tag};
 use std::collections::BTreeSet;
+
+/// A sweep finishes removals if less than this part of the space is free.
+const SHORT: u64 = 20;
 
 /// The inodes that have a history or are removed, according to some tags.
 pub(super) fn with_past<'a>(tagged: impl IntoIterator<Item = &'a (BlockNo, Tag)>) -> BTreeSet<Ino> {
@@ -41,14 +45,15 @@ fn is_unfinished(inode: &Inode) -> bool {
     inode.age.until.is_none() && (inode.is_orphan() || inode.flags & RESIDUE != 0)
 }
 
-async fn has_work<D: Disk>(source: Source<'_, D>, ino: Ino, snapshots: &Snapshots) -> Result<bool> {
+async fn has_work<D: Disk>(source: Source<'_, D>, ino: Ino, snapshots: &Snapshots, finishes: bool) -> Result<bool> {
     let inode = load_even_removed(source, ino).await?;
     let (mut needed, mut unneeded) = (0, 0);
     if let Some(history) = History::of(source, &inode).await? {
         let mut count = |record: Record| *(if record.is_needed(snapshots) { &mut needed } else { &mut unneeded }) += 1;
         history.visit(source, 0..u64::MAX, &mut count).await?;
     }
-    Ok(unneeded > 0 || needed == 0 && inode.age.history.is_some() || is_unseen(inode.age, snapshots) || is_unfinished(&inode))
+    let is_surplus = unneeded > 0 || needed == 0 && inode.age.history.is_some();
+    Ok(is_surplus || is_unseen(inode.age, snapshots) || finishes && is_unfinished(&inode))
 }
 
 /// Whether the inode itself points to blocks that a record calls its own. Only damage or a reverted copy causes that.
@@ -66,11 +71,12 @@ async fn is_in_use<D: Disk>(source: Source<'_, D>, inode: &Inode, record: &Recor
 
 impl<D: Disk> FileSystem<D> {
     /// Frees the blocks of the snapshots that were deleted, from the one with this counter on. Returns the number of damaged inodes
-    /// that it has skipped.
+    /// that it has skipped. The caller tells whether all nodes are up, because only those report their open files.
     ///
     /// # Errors
     /// Those of the disk.
-    pub async fn expire(&self, counter: u64, progress: Progress<'_>) -> Result<u64> {
+    pub async fn expire(&self, counter: u64, are_all_up: bool, progress: Progress<'_>) -> Result<u64> {
+        let finishes = are_all_up && self.disk().usage().await.map(|usage| usage.free < usage.blocks / SHORT)?;
         let (mut changed, mut skipped) = (Changed::after(self.disk(), counter), 0);
         // The nodes of a large history lie in many batches, and each visit reads all of them.
         let (life, mut large) = (self.disk().life(), BTreeSet::new());
@@ -79,7 +85,7 @@ impl<D: Disk> FileSystem<D> {
             let (done, total) = changed.progress();
             for some in batch.chunks(4 * REQUEST_INODES) {
                 progress("freeing blocks", done, total);
-                skipped += self.expire_inodes(with_past(some)).await?;
+                skipped += self.expire_inodes(with_past(some), finishes).await?;
             }
         }
         // An earlier loss of a program is no reason to sweep again.
@@ -89,25 +95,25 @@ impl<D: Disk> FileSystem<D> {
 
     /// The same for the removed inodes among some blocks, and for the histories whose roots are there.
     pub(crate) async fn expire_among(&self, tagged: &[(BlockNo, Tag)]) -> Result<u64> {
-        self.expire_inodes(with_past(tagged.iter().filter(|(_, tag)| tag.offset == 0))).await
+        self.expire_inodes(with_past(tagged.iter().filter(|(_, tag)| tag.offset == 0)), false).await
     }
 
-    async fn expire_inodes(&self, inodes: BTreeSet<Ino>) -> Result<u64> {
+    async fn expire_inodes(&self, inodes: BTreeSet<Ino>, finishes: bool) -> Result<u64> {
         let mut report = GcReport::default();
         for some in Vec::from_iter(inodes).chunks(REQUEST_INODES) {
             let (stored, snapshots, mut due) = (preloaded(self.disk(), some).await, self.disk().snapshots(), Vec::new());
             for ino in some {
-                due.extend((has_work(Source::disk(&stored), *ino, &snapshots).await != Ok(false)).then_some(*ino));
+                due.extend((has_work(Source::disk(&stored), *ino, &snapshots, finishes).await != Ok(false)).then_some(*ino));
             }
             self.disk().ask_ahead(&Vec::from_iter(due.iter().map(|ino| (ino.object(), Mode::Exclusive))));
             for ino in due {
-                skip_in_doubt(ino, Box::pin(self.expire_inode(ino)).await, &mut report)?;
+                skip_in_doubt(ino, Box::pin(self.expire_inode(ino, finishes)).await, &mut report)?;
             }
         }
         Ok(report.skipped)
     }
 
-    async fn expire_inode(&self, ino: Ino) -> Result<()> {
+    async fn expire_inode(&self, ino: Ino, finishes: bool) -> Result<()> {
         let mut from = 0;
         let inode = loop {
             let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
@@ -120,7 +126,7 @@ impl<D: Disk> FileSystem<D> {
                 None => break inode,
             }
         };
-        if is_unfinished(&inode) && !self.is_open(ino) {
+        if finishes && is_unfinished(&inode) && !self.is_open(ino) {
             self.patiently(|| self.trim(ino, usize::MAX)).await?;
             self.reclaim(ino).await?;
         }

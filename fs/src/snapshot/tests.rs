@@ -44,7 +44,7 @@ impl Scene {
 
     pub(crate) async fn expire(&self) {
         if let Some(counter) = self.fs.disk().change_snapshots(|all| all.unswept.take()) {
-            assert_eq!(self.fs.expire(counter, &mut |_, _, _| {}).await, Ok(0));
+            assert_eq!(self.fs.expire(counter, true, &mut |_, _, _| {}).await, Ok(0));
         }
     }
 
@@ -252,6 +252,36 @@ async fn expiry_finishes_a_removal_that_lacked_space() {
     assert!(scene.fs.attributes(old).await.is_ok());
     scene.verify("full").await;
     scene.end("full").await;
+}
+
+/// The program waits for its next daemon, so no node has the file open.
+#[tokio::test]
+async fn expiry_spares_a_crashed_daemons_open_file() {
+    let mut scene = Scene::new(&[256]).await;
+    let ino = scene.file("file", 4).await;
+    scene.cut().await;
+    scene.fs.open(ino, crate::OpenFlags::default()).await.unwrap();
+    scene.fs.unlink(&ROOT, scene.fs.root(), b"file").await.unwrap();
+    let mut scene = scene.crashed(&scene.record(), &Graph::default(), &BTreeSet::new());
+    scene.delete(&scene.all());
+    scene.expire().await;
+    assert_eq!(scene.fs.attributes(ino).await.map(|found| found.size), Ok(4 * BLOCK));
+    scene.collect().await;
+    scene.require_tidy("collected").await;
+}
+
+#[tokio::test]
+async fn a_late_sweep_stops_no_writer() {
+    let mut scene = Scene::new(&[1024]).await;
+    let ino = scene.file("hot", 1).await;
+    scene.cut().await;
+    for round in 0..300_u32 {
+        let number = scene.cut().await;
+        scene.write(ino, 0..1, round as u8).await.unwrap();
+        scene.delete(&[number].into());
+    }
+    scene.verify("unswept").await;
+    scene.end("unswept").await;
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! `pulsar snapshot create`, `list`, `delete` and `schedule`.
 
-use super::schedule::name_at;
+use super::schedule::{self, name_at};
 use crate::failure::{Context, Failure, Outcome};
 use crate::node::{Node, tell};
 use crate::report::answer::Answer;
@@ -25,7 +25,10 @@ impl Node {
         order: SnapshotOrder,
         answers: &mpsc::Sender<Answer>,
     ) -> Outcome<Answer> {
-        self.until_member().await?;
+        self.unless_out(fs, answers, Box::pin(self.follow_order(fs, order, answers))).await
+    }
+
+    async fn follow_order(self: &Arc<Self>, fs: &str, order: SnapshotOrder, answers: &mpsc::Sender<Answer>) -> Outcome<Answer> {
         match order {
             SnapshotOrder::Create(name) => {
                 let name = name.unwrap_or_else(|| name_at(self.wall_seconds()));
@@ -84,7 +87,7 @@ impl Node {
         })
     }
 
-    async fn set_schedule(&self, name: &str, schedule: Option<Schedule>) -> Outcome<String> {
+    async fn set_schedule(self: &Arc<Self>, name: &str, schedule: Option<Schedule>) -> Outcome<String> {
         let (id, _) = self.filesystem(name).await?;
         let Some(Schedule { hourly, daily, weekly, monthly, .. }) = schedule else {
             if self.config().snapshots_of(id).schedule.is_some() {
@@ -100,6 +103,13 @@ impl Node {
         }
         self.require(Level::SNAPSHOTS).await?;
         self.change_snapshots(id, SnapshotCommand::Schedule(schedule)).await?;
-        Ok(format!("{name} keeps {hourly} hourly, {daily} daily, {weekly} weekly and {monthly} monthly snapshots"))
+        let text = format!("{name} keeps {hourly} hourly, {daily} daily, {weekly} weekly and {monthly} monthly snapshots");
+        // `status` measures a schedule's delay from its last snapshot. So only this command can tell that the first one fails.
+        Ok(match self.follow_schedule(name).await {
+            Err(why) if schedule::own(self.config().snapshots_of(id)).next().is_none() => {
+                format!("{text}, but has none yet: {why}")
+            }
+            _ => text,
+        })
     }
 }

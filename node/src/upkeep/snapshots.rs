@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// The interval between two looks for work.
 const LOOK: Duration = Duration::from_secs(1);
@@ -23,6 +23,7 @@ const LOOK: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(4);
 /// The pause after a failure.
 const RETRY: Duration = Duration::from_secs(15);
+const RETRY_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
@@ -52,6 +53,11 @@ impl Job {
             Job::Sweep => snapshots.unswept.is_some(),
             Job::Count => snapshots.ledger.is_some(),
         }
+    }
+
+    /// The pause after a failure. A cut slows the writers while it tries, so a schedule leaves them most of the time.
+    fn pause_after(self, tried: Duration) -> Duration {
+        if self == Job::Schedule { (4 * tried).clamp(RETRY, RETRY_MAX) } else { RETRY }
     }
 
     fn what(self) -> &'static str {
@@ -92,7 +98,7 @@ impl Job {
 }
 
 impl Node {
-    async fn follow_schedule(self: &Arc<Self>, name: &str) -> Outcome<()> {
+    pub(crate) async fn follow_schedule(self: &Arc<Self>, name: &str) -> Outcome<()> {
         let (id, fs) = self.filesystem(name).await?;
         let (config, now) = (self.config(), self.wall_seconds());
         let snapshots = config.snapshots_of(id);
@@ -135,11 +141,12 @@ impl Node {
                     let (node, key, name) = (self.clone(), (*id, job), info.name.clone());
                     let last: Option<String> = failing.remove(&key);
                     tasks.spawn(async move {
+                        let began = Instant::now();
                         let failure = Box::pin(job.run(&node, &name)).await.err().map(|failure| failure.message);
                         if let Some(why) = failure.as_ref().filter(|_| failure != last) {
                             node.events().add(Kind::Task, true, format!("cannot {} of {name} now: {why}", job.what()));
                         }
-                        sleep(if failure.is_some() { RETRY } else { PAUSE }).await;
+                        sleep(if failure.is_some() { job.pause_after(began.elapsed()) } else { PAUSE }).await;
                         (key, failure)
                     });
                 }

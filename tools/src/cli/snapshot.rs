@@ -95,7 +95,9 @@ pub(super) fn ask(place: &Place, request: Request) -> Outcome<Answer> {
     let (client, bar) = (place.client()?, Bar::default());
     client.call(Request::Ping, QUICK)?;
     let answer = client.call_with(request, None, CHANGE, |answer| {
-        if let Answer::Progress { text, done, total } = answer {
+        if let Answer::Progress { text, done, total } = answer
+            && !text.is_empty()
+        {
             bar.show(&text, done, total);
         }
     });
