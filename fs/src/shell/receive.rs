@@ -11,7 +11,7 @@ mod tree;
 
 use crate::transfer::OWN_DIRECTORY;
 use crate::transfer::record::{self, Decoder, Record, StreamError, Subject, Version};
-use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags};
+use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -41,6 +41,9 @@ pub struct TargetState {
     pub source: record::Path,
     /// The stream that it has in part, and the number of its durable records.
     pub running: Option<(Subject, u64)>,
+    /// Whether it lacks files that it has refused. Later streams then skip such files too, because they build on them.
+    #[serde(default)]
+    pub has_gaps: bool,
 }
 
 /// Why a receiver has stopped.
@@ -55,6 +58,9 @@ pub enum ReceiveError {
     /// The target has refused something.
     #[error("cannot {0}: {1}")]
     Target(String, io::Error),
+    /// The target cannot hold one file, but it can hold others.
+    #[error("cannot {0}: {1}")]
+    File(String, io::Error),
 }
 
 impl ReceiveError {
@@ -81,6 +87,8 @@ pub struct Target<'a> {
     sync: Sync<'a>,
     /// Its state.
     pub state: TargetState,
+    /// Whether a stream continues without the files that the target refuses.
+    pub may_skip: bool,
 }
 
 fn read_state(own: &OwnedFd) -> Result<TargetState> {
@@ -117,10 +125,13 @@ impl<'a> Target<'a> {
             return Err(ReceiveError::Mismatch(format!("its directory {OWN_DIRECTORY} belongs to another user")));
         }
         match rustix::fs::flock(&own, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) => return Err(ReceiveError::Mismatch("another stream is arriving there".into())),
+            Err(Errno::WOULDBLOCK) => {
+                let text = "another stream is arriving there; a replication whose source has died ends within a minute";
+                return Err(ReceiveError::Mismatch(text.into()));
+            }
             locked => locked.map_err(cannot("lock it"))?,
         }
-        Ok(Target { state: read_state(&own)?, root, own, sync })
+        Ok(Target { state: read_state(&own)?, root, own, sync, may_skip: false })
     }
 
     /// Whether it has no names but the receiver's own directory and an empty `lost+found`.
@@ -156,7 +167,7 @@ impl<'a> Target<'a> {
     /// The number of records of a stream that the target has. Fails if it cannot take the stream.
     fn position_in(&self, subject: &Subject, skipped: u64) -> Result<u64> {
         let mismatch = |text: String| Err(ReceiveError::Mismatch(text));
-        let TargetState { current, source, running } = &self.state;
+        let TargetState { current, source, running, .. } = &self.state;
         let position = match (running, current) {
             (Some((_, position)), _) if self.continues(subject) => *position,
             (Some((own, position)), _) => {
@@ -165,6 +176,9 @@ impl<'a> Target<'a> {
                 return mismatch(format!(
                     "it has a part of {name}; finish that with 'pulsar send FS@{name}{from} --resume {position}'"
                 ));
+            }
+            (None, Some(own)) if subject.from.as_ref().is_some_and(|from| from.name == own.name && from.uuid != own.uuid) => {
+                return mismatch(format!("its snapshot {} differs from the source's; choose an empty directory", own.name));
             }
             (None, Some(own)) if subject.from.as_ref().is_none_or(|from| from.uuid != own.uuid) => {
                 return mismatch(format!(
@@ -198,27 +212,34 @@ impl<'a> Target<'a> {
             self.clear(STAGING)?;
         }
         let mut tree = Tree::new(&self.root, &self.own, STAGING).map_err(cannot("write in it"))?;
-        let mut store = |position| {
-            self.state.running = Some((subject.clone(), position));
-            self.save().map(|()| Instant::now())
-        };
-        let mut saved = store(position)?;
+        let mut saved = self.store(subject, position)?;
         for number in skipped.. {
             let record = match stream.record() {
                 Ok(Record::End) => break,
                 Ok(record) => record,
-                Err(error) => return store(position).and(Err(error.into())),
+                Err(error) => return self.store(subject, position).and(Err(error.into())),
             };
             if number == position {
-                tree.apply(&record)?;
+                match tree.apply(&record) {
+                    Err(why @ ReceiveError::File(..)) if self.may_skip || self.state.has_gaps => {
+                        self.state.has_gaps = true;
+                        tree.omissions.skip(&why);
+                    }
+                    applied => applied?,
+                }
                 position += 1;
                 if record == Record::Barrier || saved.elapsed() > SAVE_EVERY {
-                    saved = store(position)?;
+                    saved = self.store(subject, position)?;
                 }
             }
         }
-        store(position)?;
+        self.store(subject, position)?;
         Ok(tree.omissions)
+    }
+
+    fn store(&mut self, subject: &Subject, position: u64) -> Result<Instant> {
+        self.state.running = Some((subject.clone(), position));
+        self.save().map(|()| Instant::now())
     }
 
     /// Records that the target has a snapshot of a directory of the source.
@@ -267,7 +288,7 @@ impl Drop for Target<'_> {
     /// A restore and a refused stream leave nothing behind.
     fn drop(&mut self) {
         if tree::names_in(&self.own).is_ok_and(|names| names.is_empty()) {
-            let _ = tree::keeping_times(&self.root, || rustix::fs::unlinkat(&self.root, OWN_DIRECTORY, AtFlags::REMOVEDIR));
+            let _ = tree::remove_unseen(&self.root, OWN_DIRECTORY);
         }
     }
 }

@@ -87,3 +87,21 @@ fn snapshot_delete_alone_frees_full_disks() {
     sh(&mount, "head -c 20M /dev/zero > more; sync more");
     cluster.fsck(1);
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restore_undoes_renames_within_quotas() {
+    const LIST: &str = "find . -printf '%p %y %n %T@\\n' | sort; lsattr -d .";
+    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
+    let mount = cluster.mount(1);
+    sh(&mount, "mkdir -p q/a/dir q/b; cd q/a; touch one two three dir/in; ln two ../b/two; head -c 5M /dev/zero > large");
+    pulsar(&cluster, 1, &["quota", "set", &mount.join("q").display().to_string(), "--size", "8M"]);
+    sh(&mount, "ln q/a/three q/a/other; chattr +a .");
+    let before = sh(&mount, LIST);
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
+    refused(&cluster, 1, &["snapshot", "restore", "dev", "s"], "chattr -i -a");
+    sh(&mount, "chattr -a .; cd q/a; mv one two.x; mv two ../b/moved; mv dir ../b; rm other large; head -c 5M /dev/zero > new");
+    pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s"]);
+    assert_eq!(sh(&mount, LIST), before);
+    sh(&mount, "chattr -a .");
+}

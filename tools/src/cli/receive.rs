@@ -5,19 +5,35 @@ use super::restore::{Site, warn_of};
 use crate::show::json;
 use clap::Args;
 use fs::ops::LOST_AND_FOUND;
-use fs::shell::receive::{Target, TargetState};
+use fs::shell::receive::{ReceiveError, Target, TargetState};
 use fs::transfer::record::{Decoder, Subject};
+use nix::poll::{PollFd, PollFlags, poll};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::names::show_name;
 use node::report::size::human;
 use node::report::status::SCHEMA_VERSION;
 use node::report::transfer::{DifferenceLine, PartialStream, SnapshotId, TargetReport};
-use std::io::{BufReader, IsTerminal};
-use std::os::fd::OwnedFd;
+use std::cell::Cell;
+use std::io::{self, BufReader, IsTerminal, Read};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 /// The number of foreign changes that a refusal names.
 const CHANGES_SHOWN: usize = 3;
+/// How long a replication's stream may pause. sshd notices a dead source only after hours, and the receiver locks the target.
+const SILENCE_MAX_MS: u16 = 60_000;
+
+/// An input that fails after some milliseconds of silence.
+struct Impatient<'a, F>(F, &'a Cell<Option<u16>>);
+
+impl<F: AsFd> Read for Impatient<'_, F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], self.1.get())? == 0 {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the source has fallen silent"));
+        }
+        Ok(rustix::io::read(&self.0, buffer)?)
+    }
+}
 
 /// `pulsar receive`.
 #[derive(Clone, Debug, Args)]
@@ -27,7 +43,7 @@ pub(super) struct ReceiveArgs {
     /// Only print what the directory has received
     #[arg(long)]
     state: bool,
-    /// Undo the changes that others have made in a directory on Pulsar. A snapshot keeps them
+    /// Undo the changes that others have made in a directory on Pulsar. A snapshot keeps them. Skip the files that the directory refuses
     #[arg(long, conflicts_with = "state")]
     force: bool,
     /// Print JSON
@@ -89,7 +105,7 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
         if is_current && !force {
             let name = show_name(from.name.as_bytes());
             return Err(Failure::new(format!(
-                "its snapshot {name} is deleted, so it cannot check for changes; --force skips the check"
+                "its snapshot {name} is deleted or has reverted, so it cannot check for changes; --force skips the check"
             )));
         }
         return Ok(());
@@ -99,7 +115,8 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
         let some = Vec::from_iter(changes.iter().take(CHANGES_SHOWN).map(ToString::to_string)).join(", ");
         let count = changes.len();
         return Err(Failure::new(format!(
-            "it has {count} changes since {name} ({some}); --force undoes them, and keeps them in a snapshot"
+            "it has {count} changes since {name} ({some}); after a fail-over, replicate the other way. \
+             Otherwise --force undoes them, and keeps them in a snapshot"
         )));
     }
     if !changes.is_empty() {
@@ -115,17 +132,21 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
 /// Returns the name of the snapshot, and the size of the stream.
 fn receive(place: &Place, ReceiveArgs { dir, force, .. }: &ReceiveArgs) -> Outcome<(String, u64)> {
     let plain = |error: &dyn std::fmt::Display| Failure::new(error.to_string());
-    let input = BufReader::with_capacity(256 << 10, std::io::stdin().lock());
+    let patience = Cell::new(None);
+    let input = BufReader::with_capacity(256 << 10, Impatient(std::io::stdin(), &patience));
     let (mut stream, subject, skipped) = Decoder::open(input).map_err(|error| plain(&error))?;
+    patience.set(subject.is_replica.then_some(SILENCE_MAX_MS));
     if subject.from.is_none() && !dir.exists() {
         std::fs::create_dir(dir).context(|| "cannot create it".into())?;
     }
     let site = Site::of(place, dir)?;
     let sync = |root: &OwnedFd| site.as_ref().map_or_else(|| Ok(rustix::fs::syncfs(root)?), |site| site.sync(root));
     let mut target = Target::open(dir, &sync).map_err(|error| plain(&error))?;
+    target.may_skip = *force;
     site.iter().try_for_each(|site| prepare(site, &mut target, &subject, *force))?;
     let omissions = target.receive(&mut stream, &subject, skipped).map_err(|error| match &target.state.running {
         Some((_, position)) if error.is_of_stream() => Failure::new(format!("{error}; send it again with --resume {position}")),
+        _ if matches!(error, ReceiveError::File(..)) => Failure::new(format!("{error}; --force skips such files")),
         _ => plain(&error),
     })?;
     let name = site.as_ref().map_or_else(|| Ok(show_name(subject.to.name.as_bytes())), |site| site.keep(&subject))?;
@@ -159,6 +180,14 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
 mod tests {
     use super::*;
     use node::report::transfer::Change;
+
+    #[test]
+    fn a_silent_source_ends_the_input() {
+        let ((reader, mut writer), patience, mut all) = (io::pipe().unwrap(), Cell::new(Some(1)), Vec::new());
+        io::Write::write_all(&mut writer, b"begin").unwrap();
+        let error = Impatient(reader, &patience).read_to_end(&mut all).unwrap_err();
+        assert_eq!((error.kind(), &all[..]), (io::ErrorKind::TimedOut, &b"begin"[..]));
+    }
 
     #[test]
     fn rescued_files_are_no_foreign_changes() {

@@ -19,6 +19,7 @@ use node::report::answer::Answer;
 use node::report::names::show_path;
 use node::report::status::SCHEMA_VERSION;
 use node::report::transfer::{DifferenceLine, SnapshotId, TransferReport};
+use rustix::fs::IFlags;
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
@@ -146,9 +147,12 @@ impl Site {
 }
 
 /// Says what a target has refused.
-pub(super) fn warn_of(Omissions { owners, attributes }: Omissions) {
+pub(super) fn warn_of(Omissions { owners, attributes, skipped }: Omissions) {
+    if let Some((count, first)) = skipped {
+        eprintln!("warning: the copy lacks {count} changes that the target refuses; the first: {first}");
+    }
     if owners > 0 {
-        eprintln!("warning: {owners} files lack their owner or group; only root can set these");
+        eprintln!("warning: {owners} of these files lack their owner, group or set-id bits; only root can set those");
     }
     if attributes > 0 {
         eprintln!("warning: {attributes} files lack extended attributes or flags that the target refuses");
@@ -202,6 +206,10 @@ pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, 
     let dir = mount.dir.join(OsStr::from_bytes(&site.scope.dir.0));
     if device(&dir)? != mount.device {
         return Err(Failure::new(format!("another mount covers {}; unmount it first", dir.display())));
+    }
+    let flags = std::fs::File::open(&dir).ok().and_then(|dir| rustix::fs::ioctl_getflags(dir).ok());
+    if flags.is_some_and(|flags| flags.intersects(IFlags::IMMUTABLE | IFlags::APPEND)) {
+        return Err(Failure::new(format!("{0} is immutable or append-only; run 'chattr -i -a {0}' first", dir.display())));
     }
     let sync = |root: &OwnedFd| site.sync(root);
     let mut target = Target::open(&dir, &sync).context(|| format!("cannot restore in {}", dir.display()))?;

@@ -267,6 +267,25 @@ async fn restoring_one_name_spares_the_others() {
     assert_eq!(["wanted", "other", "moved"].map(|name| room.copy().join(name).metadata().unwrap().len()), [0, 9, 9]);
 }
 
+/// No file system takes such a long symbolic link.
+#[test]
+fn force_skips_a_refused_file_for_good() {
+    let room = Room::new();
+    let receive = |may_skip, records: &[Record]| {
+        let (mut encoder, subject) = (Encoder::default(), Subject::default());
+        assert!([&[Record::Begin(subject.clone(), 0)], records, &[Record::End]].concat().iter().all(|own| encoder.add(own)));
+        let mut target = Target::open(&room.copy(), NO_SYNC)?;
+        target.may_skip = may_skip;
+        target.receive(&mut Decoder::open(&encoder.bytes[..])?.0, &subject, 0).map(|omissions| omissions.skipped.map(|all| all.0))
+    };
+    let make = |name, kind, target: &str| Record::Make(path(name), NewInode { kind, rdev: 0, target: path(target).0 });
+    let records = [make("bad", FileKind::Symlink, &"x".repeat(5000)), make("good", FileKind::File, "")];
+    assert!(matches!(receive(false, &records), Err(ReceiveError::File(..))));
+    assert_eq!(receive(true, &records).unwrap(), Some(1));
+    assert!(room.copy().join("good").exists());
+    assert_eq!(receive(false, &[&records[..], &[Record::Facts(path("bad"), Facts::default())]].concat()).unwrap(), Some(1));
+}
+
 /// The target has a symbolic link to a directory beside it, and one to a file there.
 #[test]
 fn no_record_reaches_outside_the_target() {

@@ -8,10 +8,12 @@
 //! A mode or a flag of `chattr` may forbid a step. The receiver then lifts it, and a later record sets it again.
 
 use super::{ReceiveError, Result, cannot};
+use crate::transfer::OWN_DIRECTORY;
 use crate::transfer::record::{Facts, NewInode, Path, Record};
 use crate::{FileKind, Time};
 use rustix::fs::{self, AtFlags, FallocateFlags, FileType, Gid, IFlags, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::{self, Errno};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
@@ -23,14 +25,25 @@ const BARRING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 const NAMES_BYTES: usize = 64 << 10;
 /// The most zeros that the receiver writes for one hole, if the target knows no holes.
 const ZEROS_MAX: u64 = 1 << 40;
+/// The errors that concern only one file: its type, name, size or links, or its absence after such an error.
+const OF_ONE_FILE: [Errno; 8] =
+    [Errno::PERM, Errno::FBIG, Errno::MLINK, Errno::NAMETOOLONG, Errno::INVAL, Errno::ILSEQ, Errno::OPNOTSUPP, Errno::NOENT];
 
 /// The numbers of inodes that lack something, because the target or the receiver's user does not allow it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Omissions {
     /// Those without their owner or group.
     pub owners: u64,
     /// Those without some extended attribute, or without their flags.
     pub attributes: u64,
+    /// The number of skipped records, and the reason for the first one.
+    pub skipped: Option<(u64, String)>,
+}
+
+impl Omissions {
+    pub(super) fn skip(&mut self, why: &ReceiveError) {
+        self.skipped.get_or_insert_with(|| (0, why.to_string())).0 += 1;
+    }
 }
 
 /// The path by which calls without a descriptor reach an open inode. It does not follow a symbolic link that is open.
@@ -90,18 +103,32 @@ fn times(atime: Time, mtime: Time) -> Timestamps {
 }
 
 /// Runs a step that the times of a directory must not show.
-pub(super) fn keeping_times(dir: &OwnedFd, step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+fn keeping_times(dir: &OwnedFd, step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let stat = fs::fstat(dir)?;
     step()?;
     let modified = Time { seconds: stat.st_mtime, nanos: stat.st_mtime_nsec as u32 };
     // Only the owner may do this, and others need not.
-    let _ = fs::futimens(dir, &times(Time { seconds: stat.st_atime, nanos: stat.st_atime_nsec as u32 }, modified));
+    let accessed = Time { seconds: stat.st_atime, nanos: stat.st_atime_nsec as u32 };
+    let _ = fs::utimensat(fs::CWD, reopened(dir), &times(accessed, modified), AtFlags::empty());
     Ok(())
 }
 
 pub(super) fn make_directory(dir: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
     done_if(Errno::EXIST, keeping_times(dir, || fs::mkdirat(dir, name, Mode::RWXU)))?;
     fs::openat(dir, name, DIRECTORY, Mode::empty())
+}
+
+/// Removes an empty directory. The one above keeps its times and its flags.
+pub(super) fn remove_unseen(dir: &OwnedFd, name: &str) -> io::Result<()> {
+    let barring = fs::ioctl_getflags(dir).unwrap_or(IFlags::empty()) & BARRING;
+    let _ = change_flags(dir, |flags| flags - barring);
+    let removed = keeping_times(dir, || fs::unlinkat(dir, name, AtFlags::REMOVEDIR));
+    removed.and(change_flags(dir, |flags| flags | barring))
+}
+
+/// The name of an inode that waits outside the staging directory.
+fn waiting_name(number: u64) -> String {
+    format!("{OWN_DIRECTORY}.{number}")
 }
 
 pub(super) fn names_in(dir: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
@@ -145,6 +172,8 @@ pub(super) struct Tree {
     /// The directory of the last record, and the file of the last write. A record that removes a name closes both.
     dir: Option<(Vec<u8>, OwnedFd)>,
     file: Option<(Path, File)>,
+    /// The new names of the files that have had to give up their waiting names.
+    placed: BTreeMap<u64, Path>,
     /// Whether all names have arrived.
     is_filling: bool,
     pub(super) omissions: Omissions,
@@ -157,6 +186,7 @@ impl Tree {
             staging: make_directory(own, staging)?,
             dir: None,
             file: None,
+            placed: BTreeMap::new(),
             is_filling: false,
             omissions: Omissions::default(),
         })
@@ -184,7 +214,9 @@ impl Tree {
         };
         result.map_err(|error| {
             let place = if error == Errno::XDEV { " across the border of a mount or of a directory quota" } else { "" };
-            ReceiveError::Target(format!("{verb} {path}{place}"), error.into())
+            // An old name that stays would get the contents of another file.
+            let is_of_file = OF_ONE_FILE.contains(&error) && !matches!(record, Record::Remove(_) | Record::Take(..));
+            (if is_of_file { ReceiveError::File } else { ReceiveError::Target })(format!("{verb} {path}{place}"), error.into())
         })
     }
 
@@ -223,19 +255,42 @@ impl Tree {
         self.file.as_ref().map(|(_, file)| file).ok_or(Errno::BADF)
     }
 
-    /// Removes a name. With a number, its inode waits in the staging directory.
+    /// The directories above a path, the highest first.
+    fn above(&self, path: &Path) -> io::Result<Vec<OwnedFd>> {
+        let (mut dirs, names) = (vec![io::dup(&self.root)?], Vec::from_iter(path.names()));
+        for (level, name) in names[..names.len().saturating_sub(1)].iter().enumerate() {
+            dirs.push(open_within(&dirs[level], name, HANDLE | OFlags::DIRECTORY)?);
+        }
+        Ok(dirs)
+    }
+
+    /// Runs a step that gives an inode its waiting name. If a directory quota holds it back, it waits at the top of that quota.
+    fn stage(&self, path: &Path, number: u64, step: impl Fn(&OwnedFd, &str) -> io::Result<()>) -> io::Result<()> {
+        match step(&self.staging, &number.to_string()) {
+            Err(Errno::XDEV) => {}
+            staged => return staged,
+        }
+        let mut tries = self.above(path)?.into_iter().map(|dir| keeping_times(&dir, || step(&dir, &waiting_name(number))));
+        tries.find(|tried| !matches!(tried, Err(Errno::XDEV | Errno::PERM))).unwrap_or(Err(Errno::XDEV))
+    }
+
+    /// Removes a name. With a number, its inode waits for another one.
     fn remove(&mut self, path: &Path, number: Option<u64>) -> io::Result<()> {
-        let (dir, name) = self.place(path)?;
+        let (dir, name) = match self.place(path) {
+            // The receiver may have skipped a directory.
+            Err(Errno::NOENT) => return Ok(()),
+            place => place?,
+        };
         (self.dir, self.file) = (None, None);
-        let Some(staged) = number.map(|number| number.to_string()) else { return remove_all(&dir, name) };
-        done_if(Errno::NOENT, insist(&[(&dir, name)], || fs::renameat(&dir, name, &self.staging, &staged)))
+        let Some(number) = number else { return remove_all(&dir, name) };
+        done_if(Errno::NOENT, self.stage(path, number, |to, new| insist(&[(&dir, name)], || fs::renameat(&dir, name, to, new))))
     }
 
     fn hold(&mut self, path: &Path, number: u64) -> io::Result<()> {
         let (dir, name) = self.place(path)?;
         let inode = open_within(&dir, name, HANDLE)?;
-        let link = || fs::linkat(&dir, name, &self.staging, number.to_string(), AtFlags::empty());
-        done_if(Errno::EXIST, insist(&[(&inode, b"")], link))
+        let link = |to: &OwnedFd, new: &str| insist(&[(&inode, b"")], || fs::linkat(&dir, name, to, new, AtFlags::empty()));
+        done_if(Errno::EXIST, self.stage(path, number, link))
     }
 
     fn put(&mut self, path: &Path, number: u64) -> io::Result<()> {
@@ -243,11 +298,32 @@ impl Tree {
         if fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
             return Ok(());
         }
-        let is_directory = kind_of(&open_within(&self.staging, staged.as_bytes(), HANDLE)?)? == FileType::Directory;
-        insist(&[(&dir, name), (&self.staging, staged.as_bytes())], || match is_directory {
-            true => fs::renameat(&self.staging, &staged, &dir, name),
-            false => fs::linkat(&self.staging, &staged, &dir, name, AtFlags::empty()),
-        })
+        if let Some(first) = self.placed.get(&number).cloned() {
+            return self.link(path, &first);
+        }
+        let rename = |from: &OwnedFd, old: &str| {
+            let inode = open_within(from, old.as_bytes(), HANDLE)?;
+            insist(&[(&dir, name), (&inode, b"")], || fs::renameat(from, old, &dir, name))
+        };
+        match open_within(&self.staging, staged.as_bytes(), HANDLE) {
+            Ok(inode) if kind_of(&inode)? == FileType::Directory => return rename(&self.staging, &staged),
+            Ok(inode) => {
+                match insist(&[(&dir, name), (&inode, b"")], || fs::linkat(&self.staging, &staged, &dir, name, AtFlags::empty()))
+                {
+                    // Only a rename takes a file into a directory quota.
+                    Err(Errno::XDEV) => rename(&self.staging, &staged)?,
+                    linked => return linked,
+                }
+            }
+            Err(Errno::NOENT) => {
+                let mut tries =
+                    self.above(path)?.into_iter().map(|top| keeping_times(&top, || rename(&top, &waiting_name(number))));
+                tries.find(|tried| *tried != Err(Errno::NOENT)).unwrap_or(Err(Errno::NOENT))?;
+            }
+            Err(error) => return Err(error),
+        }
+        self.placed.insert(number, path.clone());
+        Ok(())
     }
 
     fn make(&mut self, path: &Path, NewInode { kind, rdev, target }: &NewInode) -> io::Result<()> {
