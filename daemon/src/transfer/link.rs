@@ -154,10 +154,15 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
     let lines = errors.split(|byte| b"\r\n".contains(byte)).filter(|line| !line.is_empty());
     let warnings = Vec::from_iter(lines.map(|line| show_name(line.strip_prefix(b"pulsar: ").unwrap_or(line)))).join("; ");
     let status = status.context(what)?;
-    let said = if warnings.is_empty() { format!("the receiver has ended with {status}") } else { warnings.clone() };
+    let said = if warnings.is_empty() {
+        format!("the receiver has ended with {status}")
+    } else {
+        format!("the target says: {warnings}")
+    };
     match fed {
         Ok(fed) if status.success() => Ok((fed, Printed { output, warnings })),
         Ok(_) => Err(Failure::new(said)),
+        Err(own) if own.message.starts_with(super::READER_GONE) => Err(Failure::new(said)),
         // Either side can be the cause of the other's failure.
         Err(own) => Err(Failure::new(format!("{said} ({own})"))),
     }

@@ -100,9 +100,9 @@ pub enum Order {
         fs: String,
         /// An [`Address`].
         target: String,
-        /// The interval between two runs.
-        every_s: u64,
-        /// The command that replaces `ssh`.
+        /// The interval between two runs, unless it stays.
+        every_s: Option<u64>,
+        /// The command that replaces `ssh`, unless it stays.
         ssh: Option<String>,
     },
     /// End a replication.
@@ -118,7 +118,7 @@ pub enum Order {
         fs: String,
         /// Its target.
         target: String,
-        /// Whether the run may undo foreign changes there, or fill a target that has lost all.
+        /// Whether the run may undo foreign changes there, skip refused files, or fill a target that has lost all.
         force: bool,
     },
     /// Report the replications.
@@ -173,13 +173,15 @@ impl Opened {
 
     /// Takes a snapshot. It appends a number to a name that is in use.
     async fn take(&self, name: &str, origin: Origin, uuid: Option<[u8; 16]>) -> Outcome<Snapshot> {
-        let (all, mut free) = (self.snapshots(), name.to_owned());
-        for number in (2..).take(all.all.len()) {
-            if all.named(&free).is_some() {
-                free = format!("{name:.48}+{number}");
+        let (mut free, mut number) = (name.to_owned(), 1);
+        loop {
+            match self.node.take_snapshot(&self.name, free.clone(), origin.clone(), uuid).await {
+                // Two replications can want one name in the same second.
+                Err(_) if self.snapshots().named(&free).is_some() => number += 1,
+                taken => return taken,
             }
+            free = format!("{name:.48}+{number}");
         }
-        self.node.take_snapshot(&self.name, free, origin, uuid).await
     }
 
     /// Takes a snapshot whose name has a prefix and the time.
@@ -246,7 +248,8 @@ impl Commands {
             }
             Order::Remove { fs, target } => self.remove_replica(&open(fs).await?, target).await.map(Answer::done),
             Order::Run { fs, target, force } => {
-                self.replicate_now(&open(fs).await?, target, *force, meter).await.map(Answer::done)
+                let urge = if *force { run::Urge::Force } else { run::Urge::Command };
+                self.replicate_now(&open(fs).await?, target, urge, meter).await.map(Answer::done)
             }
             Order::Status => {
                 self.node.until_member().await.and_then(|()| report(TransferReport::Replicas(replicas::status(&self.node))))

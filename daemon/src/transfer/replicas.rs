@@ -4,7 +4,7 @@
 //! - A run starts a program as root. So a node runs only the orders that were given on it, unless it allows services of root.
 //! - A token keeps two runs for one target apart, on all nodes.
 
-use super::run::Runner;
+use super::run::{Runner, Urge};
 use super::{Address, Meter, Opened, now};
 use crate::commands::Commands;
 use crate::settings::Settings;
@@ -25,6 +25,8 @@ use tokio::task::JoinSet;
 
 /// The directory within the state directory that has an empty file for each order that was given on this node.
 const CONSENTS: &str = "replications";
+/// The interval between two runs, unless the order names one.
+const EVERY_S: u64 = 15 * 60;
 /// The interval at which a node looks for due runs.
 const LOOK: Duration = Duration::from_secs(1);
 /// The longest pause after a failed run.
@@ -97,19 +99,37 @@ impl Opened {
 }
 
 impl Commands {
-    pub(super) async fn add_replica(&self, fs: &Opened, target: &str, every: u64, ssh: Option<String>) -> Outcome<String> {
+    pub(super) async fn add_replica(
+        &self,
+        fs: &Opened,
+        target: &str,
+        every: Option<u64>,
+        ssh: Option<String>,
+    ) -> Outcome<String> {
         let usage = |text: &str| Failure::new(text).code(EXIT_USAGE);
         let address: Address = target.parse().map_err(|why: String| usage(&why))?;
-        if every == 0 {
+        if every == Some(0) {
             return Err(usage("the interval must be at least one second"));
         }
         if ssh.as_ref().is_some_and(|ssh| !address.is_remote() || ssh.len() > SSH_BYTES_MAX) {
             return Err(usage(&format!("--ssh needs a target that begins with ssh://, and has at most {SSH_BYTES_MAX} bytes")));
         }
         let (target, node) = (address.to_string(), self.node.cluster().local());
+        let (old, settings) = (fs.replica(&target).ok(), Settings::load(&self.config)?);
+        let every = every.or(old.as_ref().map(|old| old.every)).unwrap_or(EVERY_S);
+        let ssh = match old {
+            Some(ref old @ Replica { ssh: Some(ref command), .. }) if ssh.is_none() => {
+                // This node would run that command as root.
+                if !fs.consent(&settings, &target, old).exists() {
+                    return Err(usage(&format!("the replication has --ssh {command:?}; repeat that option on this node")));
+                }
+                old.ssh.clone()
+            }
+            _ => ssh,
+        };
         let replica = Replica { every, node, ssh, added: now(&self.node), last: None, failure: None };
         self.node.require(Level::SNAPSHOTS).await?;
-        let file = fs.consent(&Settings::load(&self.config)?, &target, &replica);
+        let file = fs.consent(&settings, &target, &replica);
         let record = || {
             let dir = file.parent().unwrap_or(&file);
             std::fs::create_dir_all(dir).and_then(|()| std::fs::File::create(&file)?.sync_all())?;
@@ -130,13 +150,15 @@ impl Commands {
         let left = all.shown().filter(|snapshot| snapshot.title.origin == origin).map(|snapshot| snapshot.title.name.as_str());
         let advice = match Vec::from_iter(left).join(" ") {
             left if left.is_empty() => left,
-            left => format!("\nits snapshots let a new replication continue; to free them: pulsar snapshot delete {name} {left}"),
+            left => format!(
+                "\na new replication and the way back need its snapshots; to free them: pulsar snapshot delete {name} {left}"
+            ),
         };
         Ok(format!("{name} is no longer copied to {target}, which keeps its files{advice}"))
     }
 
     /// Prepares a run, if this node may carry it out.
-    fn runner<'a>(&'a self, fs: &'a Opened, target: &'a str, force: bool, meter: &'a Meter) -> Outcome<Runner<'a>> {
+    fn runner<'a>(&'a self, fs: &'a Opened, target: &'a str, urge: Urge, meter: &'a Meter) -> Outcome<Runner<'a>> {
         let (replica, settings) = (fs.replica(target)?, Settings::load(&self.config)?);
         let address: Address = target.parse().map_err(Failure::new)?;
         let is_reachable = address.is_remote() || replica.node == self.node.cluster().local();
@@ -147,12 +169,12 @@ impl Commands {
                 "{node} runs the replication to {target}; run it there, or repeat 'pulsar replicate add' here"
             )));
         }
-        Ok(Runner { fs, target, address, replica, config: &self.config, force, meter })
+        Ok(Runner { fs, target, address, replica, config: &self.config, urge, meter })
     }
 
     /// Carries out a run, and records its result. The caller has the target's token.
-    async fn replicate(&self, fs: &Opened, target: &str, force: bool, meter: &Meter) -> Outcome<String> {
-        let (runner, mut views) = (self.runner(fs, target, force, meter)?, self.node.cluster().view());
+    async fn replicate(&self, fs: &Opened, target: &str, urge: Urge, meter: &Meter) -> Outcome<String> {
+        let (runner, mut views) = (self.runner(fs, target, urge, meter)?, self.node.cluster().view());
         let result = tokio::select! {
             biased;
             _ = views.wait_for(|view| !view.config.snapshots_of(fs.id).replicas.contains_key(target)) => {
@@ -167,6 +189,8 @@ impl Commands {
                 let text = if warnings.is_empty() { text } else { format!("{text}; {warnings}") };
                 if had_failed || runner.replica.last.is_none() {
                     self.node.events().add(Kind::Task, false, text.clone());
+                } else if !warnings.is_empty() {
+                    tracing::warn!("{text}");
                 }
                 Ok(text)
             }
@@ -183,11 +207,11 @@ impl Commands {
         }
     }
 
-    pub(super) async fn replicate_now(&self, fs: &Opened, target: &str, force: bool, meter: &Meter) -> Outcome<String> {
-        self.runner(fs, target, force, meter)?;
+    pub(super) async fn replicate_now(&self, fs: &Opened, target: &str, urge: Urge, meter: &Meter) -> Outcome<String> {
+        self.runner(fs, target, urge, meter)?;
         loop {
             if let Some(_turn) = fs.turn(target).await? {
-                return self.replicate(fs, target, force, meter).await;
+                return self.replicate(fs, target, urge, meter).await;
             }
             meter.set("waiting for another run", 0, 0);
         }
@@ -195,10 +219,10 @@ impl Commands {
 
     async fn replicate_if_due(&self, fs: &str, target: &str) -> Outcome<()> {
         let (fs, meter) = (Opened::new(&self.node, fs).await?, Meter::default());
-        self.runner(&fs, target, false, &meter)?;
+        self.runner(&fs, target, Urge::Timetable, &meter)?;
         let turn = fs.turn(target).await?.ok_or_else(|| Failure::new("another run has not ended"))?;
         if due_in(&fs.replica(target)?, now(&self.node)) == 0 {
-            self.replicate(&fs, target, false, &meter).await?;
+            self.replicate(&fs, target, Urge::Timetable, &meter).await?;
         }
         drop(turn);
         Ok(())

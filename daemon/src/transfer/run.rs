@@ -10,6 +10,7 @@ use fs::transfer::Scope;
 use node::failure::{Context, Failure, Outcome};
 use node::report::status::hex;
 use node::report::transfer::{SnapshotId, TargetReport};
+use sld::Disk;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -18,6 +19,17 @@ use tokio::time::Instant;
 const STATE_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a receiver may take nothing. One record can make it remove a large tree.
 const STALL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// The timetable pauses below this number of free blocks, unless that exceeds this part of the file system.
+const FREE_MIN: (u64, u64) = (1 << 16, 200);
+
+/// Why a run begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Urge {
+    Timetable,
+    Command,
+    Force,
+}
 
 /// The next stream for a target.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,7 +43,9 @@ enum Plan {
 fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> Outcome<Plan> {
     let is = |snapshot: &Snapshot, id: &SnapshotId| hex(&snapshot.title.uuid) == id.uuid;
     let gone = |id: &SnapshotId| {
-        Failure::new(format!("the target builds on the snapshot {}, which the source lacks; choose an empty directory", id.name))
+        let why =
+            if own.named(&id.name).is_some() { "differs at the source, as after an accepted loss" } else { "the source lacks" };
+        Failure::new(format!("the target builds on the snapshot {}, which {why}; choose an empty directory", id.name))
     };
     let find = |id: &SnapshotId| own.shown().find(|snapshot| is(snapshot, id)).cloned().ok_or_else(|| gone(id));
     if let Some(partial) = &target.partial {
@@ -49,7 +63,7 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
     match (own.shown().rev().find(is_common), &target.current) {
         (None, Some(current)) => Err(gone(current)),
         (None, None) if has_run && !force => Err(Failure::new(
-            "the target has lost its state; check that its disk is mounted, or fill it again with 'pulsar replicate run --force'",
+            "the target has lost its state; check that its disk is mounted, or fill it with 'pulsar replicate run FS TARGET --force'",
         )),
         (common, _) => Ok(Plan::Advance(common.cloned())),
     }
@@ -62,7 +76,7 @@ pub(super) struct Runner<'a> {
     pub(super) replica: Replica,
     /// The file with this node's settings.
     pub(super) config: &'a Path,
-    pub(super) force: bool,
+    pub(super) urge: Urge,
     pub(super) meter: &'a Meter,
 }
 
@@ -76,7 +90,7 @@ impl Runner<'_> {
         let ((), printed) = converse(self.receiver(&["--state", "--json"]), STATE_TIME_MAX, |_| async { Ok(()) }).await?;
         let report = serde_json::from_slice(&printed.output);
         let report = report.context(|| "cannot read the target's state; its login must print nothing".into())?;
-        plan(&self.fs.snapshots(), &report, self.replica.last.is_some(), self.force)
+        plan(&self.fs.snapshots(), &report, self.replica.last.is_some(), self.urge == Urge::Force)
     }
 
     /// Deletes this replication's snapshots, except the needed one and a number of the newest.
@@ -90,13 +104,22 @@ impl Runner<'_> {
     /// Sends a stream, and records it as a further part of a run. Returns the receiver's warnings.
     async fn deliver(&self, run: &mut Run, from: Option<Snapshot>, to: Snapshot, position: u64) -> Outcome<String> {
         let (began, stream) = (Instant::now(), Stream { from, to, scope: Scope::default(), position });
-        let receiver = self.receiver(if self.force { &["--force"] } else { &[] });
+        let receiver = self.receiver(if self.urge == Urge::Force { &["--force"] } else { &[] });
         let feed = |input| self.fs.send(&stream, input, STALL_TIME_MAX, self.meter);
         let (bytes, printed) = converse(receiver, STALL_TIME_MAX, feed).await?;
         *run = Run { as_of: stream.to.title.taken, bytes: run.bytes + bytes, seconds: run.seconds + began.elapsed().as_secs() };
         self.fs.change(SnapshotCommand::Ran(self.target.into(), Ok(*run))).await?;
         self.release(Some(&stream.to), 0).await?;
         Ok(printed.warnings)
+    }
+
+    /// Under a new snapshot each removal needs free blocks, so nobody could empty a full file system.
+    async fn require_room(&self) -> Outcome<()> {
+        let usage = self.fs.fs.disk().usage().await.context(|| "the free space is unknown".into())?;
+        if !usage.is_partial && usage.free < FREE_MIN.0.min(usage.blocks / FREE_MIN.1) {
+            return Err(Failure::new("the source is full; remove its newest files, and then run 'pulsar replicate run'"));
+        }
+        Ok(())
     }
 
     /// Brings the target up to date. Returns the figures, and the receiver's warnings.
@@ -108,6 +131,9 @@ impl Runner<'_> {
         };
         // The stream of the last failed run may still be on its way.
         self.release(common.as_ref(), 1).await?;
+        if self.urge == Urge::Timetable {
+            self.require_room().await?;
+        }
         self.meter.set("taking a snapshot", 0, 0);
         let to = self.fs.take_dated("replica", Origin::Replication(self.target.into())).await?;
         let warnings = self.deliver(&mut run, common, to, 0).await?;

@@ -26,6 +26,7 @@ there="ssh://b$PWD/copy" back="ssh://a$PWD/n1"
 pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
 mv n2/d n2/e; echo more >>n2/link
 pulsar snapshot diff dev a | grep -x 'R /d -> /e'
+pulsar replicate add dev "$there" | grep 'every 60 min'
 pulsar replicate run dev; same n2 copy
 
 echo unsent >n2/unsent; echo new >copy/e/new
@@ -39,6 +40,9 @@ pulsar replicate remove copy "$back"
 pulsar snapshot restore dev a; same n2 plain
 pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
 pulsar replicate run dev; same copy plain
+
+for to in x y z; do pulsar replicate add dev "$PWD/$to"; done
+until [ "$(pulsar replicate status | grep -c 'current as of')" = 4 ]; do pulsar replicate status; sleep 0.2; done
 "#;
 
 #[test]

@@ -25,10 +25,10 @@ pub(super) enum ReplicateCommand {
         fs: String,
         /// An empty directory: ssh://[USER@]HOST[:PORT]/PATH, or an absolute path on this node
         target: Address,
-        /// The interval between two runs
-        #[arg(long, value_name = "TIME", default_value = "15m", value_parser = super::token::time)]
-        every: Duration,
-        /// The program that replaces ssh, with its options
+        /// The interval between two runs [default: as before, or 15m]
+        #[arg(long, value_name = "TIME", value_parser = super::token::time)]
+        every: Option<Duration>,
+        /// The program that replaces ssh, with its options [default: as before]
         #[arg(long, value_name = "COMMAND")]
         ssh: Option<String>,
     },
@@ -44,7 +44,7 @@ pub(super) enum ReplicateCommand {
         fs: String,
         /// The target [default: all]
         target: Option<Address>,
-        /// Undo the changes that others have made in a target on Pulsar, or fill a target that has lost its contents
+        /// Undo the changes that others have made in a target on Pulsar, skip the files that it refuses, or fill a target that has lost its contents
         #[arg(long, requires = "target")]
         force: bool,
     },
@@ -115,7 +115,7 @@ pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
         ReplicateCommand::Run { fs, target: None, .. } => return run_all(&client, &fs),
         ReplicateCommand::Run { fs, target: Some(target), force } => Order::Run { fs, target: target.to_string(), force },
         ReplicateCommand::Add { fs, target, every, ssh } => {
-            Order::Add { fs, target: target.to_string(), every_s: every.as_secs(), ssh }
+            Order::Add { fs, target: target.to_string(), every_s: every.map(|every| every.as_secs()), ssh }
         }
         ReplicateCommand::Remove { fs, target } => Order::Remove { fs, target: target.to_string() },
     };
