@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - A reply counts only if all earlier replies of its member equal their verdicts.
+//! - A reply counts only while its member is present. Its node may take another seat, and would then have two votes.
 //! - A verdict has a majority, or an image that contains its call. So a replay from the newest image can reach every verdict.
 //! - The log takes a version only when a member has reached every verdict in it. Each later reply needs a vote of that version.
 //! - A member gets a new program only while its old one has no vote that counts, or the others can do without it.
@@ -161,7 +162,8 @@ impl Council {
     }
 
     fn ballot<'a>(&self, chair: &'a Chair) -> Option<Ballot<'a>> {
-        let (state, first) = (chair.state.as_ref().filter(|state| self.is_peer(state))?, self.log.get(self.log.decided)?);
+        let state = chair.state.as_ref().filter(|state| chair.is_present && self.is_peer(state))?;
+        let first = self.log.get(self.log.decided)?;
         let known = self.log.decided.checked_sub(state.verified).filter(|known| *known <= state.replies.len() as Index)?;
         let agrees = |(index, reply): (Index, &Bytes)| {
             self.log.get(index).is_some_and(|logged| matches!(&logged.verdict, Some(Ok(verdict)) if verdict == reply))
@@ -514,5 +516,20 @@ mod tests {
         council.begin(0, Plan::Restore);
         council.hear(0, state(Health::Fine, 1), now);
         assert_eq!(council.roster().failure, None);
+    }
+
+    #[test]
+    fn an_absent_member_has_no_vote() {
+        let (mut log, now) = (Log::default(), Instant::now());
+        log.apply(Entry::Call(crate::troupe::Call::new(None, b"add").unwrap()));
+        let mut council = Council::new(log, None, 3);
+        let state = |reply: &'static str| State { health: Health::Fine, replies: [reply.into()].into(), ..State::default() };
+        council.hear(0, state("lie"), now);
+        council.set_present(0, false);
+        council.hear(1, state("lie"), now);
+        council.hear(2, state("truth"), now);
+        assert!(council.next_entry().is_none());
+        council.hear(0, state("truth"), now);
+        assert!(matches!(council.next_entry(), Some(Entry::Verdict(Ok(reply))) if reply == "truth"));
     }
 }
