@@ -208,11 +208,15 @@ impl Services {
 
     /// Reads the state, unless that takes too long.
     async fn look(&self) -> Outcome<Arc<World>> {
+        self.look_unless_alone_for(self.timing.dead).await
+    }
+
+    async fn look_unless_alone_for(&self, limit: Duration) -> Outcome<Arc<World>> {
         let cluster = self.node.cluster();
         // A lease also ends during an election, and while a new daemon waits for its first one.
         let is_alone = async {
             let mut since = cluster.now();
-            while cluster.now().since(since) < self.timing.dead {
+            while cluster.now().since(since) < limit {
                 since = if cluster.lease_valid() { cluster.now() } else { since };
                 tokio::time::sleep(self.timing.heartbeat).await;
             }

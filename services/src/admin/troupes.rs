@@ -35,7 +35,8 @@ impl World {
 
 impl Services {
     pub(super) async fn call(&self, name: &Name, call: &Call, answers: &Answers) -> Outcome<String> {
-        let born = find_as(&self.look().await?.catalog, name, Kind::Troupe)?.born;
+        // An election may need several rounds, and a caller must only wait for it.
+        let born = find_as(&self.look_unless_alone_for(self.timing.absent).await?.catalog, name, Kind::Troupe)?.born;
         let mut answer = std::pin::pin!(self.call_troupe(name, born, call, PATIENCE));
         loop {
             tokio::select! {
