@@ -28,6 +28,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// A coordinator begins no attempt after this time.
 const TRYING_MAX: Duration = Duration::from_secs(15);
+/// The number of attempts that a cut gets while others come first.
+const ATTEMPTS_MIN: u32 = 3;
 /// How long a coordinator waits until each node has little left to write. A slow link can need minutes for a full write-behind.
 const DRAIN_MAX: Duration = Duration::from_secs(120);
 /// How long a command waits for a cluster that cannot serve the file system.
@@ -142,6 +144,7 @@ impl Node {
     async fn try_cuts(&self, fs: FsId, title: Title, ledger: Option<Ino>) -> Outcome<Snapshot> {
         let began = Instant::now();
         let is_own = |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
+        let mut attempts = 0;
         loop {
             self.config().snapshots_of(fs).admit(&title).map_err(Failure::new)?;
             let tried = self.try_cut(fs, &title, ledger).await;
@@ -151,7 +154,9 @@ impl Node {
                 let _ = self.step(&config, CutStep::CatchUp(fs, config.snapshots_of(fs).revision), NEWS_TIME_MAX).await;
                 return Ok(made.clone());
             }
-            if began.elapsed() > TRYING_MAX {
+            // One long drain may use up the time, and another cut may then come first.
+            attempts += 1;
+            if began.elapsed() > TRYING_MAX && (tried.is_err() || attempts >= ATTEMPTS_MIN) {
                 let why =
                     tried.err().map_or_else(|| "other cuts or a change of the cluster came first".into(), |why| why.message);
                 return Err(Failure::new(format!("no snapshot was taken: {why}; see 'pulsar status', and try again")));
