@@ -10,6 +10,7 @@ use crate::commands::Commands;
 use crate::settings::Settings;
 use cluster::FsId;
 use cluster::config::{Config, Level, Origin, Replica, SnapshotCommand};
+use fs::shell::receive::HAS_GAPS;
 use node::Node;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::events::Kind;
@@ -182,13 +183,19 @@ impl Commands {
             }
             result = Box::pin(runner.run()) => result,
         };
-        let (name, had_failed) = (&fs.name, runner.replica.failure.is_some());
+        let name = &fs.name;
         match result {
             Ok((run, warnings)) => {
-                let text = format!("{name} -> {target}: current; this run {} in {} s", human(run.bytes), run.seconds);
+                let has_gaps = warnings.contains(HAS_GAPS);
+                let state = if has_gaps { "incomplete" } else { "current" };
+                let text = format!("{name} -> {target}: {state}; this run {} in {} s", human(run.bytes), run.seconds);
                 let text = if warnings.is_empty() { text } else { format!("{text}; {warnings}") };
-                if had_failed || runner.replica.last.is_none() {
-                    self.node.events().add(Kind::Task, false, text.clone());
+                let failure = has_gaps.then(|| HAS_GAPS.to_owned());
+                if let Some(why) = &failure {
+                    fs.change(SnapshotCommand::Ran(target.into(), Err(why.clone()))).await?;
+                }
+                if runner.replica.failure != failure || runner.replica.last.is_none() {
+                    self.node.events().add(Kind::Task, has_gaps, text.clone());
                 } else if !warnings.is_empty() {
                     tracing::warn!("{text}");
                 }
@@ -196,7 +203,7 @@ impl Commands {
             }
             Err(failure) => {
                 let text = format!("cannot copy {name} to {target}: {failure}");
-                if !had_failed {
+                if runner.replica.failure.as_ref().is_none_or(|before| before == HAS_GAPS) {
                     self.node.events().add(Kind::Task, true, text.clone());
                 }
                 if runner.replica.failure.as_ref() != Some(&failure.message) {

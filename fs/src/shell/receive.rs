@@ -24,6 +24,9 @@ use tree::{DIRECTORY, Tree};
 
 pub use tree::Omissions;
 
+/// The receiver's warning about a target with gaps. The source of a replication looks for it.
+pub const HAS_GAPS: &str = "the copy lacks files that the target has refused; only a new directory makes it whole";
+
 const STATE: &str = "state.json";
 const DRAFT: &str = "state.new";
 /// The staging directories of a stream and of a restore.
@@ -223,7 +226,7 @@ impl<'a> Target<'a> {
                 match tree.apply(&record) {
                     Err(why @ ReceiveError::File(..)) if self.may_skip || self.state.has_gaps => {
                         self.state.has_gaps = true;
-                        tree.omissions.skip(&why);
+                        tree.skip(&record, &why);
                     }
                     applied => applied?,
                 }

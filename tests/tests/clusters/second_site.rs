@@ -41,6 +41,14 @@ pulsar snapshot restore dev a; same n2 plain
 pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
 pulsar replicate run dev; same copy plain
 
+sed 's/^PATH=/trap "" XFSZ; ulimit -f 8192; &/' ssh >narrow; chmod +x narrow
+pulsar replicate add dev "ssh://c$PWD/small" --every 1h --ssh "$PWD/narrow"
+refused 'force skips such files' pulsar replicate run dev "ssh://c$PWD/small"
+pulsar replicate run dev "ssh://c$PWD/small" --force | grep incomplete
+test -e small/link; test ! -e small/hole
+if pulsar replicate status >said; then exit 1; fi; grep 'lacks files' said
+pulsar replicate remove dev "ssh://c$PWD/small"
+
 for to in x y z; do pulsar replicate add dev "$PWD/$to"; done
 until [ "$(pulsar replicate status | grep -c 'current as of')" = 4 ]; do pulsar replicate status; sleep 0.2; done
 "#;

@@ -152,6 +152,9 @@ fn receive(place: &Place, ReceiveArgs { dir, force, .. }: &ReceiveArgs) -> Outco
     let name = site.as_ref().map_or_else(|| Ok(show_name(subject.to.name.as_bytes())), |site| site.keep(&subject))?;
     target.finish(&subject.to, &subject.dir).map_err(|error| plain(&error))?;
     warn_of(omissions);
+    if target.state.has_gaps {
+        eprintln!("warning: {}", fs::shell::receive::HAS_GAPS);
+    }
     Ok((name, stream.bytes))
 }
 

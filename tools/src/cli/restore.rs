@@ -149,7 +149,7 @@ impl Site {
 /// Says what a target has refused.
 pub(super) fn warn_of(Omissions { owners, attributes, skipped }: Omissions) {
     if let Some((count, first)) = skipped {
-        eprintln!("warning: the copy lacks {count} changes that the target refuses; the first: {first}");
+        eprintln!("warning: the target has refused {count} changes; the first: {first}");
     }
     if owners > 0 {
         eprintln!("warning: {owners} of these files lack their owner, group or set-id bits; only root can set those");

@@ -284,6 +284,10 @@ fn force_skips_a_refused_file_for_good() {
     assert_eq!(receive(true, &records).unwrap(), Some(1));
     assert!(room.copy().join("good").exists());
     assert_eq!(receive(false, &[&records[..], &[Record::Facts(path("bad"), Facts::default())]].concat()).unwrap(), Some(1));
+
+    let beyond = [Record::Facts(path("bad"), Facts::default()), Record::Write(path("good"), i64::MAX as u64, "x".into())];
+    assert_eq!(receive(false, &[records, beyond].concat()).unwrap(), Some(1));
+    assert!(!room.copy().join("good").exists());
 }
 
 /// The target has a symbolic link to a directory beside it, and one to a file there.

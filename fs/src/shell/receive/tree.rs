@@ -13,7 +13,7 @@ use crate::transfer::record::{Facts, NewInode, Path, Record};
 use crate::{FileKind, Time};
 use rustix::fs::{self, AtFlags, FallocateFlags, FileType, Gid, IFlags, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::{self, Errno};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
@@ -38,12 +38,6 @@ pub struct Omissions {
     pub attributes: u64,
     /// The number of skipped records, and the reason for the first one.
     pub skipped: Option<(u64, String)>,
-}
-
-impl Omissions {
-    pub(super) fn skip(&mut self, why: &ReceiveError) {
-        self.skipped.get_or_insert_with(|| (0, why.to_string())).0 += 1;
-    }
 }
 
 /// The path by which calls without a descriptor reach an open inode. It does not follow a symbolic link that is open.
@@ -174,6 +168,8 @@ pub(super) struct Tree {
     file: Option<(Path, File)>,
     /// The new names of the files that have had to give up their waiting names.
     placed: BTreeMap<u64, Path>,
+    /// The inodes that wait at the top of a directory quota.
+    parked: BTreeSet<u64>,
     /// Whether all names have arrived.
     is_filling: bool,
     pub(super) omissions: Omissions,
@@ -187,6 +183,7 @@ impl Tree {
             dir: None,
             file: None,
             placed: BTreeMap::new(),
+            parked: BTreeSet::new(),
             is_filling: false,
             omissions: Omissions::default(),
         })
@@ -218,6 +215,19 @@ impl Tree {
             let is_of_file = OF_ONE_FILE.contains(&error) && !matches!(record, Record::Remove(_) | Record::Take(..));
             (if is_of_file { ReceiveError::File } else { ReceiveError::Target })(format!("{verb} {path}{place}"), error.into())
         })
+    }
+
+    /// Notes that the target has refused a record. A file with wrong contents is worse than none, so it loses its name.
+    pub(super) fn skip(&mut self, record: &Record, why: &ReceiveError) {
+        self.omissions.skipped.get_or_insert_with(|| (0, why.to_string())).0 += 1;
+        let is_too_large = matches!(why, ReceiveError::File(_, error) if error.kind() == std::io::ErrorKind::FileTooLarge);
+        let path = match record {
+            Record::Write(path, ..) | Record::Punch(path, ..) => path,
+            Record::Facts(path, _) if is_too_large => path,
+            _ => return,
+        };
+        self.file = None;
+        let _ = self.place(path).and_then(|(dir, name)| insist(&[(&dir, name)], || fs::unlinkat(&dir, name, AtFlags::empty())));
     }
 
     /// The directory of a path, and its last name.
@@ -265,11 +275,12 @@ impl Tree {
     }
 
     /// Runs a step that gives an inode its waiting name. If a directory quota holds it back, it waits at the top of that quota.
-    fn stage(&self, path: &Path, number: u64, step: impl Fn(&OwnedFd, &str) -> io::Result<()>) -> io::Result<()> {
+    fn stage(&mut self, path: &Path, number: u64, step: impl Fn(&OwnedFd, &str) -> io::Result<()>) -> io::Result<()> {
         match step(&self.staging, &number.to_string()) {
             Err(Errno::XDEV) => {}
             staged => return staged,
         }
+        self.parked.insert(number);
         let mut tries = self.above(path)?.into_iter().map(|dir| keeping_times(&dir, || step(&dir, &waiting_name(number))));
         tries.find(|tried| !matches!(tried, Err(Errno::XDEV | Errno::PERM))).unwrap_or(Err(Errno::XDEV))
     }
@@ -278,10 +289,13 @@ impl Tree {
     fn remove(&mut self, path: &Path, number: Option<u64>) -> io::Result<()> {
         let (dir, name) = match self.place(path) {
             // The receiver may have skipped a directory.
-            Err(Errno::NOENT) => return Ok(()),
+            Err(Errno::NOENT | Errno::NAMETOOLONG) => return Ok(()),
             place => place?,
         };
         (self.dir, self.file) = (None, None);
+        if fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).err() == Some(Errno::NAMETOOLONG) {
+            return Ok(());
+        }
         let Some(number) = number else { return remove_all(&dir, name) };
         done_if(Errno::NOENT, self.stage(path, number, |to, new| insist(&[(&dir, name)], || fs::renameat(&dir, name, to, new))))
     }
@@ -301,10 +315,8 @@ impl Tree {
         if let Some(first) = self.placed.get(&number).cloned() {
             return self.link(path, &first);
         }
-        let rename = |from: &OwnedFd, old: &str| {
-            let inode = open_within(from, old.as_bytes(), HANDLE)?;
-            insist(&[(&dir, name), (&inode, b"")], || fs::renameat(from, old, &dir, name))
-        };
+        let rename =
+            |from: &OwnedFd, old: &str| insist(&[(&dir, name), (from, old.as_bytes())], || fs::renameat(from, old, &dir, name));
         match open_within(&self.staging, staged.as_bytes(), HANDLE) {
             Ok(inode) if kind_of(&inode)? == FileType::Directory => return rename(&self.staging, &staged),
             Ok(inode) => {
@@ -318,7 +330,8 @@ impl Tree {
             Err(Errno::NOENT) => {
                 let mut tries =
                     self.above(path)?.into_iter().map(|top| keeping_times(&top, || rename(&top, &waiting_name(number))));
-                tries.find(|tried| *tried != Err(Errno::NOENT)).unwrap_or(Err(Errno::NOENT))?;
+                let missing = if self.parked.contains(&number) { Errno::XDEV } else { Errno::NOENT };
+                tries.find(|tried| *tried != Err(Errno::NOENT)).unwrap_or(Err(missing))?;
             }
             Err(error) => return Err(error),
         }
