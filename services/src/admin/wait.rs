@@ -79,7 +79,9 @@ impl World {
             let may_change = is_trying || self.awaits_trial(service);
             // A troupe that is stuck may be trying a new program.
             let is_old = self.roster(service).is_some_and(|roster| roster.calls > 0 && roster.refused.is_none());
-            let is_own = is_lost && !may_change || self.status_of(service).state == ServiceState::Stuck && !is_old;
+            // The status keeps the last failure during a restore, which may well succeed.
+            let is_stuck = self.status_of(service).state == ServiceState::Stuck && !is_old && !is_trying;
+            let is_own = is_lost && !may_change || is_stuck;
             let inherited = before.into_iter().chain(&service.spec.after).find_map(|name| found.get(name).copied());
             found.extend(inherited.or(is_own.then_some(service)).map(|cause| (&service.name, cause)));
         }
