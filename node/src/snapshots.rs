@@ -220,8 +220,13 @@ impl Node {
                 CutStep::CatchUp(_, revision) => disk?.catch_up(revision).await.then_some(0),
             }
         };
-        // The coordinator has given up by then.
-        Box::pin(async { CutReply { clock: timeout(FLUSH_MAX, clock).await.ok().flatten() } })
+        let view = self.cluster.view();
+        Box::pin(async move {
+            // The coordinator has given up by then.
+            let clock = timeout(FLUSH_MAX, clock).await.ok().flatten();
+            // A new daemon cannot flush the writes of its predecessor. Only the recovery of the next epoch settles them.
+            CutReply { clock: clock.filter(|_| view.borrow().member) }
+        })
     }
 
     /// Changes the record of a file system's snapshots.
