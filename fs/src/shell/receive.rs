@@ -226,7 +226,7 @@ impl<'a> Target<'a> {
                 match tree.apply(&record) {
                     Err(why @ ReceiveError::File(..)) if self.may_skip || self.state.has_gaps => {
                         self.state.has_gaps = true;
-                        tree.skip(&record, &why);
+                        tree.skip(&record, &why)?;
                     }
                     applied => applied?,
                 }

@@ -286,8 +286,15 @@ fn force_skips_a_refused_file_for_good() {
     assert_eq!(receive(false, &[&records[..], &[Record::Facts(path("bad"), Facts::default())]].concat()).unwrap(), Some(1));
 
     let beyond = [Record::Facts(path("bad"), Facts::default()), Record::Write(path("good"), i64::MAX as u64, "x".into())];
-    assert_eq!(receive(false, &[records, beyond].concat()).unwrap(), Some(1));
+    assert_eq!(receive(false, &[records.clone(), beyond].concat()).unwrap(), Some(1));
     assert!(!room.copy().join("good").exists());
+
+    // The stream continues, so these records follow the four that the target has.
+    let then = |last: &[Record]| receive(false, &[&records[..], &records, last].concat());
+    let skipped = [Record::Write(path("bad"), 0, "x".into()), Record::Remove(path("bad/below"))];
+    assert_eq!(then(&skipped).unwrap(), Some(1));
+    let stays = [make("dir", FileKind::Directory, ""), Record::Write(path("dir"), 0, "x".into())];
+    assert!(matches!(then(&[&skipped[..], &stays].concat()), Err(ReceiveError::Target(..))));
 }
 
 /// The target has a symbolic link to a directory beside it, and one to a file there.

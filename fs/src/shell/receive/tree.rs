@@ -218,16 +218,20 @@ impl Tree {
     }
 
     /// Notes that the target has refused a record. A file with wrong contents is worse than none, so it loses its name.
-    pub(super) fn skip(&mut self, record: &Record, why: &ReceiveError) {
+    pub(super) fn skip(&mut self, record: &Record, why: &ReceiveError) -> Result<()> {
         self.omissions.skipped.get_or_insert_with(|| (0, why.to_string())).0 += 1;
         let is_too_large = matches!(why, ReceiveError::File(_, error) if error.kind() == std::io::ErrorKind::FileTooLarge);
         let path = match record {
             Record::Write(path, ..) | Record::Punch(path, ..) => path,
             Record::Facts(path, _) if is_too_large => path,
-            _ => return,
+            _ => return Ok(()),
         };
         self.file = None;
-        let _ = self.place(path).and_then(|(dir, name)| insist(&[(&dir, name)], || fs::unlinkat(&dir, name, AtFlags::empty())));
+        match self.place(path).and_then(|(dir, name)| insist(&[(&dir, name)], || fs::unlinkat(&dir, name, AtFlags::empty()))) {
+            // The receiver has skipped the file or its directory.
+            Err(Errno::NOENT | Errno::NAMETOOLONG | Errno::INVAL | Errno::ILSEQ) => Ok(()),
+            removed => removed.map_err(cannot(&format!("remove the incomplete file {path}"))),
+        }
     }
 
     /// The directory of a path, and its last name.
