@@ -4,19 +4,18 @@
 //! - A run starts a program as root. So a node runs only the orders that were given on it, unless it allows services of root.
 //! - A token keeps two runs for one target apart, on all nodes.
 
-use super::run::{Runner, Urge};
+use super::run::{Receipt, Runner, Urge};
 use super::{Address, Meter, Opened, now};
 use crate::commands::Commands;
 use crate::settings::Settings;
 use cluster::FsId;
 use cluster::config::{Config, Level, Origin, Replica, SnapshotCommand};
-use fs::shell::receive::HAS_GAPS;
 use node::Node;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::events::Kind;
 use node::report::size::{duration, human};
 use node::report::status::node_name;
-use node::report::transfer::ReplicaStatus;
+use node::report::transfer::{HAS_GAPS, ReplicaStatus};
 use sld::{Disk, Mode, ObjectId, PulsarDisk};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -185,16 +184,11 @@ impl Commands {
         };
         let name = &fs.name;
         match result {
-            Ok((run, warnings)) => {
-                let has_gaps = warnings.contains(HAS_GAPS);
+            Ok((run, Receipt { has_gaps, warnings })) => {
                 let state = if has_gaps { "incomplete" } else { "current" };
                 let text = format!("{name} -> {target}: {state}; this run {} in {} s", human(run.bytes), run.seconds);
                 let text = if warnings.is_empty() { text } else { format!("{text}; {warnings}") };
-                let failure = has_gaps.then(|| HAS_GAPS.to_owned());
-                if let Some(why) = &failure {
-                    fs.change(SnapshotCommand::Ran(target.into(), Err(why.clone()))).await?;
-                }
-                if runner.replica.failure != failure || runner.replica.last.is_none() {
+                if runner.replica.failure.as_deref() != has_gaps.then_some(HAS_GAPS) || runner.replica.last.is_none() {
                     self.node.events().add(Kind::Task, has_gaps, text.clone());
                 } else if !warnings.is_empty() {
                     tracing::warn!("{text}");

@@ -9,7 +9,7 @@ use cluster::config::{Origin, Replica, Run, Snapshot, SnapshotCommand, Snapshots
 use fs::transfer::Scope;
 use node::failure::{Context, Failure, Outcome};
 use node::report::status::hex;
-use node::report::transfer::{SnapshotId, TargetReport};
+use node::report::transfer::{HAS_GAPS, SnapshotId, TargetReport};
 use sld::Disk;
 use std::path::Path;
 use std::time::Duration;
@@ -69,6 +69,16 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
     }
 }
 
+/// What a receiver says after a stream.
+pub(super) struct Receipt {
+    pub(super) has_gaps: bool,
+    pub(super) warnings: String,
+}
+
+fn read_report(output: &[u8]) -> Outcome<TargetReport> {
+    serde_json::from_slice(output).context(|| "cannot read the target's state; its login must print nothing".into())
+}
+
 pub(super) struct Runner<'a> {
     pub(super) fs: &'a Opened,
     pub(super) target: &'a str,
@@ -88,9 +98,7 @@ impl Runner<'_> {
     async fn plan(&self) -> Outcome<Plan> {
         self.meter.set("asking the target", 0, 0);
         let ((), printed) = converse(self.receiver(&["--state", "--json"]), STATE_TIME_MAX, |_| async { Ok(()) }).await?;
-        let report = serde_json::from_slice(&printed.output);
-        let report = report.context(|| "cannot read the target's state; its login must print nothing".into())?;
-        plan(&self.fs.snapshots(), &report, self.replica.last.is_some(), self.urge == Urge::Force)
+        plan(&self.fs.snapshots(), &read_report(&printed.output)?, self.replica.last.is_some(), self.urge == Urge::Force)
     }
 
     /// Deletes this replication's snapshots, except the needed one and a number of the newest.
@@ -101,16 +109,20 @@ impl Runner<'_> {
         self.fs.delete(own.into_iter().skip(spared)).await
     }
 
-    /// Sends a stream, and records it as a further part of a run. Returns the receiver's warnings.
-    async fn deliver(&self, run: &mut Run, from: Option<Snapshot>, to: Snapshot, position: u64) -> Outcome<String> {
+    /// Sends a stream, and records it as a further part of a run.
+    async fn deliver(&self, run: &mut Run, from: Option<Snapshot>, to: Snapshot, position: u64) -> Outcome<Receipt> {
         let (began, stream) = (Instant::now(), Stream { from, to, scope: Scope::default(), position });
-        let receiver = self.receiver(if self.urge == Urge::Force { &["--force"] } else { &[] });
+        let receiver = self.receiver(if self.urge == Urge::Force { &["--json", "--force"] } else { &["--json"] });
         let feed = |input| self.fs.send(&stream, input, STALL_TIME_MAX, self.meter);
         let (bytes, printed) = converse(receiver, STALL_TIME_MAX, feed).await?;
+        let TargetReport { has_gaps, .. } = read_report(&printed.output)?;
         *run = Run { as_of: stream.to.title.taken, bytes: run.bytes + bytes, seconds: run.seconds + began.elapsed().as_secs() };
         self.fs.change(SnapshotCommand::Ran(self.target.into(), Ok(*run))).await?;
+        if has_gaps {
+            self.fs.change(SnapshotCommand::Ran(self.target.into(), Err(HAS_GAPS.into()))).await?;
+        }
         self.release(Some(&stream.to), 0).await?;
-        Ok(printed.warnings)
+        Ok(Receipt { has_gaps, warnings: printed.warnings })
     }
 
     /// Under a new snapshot each removal needs free blocks, so nobody could empty a full file system. A run frees what only the
@@ -131,8 +143,8 @@ impl Runner<'_> {
         Err(Failure::new("the source is full; remove its newest files, and then run 'pulsar replicate run'"))
     }
 
-    /// Brings the target up to date. Returns the figures, and the receiver's warnings.
-    pub(super) async fn run(&self) -> Outcome<(Run, String)> {
+    /// Brings the target up to date.
+    pub(super) async fn run(&self) -> Outcome<(Run, Receipt)> {
         let mut run = Run::default();
         let common = match self.plan().await? {
             Plan::Advance(common) => common,
@@ -145,8 +157,8 @@ impl Runner<'_> {
         }
         self.meter.set("taking a snapshot", 0, 0);
         let to = self.fs.take_dated("replica", Origin::Replication(self.target.into())).await?;
-        let warnings = self.deliver(&mut run, common, to, 0).await?;
-        Ok((run, warnings))
+        let receipt = self.deliver(&mut run, common, to, 0).await?;
+        Ok((run, receipt))
     }
 }
 

@@ -24,9 +24,6 @@ use tree::{DIRECTORY, Tree};
 
 pub use tree::Omissions;
 
-/// The receiver's warning about a target with gaps. The source of a replication looks for it.
-pub const HAS_GAPS: &str = "the copy lacks files that the target has refused; only a new directory makes it whole";
-
 const STATE: &str = "state.json";
 const DRAFT: &str = "state.new";
 /// The staging directories of a stream and of a restore.

@@ -5,6 +5,9 @@ use fs::transfer::Scope;
 use fs::transfer::record::Version;
 use serde::{Deserialize, Serialize};
 
+/// The failure of a replication whose target has gaps. The configuration stores these words.
+pub const HAS_GAPS: &str = "the copy lacks files that the target has refused; only a new directory makes it whole";
+
 /// The result of an order about streams.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -83,6 +86,9 @@ pub struct TargetReport {
     pub partial: Option<PartialStream>,
     /// The snapshots from which a stream can start, if the target is on Pulsar.
     pub snapshots: Vec<SnapshotId>,
+    /// Whether the target lacks files that it has refused.
+    #[serde(default)]
+    pub has_gaps: bool,
 }
 
 /// A stream that has arrived in part.

@@ -12,7 +12,7 @@ use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::names::show_name;
 use node::report::size::human;
 use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{DifferenceLine, PartialStream, SnapshotId, TargetReport};
+use node::report::transfer::{DifferenceLine, HAS_GAPS, PartialStream, SnapshotId, TargetReport};
 use std::cell::Cell;
 use std::io::{self, BufReader, IsTerminal, Read};
 use std::os::fd::{AsFd, OwnedFd};
@@ -52,7 +52,7 @@ pub(super) struct ReceiveArgs {
 }
 
 fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
-    let TargetState { current, running, .. } = TargetState::of(dir).context(|| dir.display().to_string())?;
+    let TargetState { current, running, has_gaps, .. } = TargetState::of(dir).context(|| dir.display().to_string())?;
     let partial = running.map(|(Subject { from, to, .. }, position)| PartialStream {
         from: from.as_ref().map(SnapshotId::from),
         to: (&to).into(),
@@ -60,7 +60,13 @@ fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
     });
     let site = if dir.exists() { Site::of(place, dir)? } else { None };
     let snapshots = site.map(|site| site.bases()).transpose()?.unwrap_or_default();
-    Ok(TargetReport { schema_version: SCHEMA_VERSION, current: current.as_ref().map(SnapshotId::from), partial, snapshots })
+    Ok(TargetReport {
+        schema_version: SCHEMA_VERSION,
+        current: current.as_ref().map(SnapshotId::from),
+        partial,
+        snapshots,
+        has_gaps,
+    })
 }
 
 fn print_state(dir: &Path, TargetReport { current, partial, .. }: &TargetReport) {
@@ -152,9 +158,6 @@ fn receive(place: &Place, ReceiveArgs { dir, force, .. }: &ReceiveArgs) -> Outco
     let name = site.as_ref().map_or_else(|| Ok(show_name(subject.to.name.as_bytes())), |site| site.keep(&subject))?;
     target.finish(&subject.to, &subject.dir).map_err(|error| plain(&error))?;
     warn_of(omissions);
-    if target.state.has_gaps {
-        eprintln!("warning: {}", fs::shell::receive::HAS_GAPS);
-    }
     Ok((name, stream.bytes))
 }
 
@@ -167,14 +170,16 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
         let (name, bytes) = receive(place, args).context(|| format!("cannot receive into {}", dir.display()))?;
         if !args.json {
             say!("{} has {name}, after a stream of {}", dir.display(), human(bytes));
-            return Ok(0);
         }
     }
-    let report = report(place, dir)?;
     if args.json {
-        json(&report)?;
-    } else {
-        print_state(dir, &report);
+        return json(&report(place, dir)?).map(|()| 0);
+    }
+    if args.state {
+        print_state(dir, &report(place, dir)?);
+    }
+    if TargetState::of(dir).is_ok_and(|state| state.has_gaps) {
+        eprintln!("warning: {HAS_GAPS}");
     }
     Ok(0)
 }

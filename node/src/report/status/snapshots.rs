@@ -2,6 +2,7 @@
 
 use super::{Facts, Level, Problem};
 use crate::report::size::duration;
+use crate::report::transfer::HAS_GAPS;
 use crate::snapshots::schedule;
 use cluster::config::{Config, Replica, SNAPSHOTS_MAX, Snapshots};
 use serde::{Deserialize, Serialize};
@@ -64,6 +65,9 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
                 let why = replica.failure.as_ref().map_or_else(String::new, |why| format!(": {why}"));
                 let action = "'pulsar replicate status' shows the last run; check the other site, and the way to it".into();
                 add("replica_lags", format!("the copy of {name} at {target} {state} {}{why}", duration(lag)), action);
+            } else if replica.failure.as_deref() == Some(HAS_GAPS) {
+                let action = "'pulsar events' names the first one; replicate into a new directory that can take it".into();
+                add("replica_lags", format!("the copy of {name} at {target} lacks files that the target has refused"), action);
             }
         }
     }
@@ -89,5 +93,15 @@ mod tests {
         };
         assert!(codes(1180, 950).is_empty());
         assert_eq!(codes(1181, 951), ["snapshots_paused", "replica_lags"]);
+    }
+
+    #[test]
+    fn a_fresh_copy_with_gaps_warns() {
+        let mut config = three();
+        let replica = Replica { every: 60, added: 1000, failure: Some(super::HAS_GAPS.into()), ..Replica::default() };
+        let id = *config.filesystems.keys().next().unwrap();
+        config.snapshots.entry(id).or_default().replicas.insert("b2".into(), replica);
+        let problems = assess(&view(config), &Facts { now_s: 1000, ..facts() }).problems;
+        assert!(matches!(&problems[..], [only] if only.what.contains("lacks files")), "{problems:?}");
     }
 }
