@@ -217,7 +217,13 @@ fn a_full_pool_refuses_only_growth() {
     inside(&cluster, 1, "cat /dev/zero >>n1/filler 2>/dev/null || sync n1/filler");
     assert!(caller.ask("set a 1").contains("disks of the cluster are full"), "after {count} values");
     assert_eq!([caller.ask("del 0"), caller.ask("dbsize")], ["1".into(), (20 + count - 1).to_string()]);
-    soon("status tells", || codes(&cluster, 3).contains(&"kv_full".into()));
+    soon("status tells", || {
+        // A failed compaction returns its space, so the pool can have room again.
+        if caller.ask(&format!("set again {value}")) == "OK" {
+            inside(&cluster, 1, "cat /dev/zero >>n1/filler 2>/dev/null || sync n1/filler");
+        }
+        codes(&cluster, 3).contains(&"kv_full".into())
+    });
     assert_eq!(caller.ask("flushall"), "OK");
     soon("the log has made room", || caller.ask("set a 1") == "OK");
     assert_eq!(store(&cluster, 1)["term"], 1);
