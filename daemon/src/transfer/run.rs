@@ -69,7 +69,7 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
     }
 }
 
-/// What a receiver says after a stream.
+/// The receiver reports this after a stream.
 pub(super) struct Receipt {
     pub(super) has_gaps: bool,
     pub(super) warnings: String,
