@@ -7,6 +7,7 @@ pub(crate) mod client;
 pub mod config_copy;
 pub(crate) mod device;
 pub(crate) mod disk;
+mod fetch;
 mod full;
 pub mod meters;
 pub(crate) mod mirror;
