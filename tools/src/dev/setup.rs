@@ -1,0 +1,289 @@
+//! Makes a local cluster, and removes it. `down` removes only what `up` made, in whatever state it is.
+
+use super::args::UpArgs;
+use super::{Dev, FS_NAME, RECORD, Record, netns};
+use crate::daemons;
+use cluster::membership::voters_among;
+use daemon::mounts::table;
+use daemon::process::Process;
+use daemon::settings::write_atomically;
+use nix::sys::signal::Signal;
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::report::size::Size;
+use node::report::status::Level;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+const NODES: u8 = 3;
+const DISK_SIZE: Size = Size(8 << 30);
+/// How many ports are tried if they are free for UDP, but not for TCP.
+const PORT_TRIES_MAX: u32 = 100;
+/// These lie below the ports that Linux gives to outgoing connections. Such a connection could take a port while its daemon is down.
+const PORTS: std::ops::Range<u16> = 10_000..32_000;
+
+/// An id of the user who has called `sudo`.
+fn sudo_id(variable: &str) -> Option<u32> {
+    std::env::var(variable).ok()?.parse().ok()
+}
+
+/// Reports missing prerequisites before the command creates anything.
+fn preflight(netns: bool) -> Outcome<()> {
+    table::check_possible()?;
+    if netns {
+        netns::check_possible()?;
+    }
+    Ok(())
+}
+
+impl Dev {
+    pub(super) fn up(dir: &Path, args: &UpArgs) -> Outcome<()> {
+        preflight(args.netns)?;
+        std::fs::create_dir_all(dir).context(|| format!("cannot create {}", dir.display()))?;
+        if dir.join(RECORD).exists() {
+            let dev = Dev::open(dir)?;
+            if dev.record.complete {
+                preflight(dev.record.netns)?;
+                return dev.up_again(args);
+            }
+            say!("removing the remains of an interrupted 'dev up'");
+            Dev::down(dir, false)?;
+            std::fs::create_dir_all(dir).context(|| format!("cannot create {}", dir.display()))?;
+        }
+        let dir = dir.canonicalize().context(|| format!("cannot find {}", dir.display()))?;
+        if std::fs::read_dir(&dir).context(|| format!("cannot read {}", dir.display()))?.next().is_some() {
+            return Err(Failure::new(format!("{} is not empty; name another directory with --dir", dir.display())));
+        }
+        let nodes = args.nodes.unwrap_or(NODES);
+        let (copies, nodes) = (args.copies.unwrap_or(nodes.min(2)), usize::from(nodes));
+        if usize::from(copies) > nodes {
+            return Err(Failure::new(format!("{copies} copies need {copies} nodes, not {nodes}")).code(EXIT_USAGE));
+        }
+        let exe = std::env::current_exe().context(|| "cannot find this program".into())?;
+        let mut dev = Dev { dir, exe, record: Record { schema_version: 1, nodes, copies, netns: args.netns, complete: false } };
+        dev.save()?;
+        if let Err(e) = dev.make(args) {
+            return Err(Failure::new(format!(
+                "{}\nthe unfinished cluster stays for you to inspect (logs: {}); 'pulsar dev down --dir {}' removes it",
+                e.message,
+                dev.dir.join("state/n*/data/pulsard.log").display(),
+                dev.dir.display()
+            )));
+        }
+        Ok(())
+    }
+
+    fn make(&mut self, args: &UpArgs) -> Outcome<()> {
+        if let Some(network) = self.network() {
+            network.up(self.record.nodes)?;
+        }
+        let addresses = self.addresses()?;
+        // Other users could read a token on the command line.
+        let token_file = self.state(1).join("token");
+        let token = token_file.display().to_string();
+        for (node, address) in self.all().zip(&addresses) {
+            let state = self.state(node);
+            std::fs::create_dir_all(&state).context(|| format!("cannot create {}", state.display()))?;
+            let name = format!("n{node}");
+            let disk = format!("{}:{}", self.disk(node).display(), args.disk_size.unwrap_or(DISK_SIZE).0);
+            let (data, control) = (state.join("data").display().to_string(), state.join("control.sock").display().to_string());
+            let cache = args.cache_mib.to_string();
+            let mut words = match node {
+                1 => vec!["init", "--cluster", "dev", "--timings", &args.timings],
+                _ => vec!["join", "--token-file", &token],
+            };
+            words.extend(["--name", &name, "--listen", address, "--state-dir", &data, "--control", &control]);
+            words.extend(["--disk", &disk, "--sparse", "--cache-mib", &cache, "--allow", "root", "--start"]);
+            self.command(node, &words)?;
+            if node == 1 {
+                write_atomically(&token_file, self.command(1, &["token"])?.as_bytes(), 0o600)
+                    .context(|| format!("cannot write {token}"))?;
+            }
+            say!("n{node} is running at {address}");
+        }
+        std::fs::remove_file(&token_file).context(|| format!("cannot remove {token}"))?;
+        self.wait_for("all nodes and disks to come up", Duration::from_secs(60), |s| {
+            let up = s.nodes.iter().filter(|n| n.up).count();
+            up == self.record.nodes && s.disks.len() == self.record.nodes && s.recovered == "fs" && s.current
+        })?;
+        self.wait_for_votes()?;
+        let copies = self.record.copies.to_string();
+        let mut mkfs = vec!["mkfs", FS_NAME, "--copies", &copies];
+        mkfs.extend(args.reserve.then_some("--reserve"));
+        self.command(1, &mkfs)?;
+        say!("created file system '{FS_NAME}', {copies} copies of every block");
+        for node in self.all() {
+            self.mount(node)?;
+        }
+        if let Some(user) = sudo_id("SUDO_UID") {
+            let dir = self.mount_dir(1);
+            let given = std::os::unix::fs::chown(&dir, Some(user), sudo_id("SUDO_GID"));
+            // A node that is killed right away must not undo this.
+            let durable = given.and_then(|()| std::fs::File::open(&dir)?.sync_all());
+            durable.context(|| format!("cannot give {} to user {user}", dir.display()))?;
+        }
+        self.record.complete = true;
+        self.save()?;
+        self.hints();
+        Ok(())
+    }
+
+    /// Waits until the cluster can lose any node. At first only the first node votes, and each node learns of its own vote a
+    /// moment after the leader.
+    fn wait_for_votes(&self) -> Outcome<()> {
+        if voters_among(self.record.nodes) == 1 {
+            return Ok(());
+        }
+        self.wait_for("the nodes to get their votes", Duration::from_secs(60), |_| {
+            self.all().all(|node| self.status_of(node).is_some_and(|s| s.can_lose_node.level == Level::Ok))
+        })
+    }
+
+    /// Finds a free address for each node.
+    fn addresses(&self) -> Outcome<Vec<String>> {
+        if let Some(network) = self.network() {
+            return Ok(self.all().map(|n| format!("{}:{}", network.address(n), daemon::settings::PORT)).collect());
+        }
+        // Hold all ports at once, so that they are distinct.
+        let ports: Vec<FreePort> = self.all().map(|_| FreePort::find()).collect::<Outcome<_>>()?;
+        Ok(ports.iter().map(|p| p.addr.to_string()).collect())
+    }
+
+    fn up_again(&self, args: &UpArgs) -> Outcome<()> {
+        let Record { nodes, copies, netns, .. } = self.record;
+        let differences = [
+            (args.nodes.is_some_and(|wanted| usize::from(wanted) != nodes), format!("with --nodes {nodes}")),
+            (args.copies.is_some_and(|wanted| wanted != copies), format!("with --copies {copies}")),
+            (args.netns && !netns, "without --netns".into()),
+        ];
+        if let Some((_, made)) = differences.iter().find(|(differs, _)| *differs) {
+            eprintln!(
+                "warning: the cluster in {} was made {made}, and stays so; name another --dir, or remove it with 'pulsar dev down'",
+                self.dir.display()
+            );
+        }
+        if args.disk_size.is_some() || args.reserve || args.cache_mib != daemon::settings::CACHE_MIB || args.timings != "normal" {
+            eprintln!("warning: this cluster exists, so --disk-size, --reserve, --cache-mib and --timings have no effect");
+        }
+        if let Some(network) = self.network() {
+            network.up(self.record.nodes)?;
+        }
+        let down = self.stopped();
+        if down.is_empty() {
+            say!("the cluster is already up");
+        }
+        self.start(&down)?;
+        self.hints();
+        Ok(())
+    }
+
+    fn hints(&self) {
+        let dir = self.dir.display();
+        let exe = self.exe.display();
+        say!(
+            "\nThe cluster is up: {} nodes, {} copies, mounted at {dir}/n1 … n{}. To try:",
+            self.record.nodes,
+            self.record.copies,
+            self.record.nodes
+        );
+        let exe = if sudo_id("SUDO_UID").is_some() { format!("sudo {exe}") } else { exe.to_string() };
+        let pulsar = format!("{exe} dev --dir {dir}");
+        say!("  echo hello > {dir}/n1/hello; cat {dir}/n{}/hello", self.record.nodes.min(2));
+        say!("  {pulsar} status");
+        if self.record.nodes > 2 {
+            say!("  {pulsar} kill 2; echo still here > {dir}/n1/a; cat {dir}/n3/a; {pulsar} start 2");
+        }
+        if self.record.netns {
+            say!("  {pulsar} cut 3; {pulsar} status; {pulsar} heal 3");
+        }
+        say!("  {pulsar} on 1 events --follow");
+        say!("  {pulsar} down");
+        if let Some(page) = self.status_of(1).and_then(|status| status.page) {
+            let inside = self.netns(1).map(|netns| format!(" (inside 'nsenter --net={}')", netns.display()));
+            say!("The status page of n1 is at {page}{}", inside.unwrap_or_default());
+        }
+    }
+
+    /// Stops and removes the cluster. Works in any state, and can be repeated.
+    pub(super) fn down(dir: &Path, keep: bool) -> Outcome<()> {
+        if !dir.join(RECORD).exists() {
+            say!("there is no local cluster in {}", dir.display());
+            return Ok(());
+        }
+        let dev = Dev::open(dir)?;
+        let mut failures = Vec::new();
+        // All daemons get the signal at the same time. Otherwise the last ones would wait for a majority that no longer exists.
+        let processes: Vec<Process> = dev.all().filter_map(|n| dev.process(n)).collect();
+        for process in &processes {
+            let signal = if keep { Signal::SIGTERM } else { Signal::SIGKILL };
+            let _ = process.signal(signal);
+            let _ = process.signal(Signal::SIGCONT);
+        }
+        for node in dev.all() {
+            if let Ok(settings) = dev.settings(node)
+                && let Err(e) = daemons::stop_daemon(&settings, if keep { daemon::STOP_TIME_MAX } else { Duration::from_secs(5) })
+            {
+                failures.push(e.message);
+            }
+        }
+        // A daemon removes its PID file a moment before it unlocks its state.
+        processes.iter().for_each(|process| _ = process.wait_gone(Duration::from_secs(5)));
+        for mounted in table::mounted()?.iter().rev().filter(|m| m.dir.starts_with(&dev.dir)) {
+            if let Err(e) = table::take_away(&mounted.dir) {
+                failures.push(e.message);
+            }
+        }
+        if let Some(network) = dev.network()
+            && let Err(e) = network.down()
+        {
+            failures.push(e.message);
+        }
+        if !failures.is_empty() {
+            return Err(Failure::new(failures.join("\n")));
+        }
+        if keep {
+            say!("stopped; 'pulsar dev up --dir {}' brings it back", dev.dir.display());
+            return Ok(());
+        }
+        let remove = |result: std::io::Result<()>, path: &Path| match result {
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+                Err(Failure::new(format!("cannot remove {}: {e}", path.display())))
+            }
+            _ => Ok(()),
+        };
+        for node in dev.all() {
+            let path = dev.mount_dir(node);
+            remove(std::fs::remove_dir(&path), &path)?;
+        }
+        let state = dev.dir.join("state");
+        remove(std::fs::remove_dir_all(&state), &state)?;
+        remove(std::fs::remove_file(dev.dir.join(RECORD)), &dev.dir.join(RECORD))?;
+        // This fails if the user has put something there, and the directory stays.
+        let _ = std::fs::remove_dir(&dev.dir);
+        say!("removed {}, with all its processes, mounts and disks", dev.dir.display());
+        Ok(())
+    }
+}
+
+/// A port that is free for UDP and TCP, as a daemon needs it. It is reserved while this exists.
+struct FreePort {
+    addr: SocketAddr,
+    _udp: UdpSocket,
+    _tcp: TcpListener,
+}
+
+impl FreePort {
+    fn find() -> Outcome<FreePort> {
+        let what = || "cannot find a port on 127.0.0.1 that is free for UDP and TCP".to_string();
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let random = u16::from_ne_bytes(cluster::shell::identity::random().context(what)?);
+            let addr = SocketAddr::from(([127, 0, 0, 1], PORTS.start + random % (PORTS.end - PORTS.start)));
+            match UdpSocket::bind(addr).and_then(|udp| Ok(FreePort { addr, _udp: udp, _tcp: TcpListener::bind(addr)? })) {
+                Err(_) if tries < PORT_TRIES_MAX => {}
+                bound => return bound.context(what),
+            }
+        }
+    }
+}
