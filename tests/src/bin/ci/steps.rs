@@ -98,6 +98,10 @@ impl Plan {
             jobs.push(cargo("unit", "test -q --profile ci --workspace --doc"));
             jobs.extend(is_installed("cargo-deny").then(|| cargo("deny", "deny --locked check bans licenses sources")));
         }
+        if self.depth == Depth::Long {
+            // The workspace unites the features of all crates, but `cargo install` does not.
+            jobs.push(cargo("clippy", "check -q --profile ci --package pulsar-tools"));
+        }
         if self.depth == Depth::Long || self.steps.iter().any(|step| step == "planted") {
             jobs.push(simulate("planted", "--planted".into()));
         }
