@@ -105,3 +105,20 @@ fn a_restore_undoes_renames_within_quotas() {
     assert_eq!(sh(&mount, LIST), before);
     sh(&mount, "chattr -a .");
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_border_stops_a_restore_without_loss() {
+    const LIST: &str = "find . -printf '%p %y %n %T@\\n' | sort; cat out/dir/file";
+    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
+    let (mount, limited) = (cluster.mount(1), cluster.mount(1).join("q").display().to_string());
+    sh(&mount, "mkdir -p q out/dir; echo kept > out/dir/file");
+    let before = sh(&mount, LIST);
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
+    sh(&mount, "mv out/dir q");
+    pulsar(&cluster, 1, &["quota", "set", &limited, "--size", "8M"]);
+    refused(&cluster, 1, &["snapshot", "restore", "dev", "s"], "across the border");
+    pulsar(&cluster, 1, &["quota", "remove", &limited]);
+    pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s"]);
+    assert_eq!(sh(&mount, LIST), before);
+}
