@@ -19,6 +19,10 @@ pub const SNAPSHOTS_MAX: usize = 250;
 pub const SLOTS: RangeInclusive<u8> = 1..=254;
 /// The maximum number of targets of one file system.
 const REPLICAS_MAX: usize = 16;
+/// The failure of a replication begins with these words while its target has gaps. The configuration stores them.
+pub const HAS_GAPS: &str = "the copy lacks files that the target has refused; only a new directory makes it whole";
+/// These words lead from [`HAS_GAPS`] to a further failure.
+const BESIDES: &str = "; besides, ";
 
 /// The number of a snapshot within its file system, or a count of cuts. The first snapshot has the number 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -130,8 +134,29 @@ pub struct Replica {
     pub added: u64,
     /// The last run that has ended well.
     pub last: Option<Run>,
-    /// Why the runs since then have failed.
+    /// Why the runs since then have failed, or that the target has gaps, or both.
     pub failure: Option<String>,
+}
+
+impl Replica {
+    /// Whether the last complete run has left files out. Only another complete run changes that.
+    #[must_use]
+    pub fn has_gaps(&self) -> bool {
+        self.failure.as_ref().is_some_and(|failure| failure.starts_with(HAS_GAPS))
+    }
+
+    /// Why the last run has not reached its end.
+    #[must_use]
+    pub fn stopped_by(&self) -> Option<&str> {
+        let failure = self.failure.as_deref()?;
+        failure.strip_prefix(HAS_GAPS).map_or(Some(failure), |rest| rest.strip_prefix(BESIDES))
+    }
+
+    fn record(&mut self, result: Result<Run, &str>, has_gaps: bool) {
+        self.last = result.ok().or(self.last);
+        let parts = Vec::from_iter(has_gaps.then_some(HAS_GAPS).into_iter().chain(result.err()));
+        self.failure = (!parts.is_empty()).then(|| parts.join(BESIDES));
+    }
 }
 
 /// A run of a replication that has ended well.
@@ -196,6 +221,8 @@ pub enum SnapshotCommand {
     Replicate(String, Option<Replica>),
     /// A run for this target has ended.
     Ran(String, Result<Run, String>),
+    /// A run for this target has reached its end, but the target lacks files.
+    RanWithGaps(String, Run),
 }
 
 impl Snapshots {
@@ -333,15 +360,21 @@ impl Config {
             SnapshotCommand::Schedule(schedule) => own.schedule = *schedule,
             SnapshotCommand::Replicate(target, None) => _ = own.replicas.remove(target),
             SnapshotCommand::Replicate(target, Some(replica)) => {
-                let last = own.replicas.remove(target).and_then(|old| old.last);
+                let old = own.replicas.remove(target).unwrap_or_default();
                 if own.replicas.len() >= REPLICAS_MAX {
                     return Err(refuse(format!("a file system has at most {REPLICAS_MAX} targets")));
                 }
-                own.replicas.insert(target.clone(), Replica { last, ..replica.clone() });
+                let failure = old.has_gaps().then(|| HAS_GAPS.into());
+                own.replicas.insert(target.clone(), Replica { last: old.last, failure, ..replica.clone() });
             }
             SnapshotCommand::Ran(target, result) => {
                 if let Some(replica) = own.replicas.get_mut(target) {
-                    (replica.last, replica.failure) = (result.clone().ok().or(replica.last), result.clone().err());
+                    replica.record(result.as_ref().copied().map_err(String::as_str), result.is_err() && replica.has_gaps());
+                }
+            }
+            SnapshotCommand::RanWithGaps(target, run) => {
+                if let Some(replica) = own.replicas.get_mut(target) {
+                    replica.record(Ok(*run), true);
                 }
             }
         }
@@ -390,6 +423,25 @@ mod tests {
         let last = change(SnapshotCommand::Delete([Cut(1)].into())).revision;
         assert_eq!(change(SnapshotCommand::Swept(seen)).unswept, Some(10));
         assert_eq!(change(SnapshotCommand::Swept(last)).unswept, None);
+    }
+
+    #[test]
+    fn only_a_whole_run_ends_gaps() {
+        let (mut config, target, run) = (config(), || "b2".to_owned(), Run { as_of: 7, ..Run::default() });
+        let mut change = |command| {
+            config.change_snapshots(FS, &command).unwrap();
+            let replica = &config.snapshots_of(FS).replicas["b2"];
+            (replica.has_gaps(), replica.stopped_by().map(str::to_owned), replica.last)
+        };
+        let order = || SnapshotCommand::Replicate(target(), Some(Replica::default()));
+        let failed = || SnapshotCommand::Ran(target(), Err("no route".into()));
+        change(order());
+        assert_eq!(change(failed()), (false, Some("no route".into()), None));
+        assert_eq!(change(SnapshotCommand::RanWithGaps(target(), run)), (true, None, Some(run)));
+        assert_eq!(change(failed()), (true, Some("no route".into()), Some(run)));
+        assert_eq!(change(failed()), (true, Some("no route".into()), Some(run)));
+        assert_eq!(change(order()), (true, None, Some(run)));
+        assert_eq!(change(SnapshotCommand::Ran(target(), Ok(run))), (false, None, Some(run)));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::events::Kind;
 use node::report::size::{duration, human};
 use node::report::status::node_name;
-use node::report::transfer::{HAS_GAPS, ReplicaStatus};
+use node::report::transfer::ReplicaStatus;
 use sld::{Disk, Mode, ObjectId, PulsarDisk};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -72,6 +72,7 @@ pub(super) fn status(node: &Node) -> Vec<ReplicaStatus> {
         last_bytes: replica.last.map(|last| last.bytes),
         last_s: replica.last.map(|last| last.seconds),
         failure: replica.failure.clone().or_else(|| orphaned(replica)),
+        has_gaps: replica.has_gaps(),
     };
     all(&config).map(describe).collect()
 }
@@ -182,13 +183,13 @@ impl Commands {
             }
             result = Box::pin(runner.run()) => result,
         };
-        let name = &fs.name;
+        let (name, before) = (&fs.name, &runner.replica);
         match result {
             Ok((run, Receipt { has_gaps, warnings })) => {
                 let state = if has_gaps { "incomplete" } else { "current" };
                 let text = format!("{name} -> {target}: {state}; this run {} in {} s", human(run.bytes), run.seconds);
                 let text = if warnings.is_empty() { text } else { format!("{text}; {warnings}") };
-                if runner.replica.failure.as_deref() != has_gaps.then_some(HAS_GAPS) || runner.replica.last.is_none() {
+                if before.stopped_by().is_some() || before.has_gaps() != has_gaps || before.last.is_none() {
                     self.node.events().add(Kind::Task, has_gaps, text.clone());
                 } else if !warnings.is_empty() {
                     tracing::warn!("{text}");
@@ -197,10 +198,10 @@ impl Commands {
             }
             Err(failure) => {
                 let text = format!("cannot copy {name} to {target}: {failure}");
-                if runner.replica.failure.as_ref().is_none_or(|before| before == HAS_GAPS) {
+                if before.stopped_by().is_none() {
                     self.node.events().add(Kind::Task, true, text.clone());
                 }
-                if runner.replica.failure.as_ref() != Some(&failure.message) {
+                if before.stopped_by() != Some(&failure.message) {
                     fs.change(SnapshotCommand::Ran(target.into(), Err(failure.message))).await?;
                 }
                 Err(Failure::new(text))

@@ -9,7 +9,7 @@ use cluster::config::{Origin, Replica, Run, Snapshot, SnapshotCommand, Snapshots
 use fs::transfer::Scope;
 use node::failure::{Context, Failure, Outcome};
 use node::report::status::hex;
-use node::report::transfer::{HAS_GAPS, SnapshotId, TargetReport};
+use node::report::transfer::{SnapshotId, TargetReport};
 use sld::Disk;
 use std::path::Path;
 use std::time::Duration;
@@ -117,10 +117,9 @@ impl Runner<'_> {
         let (bytes, printed) = converse(receiver, STALL_TIME_MAX, feed).await?;
         let TargetReport { has_gaps, .. } = read_report(&printed.output)?;
         *run = Run { as_of: stream.to.title.taken, bytes: run.bytes + bytes, seconds: run.seconds + began.elapsed().as_secs() };
-        self.fs.change(SnapshotCommand::Ran(self.target.into(), Ok(*run))).await?;
-        if has_gaps {
-            self.fs.change(SnapshotCommand::Ran(self.target.into(), Err(HAS_GAPS.into()))).await?;
-        }
+        let target = self.target.into();
+        let ran = if has_gaps { SnapshotCommand::RanWithGaps(target, *run) } else { SnapshotCommand::Ran(target, Ok(*run)) };
+        self.fs.change(ran).await?;
         self.release(Some(&stream.to), 0).await?;
         Ok(Receipt { has_gaps, warnings: printed.warnings })
     }

@@ -5,9 +5,6 @@ use fs::transfer::Scope;
 use fs::transfer::record::Version;
 use serde::{Deserialize, Serialize};
 
-/// The failure of a replication whose target has gaps. The configuration stores these words.
-pub const HAS_GAPS: &str = "the copy lacks files that the target has refused; only a new directory makes it whole";
-
 /// The result of an order about streams.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -121,6 +118,9 @@ pub struct ReplicaStatus {
     pub last_bytes: Option<u64>,
     /// The duration of that run.
     pub last_s: Option<u64>,
-    /// Why the runs since then have failed.
+    /// Why the runs since then have failed, or that the target has gaps, or both.
     pub failure: Option<String>,
+    /// Whether the target lacks files that it has refused.
+    #[serde(default)]
+    pub has_gaps: bool,
 }

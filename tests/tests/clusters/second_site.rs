@@ -46,8 +46,12 @@ pulsar replicate add dev "ssh://c$PWD/small" --every 1h --ssh "$PWD/narrow"
 refused 'force skips such files' pulsar replicate run dev "ssh://c$PWD/small"
 pulsar replicate run dev "ssh://c$PWD/small" --force | grep incomplete
 test -e small/link; test ! -e small/hole
-if pulsar replicate status >said; then exit 1; fi; grep 'lacks files' said; grep 'incomplete as of' said
-(pulsar status || true) | grep 'lacks files'; pulsar receive small --state 2>&1 | grep 'lacks files'
+has_gaps() {
+    if pulsar replicate status >said; then exit 1; fi; grep 'lacks files' said; grep 'incomplete as of' said
+    (pulsar status || true) | grep 'lacks files'; pulsar receive small --state 2>&1 | grep 'lacks files'
+}
+has_gaps; pulsar replicate add dev "ssh://c$PWD/small" --ssh false; has_gaps
+refused 'cannot copy' pulsar replicate run dev "ssh://c$PWD/small"; has_gaps
 pulsar replicate remove dev "ssh://c$PWD/small"
 
 for to in x y z; do pulsar replicate add dev "$PWD/$to"; done

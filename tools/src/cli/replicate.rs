@@ -11,7 +11,7 @@ use node::failure::{Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::size::{duration, human};
 use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{HAS_GAPS, ReplicaStatus, TransferReport};
+use node::report::transfer::{ReplicaStatus, TransferReport};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The last second that has a date with four digits.
@@ -67,7 +67,7 @@ fn replicas(client: &Client) -> Outcome<Vec<ReplicaStatus>> {
 fn line(replica: &ReplicaStatus) -> String {
     let ReplicaStatus { fs, target, node, .. } = replica;
     let date = |time: u64| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.min(TIME_MAX)));
-    let how = if replica.failure.as_deref() == Some(HAS_GAPS) { "incomplete" } else { "current" };
+    let how = if replica.has_gaps { "incomplete" } else { "current" };
     let state = replica.as_of.map_or_else(|| "no copy yet".into(), |time| format!("{how} as of {}", date(time)));
     let next = match replica.next_in_s {
         0 => "a run is due".into(),

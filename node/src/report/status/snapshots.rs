@@ -2,7 +2,6 @@
 
 use super::{Facts, Level, Problem};
 use crate::report::size::duration;
-use crate::report::transfer::HAS_GAPS;
 use crate::snapshots::schedule;
 use cluster::config::{Config, Replica, SNAPSHOTS_MAX, Snapshots};
 use serde::{Deserialize, Serialize};
@@ -65,7 +64,7 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
                 let why = replica.failure.as_ref().map_or_else(String::new, |why| format!(": {why}"));
                 let action = "'pulsar replicate status' shows the last run; check the other site, and the way to it".into();
                 add("replica_lags", format!("the copy of {name} at {target} {state} {}{why}", duration(lag)), action);
-            } else if replica.failure.as_deref() == Some(HAS_GAPS) {
+            } else if replica.has_gaps() {
                 let action = "'pulsar events' names the first one; replicate into a new directory that can take it".into();
                 add("replica_lags", format!("the copy of {name} at {target} lacks files that the target has refused"), action);
             }
@@ -77,7 +76,7 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
 mod tests {
     use crate::report::status::{Facts, SpaceUse, assess};
     use crate::testing::{facts, three, view};
-    use cluster::config::{Replica, Schedule};
+    use cluster::config::{HAS_GAPS, Replica, Schedule};
 
     #[test]
     fn lagging_copies_and_paused_schedules_warn() {
@@ -98,7 +97,7 @@ mod tests {
     #[test]
     fn a_fresh_copy_with_gaps_warns() {
         let mut config = three();
-        let replica = Replica { every: 60, added: 1000, failure: Some(super::HAS_GAPS.into()), ..Replica::default() };
+        let replica = Replica { every: 60, added: 1000, failure: Some(HAS_GAPS.into()), ..Replica::default() };
         let id = *config.filesystems.keys().next().unwrap();
         config.snapshots.entry(id).or_default().replicas.insert("b2".into(), replica);
         let problems = assess(&view(config), &Facts { now_s: 1000, ..facts() }).problems;
