@@ -145,9 +145,9 @@ impl Runner<'_> {
     /// Brings the target up to date.
     pub(super) async fn run(&self) -> Outcome<(Run, Receipt)> {
         let mut run = Run::default();
-        let common = match self.plan().await? {
-            Plan::Advance(common) => common,
-            Plan::Resume(from, to, position) => self.deliver(&mut run, from, to.clone(), position).await.map(|_| Some(to))?,
+        let (common, earlier) = match self.plan().await? {
+            Plan::Advance(common) => (common, String::new()),
+            Plan::Resume(from, to, position) => (Some(to.clone()), self.deliver(&mut run, from, to, position).await?.warnings),
         };
         // The stream of the last failed run may still be on its way.
         self.release(common.as_ref(), 1).await?;
@@ -156,8 +156,9 @@ impl Runner<'_> {
         }
         self.meter.set("taking a snapshot", 0, 0);
         let to = self.fs.take_dated("replica", Origin::Replication(self.target.into())).await?;
-        let receipt = self.deliver(&mut run, common, to, 0).await?;
-        Ok((run, receipt))
+        let Receipt { has_gaps, warnings } = self.deliver(&mut run, common, to, 0).await?;
+        let warnings = Vec::from_iter([earlier, warnings].into_iter().filter(|text| !text.is_empty())).join("; ");
+        Ok((run, Receipt { has_gaps, warnings }))
     }
 }
 

@@ -44,7 +44,7 @@ pulsar replicate run dev; same copy plain
 sed 's/^PATH=/trap "" XFSZ; ulimit -f 8192; &/' ssh >narrow; chmod +x narrow
 pulsar replicate add dev "ssh://c$PWD/small" --every 1h --ssh "$PWD/narrow"
 refused 'force skips such files' pulsar replicate run dev "ssh://c$PWD/small"
-pulsar replicate run dev "ssh://c$PWD/small" --force | grep incomplete
+pulsar replicate run dev "ssh://c$PWD/small" --force | grep 'incomplete.*"hole"'
 test -e small/link; test ! -e small/hole
 has_gaps() {
     if pulsar replicate status >said; then exit 1; fi; grep 'lacks files' said; grep 'incomplete as of' said
