@@ -124,22 +124,14 @@ impl Runner<'_> {
         Ok(Receipt { has_gaps, warnings: printed.warnings })
     }
 
-    /// Under a new snapshot each removal needs free blocks, so nobody could empty a full file system. A run frees what only the
-    /// common snapshot holds.
-    async fn require_room(&self, common: Option<&Snapshot>) -> Outcome<()> {
-        let (fs, unknown) = (&self.fs.fs, || "the free space is unknown".to_owned());
-        let usage = fs.disk().usage().await.context(unknown)?;
-        let least = FREE_MIN.0.min(usage.blocks / FREE_MIN.1);
-        if usage.is_partial || usage.free >= least {
-            return Ok(());
+    /// Under a new snapshot each removal needs free blocks, so nobody could empty a full file system. A run may free the common
+    /// snapshot, but one that fails keeps both. So only an administrator takes that risk.
+    async fn require_room(&self) -> Outcome<()> {
+        let usage = self.fs.fs.disk().usage().await.context(|| "the free space is unknown".into())?;
+        if !usage.is_partial && usage.free < FREE_MIN.0.min(usage.blocks / FREE_MIN.1) {
+            return Err(Failure::new("the source is full; remove its newest files, and then run 'pulsar replicate run'"));
         }
-        let origin = Origin::Replication(self.target.into());
-        let released = common.iter().filter(|common| common.title.origin == origin).map(|common| common.number).collect();
-        let held = fs.held(&mut |_, _, _| {}).await.context(unknown)?;
-        if usage.free + held.freed_by(&released, &self.fs.snapshots()) >= least {
-            return Ok(());
-        }
-        Err(Failure::new("the source is full; remove its newest files, and then run 'pulsar replicate run'"))
+        Ok(())
     }
 
     /// Brings the target up to date.
@@ -152,7 +144,7 @@ impl Runner<'_> {
         // The stream of the last failed run may still be on its way.
         self.release(common.as_ref(), 1).await?;
         if self.urge == Urge::Timetable {
-            self.require_room(common.as_ref()).await?;
+            self.require_room().await?;
         }
         self.meter.set("taking a snapshot", 0, 0);
         let to = self.fs.take_dated("replica", Origin::Replication(self.target.into())).await?;

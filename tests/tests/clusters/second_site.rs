@@ -2,8 +2,8 @@
 
 use tests::cluster::{Options, RealCluster, sh};
 
-/// The file system `copy` stands for the second site, and a script stands for ssh.
-const SCRIPT: &str = r#"
+/// A script stands for ssh.
+const PREAMBLE: &str = r#"
 cat >ssh <<END
 #!/bin/sh
 until [ "\$1" = -- ]; do shift; done; shift 2
@@ -13,6 +13,10 @@ chmod +x ssh; mkdir bin copy; ln -s "$program" bin/pulsar; PATH=$PWD/bin:$PATH
 list() { (cd "$1"; find . -name .pulsar-receive -prune -o -printf '%p %y %m %T@ %l\n' -type f -exec cksum {} \; | sort); }
 same() { list "$1" >one; list "$2" >other; diff one other; }
 refused() { why=$1; shift; if "$@" 2>errors; then exit 1; fi; grep -e "$why" errors; }
+"#;
+
+/// The file system `copy` stands for the second site.
+const FAIL_OVER: &str = r#"
 pulsar mkfs copy; pulsar mount copy copy; trap 'umount -l copy' EXIT
 
 pulsar replicate add copy "$PWD/first"; pulsar replicate remove copy "$PWD/first"
@@ -58,13 +62,38 @@ for to in x y z; do pulsar replicate add dev "$PWD/$to"; done
 until [ "$(pulsar replicate status | grep -c 'current as of')" = 4 ]; do pulsar replicate status; sleep 0.2; done
 "#;
 
-#[test]
-#[ignore = "needs root and /dev/fuse"]
-fn a_copy_fails_over_and_back() {
+/// The file that fills the source is too large for the target.
+const FULL_SOURCE: &str = r#"
+pulsar mkfs source --size 200M; pulsar mount source copy; mkdir small; mount -t tmpfs -o size=16M none small
+trap 'umount -l copy small' EXIT
+head -c 8M /dev/urandom >copy/old
+pulsar replicate add source "$PWD/small/copy" --every 1h; pulsar replicate run source
+rm copy/old; refused 'No space' sh -c 'cat /dev/zero >copy/runaway'
+pulsar replicate add source "$PWD/small/copy" --every 1s
+while pulsar replicate status; do sleep 0.2; done
+(pulsar replicate status || true) | grep 'the source is full'
+rm copy/runaway
+until pulsar replicate status; do sleep 0.2; pulsar replicate run source || true; done
+test ! -e small/copy/old
+"#;
+
+fn run(script: &str) {
     let cluster = RealCluster::up(&Options::default());
     let (program, config) = (cluster.program().display(), cluster.config(1));
-    let script = format!("program='{program}'; export PULSAR_CONFIG='{}'{SCRIPT}", config.display());
+    let script = format!("program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}", config.display());
     std::fs::write(cluster.dir().join("script"), script).expect("a script");
     sh(cluster.dir(), "sh -eux script");
     cluster.fsck(1);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_copy_fails_over_and_back() {
+    run(FAIL_OVER);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_full_source_allows_removals() {
+    run(FULL_SOURCE);
 }
