@@ -78,6 +78,19 @@ until pulsar replicate status; do sleep 0.2; pulsar replicate run source || true
 test ! -e small/copy/old
 "#;
 
+/// The stream frees space on the target, but only after the attributes.
+const FULL_TARGET: &str = r#"
+truncate -s 32M image; mkfs.ext4 -q -m 0 -b 4096 image; mount -o loop image copy; trap 'umount -l copy' EXIT
+mkdir n1/d; for file in $(seq 50); do : >n1/d/$file; done; head -c 8M /dev/urandom >n1/log
+pulsar snapshot create dev a; pulsar send dev@a | pulsar receive copy/tree
+for file in $(seq 50); do setfattr -n user.own -v "$(printf %0500d "$file")" n1/d/$file; done; : >n1/log
+pulsar snapshot create dev b; pulsar send dev@b --from a >stream
+refused 'No space' sh -c 'cat /dev/zero >copy/filler'; truncate -s -40K copy/filler; sync copy/filler
+refused 'No space' pulsar receive copy/tree <stream
+rm copy/filler; pulsar receive copy/tree <stream
+test "$(getfattr -d copy/tree/d/* | grep -c user.own)" = 50
+"#;
+
 fn run(script: &str) {
     let cluster = RealCluster::up(&Options::default());
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -97,4 +110,10 @@ fn a_copy_fails_over_and_back() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_full_source_allows_removals() {
     run(FULL_SOURCE);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_full_target_drops_no_attributes() {
+    run(FULL_TARGET);
 }

@@ -25,6 +25,8 @@ const BARRING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 const NAMES_BYTES: usize = 64 << 10;
 /// The most zeros that the receiver writes for one hole, if the target knows no holes.
 const ZEROS_MAX: u64 = 1 << 40;
+/// A target with fewer free bytes counts as full.
+const ROOM_MIN: u64 = 1 << 20;
 /// The errors that concern only one file: its type, name, size or links, or its absence after such an error.
 const OF_ONE_FILE: [Errno; 8] =
     [Errno::PERM, Errno::FBIG, Errno::MLINK, Errno::NAMETOOLONG, Errno::INVAL, Errno::ILSEQ, Errno::OPNOTSUPP, Errno::NOENT];
@@ -47,6 +49,10 @@ fn reopened(inode: &impl AsFd) -> String {
 
 fn kind_of(inode: &impl AsFd) -> io::Result<FileType> {
     Ok(FileType::from_raw_mode(fs::fstat(inode)?.st_mode))
+}
+
+fn has_room(inode: &OwnedFd) -> io::Result<bool> {
+    fs::fstatvfs(inode).map(|space| space.f_bavail.saturating_mul(space.f_frsize) >= ROOM_MIN)
 }
 
 fn done_if(repeated: Errno, result: io::Result<()>) -> io::Result<()> {
@@ -426,7 +432,8 @@ fn set_xattrs(inode: &OwnedFd, facts: &Facts) -> io::Result<bool> {
         match insist(&[(inode, b"")], step) {
             Ok(()) => {}
             // ext4 has one block for all attributes of an inode, and says that it lacks space.
-            Err(Errno::OPNOTSUPP | Errno::PERM | Errno::ACCESS | Errno::NOSPC | Errno::TOOBIG | Errno::RANGE) => is_whole = false,
+            Err(Errno::NOSPC) if has_room(inode)? => is_whole = false,
+            Err(Errno::OPNOTSUPP | Errno::PERM | Errno::ACCESS | Errno::TOOBIG | Errno::RANGE) => is_whole = false,
             Err(error) => return Err(error),
         }
     }
