@@ -45,6 +45,10 @@ pulsar snapshot restore dev a; same n2 plain
 pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
 pulsar replicate run dev; same copy plain
 
+mkdir -p n2/q/sub n2/out; pulsar replicate run dev; pulsar quota set "$PWD/copy/q" --size 50M; mv n2/q/sub n2/out
+for run in first resumed; do refused 'across the border' pulsar replicate run dev; done
+pulsar quota remove "$PWD/copy/q"; pulsar replicate run dev "$there" --force; same n2 copy
+
 sed 's/^PATH=/trap "" XFSZ; ulimit -f 8192; &/' ssh >narrow; chmod +x narrow
 seq 1000000 >n2/large; ln n2/large n2/twin
 pulsar replicate add dev "ssh://c$PWD/small" --every 1h --ssh "$PWD/narrow"

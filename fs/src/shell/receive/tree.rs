@@ -13,7 +13,7 @@ use crate::transfer::record::{Facts, NewInode, Path, Record};
 use crate::{FileKind, Time};
 use rustix::fs::{self, AtFlags, FallocateFlags, FileType, Gid, IFlags, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::{self, Errno};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
@@ -131,6 +131,11 @@ fn waiting_name(number: u64) -> String {
     format!("{OWN_DIRECTORY}.{number}")
 }
 
+/// This name in the staging directory tells a later run that such an inode is not a skipped one.
+fn parked_mark(number: u64) -> String {
+    format!("{number}.parked")
+}
+
 pub(super) fn names_in(dir: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
     let names = fs::Dir::read_from(dir)?.map(|entry| Ok(entry?.file_name().to_bytes().to_vec()));
     names.filter(|name| !matches!(name.as_deref(), Ok(b"." | b".."))).collect()
@@ -174,8 +179,6 @@ pub(super) struct Tree {
     file: Option<(Path, File)>,
     /// The new names of the files that have had to give up their waiting names.
     placed: BTreeMap<u64, Path>,
-    /// The inodes that wait at the top of a directory quota.
-    parked: BTreeSet<u64>,
     /// Whether all names have arrived.
     is_filling: bool,
     pub(super) omissions: Omissions,
@@ -189,7 +192,6 @@ impl Tree {
             dir: None,
             file: None,
             placed: BTreeMap::new(),
-            parked: BTreeSet::new(),
             is_filling: false,
             omissions: Omissions::default(),
         })
@@ -294,7 +296,7 @@ impl Tree {
             Err(Errno::XDEV) => {}
             staged => return staged,
         }
-        self.parked.insert(number);
+        done_if(Errno::EXIST, fs::mknodat(&self.staging, parked_mark(number), FileType::RegularFile, Mode::RUSR, 0))?;
         let mut tries = self.above(path)?.into_iter().map(|dir| keeping_times(&dir, || step(&dir, &waiting_name(number))));
         tries.find(|tried| !matches!(tried, Err(Errno::XDEV | Errno::PERM))).unwrap_or(Err(Errno::XDEV))
     }
@@ -344,7 +346,8 @@ impl Tree {
             Err(Errno::NOENT) => {
                 let mut tries =
                     self.above(path)?.into_iter().map(|top| keeping_times(&top, || rename(&top, &waiting_name(number))));
-                let missing = if self.parked.contains(&number) { Errno::XDEV } else { Errno::NOENT };
+                let is_parked = fs::statat(&self.staging, parked_mark(number), AtFlags::SYMLINK_NOFOLLOW).is_ok();
+                let missing = if is_parked { Errno::XDEV } else { Errno::NOENT };
                 tries.find(|tried| *tried != Err(Errno::NOENT)).unwrap_or(Err(missing))?;
             }
             Err(error) => return Err(error),
