@@ -221,7 +221,7 @@ impl<'a> Target<'a> {
             };
             if number == position {
                 match tree.apply(&record) {
-                    Err(why @ ReceiveError::File(..)) if self.may_skip || self.state.has_gaps => {
+                    Err(why @ ReceiveError::File(..)) if self.may_skip || (self.state.has_gaps && !tree.would_drop(&record)) => {
                         self.state.has_gaps = true;
                         tree.skip(&record, &why)?;
                     }

@@ -225,6 +225,11 @@ impl Tree {
         })
     }
 
+    /// Whether a skip of this record would discard a file or a tree that the target has.
+    pub(super) fn would_drop(&self, record: &Record) -> bool {
+        matches!(record, Record::Put(_, number) if fs::statat(&self.staging, number.to_string(), AtFlags::SYMLINK_NOFOLLOW).is_ok())
+    }
+
     /// Notes that the target has refused a record. A file with wrong contents is worse than none, so it loses its name.
     pub(super) fn skip(&mut self, record: &Record, why: &ReceiveError) -> Result<()> {
         self.omissions.skipped.get_or_insert_with(|| (0, why.to_string())).0 += 1;
