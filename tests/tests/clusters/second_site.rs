@@ -50,11 +50,10 @@ for run in first resumed; do refused 'across the border' pulsar replicate run de
 pulsar quota remove "$PWD/copy/q"; pulsar replicate run dev "$there" --force; same n2 copy
 
 sed 's/^PATH=/trap "" XFSZ; ulimit -f 8192; &/' ssh >narrow; chmod +x narrow
-seq 1000000 >n2/large; ln n2/large n2/twin
 pulsar replicate add dev "ssh://c$PWD/small" --every 1h --ssh "$PWD/narrow"
 refused 'force skips such files' pulsar replicate run dev "ssh://c$PWD/small"
 pulsar replicate run dev "ssh://c$PWD/small" --force | grep 'incomplete.*too large'
-test -e small/link; test ! -e small/hole; test ! -s small/large; test ! -s small/twin
+test -e small/link; test ! -e small/hole
 has_gaps() {
     if pulsar replicate status >said; then exit 1; fi; grep 'lacks files' said; grep 'incomplete as of' said
     (pulsar status || true) | grep 'lacks files'; pulsar receive small --state 2>&1 | grep 'lacks files'

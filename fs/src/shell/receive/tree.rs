@@ -239,10 +239,6 @@ impl Tree {
             Record::Facts(path, _) if is_too_large => path,
             _ => return Ok(()),
         };
-        // Its other names are unknown, and must not show a part of the contents.
-        if let Ok(file) = self.file(path) {
-            file.set_len(0).map_err(|error| ReceiveError::Target(format!("empty the incomplete file {path}"), error))?;
-        }
         self.file = None;
         match self.place(path).and_then(|(dir, name)| insist(&[(&dir, name)], || fs::unlinkat(&dir, name, AtFlags::empty()))) {
             // The receiver has skipped the file or its directory.
