@@ -293,6 +293,9 @@ fn force_skips_a_refused_file_for_good() {
     let then = |last: &[Record]| receive(false, &[&records[..], &records, last].concat());
     let skipped = [Record::Write(path("bad"), 0, "x".into()), Record::Remove(path("bad/below"))];
     assert_eq!(then(&skipped).unwrap(), Some(1));
+    let linked = [make("one", FileKind::File, ""), Record::Hold(path("one"), 6), Record::Put(path("bad/other"), 6)];
+    let skipped = [&skipped[..], &linked].concat();
+    assert_eq!(then(&skipped).unwrap(), Some(1));
     let moved = [make("tree", FileKind::Directory, ""), Record::Take(path("tree"), 7), Record::Put(path("bad/tree"), 7)];
     assert!(matches!(then(&[&skipped[..], &moved].concat()), Err(ReceiveError::File(..))));
     let stays = [make("dir", FileKind::Directory, ""), Record::Write(path("dir"), 0, "x".into())];

@@ -227,7 +227,9 @@ impl Tree {
 
     /// Whether a skip of this record would discard a file or a tree that the target has.
     pub(super) fn would_drop(&self, record: &Record) -> bool {
-        matches!(record, Record::Put(_, number) if fs::statat(&self.staging, number.to_string(), AtFlags::SYMLINK_NOFOLLOW).is_ok())
+        let Record::Put(_, number) = record else { return false };
+        let is_last_name = |stat: fs::Stat| stat.st_nlink == 1 || FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+        fs::statat(&self.staging, number.to_string(), AtFlags::SYMLINK_NOFOLLOW).is_ok_and(is_last_name)
     }
 
     /// Notes that the target has refused a record. A file with wrong contents is worse than none, so it loses its name.
