@@ -122,3 +122,18 @@ fn a_border_stops_a_restore_without_loss() {
     pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s"]);
     assert_eq!(sh(&mount, LIST), before);
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restore_needs_three_spare_files() {
+    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
+    let (mount, path) = (cluster.mount(1), |dir| cluster.mount(1).join(dir).display().to_string());
+    sh(&mount, "mkdir -p top/in; cd top/in; mkdir a b c d e f g h");
+    pulsar(&cluster, 1, &["quota", "set", &path("top"), "--files", "13"]);
+    pulsar(&cluster, 1, &["quota", "set", &path("top/in"), "--size", "8M"]);
+    let before = sh(&mount, "ls -AR top");
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
+    sh(&mount, "for dir in top/in/*; do mv $dir $dir.new; done");
+    pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s", "/top"]);
+    assert_eq!(sh(&mount, "ls -AR top"), before);
+}

@@ -25,6 +25,8 @@ const BARRING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 const NAMES_BYTES: usize = 64 << 10;
 /// The most zeros that the receiver writes for one hole, if the target knows no holes.
 const ZEROS_MAX: u64 = 1 << 40;
+/// This file in the staging directory tells all runs of a stream that a missing inode may wait at the top of a directory quota.
+const PARKED: &str = "parked";
 /// A target with fewer free bytes counts as full.
 const ROOM_MIN: u64 = 1 << 20;
 /// The errors that concern only one file: its type, name, size or links, or its absence after such an error.
@@ -129,11 +131,6 @@ pub(super) fn remove_unseen(dir: &OwnedFd, name: &str) -> io::Result<()> {
 /// The name of an inode that waits outside the staging directory.
 fn waiting_name(number: u64) -> String {
     format!("{OWN_DIRECTORY}.{number}")
-}
-
-/// This name in the staging directory tells a later run that such an inode is not a skipped one.
-fn parked_mark(number: u64) -> String {
-    format!("{number}.parked")
 }
 
 pub(super) fn names_in(dir: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
@@ -299,7 +296,7 @@ impl Tree {
             Err(Errno::XDEV) => {}
             staged => return staged,
         }
-        done_if(Errno::EXIST, fs::mknodat(&self.staging, parked_mark(number), FileType::RegularFile, Mode::RUSR, 0))?;
+        done_if(Errno::EXIST, fs::mknodat(&self.staging, PARKED, FileType::RegularFile, Mode::RUSR, 0))?;
         let mut tries = self.above(path)?.into_iter().map(|dir| keeping_times(&dir, || step(&dir, &waiting_name(number))));
         tries.find(|tried| !matches!(tried, Err(Errno::XDEV | Errno::PERM))).unwrap_or(Err(Errno::XDEV))
     }
@@ -349,8 +346,8 @@ impl Tree {
             Err(Errno::NOENT) => {
                 let mut tries =
                     self.above(path)?.into_iter().map(|top| keeping_times(&top, || rename(&top, &waiting_name(number))));
-                let is_parked = fs::statat(&self.staging, parked_mark(number), AtFlags::SYMLINK_NOFOLLOW).is_ok();
-                let missing = if is_parked { Errno::XDEV } else { Errno::NOENT };
+                let may_be_parked = fs::statat(&self.staging, PARKED, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+                let missing = if may_be_parked { Errno::XDEV } else { Errno::NOENT };
                 tries.find(|tried| *tried != Err(Errno::NOENT)).unwrap_or(Err(missing))?;
             }
             Err(error) => return Err(error),
