@@ -222,7 +222,7 @@ impl Tree {
         })
     }
 
-    /// Whether a skip of this record would discard a file or a tree that the target has.
+    /// Whether a skip of this record would discard a file or a tree that waits in the staging directory.
     pub(super) fn would_drop(&self, record: &Record) -> bool {
         let Record::Put(_, number) = record else { return false };
         let is_last_name = |stat: fs::Stat| stat.st_nlink == 1 || FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
