@@ -11,16 +11,8 @@ use services::shell::Keepers;
 use std::time::Duration;
 
 impl Dev {
+    /// Applies a fault to the nodes that the verb names, or ends one.
     pub(super) fn act(&self, verb: &DevVerb) -> Outcome<()> {
-        match verb {
-            DevVerb::Status { json } => return self.status(*json),
-            DevVerb::Start { nodes } => {
-                self.known(nodes)?;
-                let down = self.stopped();
-                return self.start(if nodes.is_empty() { &down } else { nodes });
-            }
-            _ => {}
-        }
         let (DevVerb::Kill(Nodes { nodes })
         | DevVerb::Crash(Nodes { nodes })
         | DevVerb::Stop(Nodes { nodes })

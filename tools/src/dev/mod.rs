@@ -82,6 +82,13 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
     match &args.verb {
         DevVerb::Up(up) => Dev::up(&dir, up)?,
         DevVerb::Down { keep } => Dev::down(&dir, *keep)?,
+        DevVerb::Status { json } => Dev::open(&dir)?.status(*json)?,
+        DevVerb::Start { nodes } => {
+            let dev = Dev::open(&dir)?;
+            dev.known(nodes)?;
+            let stopped = dev.stopped();
+            dev.start(if nodes.is_empty() { &stopped } else { nodes })?;
+        }
         verb => Dev::open(&dir)?.act(verb)?,
     }
     Ok(0)
