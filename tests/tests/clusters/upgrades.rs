@@ -3,6 +3,7 @@
 use crate::common::*;
 use std::path::Path;
 use std::process::Command;
+use tempfile::TempDir;
 use tests::cluster::{RealCluster, sh};
 
 const VERSION_0_1: &str = "03c99a0aa330d55d6d9697f8bae0876fdf88233c";
@@ -19,16 +20,22 @@ fn release(commit: &str) -> Option<String> {
     (!program.is_empty()).then_some(program)
 }
 
+/// A cluster of a release, and the directory with its program `pulsar`. A restart runs whatever has that name then.
+fn running(release: &str) -> (TempDir, RealCluster) {
+    let installed = tempfile::tempdir_in(tests::cluster::base()).expect("a directory");
+    let program = installed.path().join("pulsar").display().to_string();
+    sh(installed.path(), &format!("cp '{release}' pulsar"));
+    let cluster = RealCluster::stored(3, |dir| drop(sh(dir, &format!("'{program}' dev up --disk-size 1G --dir \"$PWD\""))));
+    (installed, cluster)
+}
+
 /// The programs of all nodes keep running, also those of the node that restarts.
 #[test]
 #[ignore = "long: builds an old release"]
 fn nodes_upgrade_under_their_programs() {
     let Some(previous) = release(VERSION_0_2) else { return };
     for order in [[1, 2, 3], [3, 2, 1]] {
-        let installed = tempfile::tempdir_in(tests::cluster::base()).expect("a directory");
-        let program = installed.path().join("pulsar").display().to_string();
-        sh(installed.path(), &format!("cp '{previous}' pulsar"));
-        let cluster = RealCluster::stored(3, |dir| drop(sh(dir, &format!("'{program}' dev up --disk-size 1G --dir \"$PWD\""))));
+        let (installed, cluster) = running(&previous);
         let loads = order.map(|node| (node, Load::start(cluster.mount(node).join(format!("by-{node}")))));
         sh(installed.path(), &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()));
         for node in order {
@@ -51,10 +58,7 @@ fn nodes_upgrade_under_their_programs() {
 #[ignore = "long: builds an old release"]
 fn helpers_and_daemons_of_both_versions_agree() {
     let Some(previous) = release(VERSION_0_2) else { return };
-    let installed = tempfile::tempdir_in(tests::cluster::base()).expect("a directory");
-    let program = installed.path().join("pulsar").display().to_string();
-    sh(installed.path(), &format!("cp '{previous}' pulsar"));
-    let cluster = RealCluster::stored(3, |dir| drop(sh(dir, &format!("'{program}' dev up --disk-size 1G --dir \"$PWD\""))));
+    let (installed, cluster) = running(&previous);
     let (dir, new) = (cluster.dir(), cluster.program().display().to_string());
     let mount = |helper: &str| sh(dir, &format!("umount n1; '{helper}' --config state/n1/pulsar.toml mount dev n1"));
     let works = |step: &str| assert_eq!(sh(dir, &format!("touch n2/{step}; rm n1/{step}; stat -c %i n1")), "1\n");
@@ -77,6 +81,31 @@ fn helpers_and_daemons_of_both_versions_agree() {
         works(end);
     }
     assert_eq!(sh(dir, "findmnt -vno SOURCE --mountpoint n1"), "pulsar:dev\n");
+}
+
+/// The old daemon would write to a snapshot's blocks, past a quota, and into an immutable file.
+#[test]
+#[ignore = "long: builds an old release"]
+fn new_features_wait_for_the_last_node() {
+    let Some(previous) = release(VERSION_0_2) else { return };
+    let (installed, cluster) = running(&previous);
+    sh(installed.path(), &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()));
+    let upgrade = |node| {
+        pulsar(&cluster, node, &["restart"]);
+        cluster.wait_healthy();
+    };
+    let first_uses = [&["snapshot", "create", "dev", "s"][..], &["quota", "set", "dev", "--every-user", "--size", "1M"]];
+    let dir = cluster.dir();
+    sh(dir, "echo one > n3/file");
+    upgrade(1);
+    upgrade(2);
+    first_uses.iter().for_each(|command| refused(&cluster, 1, command, "upgrade or start n3"));
+    sh(dir, "chattr +i n1/file 2>&1 | grep 'not supported'; echo two >> n3/file");
+    upgrade(3);
+    first_uses.iter().for_each(|command| drop(pulsar(&cluster, 1, command)));
+    sh(dir, "echo three >> n3/file; chattr +i n1/file; rm n3/file 2>&1 | grep 'not permitted'; chattr -i n3/file");
+    assert_eq!(sh(dir, "cat n3/.snapshots/s/file"), "one\ntwo\n");
+    cluster.fsck(2);
 }
 
 #[test]
