@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - The stored position never names a record whose effect is not durable.
+//! - The stored state shows a gap before the receiver skips a record.
 //! - A record is applied only after its frame has passed its checksum.
 //! - Two receivers never work in one target.
 //!
@@ -222,7 +223,9 @@ impl<'a> Target<'a> {
             if number == position {
                 match tree.apply(&record) {
                     Err(why @ ReceiveError::File(..)) if self.may_skip || (self.state.has_gaps && !tree.would_drop(&record)) => {
-                        self.state.has_gaps = true;
+                        if !std::mem::replace(&mut self.state.has_gaps, true) {
+                            saved = self.store(subject, position)?;
+                        }
                         tree.skip(&record, &why)?;
                     }
                     applied => applied?,

@@ -94,6 +94,17 @@ rm copy/filler; pulsar receive copy/tree <stream
 test "$(getfattr -d copy/tree/d/* | grep -c user.own)" = 50
 "#;
 
+/// The target refuses one file, and the next files fill it. Only a stream of changes has its files in order.
+const GAP_THEN_BREAK: &str = r#"
+mount -t tmpfs -o size=3M none copy; trap 'umount -l copy' EXIT
+pulsar snapshot create dev a; pulsar send dev@a | pulsar receive copy
+seq 400000 >n1/big; for file in w x y z; do seq 130000 >n1/$file; done
+pulsar snapshot create dev b; pulsar send dev@b --from a >stream
+(trap '' XFSZ; ulimit -f 2048; refused 'No space' pulsar receive copy --force <stream)
+mount -o remount,size=30M copy; pulsar receive copy <stream
+pulsar receive copy --state 2>&1 | grep 'lacks files'
+"#;
+
 fn run(script: &str) {
     let cluster = RealCluster::up(&Options::default());
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -119,4 +130,10 @@ fn a_full_source_allows_removals() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_full_target_drops_no_attributes() {
     run(FULL_TARGET);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_gap_outlasts_a_broken_run() {
+    run(GAP_THEN_BREAK);
 }
