@@ -105,6 +105,17 @@ mount -o remount,size=30M copy; pulsar receive copy <stream
 pulsar receive copy --state 2>&1 | grep 'lacks files'
 "#;
 
+/// One stream renames a skipped file, and a directory that cannot leave its quota.
+const GAP_BESIDE_QUOTA: &str = r#"
+pulsar mkfs copy; pulsar mount copy copy; trap 'umount -l copy' EXIT
+mkdir -p n1/q/old; seq 400000 >n1/big
+pulsar snapshot create dev a; pulsar send dev@a >stream
+(trap '' XFSZ; ulimit -f 2048; pulsar receive copy --force <stream)
+pulsar quota set "$PWD/copy/q" --size 50M; mv n1/big n1/large; mv n1/q/old n1/q/new
+pulsar snapshot create dev b; pulsar send dev@b --from a | pulsar receive copy
+test "$(ls -A copy/q)" = new
+"#;
+
 fn run(script: &str) {
     let cluster = RealCluster::up(&Options::default());
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -136,4 +147,10 @@ fn a_full_target_drops_no_attributes() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_gap_outlasts_a_broken_run() {
     run(GAP_THEN_BREAK);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_skipped_file_crosses_no_border() {
+    run(GAP_BESIDE_QUOTA);
 }

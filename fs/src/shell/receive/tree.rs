@@ -13,8 +13,9 @@ use crate::transfer::record::{Facts, NewInode, Path, Record};
 use crate::{FileKind, Time};
 use rustix::fs::{self, AtFlags, FallocateFlags, FileType, Gid, IFlags, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::{self, Errno};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
@@ -25,7 +26,7 @@ const BARRING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 const NAMES_BYTES: usize = 64 << 10;
 /// The most zeros that the receiver writes for one hole, if the target knows no holes.
 const ZEROS_MAX: u64 = 1 << 40;
-/// This file in the staging directory tells all runs of a stream that a missing inode may wait at the top of a directory quota.
+/// This file in the staging directory tells all runs of a stream which inodes wait at the top of a directory quota.
 const PARKED: &str = "parked";
 /// A target with fewer free bytes counts as full.
 const ROOM_MIN: u64 = 1 << 20;
@@ -133,6 +134,26 @@ fn waiting_name(number: u64) -> String {
     format!("{OWN_DIRECTORY}.{number}")
 }
 
+fn errno_of(error: &std::io::Error) -> Errno {
+    Errno::from_io_error(error).unwrap_or(Errno::IO)
+}
+
+fn read_parked(staging: &OwnedFd) -> io::Result<BTreeSet<u64>> {
+    let mut list = Vec::new();
+    match open_within(staging, PARKED.as_bytes(), OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC) {
+        Err(Errno::NOENT) => {}
+        file => _ = File::from(file?).read_to_end(&mut list).map_err(|error| errno_of(&error))?,
+    }
+    // A power loss can leave zeros in the list.
+    Ok(String::from_utf8_lossy(&list).split([' ', '\0']).filter_map(|number| number.parse().ok()).collect())
+}
+
+fn append_parked(staging: &OwnedFd, number: u64) -> io::Result<()> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut list = File::from(fs::openat(staging, PARKED, flags, Mode::RUSR | Mode::WUSR)?);
+    list.write_all(format!(" {number}").as_bytes()).map_err(|error| errno_of(&error))
+}
+
 pub(super) fn names_in(dir: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
     let names = fs::Dir::read_from(dir)?.map(|entry| Ok(entry?.file_name().to_bytes().to_vec()));
     names.filter(|name| !matches!(name.as_deref(), Ok(b"." | b".."))).collect()
@@ -174,6 +195,8 @@ pub(super) struct Tree {
     /// The directory of the last record, and the file of the last write. A record that removes a name closes both.
     dir: Option<(Vec<u8>, OwnedFd)>,
     file: Option<(Path, File)>,
+    /// The inodes that a directory quota has kept from the staging directory.
+    parked: BTreeSet<u64>,
     /// The new names of the files that have had to give up their waiting names.
     placed: BTreeMap<u64, Path>,
     /// Whether all names have arrived.
@@ -183,9 +206,11 @@ pub(super) struct Tree {
 
 impl Tree {
     pub(super) fn new(root: &OwnedFd, own: &OwnedFd, staging: &str) -> io::Result<Tree> {
+        let staging = make_directory(own, staging)?;
         Ok(Tree {
             root: io::dup(root)?,
-            staging: make_directory(own, staging)?,
+            parked: read_parked(&staging)?,
+            staging,
             dir: None,
             file: None,
             placed: BTreeMap::new(),
@@ -222,11 +247,12 @@ impl Tree {
         })
     }
 
-    /// Whether a skip of this record would discard a file or a tree that waits in the staging directory.
+    /// Whether a skip of this record would discard a file or a tree that waits for its new name.
     pub(super) fn would_drop(&self, record: &Record) -> bool {
         let Record::Put(_, number) = record else { return false };
         let is_last_name = |stat: fs::Stat| stat.st_nlink == 1 || FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
-        fs::statat(&self.staging, number.to_string(), AtFlags::SYMLINK_NOFOLLOW).is_ok_and(is_last_name)
+        (self.parked.contains(number) && !self.placed.contains_key(number))
+            || fs::statat(&self.staging, number.to_string(), AtFlags::SYMLINK_NOFOLLOW).is_ok_and(is_last_name)
     }
 
     /// Notes that the target has refused a record. A file with wrong contents is worse than none, so it loses its name.
@@ -296,7 +322,9 @@ impl Tree {
             Err(Errno::XDEV) => {}
             staged => return staged,
         }
-        done_if(Errno::EXIST, fs::mknodat(&self.staging, PARKED, FileType::RegularFile, Mode::RUSR, 0))?;
+        if self.parked.insert(number) {
+            append_parked(&self.staging, number)?;
+        }
         let mut tries = self.above(path)?.into_iter().map(|dir| keeping_times(&dir, || step(&dir, &waiting_name(number))));
         tries.find(|tried| !matches!(tried, Err(Errno::XDEV | Errno::PERM))).unwrap_or(Err(Errno::XDEV))
     }
@@ -346,8 +374,7 @@ impl Tree {
             Err(Errno::NOENT) => {
                 let mut tries =
                     self.above(path)?.into_iter().map(|top| keeping_times(&top, || rename(&top, &waiting_name(number))));
-                let may_be_parked = fs::statat(&self.staging, PARKED, AtFlags::SYMLINK_NOFOLLOW).is_ok();
-                let missing = if may_be_parked { Errno::XDEV } else { Errno::NOENT };
+                let missing = if self.parked.contains(&number) { Errno::XDEV } else { Errno::NOENT };
                 tries.find(|tried| *tried != Err(Errno::NOENT)).unwrap_or(Err(missing))?;
             }
             Err(error) => return Err(error),
@@ -372,7 +399,7 @@ impl Tree {
     }
 
     fn write(&mut self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file(path)?.write_all_at(bytes, offset).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
+        self.file(path)?.write_all_at(bytes, offset).map_err(|error| errno_of(&error))
     }
 
     fn punch(&mut self, path: &Path, offset: u64, len: u64) -> io::Result<()> {
