@@ -153,7 +153,9 @@ fn receive(place: &Place, ReceiveArgs { dir, force, .. }: &ReceiveArgs) -> Outco
     site.iter().try_for_each(|site| prepare(site, &mut target, &subject, *force))?;
     let omissions = target.receive(&mut stream, &subject, skipped).map_err(|error| match &target.state.running {
         Some((_, position)) if error.is_of_stream() => Failure::new(format!("{error}; send it again with --resume {position}")),
-        _ if matches!(error, ReceiveError::File(..)) => Failure::new(format!("{error}; --force skips such files")),
+        _ if matches!(error, ReceiveError::File(..)) => {
+            Failure::new(format!("{error}; --force skips such files, and deletes what it cannot move in the copy"))
+        }
         _ => plain(&error),
     })?;
     let name = site.as_ref().map_or_else(|| Ok(show_name(subject.to.name.as_bytes())), |site| site.keep(&subject))?;
