@@ -1,6 +1,6 @@
 #!/bin/bash
 # Watches a cluster of `pulsar dev up` with Prometheus, Chromium and commands: `PULSAR=PROGRAM monitoring.sh DIR1 DIR2 DIR3`.
-# needs: prometheus promtool chromium curl jq flock setpriv
+# needs: prometheus promtool chromium curl jq flock setpriv python3
 # only in 'ci long'
 set -Eeuo pipefail
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
@@ -64,6 +64,8 @@ soon finds 'sum(pulsar_node_up) == 9 unless on () ALERTS{alertname="PulsarNodeDo
 mkdir '<img>'
 on 1 disk add "$scratch/<img>/disk:100M" --sparse
 on 1 ha add job --on n1,n3 -- sleep infinity
+free_port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
+on 1 kv add cache --listen "$free_port" --on n1,n3
 dev kill 2
 soon finds 'ALERTS{alertname="PulsarNodeDown", node="n2"} and on () ALERTS{alertname="PulsarDaemonSilent"}'
 for metric in $(grep -oE 'pulsar_[a-z_]+' "$rules" | sort -u); do soon finds "$metric"; done
@@ -72,7 +74,7 @@ flags+=(--disable-sync --no-proxy-server --host-resolver-rules='MAP * ~NOTFOUND,
 ((EUID)) || flags+=(--no-sandbox)
 soon says 'Node n2 .* is down' chromium "${flags[@]}" --virtual-time-budget=1000 --dump-dom "$(page 1)"
 grep -qF '<code>pulsar node remove n2</code>' last
-grep -qF '<td>job</td><td><span class="state ok">running' last
+for name in job cache; do grep -qE "<td>$name</td><td>[a-z]+</td><td><span class=.state ok.>running" last; done
 grep -qF '/&lt;img&gt;/disk' last
 [ "$(on 1 events | grep -c 'on disk d2 .* out of date')" = 1 ]
 
