@@ -31,7 +31,8 @@ const LEASE_POLL: Duration = Duration::from_millis(10);
 /// A node keeps a token that several nodes keep asking for at least this long. After that, the turn ends if the token was idle for
 /// as long.
 const TURN_STEP: Duration = Duration::from_millis(3);
-/// A busy turn lasts as long as this many flushes for a hand-over, up to `TURN_MAX`.
+/// A busy turn lasts as long as this many flushes for a hand-over, up to `TURN_MAX`. A reader gets no turn in return, and
+/// waits again for each of its operations. So a turn that only keeps a reader waiting lasts as long as one flush.
 const TURN_FLUSHES: u32 = 8;
 const TURN_MAX: Duration = Duration::from_millis(100);
 /// Maximum time that a shutdown takes to release the tokens.
@@ -243,10 +244,12 @@ impl Node {
 
     async fn end_turn(self: Arc<Self>, object: ObjectId) {
         let cost = self.disk_of(object).map_or(Duration::ZERO, |disk| disk.state.lock().handovers.cost);
-        let end = self.cluster.now() + (cost * TURN_FLUSHES).min(TURN_MAX);
+        let began = self.cluster.now();
         loop {
             tokio::time::sleep(TURN_STEP).await;
-            if self.cluster.now() >= end || !self.look(|t| t.holder.was_used(object)) {
+            let (was_used, has_reader) = self.look(|t| (t.holder.was_used(object), t.holder.is_wanted_shared(object)));
+            let length = if has_reader { cost } else { cost * TURN_FLUSHES };
+            if !was_used || self.cluster.now().since(began) >= length.min(TURN_MAX) {
                 break;
             }
         }

@@ -298,6 +298,12 @@ impl Holder {
         self.objects.get_mut(&object).is_some_and(|e| e.has_turn && (std::mem::take(&mut e.was_used) || e.used()))
     }
 
+    /// Whether a master has asked for the token on behalf of a reader.
+    #[must_use]
+    pub fn is_wanted_shared(&self, object: ObjectId) -> bool {
+        self.objects.get(&object).is_some_and(|e| e.revoke == Some(Some(Mode::Shared)))
+    }
+
     /// Like `writing`, and notes whether that operation makes a change that programs see.
     pub fn writes(&mut self, object: ObjectId, is_change: bool) -> bool {
         self.objects.get_mut(&object).filter(|e| e.writer).map(|e| e.has_changed |= is_change).is_some()

@@ -2,6 +2,7 @@
 
 use crate::world::{REGION, World, change, create, read};
 use sld::{Disk, Use};
+use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -40,5 +41,31 @@ async fn busy_writers_share_hand_overs() {
     tokio::join!(writer(1), writer(2), writer(3));
     assert_eq!(read(&world.disk(1), block).await, 100);
     assert!(world.store.groups() < 180, "{} flushes for 300 changes", world.store.groups());
+    world.check();
+}
+
+/// A listing or a walk of a path is a chain of reads, and each of them waits for a turn of the writer.
+#[tokio::test(start_paused = true)]
+async fn readers_wait_only_for_short_turns() {
+    let world = World::new(3, REGION, 2).await;
+    let (block, changes) = (create(&world.disk(1), 0).await, Cell::new(0));
+    let writer = async {
+        loop {
+            change(&world.disk(1), block, 1).await;
+            changes.set(changes.get() + 1);
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let reader = async {
+        for _ in 0..50 {
+            read(&world.disk(2), block).await;
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        () = writer => {}
+        () = reader => {}
+    }
+    assert!(changes.get() < 400, "50 reads wait for {} changes", changes.get());
     world.check();
 }
