@@ -32,7 +32,7 @@ const LEASE_POLL: Duration = Duration::from_millis(10);
 /// as long.
 const TURN_STEP: Duration = Duration::from_millis(3);
 /// A busy turn lasts as long as this many flushes for a hand-over, up to `TURN_MAX`. A reader gets no turn in return, and
-/// waits again for each of its operations. So a turn that only keeps a reader waiting lasts as long as one flush.
+/// waits again for each of its operations. So a turn between two readers lasts as long as one flush.
 const TURN_FLUSHES: u32 = 8;
 const TURN_MAX: Duration = Duration::from_millis(100);
 /// Maximum time that a shutdown takes to release the tokens.
@@ -247,7 +247,7 @@ impl Node {
         let began = self.cluster.now();
         loop {
             tokio::time::sleep(TURN_STEP).await;
-            let (was_used, has_reader) = self.look(|t| (t.holder.was_used(object), t.holder.is_wanted_shared(object)));
+            let (was_used, has_reader) = self.look(|t| (t.holder.was_used(object), t.holder.alternates_with_readers(object)));
             let length = if has_reader { cost } else { cost * TURN_FLUSHES };
             if !was_used || self.cluster.now().since(began) >= length.min(TURN_MAX) {
                 break;

@@ -149,6 +149,8 @@ struct Entry {
     /// Whether operations waited when this node gave the token up.
     is_contended: bool,
     has_turn: bool,
+    /// Whether the node still had the token when the last grant came. Then no other writer has come between.
+    is_upgraded: bool,
     /// Whether an operation was admitted since the last call of `was_used`.
     was_used: bool,
     /// Whether an operation has changed the object since the node got the token.
@@ -298,10 +300,10 @@ impl Holder {
         self.objects.get_mut(&object).is_some_and(|e| e.has_turn && (std::mem::take(&mut e.was_used) || e.used()))
     }
 
-    /// Whether a master has asked for the token on behalf of a reader.
+    /// Whether the token has come back from readers, and a reader wants it again.
     #[must_use]
-    pub fn is_wanted_shared(&self, object: ObjectId) -> bool {
-        self.objects.get(&object).is_some_and(|e| e.revoke == Some(Some(Mode::Shared)))
+    pub fn alternates_with_readers(&self, object: ObjectId) -> bool {
+        self.objects.get(&object).is_some_and(|e| e.is_upgraded && e.revoke == Some(Some(Mode::Shared)))
     }
 
     /// Like `writing`, and notes whether that operation makes a change that programs see.
@@ -543,6 +545,7 @@ impl Holder {
                 if e.held.is_none() {
                     self.held_count += 1;
                 }
+                e.is_upgraded = e.held.is_some();
                 (e.held, e.seq, e.asked, e.open_elsewhere) = (Some(mode), seq, None, open_elsewhere);
                 (e.untold, e.is_wanted) = (false, false);
                 e.revoke = None; // it was for an older grant, and the master has decided otherwise

@@ -1,6 +1,7 @@
 //! Counts the work that operations cause in large and in busy clusters.
 
 use crate::world::{REGION, World, change, create, read};
+use cluster::BlockNo;
 use sld::{Disk, Use};
 use std::cell::Cell;
 use std::time::Duration;
@@ -15,7 +16,7 @@ async fn offers(nodes: u32, regions: u32) -> usize {
     let before = world.store.offers();
     for _ in 0..512 {
         let extent = disk.alloc(Use::Data, Some(near), 256).await.unwrap();
-        near = cluster::BlockNo::new(extent.start.mirror, extent.start.index + extent.len);
+        near = BlockNo::new(extent.start.mirror, extent.start.index + extent.len);
         sleep(Duration::from_millis(5)).await;
     }
     world.store.offers() - before
@@ -44,28 +45,45 @@ async fn busy_writers_share_hand_overs() {
     world.check();
 }
 
-/// A listing or a walk of a path is a chain of reads, and each of them waits for a turn of the writer.
+/// Changes a block until the caller drops this future, and counts the changes.
+async fn keep_changing(world: &World, node: usize, block: BlockNo, changes: &Cell<u32>) {
+    loop {
+        change(&world.disk(node), block, 1).await;
+        changes.set(changes.get() + 1);
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Reads like a listing or the walk of a path: each read waits for the one before it.
+async fn read_fifty_times(world: &World, node: usize, block: BlockNo) {
+    for _ in 0..50 {
+        read(&world.disk(node), block).await;
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn readers_wait_only_for_short_turns() {
     let world = World::new(3, REGION, 2).await;
     let (block, changes) = (create(&world.disk(1), 0).await, Cell::new(0));
-    let writer = async {
-        loop {
-            change(&world.disk(1), block, 1).await;
-            changes.set(changes.get() + 1);
-            sleep(Duration::from_millis(1)).await;
-        }
-    };
-    let reader = async {
-        for _ in 0..50 {
-            read(&world.disk(2), block).await;
-            sleep(Duration::from_millis(1)).await;
-        }
-    };
     tokio::select! {
-        () = writer => {}
-        () = reader => {}
+        () = keep_changing(&world, 1, block, &changes) => {}
+        () = read_fifty_times(&world, 2, block) => {}
     }
     assert!(changes.get() < 400, "50 reads wait for {} changes", changes.get());
+    world.check();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_favours_no_writer() {
+    let world = World::new(3, REGION, 2).await;
+    let (block, changes) = (create(&world.disk(1), 0).await, [Cell::new(0), Cell::new(0)]);
+    tokio::select! {
+        () = keep_changing(&world, 1, block, &changes[0]) => {}
+        () = keep_changing(&world, 2, block, &changes[1]) => {}
+        () = read_fifty_times(&world, 3, block) => {}
+    }
+    let [one, other] = changes.map(Cell::into_inner);
+    assert!(one.max(other) < 2 * one.min(other), "the writers make {one} and {other} changes");
     world.check();
 }
