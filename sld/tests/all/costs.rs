@@ -67,6 +67,7 @@ async fn readers_wait_only_for_short_turns() {
     let world = World::new(3, REGION, 2).await;
     let (block, changes) = (create(&world.disk(1), 0).await, Cell::new(0));
     tokio::select! {
+        biased;
         () = keep_changing(&world, 1, block, &changes) => {}
         () = read_fifty_times(&world, 2, block) => {}
     }
@@ -79,6 +80,7 @@ async fn a_reader_favours_no_writer() {
     let world = World::new(3, REGION, 2).await;
     let (block, changes) = (create(&world.disk(1), 0).await, [Cell::new(0), Cell::new(0)]);
     tokio::select! {
+        biased;
         () = keep_changing(&world, 1, block, &changes[0]) => {}
         () = keep_changing(&world, 2, block, &changes[1]) => {}
         () = read_fifty_times(&world, 3, block) => {}
