@@ -237,8 +237,9 @@ pub struct Holder {
     carries_inodes: bool,
     /// The last message, if it was `Carried`: its object, number and inode.
     carried: Option<((ObjectId, u64), Packed)>,
-    /// Objects that this node had changed when other nodes took them.
-    changed: LruCache<ObjectId, ()>,
+    /// Objects that this node had changed when other nodes took them, each with its `is_contended`. A node that first yields to
+    /// a reader can lose the token and its entry between two operations, and must still get its next turn.
+    changed: LruCache<ObjectId, bool>,
     contention: u64,
 }
 
@@ -667,7 +668,7 @@ impl Holder {
             if was.is_some() && e.held.is_none() {
                 self.held_count -= 1;
                 if std::mem::take(&mut e.has_changed) && e.is_wanted {
-                    self.changed.put(object, ());
+                    self.changed.put(object, e.is_contended);
                 }
             }
             let (seq, held, untold) = (e.seq, e.held, e.untold);
@@ -770,7 +771,9 @@ impl Holder {
         }
         let Some(e) = self.objects.get_mut(&object) else { return };
         if let Some(mode) = ask {
-            let mode = if is_needed && self.changed.pop(&object).is_some() { Mode::Exclusive } else { mode };
+            let last_change = if is_needed { self.changed.pop(&object) } else { None };
+            e.is_contended |= last_change == Some(true);
+            let mode = if last_change.is_some() { Mode::Exclusive } else { mode };
             (e.asked, e.steal, e.ahead) = (Some(mode), true, None);
             self.send(object, Msg::Request { object, mode, steal: true }, out);
             return;

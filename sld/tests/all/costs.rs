@@ -89,3 +89,30 @@ async fn a_reader_favours_no_writer() {
     assert!(one.max(other) < 2 * one.min(other), "the writers make {one} and {other} changes");
     world.check();
 }
+
+/// Works like a series of creates: two look-ups come before each change.
+async fn keep_creating(world: &World, node: usize, block: BlockNo, changes: &Cell<u32>) {
+    loop {
+        for _ in 0..2 {
+            read(&world.disk(node), block).await;
+            sleep(Duration::from_millis(1)).await;
+        }
+        change(&world.disk(node), block, 1).await;
+        changes.set(changes.get() + 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_that_look_first_share_equally() {
+    let world = World::new(3, REGION, 2).await;
+    let (block, changes) = (create(&world.disk(1), 0).await, [Cell::new(0), Cell::new(0)]);
+    tokio::select! {
+        biased;
+        () = keep_creating(&world, 1, block, &changes[0]) => {}
+        () = keep_creating(&world, 2, block, &changes[1]) => {}
+        () = read_fifty_times(&world, 3, block) => {}
+    }
+    let [one, other] = changes.map(Cell::into_inner);
+    assert!(one.max(other) < 2 * one.min(other), "the writers make {one} and {other} changes");
+    world.check();
+}
