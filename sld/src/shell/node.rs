@@ -32,7 +32,7 @@ const LEASE_POLL: Duration = Duration::from_millis(10);
 /// as long.
 const TURN_STEP: Duration = Duration::from_millis(3);
 /// A busy turn lasts as long as this many flushes for a hand-over, up to `TURN_MAX`. A reader gets no turn in return, and
-/// waits again for each of its operations. So a turn between two readers lasts as long as one flush.
+/// waits again for each of its operations. So a turn that only alternates with readers lasts as long as one flush.
 const TURN_FLUSHES: u32 = 8;
 const TURN_MAX: Duration = Duration::from_millis(100);
 /// Maximum time that a shutdown takes to release the tokens.
