@@ -5,7 +5,7 @@
 //! - It waits for disks, and older work on its node ends. That work was ahead of it. Newer work does not count, so a busy
 //!   node hides no hang.
 //! - It waits for disks, and one of them *creeps*: no reply comes, but that disk or its link moves bytes for this node.
-//! - It waits for space, and some node clears vacated areas.
+//! - It waits for space, and some node clears vacated areas. Clearing that begins 10 s late was not its cause.
 //! - It waits for other work, and some node has a long wait that advances. It may be waiting for that one.
 //!
 //! Excludes: taking the samples (`stalls` of the node).
@@ -144,7 +144,7 @@ impl Watch {
             let new = Record { wait, began: now, stepped: now, achieved: now, advanced: now };
             let mut record = before.get(&waiter).copied().unwrap_or(new);
             let is_nearer = match wait.on {
-                Awaited::Cause(Cause::Space) => is_clearing,
+                Awaited::Cause(Cause::Space) => is_clearing && now.since(record.advanced) < STALL,
                 on => waits_for_disks(on) && sample.oldest_done.is_some_and(|began| began <= record.stepped),
             };
             let creeps = match waiter {
@@ -414,6 +414,16 @@ mod tests {
             })
         };
         assert_eq!([Cause::Space, Cause::Token(FILE)].map(beside_clearing), [None, Some(10)]);
+    }
+
+    #[test]
+    fn late_clearing_ends_no_stall() {
+        let mut watch = Watch::default();
+        for second in 0..30_u64 {
+            let (waits, cleared) = ([call(1, Cause::Space, 0)].into(), second.saturating_sub(20));
+            watch.observe(at(second), Sample { waits, cleared, ..Sample::default() });
+            assert_eq!(watch.stalls(at(second), None).is_empty(), second < 10, "second {second}");
+        }
     }
 
     #[test]

@@ -29,7 +29,7 @@ const FIXED: [(&str, u64, [u64; 3]); 20] = [
 ];
 
 /// Each of these has found a bug.
-const REGRESSIONS: [&str; 17] = [
+const REGRESSIONS: [&str; 18] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -47,6 +47,7 @@ const REGRESSIONS: [&str; 17] = [
     "--seed 10855 --steps 4 --mode troupes",
     "--seed 11858 --steps 4 --mode troupes",
     "--seed 1072 --steps 3 --mode snapshots",
+    "--seed 501470 --mode lasting",
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
