@@ -5,7 +5,7 @@
 //! - It waits for disks, and older work on its node ends. That work was ahead of it. Newer work does not count, so a busy
 //!   node hides no hang.
 //! - It waits for disks, and one of them *creeps*: no reply comes, but that disk or its link moves bytes for this node.
-//! - It waits for space, and some node clears vacated areas. Clearing that begins 10 s late was not its cause.
+//! - It waits for space, and some node clears vacated areas. This ends no stall, because the wait may have another cause.
 //! - It waits for other work, and some node has a long wait that advances. It may be waiting for that one.
 //!
 //! Excludes: taking the samples (`stalls` of the node).
@@ -242,6 +242,7 @@ pub struct Names<'a> {
 
 const CHECK_PATH: &str = "check the network between these nodes, and the disk ('pulsar top' and the kernel log there)";
 const AWAIT_MOVE: &str = "wait for the copies that are moving, because they free the space; or remove files";
+const AWAIT_CLEARING: &str = "mend the other problems first; if there is none, wait until the nodes have cleared vacated space";
 const FOLLOW_CHAIN: &str = "mend the other problems first; if there is none, save the report of 'pulsar doctor', and restart pulsard on the nodes named here";
 
 impl Names<'_> {
@@ -261,6 +262,15 @@ impl Names<'_> {
         groups.into_iter().map(|(awaited, stall, more)| self.problem(&stall, &awaited, more)).collect()
     }
 
+    fn advice_for_call(&self, on: Awaited) -> &'static str {
+        let is_clearing = || self.config.disks.iter().any(|(id, disk)| self.config.serves(*id) && !disk.waste.is_empty());
+        match on {
+            Awaited::Cause(Cause::Space) if !self.config.placement.moves.is_empty() => AWAIT_MOVE,
+            Awaited::Cause(Cause::Space) if is_clearing() => AWAIT_CLEARING,
+            _ => FOLLOW_CHAIN,
+        }
+    }
+
     fn problem(&self, stall: &Stall, awaited: &str, more: usize) -> Problem {
         let (subject, level, action) = match stall.waiter {
             Waiter::Threads => ("a request of the kernel".into(), Level::Bad, FOLLOW_CHAIN),
@@ -268,10 +278,7 @@ impl Names<'_> {
             Waiter::Recovery => (format!("the recovery of epoch {}", self.config.epoch.0), Level::Bad, FOLLOW_CHAIN),
             Waiter::DiskWrites(_) => ("a write".into(), Level::Bad, CHECK_PATH),
             Waiter::MirrorWrites(_) => ("a write".into(), Level::Bad, FOLLOW_CHAIN),
-            Waiter::Call(_, name) if stall.on == Awaited::Cause(Cause::Space) && !self.config.placement.moves.is_empty() => {
-                (format!("the call '{name}'"), Level::Bad, AWAIT_MOVE)
-            }
-            Waiter::Call(_, name) => (format!("the call '{name}'"), Level::Bad, FOLLOW_CHAIN),
+            Waiter::Call(_, name) => (format!("the call '{name}'"), Level::Bad, self.advice_for_call(stall.on)),
             Waiter::Resync => ("the resync".into(), Level::Warning, CHECK_PATH),
             Waiter::Clearing => ("the clearing of vacated space".into(), Level::Warning, FOLLOW_CHAIN),
         };
@@ -424,6 +431,17 @@ mod tests {
             watch.observe(at(second), Sample { waits, cleared, ..Sample::default() });
             assert_eq!(watch.stalls(at(second), None).is_empty(), second < 10, "second {second}");
         }
+    }
+
+    #[test]
+    fn clearing_needs_patience_and_no_restart() {
+        let advice =
+            |config: &Config| Names { config, me: NodeId(1), holders: &[] }.advice_for_call(Awaited::Cause(Cause::Space));
+        let mut config = three();
+        assert_eq!(advice(&config), FOLLOW_CHAIN);
+        let waste = cluster::config::Waste { mirror: MirrorId(1), base: 0, blocks: 1 };
+        config.disks.get_mut(&DiskId(1)).unwrap().waste.push(waste);
+        assert_eq!(advice(&config), AWAIT_CLEARING);
     }
 
     #[test]
