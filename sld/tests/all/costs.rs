@@ -75,21 +75,6 @@ async fn readers_wait_only_for_short_turns() {
     world.check();
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_reader_favours_no_writer() {
-    let world = World::new(3, REGION, 2).await;
-    let (block, changes) = (create(&world.disk(1), 0).await, [Cell::new(0), Cell::new(0)]);
-    tokio::select! {
-        biased;
-        () = keep_changing(&world, 1, block, &changes[0]) => {}
-        () = keep_changing(&world, 2, block, &changes[1]) => {}
-        () = read_fifty_times(&world, 3, block) => {}
-    }
-    let [one, other] = changes.map(Cell::into_inner);
-    assert!(one.max(other) < 2 * one.min(other), "the writers make {one} and {other} changes");
-    world.check();
-}
-
 /// Works like a series of creates: two look-ups come before each change.
 async fn keep_creating(world: &World, node: usize, block: BlockNo, changes: &Cell<u32>) {
     loop {
@@ -102,17 +87,22 @@ async fn keep_creating(world: &World, node: usize, block: BlockNo, changes: &Cel
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn writers_that_look_first_share_equally() {
+async fn assert_equal_shares(writer: impl AsyncFn(&World, usize, BlockNo, &Cell<u32>)) {
     let world = World::new(3, REGION, 2).await;
     let (block, changes) = (create(&world.disk(1), 0).await, [Cell::new(0), Cell::new(0)]);
     tokio::select! {
         biased;
-        () = keep_creating(&world, 1, block, &changes[0]) => {}
-        () = keep_creating(&world, 2, block, &changes[1]) => {}
+        () = writer(&world, 1, block, &changes[0]) => {}
+        () = writer(&world, 2, block, &changes[1]) => {}
         () = read_fifty_times(&world, 3, block) => {}
     }
     let [one, other] = changes.map(Cell::into_inner);
     assert!(one.max(other) < 2 * one.min(other), "the writers make {one} and {other} changes");
     world.check();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_favours_no_writer() {
+    assert_equal_shares(keep_changing).await;
+    assert_equal_shares(keep_creating).await;
 }
