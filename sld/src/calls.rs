@@ -33,6 +33,8 @@ pub enum Cause {
     Writes,
     /// Free blocks.
     Space,
+    /// Room in the pool, which copies are vacating.
+    Pool,
     /// The other nodes' answers to a notice.
     Notice,
 }

@@ -6,10 +6,12 @@ use super::handover::Revoked;
 use crate::api::{DiskError, Extent, FlushTarget, ObjectId, Usage, Use};
 use crate::blocks::allocator::RegionId;
 use crate::blocks::search::{Found, Next, Search, Situation};
+use crate::calls::{Cause, waiting_for};
 use cluster::config::{Applied, Level, MemberState};
 use cluster::{BlockNo, Config, Layer, MirrorId, ProposeError, Revision};
 use mirror::Space;
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -79,6 +81,11 @@ impl From<Found> for Lease {
 fn is_within_reach(config: &Config, mirror: MirrorId) -> bool {
     let mut members = config.mirrors.get(&mirror).into_iter().flat_map(|info| &info.members);
     members.any(|member| member.state == MemberState::InSync && config.serves(member.disk))
+}
+
+/// Waits a limited time for a change that may bring room into the pool.
+async fn await_pool(change: impl Future) {
+    let _ = waiting_for(Cause::Pool, pin!(tokio::time::timeout(PATIENCE, change))).await;
 }
 
 pub(super) fn object(id: RegionId) -> ObjectId {
@@ -270,7 +277,7 @@ impl DiskShared {
             if config.room_soon_for(self.fs) <= room {
                 return false;
             }
-            let _ = tokio::time::timeout(PATIENCE, views.changed()).await;
+            await_pool(views.changed()).await;
         }
         true
     }
@@ -278,7 +285,7 @@ impl DiskShared {
     /// Asks the pool for more mirrors than `config` has, or waits a while for a better moment. Returns false if the pool refuses.
     pub(super) async fn extend(&self, config: &Config) -> bool {
         if config.is_early_to_extend(self.fs) {
-            let _ = tokio::time::timeout(PATIENCE, self.node.cluster.view().wait_for(|view| *view.config != *config)).await;
+            await_pool(self.node.cluster.view().wait_for(|view| *view.config != *config)).await;
             return true;
         }
         let Some(growth) = cluster::planner::growth(config, self.fs) else { return false };
@@ -314,8 +321,7 @@ impl DiskShared {
             asking.spawn(async move { (mirror, u64::from(blocks), space.await) });
         }
         let mut spaces = Vec::new();
-        let patience = tokio::time::sleep(PATIENCE);
-        tokio::pin!(patience);
+        let mut patience = pin!(tokio::time::sleep(PATIENCE));
         while !asking.is_empty() {
             tokio::select! {
                 biased;

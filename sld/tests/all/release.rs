@@ -3,6 +3,7 @@
 use crate::world::{REGION, World, inode, number, one, write};
 use cluster::config::{Applied, Command, PoolCommand};
 use cluster::{BlockNo, FsId, MirrorId, Revision};
+use sld::calls::Cause;
 use sld::{Disk, Extent, FlushTarget, Mode, Promise, Use};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -65,7 +66,14 @@ async fn writers_wait_while_space_is_cleared() {
     let disk = world.disk(1);
     assert_eq!(disk.usage().await.unwrap().free, u64::from(3 * REGION));
     assert_eq!(disk.alloc(Use::Data, None, REGION).await.unwrap().len, REGION);
-    assert!(timeout(Duration::from_secs(60), disk.alloc(Use::Data, None, 1)).await.is_err());
+    let calls = world.n(1).sld.calls();
+    let mut write = Box::pin(calls.watch("write", Box::pin(disk.alloc(Use::Data, None, 1))));
+    let mut causes = Vec::new();
+    for _ in 0..120 {
+        assert!(timeout(Duration::from_millis(500), &mut write).await.is_err());
+        causes.extend(calls.sample().waiting.into_values().map(|(_, trace)| trace.cause));
+    }
+    assert!(causes.windows(4).all(|causes| causes.contains(&Cause::Pool)), "{causes:?}");
 }
 
 #[tokio::test(start_paused = true)]

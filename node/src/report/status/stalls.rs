@@ -5,7 +5,7 @@
 //! - It waits for disks, and older work on its node ends. That work was ahead of it. Newer work does not count, so a busy
 //!   node hides no hang.
 //! - It waits for disks, and one of them *creeps*: no reply comes, but that disk or its link moves bytes for this node.
-//! - It waits for space, and some node clears vacated areas. This ends no stall, because the wait may have another cause.
+//! - It waits for room in the pool, and some node clears vacated areas.
 //! - It waits for other work, and some node has a long wait that advances. It may be waiting for that one.
 //!
 //! Excludes: taking the samples (`stalls` of the node).
@@ -129,6 +129,8 @@ pub struct Watch {
     /// The last sample of each disk, with the time of its last reply.
     disks: BTreeMap<DiskId, (Motion, Instant)>,
     cleared: u64,
+    /// When `cleared` last grew. A call leaves its wait for the pool to search again, so a sample may miss that wait.
+    cleared_at: Option<Instant>,
 }
 
 fn waits_for_disks(on: Awaited) -> bool {
@@ -139,13 +141,15 @@ impl Watch {
     /// Takes the next sample.
     pub fn observe(&mut self, now: Instant, sample: Sample) {
         let (before, creeping) = (std::mem::take(&mut self.records), self.creeping(now, sample.disks));
-        let is_clearing = std::mem::replace(&mut self.cleared, sample.cleared) < sample.cleared;
+        if std::mem::replace(&mut self.cleared, sample.cleared) < sample.cleared {
+            self.cleared_at = Some(now);
+        }
         for (waiter, wait) in sample.waits.into_iter().filter(|(_, wait)| wait.on != Awaited::Cause(Cause::Lock)) {
             let new = Record { wait, began: now, stepped: now, achieved: now, advanced: now };
             let mut record = before.get(&waiter).copied().unwrap_or(new);
-            let is_nearer = match wait.on {
-                Awaited::Cause(Cause::Space) => is_clearing && now.since(record.advanced) < STALL,
-                on => waits_for_disks(on) && sample.oldest_done.is_some_and(|began| began <= record.stepped),
+            let came_nearer = match wait.on {
+                Awaited::Cause(Cause::Pool) => self.cleared_at.filter(|at| *at > record.achieved),
+                on => (waits_for_disks(on) && sample.oldest_done.is_some_and(|began| began <= record.stepped)).then_some(now),
             };
             let creeps = match waiter {
                 Waiter::DiskWrites(disk) => creeping.contains(&disk),
@@ -154,8 +158,8 @@ impl Watch {
             };
             if wait.steps != record.wait.steps {
                 record = Record { began: record.began, ..new };
-            } else if is_nearer {
-                (record.achieved, record.advanced) = (now, now);
+            } else if let Some(at) = came_nearer {
+                (record.achieved, record.advanced) = (at, record.advanced.max(at));
             } else if creeps && now.since(record.achieved) < CHAIN_MAX {
                 record.advanced = now;
             }
@@ -242,7 +246,6 @@ pub struct Names<'a> {
 
 const CHECK_PATH: &str = "check the network between these nodes, and the disk ('pulsar top' and the kernel log there)";
 const AWAIT_MOVE: &str = "wait for the copies that are moving, because they free the space; or remove files";
-const AWAIT_CLEARING: &str = "mend the other problems first; if there is none, wait until the nodes have cleared vacated space";
 const FOLLOW_CHAIN: &str = "mend the other problems first; if there is none, save the report of 'pulsar doctor', and restart pulsard on the nodes named here";
 
 impl Names<'_> {
@@ -262,23 +265,18 @@ impl Names<'_> {
         groups.into_iter().map(|(awaited, stall, more)| self.problem(&stall, &awaited, more)).collect()
     }
 
-    fn advice_for_call(&self, on: Awaited) -> &'static str {
-        let is_clearing = || self.config.disks.iter().any(|(id, disk)| self.config.serves(*id) && !disk.waste.is_empty());
-        match on {
-            Awaited::Cause(Cause::Space) if !self.config.placement.moves.is_empty() => AWAIT_MOVE,
-            Awaited::Cause(Cause::Space) if is_clearing() => AWAIT_CLEARING,
-            _ => FOLLOW_CHAIN,
-        }
-    }
-
     fn problem(&self, stall: &Stall, awaited: &str, more: usize) -> Problem {
+        let awaits_move =
+            matches!(stall.on, Awaited::Cause(Cause::Space | Cause::Pool)) && !self.config.placement.moves.is_empty();
         let (subject, level, action) = match stall.waiter {
             Waiter::Threads => ("a request of the kernel".into(), Level::Bad, FOLLOW_CHAIN),
             Waiter::Question(_) => ("the status".into(), Level::Warning, "run 'pulsar status' there, and check the network"),
             Waiter::Recovery => (format!("the recovery of epoch {}", self.config.epoch.0), Level::Bad, FOLLOW_CHAIN),
             Waiter::DiskWrites(_) => ("a write".into(), Level::Bad, CHECK_PATH),
             Waiter::MirrorWrites(_) => ("a write".into(), Level::Bad, FOLLOW_CHAIN),
-            Waiter::Call(_, name) => (format!("the call '{name}'"), Level::Bad, self.advice_for_call(stall.on)),
+            Waiter::Call(_, name) => {
+                (format!("the call '{name}'"), Level::Bad, if awaits_move { AWAIT_MOVE } else { FOLLOW_CHAIN })
+            }
             Waiter::Resync => ("the resync".into(), Level::Warning, CHECK_PATH),
             Waiter::Clearing => ("the clearing of vacated space".into(), Level::Warning, FOLLOW_CHAIN),
         };
@@ -303,6 +301,7 @@ impl Names<'_> {
             (_, Awaited::Cause(Cause::Token(object))) => self.token(object),
             (_, Awaited::Cause(Cause::Writes)) => "the writes of this node".into(),
             (_, Awaited::Cause(Cause::Space)) => "the allocation of free blocks".into(),
+            (_, Awaited::Cause(Cause::Pool)) => "the space that copies are vacating".into(),
             (_, Awaited::Cause(Cause::Notice)) => "the other nodes' answers".into(),
             (_, Awaited::Cause(Cause::Unnamed | Cause::Lock) | Awaited::Itself) => "other work of this node's daemon".into(),
         }
@@ -362,7 +361,15 @@ mod tests {
 
     #[test]
     fn every_wait_but_a_lock_stalls() {
-        for cause in [Cause::Unnamed, Cause::Cluster, Cause::Token(FILE), Cause::Read(MirrorId(1)), Cause::Writes, Cause::Space] {
+        for cause in [
+            Cause::Unnamed,
+            Cause::Cluster,
+            Cause::Token(FILE),
+            Cause::Read(MirrorId(1)),
+            Cause::Writes,
+            Cause::Space,
+            Cause::Pool,
+        ] {
             assert_eq!(first_stall(|_| (vec![call(1, cause, 0)], None)), Some(10), "{cause:?}");
         }
         assert_eq!(first_stall(|_| (vec![call(1, Cause::Lock, 0)], None)), None);
@@ -410,38 +417,40 @@ mod tests {
         assert_eq!(first_stall_beside(writes(2), |second| Motion { replies: 0, strides: second }), Some(10));
     }
 
-    #[test]
-    fn clearing_excuses_only_waits_for_space() {
-        let beside_clearing = |cause| {
-            let clearing = |steps| (Waiter::Clearing, Wait { on: Awaited::Itself, steps });
-            first_stall_of(|cleared| Sample {
-                waits: [call(1, cause, 0), clearing(cleared)].into(),
-                cleared,
-                ..Sample::default()
-            })
+    /// The seconds of one minute in which the only call has stalled.
+    fn stalled_beside_clearing(cause: impl Fn(u64) -> Cause, cleared: impl Fn(u64) -> u64) -> Vec<u64> {
+        let mut watch = Watch::default();
+        let has_stalled = |&second: &u64| {
+            let waits = [call(1, cause(second), 0)].into();
+            watch.observe(at(second), Sample { waits, cleared: cleared(second), ..Sample::default() });
+            !watch.stalls(at(second), None).is_empty()
         };
-        assert_eq!([Cause::Space, Cause::Token(FILE)].map(beside_clearing), [None, Some(10)]);
+        (0..60).filter(has_stalled).collect()
     }
 
     #[test]
-    fn late_clearing_ends_no_stall() {
-        let mut watch = Watch::default();
-        for second in 0..30_u64 {
-            let (waits, cleared) = ([call(1, Cause::Space, 0)].into(), second.saturating_sub(20));
-            watch.observe(at(second), Sample { waits, cleared, ..Sample::default() });
-            assert_eq!(watch.stalls(at(second), None).is_empty(), second < 10, "second {second}");
+    fn clearing_excuses_only_waits_for_the_pool() {
+        for (cause, stalled) in [(Cause::Pool, 0..0), (Cause::Space, 10..60), (Cause::Token(FILE), 10..60)] {
+            assert_eq!(stalled_beside_clearing(|_| cause, |second| second), Vec::from_iter(stalled), "{cause:?}");
         }
     }
 
     #[test]
-    fn clearing_needs_patience_and_no_restart() {
-        let advice =
-            |config: &Config| Names { config, me: NodeId(1), holders: &[] }.advice_for_call(Awaited::Cause(Cause::Space));
-        let mut config = three();
-        assert_eq!(advice(&config), FOLLOW_CHAIN);
-        let waste = cluster::config::Waste { mirror: MirrorId(1), base: 0, blocks: 1 };
-        config.disks.get_mut(&DiskId(1)).unwrap().waste.push(waste);
-        assert_eq!(advice(&config), AWAIT_CLEARING);
+    fn waits_for_the_pool_follow_the_clearing() {
+        let stalled = stalled_beside_clearing(|_| Cause::Pool, |second| second.clamp(20, 40) - 20);
+        assert_eq!(stalled, Vec::from_iter((10..=20).chain(50..60)));
+    }
+
+    #[test]
+    fn clearing_counts_also_during_a_search() {
+        let searching = |second| if second % 4 == 0 { Cause::Space } else { Cause::Pool };
+        assert_eq!(stalled_beside_clearing(searching, |second| second / 4), [0; 0]);
+    }
+
+    #[test]
+    fn old_clearing_ends_no_stall() {
+        let cause = |second| if second < 30 { Cause::Space } else { Cause::Pool };
+        assert_eq!(stalled_beside_clearing(cause, |second| second.min(15)), Vec::from_iter(10..60));
     }
 
     #[test]
