@@ -189,7 +189,8 @@ impl DiskShared {
                 (seen, config) = (self.promise_state().0, self.config());
             }
             // These steps can wait long, and other callers may find space meanwhile.
-            turn.take_if(|_| matches!(next, Next::FlushFrees | Next::Pause | Next::Full));
+            let awaits_clearing = next == Next::Grow && config.is_early_to_extend(self.fs);
+            turn.take_if(|_| awaits_clearing || matches!(next, Next::FlushFrees | Next::Pause | Next::Full));
             match next {
                 Next::Lease => last = self.lease_one(use_, mirror, Asking::Politely, &mut search).await?,
                 Next::Steal => last = self.lease_one(use_, mirror, Asking::Rudely, &mut search).await?,

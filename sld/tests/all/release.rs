@@ -59,13 +59,9 @@ async fn writers_outwait_a_lost_coordinator() {
     assert_eq!(world.group.config().revision().0, promise.revision.0 + 1);
 }
 
-#[tokio::test(start_paused = true)]
-async fn writers_wait_while_space_is_cleared() {
-    let world = pooled().await;
-    release_all(&world).await;
+/// Checks that a writer waits for a minute, and names the pool as its cause between its searches.
+async fn assert_awaits_pool(world: &World) {
     let disk = world.disk(1);
-    assert_eq!(disk.usage().await.unwrap().free, u64::from(3 * REGION));
-    assert_eq!(disk.alloc(Use::Data, None, REGION).await.unwrap().len, REGION);
     let calls = world.n(1).sld.calls();
     let mut write = Box::pin(calls.watch("write", Box::pin(disk.alloc(Use::Data, None, 1))));
     let mut causes = Vec::new();
@@ -74,6 +70,36 @@ async fn writers_wait_while_space_is_cleared() {
         causes.extend(calls.sample().waiting.into_values().map(|(_, trace)| trace.cause));
     }
     assert!(causes.windows(4).all(|causes| causes.contains(&Cause::Pool)), "{causes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_wait_while_space_is_cleared() {
+    let world = pooled().await;
+    release_all(&world).await;
+    let disk = world.disk(1);
+    assert_eq!(disk.usage().await.unwrap().free, u64::from(3 * REGION));
+    assert_eq!(disk.alloc(Use::Data, None, REGION).await.unwrap().len, REGION);
+    assert_awaits_pool(&world).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_writers_also_await_the_pool() {
+    let world = pooled().await;
+    release_all(&world).await;
+    // The pool gets some room, but too little for an extension.
+    for (id, disk) in &world.group.config().disks {
+        for area in disk.waste.iter().filter(|area| area.mirror == MirrorId(2)) {
+            assert_eq!(world.group.apply(&Command::AreaCleared { disk: *id, area: *area }), Applied::Ok);
+        }
+    }
+    let (config, disk) = (world.group.config(), world.disk(1));
+    assert!(config.room_for(FS) > 0 && config.is_early_to_extend(FS));
+    disk.alloc(Use::Data, None, REGION).await.unwrap();
+    tokio::select! {
+        biased;
+        first = disk.alloc(Use::Data, None, 1) => panic!("the first writer gets {first:?}"),
+        () = assert_awaits_pool(&world) => {}
+    }
 }
 
 #[tokio::test(start_paused = true)]
