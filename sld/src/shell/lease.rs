@@ -83,11 +83,6 @@ fn is_within_reach(config: &Config, mirror: MirrorId) -> bool {
     members.any(|member| member.state == MemberState::InSync && config.serves(member.disk))
 }
 
-/// Waits a limited time for a change that may bring room into the pool.
-async fn await_pool(change: impl Future) {
-    let _ = waiting_for(Cause::Pool, pin!(tokio::time::timeout(PATIENCE, change))).await;
-}
-
 pub(super) fn object(id: RegionId) -> ObjectId {
     ObjectId::Region(id.0.0, id.1)
 }
@@ -261,6 +256,13 @@ impl DiskShared {
         }
     }
 
+    /// Waits a limited time for a change that may bring room into the pool.
+    async fn await_pool(&self, change: impl Future) {
+        // An unanswered request for a region may be the only reason why the search has found nothing.
+        let cause = if self.state.lock().leases.is_empty() { Cause::Pool } else { Cause::Space };
+        let _ = waiting_for(cause, pin!(tokio::time::timeout(PATIENCE, change))).await;
+    }
+
     /// Handles a search for space that has found none, and that began in the allocator's revision `seen` with the configuration
     /// `before`. Returns false if the file system is really full. Otherwise it waits until another search makes sense.
     async fn await_room(&self, seen: Revision, before: &Config) -> bool {
@@ -278,7 +280,7 @@ impl DiskShared {
             if config.room_soon_for(self.fs) <= room {
                 return false;
             }
-            await_pool(views.changed()).await;
+            self.await_pool(views.changed()).await;
         }
         true
     }
@@ -286,7 +288,7 @@ impl DiskShared {
     /// Asks the pool for more mirrors than `config` has, or waits a while for a better moment. Returns false if the pool refuses.
     pub(super) async fn extend(&self, config: &Config) -> bool {
         if config.is_early_to_extend(self.fs) {
-            await_pool(self.node.cluster.view().wait_for(|view| *view.config != *config)).await;
+            self.await_pool(self.node.cluster.view().wait_for(|view| *view.config != *config)).await;
             return true;
         }
         let Some(growth) = cluster::planner::growth(config, self.fs) else { return false };
