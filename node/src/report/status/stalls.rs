@@ -245,7 +245,8 @@ pub struct Names<'a> {
 }
 
 const CHECK_PATH: &str = "check the network between these nodes, and the disk ('pulsar top' and the kernel log there)";
-const AWAIT_MOVE: &str = "wait for the copies that are moving, because they free the space; or remove files";
+const AWAIT_SPACE: &str =
+    "mend the other problems first; if there is none, wait until copies have vacated the space, or remove files";
 const FOLLOW_CHAIN: &str = "mend the other problems first; if there is none, save the report of 'pulsar doctor', and restart pulsard on the nodes named here";
 
 impl Names<'_> {
@@ -265,18 +266,23 @@ impl Names<'_> {
         groups.into_iter().map(|(awaited, stall, more)| self.problem(&stall, &awaited, more)).collect()
     }
 
+    fn advice_for_call(&self, on: Awaited) -> &'static str {
+        match on {
+            Awaited::Cause(Cause::Pool) => AWAIT_SPACE,
+            // A move can slow the links so much that the searches between the waits take most of the time.
+            Awaited::Cause(Cause::Space) if !self.config.placement.moves.is_empty() => AWAIT_SPACE,
+            _ => FOLLOW_CHAIN,
+        }
+    }
+
     fn problem(&self, stall: &Stall, awaited: &str, more: usize) -> Problem {
-        let awaits_move =
-            matches!(stall.on, Awaited::Cause(Cause::Space | Cause::Pool)) && !self.config.placement.moves.is_empty();
         let (subject, level, action) = match stall.waiter {
             Waiter::Threads => ("a request of the kernel".into(), Level::Bad, FOLLOW_CHAIN),
             Waiter::Question(_) => ("the status".into(), Level::Warning, "run 'pulsar status' there, and check the network"),
             Waiter::Recovery => (format!("the recovery of epoch {}", self.config.epoch.0), Level::Bad, FOLLOW_CHAIN),
             Waiter::DiskWrites(_) => ("a write".into(), Level::Bad, CHECK_PATH),
             Waiter::MirrorWrites(_) => ("a write".into(), Level::Bad, FOLLOW_CHAIN),
-            Waiter::Call(_, name) => {
-                (format!("the call '{name}'"), Level::Bad, if awaits_move { AWAIT_MOVE } else { FOLLOW_CHAIN })
-            }
+            Waiter::Call(_, name) => (format!("the call '{name}'"), Level::Bad, self.advice_for_call(stall.on)),
             Waiter::Resync => ("the resync".into(), Level::Warning, CHECK_PATH),
             Waiter::Clearing => ("the clearing of vacated space".into(), Level::Warning, FOLLOW_CHAIN),
         };
@@ -451,6 +457,13 @@ mod tests {
     fn old_clearing_ends_no_stall() {
         let cause = |second| if second < 30 { Cause::Space } else { Cause::Pool };
         assert_eq!(stalled_beside_clearing(cause, |second| second.min(15)), Vec::from_iter(10..60));
+    }
+
+    #[test]
+    fn the_pool_needs_patience_and_no_restart() {
+        let names = Names { config: &three(), me: NodeId(1), holders: &[] };
+        let advice = [Cause::Pool, Cause::Space].map(|cause| names.advice_for_call(Awaited::Cause(cause)));
+        assert_eq!(advice, [AWAIT_SPACE, FOLLOW_CHAIN]);
     }
 
     #[test]
