@@ -58,7 +58,7 @@ fn a_user_exhausts_only_its_own_locks() {
     lock(1001, &first, F_UNLCK, (0, 5)).expect("an unlock");
     lock(1001, &second, F_WRLCK, (0, 1)).expect("the tenth lock");
     drop(first);
-    crate::holders::until("the release", || lock(1001, &second, F_WRLCK, (10, 1)).is_ok());
+    crate::common::soon("the release", || lock(1001, &second, F_WRLCK, (10, 1)).is_ok());
 }
 
 /// Any thread can take a signal of its process. Only the one that does may return from its wait.

@@ -1,7 +1,7 @@
 //! `pulsar ha add --keep` and `--hold`, with real CRIU.
 
 use crate::common::*;
-use crate::services::{add, codes, inside, on, owner_after, service, soon, with_network};
+use crate::services::{add, codes, inside, on, owner_after, service, with_network};
 use crate::stores::{connect_to, refusal};
 use cluster::testing::Rng;
 use std::fs;

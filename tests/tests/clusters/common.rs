@@ -12,6 +12,16 @@ use tests::cluster::{Output, RealCluster, clock, run, sh, within};
 /// The time limit for copying the small amount of data here.
 pub(crate) const SOON: Duration = Duration::from_secs(90);
 
+/// Waits until a condition holds.
+#[track_caller]
+pub(crate) fn soon(what: &str, mut holds: impl FnMut() -> bool) {
+    let end = clock() + SOON;
+    while !holds() {
+        assert!(clock() < end, "never: {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
 /// Runs `pulsar …` on a node. The command must succeed.
 #[track_caller]
 pub(crate) fn pulsar(cluster: &RealCluster, node: usize, args: &[&str]) -> String {

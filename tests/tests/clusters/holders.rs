@@ -8,22 +8,12 @@ use std::fs;
 use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-use tests::cluster::{RealCluster, clock, sh};
+use tests::cluster::{RealCluster, sh};
 
 /// The processes that have a socket in the first node's directory of holders.
 fn holders(cluster: &RealCluster) -> Vec<i32> {
     let sockets = fs::read_dir(cluster.dir().join("state/n1/control.holders")).into_iter().flatten().flatten();
     sockets.filter_map(|socket| socket.file_name().to_str()?.split('-').next()?.parse().ok()).collect()
-}
-
-#[track_caller]
-pub(crate) fn until(what: &str, is_true: impl Fn() -> bool) {
-    let end = clock() + SOON;
-    while !is_true() {
-        assert!(clock() < end, "{what} does not happen");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 #[test]
@@ -86,7 +76,7 @@ fn a_daemon_outside_its_cluster_restarts() {
     std::thread::scope(|scope| {
         let restarting = scope.spawn(|| cluster.pulsar(1, &["restart"]).expect("a restart"));
         let log = || fs::read_to_string(cluster.dir().join("state/n1/data/pulsard.log")).expect("a log");
-        until("the restart", || restarting.is_finished() || log().matches("pulsard started").count() == 3);
+        soon("the restart", || restarting.is_finished() || log().matches("pulsard started").count() == 3);
         cluster.verb("resume", &[2, 3]);
         let restarted = restarting.join().expect("its end");
         assert_eq!(restarted.code, 0, "{restarted:?}");
@@ -102,7 +92,7 @@ fn a_dead_holder_is_replaced() {
     let file = open(&cluster.mount(1).join("file"));
     let [first] = holders(&cluster)[..] else { panic!("the mount has one holder") };
     kill(Pid::from_raw(first), Signal::SIGTERM).expect("the holder runs");
-    until("an event", || pulsar(&cluster, 1, &["events"]).contains("has a new one"));
+    soon("an event", || pulsar(&cluster, 1, &["events"]).contains("has a new one"));
     assert!(matches!(holders(&cluster)[..], [second] if second != first));
     cluster.verb("crash", &[1]);
     cluster.start(&[1]);
@@ -119,7 +109,7 @@ fn nested_mounts_restart_after_a_crash() {
     for _ in 0..3 {
         crate::fences::crash_at_once(&cluster, 1);
         pulsar(&cluster, 1, &["start"]);
-        until("the start", || cluster.status(1).is_some_and(|status| status["mounts"][1].is_object()));
+        soon("the start", || cluster.status(1).is_some_and(|status| status["mounts"][1].is_object()));
         pulsar(&cluster, 1, &["restart"]);
     }
     sh(&cluster.mount(1), "ls inner/inner; umount inner");

@@ -1,7 +1,6 @@
 //! The mount helper as mount(8) calls it, and the parts of a mount that must survive a stop.
 
 use crate::common::*;
-use crate::holders::until;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -39,7 +38,7 @@ fn flags_and_inner_mounts_survive_a_stop() {
         let before = shown();
         cluster.stop(&[1]);
         pulsar(&cluster, 1, &["start"]);
-        until("the start", || {
+        soon("the start", || {
             cluster.status(1).is_some_and(|status| status["mounts"].as_array().is_some_and(|all| all.len() == 2))
         });
         assert_eq!(shown(), before, "{}", cluster.logs());
@@ -49,11 +48,11 @@ fn flags_and_inner_mounts_survive_a_stop() {
     sh(dir, "umount n1/same");
     cluster.kill(&[1]);
     pulsar(&cluster, 1, &["start"]);
-    until("the report", || pulsar(&cluster, 1, &["events"]).contains("n1/bound\" is gone"));
+    soon("the report", || pulsar(&cluster, 1, &["events"]).contains("n1/bound\" is gone"));
 
     sh(dir, "mount -t tmpfs none n1/memory");
     pulsar(&cluster, 1, &["stop", "--unmount"]);
-    until("the anchor's end", || !sh(dir, "ls state/n1/data").contains("anchor"));
+    soon("the anchor's end", || !sh(dir, "ls state/n1/data").contains("anchor"));
 }
 
 #[test]
@@ -83,10 +82,10 @@ fn the_helper_waits_for_a_starting_daemon() {
     sh(&state, "mv disks.json saved; mkfifo disks.json");
     std::thread::scope(|scope| {
         scope.spawn(|| pulsar(&cluster, 1, &["start"]));
-        until("the start", || state.join("pulsard.pid").exists());
+        soon("the start", || state.join("pulsard.pid").exists());
         let line = format!("'{}' --config state/n1/pulsar.toml mount dev n1 > said", cluster.program().display());
         let mounting = scope.spawn(move || sh(dir, &line));
-        until("the wait", || {
+        soon("the wait", || {
             mounting.is_finished() || fs::read_to_string(dir.join("said")).is_ok_and(|said| said.contains("waiting"))
         });
         sh(&state, "exec 3>disks.json; mv saved disks.json; cat disks.json >&3");

@@ -3,8 +3,7 @@
 use crate::common::*;
 use serde_json::Value;
 use std::fs;
-use std::time::Duration;
-use tests::cluster::{Options, RealCluster, clock, sh};
+use tests::cluster::{Options, RealCluster, sh};
 
 /// Answers each line with its node and its process id, on all addresses.
 const ECHO: &str = "
@@ -59,15 +58,6 @@ pub(crate) fn add(cluster: &RealCluster, options: &str, program: &str, script: &
 #[track_caller]
 pub(crate) fn service(cluster: &RealCluster, node: usize, name: &str) -> Value {
     serde_json::from_str::<Value>(&on(cluster, node, &format!("ha status {name} --json"))).expect("JSON")["items"][0].clone()
-}
-
-#[track_caller]
-pub(crate) fn soon(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = clock() + SOON;
-    while !holds() {
-        assert!(clock() < end, "never: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 /// Waits until a node sees a service run in a later term than this one. Returns its node and its term.

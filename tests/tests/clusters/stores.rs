@@ -1,7 +1,7 @@
 //! `pulsar kv`, with real sockets, scripts and restarts. `tests/programs/redis.sh` has real clients.
 
 use crate::common::*;
-use crate::services::{codes, inside, on, soon, with_network};
+use crate::services::{codes, inside, on, with_network};
 use cluster::testing::Rng;
 use serde_json::Value;
 use std::fs;

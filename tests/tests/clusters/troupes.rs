@@ -2,7 +2,7 @@
 
 use crate::checkpoints::has_criu;
 use crate::common::*;
-use crate::services::{codes, inside, on, soon, with_network};
+use crate::services::{codes, inside, on, with_network};
 use crate::stores::refusal;
 use serde_json::Value;
 use std::fs;
