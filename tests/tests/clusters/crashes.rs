@@ -10,7 +10,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tests::cluster::{RealCluster, clock, sh, within};
 
@@ -150,6 +150,15 @@ fn programs_outlive_crashes() {
     let files: Vec<File> = (0..1000).map(|n| open(&mount.join(format!("many/{n}")))).collect();
     let (done, mut log) = (AtomicBool::new(false), append_only(&mount.join("log"), libc::O_DSYNC));
     let rounds = || (1u64..).take_while(|_| !done.load(Ordering::Relaxed));
+    let reads @ [of_count, of_many] = &[AtomicU64::new(0), AtomicU64::new(0)];
+    // A read that is in flight in two crashes fails by design, so each reader ends its read between them.
+    let crash_and_continue = |_| {
+        crash(&cluster, || ());
+        for count in reads {
+            let before = count.load(Ordering::Relaxed);
+            soon("the next read", || count.load(Ordering::Relaxed) > before);
+        }
+    };
     let (acknowledged, longest) = std::thread::scope(|scope| {
         let appending = scope.spawn(|| rounds().filter(|n| log.write(format!("{n}\n").as_bytes()).is_ok()).collect::<Vec<_>>());
         // Reads of a file that another node changes make the daemon's own threads wait in the kernel.
@@ -159,17 +168,19 @@ fn programs_outlive_crashes() {
             for n in rounds() {
                 theirs.write_all_at(&n.to_le_bytes(), 0).expect("a write");
                 assert_eq!(contents(&ours).expect("a read"), n.to_le_bytes());
+                of_count.fetch_add(1, Ordering::Relaxed);
             }
         });
         let reading = scope.spawn(|| {
             let timed_read = |n: u64| {
                 let (began, n) = (clock(), n as usize % files.len());
                 assert_eq!(contents(&files[n]).expect("a read"), format!("{n}\n").as_bytes());
+                of_many.fetch_add(1, Ordering::Relaxed);
                 clock() - began
             };
             rounds().map(timed_read).max().unwrap_or(Duration::ZERO)
         });
-        let crashing = scope.spawn(|| (0..crashes).for_each(|_| crash(&cluster, || ()))).join();
+        let crashing = scope.spawn(|| (0..crashes).for_each(crash_and_continue)).join();
         done.store(true, Ordering::Relaxed);
         crashing.expect("all crashes end");
         (appending.join().expect("its end"), reading.join().unwrap_or_else(|_| panic!("{}", cluster.logs())))
