@@ -1,6 +1,6 @@
 //! Daemons die under load, and synced data survives.
 
-use crate::common::{LONG, write_synced};
+use crate::common::{LONG, soon, write_synced};
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
@@ -142,8 +142,10 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
         write_synced(&made.join(format!("new{i}")), &pattern(i as u32, 0, NEW));
         count.store(i + 1, Ordering::Relaxed);
     });
-    let old = cluster.mount(others[1]);
+    let (old, begun) = (cluster.mount(others[1]), Arc::new(AtomicU64::new(0)));
+    let count = begun.clone();
     let reader = Load::start(move |i| {
+        count.store(i + 1, Ordering::Relaxed);
         let i = i as usize % OLD;
         let bytes = fs::read(old.join(format!("old{i}"))).expect("the file can be read");
         assert_eq!(hash(&bytes), hash(&pattern(i as u32, 0, 4 << 20)), "old{i}");
@@ -151,7 +153,7 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
     });
     std::thread::sleep(Duration::from_secs(1));
     cluster.kill(&[victim]);
-    let before = acknowledged.load(Ordering::Relaxed);
+    let [before, reads_before] = [&acknowledged, &begun].map(|count| count.load(Ordering::Relaxed));
     let name = format!("n{victim}");
     cluster.wait_status(
         others[0],
@@ -166,12 +168,13 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
         },
     );
     std::thread::sleep(Duration::from_secs(2));
+    soon("a read of every old file", || begun.load(Ordering::Relaxed) >= reads_before + OLD as u64);
     let (writes, longest_write) = writer.finish("writing");
     let (reads, longest_read) = reader.finish("reading");
     eprintln!("{writes} writes, longest pause {longest_write:?}; {reads} reads, longest pause {longest_read:?}");
     let limit = Duration::from_secs(5);
     assert!(longest_write < limit && longest_read < limit, "stalled: {longest_write:?}, {longest_read:?}\n{}", cluster.logs());
-    assert!(writes > before && reads > 20, "{before} writes, and {writes} in the end; {reads} reads");
+    assert!(writes > before, "{before} writes, and {writes} in the end");
 
     // The node comes back and gets only the changes, which is less than all data. Meanwhile the status shows the resync.
     let watched = {
