@@ -1,6 +1,7 @@
 //! Nodes freeze or are cut off, and come back.
 
 use crate::common::{LONG, write_synced};
+use crate::fences::pause_at_once;
 use nix::libc;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -219,7 +220,7 @@ fn syncfs_reports_a_loss_to_each_process() {
     assert_eq!(closing.ask("write 0 perhaps"), ok());
     // These files are written and closed, but not on the disks when the others continue without this node.
     (0..8).for_each(|i| fs::write(mount.join(format!("lossy-{i}")), "perhaps").expect("the write succeeds"));
-    cluster.verb("pause", &[3]);
+    pause_at_once(&cluster, 3);
     cluster.wait_status(1, "a node is gone", Duration::from_secs(20), |s| s["can_lose_node"]["level"] != "ok");
     cluster.verb("resume", &[3]);
     cluster.wait_healthy();

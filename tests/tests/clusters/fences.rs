@@ -67,6 +67,11 @@ pub(crate) fn crash_at_once(cluster: &RealCluster, node: usize) {
     });
 }
 
+/// Freezes a daemon before it can write anything behind. `pulsar dev pause` takes too long for that.
+pub(crate) fn pause_at_once(cluster: &RealCluster, node: usize) {
+    kill(daemon(cluster, node), Signal::SIGSTOP).expect("the daemon runs");
+}
+
 fn worker(path: &Path) -> Worker {
     Worker::start(Path::new(env!("CARGO_BIN_EXE_locks")), &[path])
 }

@@ -1,6 +1,7 @@
 //! Shared and private mappings (`mmap`) of one file on several nodes: the data that they show, and the fate of stores into
 //! them. The tests need root and /dev/fuse. `ci` runs them.
 
+use crate::fences::pause_at_once;
 use nix::libc;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -281,7 +282,7 @@ fn lost_stores_can_be_repeated() {
     File::open(&near).and_then(|file| file.sync_all()).expect("the sync succeeds");
     // The close writes the page back, but the data is not on the disks when the others continue without this node.
     drop(open());
-    cluster.verb("pause", &[3]);
+    pause_at_once(&cluster, 3);
     cluster.wait_status(1, "a node is gone", Duration::from_secs(20), |s| s["can_lose_node"]["level"] != "ok");
     let file = sys::open(&near, true, 0).expect("it opens");
     assert_eq!(fs::read(&near).expect("the read succeeds")[3..7], *b"....", "nothing was lost");
