@@ -16,11 +16,12 @@ pub fn wall_ns() -> u64 {
 
 pub(crate) struct Machine {
     state_dir: PathBuf,
+    commit: &'static str,
 }
 
 impl Machine {
-    pub(crate) fn new(state_dir: &Path) -> Machine {
-        Machine { state_dir: state_dir.to_owned() }
+    pub(crate) fn new(state_dir: &Path, commit: &'static str) -> Machine {
+        Machine { state_dir: state_dir.to_owned(), commit }
     }
 }
 
@@ -45,6 +46,10 @@ impl Host for Machine {
     fn compute(&self, job: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         let running = tokio::task::spawn_blocking(job);
         Box::pin(async { drop(running.await) })
+    }
+
+    fn commit(&self) -> &str {
+        self.commit
     }
 
     fn program_name(&self, pid: u32) -> Option<Vec<u8>> {

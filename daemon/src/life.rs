@@ -54,7 +54,7 @@ const FAREWELL_MAX: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// If it cannot start, or the cluster's state on this machine can no longer be written.
-pub fn run(config: &Path, detached: bool, before_threads: impl FnOnce() -> Outcome<()>) -> Outcome<()> {
+pub fn run(config: &Path, detached: bool, commit: &'static str, before_threads: impl FnOnce() -> Outcome<()>) -> Outcome<()> {
     descriptors::close_strays();
     let inherited = restart::inherit();
     prepare_for_pressure();
@@ -86,7 +86,7 @@ pub fn run(config: &Path, detached: bool, before_threads: impl FnOnce() -> Outco
     if is_started_by_systemd() {
         watchdog::start(runtime.handle()).context(|| "cannot start".into())?;
     }
-    let ended = runtime.block_on(live(config, settings, inherited));
+    let ended = runtime.block_on(live(config, settings, commit, inherited));
     // Threads that hang in a system call must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_secs(2));
     ended
@@ -156,7 +156,12 @@ async fn follow_room(node: Weak<Node>, mut lacks_room: cluster::watch::Receiver<
     }
 }
 
-async fn live(config: &Path, settings: Settings, inherited: std::io::Result<restart::Inherited>) -> Outcome<()> {
+async fn live(
+    config: &Path,
+    settings: Settings,
+    commit: &'static str,
+    inherited: std::io::Result<restart::Inherited>,
+) -> Outcome<()> {
     let mut terminate = signal(SignalKind::terminate()).context(|| "cannot set up signal handling".into())?;
     let mut interrupt = signal(SignalKind::interrupt()).context(|| "cannot set up signal handling".into())?;
     // Closing the terminal must not stop the daemon.
@@ -207,7 +212,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
         cluster: running.cluster.clone(),
         deciders,
         devices: opened.devices,
-        host: Arc::new(Machine::new(&settings.state_dir)),
+        host: Arc::new(Machine::new(&settings.state_dir, commit)),
         mirror_options: settings.mirror_options(),
         sld_options: node::cache_of(settings.cache_bytes()),
         between: |mirrors| mirrors,
@@ -262,7 +267,7 @@ async fn live(config: &Path, settings: Settings, inherited: std::io::Result<rest
     monitor::start(&commands, &settings);
     let mut failure = running.cluster.failure();
     let mut removed = running.transport.removed();
-    node.events().add(Kind::Daemon, false, format!("pulsard started, version {}", env!("CARGO_PKG_VERSION")));
+    node.events().add(Kind::Daemon, false, format!("pulsard started, version {} (commit {commit})", env!("CARGO_PKG_VERSION")));
     // From now on the daemon accepts mount requests. If systemd started the daemon, it waits for this message.
     if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!("cannot tell systemd that pulsard is ready: {e}");

@@ -6,7 +6,7 @@ use crate::questions::{
     Reply, ScrubFacts, ScrubReply, ServicesReply,
 };
 use crate::report::answer::{TaskAction, Waits, Work};
-use crate::report::status::{DiskFacts, Facts, MountInfo, SCHEMA_VERSION, SpaceUse, Status};
+use crate::report::status::{Build, DiskFacts, Facts, MountInfo, SCHEMA_VERSION, SpaceUse, Status};
 use crate::report::{resyncs, status};
 use cluster::NodeId;
 use cluster::config::{Config, Level};
@@ -73,6 +73,7 @@ impl Node {
         let level = self.host.level();
         NodeFacts {
             level,
+            build: Build { version: Some(env!("CARGO_PKG_VERSION").into()), commit: Some(self.host.commit().into()) },
             knows_pool: level >= Level::POOL,
             knows_shrinking: level >= Level::SHRINKING,
             knows_safeguards: level >= Level::SAFEGUARDS,
@@ -142,6 +143,7 @@ impl Node {
             known.loss_marks.iter().for_each(|marks| self.hear_of_losses(marks));
             facts.disks.extend(known.disks);
             facts.silent.extend(known.silent);
+            facts.builds.insert(node, known.build);
             facts.findings.insert(node, known.findings);
             facts.no_room.extend(known.no_room.into_iter().map(|(what, why)| (node, what, why)));
         }

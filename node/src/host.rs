@@ -32,6 +32,11 @@ pub trait Host: Send + Sync {
         Level::OWN
     }
 
+    /// The commit from which the node's program was built.
+    fn commit(&self) -> &str {
+        "unknown"
+    }
+
     /// The name of the program that a process runs.
     fn program_name(&self, pid: u32) -> Option<Vec<u8>>;
 }

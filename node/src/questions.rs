@@ -5,7 +5,7 @@
 use crate::report::answer::{TaskAction, TaskReport};
 use crate::report::locks::LockReport;
 use crate::report::losses::{Loss, Marks};
-use crate::report::status::{DiskFacts, MountInfo, Resync};
+use crate::report::status::{Build, DiskFacts, MountInfo, Resync};
 use crate::stalls::Progress;
 use cluster::config::{Attempt, Level};
 use cluster::{FsId, MirrorId, NodeId};
@@ -110,6 +110,9 @@ pub(crate) struct NodeFacts {
     /// The feature level of its program. Versions before this field send the three flags instead, and read only those.
     #[serde(default)]
     pub level: Level,
+    /// Its version and its commit.
+    #[serde(default)]
+    pub build: Build,
     /// Whether its version knows the pool.
     #[serde(default)]
     pub knows_pool: bool,

@@ -25,7 +25,7 @@ impl Level {
     pub const SHORTCUTS: Level = Level(6);
     /// Services can have data of their own, and take calls from other nodes.
     pub const CALLS: Level = Level(7);
-    /// File systems can have snapshots, quotas and the flags of `chattr`.
+    /// File systems can have snapshots, quotas and the flags of `chattr`. Version 0.3.0 has this level.
     pub const SNAPSHOTS: Level = Level(8);
     /// The daemons raise the level up to this one by themselves. Higher ones wait for their first use.
     pub const USUAL: Level = Level::CALLS;

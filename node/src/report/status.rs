@@ -71,12 +71,23 @@ pub struct Facts {
     pub stalled_s: u64,
     /// Each node's findings about its paths and its configuration.
     pub findings: BTreeMap<NodeId, cluster::node::Findings>,
+    /// The program of each node that has answered.
+    pub builds: BTreeMap<NodeId, Build>,
     /// The nodes after whose loss the cluster could not make all copies again, if this node knows them.
     pub unhealable: Option<Vec<NodeId>>,
     /// Seconds since the daemon started.
     pub uptime_s: u64,
     /// Seconds since 1970.
     pub now_s: u64,
+}
+
+/// The program that a node runs. The fields are `None` if the node does not answer, or is older than version 0.3.0.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Build {
+    /// The version of Pulsar.
+    pub version: Option<String>,
+    /// The commit from which it was built, or `unknown`.
+    pub commit: Option<String>,
 }
 
 /// A node's report about one of its disks. The fields are `None` if the node does not answer.
@@ -212,6 +223,9 @@ pub struct NodeStatus {
     /// Whether `pulsar node standby` keeps the services off it.
     #[serde(default)]
     pub standby: bool,
+    /// Its version and its commit.
+    #[serde(flatten)]
+    pub build: Build,
 }
 
 /// The state of one disk.

@@ -54,12 +54,16 @@ use crate::offline::exit;
 pub use mkfs::MkfsArgs;
 pub use mount::MountArgs;
 
+/// The commit from which this program was built, or `unknown`.
+const COMMIT: &str = env!("PULSAR_COMMIT");
+/// The packaging reads the first word.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("PULSAR_COMMIT"), ")");
 /// Why a command finds no daemon after `pulsar dev up`.
 const ONLY_DEV: &str = "this machine is no node of a cluster, but this directory has a local one from 'pulsar dev up'";
 
 /// Pulsar: a coherent, mirrored, POSIX cluster file system.
 #[derive(Debug, Parser)]
-#[command(name = "pulsar", version, max_term_width = 100, disable_help_subcommand = true)]
+#[command(name = "pulsar", version = VERSION, max_term_width = 100, disable_help_subcommand = true)]
 pub struct Cli {
     #[command(flatten)]
     place: Place,
@@ -420,7 +424,7 @@ pub struct DaemonArgs {
 }
 
 #[derive(Debug, Parser)]
-#[command(name = "pulsard", version, about = "The daemon of a Pulsar node")]
+#[command(name = "pulsard", version = VERSION, about = "The daemon of a Pulsar node")]
 struct DaemonCli {
     #[command(flatten)]
     place: Place,
@@ -429,7 +433,7 @@ struct DaemonCli {
 }
 
 #[derive(Debug, Parser)]
-#[command(name = "mkfs.pulsarfs", version, about = "Create a Pulsar file system, through this machine's daemon")]
+#[command(name = "mkfs.pulsarfs", version = VERSION, about = "Create a Pulsar file system, through this machine's daemon")]
 struct MkfsCli {
     #[command(flatten)]
     place: Place,
@@ -438,7 +442,7 @@ struct MkfsCli {
 }
 
 #[derive(Debug, Parser)]
-#[command(name = "mount.pulsarfs", version, about = "Mount a Pulsar file system; called by 'mount -t pulsarfs NAME DIR'")]
+#[command(name = "mount.pulsarfs", version = VERSION, about = "Mount a Pulsar file system; called by 'mount -t pulsarfs NAME DIR'")]
 struct MountCli {
     #[command(flatten)]
     place: Place,
@@ -447,7 +451,7 @@ struct MountCli {
 }
 
 #[derive(Debug, Parser)]
-#[command(name = "fsck.pulsarfs", version, about = "Check and repair the disks of a stopped Pulsar cluster")]
+#[command(name = "fsck.pulsarfs", version = VERSION, about = "Check and repair the disks of a stopped Pulsar cluster")]
 struct FsckCli {
     #[command(flatten)]
     place: Place,
@@ -603,7 +607,7 @@ fn daemon(place: &Place, args: &DaemonArgs) -> Outcome<u8> {
         say!("{}", daemon::mounts::restart::can_inherit(version));
         return Ok(0);
     }
-    daemon::run(&place.config_file(), args.detached, || place.in_netns.as_deref().map_or(Ok(()), dev::netns::enter))?;
+    daemon::run(&place.config_file(), args.detached, COMMIT, || place.in_netns.as_deref().map_or(Ok(()), dev::netns::enter))?;
     Ok(0)
 }
 

@@ -81,7 +81,9 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         };
         let leaving = plans(n.leaving, n.drain.as_deref()) + if n.standby { ", on standby" } else { "" };
         let labels = labels_text(n).map_or_else(String::new, |labels| format!(", {labels}"));
-        lines.push(format!("  {:<12} {:<22} {state}{role}{leaving}{labels}", n.name, n.addr));
+        let build = n.build.version.as_ref().zip(n.build.commit.as_ref());
+        let build = build.map_or_else(String::new, |(version, commit)| format!(", version {version} (commit {commit})"));
+        lines.push(format!("  {:<12} {:<22} {state}{role}{leaving}{labels}{build}", n.name, n.addr));
     }
     if !status.services.is_empty() {
         lines.push("\nservices".into());
