@@ -2,21 +2,14 @@
 //!
 //! Each changes the catalog under its lock, and then watches the records until the owners have acted.
 
-mod checkpoints;
-mod edit;
-mod logs;
-mod stores;
-mod troupes;
-mod wait;
-
-use crate::catalog::{Catalog, Move, Service};
-use crate::language::{self, Entry};
+use crate::groups::catalog::{Catalog, Move, Service};
+use crate::groups::edit::{self, Change};
+use crate::groups::world::World;
+use crate::language::Entry;
 use crate::messages::ServiceState;
 use crate::spec::{Kind, Spec};
-use crate::store::{self, FS_NAME};
-use crate::world::World;
-use crate::{Name, Services};
-use edit::Change;
+use crate::store::FS_NAME;
+use crate::{Name, Services, language, store};
 use node::admin::find_node;
 use node::failure::{Failure, Outcome};
 use node::report::answer::Answer;
@@ -29,7 +22,7 @@ use tokio::sync::mpsc;
 /// How long a command waits for the state.
 const READ_TIME_MAX: Duration = Duration::from_secs(20);
 
-type Answers = mpsc::Sender<Answer>;
+pub(crate) type Answers = mpsc::Sender<Answer>;
 
 /// A command of the administrator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +63,7 @@ pub enum Order {
     /// Print a store as commands.
     Export(Name),
     /// Call a troupe, and print the reply.
-    Call(Name, crate::troupe::Call),
+    Call(Name, crate::troupes::Call),
     /// Replay a troupe's log on a new program.
     RestartTroupe {
         /// The troupe.
@@ -118,11 +111,11 @@ impl World {
     }
 }
 
-fn find<'a>(catalog: &'a Catalog, name: &Name) -> Outcome<&'a Service> {
+pub(crate) fn find<'a>(catalog: &'a Catalog, name: &Name) -> Outcome<&'a Service> {
     catalog.get(name).map_or_else(|| find_as(catalog, name, Kind::Service), Ok)
 }
 
-fn find_as<'a>(catalog: &'a Catalog, name: &Name, kind: Kind) -> Outcome<&'a Service> {
+pub(crate) fn find_as<'a>(catalog: &'a Catalog, name: &Name, kind: Kind) -> Outcome<&'a Service> {
     let names = Vec::from_iter(catalog.wholes().filter(|other| other.spec.kind() == kind).map(|other| other.name.as_str()));
     Err(Failure::new(match catalog.get(name).map(|service| (service, service.spec.kind())) {
         Some((service, own)) if own == kind => return Ok(service),
@@ -132,7 +125,7 @@ fn find_as<'a>(catalog: &'a Catalog, name: &Name, kind: Kind) -> Outcome<&'a Ser
     }))
 }
 
-async fn note(answers: &Answers, text: impl Into<String>) {
+pub(crate) async fn note(answers: &Answers, text: impl Into<String>) {
     let _ = answers.send(Answer::Note { text: text.into() }).await;
 }
 
@@ -207,11 +200,11 @@ impl Services {
     }
 
     /// Reads the state, unless that takes too long.
-    async fn look(&self) -> Outcome<Arc<World>> {
+    pub(crate) async fn look(&self) -> Outcome<Arc<World>> {
         self.look_unless_alone_for(self.timing.dead).await
     }
 
-    async fn look_unless_alone_for(&self, limit: Duration) -> Outcome<Arc<World>> {
+    pub(crate) async fn look_unless_alone_for(&self, limit: Duration) -> Outcome<Arc<World>> {
         let cluster = self.node.cluster();
         // A lease also ends during an election, and while a new daemon waits for its first one.
         let is_alone = async {

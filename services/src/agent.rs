@@ -8,13 +8,14 @@
 //! Excludes: one seat's term (`seat`), and the commands (`admin`).
 
 use crate::calls::Calls;
-use crate::catalog::Term;
-use crate::lock::{self, Lock};
+use crate::groups::catalog::Term;
+use crate::groups::lock;
+use crate::groups::lock::Lock;
+use crate::groups::world::{Offer, World};
 use crate::report::Overview;
 use crate::spec::{ROOT, Spec};
-use crate::store::{self, Store};
-use crate::world::{Offer, World};
-use crate::{Door, Machine, Means, Name, Part, Survey, Trial};
+use crate::store::Store;
+use crate::{Door, Machine, Means, Name, Part, Survey, Trial, store};
 use cluster::membership::Timing;
 use cluster::{Instant, Layer, View, watch};
 use node::Node;

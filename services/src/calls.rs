@@ -16,7 +16,7 @@ mod post;
 pub(crate) use memory::{Memory, Recall, Ticket};
 
 use crate::Name;
-use crate::catalog::{Edition, Term};
+use crate::groups::catalog::{Edition, Term};
 use bytes::Bytes;
 use cluster::NodeId;
 use memory::Caller;
@@ -136,7 +136,7 @@ impl Calls {
     fn caller(&self) -> Caller {
         *self.caller.get_or_init(|| Caller {
             node: self.node.cluster().local(),
-            life: crate::lock::life(&self.node).unwrap_or_default(),
+            life: crate::groups::lock::life(&self.node).unwrap_or_default(),
             began: self.node.wall_clock(),
         })
     }

@@ -2,10 +2,10 @@
 
 use crate::Name;
 use crate::calls::Route;
-use crate::catalog::{Catalog, Edition, Service};
+use crate::groups::catalog::{Catalog, Edition, Service};
+use crate::groups::world::World;
 use crate::machine::Means;
 use crate::spec::{Kind, ROOT};
-use crate::world::World;
 use cluster::NodeId;
 use core::net::SocketAddr;
 use node::report::status::node_name;

@@ -1,8 +1,8 @@
 //! The file of `pulsar apply`: a section `[service.NAME]`, `[kv.NAME]` or `[troupe.NAME]` for each, with the options of its `add` as the keys.
 
-use crate::Name;
-use crate::catalog::SERVICES_MAX;
-use crate::spec::{self, Kind, Spec, StoreSpec, TroupeSpec};
+use crate::groups::catalog::SERVICES_MAX;
+use crate::spec::{Kind, Spec, StoreSpec, TroupeSpec};
+use crate::{Name, spec};
 use node::report::size::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

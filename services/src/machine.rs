@@ -1,6 +1,6 @@
 //! The machine below the services. The daemon has the real one, and the simulator its own.
 
-use crate::cell::Pipe;
+use crate::checkpoints::cell::Pipe;
 use crate::messages::{Directive, Edition, Report};
 use crate::spec::{ROOT, Spec};
 use crate::{Door, Name, Services};

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a keeper outlives upgrades, so these types only gain fields, and each new field has a default.
 
-pub use crate::catalog::{Edition, Term};
+pub use crate::groups::catalog::{Edition, Term};
 pub use node::report::status::ServiceState;
 
 use crate::Name;

@@ -1,12 +1,12 @@
 //! The part of `pulsar status` that concerns services, as a pure function of their state.
 
 use crate::Name;
-use crate::catalog::Service;
+use crate::groups::catalog::Service;
+use crate::groups::place::OTHER_LIBRARY;
+use crate::groups::world::World;
 use crate::messages::{CANNOT_RESTORE, Roster, ServiceState, Standing, Usage};
-use crate::place::OTHER_LIBRARY;
 use crate::spec::Kind;
 use crate::store::FS_NAME;
-use crate::world::World;
 use cluster::NodeId;
 use node::report::size::human;
 use node::report::status::{Level, MemberStatus, PartitionStatus, Problem, ServiceStatus, Status, node_name};
@@ -334,10 +334,10 @@ impl World {
 mod tests {
     use super::*;
     use crate::UnitFault;
-    use crate::catalog::Term;
+    use crate::groups::catalog::Term;
+    use crate::groups::place::tests::world;
+    use crate::groups::world::Record;
     use crate::messages::Condition;
-    use crate::place::tests::world;
-    use crate::world::Record;
     use cluster::Incarnation;
 
     #[test]

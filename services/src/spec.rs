@@ -1,11 +1,10 @@
 //! One service as the administrator describes it, and the checks that need nothing else.
 
 mod listeners;
-mod troupes;
 
+pub use crate::troupes::spec::TroupeSpec;
 pub use listeners::{StoreSpec, listen, password};
 pub use node::report::status::ServiceKind as Kind;
-pub use troupes::TroupeSpec;
 
 use crate::Name;
 use core::net::{IpAddr, SocketAddr};
@@ -29,7 +28,7 @@ const STOP_TIME: Duration = Duration::from_secs(30);
 /// The same for a service that takes a last checkpoint.
 const KEPT_STOP_TIME: Duration = Duration::from_secs(120);
 /// The limit of all times.
-const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The limit of a whole description, as JSON.
 pub const BYTES_MAX: usize = 16 << 10;
 const ADDRESSES_MAX: usize = 32;

@@ -170,12 +170,20 @@ fn cores_are_pure() {
             .iter()
             .find_map(|l| name.strip_prefix(l));
         let Some(inside) = layer else { continue };
-        if ["shell", "testing"].iter().any(|room| inside.starts_with(room)) || inside.contains("tests") {
+        // Each product of `services` has a shell in its own folder.
+        let in_product = inside.split_once('/').filter(|_| name.starts_with("services/src/"));
+        let is_shell = in_product.is_some_and(|(_, rest)| rest == "shell.rs" || rest.starts_with("shell/"));
+        if is_shell || ["shell", "testing"].iter().any(|room| inside.starts_with(room)) || inside.contains("tests") {
             continue;
         }
+        // These shells call each other, so Rust's privacy cannot keep the cores out of them.
+        let way_in = name.starts_with("services/src/").then_some("shell::");
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         for (at, line) in code.lines().enumerate() {
-            for word in ["std::thread", "spawn_blocking", "std::net", "std::fs::", "std::process", "rand::", "unsafe {"] {
+            for word in ["std::thread", "spawn_blocking", "std::net", "std::fs::", "std::process", "rand::", "unsafe {"]
+                .into_iter()
+                .chain(way_in)
+            {
                 if line.contains(word) && !line.trim_start().starts_with("//") {
                     problems.push(format!("{name}:{}: {word} outside a shell", at + 1));
                 }

@@ -1,32 +1,18 @@
-//! The services on Linux: the daemon's [`Linux`] machine, and the keeper's process.
+//! The daemon's [`Linux`] machine. It joins the shells of all products.
 //!
-//! - `process` is the keeper's main loop, and `program` runs one service in it.
-//! - `cgroup`, `unit` and `addresses` are its means, and `launch` is the last step before a program.
-//! - `cell` stands between the keeper and a program that can be checkpointed.
-//! - [`Listeners`] accepts the clients of stores, and `scripts` is the process for their Lua.
-//! - [`Keepers`] finds and removes what a keeper has left, also without a daemon.
+//! [`Listeners`] accepts the clients, `survey` looks at the machine, and `wire` carries messages to the helper processes.
 
-mod addresses;
-mod announce;
-mod cell;
-mod cgroup;
-mod launch;
 mod listeners;
-mod log;
-mod process;
-mod program;
-mod scripts;
 mod survey;
-mod traces;
-mod unit;
-mod wire;
+pub(crate) mod wire;
 
-pub use cell::call_from_member;
+pub use crate::programs::shell::traces::Keepers;
+pub use crate::troupes::shell::call_from_member;
 pub use listeners::{Listeners, Paused};
-pub use traces::Keepers;
 
-use crate::cell::Pipe;
+use crate::checkpoints::cell::Pipe;
 use crate::messages::Directive;
+use crate::programs::shell::{cgroup, launch, log, process, program, unit};
 use crate::spec::Spec;
 use crate::{Door, Excerpt, Link, Machine, Means, Name, Part, Services, Survey};
 use cluster::{BoxFuture, Cluster};
@@ -46,9 +32,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 /// The name of a keeper's process. It must not contain "pulsard", or `pkill pulsard` would end the keepers as well.
-const KEEPER: &str = "pulsar-keeper";
+pub(crate) const KEEPER: &str = "pulsar-keeper";
 /// This path leads to the running program, even if an upgrade has replaced its file.
-const OWN_PROGRAM: &str = "/proc/self/exe";
+pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
 /// How long a keeper may take until it listens.
 const START_TIME_MAX: Duration = Duration::from_secs(20);
 /// The pause between two attempts to reach it.
@@ -61,15 +47,15 @@ pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
         [_, role, setup] if role == KEEPER => process::main(setup),
         [_, role] if role == launch::NAME => launch::main(),
         [_, role] if role == launch::INSIDE => launch::inside(),
-        [_, role] if role == cell::NAME => cell::main(),
-        [_, role] if role == scripts::NAME => scripts::main(),
+        [_, role] if role == crate::checkpoints::shell::NAME => crate::checkpoints::shell::main(),
+        [_, role] if role == crate::kv::shell::NAME => crate::kv::shell::main(),
         _ => return None,
     };
     Some(ended.inspect_err(|error| eprintln!("pulsar: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }
 
 /// Adds the failed step to an error.
-fn failed(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
+pub(crate) fn failed(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
 }
 
@@ -90,11 +76,11 @@ pub struct Site {
 
 /// The argument of a keeper.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Setup {
-    seat: Name,
-    site: Site,
+pub(crate) struct Setup {
+    pub seat: Name,
+    pub site: Site,
     /// The keeper's own unit.
-    unit: Option<String>,
+    pub unit: Option<String>,
 }
 
 /// Lists the writable mounts, as in [`Means::mounts`]. The flag is [`Means::awaits_mounts`].
@@ -184,7 +170,7 @@ impl Machine for Linux {
     }
 
     fn interpreter(&self) -> Box<dyn kv::script::Interpreter> {
-        Box::new(scripts::Process::default())
+        Box::new(crate::kv::shell::Process::default())
     }
 
     fn leftovers(&self) -> Vec<Name> {

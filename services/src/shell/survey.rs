@@ -1,6 +1,7 @@
 //! Finds out whether this machine has the users and the units of the services.
 
-use super::{cell, unit};
+use crate::checkpoints::shell as cell;
+use crate::programs::shell::unit;
 use crate::spec::Spec;
 use crate::{Survey, Trial, UnitFault};
 use nix::unistd::User;

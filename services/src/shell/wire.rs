@@ -2,7 +2,7 @@
 //!
 //! Invariant: neither a daemon nor a keeper ever waits for the other. Each has a queue, and drops a message that does not fit.
 
-use crate::cell::Pipe;
+use crate::checkpoints::cell::Pipe;
 use cluster::Instant;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,12 +17,12 @@ const QUEUED_MAX: usize = 64;
 const FRAME_BYTES_MAX: u32 = 256 << 20;
 
 /// The clock that all processes of this machine share.
-pub(super) fn boot_time() -> Instant {
+pub(crate) fn boot_time() -> Instant {
     Instant(0) + nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
 }
 
 /// Turns a socket into two queues. The socket closes when they are dropped. `prepare` changes each message before it leaves.
-pub(super) fn open<Out, In>(
+pub(crate) fn open<Out, In>(
     socket: UnixStream,
     prepare: impl Fn(&mut Out) + Send + 'static,
 ) -> (mpsc::Sender<Out>, mpsc::Receiver<In>)
@@ -53,14 +53,14 @@ where
     (sender, receiver)
 }
 
-pub(super) fn frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
+pub(crate) fn frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut bytes = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
     let length = u32::try_from(bytes.len() - 4).map_err(io::Error::other)?;
     bytes[..4].copy_from_slice(&length.to_le_bytes());
     Ok(bytes)
 }
 
-pub(super) fn read_frame<T: DeserializeOwned>(reader: &mut impl io::Read) -> io::Result<T> {
+pub(crate) fn read_frame<T: DeserializeOwned>(reader: &mut impl io::Read) -> io::Result<T> {
     let mut length = [0; 4];
     reader.read_exact(&mut length)?;
     let mut bytes = vec![0; u32::from_le_bytes(length) as usize];
@@ -68,7 +68,7 @@ pub(super) fn read_frame<T: DeserializeOwned>(reader: &mut impl io::Read) -> io:
     postcard::from_bytes(&bytes).map_err(io::Error::other)
 }
 
-pub(super) async fn receive_frame<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+pub(crate) async fn receive_frame<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
     let length = Some(reader.read_u32_le().await?).filter(|length| *length <= FRAME_BYTES_MAX);
     let mut bytes = vec![0; length.ok_or(io::ErrorKind::InvalidData)? as usize];
     reader.read_exact(&mut bytes).await?;

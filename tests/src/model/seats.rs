@@ -7,9 +7,9 @@
 
 use cluster::Instant;
 use cluster::membership::Timing;
-use services::handover::{Mark, Marking, Tenure};
-use services::keeper::{Action as KeeperAction, Input, Keeper};
+use services::groups::handover::{Mark, Marking, Tenure};
 use services::messages::{Directive, Permit};
+use services::programs::keeper::{Action as KeeperAction, Input, Keeper};
 use stateright::{Model, Property};
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use super::Planted;
 use cluster::testing::Rng;
-use services::troupe::member::{Heard, Nested, Program, Said};
+use services::troupes::member::{Heard, Nested, Program, Said};
 use std::time::Duration;
 
 /// The traits of all programs in a run.

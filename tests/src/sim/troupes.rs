@@ -15,7 +15,7 @@ use node::report::answer::Answer;
 use parking_lot::Mutex;
 use services::Services;
 use services::admin::Order;
-use services::troupe::Call;
+use services::troupes::Call;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;

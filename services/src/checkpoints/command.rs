@@ -1,0 +1,80 @@
+//! Takes a checkpoint before a change interrupts a kept service.
+//!
+//! The cell takes another one at its end. But that one comes after the change, so its failure could refuse nothing, and warn nobody.
+
+use crate::admin::{Answers, find};
+use crate::groups::catalog::{Catalog, Service};
+use crate::groups::wait::Pace;
+use crate::groups::world::World;
+use crate::messages::{Inside, Phase};
+use crate::{Name, Services};
+use bytes::Bytes;
+use node::failure::{Failure, Outcome};
+
+impl World {
+    /// Whether a service must end its program on the way to `next`, and then continue it.
+    fn interrupts(&self, old: &Service, next: &Catalog) -> bool {
+        let Some((owner, new)) = self.holder(&old.seat).zip(next.get(&old.name).filter(|new| new.born == old.born)) else {
+            return false;
+        };
+        if self.stopped_before(old).is_some() {
+            return false;
+        }
+        let Some(place) = next.active(&new.seat).position(|other| other.name == new.name) else { return false };
+        let restarts = |new: &Service| self.catalog.get(&new.name).is_none_or(|old| old.edition != new.edition);
+        let leaves = |new: &Service| self.preference(owner, &new.spec).is_none();
+        new.seat != old.seat
+            || next.active(&new.seat).take(place + 1).any(restarts)
+            || next.group(&new.seat).any(leaves)
+            || next.moves.get(&new.seat).is_some_and(|order| self.catalog.moves.get(&new.seat) != Some(order))
+            || next.standby.contains(&owner) && !self.catalog.standby.contains(&owner)
+    }
+}
+
+impl Services {
+    /// Waits for a new checkpoint of each service that the way to `next` interrupts.
+    pub(crate) async fn save_work(&self, world: &World, next: &Catalog, answers: &Answers) -> Outcome<()> {
+        for service in world.catalog.services.iter().filter(|service| service.spec.is_kept() && world.interrupts(service, next)) {
+            if let Some(why) = self.checkpoint(service, answers).await? {
+                return Err(Failure::new(format!(
+                    "service {0} would lose its work since its last checkpoint, because {why}; 'pulsar ha stop {0}' accepts that",
+                    service.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for a new checkpoint of a service, and of those that stop with it. Returns a further line for each failure.
+    pub(crate) async fn save_before_stop(&self, name: &Name, answers: &Answers) -> Outcome<String> {
+        let (world, mut warnings) = (self.look().await?, String::new());
+        let ending = world.catalog.active(&find(&world.catalog, name)?.seat).skip_while(|other| other.name != *name);
+        for service in Vec::from_iter(ending.filter(|service| service.spec.is_kept())) {
+            if let Some(why) = self.checkpoint(service, answers).await? {
+                warnings += &format!(
+                    "\nwarning: the checkpoints of {} have failed, because {why}; its next start takes its directory back, so copy its results first",
+                    service.name
+                );
+            }
+        }
+        Ok(warnings)
+    }
+
+    /// Returns why the checkpoint has failed. A program that does not run needs none.
+    async fn checkpoint(&self, service: &Service, answers: &Answers) -> Outcome<Option<String>> {
+        let (name, mut pace) = (&service.name, Pace::new(answers));
+        let mut call = std::pin::pin!(self.calls.call(name, service.born, Bytes::new(), service.spec.stop_time()));
+        loop {
+            match self.look().await?.inside(service) {
+                Some(Inside { trouble: Some(why), .. }) => return Ok(Some(why.clone())),
+                Some(Inside { phase: Phase::Running, .. }) => {}
+                _ => return Ok(None),
+            }
+            tokio::select! {
+                biased;
+                answer = &mut call => return Ok(answer.is_none().then(|| "a checkpoint takes longer than its --stop-time".into())),
+                () = pace.wait(|| format!("waiting for a checkpoint of {name}"), 0, 0) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! The daemon's tasks for the cells of a seat.
+//!
+//! Invariant: the tasks have ended before the seat's lock is released.
+
+use crate::groups::catalog::{Edition, Service, Term};
+use crate::messages::{Inside, Orders, Phase, Progress, ServiceState};
+use crate::{Name, Services, checkpoints, troupes};
+use cluster::{Incarnation, watch};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+
+/// The pause between two attempts to reach a cell.
+const ATTACH_AGAIN: Duration = Duration::from_millis(50);
+
+/// The state of each cell's program.
+pub(crate) type Insides = BTreeMap<Name, Inside>;
+
+/// The task for one cell.
+pub(crate) struct Companion {
+    pub services: Arc<Services>,
+    /// As at the start of the task.
+    pub service: Service,
+    pub term: Term,
+    life: Incarnation,
+    insides: Arc<watch::Sender<Insides>>,
+}
+
+impl Companion {
+    pub(crate) fn is_held(&self) -> bool {
+        crate::groups::lock::Lock::of(&self.service.seat).is_held(&self.services.node, self.life)
+    }
+
+    pub(crate) fn report(&self, change: impl FnOnce(&mut Inside)) {
+        self.insides.send_if_modified(|insides| {
+            let old = insides.get(&self.service.name).filter(|old| old.born == self.service.born).cloned();
+            let mut new = old.clone().unwrap_or(Inside { born: self.service.born, ..Inside::default() });
+            change(&mut new);
+            let has_changed = old.as_ref() != Some(&new);
+            insides.insert(self.service.name.clone(), new);
+            has_changed
+        });
+    }
+
+    /// Waits until the cell listens.
+    pub(crate) async fn attach(&self) -> crate::checkpoints::cell::Pipe {
+        loop {
+            match self.services.machine.attach(&self.service.name).await {
+                Some(pipe) => return pipe,
+                None => sleep(ATTACH_AGAIN).await,
+            }
+        }
+    }
+}
+
+/// The tasks of one term.
+pub(crate) struct Companions {
+    tasks: JoinSet<Infallible>,
+    running: BTreeMap<(Name, Edition), AbortHandle>,
+    pub insides: Arc<watch::Sender<Insides>>,
+}
+
+impl Companions {
+    pub(crate) fn new() -> Companions {
+        Companions { tasks: JoinSet::new(), running: BTreeMap::new(), insides: Arc::new(watch::Sender::new(Insides::new())) }
+    }
+
+    /// Runs a task for each cell that the seat may have. A service that retires still needs its task.
+    pub(crate) fn follow(&mut self, services: &Arc<Services>, all: &[Service], (seat, term, life): (&Name, Term, Incarnation)) {
+        let wanted = Vec::from_iter(all.iter().filter(|service| service.seat == *seat && service.has_cell()));
+        let is_wanted =
+            |(name, born): &(Name, Edition)| wanted.iter().any(|service| (&service.name, service.born) == (name, *born));
+        self.running.iter().filter(|(key, _)| !is_wanted(key)).for_each(|(_, task)| task.abort());
+        self.running.retain(|key, _| is_wanted(key));
+        while self.tasks.try_join_next().is_some() {}
+        for service in wanted {
+            self.running.entry((service.name.clone(), service.born)).or_insert_with(|| {
+                let (services, service, insides) = (services.clone(), service.clone(), self.insides.clone());
+                let companion = Companion { services, service, term, life, insides };
+                if companion.service.spec.is_kept() {
+                    self.tasks.spawn(checkpoints::attend(companion))
+                } else {
+                    self.tasks.spawn(troupes::relay(companion))
+                }
+            });
+        }
+    }
+
+    /// Completes the orders for a keeper.
+    pub(crate) fn describe(&self, orders: &mut Orders) {
+        let insides = self.insides.borrow();
+        for member in orders.members.iter_mut().filter(|member| member.spec.is_kept()) {
+            let inside = insides.get(&member.name).filter(|inside| inside.born == member.born);
+            member.phase = inside.map(|inside| inside.phase.clone()).unwrap_or_default();
+        }
+    }
+
+    /// Completes a keeper's word. The keeper knows only that a cell runs.
+    pub(crate) fn complete(&self, progress: &mut Progress) {
+        let insides = self.insides.borrow();
+        for (name, born) in self.running.keys() {
+            let Some(member) = progress.members.get_mut(name) else { continue };
+            member.inside = insides.get(name).filter(|inside| inside.born == *born).cloned();
+            match member.inside.as_ref().map_or(&Phase::Unknown, |inside| &inside.phase) {
+                _ if member.state != ServiceState::Running => {}
+                Phase::Running => {}
+                Phase::Unknown => (member.state, member.reason) = (ServiceState::Starting, "is not ready yet".into()),
+                Phase::Restoring => (member.state, member.reason) = (ServiceState::Starting, "returns to its checkpoint".into()),
+                Phase::Done => member.state = ServiceState::Done,
+                Phase::Stuck(why) => (member.state, member.reason) = (ServiceState::Stuck, why.clone()),
+            }
+        }
+    }
+
+    pub(crate) async fn end(mut self) {
+        self.tasks.shutdown().await;
+    }
+}

@@ -1,0 +1,264 @@
+//! Stores the checkpoints of a service with `--keep` or `--hold`, and gives the newest one to its next cell.
+//!
+//! The journal has one whole checkpoint, and the changes of each later one. Another whole one replaces it at twice that size.
+//!
+//! Invariants:
+//! - The cell hears that a checkpoint is stored only when it is durable. So does a command that has called for one.
+//! - The parts of a checkpoint without a commit never reach a cell.
+
+pub mod cell;
+mod command;
+pub(crate) mod companion;
+pub(crate) mod shell;
+
+use crate::journal::{Files, Journal, Reader, Volume};
+use crate::messages::{CANNOT_RESTORE, Phase};
+use crate::store::Store;
+use bytes::Bytes;
+use cell::{Commit, FromCell, Opening, Part, Pipe, Stage, ToCell};
+use companion::Companion;
+use node::failure::{Context, Outcome};
+use node::report::events::Kind;
+use std::convert::Infallible;
+use std::ops::Range;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// The size that the changes may have beyond that of a whole checkpoint.
+const CHANGES_BYTES: u64 = 16 << 20;
+/// The pause after an error of the journal, and the longest one while the pool lacks space.
+const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
+/// A checkpoint counts as failing when it is this much later than announced.
+const LATE: Duration = Duration::from_secs(60);
+/// The seat's record has the time of the last checkpoint with this precision.
+const PRECISION_S: u64 = 3;
+
+impl From<Stage> for Phase {
+    fn from(stage: Stage) -> Phase {
+        match stage {
+            Stage::Unborn => Phase::Unknown,
+            Stage::Alive => Phase::Running,
+            Stage::Done => Phase::Done,
+        }
+    }
+}
+
+/// A checkpoint that has failed. Each attempt that does not fit takes the last space from other programs.
+struct Setback {
+    why: String,
+    /// The space that it has taken in vain.
+    bytes: u64,
+    at: Instant,
+}
+
+impl Setback {
+    /// Whether the pool still lacks clearly more space than that.
+    async fn lasts(&self, store: &Store) -> bool {
+        let is_short = |space: fs::StatFs| space.available * u64::from(space.block_size) < self.bytes + self.bytes / 4;
+        self.at.elapsed() < RETRY.1 && store.fs().stat_fs().await.is_ok_and(is_short)
+    }
+}
+
+/// Serves each cell of a service in turn.
+pub(crate) async fn attend(companion: Companion) -> Infallible {
+    let mut setback = None;
+    loop {
+        let mut pipe = companion.attach().await;
+        let (born, stage) = match pipe.from.recv().await {
+            Some(FromCell::Hello(born, stage)) => (born, stage),
+            _ => {
+                sleep(RETRY.0 / 40).await;
+                continue;
+            }
+        };
+        if born != companion.service.born {
+            let _ = pipe.to.send(ToCell::Obsolete).await;
+            while pipe.from.recv().await.is_some() {}
+            continue;
+        }
+        companion.report(|inside| inside.phase = stage.map_or(Phase::Restoring, Phase::from));
+        let mut unfinished = 0;
+        let Err(error) = Box::pin(serve(&companion, &mut pipe, stage.is_none(), &mut setback, &mut unfinished)).await else {
+            companion.report(|inside| inside.phase = Phase::Unknown);
+            continue;
+        };
+        drop(pipe);
+        setback = Some(Setback { why: error.message.clone(), bytes: unfinished, at: Instant::now() });
+        let mut trouble = None;
+        companion.report(|inside| match &inside.phase {
+            Phase::Restoring => inside.phase = Phase::Stuck(format!("{CANNOT_RESTORE}: {error}")),
+            Phase::Unknown => inside.phase = Phase::Stuck(format!("cannot start, because its first checkpoint fails: {error}")),
+            _ => trouble = Some(error.message),
+        });
+        trouble.into_iter().for_each(|why| note_trouble(&companion, why));
+        sleep(RETRY.0).await;
+    }
+}
+
+async fn next_part(reader: &mut Reader<'_>) -> Outcome<Option<Part>> {
+    let record = reader.next().await?;
+    record.map(|record| postcard::from_bytes(&record)).transpose().context(|| "a newer version has written its checkpoint".into())
+}
+
+/// Returns the newest commit, and the numbers of the records of all complete checkpoints.
+async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<usize>>)> {
+    let (mut newest, mut complete, mut first, mut number) = (None, Vec::new(), 0, 0);
+    while let Some(part) = next_part(reader).await? {
+        first = if part.opening.is_some() { number } else { first };
+        number += 1;
+        if let Some(commit) = part.commit {
+            newest = Some(commit);
+            complete.push(first..number);
+        }
+    }
+    Ok((newest, complete))
+}
+
+/// Returns when the connection has ended. `unfinished` counts the bytes since the last commit.
+async fn serve(
+    companion: &Companion,
+    pipe: &mut Pipe,
+    must_begin: bool,
+    setback: &mut Option<Setback>,
+    unfinished: &mut u64,
+) -> Outcome<()> {
+    let node = &companion.services.node;
+    let (store, key, is_held) = (Store::open(node).await?, companion.service.data_key(), || companion.is_held());
+    let files = Files::open(&store, &key).await?;
+    let mut reader = files.read().await?;
+    let (newest, complete) = survey(&mut reader).await?;
+    let mut journal = reader.into_journal(&is_held, node.wall_clock() ^ u64::from(companion.term.0) << 32).await?;
+    if must_begin {
+        let _ = pipe.to.send(ToCell::Begin(newest.clone())).await;
+        match newest {
+            None => companion.report(|inside| inside.phase = Phase::Unknown),
+            Some(commit) => send_pieces(files.read().await?, &complete, commit, pipe).await?,
+        }
+    }
+    let (calls, mut draft, mut due, mut committed) = (&companion.services.calls, None, None, journal.bytes());
+    let (mut inbox, mut callers) = (calls.open(&companion.service.name, companion.term), Vec::new());
+    loop {
+        let message = tokio::select! {
+            biased;
+            message = pipe.from.recv() => message,
+            Some(caller) = inbox.recv() => {
+                if callers.is_empty() {
+                    let _ = pipe.to.send(ToCell::Checkpoint).await;
+                }
+                callers.push(caller);
+                continue;
+            }
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                note_trouble(companion, "the next one is overdue".into());
+                due = None;
+                continue;
+            }
+        };
+        match message {
+            None | Some(FromCell::Hello(..) | FromCell::Member(_)) => return Ok(()),
+            Some(FromCell::Begun) => due = Some(Instant::now() + LATE),
+            Some(FromCell::Restored(stage)) => {
+                // The program is again one whose checkpoint has worked.
+                companion.report(|inside| (inside.phase, inside.trouble) = (stage.into(), None));
+                setback.take_if(|_| stage == Stage::Alive);
+            }
+            Some(FromCell::Trouble(why)) => {
+                companion.report(|inside| inside.phase = Phase::Running);
+                note_trouble(companion, why);
+                due = None;
+                callers.clear();
+            }
+            Some(FromCell::Part(part)) => {
+                due = due.map(|due: Instant| due.max(Instant::now() + LATE));
+                // One part fits into the space that a failure gives back. It may say that the program is done.
+                if let Some(last) = setback.as_ref().filter(|_| part.opening.is_some())
+                    && (part.commit.is_some() || !Box::pin(last.lasts(&store)).await)
+                {
+                    *setback = None;
+                }
+                if let Some(Setback { why, .. }) = setback {
+                    if part.commit.is_some() {
+                        let _ = pipe.to.send(ToCell::Refused(why.clone())).await;
+                    }
+                    continue;
+                }
+                *unfinished += part.pieces.iter().map(|piece| piece.bytes.len() as u64).sum::<u64>();
+                if let Err(error) = Box::pin(store_part(&mut journal, &mut draft, &part)).await {
+                    // The parts of a checkpoint that does not fit would keep the pool full.
+                    if let Err(error) = Box::pin(journal.abandon(committed)).await {
+                        tracing::warn!(service = %companion.service.name, %error, "cannot free a failed checkpoint yet");
+                    }
+                    return Err(error);
+                }
+                let Some(commit) = part.commit else { continue };
+                (committed, *unfinished) = (journal.bytes(), 0);
+                let is_long = journal.bytes() > 2 * journal.base_bytes() + CHANGES_BYTES;
+                let _ = pipe.to.send(ToCell::Stored(if is_long { Opening::Whole } else { Opening::Changes })).await;
+                due = commit.next_in.map(|time| Instant::now() + 2 * time + LATE);
+                note_commit(companion, commit);
+                callers.drain(..).for_each(|caller| calls.answer(&caller, Bytes::new()));
+            }
+        }
+    }
+}
+
+async fn send_pieces(mut reader: Reader<'_>, complete: &[Range<usize>], commit: Commit, pipe: &Pipe) -> Outcome<()> {
+    let mut number = 0;
+    for records in complete {
+        while number < records.end
+            && let Some(part) = next_part(&mut reader).await?
+        {
+            if records.contains(&number) {
+                let _ = pipe.to.send(ToCell::Part(Part { pieces: part.pieces, ..Part::default() })).await;
+            }
+            number += 1;
+        }
+    }
+    let _ = pipe.to.send(ToCell::Part(Part { commit: Some(commit), ..Part::default() })).await;
+    Ok(())
+}
+
+/// `draft` is the volume of a whole checkpoint that has no commit yet.
+async fn store_part(journal: &mut Journal<'_>, draft: &mut Option<Volume>, part: &Part) -> Outcome<()> {
+    let (writer, record) = (journal.writer, postcard::to_stdvec(part).context(|| "cannot encode a checkpoint".into())?);
+    if part.opening.is_some() && draft.take().is_some() {
+        writer.free(journal.draft()).await?;
+    }
+    if part.opening == Some(Opening::Whole) {
+        *draft = Some(journal.draft());
+    }
+    let Some(volume) = draft else { return journal.append(&record).await };
+    writer.add(volume, &record).await?;
+    if let Some(whole) = draft.take_if(|_| part.commit.is_some()) {
+        journal.switch(whole).await?;
+        writer.free(journal.draft()).await?;
+    }
+    Ok(())
+}
+
+fn note_trouble(companion: &Companion, why: String) {
+    let (name, events) = (&companion.service.name, companion.services.node.events());
+    companion.report(|inside| {
+        if inside.trouble.replace(why.clone()).is_none() {
+            events.add_about(
+                Some(name.to_string()),
+                Kind::CheckpointFailed,
+                true,
+                format!("the checkpoints of service {name} fail: {why}"),
+            );
+        }
+    });
+}
+
+fn note_commit(companion: &Companion, commit: Commit) {
+    let now = companion.services.node.wall_clock() / 1_000_000_000;
+    companion.report(|inside| {
+        (inside.trouble, inside.libraries) = (None, Some(commit.libraries));
+        inside.checkpoint_at = inside
+            .checkpoint_at
+            .filter(|last| last.abs_diff(now) < PRECISION_S)
+            .or(Some(now))
+            .filter(|_| commit.stage != Stage::Unborn);
+        inside.phase = commit.stage.into();
+    });
+}

@@ -1,0 +1,254 @@
+//! Changes the catalog.
+//!
+//! Invariants:
+//! - A change that is refused writes nothing, and creates no file system.
+//! - A service ends before another seat gets its name, its address or its unit.
+
+use super::catalog::{Catalog, Edition, Home, Term};
+use super::lock;
+use super::lock::Lock;
+use super::world::{CATALOG, World};
+use crate::admin::{Answers, note};
+use crate::agent::Question;
+use crate::language::Entry;
+use crate::spec::{Mistake, Spec};
+use crate::store::{FS_NAME, Store};
+use crate::{Name, Services, Survey, UnitFault, store};
+use cluster::Incarnation;
+use core::net::SocketAddr;
+use node::admin::{Space, find_node};
+use node::failure::{Failure, Outcome};
+use node::report::answer::Answer;
+use node::report::status::{MountInfo, node_name};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+/// The limit of the state's file system until it gets a store: one region.
+const STATE_BYTES: u64 = 64 << 20;
+/// The pause between two attempts to take the catalog's lock.
+const RETRY: Duration = Duration::from_millis(100);
+/// How long a command waits for that lock, and for the nodes' offers.
+const TURN_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Changes a copy of the catalog, which has the next edition. It runs more than once.
+pub(crate) type Change = Box<dyn Fn(&World, &mut Catalog) -> Outcome<()> + Send + Sync>;
+
+/// Returns the catalog after a change.
+pub(crate) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
+    let mut next = world.catalog.clone();
+    (next.edition, next.retiring) = (Edition(next.edition.0 + 1), BTreeSet::new());
+    change(world, &mut next).map(|()| next)
+}
+
+/// Descriptions that fit this cluster, each with the mount of its directory.
+pub(crate) struct Located {
+    file: Option<String>,
+    pub entries: Vec<(Entry, Option<Home>)>,
+}
+
+fn refuse(file: Option<&str>, name: &Name, entry: Option<&Entry>, mistake: &Mistake) -> Failure {
+    let place = file.zip(entry.and_then(|entry| entry.line(mistake.key))).map(|(file, line)| format!("{file}, line {line}: "));
+    let kind = entry.map(|entry| entry.spec.kind()).unwrap_or_default();
+    Failure::new(format!("{}{kind} {name}: {}; nothing was changed", place.unwrap_or_default(), mistake.text))
+}
+
+impl Located {
+    pub(crate) fn put_into(&self, catalog: &mut Catalog) -> Outcome<()> {
+        let set = |(entry, home): &(Entry, Option<Home>)| {
+            catalog.set(&entry.name, &entry.spec, home.as_ref()).map_err(|mistake| (entry.name.clone(), mistake))
+        };
+        self.entries.iter().try_for_each(set).and_then(|()| catalog.arrange()).map_err(|(name, mistake)| {
+            let entry = self.entries.iter().map(|(entry, _)| entry).find(|entry| entry.name == name);
+            refuse(self.file.as_deref(), &name, entry, &mistake)
+        })
+    }
+}
+
+impl Services {
+    /// Checks descriptions against the cluster.
+    pub(crate) async fn locate(&self, file: Option<String>, entries: Vec<Entry>) -> Outcome<Located> {
+        let (world, mounts, mut located) = (self.look().await?, self.node.mounts_everywhere().await, Vec::new());
+        for mut entry in entries {
+            match self.locate_one(&world, &mounts, &mut entry).await {
+                Ok(home) => located.push((entry, home)),
+                Err(mistake) => return Err(refuse(file.as_deref(), &entry.name, Some(&entry), &mistake)),
+            }
+        }
+        if let Some((entry, mistake)) = self.find_stray_unit(&world, &located).await {
+            return Err(refuse(file.as_deref(), &entry.name, Some(entry), &mistake));
+        }
+        Ok(Located { file, entries: located })
+    }
+
+    /// Finds a new unit that an eligible node runs by itself, or would run after a boot. Two servers would then share its files.
+    async fn find_stray_unit<'a>(&self, world: &World, entries: &'a [(Entry, Option<Home>)]) -> Option<(&'a Entry, Mistake)> {
+        let is_new = |entry: &&Entry| world.catalog.services.iter().all(|known| known.spec.unit != entry.spec.unit);
+        let new: Vec<&Entry> =
+            entries.iter().map(|(entry, _)| entry).filter(|entry| entry.spec.unit.is_some()).filter(is_new).collect();
+        let question =
+            Question::Survey(new.iter().map(|entry| Spec { unit: entry.spec.unit.clone(), ..Spec::default() }).collect());
+        for node in world.config.up().into_iter().filter(|_| !new.is_empty()) {
+            let survey: Survey = self.ask(node, &question).await.unwrap_or_default();
+            for entry in new.iter().filter(|entry| world.preference(node, &entry.spec).is_some()) {
+                let found = entry.spec.unit.as_ref().and_then(|unit| survey.units.get_key_value(unit));
+                if let Some((unit, fault)) = found.filter(|(_, fault)| **fault != UnitFault::Missing) {
+                    return Some((
+                        entry,
+                        Mistake::new("unit", format!("{} {}", node_name(&world.config, node), fault.describe(unit))),
+                    ));
+                }
+            }
+        }
+        None
+    }
+
+    async fn locate_one(&self, world: &World, mounts: &[MountInfo], entry: &mut Entry) -> Result<Option<Home>, Mistake> {
+        entry.spec = entry.spec.clone().complete()?;
+        let known = world.catalog.get(&entry.name);
+        for selector in entry.spec.on.iter_mut().filter(|selector| !selector.contains('=')) {
+            // A node that has left must not keep its file from being applied again.
+            if known.is_none_or(|known| !known.spec.on.contains(selector)) {
+                *selector = find_node(&world.config, selector).map_err(|error| Mistake::new("on", error.message))?.1.name.clone();
+            }
+        }
+        // A new service may wait for its labels. One that runs would stop.
+        if known.is_some_and(|known| known.spec.on != entry.spec.on)
+            && world.config.nodes.keys().all(|node| world.preference(*node, &entry.spec).is_none())
+        {
+            return Err(Mistake::new(
+                "on",
+                format!("{} selects no node; run 'pulsar node label' first", entry.spec.on.join(",")),
+            ));
+        }
+        for node in world.config.nodes.values() {
+            if let Some(own) = entry.spec.ip.iter().find(|own| node.addr.parse().is_ok_and(|at: SocketAddr| at.ip() == own.ip)) {
+                return Err(Mistake::new(
+                    "ip",
+                    format!("{} belongs to node {}; choose an address that no machine has", own.ip, node.name),
+                ));
+            }
+        }
+        match (&entry.spec.dir, known) {
+            (None, _) => Ok(None),
+            (dir, Some(known))
+                if *dir == known.spec.dir
+                    && known.home.as_ref().is_some_and(|home| world.config.filesystems.contains_key(&home.fs)) =>
+            {
+                Ok(known.home.clone())
+            }
+            (Some(dir), _) => Box::pin(self.find_home(mounts, dir)).await.map(Some).map_err(|why| Mistake::new("dir", why)),
+        }
+    }
+
+    /// Finds the mount of a directory. Of equal mount points, the first one counts.
+    async fn find_home(&self, mounts: &[MountInfo], dir: &str) -> Result<Home, String> {
+        let inside = mounts.iter().rev().filter_map(|mount| Some((mount, Path::new(dir).strip_prefix(&mount.dir).ok()?)));
+        let found = inside.filter(|(mount, _)| mount.fs != FS_NAME).max_by_key(|(mount, _)| mount.dir.len());
+        let (mount, path) =
+            found.ok_or_else(|| format!("{dir:?} lies on no mount of this cluster, so no other node could reach it"))?;
+        let (id, fs) = self.node.filesystem(&mount.fs).await.map_err(|error| error.message)?;
+        let mut ino = fs.root();
+        for step in path {
+            let found = fs.lookup(ino, step.as_encoded_bytes()).await.map_err(|error| format!("cannot find {dir:?}: {error}"))?;
+            if found.kind != fs::FileKind::Directory {
+                return Err(format!("{step:?} in {dir:?} is no directory; write the path without links"));
+            }
+            ino = found.ino;
+        }
+        Ok(Home { fs: id, mount: mount.dir.clone() })
+    }
+
+    /// Makes a change durable. Returns the state before it, with the new catalog.
+    pub(crate) async fn edit(self: &Arc<Self>, change: Change, answers: &Answers) -> Outcome<World> {
+        // This may take minutes, so other commands must not wait for it.
+        let world = self.look().await?;
+        if let Ok(next) = preview(&world, &change) {
+            Box::pin(self.save_work(&world, &next, answers)).await?;
+        }
+        let (this, answers, (done, result)) = (self.clone(), answers.clone(), oneshot::channel());
+        // The change continues if the client disconnects.
+        self.node.spawn(async move { drop(done.send(this.edit_in_turn(&change, &answers).await)) });
+        result.await.unwrap_or_else(|_| Err(Failure::new("the daemon is stopping")))
+    }
+
+    async fn edit_in_turn(&self, change: &Change, answers: &Answers) -> Outcome<World> {
+        if !store::exists(&self.node.config()) {
+            let world = self.look().await?;
+            let next = preview(&world, change)?;
+            if next.services.is_empty() && next.standby.is_empty() {
+                return Ok(World::clone(&world));
+            }
+            Box::pin(self.create_store(answers)).await?;
+        }
+        let turn = async {
+            let one = self.editing.lock().await;
+            let _ = self.plans.subscribe().wait_for(|plans| plans.has_resumed).await;
+            self.gather_offers().await;
+            loop {
+                let (life, gate) = (lock::life(&self.node), self.gate.read().await);
+                if let Some(life) = life
+                    && Lock::CATALOG.take(&self.node, Term::default()).await
+                {
+                    return (one, life);
+                }
+                drop(gate);
+                sleep(RETRY).await;
+            }
+        };
+        let late = "another command is changing the services, or the cluster does not answer; nothing was changed";
+        let (_one, life) = timeout(TURN_TIME_MAX, turn).await.map_err(|_| Failure::new(late))?;
+        let changed = self.edit_locked(change, life, answers).await;
+        let _gate = self.gate.read().await;
+        Lock::CATALOG.release(&self.node).await;
+        changed
+    }
+
+    async fn edit_locked(&self, change: &Change, life: Incarnation, answers: &Answers) -> Outcome<World> {
+        let mut world = World::clone(&*self.look().await?);
+        let mut next = preview(&world, change)?;
+        self.admit_data(&world.catalog, &next).await?;
+        let retiring = world.catalog.must_retire_for(&next);
+        if !retiring.is_empty() {
+            (world.catalog.edition, world.catalog.retiring) = (next.edition, retiring.clone());
+            self.publish(&world.catalog, life).await?;
+            self.until_down(&world.catalog, &retiring, answers).await?;
+            next.edition.0 += 1;
+        }
+        self.publish(&next, life).await?;
+        // The next change tries again.
+        if let Err(error) = self.sweep(&next).await {
+            note(answers, format!("warning: {error}")).await;
+        }
+        Ok(World { catalog: next, ..world })
+    }
+
+    async fn publish(&self, catalog: &Catalog, life: Incarnation) -> Outcome<()> {
+        let written = Store::open(&self.node).await?.put(CATALOG, catalog, &|| Lock::CATALOG.is_held(&self.node, life)).await;
+        self.announce();
+        written.map_err(|error| Failure::new(format!("{error}; 'pulsar ha status' shows whether the change has happened")))
+    }
+
+    /// Creates the file system of the state. It must survive whatever the other ones survive.
+    async fn create_store(&self, answers: &Answers) -> Outcome<()> {
+        let config = self.node.config();
+        let with_disks: BTreeSet<_> = config.disks.keys().filter_map(|disk| config.node_of(*disk)).collect();
+        let most = config.filesystems.iter().max_by_key(|(id, fs)| (fs.copies, config.placement.spreads.contains_key(id)));
+        let copies = most.map_or(1, |(_, fs)| fs.copies).max(with_disks.len().min(2) as u8);
+        let spread = most.and_then(|(id, _)| config.placement.spreads.get(id).cloned());
+        let made = self.node.mkfs(FS_NAME, copies, Space::Pooled(Some(STATE_BYTES)), spread).await;
+        // Another node may create it at the same time.
+        if made.is_err() && self.node.config().fs_named(FS_NAME).is_some() && self.node.filesystem(FS_NAME).await.is_ok() {
+            return Ok(());
+        }
+        let advice = "It needs 64 MiB on each of its disks. A reserved file system gives space back after 'pulsar fs set NAME reserve=none' and 'pulsar fs trim NAME'";
+        made.map_err(|why| {
+            Failure::new(format!("cannot create file system {FS_NAME} for the state of the services: {why}\n{advice}"))
+        })?;
+        let _ = answers.send(Answer::Note { text: format!("created file system {FS_NAME} for the state of the services") }).await;
+        Ok(())
+    }
+}

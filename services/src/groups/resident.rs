@@ -1,0 +1,163 @@
+//! Seats that run in their owner's daemon, without a keeper.
+//!
+//! Such a seat has no address and no program. The fence for files keeps its writes apart from a successor's, and the node's lease
+//! its reads. So a successor needs no wait.
+
+use super::catalog::{Service, Term};
+use crate::messages::{Condition, Progress, Roster, ServiceState, Usage};
+use crate::spec::Spec;
+use crate::{Services, troupes};
+use cluster::watch;
+use fs::ops::data::Allowed;
+use node::failure::{Failure, Outcome};
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The pause between two looks at the lease, and at the orders.
+const LOOK: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// How often the seat's record follows its figures.
+const FIGURES_EVERY: Duration = Duration::from_secs(3);
+/// A seat reports after each turn. After this time without one, it counts as stalled.
+const STALL: Duration = Duration::from_secs(15);
+/// The failures of earlier terms expire after this time.
+const STEADY: Duration = Duration::from_secs(60);
+
+pub(crate) const LOST: &str = "was killed, because the cluster has declared its node dead";
+
+/// The word of a seat that serves calls.
+#[derive(Clone, Debug)]
+pub(crate) enum Figures {
+    Store(Usage),
+    Troupe(Roster),
+}
+
+/// One term of such a seat.
+pub(crate) struct Residence<'a> {
+    pub services: &'a Services,
+    /// As at the start of the term.
+    pub service: Service,
+    pub term: Term,
+    pub is_held: Allowed<'a>,
+    spec: Mutex<Spec>,
+    /// `None` until the seat serves calls.
+    figures: watch::Sender<Option<Figures>>,
+    reported_at: Mutex<Instant>,
+}
+
+impl<'a> Residence<'a> {
+    pub(crate) fn new(services: &'a Services, service: Service, term: Term, is_held: Allowed<'a>) -> Residence<'a> {
+        let (spec, reported_at) = (service.spec.clone().into(), Instant::now().into());
+        Residence { services, spec, service, term, is_held, figures: watch::Sender::new(None), reported_at }
+    }
+
+    /// Looks at the newest description.
+    pub(crate) fn spec<T>(&self, look: impl FnOnce(&Spec) -> T) -> T {
+        look(&self.spec.lock())
+    }
+
+    /// A number that no other term has had.
+    pub(crate) fn seed(&self) -> u64 {
+        self.services.node.wall_clock() ^ u64::from(self.term.0) << 32
+    }
+
+    /// Returns at a moment at which no other node has the seat.
+    pub(crate) async fn until_sure(&self) -> Outcome<()> {
+        loop {
+            let has_lease = self.services.node.cluster().lease_valid();
+            if !(self.is_held)() {
+                return Err(Failure::new(LOST));
+            }
+            if has_lease {
+                return Ok(());
+            }
+            sleep(LOOK.0).await;
+        }
+    }
+
+    /// Says that the seat serves calls. Mere numbers reach the record only now and then.
+    pub(crate) fn report(&self, new: Figures) {
+        *self.reported_at.lock() = Instant::now();
+        self.figures.send_if_modified(|figures| match (figures.replace(new), &*figures) {
+            (Some(Figures::Troupe(old)), Some(Figures::Troupe(new))) => old.health() != new.health(),
+            (old, _) => old.is_none(),
+        });
+    }
+
+    /// Runs the seat until it must yield, and tells each change of its progress. The error ends a sentence about the seat.
+    pub(crate) async fn run(&self, progress: Progress, tell: impl FnMut(&Progress)) -> Result<(), String> {
+        let work: cluster::BoxFuture<'_, _> =
+            if self.service.spec.store.is_some() { Box::pin(crate::kv::own(self)) } else { Box::pin(troupes::lead(self)) };
+        tokio::select! {
+            biased;
+            ended = self.follow(progress, tell) => ended,
+            Err(failure) = work => Err(if (self.is_held)() { format!("has failed: {failure}") } else { LOST.into() }),
+        }
+    }
+
+    async fn follow(&self, mut progress: Progress, mut tell: impl FnMut(&Progress)) -> Result<(), String> {
+        let (services, name) = (self.services, &self.service.name);
+        let (mut worlds, mut plans, mut figures) =
+            (services.world.subscribe(), services.plans.subscribe(), self.figures.subscribe());
+        let (began, mut figures_at) = (Instant::now(), Instant::now());
+        loop {
+            if !(self.is_held)() {
+                return Err(LOST.into());
+            }
+            let world = worlds.borrow_and_update().clone().unwrap_or_default();
+            let orders = world.orders(name, (services.node.cluster().local(), self.term), &services.means(), &progress);
+            let service = world.catalog.get(name).filter(|service| service.born == self.service.born);
+            let Some((orders, service)) = orders.zip(service).filter(|_| !plans.borrow_and_update().closes) else {
+                progress.members.values_mut().for_each(|member| member.runs = None);
+                tell(&progress);
+                return Ok(());
+            };
+            self.spec.lock().clone_from(&service.spec);
+            if figures_at <= Instant::now() {
+                let has_changed = match figures.borrow_and_update().clone() {
+                    Some(Figures::Store(usage)) => progress.usage.replace(usage) != progress.usage,
+                    Some(Figures::Troupe(roster)) => progress.roster.replace(roster) != progress.roster,
+                    None => false,
+                };
+                figures_at = Instant::now() + if has_changed { FIGURES_EVERY } else { Duration::ZERO };
+            }
+            let (state, reason) = state_of(&progress, self.reported_at.lock().elapsed());
+            let own = Condition { state, reason, runs: Some(service.edition), starts: 1, inside: None };
+            (progress.edition, progress.basis, progress.members) = (orders.edition, orders.basis, [(name.clone(), own)].into());
+            progress.is_steady = state == ServiceState::Running && began.elapsed() >= STEADY;
+            tell(&progress);
+            tokio::select! {
+                biased;
+                _ = figures.changed() => figures_at = Instant::now(),
+                _ = worlds.changed() => {}
+                _ = plans.changed() => {}
+                () = sleep(LOOK.1) => {}
+            }
+        }
+    }
+}
+
+/// The state of a seat whose last report has this age, and its reason.
+fn state_of(progress: &Progress, age: Duration) -> (ServiceState, String) {
+    match (&progress.usage, &progress.roster) {
+        (None, None) => (ServiceState::Starting, "reads its log".into()),
+        _ if age >= STALL => (ServiceState::Starting, "answers no call, because it waits for its disks".into()),
+        (_, Some(Roster { is_stuck: true, failure: Some(why), .. })) => {
+            (ServiceState::Stuck, format!("has no working members, because the program {why}"))
+        }
+        (_, Some(Roster { has_majority: false, .. })) => (ServiceState::Starting, "waits for a majority of its members".into()),
+        _ => (ServiceState::Running, String::new()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stalled_store_is_not_running() {
+        let progress = Progress { usage: Some(Usage::default()), ..Progress::default() };
+        let states = [LOOK.1, STALL].map(|age| state_of(&progress, age).0);
+        assert_eq!(states, [ServiceState::Running, ServiceState::Starting]);
+    }
+}

@@ -1,0 +1,376 @@
+//! One term of a seat on its owner: the lock, the wait for the predecessor, the permits, and the release.
+//!
+//! Invariants:
+//! - The permits never wait for the store. So a service survives while the state is out of reach.
+//! - The owner releases the lock only when nothing of the seat is left on its machine.
+//! - The owner reads the catalog after its first record is durable. A command reads the record after its catalog is durable. So
+//!   one of them sees the other.
+
+use super::catalog::{Service, Term};
+use super::handover::{Mark, Marking, Tenure};
+use super::lock;
+use super::lock::Lock;
+use super::resident::{LOST, Residence};
+use super::world::Record;
+use crate::agent::{Services, Stage, is_recovered};
+use crate::checkpoints::companion::Companions;
+use crate::messages::{Directive, Failures, Orders, Progress, Report, ServiceState};
+use crate::programs::keeper::STUCK;
+use crate::store::Store;
+use crate::{Link, Name, store};
+use cluster::{Incarnation, watch};
+use node::failure::Outcome;
+use node::report::events::Kind;
+use node::report::status::node_name;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// The interval between two permits.
+const RENEW: Duration = Duration::from_millis(200);
+/// A keeper that leaves this many permits unanswered hangs.
+const UNCONFIRMED_MAX: u64 = 40;
+/// How long a keeper may take for its first report.
+const GREETING_MAX: Duration = Duration::from_secs(5);
+/// The pause before the owner tries the store again.
+const RETRY: Duration = Duration::from_millis(500);
+/// The first and the longest pause between two attempts to clear a seat.
+const CLEAR: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+
+/// The owner's part of the record.
+type Word = (Marking, Progress);
+
+/// What runs a seat.
+enum Occupant {
+    /// The error says why the seat has none.
+    Keeper(Result<Link, String>),
+    Resident(Box<Service>),
+}
+
+/// A seat whose lock this node has taken.
+struct Seat<'a> {
+    services: &'a Arc<Services>,
+    name: &'a Name,
+    /// The node's incarnation at that time.
+    life: Incarnation,
+}
+
+impl Services {
+    /// Takes a free seat, unless another node has had it after the term `last`. Returns at the end of the term.
+    pub(crate) async fn take_seat(self: Arc<Self>, name: Name, last: Term, resident: Option<Service>) {
+        let life = lock::life(&self.node);
+        let gate = self.gate.read().await;
+        let is_taken = Lock::of(&name).take(&self.node, last.next()).await;
+        drop(gate);
+        if let Some(life) = life.filter(|_| is_taken)
+            && let Err(error) = (Seat { services: &self, name: &name, life }).begin(last, resident).await
+        {
+            tracing::warn!("this node cannot take service {name}: {error}");
+            sleep(RETRY).await;
+        }
+        self.leave(&name, is_taken).await;
+    }
+
+    /// Continues a seat of the previous daemon. Without `life`, the lock is lost, and this only clears the seat.
+    pub(crate) async fn continue_seat(self: Arc<Self>, name: Name, life: Option<Incarnation>) {
+        if let Some(life) = life {
+            let seat = Seat { services: &self, name: &name, life };
+            // A keeper without a term has never had orders.
+            if let Some((link, report)) =
+                greet(self.machine.connect(&name).await).await.ok().filter(|(_, r)| r.progress.term.0 > 0)
+            {
+                seat.hold(Tenure::resume(&self.timing, report.serial), Occupant::Keeper(Ok(link)), report.progress).await;
+            }
+        }
+        self.leave(&name, true).await;
+    }
+
+    async fn leave(&self, name: &Name, may_have_lock: bool) {
+        if may_have_lock {
+            self.set_stage(name, Stage::Passing);
+            self.clear(name).await;
+            self.set_stage(name, Stage::Cleared);
+            let _gate = self.gate.read().await;
+            Lock::of(name).release(&self.node).await;
+        }
+        self.seats.send_modify(|seats| _ = seats.remove(name));
+        if may_have_lock {
+            self.announce();
+        }
+    }
+
+    /// Returns when nothing of a seat is left on this machine.
+    async fn clear(&self, name: &Name) {
+        let mut pause = CLEAR.0;
+        while !self.machine.clear(name).await {
+            sleep(pause).await;
+            pause = (pause * 2).min(CLEAR.1);
+        }
+    }
+}
+
+/// Waits for the first report of a keeper.
+async fn greet(link: Result<Link, String>) -> Result<(Link, Report), String> {
+    let mut link = link?;
+    let report = timeout(GREETING_MAX, link.reports.recv()).await.ok().flatten();
+    Ok((link, report.ok_or("it does not answer")?))
+}
+
+impl Seat<'_> {
+    fn is_held(&self) -> bool {
+        Lock::of(self.name).is_held(&self.services.node, self.life)
+    }
+
+    async fn read(&self) -> Outcome<Record> {
+        Ok(Store::open(&self.services.node).await?.get(&Record::key(self.name)).await?.unwrap_or_default())
+    }
+
+    async fn write(&self, record: &Record) -> Outcome<()> {
+        Store::open(&self.services.node).await?.put(&Record::key(self.name), record, &|| self.is_held()).await?;
+        self.services.announce();
+        Ok(())
+    }
+
+    async fn begin(&self, last: Term, resident: Option<Service>) -> Outcome<()> {
+        let (services, taken) = (self.services, Instant::now());
+        let before = self.read().await?;
+        if before.term != last {
+            return Ok(());
+        }
+        let occupant = match resident {
+            Some(service) => Occupant::Resident(service.into()),
+            None => {
+                let gate = services.gate.read().await;
+                let link = services.machine.start(self.name).await;
+                drop(gate);
+                let link = greet(link).await.map(|(link, _)| link);
+                // The predecessor's mark stays until then, because this node may die during the wait.
+                sleep_until(taken + before.mark.delay(&services.timing)).await;
+                Occupant::Keeper(link)
+            }
+        };
+        let catalog = services.world.borrow().as_ref().map(|world| world.catalog.clone()).unwrap_or_default();
+        let record = before.succeed((services.node.cluster().local(), self.life), &catalog, self.name);
+        // A record that has failed to flush may be visible, so this node must go through with the term.
+        while let Err(error) = async { self.write(&record).await.and(services.refresh().await) }.await {
+            if !self.is_held() {
+                return Err(error);
+            }
+            tracing::warn!("service {} waits: {error}", self.name);
+            sleep(10 * RETRY).await;
+        }
+        self.hold(Tenure::new(&services.timing), occupant, record.progress).await;
+        Ok(())
+    }
+
+    /// Runs the term to its end, and keeps the record up to date.
+    async fn hold(&self, mut tenure: Tenure, occupant: Occupant, progress: Progress) {
+        let (word, words) = watch::channel((tenure.marking(false), progress));
+        let (stored, storeds) = watch::channel(None);
+        let run = async move {
+            let lost = match occupant {
+                Occupant::Keeper(Ok(link)) => {
+                    let mut companions = Companions::new();
+                    let directed = self.direct(tenure, link, &word, storeds, &mut companions).await;
+                    companions.end().await;
+                    directed.err()
+                }
+                Occupant::Keeper(Err(why)) => Some(format!("has no keeper: {why}")),
+                Occupant::Resident(service) => Box::pin(self.reside(*service, &word)).await.err(),
+            };
+            self.end(&word, lost).await;
+        };
+        tokio::join!(run, self.record(words, &stored));
+    }
+
+    async fn reside(&self, service: Service, word: &watch::Sender<Word>) -> Result<(), String> {
+        let ((marking, first), is_held) = (word.borrow().clone(), || self.is_held());
+        let tell = |progress: &Progress| {
+            let before = word.borrow().1.clone();
+            if before != *progress {
+                self.tell(&before, progress);
+                word.send_replace((marking, progress.clone()));
+            }
+        };
+        Residence::new(self.services, service, first.term, &is_held).run(first, tell).await
+    }
+
+    /// Writes each new word, until the last one is durable or the lock is lost.
+    async fn record(&self, mut words: watch::Receiver<Word>, stored: &watch::Sender<Option<Marking>>) {
+        let mut has_warned = false;
+        while self.is_held() {
+            let (marking, progress) = words.borrow_and_update().clone();
+            let written = async {
+                let before = self.read().await?;
+                let mut record = before.clone();
+                (record.owner, record.mark) = (Some((self.services.node.cluster().local(), self.life)), marking.mark);
+                record.term = progress.term;
+                record.update(progress);
+                // A failed write may be visible without being durable.
+                if record == before && !has_warned { Ok(()) } else { self.write(&record).await }
+            };
+            if let Err(error) = written.await {
+                if !std::mem::replace(&mut has_warned, true) && self.is_held() {
+                    tracing::warn!("cannot record the state of service {}: {error}", self.name);
+                }
+                sleep(RETRY).await;
+                continue;
+            }
+            has_warned = false;
+            stored.send_replace(Some(marking));
+            if marking.mark == Mark::Released || words.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Sends permits and orders until the keeper runs nothing any more. Fails if the keeper or the lock is lost before that.
+    async fn direct(
+        &self,
+        mut tenure: Tenure,
+        mut link: Link,
+        word: &watch::Sender<Word>,
+        mut stored: watch::Receiver<Option<Marking>>,
+        companions: &mut Companions,
+    ) -> Result<(), String> {
+        let (services, cluster) = (self.services, self.services.node.cluster());
+        let (mut worlds, mut plans, mut progress) =
+            (services.world.subscribe(), services.plans.subscribe(), word.borrow().1.clone());
+        // The keeper's own word.
+        let (mut said, mut insides) = (progress.clone(), companions.insides.subscribe());
+        // `yields` is the permit that went with the last orders of this term.
+        let (mut sent, mut yields, mut confirmed, mut next) = (None::<Orders>, None::<u64>, 0, Instant::now());
+        loop {
+            let (lease, plan) = (cluster.lease_until(), *plans.borrow_and_update());
+            if !self.is_held() {
+                return Err(LOST.into());
+            }
+            if said.is_idle() && (said.has_given_up || yields.is_some_and(|serial| confirmed >= serial)) {
+                self.tell(&progress, &said);
+                word.send_modify(|(_, last)| last.clone_from(&said));
+                return Ok(());
+            }
+            if Instant::now() >= next {
+                let world = worlds.borrow_and_update().clone();
+                if let Some(world) = &world {
+                    companions.follow(services, &world.catalog.services, (self.name, progress.term, self.life));
+                }
+                let (owner, means) = ((cluster.local(), progress.term), services.means());
+                let mut wanted = world.map(|world| {
+                    // A store may have taken the name since.
+                    let has_keeper = world.catalog.get(self.name).is_none_or(|service| !service.is_resident());
+                    world.orders(self.name, owner, &means, &progress).filter(|_| has_keeper)
+                });
+                if let Some(Some(orders)) = wanted.as_mut().filter(|_| !store::is_within_reach(&services.node.config())) {
+                    // No other node could take the seat.
+                    orders.stays_from = Some(0);
+                }
+                wanted.iter_mut().flatten().for_each(|orders| companions.describe(orders));
+                let is_last = yields.is_some() || plan.closes || wanted == Some(None);
+                let Progress { term, edition, basis, .. } = progress;
+                let orders = if is_last { Some(Orders { term, edition, basis, ..Orders::default() }) } else { wanted.flatten() };
+                let orders = orders.filter(|orders| sent.as_ref() != Some(orders) && yields.is_none());
+                let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
+                let permit = tenure.permit(lease, is_calm, plan.restarts, *stored.borrow_and_update());
+                if link.directives.try_send(Directive { permit, orders: orders.clone() }).is_ok() {
+                    (sent, yields) = (orders.or(sent), yields.or(is_last.then_some(permit.serial)));
+                }
+                next = Instant::now() + RENEW;
+            }
+            if tenure.unconfirmed() > UNCONFIRMED_MAX {
+                return Err("was killed, because its keeper did not answer".into());
+            }
+            drop(insides.borrow_and_update());
+            let mut complete = said.clone();
+            companions.complete(&mut complete);
+            self.tell(&std::mem::replace(&mut progress, complete.clone()), &complete);
+            let new = (tenure.marking(plan.restarts), progress.clone());
+            word.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
+            services.set_stage(self.name, if plan.restarts && tenure.is_warned() { Stage::Warned } else { Stage::Held });
+            tokio::select! {
+                biased;
+                report = link.reports.recv() => {
+                    let Some(report) = report else {
+                        if self.is_held() {
+                            return Err("was killed, because its keeper has died".into());
+                        }
+                        continue;
+                    };
+                    confirmed = report.serial;
+                    tenure.confirm(confirmed);
+                    // The reports before the first orders know no term.
+                    if report.progress.term == progress.term {
+                        if report.progress.is_leaving && !progress.is_leaving {
+                            services.survey_soon();
+                        }
+                        said = report.progress;
+                    }
+                    continue;
+                }
+                _ = insides.changed() => continue,
+                _ = plans.changed() => {}
+                _ = stored.changed(), if plan.restarts => {}
+                // Each change of any seat comes here. Only the timer may add to a backlog, because that counts the keeper's silence.
+                _ = worlds.changed(), if tenure.unconfirmed() == 0 => {}
+                () = sleep_until(next) => {}
+            }
+            next = Instant::now();
+        }
+    }
+
+    /// Clears the seat, and gives the last word. `lost` says what has happened to the services, if they did not end in order.
+    async fn end(&self, word: &watch::Sender<Word>, lost: Option<String>) {
+        self.services.set_stage(self.name, Stage::Passing);
+        let (marking, before) = word.borrow().clone();
+        let mut last = before.clone();
+        if let Some(why) = lost {
+            last.failures = Failures { count: last.failures.count + 1, last: Some((self.name.clone(), why.clone())) };
+            last.has_given_up = true;
+            for member in last.members.values_mut().filter(|member| member.runs.is_some()) {
+                (member.state, member.reason) = (ServiceState::Failing, why.clone());
+            }
+            self.tell(&before, &last);
+            word.send_replace((marking, last.clone()));
+        }
+        let mut cleared = std::pin::pin!(self.services.clear(self.name));
+        if timeout(STUCK, &mut cleared).await.is_err() {
+            for member in last.members.values_mut().filter(|member| member.runs.is_some()) {
+                (member.state, member.reason) = (ServiceState::Stuck, "has a process that survives SIGKILL".into());
+            }
+            word.send_replace((marking, last.clone()));
+            cleared.await;
+        }
+        if last.is_leaving {
+            // The seat would otherwise come back to this machine.
+            self.services.renew_offer().await;
+        }
+        self.services.set_stage(self.name, Stage::Cleared);
+        word.send_replace((Marking::RELEASED, last));
+    }
+
+    /// Turns the changes between two reports into events.
+    fn tell(&self, before: &Progress, now: &Progress) {
+        let node = &self.services.node;
+        let here = node_name(&node.config(), node.cluster().local());
+        for name in now.members.keys().chain(before.members.keys().filter(|name| !now.members.contains_key(*name))) {
+            let [old, new] = [before, now].map(|progress| progress.members.get(name).filter(|member| member.runs.is_some()));
+            let (kind, bad, text) = match (old.map(|member| member.state), new.map(|member| (member.state, &member.reason))) {
+                (old, Some((new, _))) if old == Some(new) => continue,
+                (_, Some((ServiceState::Running, _))) => {
+                    (Kind::ServiceStarted, false, format!("runs on {here}, in term {}", now.term.0))
+                }
+                (_, Some((ServiceState::Failing | ServiceState::Stuck, why))) => {
+                    (Kind::ServiceStopped, true, format!("on {here} {why}"))
+                }
+                (_, Some((ServiceState::Done, _))) => (Kind::ServiceStopped, false, format!("is done on {here}")),
+                (Some(ServiceState::Waiting | ServiceState::Starting | ServiceState::Running), None) => {
+                    (Kind::ServiceStopped, false, format!("has stopped on {here}"))
+                }
+                _ => continue,
+            };
+            let title = self.services.world.borrow().as_ref().and_then(|world| world.catalog.get(name).map(Service::title));
+            let title = title.unwrap_or_else(|| format!("service {name}"));
+            node.events().add_about(Some(name.whole().to_string()), kind, bad, format!("{title} {text}"));
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Waits until the owners have acted on a change, and says why if they never will.
+
+use super::catalog::{Catalog, Service};
+use super::handover::Mark;
+use super::place::TRIES_CRIU;
+use super::world::World;
+use crate::admin::{Answers, find};
+use crate::messages::ServiceState;
+use crate::spec::Kind;
+use crate::{Name, Part, Services};
+use cluster::NodeId;
+use node::failure::{Failure, Outcome};
+use node::report::answer::Answer;
+use node::report::status::node_name;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The pause between two looks at the state.
+const LOOK: Duration = Duration::from_millis(50);
+/// A command tells its client this often that it still waits.
+const PROGRESS: Duration = Duration::from_secs(1);
+/// A command gives up after a service has been hopeless for this long. A node that restarts has no offer for a moment.
+const HOPELESS: Duration = Duration::from_secs(1);
+/// The time for a fail-over, which a command allows beyond those of the services.
+const SLACK: Duration = Duration::from_secs(20);
+/// The number of lines that a failed command shows from a service's log.
+const LINES: usize = 10;
+
+impl World {
+    pub(crate) fn seats_of(&self, node: NodeId) -> impl Iterator<Item = &Name> {
+        self.holders.iter().filter(move |(_, (holder, _))| *holder == node).map(|(seat, _)| seat)
+    }
+
+    /// Says where a service runs. The first part speaks for all.
+    fn whereabouts(&self, service: &Service) -> Option<String> {
+        let holders = self.catalog.parts(&service.name).filter_map(|part| self.holder(&part.seat));
+        let nodes = Vec::from_iter(BTreeSet::from_iter(holders).into_iter().map(|node| node_name(&self.config, node)));
+        let line = match (self.status_of(service).state, self.trouble(service)) {
+            (ServiceState::Done, _) => format!("{0} is done; 'pulsar ha start {0} --anew' runs it again", service.name),
+            (_, Some(why)) => format!("{} runs on {}\nwarning: its checkpoints fail: {why}", service.name, nodes.join(", ")),
+            _ => format!("{} runs on {}", service.name, nodes.join(", ")),
+        };
+        (service.name.index() == 0).then_some(line)
+    }
+
+    /// Whether a service is ready, and will stay where it is.
+    fn has_arrived(&self, service: &Service) -> bool {
+        let seat = &service.seat;
+        let stays = |&(node, term): &(NodeId, _)| {
+            self.catalog.moves.get(seat).is_none_or(|order| order.term != term)
+                && self.preference(node, &service.spec).is_some()
+                && !(self.catalog.standby.contains(&node) && self.others_for(seat, node).next().is_some())
+        };
+        self.is_ready(&service.name) && self.holders.get(seat).is_some_and(stays)
+    }
+
+    fn awaits_trial(&self, service: &Service) -> bool {
+        self.offers.keys().any(|node| self.why_not(*node, service).is_some_and(|why| why == TRIES_CRIU))
+    }
+
+    /// The services that will not become ready without help. Each comes with the service that is the cause.
+    fn hopeless(&self) -> BTreeMap<&Name, &Service> {
+        let mut found: BTreeMap<&Name, &Service> = BTreeMap::new();
+        for service in self.catalog.services.iter().filter(|service| !self.is_ready(&service.name)) {
+            let (seat, failed) = (&service.seat, self.history(&service.seat));
+            let before: Vec<&Name> =
+                self.catalog.group(seat).map(|other| &other.name).take_while(|name| **name != service.name).collect();
+            let mut able = self.offers.keys().filter(|node| self.fit(**node, seat) > before.len()).peekable();
+            let is_culprit = failed.failures.last.as_ref().is_none_or(|(name, _)| *name == service.name);
+            let stays = self
+                .live(seat)
+                .filter(|record| record.progress.basis == self.catalog.basis(seat) && record.progress.failures.count > 1);
+            let has_failed = |node: &NodeId| failed.nodes.contains(node) || stays.and_then(|record| record.node()) == Some(*node);
+            let is_lost = able.peek().is_none() || is_culprit && able.all(has_failed);
+            // A cell needs longer for its first checkpoint than a command waits for a service that has failed everywhere.
+            let member = self.live(seat).and_then(|record| record.progress.members.get(&service.name));
+            let is_trying = service.spec.is_kept() && member.is_some_and(|member| member.state == ServiceState::Starting);
+            let may_change = is_trying || self.awaits_trial(service);
+            // A troupe that is stuck may be trying a new program.
+            let is_old = self.roster(service).is_some_and(|roster| roster.calls > 0 && roster.refused.is_none());
+            // The status keeps the last failure during a restore, which may well succeed.
+            let is_stuck = self.status_of(service).state == ServiceState::Stuck && !is_old && !is_trying;
+            let is_own = is_lost && !may_change || is_stuck;
+            let inherited = before.into_iter().chain(&service.spec.after).find_map(|name| found.get(name).copied());
+            found.extend(inherited.or(is_own.then_some(service)).map(|cause| (&service.name, cause)));
+        }
+        found
+    }
+}
+
+/// Paces the looks of a command, and tells its client that it still waits.
+pub(crate) struct Pace<'a> {
+    answers: &'a Answers,
+    told: Instant,
+}
+
+impl<'a> Pace<'a> {
+    pub(crate) fn new(answers: &'a Answers) -> Pace<'a> {
+        Pace { answers, told: Instant::now() }
+    }
+
+    pub(crate) async fn wait(&mut self, text: impl FnOnce() -> String, done: usize, total: usize) {
+        if self.told.elapsed() >= PROGRESS {
+            self.told = Instant::now();
+            let _ = self.answers.try_send(Answer::Progress { text: text(), done: done as u64, total: total as u64 });
+        }
+        sleep(LOOK).await;
+    }
+}
+
+impl Services {
+    /// Waits until each node knows whether its CRIU works. A daemon that has just started would otherwise refuse a move.
+    pub(crate) async fn until_tried(&self, answers: &Answers) -> Outcome<()> {
+        let (mut pace, began) = (Pace::new(answers), Instant::now());
+        loop {
+            let world = self.look().await?;
+            if began.elapsed() >= SLACK || !world.catalog.services.iter().any(|service| world.awaits_trial(service)) {
+                return Ok(());
+            }
+            pace.wait(|| format!("a node {TRIES_CRIU}"), 0, 0).await;
+        }
+    }
+
+    /// Waits until these services are ready. Returns a line about each.
+    pub(crate) async fn until_ready(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
+        let mut pace = Pace::new(answers);
+        let (mut most, mut advanced, mut hoped) = (0, Instant::now(), Instant::now());
+        loop {
+            let world = self.look().await?;
+            let services = names.iter().map(|name| find(&world.catalog, name)).collect::<Outcome<Vec<_>>>()?;
+            let awaited: Vec<&Service> = services.iter().copied().filter(|service| !world.has_arrived(service)).collect();
+            let Some(&first) = awaited.first() else {
+                return Ok(Vec::from_iter(services.iter().filter_map(|service| world.whereabouts(service))).join("\n"));
+            };
+            let all = &world.catalog.services;
+            let ready = all.iter().filter(|service| world.has_arrived(service)).count();
+            if ready > most {
+                (most, advanced) = (ready, Instant::now());
+            }
+            let hopeless = world.hopeless();
+            let lost = awaited.iter().find_map(|service| Some((*service, *hopeless.get(&service.name)?)));
+            if lost.is_none() {
+                hoped = Instant::now();
+            }
+            let unready = all.iter().filter(|service| !service.is_stopped && !world.has_arrived(service));
+            let limit = unready.map(|service| service.spec.stop_time() + service.spec.start_time()).max().unwrap_or_default();
+            if hoped.elapsed() >= HOPELESS || advanced.elapsed() >= limit + SLACK {
+                let (service, cause) = lost.unwrap_or((first, first));
+                return Err(self.explain(&world, service, cause).await);
+            }
+            pace.wait(|| format!("{} {}", first.name, world.status_of(first).reason), names.len() - awaited.len(), names.len())
+                .await;
+        }
+    }
+
+    /// Says why a service is not ready, with the last lines of the service that is the cause.
+    async fn explain(&self, world: &World, service: &Service, cause: &Service) -> Failure {
+        let (name, status) = (&cause.name, world.status_of(cause));
+        let waits =
+            if *name == service.name { String::new() } else { format!("service {} waits for {name}, and ", service.name) };
+        if cause.is_stopped {
+            return Failure::new(format!("{waits}service {name} is stopped; run 'pulsar ha start {name}'"));
+        }
+        let mut lines = vec![format!("{waits}{} {}", cause.title(), status.reason)];
+        // The first member's output speaks for a troupe.
+        let name = &if cause.spec.troupe.is_some() && !cause.is_member() { name.part(1) } else { name.clone() };
+        let speaker = world.catalog.get(name).unwrap_or(cause);
+        let (seat, has_output) = (&speaker.seat, speaker.spec.store.is_none() && world.status_of(speaker).starts > 0);
+        if let Some(node) = world.records.get(seat).and_then(|record| record.node()).filter(|_| has_output) {
+            let mut last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().lines;
+            // The lines before the last start that has said anything may stem from another description.
+            let start = last.windows(2).rposition(|pair| pair[0].contains(&format!(" pulsar: starting {name} on ")));
+            last.drain(..start.unwrap_or(0));
+            lines.extend((!last.is_empty()).then(|| format!("its last lines on {}:", node_name(&world.config, node))));
+            lines.extend(last.iter().map(|line| format!("  {line}")));
+        }
+        lines.push(match cause.spec.kind() {
+            Kind::Service if status.checkpoint_at.is_some() => {
+                format!("the cluster keeps trying its checkpoint; 'pulsar ha start {name} --anew' gives that up")
+            }
+            Kind::Service => format!("the cluster keeps trying; 'pulsar ha stop {name}' or 'pulsar ha remove {name}' ends that"),
+            kind => format!("the cluster keeps trying; '{} remove {} --yes' ends that", kind.command(), name.whole()),
+        });
+        Failure::new(lines.join("\n"))
+    }
+
+    /// Waits until these services of a durable catalog have ended.
+    pub(crate) async fn until_down(&self, catalog: &Catalog, names: &BTreeSet<Name>, answers: &Answers) -> Outcome<()> {
+        let (mut pace, began) = (Pace::new(answers), Instant::now());
+        let services: Vec<&Service> = catalog.services.iter().filter(|service| names.contains(&service.name)).collect();
+        let beside = catalog.services.iter().filter(|other| services.iter().any(|service| service.seat == other.seat));
+        let limit = beside.map(|service| service.spec.stop_time()).sum::<Duration>() + SLACK;
+        let mut free_since = BTreeMap::new();
+        loop {
+            let world = self.look().await?;
+            let mut is_down = |service: &&Service| {
+                let Some(record) = world.records.get(&service.seat) else { return true };
+                if world.holder(&service.seat).is_none() {
+                    // An owner that is dead may still have a permit.
+                    let since = *free_since.entry((service.seat.clone(), record.term)).or_insert_with(Instant::now);
+                    return record.mark == Mark::Released || since.elapsed() >= record.mark.delay(&self.timing);
+                }
+                world.live(&service.seat).map(|record| &record.progress).is_some_and(|progress| {
+                    progress.edition >= catalog.edition
+                        && progress.members.get(&service.name).is_none_or(|member| member.runs.is_none())
+                })
+            };
+            let awaited: Vec<&Service> = services.iter().copied().filter(|service| !is_down(service)).collect();
+            let Some(first) = awaited.first() else { return Ok(()) };
+            if world.catalog.active(&first.seat).any(|service| service.name == first.name) {
+                return Err(Failure::new(format!("another command has started service {} again", first.name)));
+            }
+            if began.elapsed() >= limit {
+                let status = world.status_of(first);
+                let node = status.node.unwrap_or_default();
+                return Err(Failure::new(format!(
+                    "service {} has not ended on {node}: it {}; try again later",
+                    first.name, status.reason
+                )));
+            }
+            pace.wait(|| format!("{} is stopping", first.name), services.len() - awaited.len(), services.len()).await;
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! The state of all seats, as one node has read it: the catalog, each node's offer, and each seat's record.
+
+use super::catalog::{Catalog, Edition, Service, Term};
+use super::handover::Mark;
+use super::lock::Lock;
+use crate::messages::{Failures, Inside, Progress, Roster, ServiceState};
+use crate::store::Store;
+use crate::{Means, Name, store};
+use cluster::{Config, Incarnation, NodeId};
+use node::Node;
+use node::failure::Outcome;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub(crate) const CATALOG: &str = "catalog";
+
+/// A node's word on what it can run. It ends with the node's incarnation, because the next daemon may have other settings.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    pub life: Incarnation,
+    pub means: Means,
+    /// Whether the daemon is stopping.
+    pub is_closing: bool,
+}
+
+impl Offer {
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_closing || self.means.survey.is_shutting_down
+    }
+
+    pub(crate) fn key(node: NodeId) -> String {
+        format!("node.{}", node.0)
+    }
+}
+
+/// The failures of a seat's earlier terms.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct History {
+    /// The nodes that have given up, the most recent one last.
+    pub nodes: Vec<NodeId>,
+    /// The number of terms that have ended so.
+    pub terms: u32,
+    pub failures: Failures,
+}
+
+/// The newest owner's word on a seat. It outlives the seat, so that the terms of a name only rise.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Record {
+    pub owner: Option<(NodeId, Incarnation)>,
+    pub term: Term,
+    pub mark: Mark,
+    pub progress: Progress,
+    history: History,
+    /// The catalog at the start of the term.
+    began: Edition,
+    /// The starts in earlier terms.
+    starts: BTreeMap<Name, u64>,
+    /// The state of each cell at its last checkpoint, in any term.
+    checkpoints: BTreeMap<Name, Inside>,
+}
+
+impl Record {
+    pub(crate) fn key(seat: &Name) -> String {
+        format!("seat.{seat}")
+    }
+
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        self.owner.map(|(node, _)| node)
+    }
+
+    /// The failures that count for this basis, with those of the newest term.
+    pub(crate) fn history(&self, basis: Edition) -> History {
+        if basis != self.progress.basis {
+            return History::default();
+        }
+        let (mut history, own) = (self.history.clone(), &self.progress.failures);
+        history.failures = Failures {
+            count: history.failures.count.saturating_add(own.count),
+            last: own.last.clone().or(history.failures.last),
+        };
+        if let Some(node) = self.node().filter(|_| self.progress.has_given_up && !self.progress.is_leaving) {
+            history.nodes.retain(|other| *other != node);
+            history.nodes.push(node);
+            history.terms = history.terms.saturating_add(1);
+        }
+        history
+    }
+
+    /// Leaves out the starts of a removed service that had the same name.
+    pub(crate) fn starts(&self, service: &Service) -> u64 {
+        let earlier = self.starts.get(&service.name).filter(|_| service.added <= self.began);
+        let own = self.progress.members.get(&service.name).filter(|_| service.added <= self.began.max(self.progress.edition));
+        earlier.unwrap_or(&0) + own.map_or(0, |member| member.starts)
+    }
+
+    pub(crate) fn checkpoint(&self, service: &Service) -> Option<&Inside> {
+        self.checkpoints.get(&service.name).filter(|inside| inside.born == service.born)
+    }
+
+    /// The first record of the next term.
+    pub(crate) fn succeed(&self, owner: (NodeId, Incarnation), catalog: &Catalog, seat: &Name) -> Record {
+        let (term, basis) = (self.term.next(), catalog.basis(seat));
+        Record {
+            owner: Some(owner),
+            term,
+            mark: Mark::Held,
+            progress: Progress { term, basis, ..Progress::default() },
+            history: self.history(basis),
+            began: catalog.edition,
+            starts: catalog.group(seat).map(|service| (service.name.clone(), self.starts(service))).collect(),
+            checkpoints: catalog.group(seat).filter_map(|own| Some((own.name.clone(), self.checkpoint(own)?.clone()))).collect(),
+        }
+    }
+
+    /// Takes in the keeper's newest word.
+    pub(crate) fn update(&mut self, progress: Progress) {
+        if progress.is_steady || progress.basis != self.progress.basis {
+            self.history = History::default();
+        }
+        let cells = progress.members.iter().filter_map(|(name, member)| Some((name.clone(), member.inside.clone()?)));
+        self.checkpoints.extend(cells.filter(|(_, inside)| inside.checkpoint_at.is_some()));
+        self.progress = progress;
+        self.progress.members.values_mut().filter_map(|member| member.inside.as_mut()).for_each(|inside| inside.libraries = None);
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct World {
+    pub config: Arc<Config>,
+    pub catalog: Catalog,
+    /// The offers that are still valid.
+    pub offers: BTreeMap<NodeId, Offer>,
+    /// One for each seat of the catalog.
+    pub records: BTreeMap<Name, Record>,
+    /// The seats whose locks are taken.
+    pub holders: BTreeMap<Name, (NodeId, Term)>,
+}
+
+impl World {
+    pub(crate) async fn load(node: &Node) -> Outcome<World> {
+        let mut world = World { config: node.config(), ..World::default() };
+        if !store::exists(&world.config) {
+            return Ok(world);
+        }
+        let store = Store::open(node).await?;
+        world.catalog = store.get(CATALOG).await?.unwrap_or_default();
+        // That may have waited for an epoch.
+        world.config = node.config();
+        let is_alive =
+            |(id, life): (NodeId, Incarnation)| world.config.nodes.get(&id).is_some_and(|n| n.up && n.incarnation == life);
+        for id in world.config.up() {
+            let offer: Option<Offer> = store.get(&Offer::key(id)).await?;
+            world.offers.extend(offer.filter(|offer| is_alive((id, offer.life))).map(|offer| (id, offer)));
+        }
+        for seat in world.catalog.seats() {
+            let record: Record = store.get(&Record::key(seat)).await?.unwrap_or_default();
+            let holder = match record.owner {
+                _ if record.mark == Mark::Released => None,
+                Some(owner) if is_alive(owner) => Some((owner.0, record.term)),
+                // The lock may have outlived a restart, or have a new holder who still waits.
+                _ => Lock::of(seat).holder(node).await?,
+            };
+            world.holders.extend(holder.map(|holder| (seat.clone(), holder)));
+            world.records.insert(seat.clone(), record);
+        }
+        Ok(world)
+    }
+
+    pub(crate) fn holder(&self, seat: &Name) -> Option<NodeId> {
+        self.holders.get(seat).map(|(node, _)| *node)
+    }
+
+    /// A seat's record, if its writer still holds the seat.
+    pub(crate) fn live(&self, seat: &Name) -> Option<&Record> {
+        self.records
+            .get(seat)
+            .filter(|record| self.holders.get(seat).copied() == record.node().map(|node| (node, record.term)))
+            .filter(|record| record.mark != Mark::Released)
+    }
+
+    pub(crate) fn history(&self, seat: &Name) -> History {
+        self.records.get(seat).map(|record| record.history(self.catalog.basis(seat))).unwrap_or_default()
+    }
+
+    /// The libraries of a service's last checkpoint, with their fingerprints.
+    pub(crate) fn libraries(&self, service: &Service) -> impl Iterator<Item = (&String, &String)> {
+        self.records.get(&service.seat).and_then(|record| record.checkpoint(service)?.libraries.as_ref()).into_iter().flatten()
+    }
+
+    pub(crate) fn roster(&self, leader: &Service) -> Option<&Roster> {
+        self.live(&leader.seat)?.progress.roster.as_ref()
+    }
+
+    /// Why a service's checkpoints fail.
+    pub(crate) fn trouble(&self, service: &Service) -> Option<&String> {
+        self.inside(service)?.trouble.as_ref()
+    }
+
+    /// The state of the program in a service's cell.
+    pub(crate) fn inside(&self, service: &Service) -> Option<&Inside> {
+        self.live(&service.seat)?.progress.members.get(&service.name)?.inside.as_ref()
+    }
+
+    /// Whether a service runs its newest edition, and has passed a check.
+    pub(crate) fn is_ready(&self, name: &Name) -> bool {
+        let is_ready = || {
+            let service = self.catalog.get(name)?;
+            let member = self.live(&service.seat)?.progress.members.get(name)?;
+            Some(matches!(member.state, ServiceState::Running | ServiceState::Done) && member.runs == Some(service.edition))
+        };
+        is_ready().unwrap_or(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::groups::catalog::tests::catalog;
+    use crate::messages::Condition;
+
+    #[test]
+    fn a_new_service_counts_its_own_starts() {
+        let mut catalog = catalog("a").unwrap();
+        let (old, owner) = (catalog.services[0].clone(), (NodeId(1), Incarnation::default()));
+        let term = |before: &Record, catalog: &Catalog| {
+            let mut record = before.succeed(owner, catalog, &old.name);
+            let member = Condition { state: ServiceState::Running, reason: String::new(), runs: None, starts: 2, inside: None };
+            record.progress.members.insert(old.name.clone(), member);
+            record
+        };
+        let last = term(&term(&Record::default(), &catalog), &catalog);
+        assert_eq!(last.starts(&old), 4);
+        (catalog.edition, catalog.services) = (Edition(2), Vec::new());
+        catalog.set(&old.name, &old.spec, None).unwrap();
+        assert_eq!([&last, &term(&last, &catalog)].map(|record| record.starts(&catalog.services[0])), [0, 2]);
+    }
+}

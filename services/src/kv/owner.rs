@@ -1,0 +1,344 @@
+//! One term of a partition on its owner. Each turn carries out the calls that have arrived, logs their effects as one record, and
+//! then answers them.
+//!
+//! Invariants:
+//! - A turn begins while the node has its lease and the seat. So no other owner has changed what the turn's calls read.
+//! - No answer leaves before its turn's record is durable.
+//! - Only a turn that has room in the journal changes the table.
+
+use crate::calls::{Incoming, Memory, Recall, Ticket};
+use crate::groups::catalog::Service;
+use crate::groups::resident::{Figures, Residence};
+use crate::journal::{Files, Journal, Reader, Volume, Writer};
+use crate::messages::Usage;
+use crate::store::Store;
+use bytes::Bytes;
+use kv::script::Interpreter;
+use kv::{Effect, Key, Millis, Partition, Request, Room, Share, Snapshot, Work};
+use node::failure::{Context, Outcome};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+/// The longest pause between two turns.
+const TICK: Duration = Duration::from_millis(500);
+/// A turn begins no further call after this time, this number of calls, or calls and answers of this size.
+const TURN: (Duration, usize, usize) = (Duration::from_millis(20), 1024, 4 << 20);
+/// After a flush for at least this many calls, the owner waits this long for their clients' next ones. Busy clients would otherwise
+/// form two groups, and each would wait for the other one's flush too.
+const GATHER: (usize, Duration) = (8, Duration::from_millis(1));
+/// The room in the journal that only removals may use.
+const SPARE_BYTES: u64 = 2 << 20;
+/// The room in the volume that is not in use. So a store whose log has filled the pool can still shorten it after `FLUSHALL`.
+const NEXT_BYTES: u64 = 512 << 10;
+/// The room that a record needs beside twice the size of its calls.
+const SLACK_BYTES: u64 = 64 << 10;
+/// The pause before the owner asks a full pool again.
+const RETRY: Duration = Duration::from_secs(2);
+/// The same after a compaction has failed, unless the data has shrunk. Each attempt takes the last space from other programs for
+/// a moment.
+const COMPACT_AGAIN: Duration = Duration::from_secs(60);
+/// The owner writes a new volume when the journal has twice the size of its data, and this much more.
+const GARBAGE_BYTES: u64 = 8 << 20;
+/// The size of the records of a snapshot.
+const SNAPSHOT_RECORD_BYTES: usize = 1 << 20;
+/// The encoding of an empty list of replies.
+const NO_REPLIES: Bytes = Bytes::from_static(&[0]);
+
+/// A record is a sequence of these. New variants go to the end.
+#[derive(Serialize, Deserialize)]
+enum Entry {
+    Effect(Effect),
+    Answer(Ticket, Bytes),
+    Memory(Memory),
+}
+
+impl Entry {
+    fn put(&self, record: &mut Vec<u8>) {
+        *record = postcard::to_extend(self, std::mem::take(record)).expect("a vector takes any value");
+    }
+}
+
+/// Replays a partition's journal.
+pub(crate) async fn load(reader: &mut Reader<'_>, service: &Service) -> Outcome<(Partition, Memory)> {
+    let count = service.spec.parts();
+    let (mut partition, mut memory) = (Partition::new(Share { index: service.name.index(), count }), Memory::default());
+    while let Some(record) = reader.next().await? {
+        let mut rest = &record[..];
+        while !rest.is_empty() {
+            let entry;
+            (entry, rest) = postcard::take_from_bytes(rest).context(|| "a newer version has written its log".into())?;
+            match entry {
+                Entry::Effect(effect) => partition.replay(effect),
+                Entry::Answer(ticket, answer) => memory.remember(ticket, answer),
+                Entry::Memory(all) => memory = all,
+            }
+        }
+    }
+    Ok((partition, memory))
+}
+
+/// The work beside the turns.
+enum Chore {
+    /// Write this state into the next volume.
+    Compact(Volume, Snapshot, Memory),
+    /// Empty the volume that is not in use.
+    Free(Volume),
+    /// Reserve room in that volume, which is empty.
+    Reserve(Volume),
+}
+
+/// The state of that work.
+enum Upkeep {
+    Idle,
+    /// The size of the snapshot's data, and the records since then.
+    Compacting(u64, Vec<Vec<u8>>),
+    Freeing,
+}
+
+struct Waiter {
+    call: Incoming,
+    keys: Vec<Key>,
+    until: Instant,
+}
+
+struct Owner<'a> {
+    home: &'a Residence<'a>,
+    partition: Partition,
+    memory: Memory,
+    journal: Journal<'a>,
+    scripts: Box<dyn Interpreter>,
+    /// The partition's time at a moment of this term.
+    clock: (Millis, Instant),
+    backlog: VecDeque<Incoming>,
+    waiters: Vec<Waiter>,
+    upkeep: Upkeep,
+    /// The moment of the last compaction that has failed, and the size of its data.
+    failure: Option<(Instant, u64)>,
+    chores: mpsc::UnboundedSender<Chore>,
+    /// While the pool is full, the moment at which the owner asks it again.
+    full_until: Option<Instant>,
+}
+
+/// Runs a partition until its journal fails.
+pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
+    let services = home.services;
+    let mut inbox = services.calls.open(&home.service.name, home.term);
+    let (store, key) = (Store::open(&services.node).await?, home.service.data_key());
+    let mut reader = Files::open(&store, &key).await?.read().await?;
+    let (partition, memory) = load(&mut reader, &home.service).await?;
+    let journal = reader.into_journal(home.is_held, home.seed()).await?;
+    let ((chores, mut todo), (done, mut results), writer) =
+        (mpsc::unbounded_channel(), mpsc::unbounded_channel(), journal.writer);
+    let _ = chores.send(Chore::Reserve(journal.draft()));
+    let mut owner = Owner {
+        home,
+        clock: (partition.now(), Instant::now()),
+        partition,
+        memory,
+        journal,
+        scripts: services.machine.interpreter(),
+        backlog: VecDeque::new(),
+        waiters: Vec::new(),
+        upkeep: Upkeep::Freeing,
+        failure: None,
+        chores,
+        full_until: None,
+    };
+    let turns = async {
+        loop {
+            let flushed = owner.turn().await?;
+            if flushed >= GATHER.0 {
+                owner.gather(&mut inbox, flushed).await;
+            }
+            let next = owner.waiters.iter().map(|waiter| waiter.until).fold(Instant::now() + TICK, Instant::min);
+            let mut calls = Vec::new();
+            tokio::select! {
+                biased;
+                Some(result) = results.recv() => owner.end_chore(result).await?,
+                () = tokio::task::yield_now(), if !owner.backlog.is_empty() => {}
+                _ = inbox.recv_many(&mut calls, TURN.1), if owner.backlog.is_empty() => owner.backlog.extend(calls),
+                () = sleep_until(next) => {}
+            }
+        }
+    };
+    let beside = async {
+        while let Some(chore) = todo.recv().await {
+            let _ = done.send(Box::pin(do_chore(writer, chore)).await);
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        ended = turns => ended,
+        ended = beside => ended,
+    }
+}
+
+async fn do_chore(writer: Writer<'_>, chore: Chore) -> Outcome<Volume> {
+    let (mut volume, snapshot, memory) = match chore {
+        Chore::Free(mut volume) | Chore::Reserve(mut volume) => {
+            if matches!(chore, Chore::Free(_)) {
+                writer.free(volume).await?;
+            }
+            // The store also works without that room.
+            let _ = writer.reserve(&mut volume, NEXT_BYTES).await;
+            return Ok(volume);
+        }
+        Chore::Compact(volume, snapshot, memory) => (volume, snapshot, memory),
+    };
+    let (mut record, mut effects) = (Vec::new(), snapshot.effects().peekable());
+    Entry::Memory(memory).put(&mut record);
+    while let Some(effect) = effects.next() {
+        Entry::Effect(effect).put(&mut record);
+        if record.len() >= SNAPSHOT_RECORD_BYTES || effects.peek().is_none() {
+            writer.add(&mut volume, &record).await?;
+            // The records of the turns must not queue behind much.
+            writer.flush(&volume).await?;
+            record.clear();
+        }
+    }
+    Ok(volume)
+}
+
+impl Owner<'_> {
+    /// Waits briefly for this many calls beyond those that have arrived.
+    async fn gather(&mut self, inbox: &mut mpsc::UnboundedReceiver<Incoming>, count: usize) {
+        let (wanted, until) = ((self.backlog.len() + inbox.len() + count).min(TURN.1), Instant::now() + GATHER.1);
+        while self.backlog.len() < wanted
+            && let Ok(Some(call)) = timeout_at(until, inbox.recv()).await
+        {
+            self.backlog.push_back(call);
+        }
+    }
+
+    /// Returns the number of calls that have waited for a flush.
+    async fn turn(&mut self) -> Outcome<usize> {
+        let sizes = self.backlog.iter().scan(0, |sum, call| Some(std::mem::replace(sum, *sum + call.body.len())));
+        let count = sizes.take_while(|before| *before < TURN.2).count();
+        self.make_room(self.backlog.iter().take(count).map(|call| call.body.len() as u64).sum()).await;
+        self.home.until_sure().await?;
+        let (began, mut answers, mut record, mut bytes) = (Instant::now(), Vec::new(), Vec::new(), 0);
+        self.partition.bytes_max = self.home.spec(|spec| spec.store.unwrap_or_default().partition_bytes());
+        while !self.partition.advance(Millis(self.clock.0.0 + (began - self.clock.1).as_millis() as u64)) {
+            tokio::task::yield_now().await;
+        }
+        self.log_effects(&mut record);
+        for _ in 0..count {
+            let Some(call) = self.backlog.pop_front() else { break };
+            if let Some((call, answer)) = self.perform(call, &mut record).await {
+                bytes += answer.len();
+                answers.push((call, answer));
+            }
+            if bytes >= TURN.2 || began.elapsed() >= TURN.0 {
+                break;
+            }
+        }
+        let flushed = if record.is_empty() { 0 } else { answers.len() };
+        if !record.is_empty() {
+            self.journal.append(&record).await?;
+            if let Upkeep::Compacting(_, later) = &mut self.upkeep {
+                later.push(record);
+            }
+        }
+        answers.into_iter().for_each(|(call, answer)| self.home.services.calls.answer(&call, answer));
+        self.wake_waiters();
+        self.begin_compaction();
+        let (keys, bytes, has_room) = (self.partition.keys(), self.partition.bytes(), self.partition.room == Room::Plenty);
+        self.home.report(Figures::Store(Usage { keys, bytes, is_full: bytes >= self.partition.bytes_max, has_room }));
+        Ok(flushed)
+    }
+
+    /// Reserves the space for calls of this size, and tells the partition what it may do.
+    async fn make_room(&mut self, bytes: u64) {
+        let needed = 2 * bytes + SLACK_BYTES;
+        if self.full_until.map_or(self.journal.room() < needed + SPARE_BYTES, |until| until <= Instant::now()) {
+            self.full_until = self.journal.reserve(needed + SPARE_BYTES).await.err().map(|_| Instant::now() + RETRY);
+        }
+        self.partition.room = match self.full_until {
+            None => Room::Plenty,
+            Some(_) if self.journal.room() >= needed => Room::Little,
+            Some(_) => Room::None,
+        };
+    }
+
+    /// Returns whether there were any.
+    fn log_effects(&mut self, record: &mut Vec<u8>) -> bool {
+        self.partition.take_effects().into_iter().map(|effect| Entry::Effect(effect).put(record)).count() > 0
+    }
+
+    /// Returns the call with its answer, unless it gets none in this turn.
+    async fn perform(&mut self, call: Incoming, record: &mut Vec<u8>) -> Option<(Incoming, Bytes)> {
+        let request: Request = match self.memory.recall(call.ticket) {
+            Recall::New => postcard::from_bytes(&call.body).ok()?,
+            Recall::Answered(answer) => return Some((call, answer)),
+            Recall::Outdated => return None,
+        };
+        if let Work::Await(keys, time) = request.work {
+            self.waiters.push(Waiter { call, keys, until: Instant::now() + time.min(2 * TICK) });
+            return None;
+        }
+        let answer = Bytes::from(postcard::to_stdvec(&self.partition.perform(&request, &mut *self.scripts).await).ok()?);
+        if request.may_change() {
+            self.memory.remember(call.ticket, answer.clone());
+        }
+        if self.log_effects(record) {
+            // On a full pool, a large answer does not fit. A successor then closes the client's connection instead.
+            let fits =
+                self.partition.room == Room::Plenty || (record.len() + answer.len()) as u64 + SLACK_BYTES <= self.journal.room();
+            Entry::Answer(call.ticket, if fits { answer.clone() } else { NO_REPLIES }).put(record);
+        }
+        Some((call, answer))
+    }
+
+    /// Wakes one waiter for each item, the oldest ones first.
+    fn wake_waiters(&mut self) {
+        let (now, mut promised) = (Instant::now(), BTreeMap::<Key, usize>::new());
+        self.waiters.retain(|Waiter { call, keys, until }| {
+            let key = keys.iter().find(|key| self.partition.items(key) > promised.get(key).copied().unwrap_or(0));
+            let is_due = key.map(|key| *promised.entry(key.clone()).or_default() += 1).is_some() || *until <= now;
+            if is_due {
+                self.home.services.calls.answer(call, NO_REPLIES);
+            }
+            !is_due
+        });
+    }
+
+    fn begin_compaction(&mut self) {
+        // The last snapshot tells the size of the data, unless its keys have gone since.
+        let is_due = |data: u64| self.journal.bytes() > 2 * self.journal.base_bytes().min(data + GARBAGE_BYTES) + GARBAGE_BYTES;
+        // The sum of the remembered answers takes time, so the turns rarely compute it.
+        let is_due = is_due(self.partition.bytes()) && is_due(self.partition.bytes() + self.memory.bytes());
+        let has_hope = self.failure.is_none_or(|(at, data)| at.elapsed() >= COMPACT_AGAIN || self.partition.bytes() < data / 2);
+        if is_due && has_hope && matches!(self.upkeep, Upkeep::Idle) {
+            self.upkeep = Upkeep::Compacting(self.partition.bytes(), Vec::new());
+            let _ = self.chores.send(Chore::Compact(self.journal.draft(), self.partition.snapshot(), self.memory.clone()));
+        }
+    }
+
+    /// A chore that fails, as on a full pool, leaves the journal as it is.
+    async fn end_chore(&mut self, result: Outcome<Volume>) -> Outcome<()> {
+        let Upkeep::Compacting(data, later) = std::mem::replace(&mut self.upkeep, Upkeep::Idle) else { return result.map(drop) };
+        self.upkeep = Upkeep::Freeing;
+        let writer = self.journal.writer;
+        let complete = async {
+            let mut next = result?;
+            for record in later {
+                writer.add(&mut next, &record).await?;
+            }
+            Outcome::Ok(next)
+        };
+        match complete.await {
+            Ok(next) => self.journal.switch(next).await?,
+            Err(error) => {
+                tracing::warn!("store {} keeps its long log for now: {error}", self.home.service.name);
+                self.failure = Some((Instant::now(), data));
+            }
+        }
+        let _ = self.chores.send(Chore::Free(self.journal.draft()));
+        Ok(())
+    }
+}

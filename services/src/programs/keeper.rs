@@ -1,0 +1,464 @@
+//! The keeper's core: it starts a seat's services in order, checks them, restarts them, and stops them in reverse.
+//!
+//! Invariants:
+//! - Without a permit, the programs are frozen, the addresses are gone, and nothing starts.
+//! - A service starts only when all before it are ready. One service starts or stops at a time.
+//! - Checks and start times count only while the cluster is calm.
+
+use crate::messages::{Condition, Directive, Failures, Gate, Member, Orders, Permit, Progress, Report, ServiceState};
+use crate::{Name, messages};
+use cluster::Instant;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The pause between two checks of a service that is ready.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// The same before it is ready.
+const CHECK_EARLY: Duration = Duration::from_millis(300);
+/// This many failed checks in a row are a failure.
+const MISSES_MAX: u32 = 3;
+/// A command without a check is ready when it has lived this long.
+const SETTLE: Duration = Duration::from_secs(1);
+/// How long a failure counts.
+const MEMORY: Duration = Duration::from_secs(600);
+/// A process that survives a kill for this long is stuck.
+pub const STUCK: Duration = Duration::from_secs(10);
+/// The longest pause after all nodes have failed. With the start itself, the attempts are less than a minute apart.
+const PAUSE_MAX: Duration = Duration::from_secs(50);
+/// How long a keeper waits for a daemon. The cluster has given the seat away long before.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The pause before the next attempt, after this many in vain.
+pub(crate) fn pause_after(repeats: u32) -> Duration {
+    Duration::from_secs(2u64.saturating_pow(repeats)).min(PAUSE_MAX)
+}
+
+/// An event in the keeper's process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Input {
+    /// Time has passed.
+    Tick,
+    /// The daemon has sent a directive. Its time is on the keeper's clock.
+    Directive(Directive),
+    /// The connection to the daemon has closed.
+    DaemonGone,
+    /// The machine shuts down.
+    Leave,
+    /// The service has its addresses, and its program has begun.
+    Started(Name),
+    /// The program has ended, or could not begin. The text continues a sentence about the service.
+    Exited(Name, String),
+    /// An address of the service has stopped working, so only another node can help.
+    Unreachable(Name, String),
+    /// A check has ended.
+    Checked(Name, Result<(), String>),
+    /// The service has no process and no address any more.
+    Gone(Name),
+}
+
+/// A task for the keeper's shell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Freeze all programs, and remove their addresses.
+    Freeze,
+    /// Undo that.
+    Thaw,
+    /// Start a service, and answer with `Started` or `Exited`.
+    Start(Box<Member>),
+    /// Run a check, and answer with `Checked`. The flag says whether its errors belong into the log.
+    Check(Name, String, bool),
+    /// Ask a service to end, and answer with `Gone`.
+    Stop(Name),
+    /// Kill a service, and answer with `Gone`.
+    Kill(Name),
+    /// Add a line to a service's log.
+    Note(Name, String),
+    /// Kill everything, remove the addresses, and exit.
+    Abort,
+}
+
+/// A moment on the clock that runs only while the cluster is calm.
+type Calm = Duration;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Launching,
+    Starting,
+    Ready,
+    Stopping(Instant),
+    Killing(Instant),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Check {
+    Due(Calm),
+    /// A failure counts only if the cluster has been calm all the time.
+    Running {
+        counts: bool,
+    },
+}
+
+/// One start of a service.
+#[derive(Clone, Debug)]
+struct Run {
+    member: Member,
+    phase: Phase,
+    began: Calm,
+    check: Check,
+    misses: u32,
+    /// The result of the last failed check.
+    miss: String,
+    must_end: bool,
+    has_exited: bool,
+    failure: Option<String>,
+}
+
+/// The state of a keeper.
+#[derive(Clone, Debug)]
+pub struct Keeper {
+    permit: Permit,
+    orders: Orders,
+    /// In the order of their starts.
+    runs: Vec<Run>,
+    starts: BTreeMap<Name, u64>,
+    failures: Failures,
+    /// The last failure, or else the keeper's start.
+    quiet_since: Instant,
+    /// Nothing starts before this time.
+    paused_until: Instant,
+    has_given_up: bool,
+    is_leaving: bool,
+    is_frozen: bool,
+    has_aborted: bool,
+    without_daemon_since: Option<Instant>,
+    now: Instant,
+    calm: Calm,
+}
+
+impl Keeper {
+    /// A keeper without a permit.
+    #[must_use]
+    pub fn new(now: Instant) -> Keeper {
+        Keeper {
+            permit: Permit::default(),
+            orders: Orders::default(),
+            runs: Vec::new(),
+            starts: BTreeMap::new(),
+            failures: Failures::default(),
+            quiet_since: now,
+            paused_until: now,
+            has_given_up: false,
+            is_leaving: false,
+            is_frozen: true,
+            has_aborted: false,
+            without_daemon_since: Some(now),
+            now,
+            calm: Calm::ZERO,
+        }
+    }
+
+    /// The end of the permit. The shell must step the core at that time.
+    #[must_use]
+    pub fn until(&self) -> Instant {
+        self.permit.until
+    }
+
+    /// Whether the keeper has left its machine to a shutdown, or to a failure, and runs nothing any more.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.has_given_up && self.runs.is_empty()
+    }
+
+    /// Processes one input.
+    pub fn step(&mut self, now: Instant, input: Input) -> Vec<Action> {
+        let mut out = Vec::new();
+        if self.has_aborted {
+            return out;
+        }
+        self.pass_time(now);
+        let has_crashed = input == Input::DaemonGone && !self.permit.expects_restart;
+        self.take(input, &mut out);
+        // Frozen programs cannot end in order, and would hold up the shutdown of the last machines.
+        let is_stranded = self.is_leaving && now >= self.permit.until;
+        if has_crashed || is_stranded || self.without_daemon_since.is_some_and(|since| now.since(since) >= PATIENCE) {
+            self.has_aborted = true;
+            return vec![Action::Abort];
+        }
+        if self.is_frozen != (now >= self.permit.until) {
+            self.is_frozen = !self.is_frozen;
+            out.insert(0, if self.is_frozen { Action::Freeze } else { Action::Thaw });
+        }
+        self.watch(&mut out);
+        self.doom();
+        if !self.is_frozen {
+            self.stop_next(&mut out);
+            self.start_next(&mut out);
+        }
+        out
+    }
+
+    fn is_calm(&self) -> bool {
+        self.permit.is_calm && self.now < self.permit.until
+    }
+
+    fn pass_time(&mut self, now: Instant) {
+        let passed = now.since(std::mem::replace(&mut self.now, now));
+        if self.is_calm() {
+            self.calm += passed;
+        } else {
+            self.runs.iter_mut().filter(|run| matches!(run.check, Check::Running { .. })).for_each(|run| {
+                run.check = Check::Running { counts: false };
+            });
+        }
+        if self.is_steady() {
+            self.failures = Failures::default();
+        }
+    }
+
+    fn is_steady(&self) -> bool {
+        self.now.since(self.quiet_since) >= MEMORY
+    }
+
+    fn run(&mut self, name: &Name) -> Option<&mut Run> {
+        self.runs.iter_mut().find(|run| run.member.name == *name)
+    }
+
+    fn take(&mut self, input: Input, out: &mut Vec<Action>) {
+        match input {
+            Input::Tick => {}
+            Input::Directive(Directive { permit, orders }) => {
+                // A new daemon has no lease at first, and the old permit still holds.
+                self.permit = Permit { until: permit.until.max(self.permit.until), ..permit };
+                self.without_daemon_since = None;
+                orders.into_iter().for_each(|orders| self.obey(orders));
+            }
+            Input::DaemonGone => self.without_daemon_since = self.without_daemon_since.or(Some(self.now)),
+            Input::Leave => (self.has_given_up, self.is_leaving) = (true, true),
+            Input::Started(name) => {
+                let calm = self.calm;
+                if let Some(run) = self.run(&name).filter(|run| run.phase == Phase::Launching) {
+                    (run.phase, run.check) = (Phase::Starting, Check::Due(calm));
+                }
+            }
+            Input::Exited(name, why) => {
+                self.run(&name).into_iter().for_each(|run| run.has_exited = true);
+                self.fail(&name, why, true, out);
+            }
+            Input::Unreachable(name, why) => self.fail(&name, why, false, out),
+            Input::Checked(name, result) => self.checked(&name, result, out),
+            Input::Gone(name) => self.runs.retain(|run| run.member.name != name),
+        }
+    }
+
+    fn obey(&mut self, orders: Orders) {
+        if orders.basis != self.orders.basis {
+            (self.failures, self.paused_until) = (Failures::default(), self.now);
+        }
+        for member in &orders.members {
+            if let Some(run) = self.run(&member.name).filter(|run| run.member.edition == member.edition) {
+                // A program stays on the mount on which it has started.
+                let mounts = run.member.mount.as_ref().zip(member.mount.as_ref());
+                run.must_end |= mounts.is_some_and(|(used, now)| !now.all.is_empty() && !now.all.contains(&used.here));
+                run.member = Member { mount: run.member.mount.take(), ..member.clone() };
+            }
+        }
+        self.orders = orders;
+        let (members, runs) = (&self.orders.members, &self.runs);
+        // The last orders of a term are empty, and the record keeps its numbers.
+        self.starts.retain(|name, _| {
+            members.is_empty() || members.iter().chain(runs.iter().map(|run| &run.member)).any(|m| m.name == *name)
+        });
+    }
+
+    fn checked(&mut self, name: &Name, result: Result<(), String>, out: &mut Vec<Action>) {
+        let calm = self.calm;
+        let Some(run) = self.run(name) else { return };
+        let Check::Running { counts } = run.check else { return };
+        match result {
+            Ok(()) => {
+                run.misses = 0;
+                if run.phase == Phase::Starting {
+                    run.phase = Phase::Ready;
+                }
+            }
+            Err(why) if counts => (run.misses, run.miss) = (run.misses + 1, why),
+            Err(_) => {}
+        }
+        run.check = Check::Due(calm + if run.phase == Phase::Ready { CHECK_EVERY } else { CHECK_EARLY });
+        if run.phase == Phase::Ready && run.misses >= MISSES_MAX {
+            let why = format!("has failed {MISSES_MAX} checks in a row: the last one {}", run.miss);
+            self.fail(name, why, true, out);
+        }
+    }
+
+    /// The first failure restarts a service, and a second one ends the term. A restart cannot help a bare address.
+    fn fail(&mut self, name: &Name, why: String, may_pass: bool, out: &mut Vec<Action>) {
+        let has_given_up = self.has_given_up;
+        let Some(run) = self.run(name).filter(|run| !run.must_end && !has_given_up) else { return };
+        (run.must_end, run.failure) = (true, Some(why.clone()));
+        let can_restart = may_pass && run.member.spec.has_program();
+        out.push(Action::Note(name.clone(), format!("{name} {why}")));
+        self.failures = Failures { count: self.failures.count + 1, last: Some((name.clone(), why)) };
+        self.quiet_since = self.now;
+        if self.failures.count > 1 || !can_restart {
+            let position = self.orders.members.iter().position(|member| member.name == *name);
+            self.has_given_up = self.orders.stays_from.is_none() || position < self.orders.stays_from;
+            self.paused_until = self.now + pause_after(self.failures.count.saturating_sub(2));
+        }
+    }
+
+    /// Runs the checks that are due, and enforces the time limits.
+    fn watch(&mut self, out: &mut Vec<Action>) {
+        let (now, calm, is_calm, mut late) = (self.now, self.calm, self.is_calm(), Vec::new());
+        for run in &mut self.runs {
+            let (name, spec, age) = (&run.member.name, &run.member.spec, calm - run.began);
+            let has_settled = age >= spec.start_time() || matches!(run.check, Check::Due(started) if started + SETTLE <= calm);
+            let (is_done, is_restoring) =
+                (run.member.phase == messages::Phase::Done, run.member.phase == messages::Phase::Restoring);
+            match run.phase {
+                Phase::Stopping(since) if now.since(since) >= spec.stop_time() => {
+                    run.phase = Phase::Killing(now);
+                    out.push(Action::Note(name.clone(), format!("{name} has not ended within its stop time, and is killed")));
+                    out.push(Action::Kill(name.clone()));
+                }
+                Phase::Starting
+                    if is_done || !is_restoring && spec.check.is_none() && (spec.command.is_empty() || has_settled) =>
+                {
+                    run.phase = Phase::Ready;
+                }
+                Phase::Launching | Phase::Starting if age >= spec.start_time() => {
+                    let miss = if run.miss.is_empty() { String::new() } else { format!(": its last check {}", run.miss) };
+                    let time = humantime::format_duration(spec.start_time());
+                    late.push((name.clone(), format!("was not ready within {time}{miss}")));
+                }
+                _ => {}
+            }
+            let is_due = is_calm && !is_done && !run.must_end && matches!(run.check, Check::Due(at) if at <= calm);
+            if let (true, Phase::Starting | Phase::Ready, Some(line)) = (is_due, run.phase, &spec.check) {
+                run.check = Check::Running { counts: true };
+                // The checks of a slow start would push the program's own lines out of sight.
+                out.push(Action::Check(name.clone(), line.clone(), run.phase == Phase::Ready || run.misses == 0));
+            }
+        }
+        late.into_iter().for_each(|(name, why)| self.fail(&name, why, true, out));
+    }
+
+    /// Finds the runs that must end. Each takes those with it that follow it in the orders.
+    fn doom(&mut self) {
+        let mut is_broken = self.has_given_up;
+        for member in &self.orders.members {
+            is_broken |= matches!(member.gate, Gate::Shut(_));
+            if let Some(run) = self.runs.iter_mut().find(|run| run.member.name == member.name) {
+                is_broken |= run.must_end || run.member.edition != member.edition;
+                run.must_end = is_broken;
+            }
+        }
+        for run in &mut self.runs {
+            run.must_end |= self.orders.members.iter().all(|member| member.name != run.member.name);
+        }
+    }
+
+    fn stop_next(&mut self, out: &mut Vec<Action>) {
+        if self.runs.iter().any(|run| matches!(run.phase, Phase::Stopping(_) | Phase::Killing(_))) {
+            return;
+        }
+        let Some(run) = self.runs.iter_mut().rfind(|run| run.must_end) else { return };
+        let name = run.member.name.clone();
+        // A last checkpoint would keep the failure, and no daemon stores one for a service that has given up `keep`.
+        let is_plain_now = self.orders.members.iter().any(|member| member.name == name && !member.spec.is_kept());
+        if run.has_exited || (run.failure.is_some() || is_plain_now) && run.member.spec.is_kept() {
+            run.phase = Phase::Killing(self.now);
+            out.push(Action::Kill(name));
+        } else {
+            run.phase = Phase::Stopping(self.now);
+            out.extend([Action::Note(name.clone(), format!("stopping {name}")), Action::Stop(name)]);
+        }
+    }
+
+    /// The first service in the orders that is not ready.
+    fn first_unready(&self) -> Option<&Member> {
+        let is_ready =
+            |name: &Name| self.runs.iter().any(|run| run.member.name == *name && run.phase == Phase::Ready && !run.must_end);
+        self.orders.members.iter().find(|member| !is_ready(&member.name))
+    }
+
+    fn start_next(&mut self, out: &mut Vec<Action>) {
+        if self.has_given_up
+            || self.now < self.paused_until
+            || !self.is_calm()
+            || self.runs.iter().any(|run| run.must_end || run.phase != Phase::Ready)
+        {
+            return;
+        }
+        let Some(member) = self.first_unready().filter(|member| member.gate == Gate::Open).cloned() else { return };
+        *self.starts.entry(member.name.clone()).or_default() += 1;
+        out.push(Action::Start(Box::new(member.clone())));
+        self.runs.push(Run {
+            member,
+            phase: Phase::Launching,
+            began: self.calm,
+            check: Check::Due(self.calm),
+            misses: 0,
+            miss: String::new(),
+            must_end: false,
+            has_exited: false,
+            failure: None,
+        });
+    }
+
+    /// The keeper's word to the daemon.
+    #[must_use]
+    pub fn report(&self) -> Report {
+        let ordered = self.orders.members.iter().map(|member| &member.name);
+        let names = ordered.chain(self.starts.keys());
+        let Orders { term, edition, basis, .. } = self.orders;
+        let progress = Progress {
+            term,
+            edition,
+            basis,
+            members: names.map(|name| (name.clone(), self.condition(name))).collect(),
+            failures: self.failures.clone(),
+            is_steady: self.is_steady(),
+            has_given_up: self.has_given_up,
+            is_leaving: self.is_leaving,
+            usage: None,
+            roster: None,
+        };
+        Report { serial: self.permit.serial, progress }
+    }
+
+    fn condition(&self, name: &Name) -> Condition {
+        let run = self.runs.iter().find(|run| run.member.name == *name);
+        let (state, reason) = match run {
+            Some(Run { phase: Phase::Killing(since), .. }) if self.now.since(*since) >= STUCK => {
+                (ServiceState::Stuck, "has a process that survives SIGKILL".into())
+            }
+            Some(Run { failure: Some(why), .. }) => (ServiceState::Failing, why.clone()),
+            Some(Run { must_end: true, .. }) => (ServiceState::Waiting, "is stopping".into()),
+            Some(Run { phase: Phase::Ready, .. }) => (ServiceState::Running, String::new()),
+            Some(_) => (ServiceState::Starting, "is not ready yet".into()),
+            None => (ServiceState::Waiting, self.why_down(name)),
+        };
+        Condition {
+            state,
+            reason,
+            runs: run.map(|run| run.member.edition),
+            starts: self.starts.get(name).copied().unwrap_or(0),
+            inside: None,
+        }
+    }
+
+    fn why_down(&self, name: &Name) -> String {
+        let Some(member) = self.orders.members.iter().find(|member| member.name == *name).filter(|_| !self.has_given_up) else {
+            return "leaves its node".into();
+        };
+        match (&member.gate, self.first_unready()) {
+            (Gate::Wait(why) | Gate::Shut(why), _) => why.clone(),
+            (Gate::Open, Some(first)) if first.name != *name => format!("waits for {}", first.name),
+            (Gate::Open, _) => "is about to start".into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

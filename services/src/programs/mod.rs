@@ -1,0 +1,7 @@
+//! The services of `pulsar ha`: commands, systemd units and addresses.
+//!
+//! The core [`keeper`] starts, checks and stops them, and `shell` is the process that runs this core.
+
+pub mod keeper;
+mod logs;
+pub(crate) mod shell;

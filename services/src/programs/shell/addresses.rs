@@ -1,0 +1,261 @@
+//! Gives the machine the addresses of its services, as long as the keeper has a permit.
+//!
+//! Each address has a short lifetime, so the kernel drops it if the keeper stops renewing it. It is also deprecated from the start,
+//! so the machine's own connections never come from it.
+
+use super::announce::{Interface, announce};
+use crate::shell::failed;
+use crate::spec::Address;
+use cluster::Instant;
+use cluster::shell::clock::{BootClock, Clock};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write};
+use std::net::IpAddr;
+use std::process::{Command, Output, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The interval between two renewals.
+pub(super) const RENEW: Duration = Duration::from_millis(500);
+/// The lifetime of an address, in seconds.
+const LIFETIME_S: u32 = 2;
+/// A new address is announced with each of this many renewals, because a packet can be lost.
+const FIRST_ANNOUNCEMENTS: u32 = 3;
+/// After that, it is announced once in this many renewals. That corrects the neighbours after a split.
+const ANNOUNCE_EVERY: u32 = 10;
+/// An address is lost after this many renewals without effect, or without a carrier. A cut of the cluster shows sooner.
+const MISSES_MAX: u32 = 8;
+
+/// An address on an interface.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Placed {
+    ip: IpAddr,
+    interface: Interface,
+}
+
+impl Placed {
+    fn words(&self) -> String {
+        format!("{}/{} dev {}", self.ip, bits(self.ip).1, self.interface.ifname)
+    }
+}
+
+/// An address as a number, with its length.
+fn bits(ip: IpAddr) -> (u128, u32) {
+    match ip {
+        IpAddr::V4(ip) => (ip.to_bits().into(), 32),
+        IpAddr::V6(ip) => (ip.to_bits(), 128),
+    }
+}
+
+/// Runs lines of commands through `ip`. It continues after a failed one.
+fn run_ip(lines: &str) -> io::Result<Output> {
+    let mut command = Command::new("ip");
+    command.args(["-json", "-force", "-batch", "-"]).env("PATH", super::launch::PATH);
+    let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut child = started.map_err(failed("cannot run 'ip' of the package iproute2"))?;
+    child.stdin.take().map(|mut input| input.write_all(lines.as_bytes())).transpose()?;
+    child.wait_with_output()
+}
+
+fn require_success(output: Output) -> io::Result<Vec<u8>> {
+    let complaint = String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned();
+    if output.status.success() { Ok(output.stdout) } else { Err(io::Error::other(format!("'ip' says: {complaint}"))) }
+}
+
+fn ip(lines: &str) -> io::Result<Vec<u8>> {
+    require_success(run_ip(lines)?)
+}
+
+/// Removes addresses, if the machine has them.
+pub(super) fn remove(addresses: &[Placed]) {
+    if !addresses.is_empty() {
+        let _ = ip(&String::from_iter(addresses.iter().map(|placed| format!("address delete {}\n", placed.words()))));
+    }
+}
+
+/// An interface with its addresses, as `ip` prints it.
+#[derive(Deserialize)]
+struct Card {
+    #[serde(flatten)]
+    interface: Interface,
+    #[serde(default)]
+    addr_info: Vec<Assigned>,
+    #[serde(default)]
+    flags: Vec<String>,
+}
+
+impl Card {
+    fn has_carrier(&self) -> bool {
+        self.flags.iter().any(|flag| flag == "LOWER_UP")
+    }
+}
+
+#[derive(Deserialize)]
+struct Assigned {
+    local: IpAddr,
+    prefixlen: u32,
+    valid_life_time: u32,
+}
+
+impl Assigned {
+    fn is_floating(&self) -> bool {
+        self.prefixlen == bits(self.local).1 && self.valid_life_time <= LIFETIME_S
+    }
+
+    fn broadcasts_to(&self, ip: IpAddr) -> bool {
+        ip.is_ipv4() && self.prefixlen < 31 && self.covers(ip) && bits(ip).0.trailing_ones() >= 32 - self.prefixlen
+    }
+
+    fn covers(&self, ip: IpAddr) -> bool {
+        let ((own, length), (other, other_length)) = (bits(self.local), bits(ip));
+        length == other_length && (own ^ other).checked_shr(length.saturating_sub(self.prefixlen)).unwrap_or(0) == 0
+    }
+}
+
+/// Chooses the interface for an address: the named one, or the one in its network, or the one with its route, or the node's own.
+fn choose<'a>(cards: &'a [Card], address: &Address, own: IpAddr, route: impl FnOnce() -> Option<String>) -> io::Result<&'a Card> {
+    let fixed =
+        || cards.iter().flat_map(|card| card.addr_info.iter().map(move |has| (card, has))).filter(|(_, has)| !has.is_floating());
+    if let Some((card, _)) = fixed().find(|(_, has)| has.local == address.ip) {
+        return Err(io::Error::other(format!(
+            "{} has it already; remove it from the machine's own settings",
+            card.interface.ifname
+        )));
+    }
+    if fixed().any(|(_, has)| has.broadcasts_to(address.ip)) {
+        return Err(io::Error::other("it is the broadcast address of its network"));
+    }
+    let named = |name: &str| cards.iter().find(|card| card.interface.ifname == name);
+    let around = |ip| fixed().filter(|(_, has)| has.covers(ip)).max_by_key(|(_, has)| has.prefixlen).map(|(card, _)| card);
+    let found = match &address.interface {
+        Some(name) => named(name),
+        // A cluster on one machine must not claim addresses in that machine's real network.
+        None if own.is_loopback() => around(own),
+        None => around(address.ip).or_else(|| named(&route().filter(|name| name != "lo")?)).or_else(|| around(own)),
+    };
+    found.ok_or_else(|| io::Error::other("this node has no such interface"))
+}
+
+/// Finds the interface for each address. `own` is the node's address.
+pub(super) fn place(addresses: &[Address], own: IpAddr) -> io::Result<Vec<Placed>> {
+    if addresses.is_empty() {
+        return Ok(Vec::new());
+    }
+    let cards: Vec<Card> = serde_json::from_slice(&ip("address show\n")?)?;
+    let place = |address: &Address| {
+        let route = || {
+            let routes: serde_json::Value = serde_json::from_slice(&ip(&format!("route get {}\n", address.ip)).ok()?).ok()?;
+            routes[0]["dev"].as_str().map(str::to_owned)
+        };
+        let card = choose(&cards, address, own, route).map_err(failed(format!("cannot add {address}")))?;
+        if !card.has_carrier() {
+            return Err(io::Error::other(format!("cannot add {address}: {} has no carrier", card.interface.ifname)));
+        }
+        Ok(Placed { ip: address.ip, interface: card.interface.clone() })
+    };
+    addresses.iter().map(place).collect()
+}
+
+/// The addresses of one keeper.
+pub(super) struct Addresses {
+    clock: Arc<BootClock>,
+    until: Mutex<Instant>,
+    wanted: Mutex<BTreeSet<Placed>>,
+    /// The addresses that the machine may have, each with the number of its renewals.
+    present: Mutex<BTreeMap<Placed, u32>>,
+    /// The addresses whose last renewals have failed, with the number of those.
+    misses: Mutex<BTreeMap<Placed, u32>>,
+}
+
+impl Addresses {
+    pub(super) fn new(clock: Arc<BootClock>) -> Addresses {
+        Addresses {
+            clock,
+            until: Mutex::default(),
+            wanted: Mutex::default(),
+            present: Mutex::default(),
+            misses: Mutex::default(),
+        }
+    }
+
+    /// Sets the end of the permit. A keeper that wakes from a pause then renews nothing, whichever of its threads runs first.
+    pub(super) fn permit(&self, until: Instant) {
+        *self.until.lock() = until;
+    }
+
+    pub(super) fn want(&self, addresses: &[Placed], are_wanted: bool) {
+        let mut wanted = self.wanted.lock();
+        wanted.retain(|placed| !addresses.contains(placed));
+        wanted.extend(addresses.iter().filter(|_| are_wanted).cloned());
+    }
+
+    /// Finds an address that has stopped working, and says so in a sentence about its service.
+    pub(super) fn loss(&self, addresses: &[Placed]) -> Option<String> {
+        let misses = self.misses.lock();
+        let lost = addresses.iter().find(|placed| misses.get(*placed).is_some_and(|count| *count >= MISSES_MAX))?;
+        Some(format!("has lost its address {}: {} is gone, or has no carrier", lost.ip, lost.interface.ifname))
+    }
+
+    /// Adds, renews, announces and removes addresses, until the machine has those that it should. This blocks.
+    pub(super) fn settle(&self) -> io::Result<()> {
+        let mut present = self.present.lock();
+        let is_permitted = || self.clock.now() < *self.until.lock();
+        let wanted = if is_permitted() { self.wanted.lock().clone() } else { BTreeSet::new() };
+        remove(&Vec::from_iter(present.keys().filter(|placed| !wanted.contains(*placed)).cloned()));
+        present.retain(|placed, _| wanted.contains(placed));
+        self.misses.lock().retain(|placed, _| wanted.contains(placed));
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let line = |placed: &Placed| {
+            // Duplicate detection would keep the address unusable for a second.
+            let flag = if placed.ip.is_ipv6() { " nodad" } else { "" };
+            format!("address replace {} valid_lft {LIFETIME_S} preferred_lft 0{flag}\n", placed.words())
+        };
+        let looks = BTreeSet::from_iter(wanted.iter().map(|placed| format!("address show dev {}\n", placed.interface.ifname)));
+        let output = run_ip(&String::from_iter(wanted.iter().map(line).chain(looks)))?;
+        let lists = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Vec<Card>>();
+        let cards: Vec<Card> = lists.map_while(Result::ok).flatten().filter(Card::has_carrier).collect();
+        for placed in wanted {
+            let works = cards.iter().flat_map(|card| &card.addr_info).any(|has| has.local == placed.ip);
+            self.misses.lock().entry(placed.clone()).and_modify(|count| *count = if works { 0 } else { *count + 1 }).or_default();
+            let renewals = present.entry(placed.clone()).or_default();
+            if (*renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCE_EVERY)) && is_permitted() {
+                // The link may be down, and the next announcement follows soon.
+                let _ = announce(placed.ip, &placed.interface);
+            }
+            *renewals = renewals.wrapping_add(1);
+        }
+        require_success(output).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_find_their_interface() {
+        let card = |name: &str, local: &str, prefixlen: u32, life: u32| {
+            let info = serde_json::json!([{ "local": local, "prefixlen": prefixlen, "valid_life_time": life }]);
+            serde_json::from_value(serde_json::json!({ "ifindex": 1, "ifname": name, "addr_info": info })).unwrap()
+        };
+        let cards: [Card; 4] = [
+            card("lo", "127.0.0.1", 8, 99),
+            card("lan", "10.0.0.1", 24, 99),
+            card("san", "fd00::1", 64, 99),
+            card("wan", "10.0.0.9", 32, 2),
+        ];
+        let chosen = |address: &str, own: &str, route: Option<&str>| {
+            let card = choose(&cards, &address.parse().unwrap(), own.parse().unwrap(), || route.map(Into::into));
+            card.map_or("none", |card| &card.interface.ifname).to_owned()
+        };
+        assert_eq!(chosen("10.0.0.9", "fd00::1", None), "lan", "a leftover of the last keeper does not count");
+        assert_eq!([chosen("10.9.9.9", "fd00::1", Some("wan")), chosen("10.9.9.9", "fd00::1", None)], ["wan", "san"]);
+        assert_eq!(chosen("10.0.0.255", "fd00::1", None), "none");
+        assert_eq!(chosen("10.0.0.9", "127.0.0.1", Some("wan")), "lo");
+        assert_eq!([chosen("10.0.0.1", "fd00::1", None), chosen("10.0.0.9%x", "fd00::1", None)], ["none", "none"]);
+    }
+}

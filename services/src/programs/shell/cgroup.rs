@@ -1,0 +1,112 @@
+//! Control groups of version 2. They freeze and kill all processes of a program, however it forks.
+
+use crate::shell::failed;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{AccessFlags, Pid, access};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// A control group, which need not exist.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Cgroup(PathBuf);
+
+/// Finds the directory of a group, from its path in the hierarchy and the text of `mountinfo`.
+fn locate(mountinfo: &str, group: &str) -> Option<PathBuf> {
+    mountinfo.lines().filter(|line| line.contains(" - cgroup2 ")).find_map(|line| {
+        let mut fields = line.split(' ').skip(3);
+        let (root, mount_point) = (fields.next()?, fields.next()?);
+        Some(Path::new(mount_point).join(Path::new(group).strip_prefix(root).ok()?))
+    })
+}
+
+/// Checks that this process can make groups.
+pub(crate) fn check() -> io::Result<()> {
+    let own = Cgroup::own()?;
+    access(&own.0, AccessFlags::W_OK).map_err(io::Error::from).map_err(failed(own.0.display()))
+}
+
+impl Cgroup {
+    /// The group with this path in the hierarchy.
+    pub(crate) fn at(group: &str) -> io::Result<Cgroup> {
+        let mountinfo = std::fs::read("/proc/self/mountinfo")?;
+        locate(&String::from_utf8_lossy(&mountinfo), group).map(Cgroup).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
+    }
+
+    /// The group of this process.
+    pub(crate) fn own() -> io::Result<Cgroup> {
+        let text = std::fs::read_to_string("/proc/self/cgroup")?;
+        Cgroup::at(text.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/"))
+    }
+
+    pub(crate) fn child(&self, name: &str) -> Cgroup {
+        Cgroup(self.0.join(name))
+    }
+
+    pub(crate) fn create(&self) -> io::Result<()> {
+        std::fs::create_dir_all(&self.0).map_err(failed(format!("cannot make the control group {}", self.0.display())))
+    }
+
+    /// Creates the group, and moves a process into it.
+    pub(crate) fn add(&self, pid: u32) -> io::Result<()> {
+        self.create()?;
+        self.set("cgroup.procs", &pid.to_string()).map_err(failed(format!("cannot enter the control group {}", self.0.display())))
+    }
+
+    fn set(&self, file: &str, value: &str) -> io::Result<()> {
+        io::Write::write_all(&mut std::fs::File::options().write(true).open(self.0.join(file))?, value.as_bytes())
+    }
+
+    pub(super) fn freeze(&self, is_frozen: bool) -> io::Result<()> {
+        self.set("cgroup.freeze", if is_frozen { "1" } else { "0" })
+    }
+
+    /// Kills all processes in this group and below it.
+    pub(crate) fn kill(&self) {
+        // Linux has this file since 5.14. Before that, the caller's next round finds the processes that have forked meanwhile.
+        if self.set("cgroup.kill", "1").is_err() {
+            self.signal(Signal::SIGKILL);
+        }
+    }
+
+    /// Sends a signal to all processes in this group and below it.
+    pub(crate) fn signal(&self, signal: Signal) {
+        let text = std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
+        // A process of another namespace shows as 0, which would mean this process's own group.
+        for pid in text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0) {
+            let _ = kill(Pid::from_raw(pid), signal);
+        }
+        self.children().for_each(|child| child.signal(signal));
+    }
+
+    fn children(&self) -> impl Iterator<Item = Cgroup> + use<> {
+        let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
+        entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| Cgroup(entry.path()))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        match std::fs::read_to_string(self.0.join("cgroup.events")) {
+            Ok(events) => events.lines().any(|line| line == "populated 0"),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        }
+    }
+
+    /// Removes this group and those below it, as far as they are empty.
+    pub(crate) fn remove(&self) {
+        self.children().for_each(|child| child.remove());
+        let _ = std::fs::remove_dir(&self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_lie_below_their_mount() {
+        let mountinfo =
+            "37 36 0:33 / /cg/cpu rw - cgroup cgroup rw,cpu\n46 36 0:42 /box /cg/unified rw shared:9 - cgroup2 none rw";
+        assert_eq!(locate(mountinfo, "/box/a.scope"), Some("/cg/unified/a.scope".into()));
+        assert_eq!(locate(mountinfo, "/other"), None);
+    }
+}

@@ -1,0 +1,150 @@
+//! `pulsar-launch`: turns its own process into a service's program or check.
+//!
+//! Any step here can wait for a mount, so the keeper takes none of them itself. The keeper puts this process into its control group
+//! first, and then sends the plan on standard input. That is a socket, and carries the reason back if a step fails.
+//!
+//! Invariant: a reason names no path, because all users can read it in `pulsar status`.
+
+use crate::checkpoints::shell as cell;
+use crate::checkpoints::shell::Role;
+use crate::messages::Mount;
+use crate::shell::failed;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::prctl;
+use nix::sys::signal::Signal;
+use nix::sys::stat::{Mode, SFlag, fstat, umask};
+use nix::unistd::{User, fchown, initgroups, setgid, setsid, setuid};
+use rustix::fs::CWD;
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ffi::CString;
+use std::fs::File;
+use std::io::{self, BufReader, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// The first argument of this program.
+pub(crate) const NAME: &str = "pulsar-launch";
+/// The same in a cell, which has prepared everything except the user.
+pub(crate) const INSIDE: &str = "pulsar-launch-inside";
+/// The default of the variable `PATH`, as under systemd.
+pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// The process to make.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Plan {
+    pub command: Vec<String>,
+    pub user: String,
+    pub env: BTreeMap<String, String>,
+    pub dir: Option<String>,
+    pub mount: Option<Mount>,
+    /// The role of the cell that runs the program, if it has one.
+    #[serde(default)]
+    pub cell: Option<Role>,
+}
+
+/// Returns only if the program cannot start.
+pub(crate) fn main() -> io::Result<()> {
+    // This copy closes when the program begins.
+    let mut keeper = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let Err(error) = run(&serde_json::from_reader(BufReader::new(&keeper))?);
+    keeper.write_all(error.to_string().as_bytes())
+}
+
+/// Returns only if the program cannot start.
+pub(crate) fn inside() -> io::Result<()> {
+    setsid()?;
+    // After a restore, the program's first parent is CRIU, whose end must not kill it.
+    let Err(error) = become_program(&cell::plan()?, Stdio::inherit(), None);
+    Err(error)
+}
+
+fn run(plan: &Plan) -> io::Result<Infallible> {
+    // A loss bars the session that it has hit, so each start needs a new one.
+    setsid()?;
+    // The daemon's privileges under memory pressure must not pass to a service.
+    let _ = rustix::process::configure_io_flusher_behavior(false);
+    let _ = std::fs::write("/proc/self/oom_score_adj", "0");
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
+    if let Some(place) = &plan.mount {
+        require_mounted(&place.here)?;
+        bind(place).map_err(failed("cannot put the mount in its expected place"))?;
+    }
+    if plan.cell.is_some() {
+        return Err(cell::command(cell::NAME, plan)?.exec());
+    }
+    // The program must not outlive a keeper that dies together with its daemon.
+    become_program(plan, Stdio::null(), Some(Signal::SIGKILL))
+}
+
+/// `orphaned` is the signal that the program gets at its parent's death.
+fn become_program(plan: &Plan, input: Stdio, orphaned: Option<Signal>) -> io::Result<Infallible> {
+    let user = User::from_name(&plan.user)?.ok_or_else(|| io::Error::other(format!("this node has no user {}", plan.user)))?;
+    become_user(&user).map_err(failed(format!("cannot become user {}", plan.user)))?;
+    // A change of the user resets this.
+    prctl::set_pdeathsig(orphaned)?;
+    let dir = plan.dir.as_deref().unwrap_or("/");
+    std::env::set_current_dir(dir).map_err(failed(format!("user {} cannot enter its directory", plan.user)))?;
+    let (program, args) = plan.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let mut command = Command::new(program);
+    command.args(args).stdin(input).env_clear().env("HOME", &user.dir);
+    command.envs([("PATH", PATH), ("USER", &user.name), ("LOGNAME", &user.name)]).envs(&plan.env);
+    Err(failed(format!("cannot run its program {program:?} in {dir:?}"))(command.exec()))
+}
+
+/// After `umount -l`, the daemon still serves a mount that no path reaches. A program would then write to the local disk.
+pub(super) fn require_mounted(dir: &str) -> io::Result<()> {
+    let device = |path: &Path| path.metadata().map(|found| found.dev()).map_err(failed("cannot reach the mount"));
+    let dir = Path::new(dir);
+    if dir.parent().map(device).transpose()? == Some(device(dir)?) {
+        return Err(io::Error::other("the file system is no longer mounted"));
+    }
+    Ok(())
+}
+
+/// Shows this node's mount in the place that the service expects, to this process and its children only.
+fn bind(Mount { here, expected, .. }: &Mount) -> io::Result<()> {
+    const NOTHING: Option<&str> = None;
+    if here == expected {
+        return Ok(());
+    }
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    mount(NOTHING, "/", NOTHING, MsFlags::MS_REC | MsFlags::MS_SLAVE, NOTHING)?;
+    // The copy comes first, because a link can lead from that place to this very mount.
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+    let copy = open_tree(CWD, &**here, flags)?;
+    // On one machine, that place holds the mount of another node. While that node is frozen, a look at it would wait. So would a
+    // mount on top of it, if a program there holds the directory's lock.
+    let _ = umount2(&**expected, MntFlags::MNT_DETACH);
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
+    let bind = || move_mount(&copy, "", CWD, &**expected, flags);
+    match bind() {
+        Err(rustix::io::Errno::NOENT) => std::fs::create_dir_all(expected).and_then(|()| Ok(bind()?)),
+        bound => Ok(bound?),
+    }
+}
+
+/// Many servers open /dev/stderr, which needs the rights to the pipe behind it.
+pub(crate) fn lend_stderr(user: &str) -> io::Result<()> {
+    if SFlag::from_bits_truncate(fstat(io::stderr())?.st_mode) == SFlag::S_IFIFO {
+        fchown(io::stderr(), User::from_name(user)?.map(|user| user.uid), None)?;
+    }
+    Ok(())
+}
+
+fn become_user(user: &User) -> io::Result<()> {
+    lend_stderr(&user.name)?;
+    initgroups(&CString::new(&*user.name)?, user.gid)?;
+    setgid(user.gid)?;
+    setuid(user.uid)?;
+    if !user.uid.is_root() {
+        prctl::set_no_new_privs()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,15 @@
+//! The keeper's process on Linux.
+//!
+//! - `process` is the keeper's main loop, and `program` runs one service in it.
+//! - `cgroup`, `unit` and `addresses` are its means, and `launch` is the last step before a program.
+//! - `traces` finds and removes what a keeper has left, also without a daemon.
+
+mod addresses;
+mod announce;
+pub(crate) mod cgroup;
+pub(crate) mod launch;
+pub(crate) mod log;
+pub(crate) mod process;
+pub(crate) mod program;
+pub(crate) mod traces;
+pub(crate) mod unit;

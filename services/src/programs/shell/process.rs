@@ -1,0 +1,199 @@
+//! `pulsar-keeper`: the process that runs the services of one seat. It runs the keeper's core.
+//!
+//! Invariant: the main loop waits for nothing that can hang. So it freezes the programs when their permit ends.
+
+use super::addresses::Addresses;
+use super::cgroup::Cgroup;
+use super::program::Task;
+use super::traces::Traces;
+use super::{addresses, program};
+use crate::Name;
+use crate::messages::{Directive, Report, Term};
+use crate::programs::keeper::{Action, Input, Keeper};
+use crate::shell::{KEEPER, Setup, wire};
+use cluster::shell::clock::{BootClock, Clock};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::ffi::{CString, OsStr};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::net::UnixListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+/// The longest time between two steps of the core.
+const TICK: Duration = Duration::from_millis(100);
+/// The number of ticks for which a keeper that aborts waits for its programs. The next daemon continues that.
+const ABORT_TICKS: u32 = 100;
+
+/// The parts of the keeper that its services share.
+pub(super) struct Shared {
+    pub setup: Setup,
+    pub addresses: Addresses,
+    pub inputs: mpsc::UnboundedSender<Input>,
+    traces: Mutex<Traces>,
+    is_frozen: AtomicBool,
+}
+
+impl Shared {
+    pub(super) fn programs(&self) -> Cgroup {
+        self.traces.lock().programs()
+    }
+
+    /// Changes the traces, and their file.
+    pub(super) fn trace(&self, change: impl FnOnce(&mut Traces)) -> io::Result<()> {
+        let mut traces = self.traces.lock();
+        change(&mut traces);
+        self.setup.site.keepers.save(&self.setup.seat, &traces)
+    }
+
+    /// Fails if the programs may still run.
+    fn freeze(&self, is_frozen: bool) -> io::Result<()> {
+        self.is_frozen.store(is_frozen, Ordering::Relaxed);
+        let traces = self.traces.lock();
+        // The group of a unit exists only while the unit has processes.
+        traces.units.iter().for_each(|unit| _ = unit.cgroup.freeze(is_frozen));
+        traces.programs().freeze(is_frozen)
+    }
+
+    fn abort(&self) -> io::Result<()> {
+        self.addresses.permit(cluster::Instant(0));
+        let traces = self.traces.lock().clone();
+        traces.programs().kill();
+        traces.units.iter().for_each(super::unit::Unit::strike);
+        let _ = self.addresses.settle();
+        for _ in 0..ABORT_TICKS {
+            if traces.clear_programs() {
+                // The administrator may start a unit by hand now, and the next daemon must leave that alone.
+                return self.trace(|traces| (traces.units, traces.addresses, traces.rules) = Default::default());
+            }
+            std::thread::sleep(TICK);
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
+    let setup: Setup = serde_json::from_slice(setup.as_encoded_bytes())?;
+    if setup.unit.is_none() {
+        // The daemon then has no child to wait for, and signals to its process group miss the keeper.
+        nix::unistd::daemon(false, true)?;
+    }
+    nix::sys::prctl::set_name(&CString::new(KEEPER)?)?;
+    let traces = Traces::new(Cgroup::own()?.child(&format!("pulsar-{}-{}", setup.seat, std::process::id())));
+    setup.site.keepers.save(&setup.seat, &traces)?;
+    traces.cgroup.child("keeper").add(std::process::id())?;
+    traces.programs().create()?;
+    let (clock, (inputs, inbox)) = (Arc::new(BootClock::default()), mpsc::unbounded_channel());
+    let addresses = Addresses::new(clock.clone());
+    let shared = Arc::new(Shared { setup, addresses, inputs, traces: traces.into(), is_frozen: AtomicBool::new(false) });
+    let renewing = shared.clone();
+    std::thread::Builder::new().spawn(move || {
+        loop {
+            std::thread::sleep(addresses::RENEW);
+            let _ = renewing.addresses.settle();
+        }
+    })?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let core = Keeper::new(clock.now());
+    let ended =
+        runtime.block_on(Process { shared: shared.clone(), clock, core, tasks: BTreeMap::new(), term: Term(0) }.run(inbox));
+    let aborted = shared.abort();
+    runtime.shutdown_background();
+    ended.and(aborted)
+}
+
+struct Process {
+    shared: Arc<Shared>,
+    clock: Arc<BootClock>,
+    core: Keeper,
+    /// The tasks of each service that runs.
+    tasks: BTreeMap<Name, mpsc::UnboundedSender<Task>>,
+    term: Term,
+}
+
+type Connection = (mpsc::Sender<Report>, mpsc::Receiver<Directive>);
+
+impl Process {
+    /// Returns when the keeper must kill whatever is left, and exit.
+    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Input>) -> io::Result<()> {
+        let (mut terminate, _hangup) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
+        let (path, _directory) = self.shared.setup.site.keepers.socket(&self.shared.setup.seat)?;
+        let _ = std::fs::remove_file(&path);
+        let listener = UnixListener::bind(path)?;
+        let (mut daemon, mut told) = (None::<Connection>, None);
+        loop {
+            let left = self.core.until().since(self.clock.now());
+            let is_connected = daemon.is_some();
+            let input = tokio::select! {
+                biased;
+                Some(directive) = async { Some(daemon.as_mut()?.1.recv().await) } => {
+                    told = None;
+                    directive.map_or(Input::DaemonGone, |directive| self.translate(directive))
+                }
+                accepted = listener.accept(), if !is_connected => {
+                    (daemon, told) = (Some(wire::open(accepted?.0, |_| {})), None);
+                    Input::Tick
+                }
+                Some(input) = inbox.recv() => input,
+                _ = terminate.recv() => Input::Leave,
+                () = sleep(if left.is_zero() { TICK } else { left.min(TICK) }) => Input::Tick,
+            };
+            match &input {
+                Input::DaemonGone => daemon = None,
+                Input::Gone(name) => _ = self.tasks.remove(name),
+                _ => {}
+            }
+            let actions = self.core.step(self.clock.now(), input);
+            self.shared.addresses.permit(self.core.until());
+            if actions.contains(&Action::Abort) || self.core.is_finished() && daemon.is_none() {
+                return Ok(());
+            }
+            actions.into_iter().try_for_each(|action| self.perform(action))?;
+            if self.shared.is_frozen.load(Ordering::Relaxed) {
+                // systemd may have made the group of a unit since.
+                self.shared.freeze(true)?;
+            }
+            let report = self.core.report();
+            if told.as_ref() != Some(&report)
+                && daemon.as_ref().is_some_and(|(reports, _)| reports.try_send(report.clone()).is_ok())
+            {
+                told = Some(report);
+            }
+        }
+    }
+
+    /// Puts a directive on this process's clock. Reading that clock first can only shorten the permit.
+    fn translate(&mut self, mut directive: Directive) -> Input {
+        directive.permit.until = self.clock.now() + directive.permit.until.since(wire::boot_time());
+        self.term = directive.orders.as_ref().map_or(self.term, |orders| orders.term);
+        Input::Directive(directive)
+    }
+
+    fn perform(&mut self, action: Action) -> io::Result<()> {
+        let (name, task) = match action {
+            Action::Freeze | Action::Thaw => {
+                let shared = self.shared.clone();
+                spawn_blocking(move || shared.addresses.settle());
+                return self.shared.freeze(action == Action::Freeze);
+            }
+            Action::Start(member) => {
+                let (sender, tasks) = mpsc::unbounded_channel();
+                self.tasks.insert(member.name.clone(), sender);
+                tokio::spawn(program::run(self.shared.clone(), *member, self.term, tasks));
+                return Ok(());
+            }
+            Action::Check(name, line, is_logged) => (name, Task::Check(line, is_logged)),
+            Action::Stop(name) => (name, Task::Stop),
+            Action::Kill(name) => (name, Task::Kill),
+            Action::Note(name, text) => (name, Task::Note(text)),
+            Action::Abort => return Ok(()),
+        };
+        self.tasks.get(&name).into_iter().for_each(|tasks| _ = tasks.send(task.clone()));
+        Ok(())
+    }
+}

@@ -1,0 +1,335 @@
+//! One start of one service in its keeper: the addresses, the program or the unit, the checks, and the end of all these.
+
+use super::addresses::Placed;
+use super::cgroup::Cgroup;
+use super::launch::Plan;
+use super::process::Shared;
+use super::unit::{Activity, Unit};
+use super::{addresses, launch, log, unit};
+use crate::checkpoints::shell::{Address, Role, Rules};
+use crate::messages::{Member, Term};
+use crate::programs::keeper::Input;
+use crate::shell::OWN_PROGRAM;
+use nix::sys::signal::Signal;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io::{self, PipeWriter, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+use tokio::sync::mpsc;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+/// How long a check may take.
+const CHECK_TIME_MAX: Duration = Duration::from_secs(5);
+/// The pause between two looks at a unit that runs.
+const UNIT_LOOK: Duration = Duration::from_secs(1);
+/// The first and the longest pause between two looks at a service that ends.
+const END_LOOK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
+/// How long a line may wait for the log's disk.
+const NOTE_TIME_MAX: Duration = Duration::from_millis(200);
+
+/// The core's actions for one service.
+#[derive(Clone, Debug)]
+pub(super) enum Task {
+    Check(String, bool),
+    Note(String),
+    Stop,
+    Kill,
+}
+
+/// Describes the end of a process, as the end of a sentence about it.
+pub(crate) fn describe(status: ExitStatus) -> String {
+    match (status.code(), status.signal().and_then(|number| Signal::try_from(number).ok())) {
+        (Some(code), _) => format!("has exited with code {code}"),
+        (None, Some(signal)) => format!("was killed by {signal}"),
+        (None, None) => "was killed".into(),
+    }
+}
+
+struct Program {
+    shared: Arc<Shared>,
+    member: Member,
+    env: BTreeMap<String, String>,
+    /// Holds the groups of the program and of its check.
+    cgroup: Cgroup,
+    log: Option<PipeWriter>,
+    /// The addresses and the unit, once the traces have them.
+    taken: Mutex<(Vec<Placed>, Option<Unit>)>,
+    /// Copies the output of a unit.
+    journal: Mutex<Option<Child>>,
+    /// The socket to the program's cell.
+    cell: Mutex<Option<std::os::unix::net::UnixStream>>,
+}
+
+/// Runs a service until the core ends it.
+pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tasks: mpsc::UnboundedReceiver<Task>) {
+    let (name, site) = (member.name.clone(), &shared.setup.site);
+    let own =
+        [("PULSAR_SERVICE", name.whole().to_string()), ("PULSAR_NODE", site.node.clone()), ("PULSAR_TERM", term.0.to_string())];
+    // The members of a troupe must not be able to tell themselves apart.
+    let own = own.into_iter().take(if member.spec.troupe.is_some() { 1 } else { usize::MAX });
+    let program = Arc::new(Program {
+        env: own.map(|(key, value)| (key.to_owned(), value)).chain(member.spec.env.clone()).collect(),
+        cgroup: shared.programs().child(&format!("service-{name}")),
+        log: log::open(log::path(&site.logs, &name)).ok(),
+        taken: Mutex::default(),
+        journal: Mutex::default(),
+        cell: Mutex::default(),
+        member,
+        shared: shared.clone(),
+    });
+    program.note(format!("starting {name} on {}, in term {}", site.node, term.0)).await;
+    // A blocking step cannot be cancelled, so the end must come after it.
+    let prepared = program.blocking(Program::prepare).await;
+    let mut work = JoinSet::new();
+    work.spawn(program.clone().live(prepared));
+    work.spawn(program.clone().watch_addresses());
+    let mut is_forced = loop {
+        while work.try_join_next().is_some() {}
+        match tasks.recv().await {
+            Some(Task::Check(line, is_logged)) => _ = work.spawn(program.clone().check(line, is_logged)),
+            Some(Task::Note(text)) => program.note(text).await,
+            Some(Task::Stop) => break false,
+            Some(Task::Kill) | None => break true,
+        }
+    };
+    work.shutdown().await;
+    if !is_forced {
+        let _ = program.blocking(Program::ask_to_end).await;
+    }
+    let mut pause = END_LOOK.0;
+    while !program.blocking(move |program| Ok(program.finish(is_forced))).await.unwrap_or(false) {
+        match timeout(pause, tasks.recv()).await {
+            Ok(Some(Task::Note(text))) => program.note(text).await,
+            Ok(Some(Task::Kill)) => is_forced = true,
+            _ => pause = (pause + pause / 4).min(END_LOOK.1),
+        }
+    }
+    let _ = shared.inputs.send(Input::Gone(name));
+}
+
+impl Program {
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        step: impl FnOnce(&Program) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let this = self.clone();
+        spawn_blocking(move || step(&this)).await?
+    }
+
+    fn output(&self) -> Stdio {
+        self.log.as_ref().and_then(|log| log.try_clone().ok()).map_or_else(Stdio::null, Stdio::from)
+    }
+
+    async fn note(self: &Arc<Self>, text: String) {
+        let now = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(cluster::shell::clock::unix_seconds()));
+        let line = format!("{now} pulsar: {text}\n");
+        let written = self.blocking(move |this| this.log.iter().try_for_each(|mut log| log.write_all(line.as_bytes())));
+        let _ = timeout(NOTE_TIME_MAX, written).await;
+    }
+
+    fn unit(&self) -> Option<Unit> {
+        self.taken.lock().1.clone()
+    }
+
+    fn rules(&self) -> Option<Rules> {
+        let Member { name, spec, .. } = &self.member;
+        spec.hold.then(|| Rules::new(name, spec.ip.iter().map(|address| address.ip).collect()))
+    }
+
+    fn role(&self) -> Option<Role> {
+        let Member { name, spec, born, .. } = &self.member;
+        let address = Address { keepers: self.shared.setup.site.keepers.clone(), name: name.clone(), born: *born };
+        match spec.troupe {
+            Some(_) => Some(Role::Member(address)),
+            None => spec.is_kept().then(|| Role::Keep(address, spec.keep, self.rules())),
+        }
+    }
+
+    /// Adds the addresses, and prepares the unit.
+    fn prepare(&self) -> io::Result<()> {
+        let (spec, shared) = (&self.member.spec, &self.shared);
+        let (placed, unit) =
+            (addresses::place(&spec.ip, shared.setup.site.address)?, spec.unit.as_deref().map(Unit::find).transpose()?);
+        *self.taken.lock() = (placed.clone(), unit.clone());
+        if !placed.is_empty() || unit.is_some() {
+            shared.trace(|traces| {
+                traces.addresses.extend(placed.iter().cloned());
+                traces.units.extend(unit.clone());
+                traces.rules.extend(self.rules());
+            })?;
+        }
+        self.rules().iter().try_for_each(Rules::add)?;
+        unit.iter().try_for_each(|unit| unit.prepare(shared.setup.unit.as_deref(), &self.env))?;
+        shared.addresses.want(&placed, true);
+        if placed.is_empty() { Ok(()) } else { shared.addresses.settle() }
+    }
+
+    /// Starts the program, and reports its start and its end.
+    async fn live(self: Arc<Self>, prepared: io::Result<()>) {
+        let ended = match (prepared, self.unit()) {
+            (Err(error), _) => Err(error),
+            (Ok(()), Some(unit)) => self.run_unit(unit).await,
+            (Ok(()), None) => self.run_command().await,
+        };
+        if self.member.spec.unit.is_some() && spawn_blocking(unit::is_shutting_down).await.unwrap_or(false) {
+            let _ = self.shared.inputs.send(Input::Leave);
+            return;
+        }
+        let why = ended.unwrap_or_else(|error| format!("cannot start: {}", log::printable(&error.to_string())));
+        let _ = self.shared.inputs.send(Input::Exited(self.member.name.clone(), why));
+    }
+
+    async fn watch_addresses(self: Arc<Self>) {
+        let placed = self.taken.lock().0.clone();
+        while !placed.is_empty() {
+            sleep(addresses::RENEW).await;
+            if let Some(why) = self.shared.addresses.loss(&placed) {
+                let _ = self.shared.inputs.send(Input::Unreachable(self.member.name.clone(), why));
+                return;
+            }
+        }
+    }
+
+    fn tell_started(&self) {
+        let _ = self.shared.inputs.send(Input::Started(self.member.name.clone()));
+    }
+
+    async fn run_command(self: &Arc<Self>) -> io::Result<String> {
+        if self.member.spec.command.is_empty() {
+            self.tell_started();
+            return std::future::pending().await;
+        }
+        if let Some(role) = self.role() {
+            return self.run_cell(role).await;
+        }
+        let mut child = self.launch(self.member.spec.command.clone(), None, "main", [self.output(), self.output()]).await?;
+        self.tell_started();
+        let status = child.wait().await?;
+        Ok(describe(status) + if status.success() { ", but must stay in the foreground" } else { "" })
+    }
+
+    /// Returns the cell's last words.
+    async fn run_cell(self: &Arc<Self>, role: Role) -> io::Result<String> {
+        let (own, theirs) = std::os::unix::net::UnixStream::pair()?;
+        own.set_nonblocking(true)?;
+        *self.cell.lock() = Some(own.try_clone()?);
+        let output = [OwnedFd::from(theirs).into(), self.output()];
+        let mut child = self.launch(self.member.spec.command.clone(), Some(role), "main", output).await?;
+        self.tell_started();
+        let mut words = Vec::new();
+        UnixStream::from_std(own)?.read_to_end(&mut words).await?;
+        child.wait().await?;
+        Ok(if words.is_empty() { "has lost its cell".into() } else { log::printable(&String::from_utf8_lossy(&words)) })
+    }
+
+    async fn run_unit(self: &Arc<Self>, unit: Unit) -> io::Result<String> {
+        if let Some(mount) = self.member.mount.clone() {
+            spawn_blocking(move || launch::require_mounted(&mount.here)).await??;
+        }
+        let mut journal = unit.journal_command();
+        *self.journal.lock() =
+            journal.stdin(Stdio::null()).stdout(self.output()).stderr(Stdio::null()).kill_on_drop(true).spawn().ok();
+        let mut start = unit.start_command();
+        if !start.stdin(Stdio::null()).stdout(self.output()).stderr(self.output()).kill_on_drop(true).status().await?.success() {
+            return Err(io::Error::other("the start of its unit has failed"));
+        }
+        self.tell_started();
+        let mut away = Duration::ZERO;
+        loop {
+            sleep(UNIT_LOOK).await;
+            let unit = unit.clone();
+            // systemd does not answer while it reloads itself.
+            match spawn_blocking(move || unit.activity()).await? {
+                Ok(Activity::Active) | Err(_) => away = Duration::ZERO,
+                // The upgrade of a package restarts its unit, and a kill would interrupt the shutdown.
+                Ok(Activity::Restarting) if away < self.member.spec.stop_time() => away += UNIT_LOOK,
+                Ok(Activity::Restarting) => return Ok("has lost its unit, whose restart takes too long".into()),
+                Ok(Activity::Ended(result)) => return Ok(format!("has lost its unit, with the result {result}")),
+            }
+        }
+    }
+
+    /// Starts a process in one of this service's control groups.
+    async fn launch(
+        self: &Arc<Self>,
+        command: Vec<String>,
+        cell: Option<Role>,
+        group: &'static str,
+        [out, errors]: [Stdio; 2],
+    ) -> io::Result<Child> {
+        let Member { spec, mount, .. } = &self.member;
+        let plan =
+            Plan { command, user: spec.user().into(), env: self.env.clone(), dir: spec.dir.clone(), mount: mount.clone(), cell };
+        let ((mut socket, theirs), mut refusal) = (UnixStream::pair()?, String::new());
+        let theirs = theirs.into_std()?;
+        theirs.set_nonblocking(false)?;
+        let child =
+            Command::new(OWN_PROGRAM).arg(launch::NAME).stdin(OwnedFd::from(theirs)).stdout(out).stderr(errors).spawn()?;
+        let pid = child.id().ok_or(io::ErrorKind::NotFound)?;
+        self.blocking(move |this| this.cgroup.child(group).add(pid)).await?;
+        socket.write_all(&serde_json::to_vec(&plan)?).await?;
+        socket.shutdown().await?;
+        socket.read_to_string(&mut refusal).await?;
+        if refusal.is_empty() { Ok(child) } else { Err(io::Error::other(refusal)) }
+    }
+
+    async fn check(self: Arc<Self>, line: String, is_logged: bool) {
+        let errors = if is_logged { self.output() } else { Stdio::null() };
+        let run = async {
+            self.launch(vec!["/bin/sh".into(), "-c".into(), line], None, "check", [Stdio::null(), errors]).await?.wait().await
+        };
+        let result = match timeout(CHECK_TIME_MAX, run).await {
+            Ok(Ok(status)) if status.success() => Ok(()),
+            Ok(Ok(status)) => Err(describe(status)),
+            Ok(Err(error)) => Err(format!("could not start: {error}")),
+            Err(_) => Err(format!("took more than {} s", CHECK_TIME_MAX.as_secs())),
+        };
+        self.cgroup.child("check").kill();
+        let _ = self.shared.inputs.send(Input::Checked(self.member.name.clone(), result));
+    }
+
+    fn ask_to_end(&self) -> io::Result<()> {
+        if let Some(cell) = &*self.cell.lock() {
+            return cell.shutdown(std::net::Shutdown::Write);
+        }
+        self.unit().iter().for_each(Unit::stop);
+        // A stopped process would not see the request.
+        [Signal::SIGTERM, Signal::SIGCONT].into_iter().for_each(|signal| self.cgroup.child("main").signal(signal));
+        Ok(())
+    }
+
+    /// Returns whether all processes have ended, and then removes the addresses.
+    fn finish(&self, is_forced: bool) -> bool {
+        if is_forced {
+            self.cgroup.kill()
+        } else {
+            self.cgroup.child("check").kill()
+        }
+        let (placed, unit) = self.taken.lock().clone();
+        if !unit.as_ref().is_none_or(if is_forced { Unit::clear } else { Unit::finish }) || !self.cgroup.is_empty() {
+            return false;
+        }
+        self.cgroup.remove();
+        let _ =
+            self.shared.setup.site.keepers.cell_socket(&self.member.name).map(|(path, _directory)| std::fs::remove_file(path));
+        if !placed.is_empty() || unit.is_some() {
+            self.shared.addresses.want(&placed, false);
+            let _ = self.shared.addresses.settle();
+            self.rules().iter().for_each(Rules::remove);
+            let _ = self.shared.trace(|traces| {
+                traces.rules.retain(|other| Some(other) != self.rules().as_ref());
+                traces.addresses.retain(|other| !placed.contains(other));
+                traces.units.retain(|other| Some(other) != unit.as_ref());
+            });
+        }
+        true
+    }
+}

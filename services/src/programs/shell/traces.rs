@@ -1,0 +1,160 @@
+//! The file in which a keeper lists all that it has made. With it, any process can end a seat: after the keeper's death, or when
+//! the keeper must not be trusted.
+//!
+//! Invariants:
+//! - The keeper lists a control group, a unit or an address before it uses it.
+//! - A keeper outlives upgrades, so the file only gains fields.
+
+use super::addresses;
+use super::addresses::Placed;
+use super::cgroup::Cgroup;
+use super::unit::Unit;
+use crate::Name;
+use crate::checkpoints::shell::Rules;
+use crate::shell::failed;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The pause between two rounds of [`Keepers::clear_all`], and their number.
+const ROUNDS: (Duration, u32) = (Duration::from_millis(20), 100);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Traces {
+    boot: String,
+    /// The network namespace of the addresses.
+    network: PathBuf,
+    /// Holds the keeper itself, and its programs.
+    pub cgroup: Cgroup,
+    pub units: Vec<Unit>,
+    pub addresses: Vec<Placed>,
+    #[serde(default)]
+    pub rules: Vec<Rules>,
+}
+
+fn boot() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
+}
+
+fn network() -> PathBuf {
+    std::fs::read_link("/proc/thread-self/ns/net").unwrap_or_default()
+}
+
+impl Traces {
+    pub(crate) fn new(cgroup: Cgroup) -> Traces {
+        Traces { boot: boot(), network: network(), cgroup, units: Vec::new(), addresses: Vec::new(), rules: Vec::new() }
+    }
+
+    /// The group of all programs and checks.
+    pub(crate) fn programs(&self) -> Cgroup {
+        self.cgroup.child("programs")
+    }
+
+    /// Kills the programs, and removes the addresses. Returns whether all of them are gone.
+    pub(super) fn clear_programs(&self) -> bool {
+        self.programs().kill();
+        self.units.iter().for_each(Unit::strike);
+        // In another namespace, the same interface is somebody else's. The kernel then lets the addresses expire.
+        if self.network == network() {
+            addresses::remove(&self.addresses);
+        }
+        let is_clear = self.units.iter().filter(|unit| !unit.clear()).count() == 0 && self.programs().is_empty();
+        self.rules.iter().filter(|_| is_clear && self.network == network()).for_each(Rules::remove);
+        is_clear
+    }
+}
+
+/// The directory in which the keepers of one node have their sockets and their traces.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Keepers(PathBuf);
+
+impl Keepers {
+    /// The keepers of the node with this control socket.
+    #[must_use]
+    pub fn beside(control: &Path) -> Keepers {
+        let directory = control.with_extension("keepers");
+        Keepers(std::path::absolute(&directory).unwrap_or(directory))
+    }
+
+    pub(crate) fn create(&self) -> io::Result<()> {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)
+    }
+
+    fn file(&self, seat: &Name, extension: &str) -> PathBuf {
+        self.0.join(format!("{seat}.{extension}"))
+    }
+
+    /// The path of a keeper's socket. It is short enough for a socket address, and valid while the directory is open.
+    pub(crate) fn socket(&self, seat: &Name) -> io::Result<(PathBuf, File)> {
+        self.short_path(seat, "sock")
+    }
+
+    /// The same for the cell of a service.
+    pub(crate) fn cell_socket(&self, service: &Name) -> io::Result<(PathBuf, File)> {
+        self.short_path(service, "cell")
+    }
+
+    fn short_path(&self, name: &Name, extension: &str) -> io::Result<(PathBuf, File)> {
+        let directory = File::open(&self.0)?;
+        Ok((format!("/proc/self/fd/{}/{name}.{extension}", directory.as_raw_fd()).into(), directory))
+    }
+
+    pub(crate) fn seats(&self) -> Vec<Name> {
+        let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.to_owned().try_into().ok()).collect()
+    }
+
+    /// The units that the keepers run.
+    pub(crate) fn units(&self) -> Vec<String> {
+        self.seats().iter().filter_map(|seat| self.load(seat)).flat_map(|traces| traces.units).map(|unit| unit.name).collect()
+    }
+
+    pub(super) fn save(&self, seat: &Name, traces: &Traces) -> io::Result<()> {
+        let new = self.file(seat, "new");
+        let saved =
+            std::fs::write(&new, serde_json::to_vec(traces)?).and_then(|()| std::fs::rename(&new, self.file(seat, "json")));
+        saved.map_err(failed(format!("cannot write to {}", self.0.display())))
+    }
+
+    fn load(&self, seat: &Name) -> Option<Traces> {
+        serde_json::from_slice(&std::fs::read(self.file(seat, "json")).ok()?).ok().filter(|traces: &Traces| traces.boot == boot())
+    }
+
+    /// Kills a keeper together with its programs. It would otherwise start them again.
+    pub(crate) fn strike(&self, seat: &Name) {
+        self.load(seat).iter().for_each(|traces| traces.cgroup.kill());
+        // The keeper may have listed another unit until then.
+        self.load(seat).iter().flat_map(|traces| &traces.units).for_each(Unit::strike);
+    }
+
+    /// Strikes, and removes all traces. Returns false if a process is still there.
+    pub(crate) fn clear(&self, seat: &Name) -> bool {
+        self.strike(seat);
+        if let Some(traces) = self.load(seat) {
+            // A dying keeper may still add an address.
+            let is_dead = traces.cgroup.is_empty();
+            if !(traces.clear_programs() && is_dead) {
+                return false;
+            }
+            traces.cgroup.remove();
+        }
+        ["sock", "cell", "new", "json"].into_iter().for_each(|extension| _ = std::fs::remove_file(self.file(seat, extension)));
+        true
+    }
+
+    /// Ends all keepers and their programs, while no daemon runs. Returns false if a process survives.
+    pub fn clear_all(&self) -> bool {
+        for _ in 0..ROUNDS.1 {
+            if self.seats().iter().filter(|seat| !self.clear(seat)).count() == 0 {
+                let _ = std::fs::remove_dir(&self.0);
+                return true;
+            }
+            std::thread::sleep(ROUNDS.0);
+        }
+        false
+    }
+}

@@ -1,0 +1,480 @@
+//! One term of a troupe's leader. One task takes calls in, one for each member follows the council's plans, one makes the nested
+//! calls, and one looks for old verdicts.
+//!
+//! Invariant: the task that changes the log keeps the [`Book`] until the change is durable. So callers and members hear only of
+//! durable entries.
+
+use super::council::{Council, Image, Plan};
+use super::log::{Entry, Ids, Log};
+use super::member::{Act, Digest, Index, Nested, NestedAnswer, Order, Report};
+use super::{Answer, Call, Refusal};
+use crate::calls::{Incoming, Memory, Recall};
+use crate::groups::resident::{Figures, Residence};
+use crate::journal::{Files, Journal, Reader};
+use crate::spec::Kind as ServiceKind;
+use crate::store::Store;
+use bytes::Bytes;
+use cluster::{BoxFuture, watch};
+use node::failure::{Context, Failure, Outcome};
+use node::report::events::Kind;
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The pause between two looks at an idle member, and at one that waits for its rebuild.
+const TICK: Duration = Duration::from_millis(250);
+/// The time that a member gets beyond the limit of a call.
+const SLACK: Duration = Duration::from_secs(5);
+/// The time limit of an image.
+const IMAGE_TIME_MAX: Duration = Duration::from_secs(120);
+/// A nested call fails after this time. Two troupes that call each other at once would otherwise wait for ever.
+const NESTED_TIME_MAX: Duration = Duration::from_secs(60);
+/// The leader takes no call in while this many wait for their verdicts, or calls of this size.
+const UNDECIDED: (Index, usize) = (1024, 16 << 20);
+/// The calls in memory.
+const WINDOW: (usize, usize) = (4096, 32 << 20);
+/// The number of repeated calls that may wait for a search of the journal. Further callers try again.
+const SEARCHES_MAX: usize = 64;
+/// The room in the journal that is kept for verdicts.
+const SPARE_BYTES: u64 = 4 << 20;
+/// A troupe counts as diverging after this many disagreements within this time.
+const DIVERGING: (usize, Duration) = (3, Duration::from_secs(600));
+
+/// A caller whose verdict only the journal has, and the index of the call.
+type Search = (Incoming, Index);
+
+/// All that the tasks share.
+struct Book<'a> {
+    council: Council,
+    ids: Ids,
+    journal: Journal<'a>,
+    /// The entries that the journal lacks.
+    record: Vec<u8>,
+    waiters: BTreeMap<Index, Vec<Incoming>>,
+    /// The calls that have found no room.
+    refused: Memory,
+    /// The times of the last disagreements.
+    disagreements: VecDeque<Instant>,
+}
+
+struct Leader<'a> {
+    home: &'a Residence<'a>,
+    book: Mutex<Book<'a>>,
+    /// Counts the changes of the book.
+    changes: watch::Sender<u64>,
+    log_files: Files<'a>,
+    image_files: Files<'a>,
+    images: Mutex<Journal<'a>>,
+    last_serial: AtomicU64,
+}
+
+fn entries(record: &[u8]) -> Outcome<Vec<Entry>> {
+    let (mut entries, mut rest) = (Vec::new(), record);
+    while !rest.is_empty() {
+        let entry;
+        (entry, rest) = postcard::take_from_bytes(rest).context(|| "a newer version has written its log".into())?;
+        entries.push(entry);
+    }
+    Ok(entries)
+}
+
+fn encode(value: &impl serde::Serialize) -> Bytes {
+    postcard::to_stdvec(value).expect("a vector takes any value").into()
+}
+
+fn answer_in(log: &Log, index: Index) -> Answer {
+    log.get(index).and_then(|logged| logged.verdict.clone()).ok_or(Refusal::Unknown)?.map_err(Refusal::Void)
+}
+
+async fn read_image(reader: &mut Reader<'_>) -> Outcome<Option<Image>> {
+    let record = reader.next().await?;
+    record.map(|record| postcard::from_bytes(&record)).transpose().context(|| "a newer version has written its image".into())
+}
+
+/// Reads old calls from the journal.
+struct Replay<'a> {
+    reader: Reader<'a>,
+    log: Log,
+}
+
+impl Replay<'_> {
+    /// Reads until the call with this index has its verdict.
+    async fn reach(&mut self, index: Index) -> Outcome<&Log> {
+        let mut has_ended = false;
+        while self.log.decided <= index
+            || self.log.decided < index + UNDECIDED.0 / 2 && self.log.bytes_from(index) < UNDECIDED.1 / 8
+        {
+            self.log.forget(index);
+            match self.reader.next().await? {
+                Some(record) => entries(&record)?.into_iter().for_each(|entry| self.log.apply(entry)),
+                None if self.log.decided > index => break,
+                // The reader may have seen the end before the last records.
+                None if std::mem::replace(&mut has_ended, true) => {
+                    return Err(Failure::new(format!("its log lacks call {}", index + 1)));
+                }
+                None => {}
+            }
+        }
+        Ok(&self.log)
+    }
+}
+
+/// Leads a troupe until a journal fails.
+pub(crate) async fn lead(home: &Residence<'_>) -> Outcome<Infallible> {
+    let inbox = home.services.calls.open(&home.service.name, home.term);
+    let (store, key) = (Store::open(&home.services.node).await?, home.service.data_key());
+    let image_key = format!("{key}{}", crate::groups::catalog::IMAGE_SUFFIX);
+    let (log_files, image_files) = (Files::open(&store, &key).await?, Files::open(&store, &image_key).await?);
+    let (mut reader, mut log, mut ids) = (log_files.read().await?, Log::default(), Ids::default());
+    while let Some(record) = reader.next().await? {
+        for entry in entries(&record)? {
+            ids.note(&entry, &log);
+            log.apply(entry);
+        }
+        if log.end() - log.base > 2 * WINDOW.0 as Index || record.len() > WINDOW.1 / WINDOW.0 {
+            log.shrink_to(WINDOW.0, WINDOW.1);
+        }
+    }
+    let journal = reader.into_journal(home.is_held, home.seed()).await?;
+    let mut reader = image_files.read().await?;
+    let image = read_image(&mut reader).await?;
+    // This leader only ever replaces the volume, so it needs no end of it.
+    let images = reader.into_journal(home.is_held, home.seed()).await?.into();
+    let replicas = usize::from(home.service.spec.parts() - 1);
+    let council = Council::new(log, image, replicas);
+    let book = Book {
+        council,
+        ids,
+        journal,
+        record: Vec::new(),
+        waiters: BTreeMap::new(),
+        refused: Memory::default(),
+        disagreements: VecDeque::new(),
+    }
+    .into();
+    let leader =
+        Leader { home, book, changes: watch::Sender::new(0), log_files, image_files, images, last_serial: AtomicU64::new(1) };
+    leader.change(|_| {}).await?;
+    let (searches, searched) = mpsc::channel(SEARCHES_MAX);
+    let mut tasks: Vec<BoxFuture<'_, Outcome<Infallible>>> = vec![
+        Box::pin(leader.follow_catalog()),
+        Box::pin(leader.take_calls(inbox, searches)),
+        Box::pin(leader.make_nested_calls()),
+        Box::pin(leader.find_old_verdicts(searched)),
+    ];
+    (0..replicas).for_each(|member| tasks.push(Box::pin(leader.direct(member))));
+    std::future::poll_fn(|cx| tasks.iter_mut().map(|task| task.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending))
+        .await
+}
+
+impl Book<'_> {
+    fn add(&mut self, entry: Entry) {
+        self.record.extend_from_slice(&encode(&entry));
+        self.ids.note(&entry, &self.council.log);
+        if matches!(entry, Entry::Disagreement) {
+            self.disagreements.push_front(Instant::now());
+            self.disagreements.truncate(DIVERGING.0);
+        }
+        self.council.log.apply(entry);
+    }
+}
+
+impl<'a> Leader<'a> {
+    fn answer(&self, caller: &Incoming, answer: &Answer) {
+        self.home.services.calls.answer(caller, encode(answer));
+    }
+
+    /// Changes the book, and makes all that follows from that durable.
+    async fn change<T>(&self, change: impl FnOnce(&mut Book<'a>) -> T) -> Outcome<T> {
+        let mut book = self.book.lock().await;
+        let result = change(&mut book);
+        self.settle(&mut book).await.map(|()| result)
+    }
+
+    async fn settle(&self, book: &mut Book<'a>) -> Outcome<()> {
+        while let Some(entry) = book.council.next_entry() {
+            book.add(entry);
+        }
+        if !book.record.is_empty() {
+            book.journal.append(&std::mem::take(&mut book.record)).await?;
+            while let Some(callers) = book.waiters.first_entry().filter(|first| *first.key() < book.council.log.decided) {
+                let answer = answer_in(&book.council.log, *callers.key());
+                callers.remove().iter().for_each(|caller| self.answer(caller, &answer));
+            }
+        }
+        for (member, fault) in book.council.news.drain(..) {
+            let name = &self.home.service.name;
+            let text = format!("member {} of troupe {name} is rebuilt, because its program {fault}", member + 1);
+            self.home.services.node.events().add_about(Some(name.to_string()), Kind::MemberReplaced, true, text);
+        }
+        self.changes.send_modify(|count| *count += 1);
+        Ok(())
+    }
+
+    async fn follow_catalog(&self) -> Outcome<Infallible> {
+        loop {
+            let world = self.home.services.world.borrow().clone().unwrap_or_default();
+            let roster = self.change(|book| {
+                let own = world.catalog.get(&self.home.service.name).filter(|own| own.born == self.home.service.born);
+                own.iter().for_each(|own| book.council.want(own.edition, &own.spec.command, own.excused == own.edition));
+                for (member, part) in world.catalog.parts(&self.home.service.name).skip(1).enumerate() {
+                    if own.is_some() && world.holder(&part.seat).is_none() {
+                        book.council.set_present(member, false);
+                    }
+                }
+                book.council.log.shrink_to(WINDOW.0, WINDOW.1);
+                let is_diverging = book.disagreements.get(DIVERGING.0 - 1).is_some_and(|at| at.elapsed() < DIVERGING.1);
+                crate::messages::Roster { is_diverging, ..book.council.roster() }
+            });
+            self.home.report(Figures::Troupe(roster.await?));
+            sleep(TICK).await;
+        }
+    }
+
+    async fn take_calls(
+        &self,
+        mut inbox: mpsc::UnboundedReceiver<Incoming>,
+        searches: mpsc::Sender<Search>,
+    ) -> Outcome<Infallible> {
+        let (mut changes, mut next, mut full_until) = (self.changes.subscribe(), None, Instant::now());
+        loop {
+            let first = match next.take() {
+                Some(first) => first,
+                None => inbox.recv().await.ok_or_else(|| Failure::new("another term has begun"))?,
+            };
+            let (mut book, mut old) = (self.book.lock().await, Vec::new());
+            let (log, lacks_room) = (&book.council.log, |journal: &Journal<'_>| journal.room() < SPARE_BYTES);
+            let (mut count, mut bytes) = (log.end() - log.decided, log.bytes_from(log.decided));
+            if lacks_room(&book.journal) && full_until <= Instant::now() && book.journal.reserve(SPARE_BYTES).await.is_err() {
+                full_until = Instant::now() + SLACK;
+            }
+            next = Some(first);
+            while count < UNDECIDED.0
+                && bytes < UNDECIDED.1
+                && book.record.len() < super::LINE_BYTES_MAX
+                && let Some(caller) = next.take()
+            {
+                (count, bytes, next) = (count + 1, bytes + caller.body.len(), inbox.try_recv().ok());
+                let has_room = !lacks_room(&book.journal);
+                old.extend(self.admit(&mut book, caller, has_room));
+            }
+            self.settle(&mut book).await?;
+            drop(changes.borrow_and_update());
+            let has_majority = book.council.roster().has_majority;
+            drop(book);
+            old.into_iter().for_each(|search| _ = searches.try_send(search));
+            if count >= UNDECIDED.0 || bytes >= UNDECIDED.1 {
+                let _ = changes.changed().await;
+                // Callers repeat their calls, and the copies would take the room that all stores of this node share.
+                while !has_majority && inbox.try_recv().is_ok() {}
+            }
+        }
+    }
+
+    /// Logs a new call, or answers a repeated one. Returns the caller if only the journal has its verdict.
+    fn admit(&self, book: &mut Book<'a>, caller: Incoming, has_room: bool) -> Option<Search> {
+        let mut call: Call = postcard::from_bytes(&caller.body).ok()?;
+        let id =
+            call.id.get_or_insert_with(|| [b"node ", &encode(&(caller.ticket.caller, caller.ticket.number))[..]].concat().into());
+        let (log, found) = (&book.council.log, book.ids.find(id));
+        let index = found.map_or(log.end(), |(index, _)| index);
+        let answer = match found {
+            Some((_, known)) if known.line != Digest::of(&call.line) => Err(Refusal::Conflict),
+            Some((_, known)) if index < log.decided => {
+                match known.verdict.as_ref().or_else(|| log.get(index)?.verdict.as_ref()) {
+                    Some(verdict) => verdict.clone().map_err(Refusal::Void),
+                    None => return Some((caller, index)),
+                }
+            }
+            // The refusal is not in the log, so the call must never enter it in this term.
+            None if !has_room || book.refused.recall(caller.ticket) != Recall::New => {
+                book.refused.remember(caller.ticket, Bytes::new());
+                Err(Refusal::Full)
+            }
+            _ => {
+                if found.is_none() {
+                    book.add(Entry::Call(call));
+                }
+                let callers = book.waiters.entry(index).or_default();
+                callers
+                    .retain(|other| (other.ticket.caller, other.ticket.number) != (caller.ticket.caller, caller.ticket.number));
+                callers.push(caller);
+                return None;
+            }
+        };
+        self.answer(&caller, &answer);
+        None
+    }
+
+    /// One pass through the journal serves all callers that wait.
+    async fn find_old_verdicts(&self, mut searches: mpsc::Receiver<Search>) -> Outcome<Infallible> {
+        let mut waiting = Vec::new();
+        while searches.recv_many(&mut waiting, SEARCHES_MAX).await > 0 {
+            let mut replay = Replay { reader: self.log_files.read().await?, log: Log::default() };
+            waiting.sort_by_key(|(_, index)| *index);
+            for (caller, index) in waiting.drain(..) {
+                self.answer(&caller, &answer_in(replay.reach(index).await?, index));
+            }
+        }
+        std::future::pending().await
+    }
+
+    async fn make_nested_calls(&self) -> Outcome<Infallible> {
+        let mut changes = self.changes.subscribe();
+        loop {
+            let _ = changes.changed().await;
+            let wanted = {
+                let Book { council, .. } = &*self.book.lock().await;
+                let (index, first) = (council.log.decided, council.log.get(council.log.decided));
+                council
+                    .nested_call()
+                    .zip(first)
+                    .map(|(nested, first)| (nested.clone(), index, first.nested.len(), first.call.callers.clone()))
+            };
+            let Some((nested, index, count, callers)) = wanted else { continue };
+            let answer = self.call_other(&nested, (index, count), callers).await;
+            self.change(|book| {
+                if book.council.log.decided == index {
+                    book.add(Entry::Nested(nested.digest(), answer));
+                }
+            })
+            .await?;
+        }
+    }
+
+    /// Each leader makes the call with the same id, so the other troupe executes it once.
+    async fn call_other(&self, nested: &Nested, place: (Index, usize), mut callers: Vec<crate::Name>) -> NestedAnswer {
+        let (services, own, name) = (self.home.services, &self.home.service, &nested.troupe);
+        callers.push(own.name.clone());
+        if callers.contains(name) {
+            return Err(format!("troupe {name} waits for this very call"));
+        }
+        let world = services.world.borrow().clone().unwrap_or_default();
+        let other = world.catalog.wholes().find(|other| other.name == *name && other.spec.kind() == ServiceKind::Troupe);
+        let born = other.ok_or_else(|| format!("there is no troupe {name}"))?.born;
+        let mut call = Call { callers, ..Call::new(nested.id.as_deref(), &nested.line)? };
+        call.id.get_or_insert_with(|| [b"troupe ", &encode(&(&own.name, own.born, place))[..]].concat().into());
+        services.call_troupe(name, born, &call, NESTED_TIME_MAX).await.map_err(|refusal| refusal.to_string())
+    }
+
+    /// Gives a member an order. `None` if it does not answer.
+    async fn ask(&self, member: usize, act: Act) -> Option<Report> {
+        let (own, limit) = (&self.home.service, self.home.spec(|spec| spec.troupe.clone().unwrap_or_default().timeout));
+        let patience = match act {
+            Act::Save | Act::Restore(..) => IMAGE_TIME_MAX,
+            Act::Quit => TICK,
+            _ => limit + SLACK,
+        };
+        let order = encode(&Order { serial: (self.home.term, self.last_serial.fetch_add(1, Ordering::Relaxed)), limit, act });
+        let seat = own.name.part(member as u16 + 1);
+        let answer = self.home.services.calls.call(&seat, own.born, order, patience);
+        // The other members may wait for this one's image, so a death must end the wait.
+        let mut worlds = self.home.services.world.subscribe();
+        let had_owner = worlds.borrow().as_ref().is_some_and(|world| world.holder(&seat).is_some());
+        tokio::select! {
+            biased;
+            answer = answer => postcard::from_bytes(&answer?).ok(),
+            _ = async { worlds.wait_for(|world| world.as_ref().is_some_and(|world| world.holder(&seat).is_none())).await.map(drop) }, if had_owner => None,
+        }
+    }
+
+    /// Like `ask`, and tells the council the result.
+    async fn order(&self, member: usize, act: Act) -> Outcome<Option<Report>> {
+        let report = self.ask(member, act).await;
+        self.change(|book| match &report {
+            Some(report) => book.council.hear(member, report.state.clone(), Instant::now()),
+            None => book.council.set_present(member, false),
+        })
+        .await?;
+        Ok(report)
+    }
+
+    async fn direct(&self, member: usize) -> Outcome<Infallible> {
+        let (mut changes, mut replay, mut look_at) = (self.changes.subscribe(), None::<Replay<'_>>, Instant::now());
+        loop {
+            let plan = {
+                let mut book = self.book.lock().await;
+                drop(changes.borrow_and_update());
+                book.council.plan(member, Instant::now())
+            };
+            replay.take_if(|replay| !matches!(plan, Plan::Replay(first, _) if first >= replay.log.base));
+            let act = match plan {
+                Plan::Rest if look_at <= Instant::now() => Act::Run(0, Vec::new()),
+                Plan::Rest => {
+                    let _ = timeout(look_at - Instant::now(), changes.changed()).await;
+                    continue;
+                }
+                Plan::Run(first, steps) => Act::Run(first, steps),
+                Plan::Replay(first, excused) => {
+                    let replay = match &mut replay {
+                        Some(replay) => replay,
+                        none => none.insert(Replay { reader: self.log_files.read().await?, log: Log::default() }),
+                    };
+                    let log = replay.reach(first).await?;
+                    Act::Run(first, log.steps(first, log.decided, excused, |_| true))
+                }
+                Plan::Start(version) => Act::Start(version.edition, version.command),
+                Plan::Restore => self.load_image(member).await?,
+                Plan::Save => {
+                    let image = self.save_image(member).await?;
+                    self.change(|book| book.council.saved(member, image)).await?;
+                    continue;
+                }
+                Plan::Quit => Act::Quit,
+            };
+            if self.order(member, act).await?.is_none() {
+                sleep(TICK).await;
+            }
+            look_at = Instant::now() + TICK;
+        }
+    }
+
+    /// Sends the image to a member, and returns the order that restores it.
+    async fn load_image(&self, member: usize) -> Outcome<Act> {
+        let _images = self.images.lock().await;
+        let (mut reader, mut offset) = (self.image_files.read().await?, 0);
+        let image = read_image(&mut reader).await?.ok_or_else(|| Failure::new("its image is gone"))?;
+        while let Some(piece) = reader.next().await? {
+            let act = Act::Load(offset, piece.clone());
+            offset += piece.len();
+            if self.ask(member, act).await.is_none() {
+                break;
+            }
+        }
+        Ok(Act::Restore(image.version, image.applied()))
+    }
+
+    /// Makes a member's image the newest one. The inner error ends a sentence about its program.
+    async fn save_image(&self, member: usize) -> Outcome<Result<Image, String>> {
+        let (mut journal, silent) = (self.images.lock().await, || Err("has not answered".to_owned()));
+        let (state, size) = match self.order(member, Act::Save).await? {
+            Some(Report { state, image: Ok((size @ 1.., _)) })
+                if self.book.lock().await.council.accepts_image(member, &state) =>
+            {
+                (state, size)
+            }
+            Some(Report { image: Err(why), .. }) => return Ok(Err(why)),
+            _ => return Ok(silent()),
+        };
+        let image = Image { version: state.version, verified: state.verified, replies: state.replies.into() };
+        let (writer, mut volume, mut offset) = (journal.writer, journal.draft(), 0);
+        let mut written = writer.add(&mut volume, &encode(&image)).await;
+        while offset < size && written.is_ok() {
+            match self.ask(member, Act::Fetch(offset)).await.map(|report| report.image) {
+                Some(Ok((whole, piece))) if whole == size && !piece.is_empty() => {
+                    (written, offset) = (writer.add(&mut volume, &piece).await, offset + piece.len());
+                }
+                _ => written = Err(Failure::new("its member has not answered")),
+            }
+        }
+        if written.is_ok() {
+            journal.switch(volume).await?;
+        }
+        writer.free(journal.draft()).await?;
+        Ok(written.map(|()| image).map_err(|error| format!("has no image: {error}")))
+    }
+}
