@@ -1,6 +1,6 @@
 //! The file system over a disk in memory, as the kernel and programs see it. Needs root and /dev/fuse; passes without them.
 
-use fs::shell::{MountHandle, MountOptions, ServeOptions, Server, mount};
+use fs::shell::{MountHandle, MountOptions, ServeOptions, Server, Unmount, mount, replace, unmount};
 use fs::{FileSystem, FormatParams, Time};
 use sld::testing::MemoryDisk;
 use std::fs::{File, OpenOptions};
@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::runtime::Runtime;
 
 struct Mounted {
@@ -148,4 +148,38 @@ fn dropping_the_handle_removes_the_mount() {
     assert!(!is_mounted(&path));
     assert!(open.read_at(&mut [0; 1], 0).is_err(), "open files stop working");
     drop(mounted.runtime);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn dead_mounts_are_replaced_and_never_uncovered() {
+    // Only Linux 6.5 and newer support the first way.
+    for beneath in [true, false] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().to_owned();
+        std::fs::write(path.join("below"), "").expect("a file");
+        drop(mount("replaced", &path, &MountOptions::default()).expect("it can be mounted"));
+        let done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let looking = scope.spawn(|| {
+                let mut seen = 0;
+                while !done.load(Ordering::Relaxed) {
+                    seen += u32::from(path.join("below").exists());
+                }
+                seen
+            });
+            // Only a daemon can attach a mount with a hidden root. `a_start_never_uncovers_the_directory` has one.
+            let mut options = MountOptions::default();
+            options.is_for_old_daemon = true;
+            let replaced = (0..20).try_for_each(|_| replace("replaced", &path, &options, beneath).map(drop));
+            done.store(true, Ordering::Relaxed);
+            assert_eq!(looking.join().expect("it ends"), 0, "the directory below was seen");
+            replaced.expect("it can be replaced");
+        });
+        let mounts = || std::fs::read_to_string("/proc/self/mountinfo").expect("the read succeeds");
+        let left = mounts().lines().filter(|line| line.contains(&*path.to_string_lossy())).count();
+        assert_eq!(left, if beneath { 1 } else { 2 });
+        (0..left).for_each(|_| unmount(&path, Unmount::Abort).expect("it can be unmounted"));
+        assert!(path.join("below").exists());
+    }
 }

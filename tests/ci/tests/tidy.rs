@@ -1,0 +1,268 @@
+//! Rules about the source text that no compiler checks.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Maximum number of lines in a source file, so that each has only one topic.
+const FILE_LINES_MAX: usize = 1000;
+/// Maximum number of words in a test's name.
+const TEST_WORDS_MAX: usize = 7;
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the crate is in the workspace").to_owned()
+}
+
+/// Lists the text files below a directory. It enters no mount, no build and no local cluster.
+fn collect(dir: &Path, found: &mut Vec<(String, String)>) {
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    for entry in fs::read_dir(dir).expect("the source tree can be read") {
+        let entry = entry.expect("the source tree can be read");
+        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            let is_foreign = || mounts.contains(&format!(" {} ", path.display())) || path.join("dev.json").exists();
+            if name != "target" && !name.starts_with('.') && !is_foreign() {
+                collect(&path, found);
+            }
+        } else if [".rs", ".md", ".toml"].iter().any(|e| name.ends_with(e)) {
+            let text = fs::read_to_string(&path).expect("source files are UTF-8");
+            let name = path.strip_prefix(root()).unwrap_or(&path).to_string_lossy().into_owned();
+            found.push((name, text));
+        }
+    }
+}
+
+fn files() -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    collect(&root(), &mut found);
+    found.sort();
+    assert!(found.len() > 30, "the source tree was not found");
+    found
+}
+
+fn sources() -> impl Iterator<Item = (String, String)> {
+    // This file contains the forbidden words.
+    files().into_iter().filter(|(name, _)| name.ends_with(".rs") && !name.ends_with("tests/tidy.rs"))
+}
+
+fn check(problems: Vec<String>) {
+    assert!(problems.is_empty(), "\n{}", problems.join("\n"));
+}
+
+#[test]
+fn source_files_are_short() {
+    let long = sources().map(|(name, text)| (name, text.lines().count())).filter(|(_, n)| *n > FILE_LINES_MAX);
+    check(long.map(|(name, n)| format!("{name}: {n} lines, more than {FILE_LINES_MAX}: split it")).collect());
+}
+
+#[test]
+fn files_open_with_their_purpose() {
+    let bare = sources()
+        .filter(|(name, _)| !name.ends_with("/tests.rs"))
+        .filter(|(_, text)| !text.trim_start_matches("#!").trim_start().starts_with("//!"));
+    check(bare.map(|(name, _)| format!("{name}: does not open with //! (purpose, invariants, exclusions)")).collect());
+}
+
+/// A test's name is one short sentence: subject, verb, result. The circumstances go into its comment.
+#[test]
+fn test_names_are_short() {
+    let mut problems = Vec::new();
+    for (name, text) in sources() {
+        let is_test = |line: &str| line.trim_start().starts_with("#[test]") || line.trim_start().starts_with("#[tokio::test");
+        let lines: Vec<&str> = text.lines().collect();
+        for at in (0..lines.len()).filter(|at| is_test(lines[*at])) {
+            let function = lines[at..].iter().find_map(|line| line.split_once("fn ")?.1.split_once('('));
+            let (function, _) = function.expect("a test is a function");
+            if function.split('_').count() > TEST_WORDS_MAX {
+                problems.push(format!("{name}:{}: {function} has more than {TEST_WORDS_MAX} words", at + 1));
+            }
+        }
+    }
+    check(problems);
+}
+
+#[test]
+fn no_source_has_open_tasks() {
+    let mut problems = Vec::new();
+    for (name, text) in sources() {
+        for (at, line) in text.lines().enumerate() {
+            for word in ["TODO", "FIXME", "XXX", "HACK", "todo!(", "unimplemented!(", "dbg!("] {
+                if line.contains(word) {
+                    problems.push(format!("{name}:{}: {word}", at + 1));
+                }
+            }
+        }
+    }
+    check(problems);
+}
+
+#[test]
+fn no_file_names_its_build_machine() {
+    // The directory of this checkout, and the user's home. Ignores a home that is empty or the root directory.
+    let checkout = Some(root().display().to_string());
+    let places: Vec<String> = [checkout, std::env::var("HOME").ok()]
+        .into_iter()
+        .flatten()
+        .map(|place| format!("{}/", place.trim_end_matches('/')))
+        .filter(|place| place.len() > 2)
+        .collect();
+    let mut problems = Vec::new();
+    for (name, text) in files() {
+        for (at, line) in text.lines().enumerate() {
+            for word in &places {
+                // A checkout at /src is no part of `fs/src/`.
+                let begins_path = |start: usize| !line[..start].ends_with(|c: char| c.is_alphanumeric() || "}*._".contains(c));
+                if line.match_indices(word.as_str()).any(|(start, _)| begins_path(start)) {
+                    problems.push(format!("{name}:{}: {word}", at + 1));
+                }
+            }
+        }
+    }
+    check(problems);
+}
+
+/// An unbiased `select!` makes random choices that do not depend on the seed.
+#[test]
+fn select_is_biased_so_that_seeds_replay() {
+    let mut problems = Vec::new();
+    for (name, text) in sources() {
+        // The command line and the daemon never run in the simulator.
+        if name.starts_with("tools/") || name.starts_with("daemon/") {
+            continue;
+        }
+        let lines: Vec<&str> = text.lines().collect();
+        for (at, line) in lines.iter().enumerate() {
+            let next = lines[at + 1..].iter().find(|l| !l.trim().is_empty() && !l.trim().starts_with("//"));
+            if line.contains("select! {") && !next.is_some_and(|l| l.trim().starts_with("biased;")) {
+                problems.push(format!("{name}:{}: select! without biased;", at + 1));
+            }
+        }
+    }
+    check(problems);
+}
+
+/// tokio's `watch` wakes waiters in a random order, but `cluster::watch` does not.
+#[test]
+fn simulated_code_avoids_tokio_watch() {
+    let mut problems = Vec::new();
+    for (name, text) in sources() {
+        // The simulator runs neither the daemon nor the file system's interface to the kernel.
+        if ["tools/", "daemon/", "fs/src/shell/"].iter().any(|room| name.starts_with(room)) {
+            continue;
+        }
+        for (at, line) in text.lines().enumerate() {
+            let used = line.split("tokio::sync::").nth(1).is_some_and(|rest| {
+                rest.starts_with("watch") || rest.starts_with('{') && rest.split([',', '{', '}', ' ']).any(|w| w == "watch")
+            });
+            if used && !line.trim_start().starts_with("//") {
+                problems.push(format!("{name}:{}: tokio::sync::watch; use cluster::watch", at + 1));
+            }
+        }
+    }
+    check(problems);
+}
+
+/// Only shells can use the operating system.
+#[test]
+fn cores_are_pure() {
+    let mut problems = Vec::new();
+    for (name, text) in sources() {
+        let layer = ["cluster/src/", "mirror/src/", "sld/src/", "fs/src/", "node/src/", "services/src/", "services/kv/src/"]
+            .iter()
+            .find_map(|l| name.strip_prefix(l));
+        let Some(inside) = layer else { continue };
+        // Each product of `services` has a shell in its own folder.
+        let in_product = inside.split_once('/').filter(|_| name.starts_with("services/src/"));
+        let is_shell = in_product.is_some_and(|(_, rest)| rest == "shell.rs" || rest.starts_with("shell/"));
+        if is_shell || ["shell", "testing"].iter().any(|room| inside.starts_with(room)) || inside.contains("tests") {
+            continue;
+        }
+        // These shells call each other, so Rust's privacy cannot keep the cores out of them.
+        let way_in = name.starts_with("services/src/").then_some("shell::");
+        let code = text.split("#[cfg(test)]").next().unwrap_or_default();
+        for (at, line) in code.lines().enumerate() {
+            for word in ["std::thread", "spawn_blocking", "std::net", "std::fs::", "std::process", "rand::", "unsafe {"]
+                .into_iter()
+                .chain(way_in)
+            {
+                if line.contains(word) && !line.trim_start().starts_with("//") {
+                    problems.push(format!("{name}:{}: {word} outside a shell", at + 1));
+                }
+            }
+        }
+    }
+    check(problems);
+}
+
+#[test]
+fn links_in_documents_resolve() {
+    let mut problems = Vec::new();
+    for (name, text) in files().into_iter().filter(|(name, _)| name.ends_with(".md")) {
+        let dir = root().join(&name).parent().expect("a file is in a directory").to_owned();
+        for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            let path = target.split('#').next().unwrap_or_default();
+            if !path.is_empty() && !path.contains("://") && !dir.join(path).exists() {
+                problems.push(format!("{name}: link to {target}, which does not exist"));
+            }
+        }
+    }
+    check(problems);
+}
+
+/// Every function that a document names must exist. (Shorter words are options, fields or system calls.)
+#[test]
+fn functions_that_documents_name_exist() {
+    let code: String = files().into_iter().filter(|(name, _)| name.ends_with(".rs")).map(|(_, text)| text).collect();
+    let functions: std::collections::BTreeSet<&str> = code
+        .split("fn ")
+        .skip(1)
+        .map(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next().unwrap_or_default())
+        .collect();
+    let mut problems = Vec::new();
+    for (name, text) in files().into_iter().filter(|(name, _)| name.ends_with(".md")) {
+        for word in text.split('`').skip(1).step_by(2) {
+            let is_name = word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
+            if is_name && word.matches('_').count() >= 3 && !functions.contains(word) {
+                problems.push(format!("{name}: {word} does not exist"));
+            }
+        }
+    }
+    check(problems);
+}
+
+/// A test that checks a promise quotes it in its doc comment, as `semantics.md: "The sentence."`
+#[test]
+fn quoted_promises_appear_in_the_manual() {
+    let fold = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let manual = fold(&fs::read_to_string(root().join("docs/semantics.md")).expect("the manual can be read"));
+    let (mut problems, mut seen) = (Vec::new(), 0);
+    for (name, text) in sources() {
+        let comments: Vec<&str> = text.lines().filter_map(|line| line.trim_start().strip_prefix("///")).collect();
+        for rest in fold(&comments.join(" ")).split("semantics.md: \"").skip(1) {
+            let sentence = rest.split('"').next().unwrap_or_default();
+            seen += 1;
+            if !sentence.ends_with('.') || !manual.contains(sentence) {
+                problems.push(format!("{name}: docs/semantics.md does not say \"{sentence}\""));
+            }
+        }
+    }
+    assert!(seen > 40, "only {seen} promises found");
+    check(problems);
+}
+
+/// `pulsar explain` prints the rows of this page.
+#[test]
+fn manual_explains_every_problem_code() {
+    let page = fs::read_to_string(root().join("docs/problems.md")).expect("the manual can be read");
+    let rows = page.lines().filter(|line| line.matches(" | ").count() == 2);
+    let explained: Vec<&str> = rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
+    let tools =
+        sources().filter(|(name, _)| ["node/", "services/", "daemon/", "tools/"].iter().any(|room| name.starts_with(room)));
+    let code: String = tools.map(|(_, text)| text.split_whitespace().collect::<String>()).collect();
+    let parts: Vec<&str> = code.split('"').collect();
+    let is_code = |at: &&[&str]| at[0].ends_with("Problem{code:") || at[0].ends_with("add(") && at[2].contains("Level::");
+    let used: Vec<&str> = parts.windows(3).filter(is_code).map(|at| at[1]).collect();
+    assert!(used.len() > 10, "only {used:?} found");
+    let missing = used.iter().filter(|code| !explained.contains(code)).map(|code| format!("docs/problems.md lacks {code}"));
+    let unused = explained.iter().filter(|code| !parts.contains(code)).map(|code| format!("no problem has the code {code}"));
+    check(missing.chain(unused).collect());
+}

@@ -1,0 +1,185 @@
+//! Measures file systems side by side: `bench [LABEL=]DIR[,DIR]… [--json FILE] [--plot FILE]`.
+//!
+//! Each DIR is a directory on one file system. The jobs run in turns on all of them, so that other work on the machine slows all
+//! alike. The first one is the base of the ratios, unless `--base` names another. A second directory after a comma is the same
+//! directory on another node. It adds the jobs that work on files that the other node has made.
+//!
+//! `bench ext4=/var/tmp/x pulsar=/mnt/n1/x,/mnt/n2/x` compares a mount with the local disk.
+
+mod delay;
+mod jobs;
+mod nodes;
+mod null;
+mod programs;
+mod report;
+mod user;
+
+use clap::Parser;
+use harness::trees::SourceTree;
+use jobs::{Jobs, Suite, Work};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::str::FromStr;
+use std::time::Duration;
+use user::User;
+
+/// Measures file systems side by side.
+#[derive(Debug, Parser)]
+struct Args {
+    /// Directories on the file systems; the second DIR is the same one on another node
+    #[arg(required_unless_present_any = ["null", "serve_null"], value_name = "[LABEL=]DIR[,DIR]")]
+    places: Vec<Place>,
+    /// Number of turns; the report has the median
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    runs: u32,
+    /// Seconds that each job with a rate takes
+    #[arg(long, default_value_t = 3.0)]
+    seconds: f64,
+    /// Size of the large file, in MiB
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(8..=1 << 20))]
+    mib: u64,
+    /// Only the suites whose names contain one of these words, such as `blocks,log`; a wrong word lists all suites
+    #[arg(long, value_delimiter = ',')]
+    jobs: Vec<String>,
+    /// Only the jobs on names, small files and trees
+    #[arg(long)]
+    everyday: bool,
+    /// Seconds until the jobs return to a tree; all file systems share one pause in each turn
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(..=3600))]
+    pause: u64,
+    /// Run the jobs as this user, who must be able to reach the directories; needs root
+    #[arg(long, value_name = "NAME|UID")]
+    user: Option<User>,
+    /// Also measure a FUSE server that does the least possible, with the label "null"; needs root
+    #[arg(long)]
+    null: bool,
+    /// Be that server, in this directory
+    #[arg(long, hide = true)]
+    serve_null: Option<PathBuf>,
+    /// Add this many milliseconds to each round trip between the nodes; needs root and `--switch`
+    #[arg(long, value_name = "MS", requires = "switch")]
+    delay: Option<f64>,
+    /// The network namespace that joins the nodes, such as /run/netns/pulsar-1a2b3c4d-switch of 'pulsar dev up --netns'
+    #[arg(long, value_name = "FILE", requires = "delay")]
+    switch: Option<PathBuf>,
+    /// The file system that the ratios compare with [default: the first]
+    #[arg(long, value_name = "LABEL")]
+    base: Option<String>,
+    /// Write all figures to this file, as JSON
+    #[arg(long)]
+    json: Option<PathBuf>,
+    /// Draw the ratios into this SVG file
+    #[arg(long)]
+    plot: Option<PathBuf>,
+}
+
+/// A file system under test.
+#[derive(Clone, Debug)]
+struct Place {
+    label: String,
+    dir: PathBuf,
+    other: Option<PathBuf>,
+}
+
+impl FromStr for Place {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Place, String> {
+        let (label, dirs) = text.split_once('=').map_or((None, text), |(label, dirs)| (Some(label), dirs));
+        let (dir, other) = dirs.split_once(',').map_or((dirs, None), |(dir, other)| (dir, Some(other)));
+        // Absolute paths lead through the root of a mount, which can cost an ordinary user a request.
+        let absolute = |dir: &str| {
+            std::fs::canonicalize(dir).ok().filter(|path| path.is_dir()).ok_or_else(|| format!("{dir:?} is not a directory"))
+        };
+        Ok(Place { label: label.unwrap_or(dir).into(), dir: absolute(dir)?, other: other.map(absolute).transpose()? })
+    }
+}
+
+/// How much each job does.
+#[derive(Clone, Copy, Debug)]
+struct Effort {
+    time: Duration,
+    bytes: u64,
+}
+
+fn main() -> ExitCode {
+    let args = Args::parse();
+    match args.serve_null.as_deref().map_or_else(|| run(&args), null::serve) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(e) => {
+            eprintln!("bench: {e}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(args: &Args) -> Result<(), String> {
+    if args.plot.is_some() && args.places.len() + usize::from(args.null) < 2 {
+        return Err("--plot compares file systems; name at least two directories".into());
+    }
+    if !(0.01..=3600.0).contains(&args.seconds) {
+        return Err("--seconds takes a number from 0.01 to 3600".into());
+    }
+    let effort = Effort { time: Duration::from_secs_f64(args.seconds), bytes: args.mib << 20 };
+    let is_named = |suite: &Suite| args.jobs.is_empty() || args.jobs.iter().any(|word| suite.name.contains(word.as_str()));
+    let all = || jobs::SUITES.iter().chain(nodes::SUITES).chain(programs::SUITES);
+    let mut suites: Vec<&Suite> = all().filter(|suite| is_named(suite) && (suite.is_everyday || !args.everyday)).collect();
+    if suites.is_empty() {
+        return Err(format!("--jobs selects nothing out of: {}", all().map(|suite| suite.name).collect::<Vec<_>>().join(", ")));
+    }
+    // No other job may run before the pause has ended, because it could empty the caches.
+    suites.sort_by_key(|suite| suite.later.is_some());
+
+    let _delay = args.switch.as_deref().zip(args.delay).map(|(switch, ms)| delay::Switch::start(switch, ms)).transpose()?;
+    let null = args.null.then(null::Server::start).transpose()?;
+    let mut places = args.places.clone();
+    places.extend(null.as_ref().map(|null| Place { label: "null".into(), dir: null.dir().into(), other: None }));
+    if let Some(base) = &args.base {
+        let at = places
+            .iter()
+            .position(|place| place.label == *base)
+            .ok_or_else(|| format!("no file system has the label {base:?}"))?;
+        places[..=at].rotate_right(1);
+    }
+
+    let tree = SourceTree::new().map_err(|e| format!("cannot make a source tree for the tests: {e}"))?;
+    let mut figures = report::Figures::default();
+    for turn in 1..=args.runs {
+        let mut measure = |jobs: Jobs, suite: &Suite, place: &Place, work: &Work| -> Result<(), String> {
+            eprintln!("turn {turn} of {}: {} on {}", args.runs, suite.name, place.label);
+            let measured = match args.user {
+                Some(user) => user.act(|| jobs(work)),
+                None => jobs(work),
+            };
+            figures.add(&place.label, measured.map_err(|e| format!("{} on {}: {e}", suite.name, place.label))?);
+            Ok(())
+        };
+        let mut waiting = Vec::new();
+        for suite in &suites {
+            for place in &places {
+                let work = Work::new(place, effort, &tree)?;
+                args.user.map_or(Ok(()), |user| user.take(&work.dir))?;
+                measure(suite.run, suite, place, &work)?;
+                if let Some(later) = suite.later {
+                    // This job's dirty data must not slow the next job.
+                    nix::unistd::sync();
+                    waiting.push((later, suite, place, work));
+                }
+            }
+        }
+        if !waiting.is_empty() {
+            eprintln!("turn {turn} of {}: a pause of {} s", args.runs, args.pause);
+            std::thread::sleep(Duration::from_secs(args.pause));
+        }
+        waiting.iter().try_for_each(|(later, suite, place, work)| measure(*later, suite, place, work))?;
+    }
+    let labels: Vec<&str> = places.iter().map(|place| place.label.as_str()).collect();
+    println!("{}", figures.table(&labels));
+    if let Some(path) = &args.json {
+        std::fs::write(path, figures.json(&labels)).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
+    }
+    if let Some(path) = &args.plot {
+        std::fs::write(path, figures.plot(&labels)).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
+    }
+    Ok(())
+}

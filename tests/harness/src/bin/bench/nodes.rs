@@ -1,0 +1,146 @@
+//! The jobs that need two nodes.
+
+use crate::jobs::{Figure, Suite, Unit, Work, random, seconds_since};
+use crate::programs;
+use harness::cluster::clock;
+use harness::trees::outwait_lifetimes;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+pub(crate) const SUITES: &[Suite] = &[
+    Suite::new("first change", first_change).everyday(),
+    Suite::new("other node", other_node),
+    Suite::new("older tree", older_files),
+    Suite::new("two nodes", two_nodes),
+];
+
+/// Creates, renames and removes names in directories that another node has just read. Each trial has its own directory, because
+/// a node may cache less in one that has changed before.
+fn first_change(work: &Work) -> io::Result<Vec<Figure>> {
+    const TRIALS: usize = 15;
+    const FILES: usize = 10;
+    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    for trial in 0..TRIALS {
+        fs::create_dir(work.dir.join(trial.to_string()))?;
+        (0..FILES).try_for_each(|i| fs::write(work.dir.join(format!("{trial}/f{i}")), "text"))?;
+    }
+    outwait_lifetimes();
+    let mut waits = Vec::new();
+    for trial in 0..TRIALS {
+        list(&other.join(trial.to_string()))?;
+        (0..FILES).try_for_each(|i| fs::metadata(other.join(format!("{trial}/f{i}"))).map(drop))?;
+        let [old, new] = ["f0", "new"].map(|name| work.dir.join(format!("{trial}/{name}")));
+        let begun = clock();
+        match trial % 3 {
+            0 => File::create_new(new).map(drop),
+            1 => fs::rename(old, new),
+            _ => fs::remove_file(old),
+        }?;
+        waits.push(seconds_since(begun) * 1e3);
+    }
+    waits.sort_by(f64::total_cmp);
+    let job = "first change in a directory that another node has just read";
+    Ok(vec![Figure { job, value: waits[TRIALS / 2], unit: Unit::Milliseconds }])
+}
+
+/// Works on files that another node has just created.
+fn other_node(work: &Work) -> io::Result<Vec<Figure>> {
+    const DIRS: u64 = 20;
+    const FILES: u64 = 50;
+    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    let make = |name: &str| -> io::Result<PathBuf> {
+        let top = work.dir.join(name);
+        fs::create_dir(&top)?;
+        for dir in 0..DIRS {
+            let dir = top.join(format!("d{dir}"));
+            fs::create_dir(&dir)?;
+            (0..FILES).try_for_each(|i| fs::write(dir.join(format!("f{i}")), name))?;
+        }
+        Ok(other.join(name))
+    };
+    let unit = Unit::PerSecond;
+    let made = make("stat")?;
+    let begun = clock();
+    for i in 0..DIRS * FILES {
+        fs::metadata(made.join(format!("d{}/f{}", i / FILES, i % FILES)))?;
+    }
+    let stat = (DIRS * FILES) as f64 / seconds_since(begun);
+    let made = make("list")?;
+    let begun = clock();
+    let listed = list(&made)?;
+    let list = listed as f64 / seconds_since(begun);
+    let made = make("remove")?;
+    let begun = clock();
+    fs::remove_dir_all(made)?;
+    let remove = (DIRS * (FILES + 1)) as f64 / seconds_since(begun);
+    Ok(vec![
+        Figure { job: "another node's files: stat", value: stat, unit },
+        Figure { job: "another node's files: list with sizes", value: list, unit },
+        Figure { job: "another node's files: remove", value: remove, unit },
+    ])
+}
+
+/// Runs programs on trees that another node has made durable a while ago.
+fn older_files(work: &Work) -> io::Result<Vec<Figure>> {
+    const DIRS: usize = 150;
+    const FILES: usize = 10;
+    const JOBS: [(&str, &str); 3] = [
+        ("another node's older tree: ls -lR", "ls -lR 0"),
+        // tar reads no file if it writes to /dev/null.
+        ("another node's older tree: tar c", "tar cf - 1 | wc -c"),
+        ("another node's older tree: rm -r", "rm -r 2"),
+    ];
+    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    let text = random(6000, 7);
+    for dir in (0..JOBS.len() * DIRS).map(|n| work.dir.join(format!("{}/{}/{n}", n / DIRS, n % 10))) {
+        fs::create_dir_all(&dir)?;
+        (0..FILES).try_for_each(|i| fs::write(dir.join(format!("f{i}")), &text))?;
+    }
+    nix::unistd::syncfs(File::open(&work.dir)?)?;
+    outwait_lifetimes();
+    let rate = |command| Ok::<_, io::Error>((DIRS * FILES) as f64 / programs::run(other, "sh", &["-c", command])?);
+    JOBS.into_iter().map(|(job, command)| Ok(Figure { job, value: rate(command)?, unit: Unit::PerSecond })).collect()
+}
+
+/// Lists a tree with all sizes, as `ls -lR` does. Returns the number of entries.
+fn list(dir: &Path) -> io::Result<u64> {
+    let mut count = 0;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        count += 1;
+        if entry.metadata()?.is_dir() {
+            count += list(&entry.path())?;
+        }
+    }
+    Ok(count)
+}
+
+/// Works on two nodes at once. Each figure is the sum of their rates.
+fn two_nodes(work: &Work) -> io::Result<Vec<Figure>> {
+    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    let dirs = [&work.dir, other];
+    let both = |job, step: &(dyn Fn(usize, u64) -> io::Result<()> + Sync)| {
+        let rates = std::thread::scope(|scope| {
+            let threads = [0, 1].map(|node| scope.spawn(move || work.rate(u64::MAX, |i| step(node, i))));
+            threads.map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked"))))
+        });
+        rates.into_iter().sum::<io::Result<f64>>().map(|value| Figure { job, value, unit: Unit::PerSecond })
+    };
+    let mut logs = Vec::new();
+    for (node, dir) in dirs.iter().enumerate() {
+        fs::create_dir(dir.join(node.to_string()))?;
+        logs.push(File::options().create(true).append(true).open(dir.join("log"))?);
+    }
+    let create = |node: usize, name: String| File::create_new(dirs[node].join(name)).map(drop);
+    Ok(vec![
+        both("two nodes: create in a directory each", &|node, i| create(node, format!("{node}/{i}")))?,
+        both("two nodes: create in one directory", &|node, i| create(node, format!("{node}-{i}")))?,
+        Figure {
+            job: "two nodes: create in one directory, in strict turns",
+            value: work.rate(u64::MAX, |i| create(i as usize % 2, format!("turn-{i}")))?,
+            unit: Unit::PerSecond,
+        },
+        both("two nodes: append to one file", &|node, _| (&logs[node]).write_all(&[b'x'; 100]))?,
+    ])
+}

@@ -1,0 +1,21 @@
+//! Starts real clusters, and puts loads and faults on their mounts. See `docs/testing.md`.
+//!
+//! It drives the program `pulsar` from outside, so a change in `fs` or above does not rebuild it.
+
+pub mod baddisk;
+pub mod cluster;
+pub mod driver;
+pub mod leftovers;
+pub mod load;
+pub mod locker;
+pub mod sys;
+pub mod trees;
+
+/// The exit code of a comparing program (`coherence`, `fsx2`, `linear`, `oracle`, `rounds`) that has found a difference.
+/// Other failures have other codes: 1 for a test that cannot run, 2 for a wrong argument, 101 for a panic. So a test knows
+/// that a planted bug was found.
+pub const FOUND: u8 = 3;
+
+/// Describes the exit codes in the `--help` of these programs.
+pub const ENDS: &str = "Ends with 0 if all was as it should be, with 3 if a difference was found, and with another number if it could \
+                        not compare (to the end).";

@@ -1,0 +1,216 @@
+//! The mount helper as mount(8) calls it, and the parts of a mount that must survive a stop.
+
+use crate::common::*;
+use harness::cluster::{Options, RealCluster, sh};
+use harness::sys;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+/// Removes a tree of mounts, even after a panic.
+struct Tree(PathBuf);
+
+impl Drop for Tree {
+    fn drop(&mut self) {
+        while nix::mount::umount2(&self.0, nix::mount::MntFlags::MNT_DETACH).is_ok() {}
+    }
+}
+
+/// One node is enough, because mounts concern no other.
+fn single() -> RealCluster {
+    RealCluster::up(&Options { nodes: 1, ..Options::default() })
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn flags_and_inner_mounts_survive_a_stop() {
+    let cluster = single();
+    let (dir, _tree) = (cluster.dir(), Tree(cluster.mount(1)));
+    sh(dir, "mkdir n1/memory n1/bound n1/same other; echo outside > other/file; mount --bind -o ro other n1/bound");
+    sh(
+        dir,
+        "mount -t tmpfs none n1/memory; mkdir n1/memory/deep; mount -t tmpfs none n1/memory/deep; echo kept > n1/memory/deep/file",
+    );
+    pulsar(&cluster, 1, &["mount", "dev", &cluster.mount(1).join("same").display().to_string()]);
+    let shown = || sh(dir, "findmnt -Rrno TARGET,VFS-OPTIONS --mountpoint \"$PWD/n1\" | sort");
+    for flags in ["ro,nosuid,noexec,noatime", "rw,suid,nodev,strictatime"] {
+        sh(dir, &format!("mount -i -o remount,{flags} n1"));
+        let before = shown();
+        cluster.stop(&[1]);
+        pulsar(&cluster, 1, &["start"]);
+        soon("the start", || {
+            cluster.status(1).is_some_and(|status| status["mounts"].as_array().is_some_and(|all| all.len() == 2))
+        });
+        assert_eq!(shown(), before, "{}", cluster.logs());
+        assert_eq!(sh(dir, "cat n1/bound/file n1/memory/deep/file; test -d n1/same/bound"), "outside\nkept\n");
+    }
+
+    sh(dir, "umount n1/same");
+    cluster.kill(&[1]);
+    pulsar(&cluster, 1, &["start"]);
+    soon("the report", || pulsar(&cluster, 1, &["events"]).contains("n1/bound\" is gone"));
+
+    sh(dir, "mount -t tmpfs none n1/memory");
+    pulsar(&cluster, 1, &["stop", "--unmount"]);
+    soon("the anchor's end", || !sh(dir, "ls state/n1/data").contains("anchor"));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_name_may_also_be_a_directory() {
+    let cluster = single();
+    let (dir, _tree) = (cluster.dir(), Tree(cluster.dir().join("files")));
+    sh(dir, "mkdir files; ln -s files dev; echo here > n1/file");
+    // mount(8) passes the path that the name leads to, and `mount -a` does so again when the file system is mounted.
+    let path = dir.join("files").canonicalize().expect("a directory");
+    let mount = format!("'{}' --config state/n1/pulsar.toml mount '{1}' '{1}'", cluster.program().display(), path.display());
+    assert_eq!(
+        sh(dir, &format!("{mount} >&2; {mount} >&2; findmnt -vno SOURCE --mountpoint files; cat dev/file; umount files")),
+        "pulsar:dev\nhere\n"
+    );
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_helper_waits_for_a_starting_daemon() {
+    let cluster = single();
+    let (dir, state) = (cluster.dir(), cluster.dir().join("state/n1/data"));
+    pulsar(&cluster, 1, &["stop", "--unmount"]);
+    let mount = cluster.mount(1).display().to_string();
+    refused(&cluster, 1, &["mount", "dev", &mount], "not running");
+    // A pipe in place of this file holds the new daemon up.
+    sh(&state, "mv disks.json saved; mkfifo disks.json");
+    std::thread::scope(|scope| {
+        scope.spawn(|| pulsar(&cluster, 1, &["start"]));
+        soon("the start", || state.join("pulsard.pid").exists());
+        let line = format!("'{}' --config state/n1/pulsar.toml mount dev n1 > said", cluster.program().display());
+        let mounting = scope.spawn(move || sh(dir, &line));
+        soon("the wait", || {
+            mounting.is_finished() || fs::read_to_string(dir.join("said")).is_ok_and(|said| said.contains("waiting"))
+        });
+        sh(&state, "exec 3>disks.json; mv saved disks.json; cat disks.json >&3");
+    });
+    sh(dir, "mountpoint n1");
+}
+
+/// How many access lists the kernel asks for in one second, while an ordinary user walks through the root.
+fn lists_per_second(cluster: &RealCluster) -> f64 {
+    let (program, config) = (cluster.program().display(), cluster.config(1));
+    let line = format!(
+        "chmod 755 .; touch file
+         setpriv --reuid 65534 --regid 65534 --clear-groups sh -c 'while test -e file; do :; done' &
+         '{program}' --config '{}' top --json -d 1 -n 1; kill $!",
+        config.display()
+    );
+    let report: serde_json::Value = serde_json::from_str(&sh(&cluster.mount(1), &line)).expect("JSON");
+    let rows = report["work"].as_array().expect("rows").iter();
+    rows.filter(|row| row["name"] == "getxattr").map(|row| row["per_s"].as_f64().expect("a rate")).sum()
+}
+
+/// This holds for each way in which a daemon gets a mount. The root also keeps the number 1 and its file handle.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_root_costs_users_no_request() {
+    let cluster = single();
+    let root = cluster.mount(1);
+    let handle = sys::handle(&root).expect("a handle");
+    fs::create_dir(root.join("below")).expect("a directory");
+    for steps in [&[][..], &["restart"], &["crash", "start"], &["stop", "start"]] {
+        for step in steps {
+            if *step == "restart" { drop(pulsar(&cluster, 1, &[step])) } else { cluster.verb(step, &[1]) }
+        }
+        let rate = lists_per_second(&cluster);
+        assert!(rate < 20.0, "{rate} requests a second after {steps:?}");
+        let opened = sys::open_handle(&fs::File::open(&root).expect("the root"), &handle).expect("the root's handle");
+        assert_eq!(opened.metadata().expect("attributes").ino(), 1);
+        for (dir, name) in [(root.clone(), "."), (root.clone(), ".."), (root.join("below"), "..")] {
+            let mut listing = sys::Directory::open(&dir).expect("a directory");
+            let mut entries = std::iter::from_fn(|| listing.next_entry().expect("an entry"));
+            assert_eq!(entries.find(|entry| entry.0 == name.as_bytes()).map(|entry| entry.1), Some(1), "{name} in {dir:?}");
+        }
+    }
+}
+
+/// The kernel caches the root's access list, so another node's change must reach it.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_roots_access_list_stays_coherent() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(&cluster.mount(1), "chmod 755 .; touch file");
+    let line = "setpriv --reuid 65534 --regid 65534 --clear-groups test -e file && echo yes || echo no";
+    for (bits, answer) in [(5, "yes\n"), (0, "no\n")].repeat(5) {
+        // The tags of the owner, a user, the group, the mask and the others. The mode stays the same.
+        let entries = [(1u16, 7u16, u32::MAX), (2, bits, 65534), (4, 5, u32::MAX), (16, 5, u32::MAX), (32, 5, u32::MAX)];
+        let bytes = entries.map(|(tag, bits, id)| [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat());
+        let list = [2u32.to_le_bytes().to_vec(), bytes.concat()].concat();
+        sys::set_xattr(&cluster.mount(2), "system.posix_acl_access", &list).expect("a list");
+        assert_eq!(sh(&cluster.mount(1), line), answer);
+    }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+fn system_tools_see_a_remote_mount() {
+    let cluster = single();
+    let script = format!(
+        r#"export PULSAR_CONFIG=$PWD/state/n1/pulsar.toml
+        mkdir sbin 'a b'; ln -s '{}' sbin/mount.pulsarfs
+        mount -n --bind sbin /sbin; mount -n -t tmpfs none /run
+        printf '%s\n' "dev $PWD/a\\040b pulsarfs _netdev,noexec 0 0" > fstab
+        mount -a -T fstab >/dev/null; trap 'umount "a b"' EXIT
+        mount -a -T fstab
+        mount -T fstab "$PWD/a b" && exit 1
+        findmnt -vno SOURCE --mountpoint "$PWD/a b"
+        findmnt -mno OPTIONS --mountpoint "$PWD/a b" | tr , '\n' | grep -x -e noexec -e _netdev
+        df -l | grep -F "$PWD/" || echo remote"#,
+        cluster.program().display()
+    );
+    fs::write(cluster.dir().join("script"), script).expect("a script");
+    assert_eq!(sh(cluster.dir(), "unshare --mount sh -eux script"), "pulsar:dev\nnoexec\n_netdev\nremote\n");
+}
+
+/// A namespace that receives the new mount by itself is no reason for a warning.
+#[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+fn stop_names_the_containers_that_suffer() {
+    let cluster = single();
+    let _tree = Tree(cluster.dir().join("shared"));
+    let script = format!(
+        r#"on() {{ '{}' --config state/n1/pulsar.toml "$@"; }}
+        box=$(printf 'box\033[2J'); mkdir shared "$box" n1/volume; umount n1
+        mount -t tmpfs none shared; mount --make-shared shared; mkdir shared/m; on mount dev shared/m >&2
+        unshare -m sh -c 'mount --bind shared/m/volume "$0"; umount -i shared/m; touch 1; exec sleep 60' "$box" >&2 & container=$!
+        unshare -m --propagation slave sh -c 'touch 2; exec sleep 60' >&2 & service=$!
+        trap 'kill $container $service' EXIT
+        until [ -e 1 ] && [ -e 2 ]; do sleep 0.05; done
+        on stop 2>&1 | sed "s/process $container/the container/"
+        on start >&2
+        until nsenter -m -t $service test -d "$PWD/shared/m/volume"; do sleep 0.05; done"#,
+        cluster.program().display()
+    );
+    let said = sh(cluster.dir(), &script);
+    let named: Vec<&str> = said.lines().filter(|line| line.starts_with("  ")).collect();
+    assert!(matches!(named[..], [one] if one.contains(r"box\u{1b}[2J") && one.ends_with("(the container)")), "{said}");
+}
+
+/// The new mount is read-only until its inner mounts are back. Its copies must not stay so.
+#[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+fn followers_can_write_after_a_start() {
+    let cluster = single();
+    let _tree = Tree(cluster.dir().join("shared"));
+    let script = format!(
+        r#"on() {{ '{}' --config state/n1/pulsar.toml "$@"; }}
+        mkdir shared n1/inner; umount n1
+        mount -t tmpfs none shared; mount --make-shared shared; mkdir shared/m; on mount dev shared/m
+        mount -t tmpfs none shared/m/inner
+        unshare -m --propagation slave sh -c 'touch ready; exec sleep 60' >&2 & service=$!
+        trap 'kill $service' EXIT
+        until [ -e ready ]; do sleep 0.05; done
+        on stop; on start
+        until touch shared/m/file; do sleep 0.05; done
+        nsenter -m -t $service rm "$PWD/shared/m/file""#,
+        cluster.program().display()
+    );
+    sh(cluster.dir(), &script);
+}

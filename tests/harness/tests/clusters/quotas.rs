@@ -1,0 +1,139 @@
+//! Quotas, and a file system that snapshots have filled. The tests need root and /dev/fuse. `ci` runs them.
+
+use crate::common::{SOON, pulsar, refused};
+use harness::cluster::{Options, RealCluster, clock, sh};
+use nix::libc::{EDQUOT, ENOSPC};
+use serde_json::Value;
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
+
+const MIB: u64 = 1 << 20;
+
+/// Appends until a write fails, and returns its error.
+fn fill(path: &Path) -> Option<i32> {
+    let (mut file, chunk) = (File::create(path).expect("a new file"), vec![7; 1 << 18]);
+    std::iter::repeat_with(|| file.write_all(&chunk)).find_map(Result::err)?.raw_os_error()
+}
+
+/// The bytes and the files that a quota must charge for a directory. `st_blocks` has the inode's own block only for a directory.
+fn cost(dir: &Path) -> (u64, u64) {
+    let inodes = sh(dir, "find . -printf '%y %b\\n'");
+    let blocks = inodes.lines().map(|line| line[2..].parse::<u64>().expect("a number") / 8 + u64::from(!line.starts_with('d')));
+    blocks.fold((0, 0), |(bytes, files), blocks| (bytes + 4096 * blocks, files + 1))
+}
+
+/// The bytes and the files of a directory's account, once no count is due.
+fn account(cluster: &RealCluster, node: usize, dir: &Path) -> (u64, u64) {
+    let began = clock();
+    loop {
+        let said = pulsar(cluster, node, &["du", "--json", &dir.display().to_string()]);
+        let list: Value = serde_json::from_str(&said).expect("JSON");
+        if list["is_counting"] == false {
+            return ["used_bytes", "files"].map(|key| list["accounts"][0][key].as_u64().expect("a number")).into();
+        }
+        assert!(clock() - began < SOON, "the count does not end:\n{}", cluster.logs());
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn three_nodes_fill_one_quota_exactly() {
+    let cluster = RealCluster::up(&Options::default());
+    let dirs = Vec::from_iter(cluster.mounts().iter().map(|mount| mount.join("x")));
+    let path = dirs[0].display().to_string();
+    sh(&cluster.mount(1), "mkdir -p x/old; seq 100000 > x/old/file");
+    refused(&cluster, 1, &["du", &path], "nothing counts");
+    pulsar(&cluster, 1, &["quota", "set", &path, "--size", "24 MiB"]);
+    std::thread::scope(|scope| {
+        for (node, dir) in dirs.iter().enumerate() {
+            scope.spawn(move || assert_eq!(fill(&dir.join(node.to_string())), Some(EDQUOT)));
+        }
+    });
+    let (bytes, files) = cost(&dirs[1]);
+    assert!((23 * MIB..=24 * MIB).contains(&bytes), "{bytes}");
+    assert_eq!(account(&cluster, 2, &dirs[1]), (bytes, files));
+    assert_eq!(sh(&dirs[2], "df -B1M --output=size . | tail -n 1").trim(), "24");
+
+    // The dead node takes unsettled changes and a share with it.
+    sh(&dirs[0], "rm 0 1 2; seq 200000 > kept; sync kept .");
+    cluster.kill(&[1]);
+    cluster.wait_status(2, "n1 is down", SOON, |status| status["nodes"][0]["up"] == false && status["recovered"] == "fs");
+    pulsar(&cluster, 2, &["gc", "start", "dev"]);
+    assert_eq!(account(&cluster, 2, &dirs[1]), cost(&dirs[1]));
+    assert_eq!(fill(&dirs[2].join("rest")), Some(EDQUOT));
+    assert!((23 * MIB..=24 * MIB).contains(&cost(&dirs[1]).0));
+    pulsar(&cluster, 2, &["quota", "remove", &dirs[1].display().to_string()]);
+    sh(&dirs[2], "head -c 2M /dev/zero > beyond");
+    cluster.start(&[1]);
+    cluster.wait_in_sync();
+    cluster.fsck(2);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn snapshot_delete_alone_frees_full_disks() {
+    let cluster = RealCluster::up(&Options { nodes: 1, disk_size: "200M", ..Options::default() });
+    let mount = cluster.mount(1);
+    sh(&mount, "seq 3000000 > old; cksum old > sum; sync old");
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
+    sh(&mount, "rm old");
+    assert_eq!(fill(&mount.join("new")), Some(ENOSPC));
+    sh(&mount, "cd .snapshots/s; cksum old | cmp - sum");
+    assert!(pulsar(&cluster, 1, &["snapshot", "delete", "dev", "s", "--dry-run"]).contains("free 21."));
+    pulsar(&cluster, 1, &["snapshot", "delete", "dev", "s"]);
+    sh(&mount, "head -c 20M /dev/zero > more; sync more");
+    cluster.fsck(1);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restore_undoes_renames_within_quotas() {
+    const LIST: &str = "find . -printf '%p %y %n %T@\\n' | sort; lsattr -d .";
+    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
+    let mount = cluster.mount(1);
+    sh(&mount, "mkdir -p q/a/dir q/b; cd q/a; touch one two three dir/in; ln two ../b/two; head -c 5M /dev/zero > large");
+    pulsar(&cluster, 1, &["quota", "set", &mount.join("q").display().to_string(), "--size", "8M"]);
+    sh(&mount, "ln q/a/three q/a/other; chattr +a .");
+    let before = sh(&mount, LIST);
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
+    refused(&cluster, 1, &["snapshot", "restore", "dev", "s"], "chattr -i -a");
+    sh(&mount, "chattr -a .; cd q/a; mv one two.x; mv two ../b/moved; mv dir ../b; rm other large; head -c 5M /dev/zero > new");
+    pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s"]);
+    assert_eq!(sh(&mount, LIST), before);
+    sh(&mount, "chattr -a .");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_border_stops_a_restore_without_loss() {
+    const LIST: &str = "find . -printf '%p %y %n %T@\\n' | sort; cat out/dir/file";
+    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
+    let (mount, limited) = (cluster.mount(1), cluster.mount(1).join("q").display().to_string());
+    sh(&mount, "mkdir -p q out/dir; echo kept > out/dir/file");
+    let before = sh(&mount, LIST);
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
+    sh(&mount, "mv out/dir q");
+    pulsar(&cluster, 1, &["quota", "set", &limited, "--size", "8M"]);
+    refused(&cluster, 1, &["snapshot", "restore", "dev", "s"], "across the border");
+    pulsar(&cluster, 1, &["quota", "remove", &limited]);
+    pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s"]);
+    assert_eq!(sh(&mount, LIST), before);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restore_needs_three_spare_files() {
+    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
+    let (mount, path) = (cluster.mount(1), |dir| cluster.mount(1).join(dir).display().to_string());
+    sh(&mount, "mkdir -p top/in; cd top/in; mkdir a b c d e f g h");
+    pulsar(&cluster, 1, &["quota", "set", &path("top"), "--files", "13"]);
+    pulsar(&cluster, 1, &["quota", "set", &path("top/in"), "--size", "8M"]);
+    let before = sh(&mount, "ls -AR top");
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
+    sh(&mount, "for dir in top/in/*; do mv $dir $dir.new; done");
+    pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s", "/top"]);
+    assert_eq!(sh(&mount, "ls -AR top"), before);
+}

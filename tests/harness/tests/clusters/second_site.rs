@@ -1,0 +1,156 @@
+//! Streams, restores and replications. The tests need root and /dev/fuse. `ci` runs them.
+
+use harness::cluster::{Options, RealCluster, sh};
+
+/// A script stands for ssh.
+const PREAMBLE: &str = r#"
+cat >ssh <<END
+#!/bin/sh
+until [ "\$1" = -- ]; do shift; done; shift 2
+PATH='$PWD/bin':\$PATH PULSAR_CONFIG='$PULSAR_CONFIG' exec sh -c "\$*"
+END
+chmod +x ssh; mkdir bin copy; ln -s "$program" bin/pulsar; PATH=$PWD/bin:$PATH
+list() { (cd "$1"; find . -name .pulsar-receive -prune -o -printf '%p %y %m %T@ %l\n' -type f -exec cksum {} \; | sort); }
+same() { list "$1" >one; list "$2" >other; diff one other; }
+refused() { why=$1; shift; if "$@" 2>errors; then exit 1; fi; grep -e "$why" errors; }
+"#;
+
+/// The file system `copy` stands for the second site.
+const FAIL_OVER: &str = r#"
+pulsar mkfs copy; pulsar mount copy copy; trap 'umount -l copy' EXIT
+
+pulsar replicate add copy "$PWD/first"; pulsar replicate remove copy "$PWD/first"
+mkdir n2/d; seq 200000 >n2/d/f; ln n2/d/f n2/link; truncate -s 9M n2/hole
+pulsar snapshot create dev a
+pulsar send dev@a | head -c 1200000 | refused '--resume' pulsar receive plain
+pulsar send dev@a --resume "$(pulsar receive plain --state | grep -o '[0-9]*.$' | tr -d "'")" | pulsar receive plain
+same n2 plain; test plain/link -ef plain/d/f
+
+there="ssh://b$PWD/copy" back="ssh://a$PWD/n1"
+pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
+mv n2/d n2/e; echo more >>n2/link
+pulsar snapshot diff dev a | grep -x 'R /d -> /e'
+pulsar replicate add dev "$there" | grep 'every 60 min'
+pulsar replicate run dev; same n2 copy
+
+echo unsent >n2/unsent; echo new >copy/e/new
+refused '+ /e/new' pulsar replicate run dev
+pulsar replicate remove dev "$there"
+pulsar replicate add copy "$back" --every 1h --ssh "$PWD/ssh"
+pulsar replicate run copy "$back" --force; same n2 copy
+grep unsent n2/.snapshots/before-restore-*/unsent
+pulsar replicate remove copy "$back"
+
+pulsar snapshot restore dev a; same n2 plain
+pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
+pulsar replicate run dev; same copy plain
+
+mkdir -p n2/q/sub n2/out; pulsar replicate run dev; pulsar quota set "$PWD/copy/q" --size 50M; mv n2/q/sub n2/out
+for run in first resumed; do refused 'across the border' pulsar replicate run dev; done
+pulsar quota remove "$PWD/copy/q"; pulsar replicate run dev "$there" --force; same n2 copy
+
+sed 's/^PATH=/trap "" XFSZ; ulimit -f 8192; &/' ssh >narrow; chmod +x narrow
+pulsar replicate add dev "ssh://c$PWD/small" --every 1h --ssh "$PWD/narrow"
+refused 'force skips such files' pulsar replicate run dev "ssh://c$PWD/small"
+pulsar replicate run dev "ssh://c$PWD/small" --force | grep 'incomplete.*too large'
+test -e small/link; test ! -e small/hole
+has_gaps() {
+    if pulsar replicate status >said; then exit 1; fi; grep 'lacks files' said; grep 'incomplete as of' said
+    (pulsar status || true) | grep 'lacks files'; pulsar receive small --state 2>&1 | grep 'lacks files'
+}
+has_gaps; pulsar replicate add dev "ssh://c$PWD/small" --ssh false; has_gaps
+refused 'cannot copy' pulsar replicate run dev "ssh://c$PWD/small"; has_gaps
+pulsar replicate remove dev "ssh://c$PWD/small"
+
+for to in x y z; do pulsar replicate add dev "$PWD/$to"; done
+until [ "$(pulsar replicate status | grep -c 'current as of')" = 4 ]; do pulsar replicate status; sleep 0.2; done
+"#;
+
+/// The file that fills the source is too large for the target.
+const FULL_SOURCE: &str = r#"
+pulsar mkfs source --size 200M; pulsar mount source copy; mkdir small; mount -t tmpfs -o size=16M none small
+trap 'umount -l copy small' EXIT
+head -c 8M /dev/urandom >copy/old
+pulsar replicate add source "$PWD/small/copy" --every 1h; pulsar replicate run source
+rm copy/old; refused 'No space' sh -c 'cat /dev/zero >copy/runaway'
+pulsar replicate add source "$PWD/small/copy" --every 1s
+while pulsar replicate status; do sleep 0.2; done
+(pulsar replicate status || true) | grep 'the source is full'
+rm copy/runaway
+until pulsar replicate status; do sleep 0.2; pulsar replicate run source || true; done
+test ! -e small/copy/old
+"#;
+
+/// The stream frees space on the target, but only after the attributes.
+const FULL_TARGET: &str = r#"
+truncate -s 32M image; mkfs.ext4 -q -m 0 -b 4096 image; mount -o loop image copy; trap 'umount -l copy' EXIT
+mkdir n1/d; for file in $(seq 50); do : >n1/d/$file; done; head -c 8M /dev/urandom >n1/log
+pulsar snapshot create dev a; pulsar send dev@a | pulsar receive copy/tree
+for file in $(seq 50); do setfattr -n user.own -v "$(printf %0500d "$file")" n1/d/$file; done; : >n1/log
+pulsar snapshot create dev b; pulsar send dev@b --from a >stream
+refused 'No space' sh -c 'cat /dev/zero >copy/filler'; truncate -s -40K copy/filler; sync copy/filler
+refused 'No space' pulsar receive copy/tree <stream
+rm copy/filler; pulsar receive copy/tree <stream
+test "$(getfattr -d copy/tree/d/* | grep -c user.own)" = 50
+"#;
+
+/// The target refuses one file, and the next files fill it. Only a stream of changes has its files in order.
+const GAP_THEN_BREAK: &str = r#"
+mount -t tmpfs -o size=3M none copy; trap 'umount -l copy' EXIT
+pulsar snapshot create dev a; pulsar send dev@a | pulsar receive copy
+seq 400000 >n1/big; for file in w x y z; do seq 130000 >n1/$file; done
+pulsar snapshot create dev b; pulsar send dev@b --from a >stream
+(trap '' XFSZ; ulimit -f 2048; refused 'No space' pulsar receive copy --force <stream)
+mount -o remount,size=30M copy; pulsar receive copy <stream
+pulsar receive copy --state 2>&1 | grep 'lacks files'
+"#;
+
+/// One stream renames a skipped file, and a directory that cannot leave its quota.
+const GAP_BESIDE_QUOTA: &str = r#"
+pulsar mkfs copy; pulsar mount copy copy; trap 'umount -l copy' EXIT
+mkdir -p n1/q/old; seq 400000 >n1/big
+pulsar snapshot create dev a; pulsar send dev@a >stream
+(trap '' XFSZ; ulimit -f 2048; pulsar receive copy --force <stream)
+pulsar quota set "$PWD/copy/q" --size 50M; mv n1/big n1/large; mv n1/q/old n1/q/new
+pulsar snapshot create dev b; pulsar send dev@b --from a | pulsar receive copy
+test "$(ls -A copy/q)" = new
+"#;
+
+fn run(script: &str) {
+    let cluster = RealCluster::up(&Options::default());
+    let (program, config) = (cluster.program().display(), cluster.config(1));
+    let script = format!("program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}", config.display());
+    std::fs::write(cluster.dir().join("script"), script).expect("a script");
+    sh(cluster.dir(), "sh -eux script");
+    cluster.fsck(1);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_copy_fails_over_and_back() {
+    run(FAIL_OVER);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_full_source_allows_removals() {
+    run(FULL_SOURCE);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_full_target_drops_no_attributes() {
+    run(FULL_TARGET);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_gap_outlasts_a_broken_run() {
+    run(GAP_THEN_BREAK);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_skipped_file_crosses_no_border() {
+    run(GAP_BESIDE_QUOTA);
+}

@@ -1,0 +1,50 @@
+//! Space that is there can be used.
+
+use crate::common::*;
+use harness::cluster::{Options, RealCluster, sh};
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn an_absent_mirror_stops_no_growth() {
+    let cluster = RealCluster::up(&Options { nodes: 5, ..Options::default() });
+    sh(&cluster.mount(1), "mkdir dir; sync dir");
+    let status = cluster.status(1).expect("a status");
+    let number = |copy: &serde_json::Value| copy["node"].as_str()?[1..].parse().ok();
+    let nodes = |mirror: &serde_json::Value| mirror["copies"].as_array().map(|copies| copies.iter().filter_map(number).collect());
+    let all: Vec<Vec<usize>> = status["mirrors"].as_array().expect("mirrors").iter().filter_map(nodes).collect();
+    cluster
+        .kill(all.iter().find(|nodes| nodes.iter().all(|node| !all[0].contains(node) && *node != 1)).expect("a distant mirror"));
+    cluster.wait_status(1, "a mirror is out of reach", SOON, |status| status["data_safe"]["level"] == "bad");
+    sh(&cluster.mount(1), "timeout 60 fallocate -l 900M file");
+}
+
+/// Without a majority the command times out, and its node sends it again.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_repeated_growth_counts_once() {
+    let cluster = RealCluster::up(&Options::default());
+    pulsar(&cluster, 1, &["mkfs", "kept", "--reserve", "--size", "128M"]);
+    cluster.verb("pause", &[2, 3]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| pulsar(&cluster, 1, &["fs", "grow", "kept", "--by", "256M"]));
+        std::thread::sleep(std::time::Duration::from_secs(14));
+        cluster.verb("resume", &[2, 3]);
+    });
+    let status = cluster.status(1).expect("a status");
+    let mirrors = status["mirrors"].as_array().expect("mirrors").iter().filter(|mirror| mirror["fs"] == "kept");
+    assert_eq!(mirrors.filter_map(|mirror| mirror["size_bytes"].as_u64()).sum::<u64>(), 384 << 20);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn nodes_share_the_last_region() {
+    let cluster = RealCluster::up(&Options::default());
+    pulsar(&cluster, 1, &["mkfs", "small", "--size", "64M"]);
+    for node in 1..=3 {
+        sh(cluster.dir(), &format!("mkdir s{node}"));
+        pulsar(&cluster, node, &["mount", "small", &cluster.dir().join(format!("s{node}")).to_string_lossy()]);
+    }
+    let write = |node| format!("mkdir s{node}/{node}; for i in $(seq 60); do head -c 76000 /dev/zero > s{node}/{node}/$i; done");
+    together((1..=3).map(|node| (cluster.dir().to_owned(), write(node))).collect());
+    sh(cluster.dir(), "umount s1 s2 s3");
+}

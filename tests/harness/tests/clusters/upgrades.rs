@@ -1,0 +1,137 @@
+//! Clusters that run an earlier release and this one together.
+
+use crate::common::*;
+use harness::cluster::{RealCluster, sh};
+use std::path::Path;
+use std::process::Command;
+use tempfile::TempDir;
+
+const VERSION_0_1: &str = "03c99a0aa330d55d6d9697f8bae0876fdf88233c";
+const VERSION_0_2: &str = "0b7413b37f1bcb85f2173c956f9fbd32b6a2eff3";
+
+/// The path of a release's program. `None` if this checkout lacks the history.
+fn release(commit: &str) -> Option<String> {
+    let built = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../previous.sh")).arg(commit).output().expect("a shell");
+    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    let program = String::from_utf8_lossy(&built.stdout).trim().to_owned();
+    if program.is_empty() {
+        println!("skipped: this checkout lacks the history");
+    }
+    (!program.is_empty()).then_some(program)
+}
+
+/// A cluster of a release, and the directory with its program `pulsar`. A restart runs whatever has that name then.
+fn running(release: &str) -> (TempDir, RealCluster) {
+    let installed = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
+    let program = installed.path().join("pulsar").display().to_string();
+    sh(installed.path(), &format!("cp '{release}' pulsar"));
+    let cluster = RealCluster::stored(3, |dir| drop(sh(dir, &format!("'{program}' dev up --disk-size 1G --dir \"$PWD\""))));
+    (installed, cluster)
+}
+
+/// The programs of all nodes keep running, also those of the node that restarts.
+#[test]
+#[ignore = "long: builds an old release"]
+fn nodes_upgrade_under_their_programs() {
+    let Some(previous) = release(VERSION_0_2) else { return };
+    for order in [[1, 2, 3], [3, 2, 1]] {
+        let (installed, cluster) = running(&previous);
+        let loads = order.map(|node| (node, Load::start(cluster.mount(node).join(format!("by-{node}")))));
+        sh(installed.path(), &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()));
+        for node in order {
+            pulsar(&cluster, node, &["restart"]);
+            cluster.wait_healthy();
+            // Each step makes the pool grow, with daemons of both versions.
+            sh(&cluster.mount(order[2]), &format!("fallocate -l 200M big-{node}; sync big-{node}"));
+        }
+        for (node, load) in loads {
+            let files = load.stop();
+            check(cluster.mount(node % 3 + 1).join(format!("by-{node}")), files);
+        }
+        cluster.wait_status(1, "no problem", SOON, |status| status["problems"].as_array().is_some_and(Vec::is_empty));
+        cluster.fsck(2);
+    }
+}
+
+/// The old release knows no hidden root. Each daemon also continues or restores the mounts that the other helper has made.
+#[test]
+#[ignore = "long: builds an old release"]
+fn helpers_and_daemons_of_both_versions_agree() {
+    let Some(previous) = release(VERSION_0_2) else { return };
+    let (installed, cluster) = running(&previous);
+    let (dir, new) = (cluster.dir(), cluster.program().display().to_string());
+    let mount = |helper: &str| sh(dir, &format!("umount n1; '{helper}' --config state/n1/pulsar.toml mount dev n1"));
+    let works = |step: &str| assert_eq!(sh(dir, &format!("touch n2/{step}; rm n1/{step}; stat -c %i n1")), "1\n");
+    mount(&new);
+    works("old-daemon");
+    sh(installed.path(), &format!("rm pulsar; cp '{new}' pulsar"));
+    pulsar(&cluster, 1, &["restart"]);
+    works("restarted");
+    let advises = || pulsar(&cluster, 1, &["status"]).contains("mount it again");
+    assert!(advises());
+    // The old daemon has switched INTERRUPT off, so only polling can end this wait.
+    let _lock = crate::handover::locked(&cluster.mount(2).join("lock"));
+    sh(dir, "flock -w 0.2 n1/lock true || [ $? = 1 ]");
+    mount(&previous);
+    assert!(!advises());
+    works("old-helper");
+    // A crash that undoes the removal would bar this test's session.
+    sh(dir, "sync -f n1");
+    for end in ["crash", "stop"] {
+        cluster.verb(end, &[1]);
+        cluster.start(&[1]);
+        works(end);
+    }
+    assert_eq!(sh(dir, "findmnt -vno SOURCE --mountpoint n1"), "pulsar:dev\n");
+}
+
+/// The old daemon would write to a snapshot's blocks, past a quota, and into an immutable file.
+#[test]
+#[ignore = "long: builds an old release"]
+fn new_features_wait_for_the_last_node() {
+    let Some(previous) = release(VERSION_0_2) else { return };
+    let (installed, cluster) = running(&previous);
+    sh(installed.path(), &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()));
+    let upgrade = |node| {
+        pulsar(&cluster, node, &["restart"]);
+        cluster.wait_healthy();
+    };
+    let first_uses = [&["snapshot", "create", "dev", "s"][..], &["quota", "set", "dev", "--every-user", "--size", "1M"]];
+    let dir = cluster.dir();
+    sh(dir, "echo one > n3/file");
+    upgrade(1);
+    upgrade(2);
+    first_uses.iter().for_each(|command| refused(&cluster, 1, command, "upgrade or start n3"));
+    sh(dir, "chattr +i n1/file 2>&1 | grep 'not supported'; echo two >> n3/file");
+    upgrade(3);
+    first_uses.iter().for_each(|command| drop(pulsar(&cluster, 1, command)));
+    sh(dir, "echo three >> n3/file; chattr +i n1/file; rm n3/file 2>&1 | grep 'not permitted'; chattr -i n3/file");
+    assert_eq!(sh(dir, "cat n3/.snapshots/s/file"), "one\ntwo\n");
+    cluster.fsck(2);
+}
+
+#[test]
+#[ignore = "long: builds an old release"]
+fn nodes_upgrade_one_by_one() {
+    let Some(previous) = release(VERSION_0_1) else { return };
+    // The first node leads, so both versions lead a mixed cluster.
+    for order in [[1, 2, 3], [3, 2, 1]] {
+        let cluster = RealCluster::stored(3, |dir| drop(sh(dir, &format!("'{previous}' dev up --disk-size 1G --dir \"$PWD\""))));
+        for (done, node) in order.into_iter().enumerate() {
+            if done > 0 {
+                refused(&cluster, order[0], &["fs", "set", "dev", "limit=none"], "upgrade or start");
+            }
+            refused(&cluster, node, &["restart"], "cannot hand over");
+            let name = |other: usize| format!("by-{other}-beside-{node}");
+            let others = order.into_iter().filter(|other| *other != node);
+            let loads: Vec<_> = others.map(|other| (other, Load::start(cluster.mount(other).join(name(other))))).collect();
+            cluster.stop(&[node]);
+            cluster.start(&[node]);
+            cluster.wait_healthy();
+            let written: Vec<_> = loads.into_iter().map(|(other, load)| (other, load.stop())).collect();
+            written.into_iter().for_each(|(other, files)| check(cluster.mount(node).join(name(other)), files));
+        }
+        pulsar(&cluster, 2, &["fs", "set", "dev", "limit=none"]);
+        cluster.fsck(2);
+    }
+}

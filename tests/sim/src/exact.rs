@@ -1,0 +1,261 @@
+//! Runs one operation at a time on changing nodes, and compares each with the oracle. Nodes fail meanwhile, but clients must
+//! not notice. Before a node fails, its changes are made durable, so nothing may be lost.
+
+use super::disks::{self, Disks};
+use super::snapshots::Album;
+use super::stack::StackDisk;
+use super::world::{PATIENCE, World};
+use crate::driver::NodeDriver;
+use cluster::Epoch;
+use oracle::driver::{Driver, compare_trees};
+use oracle::generate::{Generator, Profile};
+use oracle::op::{Op, Outcome, Step};
+use oracle::reference::{Comparer, Oracle};
+use std::time::Duration;
+
+struct Run<'a> {
+    world: &'a mut World,
+    driver: NodeDriver<StackDisk>,
+    generator: Generator,
+    oracle: Oracle,
+    disks: Disks,
+    /// A node that is cut off. It gets no operations.
+    away: Option<usize>,
+}
+
+/// Runs `steps` operations.
+///
+/// # Errors
+/// The first difference, or an expected event that did not happen.
+pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool, mut album: Option<Album>) -> Result<(), String> {
+    let nodes = world.len();
+    let profile = Profile { nodes, limit: true, ..Profile::default() };
+    let driver = NodeDriver::new((0..nodes).map(|n| world.fs(n)).collect());
+    let (generator, oracle) = (Generator::new(seed, profile), Oracle::new());
+    let mut run = Run { world, driver, generator, oracle, disks: Disks::default(), away: None };
+    let mut comparer = Comparer::default();
+    for at in 0..steps {
+        if faults && run.world.rng.below(12) == 0 {
+            run.fault().await.map_err(|e| format!("before step {at}: {e}"))?;
+        }
+        let world = &mut *run.world;
+        let usable: Vec<usize> = world.up().into_iter().filter(|n| run.away != Some(*n)).collect();
+        let Step { node, op } = run.generator.next_step_on(&usable);
+        let right = run.oracle.run(node, &op);
+        let got = timed(&mut run.driver, node, &op).await.map_err(|e| format!("step {at}: {e}\n{}", world.dump()))?;
+        comparer.compare(&op, &right, &got).map_err(|e| format!("step {at} on n{}: {e}\n{}", node + 1, world.dump()))?;
+        world.cover("operation");
+        if got.is_ok() {
+            world.cover("operation succeeded");
+        }
+        if let Some(album) = &mut album {
+            album
+                .step(world, node, &run.oracle, &comparer)
+                .await
+                .map_err(|e| format!("after step {at}: {e}\n{}", world.dump()))?;
+        }
+        if world.rng.percent(20) {
+            let pause = world.rng.below(3000);
+            tokio::time::sleep(Duration::from_millis(pause)).await;
+        }
+    }
+    run.end().await?;
+    album.unwrap_or_default().check_all(run.world).await?;
+    let Run { mut driver, mut oracle, .. } = run;
+    for node in 0..nodes {
+        let compared = compare_trees(&mut driver, node, &mut oracle, &mut comparer);
+        let compared = tokio::time::timeout(PATIENCE, compared).await.map_err(|_| "comparing the trees does not finish")?;
+        compared.map_err(|e| format!("at the end, on n{}: {e}", node + 1))?;
+    }
+    comparer.check_identities(|ino| oracle.is_live(ino))
+}
+
+async fn timed(driver: &mut NodeDriver<StackDisk>, node: usize, op: &Op) -> Result<Outcome, String> {
+    tokio::time::timeout(PATIENCE, driver.run(node, op)).await.map_err(|_| format!("{op:?} on n{} does not finish", node + 1))
+}
+
+/// Makes all changes of a node durable.
+async fn sync(driver: &NodeDriver<StackDisk>, node: usize) -> Result<(), String> {
+    let Some(fs) = driver.fs(node) else { return Ok(()) };
+    let synced = tokio::time::timeout(PATIENCE, fs.sync()).await.map_err(|_| format!("sync on n{} does not finish", node + 1))?;
+    synced.map_err(|e| format!("sync on n{}: {e}", node + 1))
+}
+
+impl Run<'_> {
+    /// Brings all nodes back, and waits until everything has all its copies.
+    async fn end(&mut self) -> Result<(), String> {
+        self.world.heal();
+        self.away = None;
+        for node in self.world.down() {
+            self.world.start(node).await?;
+        }
+        self.world.settled().await?;
+        self.world.end_leaving().await?;
+        while let Some(node) = self.world.left() {
+            self.succeed(node).await?;
+            self.world.end_leaving().await?;
+        }
+        self.world.until("all copies are in sync", World::in_sync).await?;
+        self.world.settled().await?;
+        self.all_up()
+    }
+
+    /// Passes the file systems of all running nodes to the driver.
+    fn all_up(&mut self) -> Result<(), String> {
+        for node in self.world.up() {
+            self.driver.up(node, self.world.fs(node).ok_or("no file system")?);
+        }
+        Ok(())
+    }
+
+    /// Makes a node's changes durable, and ends its programs.
+    async fn end_programs(&mut self, node: usize) -> Result<(), String> {
+        sync(&self.driver, node).await?;
+        self.driver.down(node);
+        self.generator.node_died(node);
+        self.oracle.close_all(node);
+        Ok(())
+    }
+
+    /// Replaces a node that has left by another machine.
+    async fn succeed(&mut self, node: usize) -> Result<(), String> {
+        self.end_programs(node).await?;
+        self.world.succeed(node).await?;
+        self.world.settled().await?;
+        self.all_up()
+    }
+
+    async fn fault(&mut self) -> Result<(), String> {
+        if self.disks.are_held_up() {
+            return Ok(());
+        }
+        if self.world.rng.percent(40) {
+            self.disks.take_image(self.world);
+        }
+        if self.world.rng.percent(20) {
+            self.world.disturb_clock();
+        }
+        self.world.reuse_disks().await?;
+        let down = self.world.down();
+        let calm = down.is_empty() && self.away.is_none();
+        if calm && let Some(node) = self.world.left() {
+            return self.succeed(node).await;
+        }
+        let nodes = self.world.len();
+        let victim = self.world.rng.below(nodes as u64) as usize;
+        // The other nodes can continue without this one, whatever is running.
+        let spare = self.world.is_up(victim) && self.world.is_spare(victim, self.away);
+        match self.world.rng.below(14) {
+            0..=3 if spare && self.away.is_none() => {
+                self.end_programs(victim).await?;
+                if self.world.rng.percent(50) { self.world.kill(victim) } else { self.world.power_off(victim) }
+            }
+            0..=5 if !down.is_empty() => self.bring_back(&down).await?,
+            6 | 7 if calm && spare => {
+                sync(&self.driver, victim).await?;
+                // When a node is declared dead, its descriptors become invalid. The oracle does not model that, so close them
+                // first.
+                self.generator.node_died(victim);
+                self.oracle.close_all(victim);
+                self.driver.close_all(victim).await;
+                sync(&self.driver, victim).await?;
+                self.world.isolate(victim);
+                self.away = Some(victim);
+            }
+            6..=8 if self.away.is_some() => {
+                self.world.heal();
+                self.world.settled().await?;
+                self.away = None;
+                self.all_up()?;
+            }
+            9 if calm => self.blackout().await?,
+            8 if calm && spare => self.disks.hold_up(self.world, victim),
+            10 if calm && self.world.in_sync() => self.update().await?,
+            11 if calm => self.world.leave(victim).await?,
+            12 if calm => self.world.leave_disk(victim).await?,
+            13 => {
+                let other = self.world.rng.below(nodes as u64) as usize;
+                self.world.break_session(victim, other);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Restarts the nodes that are down. Before that, the run may damage their disks or replace a whole machine.
+    async fn bring_back(&mut self, down: &[usize]) -> Result<(), String> {
+        let mut spoilt = None;
+        for node in down.iter().copied() {
+            let others = self.world.copies() > 1;
+            match self.world.rng.below(8) {
+                0 | 1 if others && self.world.lose(node).await? => continue,
+                2 if others => {
+                    let up = self.world.up();
+                    let to = *self.world.rng.pick(&up).ok_or("no node is up")?;
+                    self.world.hand_over(node, to).await?;
+                }
+                3..=6 if others && down.len() == 1 => {
+                    disks::spoil(self.world, node, &self.disks).await?;
+                    spoilt = Some(node);
+                }
+                7 => self.world.spoil_store(node).await,
+                _ => {}
+            }
+            self.world.start(node).await?;
+        }
+        self.world.settled().await?;
+        if let Some(node) = spoilt {
+            disks::mend(self.world, node).await?;
+        }
+        self.all_up()?;
+        if self.world.rng.percent(30) {
+            self.world.until("all copies are in sync", World::in_sync).await?;
+            self.world.cover("resync");
+        }
+        Ok(())
+    }
+
+    async fn blackout(&mut self) -> Result<(), String> {
+        let nodes = self.world.len();
+        for node in 0..nodes {
+            sync(&self.driver, node).await?;
+        }
+        for node in 0..nodes {
+            self.driver.down(node);
+            self.generator.node_died(node);
+            self.oracle.close_all(node);
+        }
+        // When all nodes are down, only the epochs reveal that a disk was restored.
+        let (node, whole) = (self.world.rng.below(nodes as u64) as usize, self.world.in_sync() && self.world.copies() > 1);
+        let known = self.world.config().and_then(|config| config.nodes.get(&self.world.id(node)).map(|n| n.recovered));
+        self.world.blackout();
+        match self.world.rng.below(10) {
+            0..=5 if whole => self.disks.restore(self.world, node, known.unwrap_or(Epoch(0))).await?,
+            6 | 7 if nodes > 1 => self.world.swap_disks(node, (node + 1) % nodes),
+            _ => {}
+        }
+        for node in 0..nodes {
+            self.world.start(node).await?;
+        }
+        self.world.settled().await?;
+        self.all_up()
+    }
+
+    /// Restarts one node after the other, even if the last one has not caught up yet.
+    async fn update(&mut self) -> Result<(), String> {
+        let nodes = self.world.len();
+        let first = self.world.rng.below(nodes as u64) as usize;
+        for node in (0..nodes).map(|n| (first + n) % nodes) {
+            self.end_programs(node).await?;
+            if self.world.rng.percent(50) {
+                self.world.stop(node).await?
+            } else {
+                self.world.end_for_restart(node).await?
+            }
+            self.world.start(node).await?;
+            self.world.settled().await?;
+            self.all_up()?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,286 @@
+//! The simulator: whole clusters in one thread, from one seed, over a simulated network, clocks and disks.
+//!
+//! The same plan gives the same run, down to the last message. [`Report::trace`] is a hash of all messages.
+
+mod bay;
+mod cells;
+mod checks;
+mod clocks;
+pub mod concurrent;
+pub mod costs;
+mod disks;
+pub mod driver;
+pub mod exact;
+mod keepers;
+pub mod lasting;
+pub mod linear;
+mod machine;
+#[cfg(test)]
+mod memory;
+#[cfg(test)]
+mod model;
+mod moves;
+mod planted;
+pub mod registers;
+pub mod seats;
+pub mod snapshots;
+pub mod stack;
+pub mod stores;
+pub mod sweep;
+mod trim;
+#[cfg(test)]
+mod trips;
+pub mod troupes;
+pub mod world;
+
+use clap::ValueEnum;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+use world::{World, WorldOptions};
+
+/// The faults in a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Faults {
+    /// No faults.
+    None,
+    /// Nodes die, lose power, are cut off, replaced or removed. Disks fail, clocks change, sessions break.
+    All,
+}
+
+impl fmt::Display for Faults {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Faults::None { "none" } else { "all" })
+    }
+}
+
+/// The workload of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Mode {
+    /// One operation at a time, compared with the oracle.
+    Exact,
+    /// All nodes at the same time, checked by registers.
+    Concurrent,
+    /// Clients on all nodes use one object at the same time. An order must explain their results.
+    Linear,
+    /// All nodes fill and empty a pool, under one fault that never heals. Every call must end, and `status` must tell.
+    Lasting,
+    /// Services move between the nodes. No two may run one, and each must find an owner.
+    Services,
+    /// Clients on all nodes use a store of `pulsar kv`. An order must explain their replies.
+    Stores,
+    /// Callers on all nodes use two troupes. Each call must count once.
+    Troupes,
+    /// The exact or the concurrent workload, beside snapshots and quotas. No snapshot may change, and no account may be wrong.
+    Snapshots,
+}
+
+/// A bug that is planted on purpose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Planted {
+    /// Disks acknowledge a flush without doing it.
+    LyingFlush,
+    /// Writes are acknowledged before they are durable.
+    EarlyAck,
+    /// A node's lease never ends.
+    EndlessLease,
+    /// The layers do not wait for each other's recovery.
+    HastyRecovery,
+    /// A disk loses one write in a hundred, and reports success.
+    MissedWrites,
+    /// fsync does nothing.
+    NoFsync,
+    /// Nodes do not report that a disk was restored from an image.
+    UnseenImages,
+    /// A new copy counts as in sync at once, so the old one leaves too early.
+    HastyCopies,
+    /// An area is reused without clearing it after a copy has left.
+    UnclearedAreas,
+    /// A disk that has left comes back as a new one with its old contents.
+    KeptContents,
+    /// Wall clocks differ by more than a minute.
+    WildClocks,
+    /// A node keeps its vote although a backup has replaced its store.
+    OldVotes,
+    /// Mirrors go back to the pool although the other nodes have promised nothing.
+    FalsePromises,
+    /// The pool never grows, so writers get `ENOSPC` while space is free.
+    NoGrowth,
+    /// Nodes do not notice a broken path between them.
+    BlindPaths,
+    /// A node stops answering about tokens, so a revoke never ends.
+    StrandedRevokes,
+    /// A link holds less than a writer sends at once, so a slow one ends its session again and again.
+    ShortLinks,
+    /// Each epoch restarts each resync.
+    RestartingResyncs,
+    /// A keeper's permits last too long.
+    LongPermits,
+    /// A keeper takes each crash of its daemon for a restart.
+    SurvivingKeepers,
+    /// A node does not wait for a seat's last owner.
+    HastySuccessors,
+    /// All members of a troupe execute one call twice.
+    DoubledCalls,
+    /// The image of a troupe's member lacks its state.
+    HollowImages,
+}
+
+impl Planted {
+    /// All bugs. Each must be found within a few seeds.
+    #[must_use]
+    pub fn all() -> &'static [Planted] {
+        Planted::value_variants()
+    }
+
+    /// Returns a run that should find the bug.
+    #[must_use]
+    pub fn plan(self, seed: u64, nodes: usize) -> Plan {
+        let mode = if seed.is_multiple_of(2) { Mode::Exact } else { Mode::Concurrent };
+        let mode = match self {
+            Planted::NoFsync | Planted::FalsePromises => Mode::Concurrent,
+            Planted::UnseenImages | Planted::WildClocks | Planted::OldVotes => Mode::Exact,
+            // Every mode checks copies that have moved, and this one is the fastest.
+            Planted::HastyCopies | Planted::UnclearedAreas | Planted::KeptContents => Mode::Exact,
+            // The concurrent mode also finds it, but takes much longer.
+            Planted::EndlessLease => Mode::Linear,
+            Planted::NoGrowth | Planted::BlindPaths | Planted::StrandedRevokes | Planted::ShortLinks => Mode::Lasting,
+            Planted::RestartingResyncs => Mode::Lasting,
+            Planted::LongPermits | Planted::SurvivingKeepers | Planted::HastySuccessors => Mode::Services,
+            Planted::DoubledCalls | Planted::HollowImages => Mode::Troupes,
+            _ => mode,
+        };
+        let steps = match mode {
+            // A node that is cut off must get a request at the right moment, which takes more steps.
+            _ if self == Planted::EndlessLease => 120,
+            Mode::Exact => 200,
+            Mode::Troupes => 10,
+            Mode::Concurrent | Mode::Linear | Mode::Lasting | Mode::Services | Mode::Stores | Mode::Snapshots => 60,
+        };
+        let pooled = self == Planted::FalsePromises || matches!(mode, Mode::Services | Mode::Troupes);
+        Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self), pooled }
+    }
+}
+
+impl fmt::Display for Planted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self.to_possible_value().map(|v| v.get_name().to_owned()).unwrap_or_default();
+        f.pad(&name)
+    }
+}
+
+/// The settings of a run.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The seed for all random choices.
+    pub seed: u64,
+    /// Number of nodes.
+    pub nodes: usize,
+    /// Number of operations (exact), or of faults and pauses (concurrent).
+    pub steps: usize,
+    /// The faults to simulate.
+    pub faults: Faults,
+    /// The workload that the nodes run.
+    pub mode: Mode,
+    /// The bug to plant.
+    pub planted: Option<Planted>,
+    /// Whether the file system draws its space from the pool.
+    pub pooled: bool,
+}
+
+/// The result of a run.
+#[derive(Clone, Debug)]
+pub struct Report {
+    /// A hash of all messages, which is equal in two runs of a plan.
+    pub trace: u64,
+    /// The virtual time that the run took.
+    pub time: Duration,
+    /// How many times each event happened.
+    pub coverage: BTreeMap<&'static str, u64>,
+}
+
+thread_local! {
+    static BEGUN: Cell<Option<tokio::time::Instant>> = const { Cell::new(None) };
+}
+
+/// The virtual time since the start of this thread's run.
+#[must_use]
+pub fn elapsed() -> Duration {
+    BEGUN.get().map(|begun| begun.elapsed()).unwrap_or_default()
+}
+
+/// Runs a future in virtual time, which starts now.
+fn in_virtual_time<T>(what: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_time().start_paused(true).build().map_err(|e| format!("no runtime: {e}"))?;
+    runtime.block_on(async {
+        BEGUN.set(Some(tokio::time::Instant::now()));
+        what.await
+    })
+}
+
+/// Runs a plan.
+///
+/// # Errors
+/// If a check fails. The message describes the problem.
+pub fn run(plan: &Plan) -> Result<Report, String> {
+    in_virtual_time(async {
+        let mut options = WorldOptions::new(plan.seed, plan.nodes);
+        (options.planted, options.pooled) = (plan.planted, plan.pooled);
+        if plan.pooled {
+            options.disk_blocks *= world::POOL_FACTOR;
+            options.regions = options.regions.map(|regions| regions * world::POOL_FACTOR);
+        }
+        // One run in five begins beside a node of version 0.2.0.
+        let needs_new_nodes = matches!(plan.mode, Mode::Lasting | Mode::Stores | Mode::Troupes | Mode::Snapshots);
+        if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
+            options.level = cluster::config::Level::SHRINKING;
+        }
+        if plan.mode == Mode::Lasting {
+            lasting::shape(&mut options);
+        }
+        let mut world = World::new(&options).await?;
+        let result = drive(&mut world, plan).await;
+        let (trace, time) = (world.net.trace(), elapsed());
+        // A failure also replays down to the last message. Its trace shows whether two failures are the same.
+        result.map_err(|what| format!("{}\ntrace {trace:016x} after {time:?}", what.trim_end()))?;
+        Ok(Report { trace, time, coverage: world.coverage.clone() })
+    })
+}
+
+/// Runs a workload and cuts the power of all nodes after `after` messages, writes and flushes of its decisive part. `None`
+/// cuts it when that part has ended. Returns the number of these events.
+///
+/// # Errors
+/// If a check fails. The message describes the problem.
+pub fn crash_point(
+    seed: u64,
+    nodes: usize,
+    before: sweep::Before,
+    after: Option<u64>,
+    planted: Option<Planted>,
+) -> Result<u64, String> {
+    in_virtual_time(async {
+        let mut world = World::new(&WorldOptions { planted, ..WorldOptions::new(seed, nodes) }).await?;
+        let events = sweep::run(&mut world, before, after, planted == Some(Planted::NoFsync)).await?;
+        world.finish().await?;
+        Ok(events)
+    })
+}
+
+async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
+    let faults = plan.faults == Faults::All;
+    match plan.mode {
+        Mode::Exact => exact::run(world, plan.seed, plan.steps, faults, None).await?,
+        Mode::Concurrent => concurrent::run(world, plan.steps, faults, plan.planted == Some(Planted::NoFsync), None).await?,
+        Mode::Snapshots => snapshots::run(world, plan.seed, plan.steps, faults).await?,
+        Mode::Linear => linear::run(world, plan.steps, faults).await?,
+        Mode::Lasting => lasting::run(world, faults).await?,
+        // This run ends with a lost node, and the other modes check the layers below.
+        Mode::Services => return seats::run(world, plan.steps, faults).await,
+        Mode::Stores => return stores::run(world, plan.steps, faults).await,
+        Mode::Troupes => return troupes::run(world, plan.steps, faults).await,
+    }
+    world.finish().await
+}

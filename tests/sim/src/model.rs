@@ -1,0 +1,40 @@
+//! Adapters that run the product's pure cores under the model checker (`stateright`). It tries every order of events, within
+//! limits that take only seconds. The cores are the ones that run in production.
+
+/// Compares and hashes the states of a model by their debug output, because the cores print their whole state.
+macro_rules! compare_by_text {
+    ($state:ty) => {
+        impl std::hash::Hash for $state {
+            fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+                $crate::model::hash_text(state, format_args!("{self:?}"));
+            }
+        }
+
+        impl PartialEq for $state {
+            fn eq(&self, other: &Self) -> bool {
+                format!("{self:?}") == format!("{other:?}")
+            }
+        }
+    };
+}
+
+mod leases;
+mod mirror;
+mod seats;
+mod tokens;
+
+use std::fmt;
+use std::hash::Hasher;
+
+/// Hashes the debug output of a model's state.
+fn hash_text(state: &mut impl Hasher, text: fmt::Arguments<'_>) {
+    struct Sink<'a, H: Hasher>(&'a mut H);
+    impl<H: Hasher> fmt::Write for Sink<'_, H> {
+        fn write_str(&mut self, text: &str) -> fmt::Result {
+            self.0.write(text.as_bytes());
+            Ok(())
+        }
+    }
+    // Writing into a hasher cannot fail.
+    let _ = fmt::write(&mut Sink(state), text);
+}

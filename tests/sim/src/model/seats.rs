@@ -1,0 +1,245 @@
+//! A model of a seat's hand-over between two nodes. The owner's daemon sends permits, restarts, crashes or is cut off at any moment.
+//! Its messages and its writes are late or lost. The other node takes the lock as early as the cluster allows.
+//!
+//! It checks in every state that the old programs stand still once the successor has started.
+//!
+//! Excludes: the locks and the leases, which have their own models. A keeper acts within half a grace.
+
+use cluster::Instant;
+use cluster::membership::Timing;
+use services::groups::handover::{Mark, Marking, Tenure};
+use services::messages::{Directive, Permit};
+use services::programs::keeper::{Action as KeeperAction, Input, Keeper};
+use stateright::{Model, Property};
+use std::time::Duration;
+
+/// Half a grace.
+const STEP: Duration = Duration::from_millis(500);
+const BEGIN: Instant = Instant(1_000_000_000);
+
+/// A mistake that the checker must find.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bug {
+    /// The successor starts as soon as it has the lock.
+    NoWait,
+    /// The successor takes the mark of a restart for an ordinary one.
+    IgnoredMark,
+    /// The owner warns its keeper before the mark is durable.
+    EarlyWarning,
+}
+
+/// The bounds of a check.
+#[derive(Clone, Copy, Debug)]
+struct SeatModel {
+    /// Number of time steps while the owner has the lock.
+    steps: u8,
+    /// Number of permits.
+    permits: u8,
+    /// How often the owner plans a restart, or gives that up.
+    plans: u8,
+    /// The planted mistake.
+    bug: Option<Bug>,
+}
+
+/// The owner's daemon.
+#[derive(Clone, Debug)]
+struct Daemon {
+    tenure: Tenure,
+    wants_restart: bool,
+    stored: Option<Marking>,
+    writing: Option<Marking>,
+}
+
+/// The state of both nodes.
+#[derive(Clone, Debug)]
+struct State {
+    now: Instant,
+    daemon: Option<Daemon>,
+    lease_until: Instant,
+    keeper: Keeper,
+    /// A permit on its way to the keeper.
+    wire: Option<Permit>,
+    /// Whether the keeper has yet to see the end of its daemon.
+    is_closing: bool,
+    old_programs_run: bool,
+    mark: Mark,
+    /// When the successor starts, once it has the lock.
+    successor: Option<Instant>,
+    has_resumed: bool,
+    steps: u8,
+    permits: u8,
+    plans: u8,
+}
+
+compare_by_text!(State);
+
+/// An event that the checker can choose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[allow(missing_docs)]
+enum Action {
+    Pass,
+    /// The daemon renews its lease if it can, and issues a permit.
+    Permit,
+    Deliver,
+    Confirm,
+    Plan,
+    Write,
+    Land,
+    /// The daemon's process ends. The flag says whether its last permit still reaches the keeper.
+    End(bool),
+    /// The next daemon has inherited the lock.
+    Resume,
+    /// The cluster declares the owner dead, and the successor takes the lock.
+    Take,
+}
+
+impl State {
+    fn step_keeper(&mut self, input: Input) {
+        for action in self.keeper.step(self.now, input) {
+            self.old_programs_run = action == KeeperAction::Thaw;
+        }
+    }
+
+    /// Lets the keeper see all that has happened.
+    fn catch_up(&mut self) {
+        let input = self.wire.take().map_or(Input::Tick, |permit| Input::Directive(Directive { permit, orders: None }));
+        self.step_keeper(input);
+        if std::mem::take(&mut self.is_closing) {
+            self.step_keeper(Input::DaemonGone);
+        }
+    }
+
+    fn has_handed_over(&self) -> bool {
+        self.successor.is_some_and(|start| start <= self.now)
+    }
+}
+
+impl Model for SeatModel {
+    type State = State;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<State> {
+        let mut tenure = Tenure::new(&Timing::default());
+        let stored = Some(tenure.marking(false));
+        vec![State {
+            now: BEGIN,
+            daemon: Some(Daemon { tenure, wants_restart: false, stored, writing: None }),
+            lease_until: BEGIN,
+            keeper: Keeper::new(BEGIN),
+            wire: None,
+            is_closing: false,
+            old_programs_run: false,
+            mark: Mark::Held,
+            successor: None,
+            has_resumed: false,
+            steps: self.steps,
+            permits: self.permits,
+            plans: self.plans,
+        }]
+    }
+
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        use Action::*;
+        // A permit that an owner issues after its lease ends no later than its last one.
+        match state.successor {
+            _ if state.has_handed_over() => {}
+            Some(_) => actions.extend([Pass, Deliver]),
+            None => actions.extend([Pass, Permit, Deliver, Confirm, Plan, Write, Land, End(false), End(true), Resume, Take]),
+        }
+    }
+
+    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+        let (mut state, timing) = (last.clone(), Timing::default());
+        match action {
+            Action::Pass => {
+                state.catch_up();
+                state.steps = state.steps.checked_sub(state.successor.is_none().into())?;
+                state.now = state.now + STEP;
+            }
+            Action::Permit => {
+                let daemon = state.daemon.as_mut().filter(|_| last.wire.is_none())?;
+                (state.permits, state.lease_until) = (state.permits.checked_sub(1)?, state.now + timing.lease);
+                let is_early = self.bug == Some(Bug::EarlyWarning);
+                let stored = if is_early { Some(daemon.tenure.marking(daemon.wants_restart)) } else { daemon.stored };
+                state.wire = Some(daemon.tenure.permit(state.lease_until, false, daemon.wants_restart, stored));
+            }
+            Action::Deliver => state.catch_up(),
+            Action::Confirm => state.daemon.as_mut()?.tenure.confirm(state.keeper.report().serial),
+            Action::Plan => {
+                state.plans = state.plans.checked_sub(1)?;
+                state.daemon.as_mut()?.wants_restart ^= true;
+            }
+            Action::Write => {
+                let daemon = state.daemon.as_mut().filter(|daemon| daemon.writing.is_none())?;
+                daemon.writing = Some(daemon.tenure.marking(daemon.wants_restart));
+            }
+            Action::Land => {
+                let daemon = state.daemon.as_mut()?;
+                let marking = daemon.writing.take()?;
+                (daemon.stored, state.mark) = (Some(marking), marking.mark);
+            }
+            Action::End(arrives) => {
+                // Only a keeper that has confirmed the warning is left on purpose, and only then does the lock pass on.
+                state.has_resumed |= !state.daemon.take()?.tenure.is_warned();
+                (state.wire, state.is_closing) = (state.wire.filter(|_| arrives), true);
+            }
+            Action::Resume if state.daemon.is_none() && !state.has_resumed => {
+                state.catch_up();
+                let tenure = Tenure::resume(&timing, state.keeper.report().serial);
+                (state.daemon, state.has_resumed) =
+                    (Some(Daemon { tenure, wants_restart: false, stored: None, writing: None }), true);
+            }
+            Action::Resume => return None,
+            Action::Take => {
+                // A living daemon keeps the lock until half a grace after its lease.
+                while state.daemon.is_some() && state.now < state.lease_until + STEP {
+                    state.catch_up();
+                    state.now = state.now + STEP;
+                }
+                let mark = match self.bug {
+                    Some(Bug::NoWait) => Mark::Released,
+                    Some(Bug::IgnoredMark) => Mark::Held,
+                    _ => state.mark,
+                };
+                (state.daemon, state.successor) = (None, Some(state.now + mark.delay(&timing)));
+                (state.steps, state.permits, state.plans) = (0, 0, 0);
+            }
+        }
+        Some(state)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(SAFE, |_, state: &State| !(state.has_handed_over() && state.old_programs_run)),
+            Property::sometimes("the successor starts", |_, state: &State| state.has_handed_over()),
+            Property::sometimes("programs outlive a restart", |_, state: &State| {
+                state.has_resumed && state.old_programs_run && state.daemon.is_some() && state.mark == Mark::Held
+            }),
+        ]
+    }
+}
+
+const SAFE: &str = "the old programs stand still when the new ones start";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stateright::Checker;
+
+    const MODEL: SeatModel = SeatModel { steps: 3, permits: 4, plans: 3, bug: None };
+
+    #[test]
+    fn two_owners_never_run_at_once() {
+        let checker = MODEL.checker().spawn_bfs().join();
+        checker.assert_properties();
+        eprintln!("{} states", checker.unique_state_count());
+    }
+
+    #[test]
+    fn the_checker_finds_hasty_successors() {
+        for bug in [Bug::NoWait, Bug::IgnoredMark, Bug::EarlyWarning] {
+            let checker = SeatModel { bug: Some(bug), steps: 0, ..MODEL }.checker().spawn_bfs().join();
+            assert!(checker.discovery(SAFE).is_some(), "{bug:?}");
+        }
+    }
+}
