@@ -123,7 +123,7 @@ impl Remembered {
 
     /// Whether this is the mount that the last daemon left.
     fn is(&self, there: &Mounted) -> bool {
-        there.source == self.fs && (self.device.is_empty() || self.device == there.device)
+        there.name() == self.fs && (self.device.is_empty() || self.device == there.device)
     }
 
     /// Whether both entries describe one mount, whatever its options.
@@ -133,7 +133,7 @@ impl Remembered {
 
     /// Whether this is the dead mount that was below it.
     fn was_above(&self, there: &Mounted) -> bool {
-        there.source == self.fs && self.below.as_ref() == Some(&there.device)
+        there.name() == self.fs && self.below.as_ref() == Some(&there.device)
     }
 }
 
@@ -406,7 +406,7 @@ impl Mounts {
             delay = None;
             let attached = until_attached(&hidden_root, &handle).await;
             // The process may have died between attaching and saying so.
-            let is_ours = |there: Mounted| there.source == fs && there.root != Path::new("/");
+            let is_ours = |there: Mounted| there.name() == fs && there.root != Path::new("/");
             if attached.is_err() && !handle.is_ended() && table::mounted_at(dir)?.is_some_and(is_ours) {
                 hidden_root.attach();
             } else {
@@ -414,7 +414,7 @@ impl Mounts {
             }
         }
         let mut here: Vec<_> =
-            table::mounted()?.into_iter().filter(|m| m.dir == dir && m.source == fs).map(|m| m.device).collect();
+            table::mounted()?.into_iter().filter(|m| m.dir == dir && m.name() == fs).map(|m| m.device).collect();
         let device = table::mounted_at(dir)?.map_or_else(|| ELSEWHERE.into(), |m| m.device);
         here.retain(|other| *other != device);
         let mounted = Remembered { fs: fs.into(), dir: dir.to_path_buf(), options, device, below: here.pop() };
@@ -646,7 +646,7 @@ impl Mounts {
         at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
         let (fs, dir) = (mounted.fs.clone(), mounted.dir.clone());
         let mounting = tokio::task::spawn_blocking(move || match dead {
-            Some(_) => table::replace_dead(&fs, &dir, &at_first),
+            Some(dead) => table::replace_dead(&dead.source, &dir, &at_first),
             None => table::mount_kernel(&fs, &dir, &at_first),
         });
         let Begun { fuse, detached } = mounting.await.context(|| "the daemon is stopping".into())??;

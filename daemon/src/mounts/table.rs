@@ -73,8 +73,8 @@ pub fn check_possible() -> Outcome<()> {
 ///
 /// # Errors
 /// If the kernel refuses.
-pub fn mount_kernel(fs: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
-    fs::shell::begin(fs, dir, &options.parsed).map_err(|e| {
+pub fn mount_kernel(source: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
+    fs::shell::begin(source, dir, &options.parsed).map_err(|e| {
         let hint = match e.raw_os_error() {
             Some(nix::libc::ENOENT) => "; create the directory first",
             Some(nix::libc::ENOTDIR) => "; choose a directory",
@@ -82,7 +82,7 @@ pub fn mount_kernel(fs: &str, dir: &Path, options: &MountOptions) -> Outcome<Beg
             Some(nix::libc::ENODEV) => "; load the kernel module with 'modprobe fuse'",
             _ => "",
         };
-        Failure::new(format!("cannot mount {fs} on {}: {e}{hint}", dir.display()))
+        Failure::new(format!("cannot mount {source} on {}: {e}{hint}", dir.display()))
     })
 }
 
@@ -90,9 +90,9 @@ pub fn mount_kernel(fs: &str, dir: &Path, options: &MountOptions) -> Outcome<Beg
 ///
 /// # Errors
 /// If the kernel refuses.
-pub fn replace_dead(fs: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
-    let replaced = fs::shell::replace(fs, dir, &options.parsed, true);
-    replaced.context(|| format!("cannot replace the dead mount of {fs} on {}", dir.display()))
+pub fn replace_dead(source: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
+    let replaced = fs::shell::replace(source, dir, &options.parsed, true);
+    replaced.context(|| format!("cannot replace the dead mount of {source} on {}", dir.display()))
 }
 
 /// Unmounts a mount that no daemon serves, whatever its state.
@@ -135,7 +135,7 @@ pub struct Mounted {
     pub dir: PathBuf,
     /// The file system type, such as `fuse.pulsarfs`.
     pub fs_type: String,
-    /// Its source, without our prefix. For our mounts that is the name of the file system.
+    /// Its source, as the process that mounted has given it.
     pub source: String,
     /// Its flags, as options of `mount -o`.
     pub flags: Vec<String>,
@@ -146,6 +146,12 @@ pub struct Mounted {
 }
 
 impl Mounted {
+    /// The file system or the snapshot that one of our mounts shows.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.source.strip_prefix(SOURCE_PREFIX).unwrap_or(&self.source)
+    }
+
     /// The mount's present flags, and those of its earlier options that are no flags.
     #[must_use]
     pub fn options(&self, earlier: &[String]) -> Vec<String> {
@@ -214,8 +220,6 @@ fn parse_mountinfo(line: &[u8]) -> Option<Mounted> {
     let group = |kind: &str| tags.iter().find_map(|tag| tag.strip_prefix(kind)?.parse().ok());
     let fs_type = String::from_utf8(words.next()?.to_vec()).ok()?;
     let source = String::from_utf8_lossy(&unescape(words.next()?)).into_owned();
-    // The mounts of older versions have no prefix.
-    let source = source.strip_prefix(SOURCE_PREFIX).unwrap_or(&source).to_owned();
     let shared = String::from_utf8_lossy(words.next()?);
     // The kernel shows some flags for the mount, and some for its file system. It has no word for `strictatime`.
     let shared = shared.split(',').filter(|flag| ["ro", "lazytime"].contains(flag));
@@ -275,7 +279,7 @@ mod tests {
         let m = parse_mountinfo(line).unwrap();
         assert_eq!((m.device.as_str(), m.dir.to_str(), m.source.as_str()), ("0:98", Some("/mnt/a b"), "data"));
         assert_eq!((m.shared, m.master), (Some(1), Some(2)));
-        assert_eq!(parse_mountinfo(b"2 1 0:9 /root /m rw - t pulsar:data rw").unwrap().source, "data");
+        assert_eq!(parse_mountinfo(b"2 1 0:9 /root /m rw - t pulsar:data rw").unwrap().name(), "data");
         assert!(parse_mountinfo(b"").is_none());
     }
 

@@ -1,7 +1,7 @@
 //! Keeps the option `_netdev` visible. systemd needs it to unmount before the network stops.
 //!
-//! The kernel does not store this option, so mount(8) notes it in a file. But its line has the source as the user wrote it, and
-//! the root `/`. The kernel shows other ones for Pulsar, so that line matches no mount. This module adds one that does.
+//! The kernel does not store this option, so mount(8) notes it in a file. But its line has the root `/`. The kernel shows
+//! another one for Pulsar, so that line matches no mount. This module adds one that does.
 
 use crate::settings::write_atomically;
 use rustix::fs::{FlockOperation, flock};
@@ -19,8 +19,7 @@ const DIRECTORY: &str = "/run/mount";
 pub fn note(dir: &Path, options: &[String]) -> io::Result<()> {
     let (file, is_wanted) = (Path::new(DIRECTORY).join("utab"), options.iter().any(|option| option == "_netdev"));
     let Some(mount) = super::table::mounted_at(dir).ok().flatten().filter(|_| is_wanted || file.exists()) else { return Ok(()) };
-    let (source, root) = (format!("{}{}", fs::shell::SOURCE_PREFIX, mount.source), &mount.root);
-    let head = format!("SRC={source} TARGET={} ROOT={} ", escape(dir), escape(root));
+    let head = format!("SRC={} TARGET={} ROOT={} ", mount.source, escape(dir), escape(&mount.root));
     std::fs::DirBuilder::new().recursive(true).mode(0o755).create(DIRECTORY)?;
     // libmount takes the same lock, and systemd reads the file again when a process closes the lock.
     let lock = File::options().append(true).create(true).mode(0o644).open(file.with_extension("lock"))?;

@@ -201,7 +201,7 @@ enum Command {
     Apply(ha::ApplyArgs),
     /// Create a file system (same as mkfs.pulsarfs)
     Mkfs(MkfsArgs),
-    /// Mount a file system (same as mount.pulsarfs)
+    /// Mount a file system (like mount.pulsarfs, but the source is always pulsar:NAME)
     Mount(MountArgs),
     /// Check a file system in use, and repair it if asked to (if the cluster is stopped: fsck.pulsarfs)
     Fsck(tasks::OnlineFsckArgs),
@@ -586,7 +586,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Kv(command) => kv::run(place, command),
         Command::Troupe(command) => troupe::run(place, command),
         Command::Apply(args) => ha::apply(place, &args),
-        Command::Mount(args) => mount::run(place, &args),
+        Command::Mount(args) => mount::run_as_remote(place, args),
         Command::Fsck(args) => tasks::fsck(place, &args),
         Command::Gc(args) => tasks::gc(place, &args),
         Command::Scrub(args) => tasks::scrub(place, &args),

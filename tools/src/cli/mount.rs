@@ -57,6 +57,11 @@ const STARTED: Duration = Duration::from_secs(300);
 /// How often to ask such a daemon.
 const POLL: Duration = Duration::from_millis(250);
 
+/// `pulsar mount`. No line of fstab names its mounts, so they always get the prefix.
+pub(super) fn run_as_remote(place: &Place, args: MountArgs) -> Outcome<u8> {
+    run(place, &MountArgs { name: format!("{SOURCE_PREFIX}{}", args.name.trim_start_matches(SOURCE_PREFIX)), ..args })
+}
+
 pub(super) fn run(place: &Place, args: &MountArgs) -> Outcome<u8> {
     // mount(8) passes `rw` unless the user says `ro`, and the last option wins.
     let forced = Source::of(&args.name).snapshot.map(|_| "ro".to_owned());
@@ -75,10 +80,10 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     if options.parsed.is_remount() && !args.fake {
         return remount(place, &args.dir, options, namespace);
     }
-    // Users copy the source from `df` and `findmnt`.
-    let args = &MountArgs { name: args.name.strip_prefix(SOURCE_PREFIX).unwrap_or(&args.name).to_owned(), ..args.clone() };
+    let (prefix, name) = args.name.strip_prefix(SOURCE_PREFIX).map_or(("", &*args.name), |name| (SOURCE_PREFIX, name));
+    let args = &MountArgs { name: name.to_owned(), ..args.clone() };
     let is_there = || in_namespace(namespace, || mounted_at(&mount_point(&args.dir)?));
-    if is_for_all() && is_there()?.is_some_and(|there| there.source == args.name) {
+    if is_for_all() && is_there()?.is_some_and(|there| there.name() == args.name) {
         return Ok(());
     }
     let client = place.client()?;
@@ -95,12 +100,12 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         say(format!("would mount {} on {}", args.name, dir.display()));
         return Ok(());
     }
-    if let Some(there) = there.filter(|there| there.source == args.name) {
+    if let Some(there) = there.filter(|there| there.name() == args.name) {
         if is_path {
             // `mount -a` looks for the path among the mounts, so it cannot tell that it has nothing to do.
             return Ok(());
         }
-        let (name, dir) = (there.source, dir.display());
+        let (name, dir) = (there.name(), dir.display());
         let text = format!(
             "{name} is already mounted on {dir}. If it returns errors, pulsard has just started and will soon serve it again; if the errors persist, run 'umount {dir}' and mount it again"
         );
@@ -109,9 +114,11 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     let mut options = options.clone();
     // After an upgrade, the previous daemon runs until its restart.
     options.parsed.is_for_old_daemon = matches!(client.try_call(Request::KnowsHiddenRoots, SERVED)?, Answer::Error { .. });
+    // Scripts find their mount by the source that they gave. But an old daemon would not know it with the prefix.
+    let source = if options.parsed.is_for_old_daemon { args.name.clone() } else { format!("{prefix}{}", args.name) };
     let signals = Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP;
     signals.thread_block().context(|| "cannot set up signal handling".into())?;
-    let Begun { fuse, detached } = in_namespace(namespace, || mount_kernel(&args.name, &dir, &options))?;
+    let Begun { fuse, detached } = in_namespace(namespace, || mount_kernel(&source, &dir, &options))?;
     let hidden_root = detached.is_some();
     let stage = Mutex::new(if hidden_root { Stage::Detached } else { Stage::Attached });
     let attempt = Arc::new(Attempt { name: args.name.clone(), dir: dir.clone(), namespace: args.namespace.clone(), stage });
@@ -157,8 +164,8 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     Ok(())
 }
 
-/// Whether `mount -a` runs this helper. It looks for the name and the root `/` among the mounts, and the kernel shows others for
-/// Pulsar. So it cannot tell that it has nothing to do.
+/// Whether `mount -a` runs this helper. It looks for the root `/` among the mounts, and the kernel shows another one for Pulsar.
+/// So it cannot tell that it has nothing to do.
 fn is_for_all() -> bool {
     let parent = std::os::unix::process::parent_id();
     std::fs::read(format!("/proc/{parent}/cmdline")).is_ok_and(|line| asks_for_all(&String::from_utf8_lossy(&line)))
@@ -266,7 +273,7 @@ impl Attempt {
             return;
         }
         let attached = child.context(what).and_then(|child| {
-            if mounted_at(&self.dir)?.is_some_and(|there| there.source == self.name) {
+            if mounted_at(&self.dir)?.is_some_and(|there| there.name() == self.name) {
                 return Err(Failure::new(format!("{}: another command has mounted it meanwhile", what())));
             }
             child.attach(&self.dir).context(what).map(|()| child)

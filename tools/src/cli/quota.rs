@@ -119,7 +119,7 @@ fn group(text: &str) -> Result<u32, String> {
 fn locate(dir: &Path) -> Outcome<(String, Subject)> {
     let found = std::fs::metadata(dir).context(|| format!("cannot find {}", dir.display()))?;
     let device = format!("{}:{}", major(found.dev()), minor(found.dev()));
-    let fs = mounted()?.into_iter().find(|mount| mount.device == device).map(|mount| mount.source);
+    let fs = mounted()?.into_iter().find(|mount| mount.device == device).map(|mount| mount.name().to_owned());
     let refuse = |why| Err(Failure::new(format!("{} {why}", dir.display())));
     match fs {
         None => refuse("is not in a mount of Pulsar"),

@@ -96,7 +96,8 @@ impl Site {
         // The mount may be a bind mount of a subdirectory. The daemon's own one shows the root.
         let (client, full) = (place.client()?, mount.root.join(dir.strip_prefix(&mount.dir).unwrap_or(&dir)));
         let whole = mounts_of(&client)?.into_iter().find(|whole| whole.device == device);
-        let Some((inside, fs)) = whole.and_then(|whole| Some((full.strip_prefix(&whole.root).ok()?, whole.source))) else {
+        let Some((inside, fs)) = whole.and_then(|whole| Some((full.strip_prefix(&whole.root).ok()?, whole.name().to_owned())))
+        else {
             let mount = mount.dir.display();
             return Err(Failure::new(format!("another daemon serves {mount}; name its settings with --config or PULSAR_CONFIG")));
         };
@@ -187,7 +188,7 @@ fn within<'a>(mut mounts: impl Iterator<Item = &'a Path>, path: &Path) -> Outcom
 
 pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, json: as_json }: RestoreArgs) -> Outcome<u8> {
     let (client, path) = (place.client()?, path.unwrap_or_else(|| "/".into()));
-    let mounts = Vec::from_iter(mounts_of(&client)?.into_iter().filter(|mount| mount.source == fs));
+    let mounts = Vec::from_iter(mounts_of(&client)?.into_iter().filter(|mount| mount.name() == fs));
     let path = within(mounts.iter().map(|mount| mount.dir.as_path()), &path)?;
     let scope = match ask(&client, Order::Locate { fs: fs.clone(), snapshot: snapshot.clone(), path: path.clone() })? {
         Answer::Transfer(TransferReport::Scope(scope)) => scope,

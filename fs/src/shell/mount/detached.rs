@@ -7,7 +7,7 @@
 //! Excludes: mounts without a hidden root (`mount`), and the removal of a dead mount (`replace`).
 
 use super::{MOUNT_TYPES, MountOptions, beside_link, data, device_number, open_fuse, split_options, with_number};
-use crate::shell::requests::hidden_root::{ATTACHED, CHILD};
+use crate::shell::requests::hidden_root::{ATTACHED, CHILD, OLD_CHILD};
 use nix::mount::MsFlags;
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{CWD, Mode, OFlags, openat};
@@ -31,19 +31,19 @@ pub struct Detached(pub OwnedFd);
 ///
 /// # Errors
 /// If this mount needs no hidden root, or cannot have one.
-pub(super) fn create(name: &str, options: &MountOptions) -> io::Result<(OwnedFd, Detached)> {
+pub(super) fn create(source: &str, options: &MountOptions) -> io::Result<(OwnedFd, Detached)> {
     // SELinux would give the label for the root to the hidden one.
     let labels_root = options.labels.iter().any(|label| label.starts_with("rootcontext="));
     if options.is_for_old_daemon || labels_root || device_number::kernel() < KERNEL_MIN {
         return Err(io::ErrorKind::Unsupported.into());
     }
-    let (fuse, source) = (open_fuse()?, options.source(name));
+    let fuse = open_fuse()?;
     let data = data(&fuse, options);
-    let numbered = with_number(name, |device| {
+    let numbered = with_number(source, |device| {
         let data = format!("{data},blksize={}", device_number::BLOCK_BYTES);
-        beside_link(device, &source, || configure(MOUNT_TYPES[0], &source, &data, options))
+        beside_link(device, source, || configure(MOUNT_TYPES[0], source, &data, options))
     });
-    let hidden = numbered.map_or_else(|| configure(MOUNT_TYPES[1], &source, &data, options), Ok)?;
+    let hidden = numbered.map_or_else(|| configure(MOUNT_TYPES[1], source, &data, options), Ok)?;
     Ok((fuse, Detached(hidden)))
 }
 
@@ -71,7 +71,10 @@ impl Detached {
     /// `ENOTCONN` or `ECONNABORTED` if the daemon has refused the mount.
     pub fn wait(self, directory: &Path) -> io::Result<Child> {
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-        let copy = || open_tree(&self.0, CHILD, flags);
+        let copy = || match open_tree(&self.0, CHILD, flags) {
+            Err(Errno::NOENT) => open_tree(&self.0, OLD_CHILD, flags),
+            copied => copied,
+        };
         let mount = match copy() {
             // Before Linux 6.15, the kernel copies only mounts of the caller's namespace. So a thread attaches the hidden root in a
             // namespace of its own. That keeps all mounts of the machine alive, but the wait for the daemon is over by now.

@@ -36,7 +36,7 @@ pub use replace::replace;
 
 /// The types that the kernel lists for mounts: with a device number of the file system's own, and with one that the kernel chose.
 pub const MOUNT_TYPES: [&str; 2] = ["fuseblk.pulsarfs", "fuse.pulsarfs"];
-/// Comes before the file system's name in the source of a mount. `df -l` takes a mount for remote if its source has a colon.
+/// May come before the file system's name in the source of a mount. `df -l` takes a mount for remote if its source has a colon.
 pub const SOURCE_PREFIX: &str = "pulsar:";
 /// Maximum number of bytes in one READ or WRITE.
 pub const TRANSFER_MAX: u32 = 1024 * 1024;
@@ -76,37 +76,37 @@ pub struct Begun {
 ///
 /// # Errors
 /// Those of [`mount`].
-pub fn begin(name: &str, directory: &Path, options: &MountOptions) -> io::Result<Begun> {
+pub fn begin(source: &str, directory: &Path, options: &MountOptions) -> io::Result<Begun> {
     // A wrong directory should fail now, not after the wait for the cluster. These flags send a dead mount no request, and trigger
     // no automount.
     let found = statx(CWD, directory, AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT, StatxFlags::TYPE)?;
     if !FileType::from_raw_mode(found.stx_mode.into()).is_dir() {
         return Err(nix::errno::Errno::ENOTDIR.into());
     }
-    match detached::create(name, options) {
+    match detached::create(source, options) {
         Ok((fuse, detached)) => Ok(Begun { fuse, detached: Some(detached) }),
         Err(error) => {
-            tracing::debug!(%error, "the mount of {name} gets no hidden root");
-            Ok(Begun { fuse: mount(name, directory, options)?, detached: None })
+            tracing::debug!(%error, "the mount of {source} gets no hidden root");
+            Ok(Begun { fuse: mount(source, directory, options)?, detached: None })
         }
     }
 }
 
-/// Opens /dev/fuse and mounts the file system `name` on a directory, in the caller's mount namespace. All users can use the
-/// mount; the kernel checks permissions. Needs CAP_SYS_ADMIN.
+/// Opens /dev/fuse and mounts a file system on a directory, in the caller's mount namespace. The kernel shows `source` as it
+/// is given. All users can use the mount; the kernel checks permissions. Needs CAP_SYS_ADMIN.
 ///
 /// `st_dev` is the file system's own number if this machine can use loop devices for it. Otherwise the kernel chooses the number.
 ///
 /// # Errors
 /// Those of opening /dev/fuse and of `mount(2)`.
-pub fn mount(name: &str, directory: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
-    let (fuse, source) = (open_fuse()?, options.source(name));
+pub fn mount(source: &str, directory: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
+    let fuse = open_fuse()?;
     let data = format!("{},blksize={}", data(&fuse, options), device_number::BLOCK_BYTES);
     let directory = std::path::absolute(directory)?;
-    let mount = || Ok(nix::mount::mount(Some(&*source), &directory, Some(MOUNT_TYPES[0]), options.flags, Some(&*data))?);
-    match with_number(name, |device| beside_link(device, &source, mount)) {
+    let mount = || Ok(nix::mount::mount(Some(source), &directory, Some(MOUNT_TYPES[0]), options.flags, Some(&*data))?);
+    match with_number(source, |device| beside_link(device, source, mount)) {
         Some(()) => Ok(fuse),
-        None => mount_plain(name, &directory, options),
+        None => mount_plain(source, &directory, options),
     }
 }
 
@@ -114,14 +114,15 @@ pub fn mount(name: &str, directory: &Path, options: &MountOptions) -> io::Result
 ///
 /// # Errors
 /// Those of [`mount`].
-pub(crate) fn mount_plain(name: &str, directory: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
-    let (fuse, source) = (open_fuse()?, options.source(name));
-    nix::mount::mount(Some(&*source), directory, Some(MOUNT_TYPES[1]), options.flags, Some(data(&fuse, options).as_str()))?;
+pub(crate) fn mount_plain(source: &str, directory: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
+    let fuse = open_fuse()?;
+    nix::mount::mount(Some(source), directory, Some(MOUNT_TYPES[1]), options.flags, Some(data(&fuse, options).as_str()))?;
     Ok(fuse)
 }
 
 /// Calls `mount` with the device that has the file system's own number. `None` if that fails.
-fn with_number<T>(name: &str, mount: impl Fn(&Numbered) -> io::Result<T>) -> Option<T> {
+fn with_number<T>(source: &str, mount: impl Fn(&Numbered) -> io::Result<T>) -> Option<T> {
+    let name = source.strip_prefix(SOURCE_PREFIX).unwrap_or(source);
     let attempt = || mount(&device_number::claim(name)?);
     // Another mount may hold the device for a moment, to see whether it is in use.
     let mounted = attempt().or_else(|error| if error.kind() == ErrorKind::ResourceBusy { attempt() } else { Err(error) });

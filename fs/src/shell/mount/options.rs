@@ -11,7 +11,7 @@ pub struct MountOptions {
     pub(super) flags: MsFlags,
     /// SELinux labels, in the form that the kernel takes.
     pub(super) labels: Vec<String>,
-    /// Whether the daemon knows neither a hidden root nor the prefix of the source.
+    /// Whether the daemon knows no hidden root.
     pub is_for_old_daemon: bool,
     /// Whether `ro` lasts only until a remount. That would not reach the flags of the mount's copies in other namespaces.
     pub is_read_only_at_first: bool,
@@ -111,11 +111,6 @@ impl MountOptions {
             }
         }
         Ok(MountOptions { flags, labels, is_for_old_daemon: false, is_read_only_at_first: false })
-    }
-
-    /// The source that the kernel shows for a mount of this file system.
-    pub(super) fn source(&self, name: &str) -> String {
-        if self.is_for_old_daemon { name.to_owned() } else { format!("{}{name}", super::SOURCE_PREFIX) }
     }
 
     /// The flags for `fsconfig(2)`.

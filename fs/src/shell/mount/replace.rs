@@ -23,15 +23,15 @@ use std::path::Path;
 ///
 /// # Errors
 /// Those of [`begin`]. A dead mount still covers the directory then.
-pub fn replace(name: &str, directory: &Path, options: &MountOptions, beneath: bool) -> io::Result<Begun> {
+pub fn replace(source: &str, directory: &Path, options: &MountOptions, beneath: bool) -> io::Result<Begun> {
     // The descriptor is closed at once, so every access to this mount fails with ENOTCONN.
-    drop(mount_plain(name, directory, &MountOptions::default())?);
+    drop(mount_plain(source, directory, &MountOptions::default())?);
     if !(beneath && lower(directory)?) {
         while count(directory)? > 1 {
             unmount(directory, Unmount::Abort)?;
         }
     }
-    let begun = begin(name, directory, options)?;
+    let begun = begin(source, directory, options)?;
     if beneath && begun.detached.is_none() {
         lower(directory)?;
     }

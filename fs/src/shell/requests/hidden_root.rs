@@ -18,7 +18,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// The name of the child. `findmnt` shows it behind the source.
-pub(crate) const CHILD: &str = "root";
+///
+/// No real name should begin with it. libmount would take that path for one that includes the child already, so each `mount -a`
+/// would bind it again.
+pub(crate) const CHILD: &str = ".pulsarfs-root";
+/// The name that an older daemon or mount helper uses. The two have different versions during an upgrade.
+pub(crate) const OLD_CHILD: &str = "root";
 /// The process that mounts looks this name up when the child is on its directory.
 pub(crate) const ATTACHED: &str = "attached";
 
@@ -64,7 +69,7 @@ impl HiddenRoot {
     }
 
     pub(super) fn lookup(&self, identity: &Identity, name: &[u8], reply: ReplyEntry) {
-        if name == CHILD.as_bytes() && !*self.is_attached.borrow() {
+        if [CHILD, OLD_CHILD].map(str::as_bytes).contains(&name) && !*self.is_attached.borrow() {
             // The kernel asks for the true attributes before it uses these. It would drop the child's mounts with an expired name.
             let forever = Duration::from_secs(u32::MAX.into());
             return reply.entry_with_ttls(&Duration::ZERO, &forever, &directory(identity, identity.root_node()), Generation(0));

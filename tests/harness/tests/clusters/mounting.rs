@@ -156,7 +156,7 @@ fn system_tools_see_a_remote_mount() {
         r#"export PULSAR_CONFIG=$PWD/state/n1/pulsar.toml
         mkdir sbin 'a b'; ln -s '{}' sbin/mount.pulsarfs
         mount -n --bind sbin /sbin; mount -n -t tmpfs none /run
-        printf '%s\n' "dev $PWD/a\\040b pulsarfs _netdev,noexec 0 0" > fstab
+        printf '%s\n' "pulsar:dev $PWD/a\\040b pulsarfs _netdev,noexec 0 0" > fstab
         mount -a -T fstab >/dev/null; trap 'umount "a b"' EXIT
         mount -a -T fstab
         mount -T fstab "$PWD/a b" && exit 1
@@ -167,6 +167,64 @@ fn system_tools_see_a_remote_mount() {
     );
     fs::write(cluster.dir().join("script"), script).expect("a script");
     assert_eq!(sh(cluster.dir(), "unshare --mount sh -eux script"), "pulsar:dev\nnoexec\n_netdev\nremote\n");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+fn scripts_find_a_mount_by_name() {
+    let cluster = single();
+    let script = format!(
+        r#"export PULSAR_CONFIG=$PWD/state/n1/pulsar.toml
+        mkdir sbin m; ln -s '{}' sbin/mount.pulsarfs
+        mount -n --bind sbin /sbin; mount -n -t tmpfs none /run
+        echo "dev $PWD/m pulsarfs _netdev 0 0" > fstab
+        mount -a -T fstab >/dev/null; mount -a -T fstab
+        findmnt -mno OPTIONS --source dev --mountpoint "$PWD/m" | tr , '\n' | grep -x _netdev
+        umount dev
+        mountpoint -q m || echo gone"#,
+        cluster.program().display()
+    );
+    fs::write(cluster.dir().join("script"), script).expect("a script");
+    assert_eq!(sh(cluster.dir(), "unshare --mount sh -eux script"), "_netdev\ngone\n");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_mount_keeps_its_given_source() {
+    let cluster = single();
+    let dir = cluster.dir();
+    sh(dir, &format!("ln -s '{}' mount.pulsarfs", cluster.program().display()));
+    let helper = |args: &str| sh(dir, &format!("./mount.pulsarfs --config state/n1/pulsar.toml {args}"));
+    let shown = || sh(dir, "ls n1; findmnt -vno SOURCE --mountpoint n1 | tail -n 1");
+    assert_eq!(shown(), "pulsar:dev\n", "after 'dev up'");
+    for (source, other) in [("dev", "pulsar:dev"), ("pulsar:dev", "dev")] {
+        sh(dir, "umount n1");
+        helper(&format!("{source} n1"));
+        assert_eq!(shown().trim(), source);
+        helper(&format!("{other} n1 -o remount,noexec"));
+        pulsar(&cluster, 1, &["restart"]);
+        for end in ["crash", "stop"] {
+            cluster.verb(end, &[1]);
+            cluster.start(&[1]);
+            assert_eq!(shown().trim(), source, "after a {end}");
+        }
+        pulsar(&cluster, 1, &["quota", "set", &cluster.mount(1).display().to_string(), "--size", "1G"]);
+    }
+}
+
+/// libmount compares the beginning of the bound path with the name of the hidden root's child.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn mount_all_stacks_no_bind_mount() {
+    let cluster = single();
+    for name in ["root", "rootfs", "pulsar", ".pulsar"] {
+        let _tree = Tree(cluster.dir().join(name));
+        let line = format!(
+            r#"mkdir n1/{name} {name}; echo "$PWD/n1/{name} $PWD/{name} none bind 0 0" > fstab
+            mount -a -T fstab; mount -a -T fstab; grep -cF " $PWD/{name} " /proc/self/mountinfo"#
+        );
+        assert_eq!(sh(cluster.dir(), &line), "1\n", "{name}");
+    }
 }
 
 /// A namespace that receives the new mount by itself is no reason for a warning.

@@ -82,7 +82,7 @@ fn helpers_and_daemons_of_both_versions_agree() {
         cluster.start(&[1]);
         works(end);
     }
-    assert_eq!(sh(dir, "findmnt -vno SOURCE --mountpoint n1"), "pulsar:dev\n");
+    assert_eq!(sh(dir, "findmnt -vno SOURCE --mountpoint n1"), "dev\n", "the old helper's source stays");
 }
 
 /// The old daemon would write to a snapshot's blocks, past a quota, and into an immutable file.

@@ -133,7 +133,7 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
 fn stop_node(args: &InstallArgs) -> Outcome<()> {
     // After a forced unmount, programs would write into the directory below.
     if let Some(mount) = daemon::mounts::table::mounted().unwrap_or_default().first() {
-        let (name, dir) = (&mount.source, mount.dir.display());
+        let (name, dir) = (mount.name(), mount.dir.display());
         return Err(Failure::new(format!("{name} is still mounted on {dir}; unmount it first, and remove it from /etc/fstab")));
     }
     if args.no_stop {
