@@ -53,6 +53,6 @@ impl Host for Machine {
     }
 
     fn program_name(&self, pid: u32) -> Option<Vec<u8>> {
-        Some(std::fs::read(format!("/proc/{pid}/comm")).ok()?.trim_ascii_end().to_vec())
+        linux::procfs::name(pid)
     }
 }

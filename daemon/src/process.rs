@@ -1,6 +1,7 @@
 //! Identifies processes by pid *and* start time, so that no signal ever goes to another process that got the same pid.
 
 use crate::settings::{Settings, write_atomically};
+use linux::procfs::Stat;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use node::failure::{Failure, Outcome};
@@ -18,19 +19,13 @@ pub struct Process {
 
 /// State (`R`, `S`, `T`, `Z` …) and start time of a process.
 fn look(pid: i32) -> Option<(char, u64)> {
-    parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat")).ok()?))
+    Stat::of(pid.cast_unsigned()).map(|stat| (state_of(&stat), stat.started))
 }
 
-fn parse(stat: &str) -> Option<(char, u64)> {
-    // The name, in brackets, may contain anything; the fields after the last bracket are plain.
-    let (_, rest) = stat.rsplit_once(')')?;
-    let fields: Vec<&str> = rest.split_whitespace().collect();
-    let state = fields.first()?.chars().next()?;
-    let threads: u32 = fields.get(17)?.parse().ok()?;
-    // This is the state of the first thread. While other threads are still exiting, the process keeps its files and its locks on
-    // them.
-    let state = if state == 'Z' && threads > 1 { 'R' } else { state };
-    Some((state, fields.get(19)?.parse().ok()?))
+/// The kernel shows the state of the first thread. While other threads are still exiting, the process keeps its files and its locks
+/// on them.
+fn state_of(stat: &Stat) -> char {
+    if stat.state == 'Z' && stat.threads > 1 { 'R' } else { stat.state }
 }
 
 impl Process {
@@ -156,9 +151,7 @@ mod tests {
     #[test]
     fn a_process_ends_with_its_last_thread() {
         let line = |threads: u32| format!("7 (a) Z) Z 1 7 7 0 -1 4 0 0 0 0 1 2 0 0 20 0 {threads} 0 4242 0 0");
-        assert_eq!(parse(&line(3)), Some(('R', 4242)));
-        assert_eq!(parse(&line(1)), Some(('Z', 4242)));
-        assert_eq!(parse("7 (a"), None);
+        assert_eq!([3, 1].map(|threads| state_of(&Stat::parse(line(threads).as_bytes()).unwrap())), ['R', 'Z']);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The command's end of the control socket. It never waits longer than its caller allows, even if the daemon is frozen.
 
-use super::{AnswerLine, Request, RequestLine, public_socket, shell};
+use super::{AnswerLine, Request, RequestLine, public_socket};
 use crate::process;
 use crate::process::Process;
 use crate::settings::Settings;
@@ -143,7 +143,7 @@ fn converse(
     };
     let broken = |e: std::io::Error| NoAnswer::Broken(e.to_string());
     let connect =
-        |socket: &Path| shell::short_path(socket).and_then(|(short, _dir)| UnixStream::connect(short)).map_err(no_daemon);
+        |socket: &Path| linux::socket::short_path(socket).and_then(|(short, _dir)| UnixStream::connect(short)).map_err(no_daemon);
     let public = public_socket(socket);
     let stream = match connect(socket) {
         Err(NoAnswer::NotAllowed(_)) if request == Request::Status && public.exists() => connect(&public),
@@ -154,7 +154,7 @@ fn converse(
     let mut sent = 0;
     let mut fd = fd;
     while let Some(rest) = line.get(sent..).filter(|r| !r.is_empty()) {
-        sent += shell::send(stream.as_fd(), rest, fd.as_ref().map(AsFd::as_fd)).map_err(broken)?;
+        sent += linux::socket::send(&stream, rest, fd.as_ref().map(AsFd::as_fd)).map_err(broken)?;
         fd = None;
     }
     for line in BufReader::new(stream).lines() {

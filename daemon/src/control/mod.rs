@@ -9,7 +9,6 @@
 
 pub mod client;
 pub mod server;
-pub(crate) mod shell;
 
 use node::report::answer::{Answer, DrainTarget, FsSetting, TaskAction};
 use node::report::quotas::QuotaOrder;

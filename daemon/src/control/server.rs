@@ -1,12 +1,12 @@
 //! The daemon's end of the control socket.
 
-use super::{AnswerLine, REQUEST_BYTES_MAX, Request, RequestLine, public_socket, shell};
+use super::{AnswerLine, REQUEST_BYTES_MAX, Request, RequestLine, public_socket};
 use crate::lobby::{Lobby, Ticket};
 use cluster::BoxFuture;
 use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::status::SCHEMA_VERSION;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -66,7 +66,7 @@ impl Server {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(Failure::new(format!("{}: {e}", what()))),
             _ => {}
         }
-        let (short, _dir) = shell::short_path(path).context(what)?;
+        let (short, _dir) = linux::socket::short_path(path).context(what)?;
         let listener = UnixListener::bind(short).context(what)?;
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(if public { 0o666 } else { 0o600 })).context(what)?;
         Ok(Server { listener, path: path.to_path_buf(), public })
@@ -158,7 +158,11 @@ async fn read_request(stream: &mut UnixStream) -> Result<(Request, Option<OwnedF
     while line.last() != Some(&b'\n') {
         // A plain read discards descriptors, so ordinary users cannot fill the daemon's table with them.
         let read = if is_privileged(stream) {
-            stream.async_io(Interest::READABLE, || shell::receive(stream.as_fd(), &mut buffer, &mut fds)).await
+            let received = stream.async_io(Interest::READABLE, || linux::socket::receive(&*stream, &mut buffer)).await;
+            received.map(|(count, received)| {
+                fds.extend(received);
+                count
+            })
         } else {
             stream.read(&mut buffer).await
         };

@@ -4,7 +4,7 @@
 //! Excludes: the contents of a disk (`contents`).
 
 use crate::mounts::table;
-use nix::sys::stat::{major, minor};
+use linux::Device;
 use node::failure::{Context, Failure, Outcome};
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -28,18 +28,18 @@ pub async fn refuse_pulsar(path: &Path) -> Outcome<()> {
     }
 }
 
-/// All devices that a path depends on, as `major:minor`. Follows partitions, volumes, RAIDs and loop devices.
-fn devices_below(path: &Path) -> BTreeSet<String> {
+/// All devices that a path depends on. Follows partitions, volumes, RAIDs and loop devices.
+fn devices_below(path: &Path) -> BTreeSet<Device> {
     let (mut found, mut pending) = (BTreeSet::new(), Vec::from_iter(device_of(path)));
     while let Some(device) = pending.pop() {
-        let dir = Path::new("/sys/dev/block").join(&device);
+        let dir = Path::new("/sys/dev/block").join(device.to_string());
         if !found.insert(device) {
             continue;
         }
         let parts = std::fs::read_dir(dir.join("slaves")).into_iter().flatten().flatten().map(|entry| entry.path());
         let whole = dir.join("partition").exists().then(|| dir.join(".."));
         let numbers = parts.chain(whole).filter_map(|lower| std::fs::read_to_string(lower.join("dev")).ok());
-        pending.extend(numbers.map(|number| number.trim_end().to_owned()));
+        pending.extend(numbers.filter_map(|number| Device::parse(number.trim_end())));
         if let Ok(file) = std::fs::read(dir.join("loop/backing_file")) {
             pending.extend(device_of(Path::new(OsStr::from_bytes(file.strip_suffix(b"\n").unwrap_or(&file)))));
         }
@@ -48,8 +48,7 @@ fn devices_below(path: &Path) -> BTreeSet<String> {
 }
 
 /// The block device at a path, or else the device of its file system. A missing or removed file counts as its directory.
-fn device_of(path: &Path) -> Option<String> {
+fn device_of(path: &Path) -> Option<Device> {
     let file = path.ancestors().find_map(|path| path.metadata().ok())?;
-    let device = if file.file_type().is_block_device() { file.rdev() } else { file.dev() };
-    Some(format!("{}:{}", major(device), minor(device)))
+    Some(Device::of(if file.file_type().is_block_device() { file.rdev() } else { file.dev() }))
 }

@@ -9,7 +9,7 @@
 //! - It exits when the dead mount is gone, or when another anchor has taken its socket.
 
 use super::table;
-use crate::control::shell::short_path;
+use linux::socket::short_path;
 use nix::poll::{PollFd, PollFlags, poll};
 use node::failure::{Context, Failure, Outcome};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
@@ -68,7 +68,7 @@ impl Anchor {
     }
 
     fn run(&self) -> Outcome<()> {
-        let inner = table::mounted_at(&self.dir)?.map(|outer| outer.inner()).transpose()?.unwrap_or_default();
+        let inner = table::inner(&self.dir)?;
         let copies: Vec<_> = inner.iter().filter_map(|dir| Some((dir, report("keep", dir, copy(dir))?))).collect();
         let what = || format!("cannot listen on {}", self.socket.display());
         self.dismiss();

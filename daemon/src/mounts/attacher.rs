@@ -5,6 +5,7 @@
 
 use super::table;
 use fs::shell::Detached;
+use linux::Device;
 use node::failure::{Context, Failure, Outcome};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -16,9 +17,15 @@ pub const NAME: &str = "pulsar-attach";
 
 /// Starts the process, which waits until the daemon serves the mount. `cover`: the device of the dead mount that it replaces.
 /// Dropping the result kills the process.
-pub(super) fn start(mount: Detached, dir: &Path, cover: Option<&str>) -> Outcome<Child> {
+pub(super) fn start(mount: Detached, dir: &Path, cover: Option<Device>) -> Outcome<Child> {
     let mut command = Command::new("/proc/self/exe");
-    command.arg0(NAME).arg(dir).args(cover).stdin(mount.0).stdout(Stdio::null()).kill_on_drop(true);
+    command
+        .arg0(NAME)
+        .arg(dir)
+        .args(cover.map(|device| device.to_string()))
+        .stdin(mount.0)
+        .stdout(Stdio::null())
+        .kill_on_drop(true);
     command.spawn().context(|| format!("cannot start {NAME}"))
 }
 
@@ -29,7 +36,7 @@ pub(super) fn start(mount: Detached, dir: &Path, cover: Option<&str>) -> Outcome
 pub fn main() -> Outcome<()> {
     let mut args = std::env::args_os().skip(1);
     let dir = PathBuf::from(args.next().ok_or_else(|| Failure::new("only pulsard starts this program"))?);
-    let cover = args.next().map(|device| device.to_string_lossy().into_owned());
+    let cover = args.next().and_then(|device| Device::parse(device.to_str()?));
     let what = || format!("cannot mount on {}", dir.display());
     let mount = std::io::stdin().as_fd().try_clone_to_owned().context(what)?;
     let child = Detached(mount).wait(&dir).context(what)?;

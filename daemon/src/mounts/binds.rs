@@ -2,9 +2,10 @@
 //!
 //! Invariant: the search reads only /proc, so no dead or frozen mount delays it.
 
-use super::table::{self, Mounted};
 use super::{Record, file};
-use std::collections::{BTreeMap, BTreeSet};
+use linux::mounts::{self, Mounted};
+use linux::procfs;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// How many digits of a container's id its tools show.
@@ -14,7 +15,7 @@ const ID_DIGITS: usize = 12;
 #[must_use]
 pub fn doomed(state_dir: &Path) -> Vec<String> {
     let recorded = Record::read(&file(state_dir)).unwrap_or_default().mounts;
-    let here = table::mounts_of(Path::new("/proc/thread-self")).unwrap_or_default();
+    let here = mounts::all().unwrap_or_default();
     let is_own = |mount: &&Mounted| recorded.iter().any(|known| known.dir == mount.dir && known.is(mount));
     let own: Vec<&Mounted> = here.iter().filter(is_own).collect();
     if own.is_empty() {
@@ -36,8 +37,8 @@ pub fn doomed(state_dir: &Path) -> Vec<String> {
         lost.map(|mount| format!("{:?} {user}", mount.dir)).collect()
     };
     let mut found = Vec::from_iter(lost(&here, "on this machine"));
-    for (pid, process) in other_namespaces() {
-        found.extend(lost(&table::mounts_of(&process).unwrap_or_default(), &user(pid, &process)));
+    for pid in other_namespaces() {
+        found.extend(lost(&mounts::of(pid).unwrap_or_default(), &user(pid)));
     }
     found
 }
@@ -48,20 +49,18 @@ fn place<'a>(mount: &Mounted, all: &'a [Mounted]) -> Option<(&'a Mounted, PathBu
     Some((parent, parent.root.join(mount.dir.strip_prefix(&parent.dir).ok()?)))
 }
 
-/// The process with the lowest id in each mount namespace but ours, with its directory in /proc.
-fn other_namespaces() -> BTreeMap<u32, PathBuf> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut processes: BTreeMap<u32, PathBuf> =
-        entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()))).collect();
+/// The process with the lowest id in each mount namespace but ours.
+fn other_namespaces() -> BTreeSet<u32> {
+    let mut processes = BTreeSet::from_iter(procfs::processes().into_iter().flatten());
     let mut seen = BTreeSet::from_iter(std::fs::read_link("/proc/thread-self/ns/mnt"));
-    processes.retain(|_, process| process.join("ns/mnt").read_link().is_ok_and(|namespace| seen.insert(namespace)));
+    processes.retain(|pid| procfs::link(*pid, "ns/mnt").is_some_and(|namespace| seen.insert(namespace)));
     processes
 }
 
-fn user(pid: u32, process: &Path) -> String {
-    let read = |name| String::from_utf8_lossy(&std::fs::read(process.join(name)).unwrap_or_default()).into_owned();
-    let program = format!("{:?} (process {pid})", read("comm").trim_end_matches('\n'));
-    match container(&read("cgroup")) {
+fn user(pid: u32) -> String {
+    let text = |bytes: Option<Vec<u8>>| String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned();
+    let program = format!("{:?} (process {pid})", text(procfs::name(pid)));
+    match container(&text(procfs::read(pid, "cgroup"))) {
         Some(name) => format!("in the container {name:?}, which runs {program}"),
         None => format!("in the mount namespace of {program}"),
     }

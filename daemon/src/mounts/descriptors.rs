@@ -24,10 +24,7 @@ pub(crate) fn close_strays() {
         let is_in_mount = || String::from_utf8_lossy(&info).lines().any(|line| mounts.iter().any(|mount| mount == line));
         *number > 2 && !info.is_empty() && (!has_heritage || is_in_mount())
     };
-    let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-    // The listing's own descriptor is closed after this line.
-    let numbers: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    for number in numbers.into_iter().filter(is_stray) {
+    for number in linux::procfs::descriptors().unwrap_or_default().into_iter().filter(is_stray) {
         // SAFETY: the descriptor is open, and the daemon has kept no file open yet. So nothing here owns it.
         drop(unsafe { OwnedFd::from_raw_fd(number) });
     }

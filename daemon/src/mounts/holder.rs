@@ -19,11 +19,11 @@
 //! Excludes: the ledger, and which requests wait (`fs::shell`).
 
 use super::loss_notes::Note;
-use crate::control::shell::short_path;
 use crate::process::Process;
 use crate::settings::Settings;
 use cluster::shell::clock::{BootClock, Clock};
-use fs::shell::{WaitingRoom, receive_descriptor, send_descriptor};
+use fs::shell::WaitingRoom;
+use linux::socket::{self, short_path};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read, Write};
@@ -59,13 +59,13 @@ pub(crate) struct Parcel {
 
 impl Parcel {
     fn send(&self, mut socket: &UnixStream) -> io::Result<()> {
-        send_descriptor(socket, b"F", &self.fuse)?;
-        send_descriptor(socket, b"L", &self.ledger)?;
+        socket::send(socket, b"F", Some(self.fuse.as_fd()))?;
+        socket::send(socket, b"L", Some(self.ledger.as_fd()))?;
         socket.write_all(&[&(self.label.len() as u32).to_le_bytes(), &self.label[..]].concat())
     }
 
     fn receive(mut socket: &UnixStream) -> io::Result<Parcel> {
-        let descriptor = || receive_descriptor(socket, &mut [0])?.1.ok_or(io::Error::from(ErrorKind::UnexpectedEof));
+        let descriptor = || socket::receive(socket, &mut [0])?.1.pop().ok_or(io::Error::from(ErrorKind::UnexpectedEof));
         let (fuse, ledger, mut length) = (descriptor()?, descriptor()?, [0; 4]);
         socket.read_exact(&mut length)?;
         let mut label = vec![0; u32::from_le_bytes(length) as usize];

@@ -25,10 +25,6 @@ pub(super) fn nests(mut mounts: Vec<Remembered>) -> Vec<Vec<Remembered>> {
     nests
 }
 
-fn inner_of(dir: &Path) -> Outcome<BTreeSet<PathBuf>> {
-    table::mounted_at(dir)?.map_or(Ok(BTreeSet::new()), |outer| outer.inner())
-}
-
 impl Mounts {
     pub(super) fn anchor(&self, dir: &Path) -> Anchor {
         Anchor::of(self.file.parent().unwrap_or(&self.file), dir)
@@ -37,7 +33,7 @@ impl Mounts {
     /// Gives the inner mounts of mounts that are still served to anchors.
     pub(super) async fn keep_inner(&self, dirs: Vec<&Path>) {
         let mut starting = tokio::task::JoinSet::new();
-        for dir in dirs.into_iter().filter(|dir| inner_of(dir).is_ok_and(|inner| !inner.is_empty())) {
+        for dir in dirs.into_iter().filter(|dir| table::inner(dir).is_ok_and(|inner| !inner.is_empty())) {
             let (anchor, dir) = (self.anchor(dir), dir.to_owned());
             starting.spawn(async move {
                 if let Err(e) = tokio::time::timeout(ENDING, anchor.start()).await.unwrap_or_else(|late| Err(late.into())) {
@@ -58,7 +54,7 @@ impl Mounts {
             }
             tokio::task::block_in_place(|| fs::shell::remount(dir, &options.parsed)).context(|| "it stays read-only".into())?;
         }
-        for gone in before.difference(&inner_of(dir)?) {
+        for gone in before.difference(&table::inner(dir)?) {
             let text = format!("the mount on {gone:?} is gone, and programs see the directory below it; mount it again");
             self.events().add(Kind::Mount, true, text);
         }

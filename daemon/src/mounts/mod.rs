@@ -31,12 +31,12 @@ pub(super) use holds::Holds;
 pub use source::Source;
 
 use crate::mounts::holder::{MountHolder, MountHolders};
-use crate::mounts::table::Mounted;
 use crate::settings::{LOCKS_PER_USER, Settings, write_atomically};
 use cluster::config::{Config, Level};
 use cluster::{BoxFuture, FsId, Layer};
 use fs::ops::Opens;
 use fs::shell::{Begun, EnableFlags, HiddenRoot, Ledger, MountHandle, Paused, Remains, ServeOptions, Server, Unmount};
+use linux::mounts::Mounted;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node::failure::{Context, Failure, Outcome};
 use node::report::events::{EventLog, Kind};
@@ -123,7 +123,7 @@ impl Remembered {
 
     /// Whether this is the mount that the last daemon left.
     fn is(&self, there: &Mounted) -> bool {
-        there.name() == self.fs && (self.device.is_empty() || self.device == there.device)
+        there.name() == self.fs && (self.device.is_empty() || self.device == there.device.to_string())
     }
 
     /// Whether both entries describe one mount, whatever its options.
@@ -133,7 +133,7 @@ impl Remembered {
 
     /// Whether this is the dead mount that was below it.
     fn was_above(&self, there: &Mounted) -> bool {
-        there.name() == self.fs && self.below.as_ref() == Some(&there.device)
+        there.name() == self.fs && self.below.as_ref() == Some(&there.device.to_string())
     }
 }
 
@@ -249,7 +249,7 @@ fn is_unmounted(fuse: &OwnedFd) -> bool {
 }
 
 fn boot_id() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_string()
+    linux::boot_id().trim().to_string()
 }
 
 impl Mounts {
@@ -414,8 +414,8 @@ impl Mounts {
             }
         }
         let mut here: Vec<_> =
-            table::mounted()?.into_iter().filter(|m| m.dir == dir && m.name() == fs).map(|m| m.device).collect();
-        let device = table::mounted_at(dir)?.map_or_else(|| ELSEWHERE.into(), |m| m.device);
+            table::mounted()?.into_iter().filter(|m| m.dir == dir && m.name() == fs).map(|m| m.device.to_string()).collect();
+        let device = table::mounted_at(dir)?.map_or_else(|| ELSEWHERE.into(), |m| m.device.to_string());
         here.retain(|other| *other != device);
         let mounted = Remembered { fs: fs.into(), dir: dir.to_path_buf(), options, device, below: here.pop() };
         let hold = self.hold(&mounted, for_holder, ledger.clone(), holder, has_crashed);
@@ -633,14 +633,14 @@ impl Mounts {
             return Ok(());
         }
         // Most remounts never reach the daemon. But an interrupted replacement leaves a mount whose flags mean nothing.
-        let shown = dead.as_ref().filter(|_| !mounted.device.is_empty()).map(|dead| dead.options(&mounted.options));
+        let shown = dead.as_ref().filter(|_| !mounted.device.is_empty()).map(|dead| table::options_of(dead, &mounted.options));
         let options = table::MountOptions::parse(shown.as_ref().unwrap_or(&mounted.options), true)?;
         match self.state.lock().missing.iter_mut().find(|missing| **missing == mounted) {
             Some(missing) => (missing.device, missing.options) = (String::new(), options.kept.clone()),
             None => return Ok(()),
         }
         self.remember();
-        let inner = dead.as_ref().map(Mounted::inner).transpose()?.unwrap_or_default();
+        let inner = table::inner(&mounted.dir)?;
         let read_only = self.anchor(&mounted.dir).was_started().then(|| "ro".to_owned());
         let mut at_first = table::MountOptions::parse(&Vec::from_iter(options.kept.iter().cloned().chain(read_only)), true)?;
         at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
@@ -651,7 +651,7 @@ impl Mounts {
         });
         let Begun { fuse, detached } = mounting.await.context(|| "the daemon is stopping".into())??;
         let cover = there()?.map(|cover| cover.device);
-        let attacher = detached.map(|mount| attacher::start(mount, &mounted.dir, cover.as_deref())).transpose()?;
+        let attacher = detached.map(|mount| attacher::start(mount, &mounted.dir, cover)).transpose()?;
         self.serve(&mounted.fs, &mounted.dir, options.kept.clone(), Session::new(fuse, attacher.is_some())).await?;
         if let Some(mut attacher) = attacher {
             // It keeps the mount busy.
@@ -697,7 +697,8 @@ async fn until_attached(hidden_root: &HiddenRoot, handle: &Served) -> Result<(),
 
 /// Whether a path still leads to a mount. After `umount -l` it does not, although programs use the mount.
 fn is_seen(dir: &Path, device: Option<&String>) -> bool {
-    table::mounted_at(dir).is_ok_and(|there| there.is_some_and(|there| device.is_none_or(|device| there.device == *device)))
+    table::mounted_at(dir)
+        .is_ok_and(|there| there.is_some_and(|there| device.is_none_or(|device| there.device.to_string() == *device)))
 }
 
 /// Takes the dirty pages of mappings from the kernel. Those that the daemon cannot write count as a loss.

@@ -3,10 +3,10 @@
 //!
 //! Excludes: the meaning of each option (`fs::shell::MountOptions`).
 
-use fs::shell::{Begun, SOURCE_PREFIX, Unmount};
+use fs::shell::{Begun, Unmount};
+use linux::mounts::{self, Mounted};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use std::collections::BTreeSet;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 /// The parsed options of a mount.
@@ -36,12 +36,6 @@ impl MountOptions {
         let parsed = fs::shell::MountOptions::parse(&kept.join(",")).map_err(|e| Failure::new(e.to_string()).code(EXIT_USAGE))?;
         Ok(MountOptions { parsed, kept })
     }
-}
-
-/// The features that mounts lack on this machine's kernel.
-#[must_use]
-pub fn kernel_lacks() -> Vec<&'static str> {
-    std::fs::read_to_string("/proc/sys/kernel/osrelease").map_or_else(|_| Vec::new(), |release| fs::shell::kernel_lacks(&release))
 }
 
 /// Checks that mounting is possible at all.
@@ -122,80 +116,38 @@ pub fn in_namespace<T: Send>(namespace: Option<&Path>, body: impl FnOnce() -> Ou
     done.unwrap_or_else(|_| Err(Failure::new("the mount thread panicked")))
 }
 
-/// A line of mountinfo.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mounted {
-    /// Its id, and the id of the mount on which it is mounted.
-    pub ids: (u32, u32),
-    /// `major:minor` of the mounted device.
-    pub device: String,
-    /// The directory of its file system that it shows.
-    pub root: PathBuf,
-    /// The directory on which it is mounted.
-    pub dir: PathBuf,
-    /// The file system type, such as `fuse.pulsarfs`.
-    pub fs_type: String,
-    /// Its source, as the process that mounted has given it.
-    pub source: String,
-    /// Its flags, as options of `mount -o`.
-    pub flags: Vec<String>,
-    /// The group of mounts with which it shares new inner mounts.
-    pub shared: Option<u32>,
-    /// The group from which it only receives them.
-    pub master: Option<u32>,
+/// A mount's present flags, and those of its earlier options that are no flags.
+pub(super) fn options_of(mount: &Mounted, earlier: &[String]) -> Vec<String> {
+    earlier.iter().filter(|option| option.contains("context=") || *option == "_netdev").chain(&mount.flags).cloned().collect()
 }
 
-impl Mounted {
-    /// The file system or the snapshot that one of our mounts shows.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        self.source.strip_prefix(SOURCE_PREFIX).unwrap_or(&self.source)
-    }
+/// The directories in the Pulsar mount at a directory that have mounts, also those in inner mounts. Each comes after its ancestors.
+pub(super) fn inner(dir: &Path) -> Outcome<BTreeSet<PathBuf>> {
+    let Some(outer) = mounted_at(dir)? else { return Ok(BTreeSet::new()) };
+    Ok(inner_of(&outer, &all_mounts()?))
+}
 
-    /// The mount's present flags, and those of its earlier options that are no flags.
-    #[must_use]
-    pub fn options(&self, earlier: &[String]) -> Vec<String> {
-        earlier.iter().filter(|option| option.contains("context=") || *option == "_netdev").chain(&self.flags).cloned().collect()
-    }
-
-    /// The directories in this mount that have mounts, also those in inner mounts. Each comes after its ancestors.
-    ///
-    /// # Errors
-    /// As [`mounted`].
-    pub fn inner(&self) -> Outcome<BTreeSet<PathBuf>> {
-        Ok(self.inner_of(&all_mounts()?))
-    }
-
-    fn inner_of(&self, all: &[Mounted]) -> BTreeSet<PathBuf> {
-        let (mut parents, mut found) = (vec![self.ids.0], BTreeSet::new());
-        while let Some(parent) = parents.pop() {
-            for child in all.iter().filter(|m| m.ids.1 == parent && m.ids.0 != parent && m.dir != self.dir) {
-                parents.push(child.ids.0);
-                found.insert(child.dir.clone());
-            }
+fn inner_of(outer: &Mounted, all: &[Mounted]) -> BTreeSet<PathBuf> {
+    let (mut parents, mut found) = (vec![outer.ids.0], BTreeSet::new());
+    while let Some(parent) = parents.pop() {
+        for child in all.iter().filter(|m| m.ids.1 == parent && m.ids.0 != parent && m.dir != outer.dir) {
+            parents.push(child.ids.0);
+            found.insert(child.dir.clone());
         }
-        found
     }
+    found
 }
 
-/// All Pulsar mounts of this namespace, in the order in which they were made. Does not touch any of them.
+/// All Pulsar mounts of this namespace, in the order in which they were made.
 ///
 /// # Errors
 /// If /proc cannot be read.
 pub fn mounted() -> Outcome<Vec<Mounted>> {
-    Ok(all_mounts()?.into_iter().filter(|m| fs::shell::MOUNT_TYPES.contains(&m.fs_type.as_str())).collect())
+    Ok(all_mounts()?.into_iter().filter(Mounted::is_pulsar).collect())
 }
 
 fn all_mounts() -> Outcome<Vec<Mounted>> {
-    // These are the mounts of this thread, which may have entered another namespace.
-    mounts_of(Path::new("/proc/thread-self"))
-}
-
-/// All mounts that a process or a thread sees, given its directory in /proc.
-pub(super) fn mounts_of(process: &Path) -> Outcome<Vec<Mounted>> {
-    let file = process.join("mountinfo");
-    let text = std::fs::read(&file).context(|| format!("cannot read {}", file.display()))?;
-    Ok(text.split(|b| *b == b'\n').filter_map(parse_mountinfo).collect())
+    mounts::all().context(|| "cannot read /proc/thread-self/mountinfo".into())
 }
 
 /// The Pulsar mount at a directory, if there is one.
@@ -203,59 +155,7 @@ pub(super) fn mounts_of(process: &Path) -> Outcome<Vec<Mounted>> {
 /// # Errors
 /// As [`mounted`].
 pub fn mounted_at(dir: &Path) -> Outcome<Option<Mounted>> {
-    let here: Vec<Mounted> = mounted()?.into_iter().filter(|m| m.dir == dir).collect();
-    // If there are several, the visible one has none of the others mounted on it.
-    Ok(here.iter().find(|m| here.iter().all(|other| other.ids.1 != m.ids.0)).cloned())
-}
-
-fn parse_mountinfo(line: &[u8]) -> Option<Mounted> {
-    let mut words = line.split(|b| *b == b' ');
-    let mut number = || std::str::from_utf8(words.next()?).ok()?.parse().ok();
-    let ids = (number()?, number()?);
-    let device = String::from_utf8(words.next()?.to_vec()).ok()?;
-    let mut path = || Some(PathBuf::from(std::ffi::OsString::from_vec(unescape(words.next()?))));
-    let (root, dir) = (path()?, path()?);
-    let own = String::from_utf8_lossy(words.next()?);
-    let tags: Vec<_> = words.by_ref().take_while(|w| *w != b"-").map(String::from_utf8_lossy).collect();
-    let group = |kind: &str| tags.iter().find_map(|tag| tag.strip_prefix(kind)?.parse().ok());
-    let fs_type = String::from_utf8(words.next()?.to_vec()).ok()?;
-    let source = String::from_utf8_lossy(&unescape(words.next()?)).into_owned();
-    let shared = String::from_utf8_lossy(words.next()?);
-    // The kernel shows some flags for the mount, and some for its file system. It has no word for `strictatime`.
-    let shared = shared.split(',').filter(|flag| ["ro", "lazytime"].contains(flag));
-    let strict = own.split(',').all(|flag| !["relatime", "noatime"].contains(&flag)).then_some("strictatime");
-    let flags = own.split(',').chain(shared).chain(strict).map(String::from).collect();
-    Some(Mounted { ids, device, root, dir, fs_type, source, flags, shared: group("shared:"), master: group("master:") })
-}
-
-/// Decodes octal escapes such as `\040`, which the kernel uses for whitespace.
-fn unescape(word: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(word.len());
-    let mut rest = word;
-    while let Some((&byte, tail)) = rest.split_first() {
-        let octal = tail.get(..3).filter(|d| byte == b'\\' && d.iter().all(|c| (b'0'..=b'7').contains(c)));
-        if let Some(digits) = octal {
-            out.push(digits.iter().fold(0u8, |n, d| n.wrapping_mul(8).wrapping_add(d - b'0')));
-            rest = tail.get(3..).unwrap_or_default();
-        } else {
-            out.push(byte);
-            rest = tail;
-        }
-    }
-    out
-}
-
-/// The absolute path of a mount point. Does not touch the directory itself, which may be a dead mount.
-///
-/// # Errors
-/// If its parent does not exist.
-pub fn mount_point(dir: &Path) -> Outcome<PathBuf> {
-    let what = || format!("cannot find {}", dir.display());
-    let absolute = std::path::absolute(dir).context(what)?;
-    match (absolute.parent(), absolute.file_name()) {
-        (Some(parent), Some(name)) if name.as_bytes() != b".." => Ok(parent.canonicalize().context(what)?.join(name)),
-        _ => absolute.canonicalize().context(what),
-    }
+    Ok(mounts::visible(mounted()?, dir))
 }
 
 #[cfg(test)]
@@ -274,19 +174,9 @@ mod tests {
     }
 
     #[test]
-    fn mountinfo_is_parsed() {
-        let line = br"36 35 0:98 / /mnt/a\040b rw,noatime shared:1 master:2 - fuse.pulsarfs data rw,user_id=0";
-        let m = parse_mountinfo(line).unwrap();
-        assert_eq!((m.device.as_str(), m.dir.to_str(), m.source.as_str()), ("0:98", Some("/mnt/a b"), "data"));
-        assert_eq!((m.shared, m.master), (Some(1), Some(2)));
-        assert_eq!(parse_mountinfo(b"2 1 0:9 /root /m rw - t pulsar:data rw").unwrap().name(), "data");
-        assert!(parse_mountinfo(b"").is_none());
-    }
-
-    #[test]
     fn present_flags_replace_earlier_ones() {
         let earlier = ["nosuid", "noatime", "context=label"].map(String::from);
-        let options = |line: &[u8]| parse_mountinfo(line).unwrap().options(&earlier).join(",");
+        let options = |line: &[u8]| options_of(&Mounted::parse(line).unwrap(), &earlier).join(",");
         assert_eq!(options(b"2 1 0:9 / /m ro,noexec,relatime - t d rw,user_id=0"), "context=label,ro,noexec,relatime");
         assert_eq!(options(b"2 1 0:9 / /m rw - t d ro,lazytime,user_id=0"), "context=label,rw,ro,lazytime,strictatime");
     }
@@ -295,7 +185,7 @@ mod tests {
     fn inner_mounts_follow_their_ancestors() {
         let mounts =
             [(1, 1, "/"), (5, 1, "/m/hidden"), (2, 1, "/m"), (3, 4, "/m/a/b"), (4, 2, "/m/a"), (6, 2, "/m"), (7, 6, "/m/c")];
-        let all = mounts.map(|(id, on, dir)| parse_mountinfo(format!("{id} {on} 0:9 / {dir} rw - t d rw").as_bytes()).unwrap());
-        assert_eq!(Vec::from_iter(all[2].inner_of(&all)), ["/m/a", "/m/a/b"].map(PathBuf::from));
+        let all = mounts.map(|(id, on, dir)| Mounted::parse(format!("{id} {on} 0:9 / {dir} rw - t d rw").as_bytes()).unwrap());
+        assert_eq!(Vec::from_iter(inner_of(&all[2], &all)), ["/m/a", "/m/a/b"].map(PathBuf::from));
     }
 }

@@ -28,7 +28,7 @@ impl Mounts {
             && let Ok(all) = table::mounted()
         {
             // Most remounts never reach the daemon.
-            let all = Vec::from_iter(all.iter().filter(|there| there.flags.iter().all(|flag| flag != "ro")));
+            let all = Vec::from_iter(all.iter().filter(|there| !there.has("ro")));
             let is_seen = |mounted: &Remembered| all.iter().any(|there| there.dir == mounted.dir && mounted.is(there));
             let missed: Vec<u64> = live.iter().filter(|(_, mounted)| !is_seen(mounted)).map(|(id, _)| *id).collect();
             let gone = missed.iter().copied().filter(|id| detached.missed.contains(id)).collect();

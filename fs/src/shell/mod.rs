@@ -13,8 +13,8 @@ mod serve;
 pub use fence::BarredProgram;
 pub use kernel::Lifetime;
 pub use mount::{
-    Begun, Child, Detached, MOUNT_TYPES, MountOptions, SOURCE_PREFIX, TRANSFER_MAX, UnknownOption, Unmount, begin, kernel_lacks,
-    mount, receive_descriptor, remount, replace, send_descriptor, split_options, unmount,
+    Begun, Child, Detached, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, begin, kernel_lacks, mount, remount, replace,
+    split_options, unmount,
 };
 pub use outlive::handover::{Farewell, Passed, Paused, requeue};
 pub use outlive::{Ledger, OldTables, Remains, WaitingRoom};

@@ -7,11 +7,10 @@ use crate::unit;
 use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
-use daemon::mounts::table::{
-    MountOptions, check_possible, in_namespace, kernel_lacks, mount_kernel, mount_point, mounted_at, take_away,
-};
+use daemon::mounts::table::{MountOptions, check_possible, in_namespace, mount_kernel, mounted_at, take_away};
 use daemon::mounts::{Source, utab};
-use fs::shell::{Begun, Detached, SOURCE_PREFIX};
+use fs::shell::{Begun, Detached, kernel_lacks};
+use linux::mounts::SOURCE_PREFIX;
 use nix::sys::signal::{SigSet, Signal};
 use node::failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome};
 use node::report::answer::Answer;
@@ -162,6 +161,10 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         say!("mount.pulsarfs: in a container or without loop devices, plain 'sync' and syncfs(2) do nothing; run 'sync -f PATH'");
     }
     Ok(())
+}
+
+fn mount_point(dir: &Path) -> Outcome<PathBuf> {
+    linux::mounts::mount_point(dir).context(|| format!("cannot find {}", dir.display()))
 }
 
 /// Whether `mount -a` runs this helper. It looks for the root `/` among the mounts, and the kernel shows another one for Pulsar.

@@ -7,7 +7,6 @@ use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use daemon::control::Request;
 use daemon::mounts::table::mounted;
-use nix::sys::stat::{major, minor};
 use nix::unistd::{Gid, Group, Uid, User};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::answer::Answer;
@@ -118,7 +117,7 @@ fn group(text: &str) -> Result<u32, String> {
 /// The file system of a directory, and the directory.
 fn locate(dir: &Path) -> Outcome<(String, Subject)> {
     let found = std::fs::metadata(dir).context(|| format!("cannot find {}", dir.display()))?;
-    let device = format!("{}:{}", major(found.dev()), minor(found.dev()));
+    let device = linux::Device::of(found.dev());
     let fs = mounted()?.into_iter().find(|mount| mount.device == device).map(|mount| mount.name().to_owned());
     let refuse = |why| Err(Failure::new(format!("{} {why}", dir.display())));
     match fs {

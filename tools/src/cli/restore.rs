@@ -9,11 +9,13 @@ use crate::show::json;
 use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::Client;
-use daemon::mounts::table::{Mounted, mounted, mounted_at};
+use daemon::mounts::table::{mounted, mounted_at};
 use daemon::transfer::Order;
 use fs::shell::receive::{Omissions, Target};
 use fs::transfer::Scope;
 use fs::transfer::record::{Decoder, Subject};
+use linux::Device;
+use linux::mounts::Mounted;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::names::show_path;
@@ -81,10 +83,8 @@ fn mounts_of(client: &Client) -> Outcome<Vec<Mounted>> {
     }
 }
 
-/// The device of a directory, as a table of mounts shows it.
-fn device(dir: &Path) -> Outcome<String> {
-    let device = dir.metadata().context(|| format!("cannot open {}", dir.display()))?.dev();
-    Ok(format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
+fn device(dir: &Path) -> Outcome<Device> {
+    Ok(Device::of(dir.metadata().context(|| format!("cannot open {}", dir.display()))?.dev()))
 }
 
 impl Site {
@@ -198,7 +198,7 @@ pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, 
     if dry_run {
         return print(&site.diff((None, Some(snapshot)))?, as_json);
     }
-    let Some(mount) = mounts.iter().find(|mount| !mount.flags.iter().any(|flag| flag == "ro")) else {
+    let Some(mount) = mounts.iter().find(|mount| !mount.has("ro")) else {
         return Err(Failure::new(format!(
             "a restore needs a writable mount on this node; run 'pulsar mount {} DIR' first",
             site.fs

@@ -19,8 +19,6 @@ use std::time::Duration;
 
 /// The unit of start times in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
-/// The field of `stat` with that time.
-const START_TIME: usize = 22;
 /// The list of processes may always grow to this length before exited ones are removed.
 const FEW: usize = 64;
 
@@ -36,7 +34,7 @@ impl Process {
     /// The process that a thread belongs to.
     fn of(thread: u32) -> Option<Process> {
         let Thread(id) = Thread(thread).process()?;
-        Some(Process { id, started: super::procfs::stat_field(id, START_TIME)?.into() })
+        Some(Process { id, started: linux::procfs::Stat::of(id)?.started.into() })
     }
 
     fn is_there(&self) -> bool {

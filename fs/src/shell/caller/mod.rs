@@ -6,7 +6,6 @@ pub(super) mod loss_reports;
 pub(super) mod permissions;
 mod polling;
 mod process;
-mod procfs;
 mod rights;
 mod syscall;
 

@@ -10,7 +10,7 @@
 //! Excludes: threads that cannot be seen from here (another process namespace). They wait for the reply.
 
 use super::Thread;
-use super::procfs::Status;
+use linux::procfs::Status;
 use std::future::pending;
 use std::time::Duration;
 

@@ -6,7 +6,7 @@
 //! Excludes: processes in another process namespace. They have no session here.
 
 use super::Thread;
-use super::procfs::{self, Status, stat_field};
+use linux::procfs::{self, Stat, Status};
 use nix::time::{ClockId, clock_gettime};
 use nix::unistd::{Pid, getsid};
 use std::time::Duration;
@@ -52,12 +52,11 @@ impl Thread {
 
     /// The name of the thread's program.
     pub(crate) fn program(self) -> Option<String> {
-        procfs::read(self.0, "comm").map(|name| String::from_utf8_lossy(name.strip_suffix(b"\n").unwrap_or(&name)).into_owned())
+        procfs::name(self.0).map(|name| String::from_utf8_lossy(&name).into_owned())
     }
 
     /// A thread that cannot be seen counts as alive.
     pub(crate) fn fate(self) -> Fate {
-        const EXIT_CODE: usize = 52;
         if self.0 == 0 {
             return Fate::Alive;
         }
@@ -70,7 +69,7 @@ impl Thread {
             return Fate::Gone;
         }
         // An exiting thread first gives up its memory, and then writes its mappings back.
-        let exits_by_signal = || field("VmSize").is_none() && stat_field(self.0, EXIT_CODE).is_some_and(|code| code & 0x7f != 0);
+        let exits_by_signal = || field("VmSize").is_none() && Stat::of(self.0).is_some_and(|stat| stat.exit_code & 0x7f != 0);
         if exits_by_signal() || super::polling::is_killed(&status) { Fate::Killed } else { Fate::Alive }
     }
 
@@ -88,13 +87,12 @@ impl SessionId {
     /// When the process with this id has started, if there is one. It leads the session, or else the session has ended. This can
     /// wait for the mount.
     pub(crate) fn leader_started(self) -> Option<Ticks> {
-        const START_TIME: usize = 22;
-        stat_field(self.0, START_TIME).map(Ticks)
+        Stat::of(self.0).map(|stat| Ticks(stat.started))
     }
 
     /// All processes that have a session. `None` if `/proc` cannot be read.
     pub(crate) fn members() -> Option<Vec<(SessionId, Thread)>> {
-        Some(procfs::processes()?.map(Thread).filter_map(|process| Some((process.session()?, process))).collect())
+        Some(procfs::processes()?.into_iter().map(Thread).filter_map(|process| Some((process.session()?, process))).collect())
     }
 }
 

@@ -6,9 +6,9 @@
 //! namespace. So each id of a file then counts in both forms. Users choose their maps, so root must have made that namespace.
 
 use super::Thread;
-use super::procfs::{self, Status};
 use crate::Attributes;
-use crate::shell::kernel::probe::Device;
+use linux::Device;
+use linux::procfs::{self, Status};
 use std::sync::OnceLock;
 
 /// Capabilities, with their numbers.
@@ -51,15 +51,6 @@ fn shift(map: &[u8], id: u32) -> Option<u32> {
     ranges(map).into_iter().find(is_for_id).and_then(|[inside, first, _]| (first + u64::from(id) - inside).try_into().ok())
 }
 
-/// Whether the text of `mountinfo` lists an id-mapped mount of a device.
-fn has_id_mapped(mounts: &[u8], (major, minor): Device) -> bool {
-    let number = format!("{major}:{minor}");
-    mounts.split(|byte| *byte == b'\n').any(|line| {
-        let mut fields = procfs::words(line);
-        fields.nth(2) == Some(&number) && fields.nth(2).is_some_and(|flags| flags.split(',').any(|flag| flag == "idmapped"))
-    })
-}
-
 impl Rights {
     pub(crate) fn new(thread: Thread, ids: Option<(u32, u32)>, device: Option<Device>) -> Rights {
         Rights { thread, ids, device, status: OnceLock::new() }
@@ -67,10 +58,12 @@ impl Rights {
 
     /// Whether a test holds for an id on the disk, or for the form that an id-mapped mount gives it.
     fn in_either_form(&self, map: &str, id: u32, test: impl Fn(u32) -> bool) -> bool {
-        let read = |file| procfs::read(self.thread.0, file);
-        let sees_mapped = |device| read("mountinfo").is_some_and(|mounts| has_id_mapped(&mounts, device));
+        let sees_mapped = |device| {
+            linux::mounts::of(self.thread.0)
+                .is_ok_and(|all| all.iter().any(|mount| mount.device == device && mount.has("idmapped")))
+        };
         test(id)
-            || read(map).and_then(|map| shift(&map, id)).is_some_and(test)
+            || procfs::read(self.thread.0, map).and_then(|map| shift(&map, id)).is_some_and(test)
                 && procfs::namespace_owner(self.thread.0) == Some(0)
                 && self.device.is_some_and(sees_mapped)
     }
@@ -126,11 +119,5 @@ mod tests {
         assert_eq!([0, 1000, 1001, 231_072, 296_607, 296_608].map(|id| maps(map, id)), [false, true, false, true, true, false]);
         assert!(maps(b"0 0 4294967295", u32::MAX - 1) && !maps(b"", 0));
         assert_eq!([0, 1, 8, 65_537].map(|id| shift(map, id)), [None, Some(231_072), Some(231_079), None]);
-    }
-
-    #[test]
-    fn only_flags_make_a_mount_mapped() {
-        let mounts = b"1 2 7:9 /root /a rw,idmapped - t s rw\n3 2 7:8 /root idmapped rw - t s rw\n";
-        assert_eq!([(7, 9), (7, 8)].map(|device| has_id_mapped(mounts, device)), [true, false]);
     }
 }

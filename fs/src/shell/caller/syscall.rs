@@ -13,7 +13,8 @@
 //! Excludes: threads that cannot be seen from here (in another process namespace, or if the daemon may not look at other
 //! processes).
 
-use super::{Thread, procfs};
+use super::Thread;
+use linux::procfs;
 use nix::libc;
 use std::time::Duration;
 
@@ -208,7 +209,7 @@ impl Thread {
     }
 
     fn runs(self, program: &str) -> bool {
-        procfs::read(self.0, "comm").is_some_and(|name| name.strip_suffix(b"\n") == Some(program.as_bytes()))
+        procfs::name(self.0).is_some_and(|name| name == program.as_bytes())
     }
 }
 

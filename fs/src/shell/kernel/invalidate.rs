@@ -18,10 +18,11 @@
 
 use super::cached::{Data, KernelCache, NextStep, Refresh, Revocation, spread};
 use super::own_fds::use_own_fds;
-use super::probe::{Device as Number, Probe, ProbeError};
+use super::probe::{Probe, ProbeError};
 use crate::shell::caller::Thread;
 use crate::shell::requests::door::Door;
 use fuser::{FileAttr, INodeNo};
+use linux::Device as Number;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::gettid;

@@ -48,11 +48,7 @@ pub(crate) fn use_own_fds(device: RawFd) -> io::Result<OwnedFd> {
         let to = std::fs::read_link(format!("/proc/thread-self/fd/{fd}")).unwrap_or_default();
         fd > 2 && fd != own.as_raw_fd() && (to.is_absolute() || is_channel(to.as_os_str().as_bytes()))
     };
-    let numbers =
-        std::fs::read_dir("/proc/thread-self/fd")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    // The listing has a descriptor of its own, which must be closed before the check.
-    let numbers: Vec<RawFd> = numbers.collect();
-    for fd in numbers.into_iter().filter(|fd| is_others(*fd)) {
+    for fd in linux::procfs::descriptors()?.into_iter().filter(|fd| is_others(*fd)) {
         // SAFETY: only this thread uses the table, and nothing in this thread owns the number. Its owner is in another thread,
         // and uses the table of the process.
         drop(unsafe { OwnedFd::from_raw_fd(fd) });

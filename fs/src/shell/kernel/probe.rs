@@ -15,6 +15,7 @@
 //! Excludes: when to probe, and how to act on the result (`invalidate`).
 
 use fuser::FileAttr;
+use linux::Device;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, open};
 use nix::libc;
@@ -52,9 +53,6 @@ pub(crate) struct Comparison {
     pub(crate) sent: State,
     pub(crate) has: State,
 }
-
-/// The major and minor number of a device.
-pub(crate) type Device = (u32, u32);
 
 /// Asks the kernel through one mount.
 #[derive(Debug)]
@@ -187,5 +185,5 @@ fn statx(fd: &impl AsFd, sync: i32) -> nix::Result<(Device, State)> {
     let found = unsafe { found.assume_init() };
     let time = |t: libc::statx_timestamp| (t.tv_sec, t.tv_nsec);
     let state = State { size: found.stx_size, mtime: time(found.stx_mtime), ctime: time(found.stx_ctime) };
-    Ok(((found.stx_dev_major, found.stx_dev_minor), state))
+    Ok((Device(found.stx_dev_major, found.stx_dev_minor), state))
 }

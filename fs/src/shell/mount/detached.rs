@@ -34,7 +34,7 @@ pub struct Detached(pub OwnedFd);
 pub(super) fn create(source: &str, options: &MountOptions) -> io::Result<(OwnedFd, Detached)> {
     // SELinux would give the label for the root to the hidden one.
     let labels_root = options.labels.iter().any(|label| label.starts_with("rootcontext="));
-    if options.is_for_old_daemon || labels_root || device_number::kernel() < KERNEL_MIN {
+    if options.is_for_old_daemon || labels_root || linux::kernel_version() < Some(KERNEL_MIN) {
         return Err(io::ErrorKind::Unsupported.into());
     }
     let fuse = open_fuse()?;

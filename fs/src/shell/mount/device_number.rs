@@ -10,8 +10,8 @@
 //!
 //! Excludes: what to do if there are no loop devices, or they must not be used (`mount`).
 
-use crate::shell::kernel::probe::Device;
 use crate::store::directory::NameHash;
+use linux::Device;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, OFlag, fallocate, open};
 use nix::libc;
@@ -89,7 +89,7 @@ pub(crate) struct Numbered {
 /// # Errors
 /// There are no loop devices here, this process must not use them, a mount of one could hang, or all numbers are in use.
 pub(crate) fn claim(name: &str) -> io::Result<Numbered> {
-    if kernel() < KERNEL_MIN {
+    if linux::kernel_version() < Some(KERNEL_MIN) {
         return Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is too old to serve a mount of a block device"));
     }
     if std::fs::metadata("/proc/thread-self/ns/mnt")?.ino() != FIRST_NAMESPACE {
@@ -125,20 +125,13 @@ pub(crate) fn claim(name: &str) -> io::Result<Numbered> {
                 }
                 Err(error) => {
                     // This happens in a container whose /dev does not show new devices.
-                    remove((MAJOR, number.cast_unsigned()));
+                    remove(Device(MAJOR, number.cast_unsigned()));
                     return Err(error.into());
                 }
             }
         }
     }
     Err(io::Error::new(io::ErrorKind::ResourceBusy, format!("all numbers of {name} are in use")))
-}
-
-/// The first two numbers of the kernel's version.
-pub(super) fn kernel() -> (u32, u32) {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
 /// Creates a device, if it does not exist, and binds a backing file to it.
@@ -161,13 +154,13 @@ fn is_mounted(path: &Path) -> bool {
 }
 
 /// Whether a mount has a loop device. The kernel sends SYNCFS only for such a mount.
-pub(crate) fn is_loop((major, _): Device) -> bool {
+pub(crate) fn is_loop(Device(major, _): Device) -> bool {
     major == MAJOR
 }
 
 /// Removes the device of a mount that is gone. Returns false if the device is still in use. (Where devices can have partitions,
 /// the kernel keeps them all. Such a device has no contents and no user, and the next mount takes it.)
-pub(crate) fn remove((major, minor): Device) -> bool {
+pub(crate) fn remove(Device(major, minor): Device) -> bool {
     if major != MAJOR || minor < FIRST as u32 {
         return true;
     }

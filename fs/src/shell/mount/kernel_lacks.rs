@@ -11,25 +11,20 @@ const SINCE: [((u32, u32), &str); 3] = [
     ),
 ];
 
-/// Lists the features that mounts lack on the kernel with this release string (`uname -r`).
+/// Lists the features that mounts lack on this machine's kernel.
 #[must_use]
-pub fn kernel_lacks(release: &str) -> Vec<&'static str> {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|n| n.parse::<u32>().ok());
-    let (Some(major), Some(minor)) = (numbers.next(), numbers.next()) else { return Vec::new() };
-    SINCE.iter().filter(|(since, _)| (major, minor) < *since).map(|(_, lack)| *lack).collect()
+pub fn kernel_lacks() -> Vec<&'static str> {
+    linux::kernel_version().map(lacks).unwrap_or_default()
+}
+
+fn lacks(version: (u32, u32)) -> Vec<&'static str> {
+    SINCE.iter().filter(|(since, _)| version < *since).map(|(_, lack)| *lack).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     #[test]
     fn older_kernels_lack_more_features() {
-        assert_eq!(kernel_lacks("6.18.44-x").len(), 0);
-        assert_eq!(kernel_lacks("6.6.0").len(), 1);
-        assert_eq!(kernel_lacks("6.1.0-47-cloud-amd64").len(), 2);
-        assert_eq!(kernel_lacks("5.14.0-427.el9").len(), 3);
-        assert_eq!(kernel_lacks("7.0").len(), 0);
-        assert_eq!(kernel_lacks("strange").len(), 0);
+        assert_eq!([(7, 0), (6, 18), (6, 6), (6, 1), (5, 14)].map(|version| super::lacks(version).len()), [0, 0, 1, 2, 3]);
     }
 }

@@ -1,4 +1,4 @@
-//! Creates and removes mounts, for the mount helper, and passes /dev/fuse to the daemon.
+//! Creates and removes mounts, for the mount helper and the daemon.
 //!
 //! The helper opens /dev/fuse and mounts in its caller's namespace. Then it passes the descriptor to `pulsard` over a Unix
 //! socket. A mount with a hidden root reaches its directory once the daemon serves it (`detached`). Any other one is there at once,
@@ -6,21 +6,19 @@
 //!
 //! Excludes: serving (`serve`); the device number of a mount (`device_number`).
 
-use super::kernel::probe::Device;
 use device_number::Numbered;
+use linux::Device;
+use linux::mounts::{self, MOUNT_TYPES, SOURCE_PREFIX};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MntFlags, MsFlags};
 use nix::sched::{CloneFlags, unshare};
-use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use nix::sys::stat::Mode;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use std::fs::OpenOptions;
-use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::symlink;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 mod detached;
@@ -34,10 +32,6 @@ pub use kernel_lacks::kernel_lacks;
 pub use options::{MountOptions, UnknownOption, split_options};
 pub use replace::replace;
 
-/// The types that the kernel lists for mounts: with a device number of the file system's own, and with one that the kernel chose.
-pub const MOUNT_TYPES: [&str; 2] = ["fuseblk.pulsarfs", "fuse.pulsarfs"];
-/// May come before the file system's name in the source of a mount. `df -l` takes a mount for remote if its source has a colon.
-pub const SOURCE_PREFIX: &str = "pulsar:";
 /// Maximum number of bytes in one READ or WRITE.
 pub const TRANSFER_MAX: u32 = 1024 * 1024;
 
@@ -148,61 +142,22 @@ fn in_thread<T: Send>(body: impl FnOnce() -> io::Result<T> + Send) -> io::Result
     std::thread::scope(|scope| scope.spawn(body).join()).map_err(|_| io::Error::other("the thread that mounts panicked"))?
 }
 
-/// A line of mountinfo.
-struct Entry<'a> {
-    id: &'a [u8],
-    parent: &'a [u8],
-    device: Device,
-    kind: &'a [u8],
-}
-
-/// The mounts on a directory. The path must be the one that the kernel shows, but without escapes.
-fn entries<'a>(mountinfo: &'a [u8], directory: &Path) -> Vec<Entry<'a>> {
-    let mut shown = Vec::new();
-    for byte in directory.as_os_str().as_bytes() {
-        match byte {
-            b' ' | b'\t' | b'\n' | b'\\' => shown.extend(format!("\\{byte:03o}").bytes()),
-            _ => shown.push(*byte),
-        }
-    }
-    let entry = |line: &'a [u8]| {
-        // Fields: id, parent, device, root, mount point …, "-", type, source.
-        let mut fields = line.split(|byte| *byte == b' ');
-        let (id, parent, device) = (fields.next()?, fields.next()?, std::str::from_utf8(fields.next()?).ok()?);
-        let (major, minor) = device.split_once(':')?;
-        let device = (major.parse().ok()?, minor.parse().ok()?);
-        let here = fields.nth(1)? == shown;
-        let kind = fields.skip_while(|field| *field != b"-").nth(1)?;
-        here.then_some(Entry { id, parent, device, kind })
-    };
-    mountinfo.split(|byte| *byte == b'\n').filter_map(entry).collect()
-}
-
 /// How many of our mounts are stacked on a directory.
 pub(crate) fn count(directory: &Path) -> io::Result<usize> {
-    let mounts = std::fs::read("/proc/thread-self/mountinfo")?;
-    let is_ours = |entry: &Entry<'_>| MOUNT_TYPES.iter().any(|ours| ours.as_bytes() == entry.kind);
-    Ok(entries(&mounts, directory).into_iter().filter(is_ours).count())
+    Ok(mounts::all()?.iter().filter(|mount| mount.dir == directory && mount.is_pulsar()).count())
 }
 
-/// The device (major, minor) that is mounted on a directory. Sends no request to the mount itself, because perhaps no daemon
-/// serves it.
+/// The device that is mounted on a directory. Sends no request to the mount itself, because perhaps no daemon serves it.
 pub(crate) fn device(directory: &Path) -> Option<Device> {
-    let directory = match (std::path::absolute(directory).ok()?.parent(), directory.file_name()) {
-        (Some(parent), Some(name)) => parent.canonicalize().ok()?.join(name),
-        _ => directory.canonicalize().ok()?,
-    };
-    let mounts = std::fs::read("/proc/thread-self/mountinfo").ok()?;
-    let entries = entries(&mounts, &directory);
-    // If there are several, the visible one is the topmost.
-    entries.iter().find(|entry| entries.iter().all(|other| other.parent != entry.id)).map(|entry| entry.device)
+    let directory = mounts::mount_point(directory).ok()?;
+    mounts::visible(mounts::all().ok()?, &directory).map(|mount| mount.device)
 }
 
 /// Lets the kernel read ahead by whole transfers; its default for FUSE is an eighth of that. Call this when the mount is served.
 /// Ignores errors, because the mount works without this.
-pub(crate) fn raise_read_ahead((major, minor): Device) {
+pub(crate) fn raise_read_ahead(device: Device) {
     // A mount of a block device has settings of its own, besides those of the device.
-    let settings = ["-fuseblk", ""].map(|kind| format!("/sys/class/bdi/{major}:{minor}{kind}/read_ahead_kb"));
+    let settings = ["-fuseblk", ""].map(|kind| format!("/sys/class/bdi/{device}{kind}/read_ahead_kb"));
     if let Some(setting) = settings.iter().find(|setting| Path::new(setting).exists()) {
         let _ = std::fs::write(setting, (TRANSFER_MAX / 1024).to_string());
     }
@@ -255,73 +210,5 @@ fn cut_off(directory: &Path) -> io::Result<()> {
     match nix::mount::umount2(directory, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW) {
         Ok(()) | Err(Errno::EBUSY) => Ok(()),
         Err(error) => Err(error.into()),
-    }
-}
-
-/// Sends at least one byte, and a descriptor with it.
-///
-/// # Errors
-/// Those of `sendmsg(2)`; `WriteZero` if not all bytes could be sent at once.
-pub fn send_descriptor(socket: &UnixStream, bytes: &[u8], descriptor: impl AsFd) -> io::Result<()> {
-    let fds = [descriptor.as_fd().as_raw_fd()];
-    let sent = sendmsg::<()>(
-        socket.as_raw_fd(),
-        &[IoSlice::new(bytes)],
-        &[ControlMessage::ScmRights(&fds)],
-        MsgFlags::MSG_NOSIGNAL,
-        None,
-    )?;
-    if sent == bytes.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
-}
-
-/// Receives bytes into `buffer`, and a descriptor if one came with them. Returns the number of bytes received.
-///
-/// # Errors
-/// Those of `recvmsg(2)`.
-pub fn receive_descriptor(socket: &UnixStream, buffer: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
-    let mut space = nix::cmsg_space!([std::os::fd::RawFd; 1]);
-    let mut vectors = [IoSliceMut::new(buffer)];
-    let message = recvmsg::<()>(socket.as_raw_fd(), &mut vectors, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)?;
-    let mut descriptor = None;
-    for control in message.cmsgs()? {
-        if let ControlMessageOwned::ScmRights(fds) = control {
-            for fd in fds {
-                // SAFETY: the kernel has just made this descriptor for us, and nobody else knows its number. If there is a second
-                // one, the first is dropped, which closes it.
-                descriptor = Some(unsafe { OwnedFd::from_raw_fd(fd) });
-            }
-        }
-    }
-    Ok((message.bytes, descriptor))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::io::{Read, Write};
-
-    #[test]
-    fn the_topmost_mount_is_found() {
-        let mounts =
-            b"30 31 0:7 / /a\\040b rw - fuse.pulsarfs data rw\n31 1 0:8 / /a\\040b rw shared:1 - fuse.pulsarfs data rw\n";
-        let entries = entries(mounts, Path::new("/a b"));
-        assert_eq!(entries.iter().map(|entry| entry.device).collect::<Vec<_>>(), [(0, 7), (0, 8)]);
-        assert_eq!(entries[0].parent, entries[1].id);
-        assert_eq!(entries[1].kind, b"fuse.pulsarfs");
-    }
-
-    #[test]
-    fn a_socket_passes_a_descriptor() {
-        let (here, there) = UnixStream::pair().unwrap();
-        let (mut reader, writer) = io::pipe().unwrap();
-        send_descriptor(&here, b"hi", &writer).unwrap();
-        drop(writer);
-        let mut buffer = [0; 8];
-        let (count, descriptor) = receive_descriptor(&there, &mut buffer).unwrap();
-        assert_eq!(&buffer[..count], b"hi");
-        std::fs::File::from(descriptor.unwrap()).write_all(b"x").unwrap();
-        let mut all = Vec::new();
-        reader.read_to_end(&mut all).unwrap();
-        assert_eq!(all, b"x");
     }
 }

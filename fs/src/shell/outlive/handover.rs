@@ -11,7 +11,6 @@ use super::ledger::Ledger;
 use crate::ops::data::Twin;
 use crate::shell::kernel::cached::saved::Removed;
 use crate::shell::kernel::invalidate::Device;
-use crate::shell::kernel::probe;
 use crate::shell::kernel::resume::Greeting;
 use crate::shell::requests::context::Context;
 use crate::shell::requests::door::Door;
@@ -52,7 +51,7 @@ pub(in crate::shell) trait Pausable: Peer {
     fn door(&self) -> &Door;
     fn greeting(&self) -> Option<Greeting>;
     /// A descriptor of /dev/fuse and the mount's device, if the mount is visible from here.
-    fn device(&self) -> Option<(OwnedFd, probe::Device)>;
+    fn device(&self) -> Option<(OwnedFd, linux::Device)>;
     fn save(&self) -> io::Result<Passed>;
 }
 
@@ -65,7 +64,7 @@ impl<D: Disk> Pausable for Context<D> {
         self.greeting.get().copied()
     }
 
-    fn device(&self) -> Option<(OwnedFd, probe::Device)> {
+    fn device(&self) -> Option<(OwnedFd, linux::Device)> {
         self.invalidator.device().duplicate().ok().zip(self.invalidator.device_number())
     }
 

@@ -6,7 +6,7 @@
 //! Invariant: no request of a waker waits at a shut door. The process could neither end nor replace its program then.
 
 use crate::shell::kernel::own_fds::use_own_fds;
-use crate::shell::kernel::probe::Device;
+use linux::Device;
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, open, statx};
 use std::io;
@@ -66,7 +66,10 @@ impl Readers {
             let root = open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
             let ask = |how: AtFlags| statx(&root, "", AtFlags::EMPTY_PATH | how, StatxFlags::MTIME);
             let found = ask(AtFlags::STATX_DONT_SYNC)?;
-            while (found.stx_dev_major, found.stx_dev_minor) == device && readers.must_rest.load(SeqCst) && !readers.all_rest() {
+            while Device(found.stx_dev_major, found.stx_dev_minor) == device
+                && readers.must_rest.load(SeqCst)
+                && !readers.all_rest()
+            {
                 ask(AtFlags::STATX_FORCE_SYNC)?;
             }
             Ok(())

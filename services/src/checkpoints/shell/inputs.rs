@@ -2,8 +2,7 @@
 //!
 //! CRIU refuses a file whose size has changed. But the program would have seen that growth without a failure too.
 
-use ::fs::shell::MOUNT_TYPES;
-use nix::sys::stat::{major, minor};
+use linux::Device;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
@@ -54,11 +53,7 @@ pub(super) fn admit_growth(images: &Path) -> io::Result<()> {
 
 /// Other file systems of FUSE may give one file different numbers on different nodes.
 fn is_on_pulsar(file: &fs::Metadata) -> bool {
-    let (mounts, device) =
-        (fs::read("/proc/self/mountinfo").unwrap_or_default(), format!("{}:{}", major(file.dev()), minor(file.dev())));
-    let is_its_mount = |line: &&str| line.split(' ').nth(2) == Some(&device);
-    let is_pulsar = |line: &str| MOUNT_TYPES.iter().any(|kind| line.contains(&format!(" - {kind} ")));
-    String::from_utf8_lossy(&mounts).lines().filter(is_its_mount).any(is_pulsar)
+    linux::mounts::all().is_ok_and(|all| all.iter().any(|mount| mount.device == Device::of(file.dev()) && mount.is_pulsar()))
 }
 
 fn hide_size(image: &mut [u8], path: &Path) {

@@ -2,6 +2,7 @@
 
 use super::inputs::Input;
 use super::job::borrow_fd;
+use linux::procfs::{self, Stat};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use rustix::fs::{FlockOperation, flock};
@@ -77,13 +78,11 @@ fn refuse<T>(text: String) -> io::Result<T> {
 
 /// All living processes of the cell, each with its name and its parent.
 fn processes() -> BTreeMap<i32, (String, i32)> {
-    let describe = |pid: i32| {
-        let stat = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/stat")).ok()?).into_owned();
-        let (start, rest) = stat.rsplit_once(") ").filter(|(_, rest)| !rest.starts_with('Z'))?;
-        Some((pid, (start.split_once('(')?.1.to_owned(), rest.split(' ').nth(1)?.parse().ok()?)))
+    let describe = |pid: u32| {
+        let stat = Stat::of(pid).filter(|stat| stat.state != 'Z')?;
+        Some((pid.cast_signed(), (stat.name, stat.parent.cast_signed())))
     };
-    let names = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.file_name());
-    names.filter_map(|name| name.to_str()?.parse().ok()).filter_map(describe).collect()
+    procfs::processes().into_iter().flatten().filter_map(describe).collect()
 }
 
 /// Whether only the cell's own process lives.
@@ -93,7 +92,7 @@ pub(super) fn is_deserted() -> bool {
 
 /// Whether the program has begun, and all its processes wait for something.
 pub(crate) fn is_idle() -> bool {
-    let sleeps = |pid: &i32| fs::read(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.windows(4).any(|part| part == b") S "));
+    let sleeps = |pid: &i32| Stat::of(pid.cast_unsigned()).is_some_and(|stat| stat.state == 'S');
     let has_begun = |pid: &i32| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.starts_with(b"pulsar-"));
     processes().keys().filter(|pid| **pid != 1).all(|pid| sleeps(pid) && has_begun(pid))
 }

@@ -96,9 +96,7 @@ pub(crate) fn main() -> io::Result<()> {
 
 /// Closes what the daemon's own parent has left open, because CRIU would find that in the program. Call this before any `open`.
 fn close_inherited() -> io::Result<()> {
-    let names = std::fs::read_dir("/proc/self/fd")?.flatten().map(|entry| entry.file_name());
-    let fds = Vec::from_iter(names.filter_map(|name| name.to_str()?.parse::<std::os::fd::RawFd>().ok()));
-    fds.into_iter().filter(|fd| *fd > 2).for_each(|fd| _ = nix::unistd::close(fd));
+    linux::procfs::descriptors()?.into_iter().filter(|fd| *fd > 2).for_each(|fd| _ = nix::unistd::close(fd));
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Control groups of version 2. They freeze and kill all processes of a program, however it forks.
 
 use crate::shell::failed;
+use linux::mounts::{self, Mounted};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
 use serde::{Deserialize, Serialize};
@@ -11,13 +12,10 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cgroup(PathBuf);
 
-/// Finds the directory of a group, from its path in the hierarchy and the text of `mountinfo`.
-fn locate(mountinfo: &str, group: &str) -> Option<PathBuf> {
-    mountinfo.lines().filter(|line| line.contains(" - cgroup2 ")).find_map(|line| {
-        let mut fields = line.split(' ').skip(3);
-        let (root, mount_point) = (fields.next()?, fields.next()?);
-        Some(Path::new(mount_point).join(Path::new(group).strip_prefix(root).ok()?))
-    })
+/// Finds the directory of a group, from its path in the hierarchy.
+fn locate(mounts: &[Mounted], group: &str) -> Option<PathBuf> {
+    let mut hierarchies = mounts.iter().filter(|mount| mount.fs_type == "cgroup2");
+    hierarchies.find_map(|mount| Some(mount.dir.join(Path::new(group).strip_prefix(&mount.root).ok()?)))
 }
 
 /// Checks that this process can make groups.
@@ -29,8 +27,7 @@ pub(crate) fn check() -> io::Result<()> {
 impl Cgroup {
     /// The group with this path in the hierarchy.
     pub(crate) fn at(group: &str) -> io::Result<Cgroup> {
-        let mountinfo = std::fs::read("/proc/self/mountinfo")?;
-        locate(&String::from_utf8_lossy(&mountinfo), group).map(Cgroup).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
+        locate(&mounts::all()?, group).map(Cgroup).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
     }
 
     /// The group of this process.
@@ -104,9 +101,10 @@ mod tests {
 
     #[test]
     fn groups_lie_below_their_mount() {
-        let mountinfo =
-            "37 36 0:33 / /cg/cpu rw - cgroup cgroup rw,cpu\n46 36 0:42 /box /cg/unified rw shared:9 - cgroup2 none rw";
-        assert_eq!(locate(mountinfo, "/box/a.scope"), Some("/cg/unified/a.scope".into()));
-        assert_eq!(locate(mountinfo, "/other"), None);
+        let lines =
+            ["37 36 0:33 / /cg/cpu rw - cgroup cgroup rw,cpu", "46 36 0:42 /box /cg/unified rw shared:9 - cgroup2 none rw"];
+        let mounts = lines.map(|line| Mounted::parse(line.as_bytes()).unwrap());
+        assert_eq!(locate(&mounts, "/box/a.scope"), Some("/cg/unified/a.scope".into()));
+        assert_eq!(locate(&mounts, "/other"), None);
     }
 }

@@ -36,17 +36,13 @@ pub(super) struct Traces {
     pub rules: Vec<Rules>,
 }
 
-fn boot() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
-}
-
 fn network() -> PathBuf {
     std::fs::read_link("/proc/thread-self/ns/net").unwrap_or_default()
 }
 
 impl Traces {
     pub(crate) fn new(cgroup: Cgroup) -> Traces {
-        Traces { boot: boot(), network: network(), cgroup, units: Vec::new(), addresses: Vec::new(), rules: Vec::new() }
+        Traces { boot: linux::boot_id(), network: network(), cgroup, units: Vec::new(), addresses: Vec::new(), rules: Vec::new() }
     }
 
     /// The group of all programs and checks.
@@ -121,7 +117,9 @@ impl Keepers {
     }
 
     fn load(&self, seat: &Name) -> Option<Traces> {
-        serde_json::from_slice(&std::fs::read(self.file(seat, "json")).ok()?).ok().filter(|traces: &Traces| traces.boot == boot())
+        serde_json::from_slice(&std::fs::read(self.file(seat, "json")).ok()?)
+            .ok()
+            .filter(|traces: &Traces| traces.boot == linux::boot_id())
     }
 
     /// Kills a keeper together with its programs. It would otherwise start them again.

@@ -3,7 +3,7 @@
 //! Invariant: only Pulsar's own types in `PRUNEFS` change. Everything else in the file stays as the administrator wrote it.
 
 use daemon::settings::write_atomically;
-use fs::shell::MOUNT_TYPES;
+use linux::mounts::MOUNT_TYPES;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

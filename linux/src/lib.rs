@@ -1,0 +1,57 @@
+//! `linux`: the interfaces of the kernel that several crates use. It knows no other crate of Pulsar.
+//!
+//! All errors are those of the system calls.
+
+pub mod mounts;
+pub mod procfs;
+pub mod socket;
+
+use nix::sys::stat::{major, minor};
+use std::fmt;
+
+/// The major and minor number of a device. It prints as in `/proc` and `/sys`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Device(pub u32, pub u32);
+
+impl Device {
+    /// Splits `st_dev` or `st_rdev`.
+    pub fn of(number: u64) -> Device {
+        Device(major(number) as u32, minor(number) as u32)
+    }
+
+    /// Reads `major:minor`.
+    pub fn parse(text: &str) -> Option<Device> {
+        let (major, minor) = text.split_once(':')?;
+        Some(Device(major.parse().ok()?, minor.parse().ok()?))
+    }
+}
+
+impl fmt::Display for Device {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.0, self.1)
+    }
+}
+
+/// The first two numbers of the kernel's version.
+pub fn kernel_version() -> Option<(u32, u32)> {
+    version_in(&std::fs::read_to_string("/proc/sys/kernel/osrelease").ok()?)
+}
+
+fn version_in(release: &str) -> Option<(u32, u32)> {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+/// A line of text that changes with each boot.
+pub fn boot_id() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_release_begins_with_its_version() {
+        let releases = ["6.18.44-x", "5.14.0-427.el9", "7.0\n", "strange"];
+        assert_eq!(releases.map(super::version_in), [Some((6, 18)), Some((5, 14)), Some((7, 0)), None]);
+    }
+}
