@@ -2,7 +2,7 @@
 //!
 //! Invariant: the search reads only /proc, so no dead or frozen mount delays it.
 
-use super::{Record, file};
+use super::record::{Record, file};
 use linux::mounts::{self, Mounted};
 use linux::procfs;
 use std::collections::BTreeSet;

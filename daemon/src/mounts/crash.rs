@@ -4,7 +4,9 @@
 
 use super::holder::{MountHolder, MountHolders, Parcel};
 use super::loss_notes::Note;
-use super::{Handed, Mounts, Remembered, Session};
+use super::restart::Handed;
+use super::serve::Session;
+use super::{Mounts, Remembered};
 use fs::shell::{Ledger, Remains};
 use node::PulsarFs;
 use node::failure::{Context, Outcome};

@@ -5,8 +5,9 @@
 //! Excludes: the process that has them meanwhile (`anchor`).
 
 use super::anchor::Anchor;
+use super::stop::ENDING;
 use super::table::MountOptions;
-use super::{ENDING, Mounts, Remembered, table};
+use super::{Mounts, Remembered, table};
 use node::failure::{Context, Outcome};
 use node::report::events::Kind;
 use std::collections::BTreeSet;

@@ -9,7 +9,9 @@
 
 use super::descriptors::Named;
 use super::holder::MountHolder;
-use super::{Handed, Holds, Passing, Remembered, Session, descriptors};
+use super::holds::Holds;
+use super::serve::Session;
+use super::{Mounts, Remembered, descriptors};
 use crate::address::has_address;
 use crate::commands::Commands;
 use crate::disks::labels::Labels;
@@ -27,7 +29,7 @@ use sld::Bequest;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -52,6 +54,20 @@ struct Saved<Mount> {
     /// By the name of the file system.
     opens: BTreeMap<String, Opens>,
     mounts: Vec<(Remembered, Mount)>,
+}
+
+/// A mount that the previous daemon has handed over.
+pub(crate) struct Handed {
+    pub(super) mounted: Remembered,
+    pub(super) session: Session,
+}
+
+/// A mount that waits for the next daemon.
+struct Passing {
+    mounted: Remembered,
+    paused: Paused,
+    /// The name of its holder, and the connection to it.
+    holder: Option<(String, OwnedFd)>,
 }
 
 /// Everything that the next daemon needs. The mounts wait until this is dropped.
@@ -132,6 +148,25 @@ async fn successor() -> Outcome<PathBuf> {
         return Err(Failure::new(format!("{} cannot take over mounts from this version", program.display())));
     }
     Ok(program)
+}
+
+impl Mounts {
+    /// Pauses all mounts for a restart. Wait for [`Mounts::resumed`] first.
+    async fn pause(&self) -> Outcome<(Vec<Passing>, Holds)> {
+        let holds = self.holds().await;
+        let mut live = Vec::from_iter(self.state.lock().live.clone());
+        let mut passing = Vec::new();
+        // The daemon reaches an inner mount through the outer one, so the inner one pauses first.
+        live.sort_by(|(_, (a, _)), (_, (b, _))| a.dir.cmp(&b.dir));
+        for (id, (mounted, handle)) in live.into_iter().rev() {
+            let what = || format!("cannot hand over {}", mounted.dir.display());
+            let holder = holds.get(&id).and_then(|hold| hold.holder.as_ref()).filter(|holder| self.holders.has(holder));
+            let (holder, paused) =
+                (holder.map(MountHolder::share).transpose().context(what)?, handle.pause().await.context(what)?);
+            passing.insert(0, Passing { mounted, paused, holder });
+        }
+        Ok((passing, holds))
+    }
 }
 
 impl Commands {

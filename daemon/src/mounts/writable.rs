@@ -35,7 +35,7 @@ impl Mounts {
             *detached = Detached { looked: now, missed, gone };
         }
         let is_writable = |mounted: &Remembered| {
-            mounted.device != super::ELSEWHERE
+            mounted.device != super::record::ELSEWHERE
                 && mounted.source().snapshot.is_none()
                 && table::MountOptions::parse(&mounted.options, true).is_ok_and(|options| !options.parsed.is_read_only())
         };

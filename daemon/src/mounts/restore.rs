@@ -1,0 +1,169 @@
+//! Takes over the mounts of the previous daemon: it continues the live ones, and replaces the dead ones.
+//!
+//! Invariant: a dead mount stays until its file system can be reached. If a user unmounts it or mounts something there, the daemon
+//! leaves that place alone. It recognizes a dead mount by its device number. A newer mount of the same file system may have the
+//! same number, so a mount request removes the old entry.
+
+use super::holder::MountHolder;
+use super::restart::Handed;
+use super::serve::Session;
+use super::{Held, Mounts, Record, Remembered, attacher, inner, table, utab};
+use cluster::{BoxFuture, Layer};
+use fs::ops::Opens;
+use fs::shell::Begun;
+use linux::mounts::Mounted;
+use node::failure::{Context, Outcome};
+use node::report::events::Kind;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+impl Mounts {
+    /// Waits until the daemon has dealt with all inherited mounts. Returns what programs have lost in the restart.
+    pub(crate) async fn resumed(&self) -> Vec<String> {
+        let mut has_resumed = self.state.lock().has_resumed.subscribe();
+        let _ = has_resumed.wait_for(|has| *has).await;
+        self.state.lock().handover_failures.clone()
+    }
+
+    pub(crate) fn note_failed_handover(&self, text: String) {
+        self.events().add(Kind::Mount, true, text.clone());
+        self.state.lock().handover_failures.push(text);
+    }
+
+    pub(super) async fn until_recovered(&self) -> Outcome<()> {
+        let mut views = self.node.cluster().view();
+        let recovered = views.wait_for(|view| view.member && view.recovered == Layer::Fs).await;
+        recovered.map(drop).context(|| "the daemon is stopping".into())
+    }
+
+    async fn resume(self: &Arc<Self>, Handed { mounted, session }: Handed, opens: Option<Opens>) -> Outcome<()> {
+        self.until_recovered().await?;
+        self.node.filesystem(mounted.source().fs).await?.1.restore_opens(opens.unwrap_or_default());
+        self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await
+    }
+
+    /// Notes whether holders have all that the previous daemon has left. Call this before any wait for the cluster.
+    pub(crate) fn note_holders(&self, handed: &[Handed], held: &[Held]) {
+        self.state.lock().came_with_holders =
+            handed.len() + held.len() > 0 && handed.iter().all(|mount| mount.session.holder.is_some());
+    }
+
+    /// Continues the mounts that the previous daemon has handed over or left to holders, and replaces its other ones.
+    pub(crate) async fn restore(
+        self: &Arc<Self>,
+        handed: Vec<Handed>,
+        mut opens: BTreeMap<String, Opens>,
+        had_locks: bool,
+        held: Vec<Held>,
+    ) {
+        let record = Record::read(&self.file).unwrap_or_default();
+        self.state.lock().missing = record.mounts;
+        for mount in handed {
+            let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(mount.mounted.source().fs));
+            let holder = mount.session.holder.as_ref().map(MountHolder::process);
+            if let Err(e) = self.resume(mount, opens).await {
+                holder.into_iter().for_each(|holder| self.holders.retire(holder));
+                self.note_failed_handover(format!("cannot take over the mount on {}: {e}", dir.display()));
+            }
+        }
+        // An administrator may have acknowledged a loss while the bars were on their way.
+        self.node.lift_bars();
+        if had_locks && !self.node.locks().0.has_inherited() {
+            let text = "the cluster did not wait for this node, so its file locks are lost; restart the programs that held them";
+            self.note_failed_handover(text.into());
+        }
+        self.state.lock().has_resumed.send_replace(true);
+        let mut missing = self.state.lock().missing.clone();
+        missing.retain(|missing| held.iter().all(|held| !held.mounted.is_same(missing)));
+        // Restore them concurrently, so that an unreachable file system does not delay the others.
+        let mut restoring = tokio::task::JoinSet::new();
+        for nest in inner::nests(missing) {
+            let this = self.clone();
+            restoring.spawn(async move {
+                for mounted in nest {
+                    this.restore_or_tell(mounted, record.stay).await;
+                }
+            });
+        }
+        for held in held {
+            restoring.spawn(self.clone().revive_or_replace(held));
+        }
+        while restoring.join_next().await.is_some() {}
+    }
+
+    /// The future is boxed because it is recursive: a mount that was restored may have to be restored again.
+    pub(super) fn restore_or_tell(self: &Arc<Self>, mounted: Remembered, stays: bool) -> BoxFuture<'static, ()> {
+        let this = self.clone();
+        Box::pin(async move {
+            let (fs, dir) = (mounted.fs.clone(), mounted.dir.clone());
+            match this.restore_one(mounted, stays).await {
+                // The mount is restored, or the user has unmounted it or mounted something else there.
+                Ok(()) => {
+                    this.state.lock().missing.retain(|missing| missing.dir != dir);
+                    this.remember();
+                }
+                // The next daemon tries again.
+                Err(e) => {
+                    let dir = dir.display();
+                    let text = format!("cannot mount {fs} on {dir} again: {e}; to remove this mount, run 'umount {dir}'");
+                    this.events().add(Kind::Mount, true, text);
+                }
+            }
+        })
+    }
+
+    async fn restore_one(self: &Arc<Self>, mounted: Remembered, stays: bool) -> Outcome<()> {
+        // The file system is opened first, and the dead mount stays until then. Otherwise every program that touches the new
+        // mount would block indefinitely.
+        let there = || table::mounted_at(&mounted.dir);
+        let before = there()?;
+        match &before {
+            Some(there) if mounted.is(there) => {}
+            // The user has unmounted the mount above this one.
+            Some(there) if mounted.was_above(there) => return table::take_away(&mounted.dir),
+            None if !stays => {}
+            _ => return Ok(()),
+        }
+        self.server(mounted.source().fs).await?;
+        mounted.source().pin(&self.node).await?;
+        // Meanwhile the user may have unmounted it, or mounted it again.
+        let dead = there()?;
+        if dead.as_ref().map(|dead| dead.ids) != before.map(|before| before.ids) {
+            return Ok(());
+        }
+        self.mount_again(mounted, dead).await
+    }
+
+    /// Mounts in the place of a dead mount, or on the bare directory.
+    async fn mount_again(self: &Arc<Self>, mounted: Remembered, dead: Option<Mounted>) -> Outcome<()> {
+        // Most remounts never reach the daemon. But an interrupted replacement leaves a mount whose flags mean nothing.
+        let shown = dead.as_ref().filter(|_| !mounted.device.is_empty()).map(|dead| table::options_of(dead, &mounted.options));
+        let options = table::MountOptions::parse(shown.as_ref().unwrap_or(&mounted.options), true)?;
+        match self.state.lock().missing.iter_mut().find(|missing| **missing == mounted) {
+            Some(missing) => (missing.device, missing.options) = (String::new(), options.kept.clone()),
+            None => return Ok(()),
+        }
+        self.remember();
+        let inner = table::inner(&mounted.dir)?;
+        let read_only = self.anchor(&mounted.dir).was_started().then(|| "ro".to_owned());
+        let mut at_first = table::MountOptions::parse(&Vec::from_iter(options.kept.iter().cloned().chain(read_only)), true)?;
+        at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
+        let (fs, dir) = (mounted.fs.clone(), mounted.dir.clone());
+        let mounting = tokio::task::spawn_blocking(move || match dead {
+            Some(dead) => table::replace_dead(&dead.source, &dir, &at_first),
+            None => table::mount_kernel(&fs, &dir, &at_first),
+        });
+        let Begun { fuse, detached } = mounting.await.context(|| "the daemon is stopping".into())??;
+        let cover = table::mounted_at(&mounted.dir)?.map(|cover| cover.device);
+        let attacher = detached.map(|mount| attacher::start(mount, &mounted.dir, cover)).transpose()?;
+        self.serve(&mounted.fs, &mounted.dir, options.kept.clone(), Session::new(fuse, attacher.is_some())).await?;
+        if let Some(mut attacher) = attacher {
+            // It keeps the mount busy.
+            let _ = attacher.wait().await;
+        }
+        if let Err(e) = tokio::task::block_in_place(|| utab::note(&mounted.dir, &options.kept)) {
+            tracing::warn!("cannot note the option _netdev of {}: {e}", mounted.dir.display());
+        }
+        self.restore_inner(&mounted.dir, &options, inner).await
+    }
+}

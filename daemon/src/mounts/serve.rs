@@ -1,0 +1,264 @@
+//! Serves a mount, from the kernel's connection to the end of its session.
+
+use super::holder::MountHolder;
+use super::{Mounts, Remembered, Source, crash, stop, table};
+use cluster::config::{Cut, Level};
+use fs::shell::{EnableFlags, HiddenRoot, Ledger, MountHandle, Remains, ServeOptions};
+use linux::mounts::Mounted;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use node::PulsarFs;
+use node::failure::{Context, Failure, Outcome};
+use node::report::events::Kind;
+use std::ops::Deref;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// How long the kernel may take to start the session of a mount.
+const GREETING: Duration = Duration::from_secs(10);
+/// The delay before the daemon restores a mount whose session failed.
+const AGAIN: Duration = Duration::from_secs(1);
+
+/// A connection to the kernel that the daemon is about to serve.
+pub(super) struct Session {
+    pub fuse: OwnedFd,
+    pub predecessor: Option<Remains>,
+    pub ledger: Arc<Ledger>,
+    /// The holder that a previous daemon has started. It keeps the mount if this daemon fails to start.
+    pub holder: Option<MountHolder>,
+    /// For a new mount that another process has yet to put on its directory.
+    pub hidden_root: Option<HiddenRoot>,
+}
+
+impl Session {
+    pub(super) fn new(fuse: OwnedFd, is_detached: bool) -> Session {
+        let ledger = Ledger::create().inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
+        Session {
+            fuse,
+            predecessor: None,
+            ledger: Arc::new(ledger.unwrap_or_default()),
+            holder: None,
+            hidden_root: is_detached.then(HiddenRoot::default),
+        }
+    }
+}
+
+/// A mount that is served. Dropping a [`MountHandle`] unmounts, but dropping this leaves the mount where it is.
+pub(super) struct Served(Option<MountHandle>);
+
+impl Deref for Served {
+    type Target = MountHandle;
+
+    fn deref(&self) -> &MountHandle {
+        // Only `drop` takes the handle out.
+        self.0.as_ref().unwrap_or_else(|| unreachable!("only drop takes the handle"))
+    }
+}
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        // Leak the handle of a live mount. Process exit frees its resources.
+        if let Some(handle) = self.0.take_if(|handle| !handle.is_ended()) {
+            std::mem::forget(handle);
+        }
+    }
+}
+
+/// Whether the mount that uses this descriptor is gone.
+fn is_unmounted(fuse: &OwnedFd) -> bool {
+    let mut fds = [PollFd::new(fuse.as_fd(), PollFlags::empty())];
+    poll(&mut fds, PollTimeout::ZERO).is_ok() && fds[0].revents().is_some_and(|found| found.contains(PollFlags::POLLERR))
+}
+
+impl Mounts {
+    /// Serves a mount that a command has made. Returns when its root can be reached.
+    ///
+    /// # Errors
+    /// If there is no such file system, or it cannot be opened.
+    pub async fn mount(
+        self: &Arc<Self>,
+        fs: &str,
+        dir: &Path,
+        options: Vec<String>,
+        fuse: OwnedFd,
+        is_detached: bool,
+    ) -> Outcome<()> {
+        if self.node.is_leaving() {
+            return Err(Failure::new("this node is leaving its cluster: 'pulsar node remove NAME --cancel' keeps it"));
+        }
+        // An earlier mount in this place must not come back, unless this one fails.
+        let before: Vec<Remembered> = self.state.lock().missing.extract_if(.., |missing| missing.dir == dir).collect();
+        let served = self.serve(fs, dir, options, Session::new(fuse, is_detached)).await;
+        match served {
+            Ok(()) => self.anchor(dir).dismiss(),
+            Err(_) => self.state.lock().missing.extend(before),
+        }
+        served
+    }
+
+    pub(super) async fn serve(self: &Arc<Self>, fs: &str, dir: &Path, options: Vec<String>, session: Session) -> Outcome<()> {
+        let (source, what) = (Source::of(fs), || format!("cannot serve {fs}"));
+        let server = self.server(source.fs).await?;
+        let pinned = match session.ledger.pinned() {
+            None => source.pin(&self.node).await?,
+            inherited => inherited,
+        };
+        // That may have taken long, and the user may have unmounted it meanwhile.
+        if session.predecessor.is_none() && is_unmounted(&session.fuse) {
+            return Err(Failure::new(format!("{} was unmounted before {fs} could be reached", dir.display())));
+        }
+        let opened = self.node.filesystem(source.fs).await?.1;
+        let serve = self.serve_options(&opened, dir, &options, &session, pinned)?;
+        let Session { fuse, predecessor, ledger, holder, hidden_root } = session;
+        let for_holder = fuse.try_clone().context(what)?;
+        let has_crashed = predecessor.as_ref().is_some_and(Remains::is_of_crash);
+        let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
+        let handle = Arc::new(Served(Some(handle)));
+        if let Err(failure) = until_greeted(fs, &handle).await {
+            drop(delay);
+            // A detached mount ends with its last descriptor. A mount on its directory is another one.
+            if hidden_root.is_none() {
+                stop::end(dir, None, handle).await;
+            }
+            return Err(failure);
+        }
+        let (mut holds, mut delay) = (self.holds().await, Some(delay));
+        if let Some(hidden_root) = hidden_root {
+            // The mount needs replies before it can reach its directory.
+            delay = None;
+            until_attached(fs, dir, &hidden_root, &handle).await?;
+        }
+        let mounted = Remembered::find(fs, dir, options)?;
+        let hold = self.hold(&mounted, for_holder, ledger.clone(), holder, has_crashed);
+        let id = self.add(mounted, handle.clone());
+        holds.insert(id, hold);
+        drop((delay, holds));
+        self.remember();
+        self.events().add(Kind::Mount, false, format!("{fs} is mounted on {}", dir.display()));
+        tokio::spawn(Mounts::follow(Arc::downgrade(self), id, handle, opened, ledger));
+        Ok(())
+    }
+
+    fn serve_options(
+        &self,
+        fs: &PulsarFs,
+        dir: &Path,
+        options: &[String],
+        session: &Session,
+        pinned: Option<Cut>,
+    ) -> Outcome<ServeOptions> {
+        let disk = fs.disk().clone();
+        Ok(ServeOptions {
+            directory: Some(dir.to_path_buf()),
+            access_times: table::MountOptions::parse(options, true)?.parsed.access_times(),
+            lifetime: self.node.lifetime(),
+            stuck: Arc::new(move || disk.is_stuck_for()),
+            locks: Some(self.node.locks()),
+            locks_per_user: self.locks_per_user,
+            notices: Some(self.node.notices()),
+            ledger: session.ledger.clone(),
+            hidden_root: session.hidden_root.clone(),
+            pinned,
+            enable_flags: self.enable_flags(),
+            ..ServeOptions::default()
+        })
+    }
+
+    /// `chattr` can only print an error number, so an event gives the reason for a refusal.
+    fn enable_flags(&self) -> EnableFlags {
+        let node = Arc::downgrade(&self.node);
+        Arc::new(move || {
+            let node = node.upgrade();
+            Box::pin(async move {
+                let Some(node) = node else { return false };
+                let refuse = |e: &Failure| node.events().add(Kind::Mount, true, format!("chattr has failed: {e}"));
+                node.config().level >= Level::SNAPSHOTS || node.require(Level::SNAPSHOTS).await.inspect_err(refuse).is_ok()
+            })
+        })
+    }
+
+    /// Counts a mount as served. Returns its number.
+    fn add(&self, mounted: Remembered, handle: Arc<Served>) -> u64 {
+        let mut state = self.state.lock();
+        let id = state.next;
+        state.next += 1;
+        state.missing.retain(|missing| missing.dir != mounted.dir);
+        state.live.insert(id, (mounted, handle));
+        id
+    }
+
+    /// Forgets a mount when a user has unmounted it. Restores one whose session has failed.
+    async fn follow(this: Weak<Self>, id: u64, handle: Arc<Served>, fs: Arc<PulsarFs>, ledger: Arc<Ledger>) {
+        let failure = handle.ended().await;
+        let Some(this) = this.upgrade() else { return };
+        let holder = this.holds().await.remove(&id).and_then(|hold| hold.holder);
+        tokio::spawn(crash::release_when_saved(holder, fs, ledger));
+        let gone = {
+            let mut state = this.state.lock();
+            let gone = if state.stopping { None } else { state.live.remove(&id) };
+            if failure.is_some() {
+                state.missing.extend(gone.iter().map(|(mounted, _)| mounted.clone()));
+            }
+            gone
+        };
+        let Some((mounted, _)) = gone else { return };
+        this.remember();
+        let (fs, dir) = (&mounted.fs, mounted.dir.display());
+        let Some(why) = failure else {
+            this.events().add(Kind::Mount, false, format!("{fs} is unmounted from {dir}"));
+            if table::mounted_at(&mounted.dir).is_ok_and(|there| there.is_some_and(|there| mounted.was_above(&there))) {
+                let _ = table::take_away(&mounted.dir);
+            }
+            return;
+        };
+        this.events().add(Kind::Mount, true, format!("the mount of {fs} on {dir} failed, and pulsard mounts it again: {why}"));
+        tokio::time::sleep(AGAIN).await;
+        this.restore_or_tell(mounted, true).await;
+    }
+
+    /// Records new options of a mount (`mount -o remount`).
+    ///
+    /// # Errors
+    /// If this daemon does not serve it.
+    pub async fn change(&self, dir: &Path, options: Vec<String>) -> Outcome<()> {
+        let times = table::MountOptions::parse(&options, true)?.parsed.access_times();
+        let fs = {
+            let mut state = self.state.lock();
+            let mounted = state.live.values_mut().map(|(mounted, _)| mounted).find(|mounted| mounted.dir == dir);
+            let mounted = mounted.ok_or_else(|| Failure::new(format!("{} is not a mount of this daemon", dir.display())))?;
+            mounted.options = options;
+            mounted.fs.clone()
+        };
+        self.remember();
+        if Source::of(&fs).snapshot.is_none() {
+            self.server(&fs).await?.keep_access_times(times);
+        }
+        Ok(())
+    }
+}
+
+/// Waits until the kernel has started the session.
+async fn until_greeted(fs: &str, handle: &Served) -> Outcome<()> {
+    match tokio::time::timeout(GREETING, handle.ready()).await {
+        Ok(greeted) => greeted.context(|| format!("cannot serve {fs}")),
+        Err(_) => Err(Failure::new(format!("the kernel did not start the mount within {} s", GREETING.as_secs()))),
+    }
+}
+
+/// Waits until another process has put a detached mount on its directory.
+async fn until_attached(fs: &str, dir: &Path, hidden_root: &HiddenRoot, handle: &Served) -> Outcome<()> {
+    let why = tokio::select! {
+        biased;
+        () = hidden_root.attached() => return Ok(()),
+        _ = handle.ended() => "the process that mounts has given up",
+        () = tokio::time::sleep(GREETING) => "the process that mounts did not finish in time",
+    };
+    // The process may have died between attaching and saying so.
+    let is_ours = |there: Mounted| there.name() == fs && there.root != Path::new("/");
+    if handle.is_ended() || !table::mounted_at(dir)?.is_some_and(is_ours) {
+        return Err(why).context(|| format!("cannot mount {fs} on {}", dir.display()));
+    }
+    hidden_root.attach();
+    Ok(())
+}

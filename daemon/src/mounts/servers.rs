@@ -1,0 +1,42 @@
+//! Keeps one server for each mounted file system. Its mounts share it, because it handles the revocations.
+
+use super::Mounts;
+use cluster::config::Config;
+use fs::shell::Server;
+use node::failure::{Context, Outcome};
+use node::losses;
+use sld::PulsarDisk;
+use std::sync::Arc;
+use tokio::runtime::Handle;
+
+impl Mounts {
+    /// The server for the mounts of a file system. The first call opens the file system.
+    pub(super) async fn server(&self, fs: &str) -> Outcome<Arc<Server<PulsarDisk>>> {
+        let name = fs.to_owned();
+        let (id, fs) = self.node.filesystem(fs).await?;
+        if !self.servers.lock().await.contains_key(&id) {
+            fs.require_root()
+                .await
+                .context(|| format!("cannot read the root directory of {name} ('pulsar fsck {name}' checks it)"))?;
+        }
+        let mut servers = self.servers.lock().await;
+        if let Some(server) = servers.get(&id) {
+            return Ok(server.clone());
+        }
+        let (node, runtime) = (Arc::downgrade(&self.node), Handle::current());
+        let server = Arc::new(Server::new(fs));
+        self.bars.add(&name, &server);
+        server.on_loss(Box::new(move |files| {
+            // Any thread may report a loss.
+            let _runtime = runtime.enter();
+            node.upgrade().iter().for_each(|node| losses::tell(node, &name, &files));
+        }));
+        servers.insert(id, server.clone());
+        Ok(server)
+    }
+
+    /// Drops the servers of file systems that were deleted.
+    pub(crate) async fn close_deleted(&self, config: &Config) {
+        self.servers.lock().await.retain(|fs, _| config.filesystems.contains_key(fs));
+    }
+}
