@@ -1,0 +1,232 @@
+//! Starts the parts of the daemon in their order: the state directory, the disks, the cluster, the node, and then the mounts.
+
+use super::{Daemon, POLL, Signals, is_started_by_systemd};
+use crate::address::has_address;
+use crate::commands::{Commands, JoinTokens};
+use crate::control::server::Server;
+use crate::disks::open::{Opened, open_all};
+use crate::host::Machine;
+use crate::mounts::descriptors::Named;
+use crate::mounts::holder::MountHolders;
+use crate::mounts::restart::{Handed, Inherited};
+use crate::mounts::{Held, Mounts, loss_notes};
+use crate::process::{Process, pid_files};
+use crate::settings::Settings;
+use crate::{consent, hooks, monitor, warnings};
+use cluster::shell::launch::{self, Running};
+use cluster::shell::state::{self, StateDir};
+use fs::ops::Opens;
+use node::failure::{Context, Failure, Outcome};
+use node::report::events::Kind;
+use node::{Node, Parts, Upkeep};
+use services::Services;
+use sld::{Bequest, ObjectId};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+
+/// How long this machine's address may be missing if a command starts the daemon. Its user then sees the error.
+const FOR_COMMANDS: Duration = Duration::from_secs(5);
+
+/// The mounts and services that the previous daemon has left.
+struct Left {
+    handed: Vec<Handed>,
+    held: Vec<Held>,
+    opens: BTreeMap<String, Opens>,
+    had_locks: bool,
+    had_seats: bool,
+}
+
+/// Returns `None` if a signal has ended the wait for the address or the disks.
+pub(super) async fn start(
+    config: &Path,
+    settings: Settings,
+    commit: &'static str,
+    inherited: io::Result<Inherited>,
+    signals: &mut Signals,
+) -> Outcome<Option<Daemon>> {
+    let failed_handover = inherited.as_ref().err().map(|e| format!("cannot take over the previous daemon's mounts: {e}"));
+    let Inherited { locks, opens, mounts: handed, sockets } = inherited.unwrap_or_default();
+    // The lock of the state directory keeps a second daemon out.
+    let state = state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
+    write_pid(&settings);
+    let (holders, listen) = (MountHolders::of(&settings), settings.address()?);
+    let (held, opened) = tokio::select! {
+        biased;
+        _ = signals.terminate.recv() => return Ok(None),
+        _ = signals.interrupt.recv() => return Ok(None),
+        opened = async {
+            // This wait can be endless, and `hold_s` counts only until the daemon has found the holders.
+            wait_for_address(listen, holders.exist()).await?;
+            let held = tokio::task::block_in_place(|| Held::find(&holders, &handed));
+            let opened = open_all(&settings, state.identity.cluster, !handed.is_empty() || !held.is_empty()).await;
+            Outcome::Ok((held, opened))
+        } => opened?,
+    };
+    let open_files = opens.values().flat_map(Opens::objects).chain(held.iter().flat_map(Held::open_files)).collect();
+    let left = Left { handed, held, opens, had_locks: locks.objects().next().is_some(), had_seats: services::has_seats(&locks) };
+    let running = join_cluster(state, &settings, listen, &opened).await?;
+    let node = start_node(config, &settings, commit, &running, opened, (locks, open_files), &left.held).await?;
+    keep_up(&node, config, &settings, &running);
+    let mounts = Mounts::new(node.clone(), &settings, holders);
+    let commands = commands(&node, mounts, config, &settings, &running, listen.ip(), sockets);
+    let (server, stopped) = (Server::bind(&settings.control)?, commands.stop.subscribe());
+    monitor::start(&commands, &settings);
+    node.events().add(Kind::Daemon, false, format!("pulsard started, version {} (commit {commit})", env!("CARGO_PKG_VERSION")));
+    // From now on the daemon accepts mount requests. If systemd started the daemon, it waits for this message.
+    if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!("cannot tell systemd that pulsard is ready: {e}");
+    }
+    failed_handover.into_iter().for_each(|text| commands.mounts.note_failed_handover(text));
+    let restore = restore(&commands, left);
+    node.spawn(commands.clone().follow_leavers());
+    node.spawn(commands.clone().follow_replicas());
+    Ok(Some(Daemon { server, commands, running, settings, stopped, restore }))
+}
+
+fn write_pid(settings: &Settings) {
+    for file in pid_files(settings) {
+        match Process::this().write(&file) {
+            Ok(()) => break,
+            Err(e) => tracing::warn!("cannot write the process ID to {}: {e}", file.display()),
+        }
+    }
+}
+
+/// Waits until this machine has the address to listen on. After a power failure, machines start before the network switches
+/// between them, and have no address until the switches run. With `has_holders`, the daemon gives up in any case. The holders then
+/// limit the time that programs wait, and systemd starts the next daemon, which reads the settings again.
+async fn wait_for_address(listen: SocketAddr, has_holders: bool) -> Outcome<()> {
+    let patience = if is_started_by_systemd() && !has_holders { None } else { Some(FOR_COMMANDS) };
+    let mut waited = Duration::ZERO;
+    while !has_address(listen.ip()) {
+        if waited.is_zero() {
+            tracing::warn!("this machine does not have the address {} yet: waiting for it", listen.ip());
+        }
+        if patience.is_some_and(|patience| waited >= patience) {
+            let text = format!("listen = \"{listen}\": this machine has no such address; 'ip address' lists its addresses");
+            return Err(Failure::new(text));
+        }
+        tokio::time::sleep(POLL).await;
+        waited += POLL;
+    }
+    Ok(())
+}
+
+/// This comes after the disks are open and their logs replayed, so that no node waits for this node's copies before it has them.
+async fn join_cluster(state: StateDir, settings: &Settings, listen: SocketAddr, opened: &Opened) -> Outcome<Arc<Running>> {
+    let seen = opened.devices.iter().map(|device| device.disk.epoch()).max().unwrap_or_default();
+    let state = state
+        .check_memory(&settings.state_dir, seen, opened.config.as_ref())
+        .context(|| "cannot use the state directory".into())?;
+    Ok(Arc::new(launch::launch(state, listen, Some(listen.to_string())).await.context(|| "cannot start".into())?))
+}
+
+/// Starts the node, and tells it what the start has found.
+async fn start_node(
+    config: &Path,
+    settings: &Settings,
+    commit: &'static str,
+    running: &Running,
+    opened: Opened,
+    inherited: (Bequest, Vec<ObjectId>),
+    held: &[Held],
+) -> Outcome<Arc<Node>> {
+    let deciders = {
+        let cluster = Arc::downgrade(&running.cluster);
+        Arc::new(move || cluster.upgrade().map(|cluster| (cluster.leader(), cluster.quorums())).unwrap_or_default())
+    };
+    let node = Node::start(Parts {
+        cluster: running.cluster.clone(),
+        deciders,
+        devices: opened.devices,
+        host: Arc::new(Machine::new(&settings.state_dir, commit)),
+        mirror_options: settings.mirror_options(),
+        sld_options: node::cache_of(settings.cache_bytes()),
+        between: |mirrors| mirrors,
+        inherited,
+    })
+    .await?;
+    loss_notes::hand_to(&node, settings, &running.identity.name, held.iter().filter_map(Held::loss).collect()).await;
+    for (path, why) in opened.unusable {
+        node.disk_failed(path, why);
+    }
+    for text in opened.moved {
+        node.events().add(Kind::Daemon, false, text);
+    }
+    for text in warnings::find(config, settings).into_iter().chain(opened.warnings) {
+        node.events().add(Kind::Daemon, true, text);
+    }
+    Ok(node)
+}
+
+/// Starts the node's tasks in the background.
+fn keep_up(node: &Arc<Node>, config: &Path, settings: &Settings, running: &Running) {
+    node.keep_up(Upkeep { scrub_days: settings.scrub_days, collect_after: Duration::from_secs(settings.gc_after_s.into()) });
+    node.spawn({
+        let (log, directory) = (node.events().clone(), hooks::directory(config));
+        let (cluster, name) = (running.identity.cluster_name.clone(), running.identity.name.clone());
+        async move { hooks::follow(&log, &directory, &cluster, &name).await }
+    });
+    node.spawn(follow_room(Arc::downgrade(node), running.lacks_room.clone()));
+}
+
+/// Reports when the state directory runs out of space, and when it has space again.
+async fn follow_room(node: Weak<Node>, mut lacks_room: cluster::watch::Receiver<Option<String>>) {
+    while lacks_room.changed().await.is_ok() {
+        let Some(node) = node.upgrade() else { return };
+        node.state_lacks_room(lacks_room.borrow_and_update().clone());
+    }
+}
+
+/// Adds the services to the node and its mounts. `sockets` are those of the previous daemon's stores.
+fn commands(
+    node: &Arc<Node>,
+    mounts: Arc<Mounts>,
+    config: &Path,
+    settings: &Settings,
+    running: &Arc<Running>,
+    address: IpAddr,
+    sockets: Named,
+) -> Arc<Commands> {
+    let listed = Arc::downgrade(&mounts);
+    node.set_mounted(move || listed.upgrade().map(|mounts| mounts.list()).unwrap_or_default());
+    let machine = consent::machine(node, &mounts, settings, address, is_started_by_systemd());
+    machine.listeners.inherit(sockets.into_iter().filter(|_| !settings.allow.is_empty()).collect());
+    Arc::new(Commands {
+        node: node.clone(),
+        mounts,
+        services: Services::new(node.clone(), machine.clone(), running.identity.timing),
+        machine,
+        config: config.to_path_buf(),
+        stop: watch::Sender::new(false),
+        join_tokens: join_tokens(running.clone()),
+    })
+}
+
+fn join_tokens(running: Arc<Running>) -> JoinTokens {
+    Arc::new(move |valid, uses| {
+        let running = running.clone();
+        Box::pin(async move { Ok(running.token(valid, uses).await.context(|| "cannot create a join token".into())?.print()) })
+    })
+}
+
+/// Resumes the services and the mounts in the background.
+fn restore(commands: &Commands, Left { handed, held, opens, had_locks, had_seats }: Left) -> AbortHandle {
+    let (mounts, services, calls) = (commands.mounts.clone(), commands.services.clone(), commands.node.sld().calls().clone());
+    mounts.note_holders(&handed, &held);
+    let task = tokio::spawn(async move {
+        // Programs wait in the kernel meanwhile, where nothing else can see them.
+        let restoring = Box::pin(async {
+            services.resume(had_seats).await;
+            mounts.restore(handed, opens, had_locks, held).await;
+        });
+        tokio::join!(calls.watch("resume the mounts", restoring), mounts.replace_holders())
+    });
+    task.abort_handle()
+}

@@ -1,0 +1,110 @@
+//! Stops the parts of the daemon in their order, within a limited time, and reports the data that it could not write.
+
+use super::{Cause, Daemon, POLL};
+use crate::hooks;
+use crate::mounts::loss_notes;
+use crate::process::pid_files;
+use crate::settings::Settings;
+use cluster::Cluster;
+use cluster::shell::state;
+use node::failure::{Context, Outcome};
+use node::report::events::{Event, Kind};
+use node::{RECORD_FILE, Written};
+use std::path::Path;
+use std::time::Duration;
+
+/// How long a clean shutdown may take after its last write. Acknowledged data is safe in any case.
+const END_IDLE_MAX: Duration = Duration::from_secs(16);
+/// How long it may take while its writes advance.
+const END_TIME_MAX: Duration = Duration::from_secs(270);
+/// How long hooks and other nodes get to hear of a loss before the daemon exits.
+const LAST_NEWS_MAX: Duration = Duration::from_secs(4);
+/// How long closing the connections may take.
+const FAREWELL_MAX: Duration = Duration::from_secs(3);
+
+impl Daemon {
+    pub(super) async fn stop(&self, cause: Cause) -> Outcome<()> {
+        let (node, mounts) = (&self.commands.node, &self.commands.mounts);
+        self.restore.abort();
+        node.events().add(Kind::Daemon, false, "pulsard is stopping");
+        let began = self.running.cluster.now();
+        self.commands.services.close().await;
+        let time_left = END_TIME_MAX.saturating_sub(self.running.cluster.now().since(began));
+        let written = node.written();
+        tokio::select! {
+            biased;
+            () = self.flush_and_close(&written) => {}
+            _ = tokio::time::timeout(time_left, node.writes_stand_still(END_IDLE_MAX)) => {
+                tracing::warn!("the clean shutdown took too long, and pulsard stops without finishing it; acknowledged data is safe");
+            }
+        }
+        let told = *node.events().newest().borrow();
+        let has_lost = written.tell_lost(node).await;
+        loss_notes::save_at_last(node, &self.settings).await;
+        // Until here, the holders would have told of a crash during the last flush.
+        // After a failed start, they keep the mounts for the next daemon.
+        if !matches!(cause, Cause::Failed(_)) || mounts.leave_untouched().await.is_none() {
+            mounts.holders.dismiss();
+        }
+        if has_lost {
+            self.tell_of_loss(&node.events().since(told)).await;
+        }
+        if matches!(cause, Cause::Left) {
+            // The connections close after this, and only then does the cluster consider this node gone.
+            put_aside(&self.commands.config, &self.settings)?;
+        }
+        if tokio::time::timeout(FAREWELL_MAX, self.running.shutdown()).await.is_err() {
+            tracing::warn!("the connections did not close in time, and pulsard stops without waiting for them");
+        }
+        for file in pid_files(&self.settings) {
+            let _ = std::fs::remove_file(file);
+        }
+        if let Cause::Failed(failure) = cause { Err(failure) } else { Ok(()) }
+    }
+
+    /// Ends the mounts, writes their data, and closes the disks.
+    async fn flush_and_close(&self, written: &Written) {
+        let node = &self.commands.node;
+        node.begin_end();
+        tokio::select! {
+            biased;
+            () = is_in_majority(&*self.running.cluster) => {}
+            () = written.is_stuck() => {}
+        }
+        self.commands.mounts.stop().await;
+        node.take_leave().await;
+        tokio::select! {
+            biased;
+            () = node.flush() => {}
+            () = written.is_stuck() => {}
+        }
+        node.close_disks().await;
+    }
+
+    /// Gives the hooks and the other nodes a moment to hear of a loss.
+    async fn tell_of_loss(&self, news: &[Event]) {
+        let (directory, identity) = (hooks::directory(&self.commands.config), &self.running.identity);
+        let hooks = hooks::tell(news, &directory, &identity.cluster_name, &identity.name);
+        let others = async { self.running.cluster.lease_valid() && self.commands.node.share_losses().await };
+        let _ = tokio::time::timeout(LAST_NEWS_MAX, async { tokio::join!(hooks, others) }).await;
+    }
+}
+
+/// Returns when this node is in the majority.
+async fn is_in_majority(cluster: &dyn Cluster) {
+    while !cluster.lease_valid() {
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Moves the settings and the state of this node aside. It has left its cluster, and must not start again.
+fn put_aside(config: &Path, settings: &Settings) -> Outcome<()> {
+    let state = state::put_aside(&settings.state_dir).context(|| "cannot move this node's state aside".into())?;
+    // The machine may join another cluster, where these node ids mean other nodes.
+    let _ = std::fs::rename(settings.state_dir.join(RECORD_FILE), state.join(RECORD_FILE));
+    let mut name = config.as_os_str().to_owned();
+    name.push(".removed");
+    std::fs::rename(config, &name).context(|| format!("cannot rename {}", config.display()))?;
+    tracing::info!("this node has left its cluster; its settings are in {}, its state in {}", name.display(), state.display());
+    Ok(())
+}
