@@ -26,6 +26,7 @@ mod calls;
 pub mod checkpoints;
 mod doors;
 pub mod groups;
+pub mod http;
 mod journal;
 mod kv;
 pub mod language;

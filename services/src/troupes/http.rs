@@ -1,8 +1,9 @@
 //! Serves the callers of a troupe over HTTP. Each `POST` is one call.
 
 use super::{Call, LINE_BYTES_MAX, PATIENCE, Refusal};
+use crate::http::{self, Head, Response, refuse};
 use crate::{Door, Services};
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BytesMut};
 use kv::{Ending, PasswordHash};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -10,18 +11,12 @@ use tokio::time::timeout;
 
 /// The size limit of a request without its body.
 const HEAD_BYTES_MAX: usize = 16 << 10;
+const HEADERS_MAX: usize = 64;
 /// The time for which a connection may be idle, and in which a request or a response must pass.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
-/// A status, and a line.
-type Response = (&'static str, Bytes);
-
-fn refuse(status: &'static str, text: impl ToString) -> Response {
-    (status, text.to_string().into())
-}
-
-#[derive(Debug)]
-struct Head {
+/// What a caller's head says.
+struct Admitted {
     /// Its own length, and that of the body.
     lengths: (usize, usize),
     id: Option<Vec<u8>>,
@@ -29,17 +24,8 @@ struct Head {
     expects_continue: bool,
 }
 
-/// Reads and judges the head of a request. `None` if it is not complete yet.
-fn head(bytes: &[u8], door: &Door, password: Option<&PasswordHash>) -> Result<Option<Head>, Response> {
-    let mut headers = [httparse::EMPTY_HEADER; 64];
-    let mut request = httparse::Request::new(&mut headers);
-    let own = match request.parse(&bytes[..bytes.len().min(HEAD_BYTES_MAX)]).map_err(|error| refuse("400 Bad Request", error))? {
-        httparse::Status::Complete(own) => own,
-        httparse::Status::Partial if bytes.len() < HEAD_BYTES_MAX => return Ok(None),
-        httparse::Status::Partial => return Err(refuse("431 Request Header Fields Too Large", "the head exceeds 16 KiB")),
-    };
-    let header =
-        |name: &str| request.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name)).map(|header| header.value);
+fn judge(request: &Head<'_>, own: usize, door: &Door, password: Option<&PasswordHash>) -> Result<Admitted, Response> {
+    let header = |name: &str| http::values(request, name).next();
     let says = |name, word: &str| header(name).is_some_and(|value| value.eq_ignore_ascii_case(word.as_bytes()));
     let token = header("authorization")
         .and_then(|value| value.split_at_checked(7))
@@ -64,7 +50,7 @@ fn head(bytes: &[u8], door: &Door, password: Option<&PasswordHash>) -> Result<Op
     }
     let keeps_alive = if request.version == Some(0) { says("connection", "keep-alive") } else { !says("connection", "close") };
     let id = header("idempotency-key").map(Vec::from);
-    Ok(Some(Head { lengths: (own, body), id, keeps_alive, expects_continue: says("expect", "100-continue") }))
+    Ok(Admitted { lengths: (own, body), id, keeps_alive, expects_continue: says("expect", "100-continue") })
 }
 
 impl Services {
@@ -112,10 +98,7 @@ impl Services {
                 }
                 Err(response) => (response, false),
             };
-            let (length, connection) = (line.len() + 1, if keeps_alive { "keep-alive" } else { "close" });
-            let head = format!(
-                "HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nX-Content-Type-Options: nosniff\r\nContent-Length: {length}\r\nConnection: {connection}\r\n\r\n"
-            );
+            let head = http::response(status, "text/plain", line.len() + 1, keeps_alive);
             let response = [head.as_bytes(), &line, b"\n"].concat();
             if !matches!(timeout(TIME_MAX, writer.write_all(&response)).await, Ok(Ok(()))) || !keeps_alive {
                 break;
@@ -133,12 +116,12 @@ impl Services {
         writer: &mut (impl AsyncWrite + Unpin),
     ) -> Option<Result<(Call, bool), Response>> {
         let password = self.world.borrow().as_ref()?.catalog.behind(door)?.spec.password.clone();
-        let Head { lengths: (own, body), id, keeps_alive, expects_continue } = loop {
-            match head(input, door, password.as_ref()) {
-                Ok(Some(head)) => break head,
-                Ok(None) => reader.read_buf(input).await.ok().filter(|count| *count > 0)?,
-                Err(response) => return Some(Err(response)),
-            };
+        let head = http::read_head::<HEAD_BYTES_MAX, HEADERS_MAX, _>(reader, input, |head, own| {
+            judge(head, own, door, password.as_ref())
+        });
+        let Admitted { lengths: (own, body), id, keeps_alive, expects_continue } = match head.await? {
+            Ok(admitted) => admitted,
+            Err(response) => return Some(Err(response)),
         };
         input.advance(own);
         if expects_continue && input.len() < body {
@@ -159,8 +142,8 @@ impl Services {
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_a_post_with_the_password_passes() {
+    #[tokio::test]
+    async fn only_a_post_with_the_password_passes() {
         let door = Door {
             name: "t".parse().unwrap(),
             born: Default::default(),
@@ -168,14 +151,15 @@ mod tests {
             kind: Default::default(),
         };
         let password = PasswordHash::new("t", b"p");
-        let status = |text: &str| {
-            head(format!("{text}\r\n\r\n").as_bytes(), &door, Some(&password)).map_or_else(|(status, _)| &status[..3], |_| "200")
+        let status = async |text: &str| {
+            let (mut input, judge) =
+                (BytesMut::from(&*format!("{text}\r\n\r\n")), |head: &Head<'_>, own| judge(head, own, &door, Some(&password)));
+            let admitted = http::read_head::<HEAD_BYTES_MAX, HEADERS_MAX, _>(&mut tokio::io::empty(), &mut input, judge).await;
+            admitted.unwrap().map_or_else(|(status, _)| &status[..3], |_| "200")
         };
-        let post = |more: &str| status(&format!("POST / HTTP/1.1\r\nAuthorization: bearer p\r\n{more}"));
-        assert_eq!(
-            [status("POST / HTTP/1.1"), status("GET / HTTP/1.1\r\nAuthorization: Bearer p"), status("\0")],
-            ["401", "405", "400"]
-        );
+        for (text, code) in [("POST / HTTP/1.1", "401"), ("GET / HTTP/1.1\r\nAuthorization: Bearer p", "405"), ("\0", "400")] {
+            assert_eq!(status(text).await, code);
+        }
         let more = [
             "Content-Length: 5",
             "Origin: x",
@@ -183,6 +167,8 @@ mod tests {
             "Transfer-Encoding: chunked",
             &format!("A: {:20000}", "b"),
         ];
-        assert_eq!(more.map(post), ["200", "403", "413", "411", "431"]);
+        for (more, code) in more.into_iter().zip(["200", "403", "413", "411", "431"]) {
+            assert_eq!(status(&format!("POST / HTTP/1.1\r\nAuthorization: bearer p\r\n{more}")).await, code);
+        }
     }
 }
