@@ -14,7 +14,7 @@
 //! node that is already down, if another in-sync copy is up. This happens when all nodes of a mirror went down together and
 //! only some came back.
 //!
-//! Excludes: where copies go (`planner`), how nodes agree on commands (`raft`), the decision that a node is down (`membership`).
+//! Excludes: where copies go (`planner`), how nodes agree on commands, and that a node is down (`consensus`).
 
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -147,7 +147,7 @@ pub struct NodeInfo {
     pub recovered: Epoch,
     /// Whether the node is leaving: its copies move to other nodes, and then it stops being a member.
     pub leaving: bool,
-    /// The id of its Raft state. A node that lost the old state comes back as a new voter (see [`crate::raft`]).
+    /// The id of its Raft state. A node that lost the old state comes back as a new voter (see `consensus::raft`).
     pub memory: u32,
     /// blake3 of its public key, once it is known. Messages in this node's name need this key.
     pub key: Option<[u8; 32]>,

@@ -94,3 +94,13 @@ impl fmt::Debug for BlockNo {
         fmt::Display::fmt(self, f)
     }
 }
+
+/// Formats bytes as hexadecimal.
+#[must_use]
+pub fn hex(bytes: &[u8]) -> String {
+    use std::fmt::Write;
+    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}

@@ -31,7 +31,7 @@ impl Host for Machine {
     }
 
     fn random(&self) -> [u8; 16] {
-        cluster::shell::identity::random().unwrap_or_default()
+        consensus::shell::identity::random().unwrap_or_default()
     }
 
     fn read(&self, file: &str) -> io::Result<Vec<u8>> {

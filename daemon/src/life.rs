@@ -11,9 +11,9 @@ use crate::mounts::{descriptors, restart};
 use crate::settings::Settings;
 use crate::watchdog;
 use cluster::Cluster;
-use cluster::raft::Quorum;
-use cluster::shell::driver::ClusterNode;
-use cluster::shell::launch::Running;
+use consensus::raft::Quorum;
+use consensus::shell::driver::ClusterNode;
+use consensus::shell::launch::Running;
 use node::Node;
 use node::failure::{Context, Failure, Outcome};
 use std::io::Write;
@@ -90,7 +90,7 @@ pub fn run(config: &Path, detached: bool, commit: &'static str, before_threads: 
     // An abort could hang, because a core dump waits for threads that wait for this process's own mounts.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        if cluster::shell::integrity::is_checking() {
+        if consensus::shell::integrity::is_checking() {
             return;
         }
         report(panic);

@@ -2,7 +2,7 @@
 
 use crate::hooks;
 use crate::settings::Settings;
-use cluster::shell::state;
+use consensus::shell::state;
 use node::report::size::human;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

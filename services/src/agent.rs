@@ -16,7 +16,7 @@ use crate::report::Overview;
 use crate::spec::{ROOT, Spec};
 use crate::store::Store;
 use crate::{Door, Machine, Means, Name, Part, Survey, Trial, store};
-use cluster::membership::Timing;
+use cluster::Timing;
 use cluster::{Instant, Layer, View, watch};
 use node::Node;
 use node::failure::{Failure, Outcome};

@@ -2,10 +2,10 @@
 //!
 //! Invariant: the node exists only after the last step. If an earlier step fails, the user can rerun the same command.
 
-use cluster::membership::Timing;
-use cluster::shell::identity::{self, JoinToken};
-use cluster::shell::state::StateError;
-use cluster::shell::{join as joining, state};
+use cluster::Timing;
+use consensus::shell::identity::{self, JoinToken};
+use consensus::shell::state::StateError;
+use consensus::shell::{join as joining, state};
 use daemon::address::has_address;
 use daemon::disks::contents::is_same;
 use daemon::disks::labels::Labels;

@@ -172,7 +172,7 @@ impl Config {
     }
 
     /// Makes this node the only voter and marks all others as down. Used when a majority of the voters is lost for good.
-    pub(crate) fn go_on_with(&mut self, me: NodeId) {
+    pub fn go_on_with(&mut self, me: NodeId) {
         let others: Vec<_> = self.nodes.iter().filter(|(id, n)| **id != me && n.up).map(|(id, n)| (*id, n.incarnation)).collect();
         let _ = self.nodes_down(&others);
         for (id, node) in &mut self.nodes {

@@ -1,9 +1,6 @@
 use super::*;
 use crate::config::{Applied, Drainee, Level, MemberState, REGION, Sizing, Step};
 use crate::ids::{DiskId, FsId, Incarnation, MirrorId, NodeId};
-use crate::machine::Machine;
-use crate::membership::voters_wanted;
-use crate::raft::{decode_machine, encode_machine};
 use crate::testing::Rng;
 use std::collections::BTreeSet;
 
@@ -290,28 +287,6 @@ fn writers_can_wait_for_moves() {
 }
 
 #[test]
-fn no_rack_has_most_voters() {
-    for (layout, voters) in [("aabc", 3), ("aabbc", 5), ("aaabc", 3), ("aaabbbc", 5), ("aaaaabc", 3)] {
-        let mut config = racks(layout, 100);
-        run(&mut config, Command::SetVoter { node: NodeId(1), voter: true });
-        let elect = |config: &mut Config| {
-            (0..10).for_each(|_| voters_wanted(config, NodeId(1)).into_iter().for_each(|command| _ = run(config, command)));
-            assert_eq!(voters_wanted(config, NodeId(1)), []);
-        };
-        elect(&mut config);
-        create(&mut config, Sizing::Pooled(None), Some("rack")).unwrap();
-        elect(&mut config);
-        let seats: Vec<char> =
-            layout.chars().zip(config.nodes.values()).filter(|(_, node)| node.voter).map(|(rack, _)| rack).collect();
-        assert_eq!(seats.len(), voters, "{layout}");
-        assert!(
-            seats.iter().all(|rack| seats.iter().filter(|other| *other == rack).count() <= voters / 2),
-            "{layout}: {seats:?}"
-        );
-    }
-}
-
-#[test]
 fn too_few_racks_cost_no_copies() {
     let mut config = racks("aabbb", 14);
     create(&mut config, Sizing::Pooled(None), Some("rack")).unwrap();
@@ -420,52 +395,4 @@ fn plans_are_safe_and_end() {
             assert!(config.is_planned() && current.count() <= config.wanted(mirror) + 1, "seed {seed}: {mirror:?}");
         }
     }
-}
-
-/// A program of each level wrote these bytes after the configuration.
-#[test]
-fn each_level_keeps_its_encoding() {
-    let pool = [1, 1, 1, 7, 1, 1, 2, 5];
-    let golden: [&[u8]; 9] = [
-        &[],
-        &pool,
-        &[1, 2, 1, 3],
-        &[1, 4, 6, 0],
-        &[4, 3, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2],
-        &[5, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
-        &[6, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
-        &[7, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
-        &[8, 6, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 1, 0],
-    ];
-    let mut config = Config::default();
-    for (level, _) in golden.iter().enumerate() {
-        match level {
-            1 => {
-                (config.pool.limits, config.pool.is_stopped, config.returns) =
-                    ([(FS, Some(7))].into(), true, [(NodeId(2), crate::Epoch(5))].into())
-            }
-            2 => (config.drains.nodes, config.drains.disks) = ([NodeId(2)].into(), [DiskId(3)].into()),
-            3 => config.safeguards.suspect = [(MirrorId(4), crate::Epoch(6))].into(),
-            4 => {
-                config.placement.labels = [(NodeId(2), [("r".into(), "a".into())].into())].into();
-                config.placement.spreads = [(FS, "r".into())].into();
-                config.placement.moves = [(MirrorId(4), crate::config::Move { from: DiskId(3), to: DiskId(2) })].into();
-            }
-            5 => {
-                config.revisions = crate::config::Revisions { count: 9, cleared: [(DiskId(3), 8)].into() };
-                config.pool.reserves = [(FS, 6)].into();
-            }
-            _ => {}
-        }
-        let tagged = if level >= 4 { &golden[level..=level] } else { &[] };
-        assert_eq!(config.append_sections(Vec::new()).unwrap(), [&golden[..=level.min(3)], tagged].concat().concat());
-        let machine = Machine::new(config.clone());
-        let bytes = encode_machine(&machine).unwrap();
-        assert_eq!((bytes[1], decode_machine(&bytes).ok()), ((1 << level.min(4)) - 1, Some(machine)));
-        config.level = config.level.next();
-    }
-    assert!(
-        decode_machine(&encode_machine(&Machine::new(config)).unwrap()).is_err(),
-        "this program does not know the next level"
-    );
 }

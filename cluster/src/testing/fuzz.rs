@@ -2,8 +2,8 @@
 //!
 //! Unit tests call [`check`]. The targets in `tests/fuzz` call [`seed`] and [`run`].
 
+use crate::ids::hex;
 use crate::prng::Prng;
-use crate::shell::identity::hex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::path::Path;

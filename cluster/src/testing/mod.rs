@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-pub mod certificates;
 pub mod decoders;
 pub mod fuzz;
 mod group;

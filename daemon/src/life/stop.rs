@@ -6,7 +6,7 @@ use crate::mounts::loss_notes;
 use crate::process::pid_files;
 use crate::settings::Settings;
 use cluster::Cluster;
-use cluster::shell::state;
+use consensus::shell::state;
 use node::failure::{Context, Outcome};
 use node::report::events::{Event, Kind};
 use node::{RECORD_FILE, Written};

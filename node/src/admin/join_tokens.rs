@@ -5,7 +5,7 @@ use crate::node::{Node, propose};
 use crate::report::answer::JoinTokenStatus;
 use crate::report::status::hex;
 use cluster::config::{Command, Config, JoinTokenInfo};
-use cluster::shell::identity::JoinToken;
+use consensus::shell::identity::JoinToken;
 
 /// How many bytes of a token's hash form the id by which people name it.
 const ID_BYTES: usize = 4;

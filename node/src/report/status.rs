@@ -21,8 +21,8 @@ pub use snapshots::{ReplicaLag, SnapshotSummary};
 
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Config, Member, MemberState, MirrorInfo};
-use cluster::raft::Quorum;
 use cluster::{Layer, MirrorId, NodeId, View};
+use consensus::raft::Quorum;
 use lists::{disks, filesystems, mirrors, nodes};
 use mirror::DiskErrors;
 use problems::problems;

@@ -13,7 +13,7 @@
 
 use crate::messages::Permit;
 use cluster::Instant;
-use cluster::membership::Timing;
+use cluster::Timing;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

@@ -166,9 +166,18 @@ fn simulated_code_avoids_tokio_watch() {
 fn cores_are_pure() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
-        let layer = ["cluster/src/", "mirror/src/", "sld/src/", "fs/src/", "node/src/", "services/src/", "services/kv/src/"]
-            .iter()
-            .find_map(|l| name.strip_prefix(l));
+        let layer = [
+            "cluster/src/",
+            "consensus/src/",
+            "mirror/src/",
+            "sld/src/",
+            "fs/src/",
+            "node/src/",
+            "services/src/",
+            "services/kv/src/",
+        ]
+        .iter()
+        .find_map(|l| name.strip_prefix(l));
         let Some(inside) = layer else { continue };
         // Each product of `services` has a shell in its own folder.
         let in_product = inside.split_once('/').filter(|_| name.starts_with("services/src/"));

@@ -2,4 +2,4 @@
 
 #![no_main]
 
-pulsar_fuzz::target!(cluster::testing::decoders::all().into_iter().chain(daemon::decoders::all()).collect());
+pulsar_fuzz::target!([cluster::testing::decoders::all(), consensus::testing::decoders::all(), daemon::decoders::all()].into_iter().flatten().collect());

@@ -10,7 +10,7 @@ use super::Planted;
 use super::keepers::{Floor, SimMachine};
 use super::world::World;
 use cluster::Layer;
-use cluster::membership::Timing;
+use cluster::Timing;
 use node::report::status::ServiceState;
 use parking_lot::Mutex;
 use services::Services;

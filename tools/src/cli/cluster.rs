@@ -7,7 +7,7 @@ use crate::setup::Making;
 use crate::show::progress::Bar;
 use crate::unit;
 use clap::Args;
-use cluster::shell::identity::JoinToken;
+use consensus::shell::identity::JoinToken;
 use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
 use daemon::disks::labels;

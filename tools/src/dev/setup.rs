@@ -3,7 +3,7 @@
 use super::args::UpArgs;
 use super::{Dev, FS_NAME, RECORD, Record, netns};
 use crate::daemons;
-use cluster::membership::voters_among;
+use consensus::membership::voters_among;
 use daemon::mounts::table;
 use daemon::process::Process;
 use daemon::settings::write_atomically;
@@ -278,7 +278,7 @@ impl FreePort {
         let mut tries = 0;
         loop {
             tries += 1;
-            let random = u16::from_ne_bytes(cluster::shell::identity::random().context(what)?);
+            let random = u16::from_ne_bytes(consensus::shell::identity::random().context(what)?);
             let addr = SocketAddr::from(([127, 0, 0, 1], PORTS.start + random % (PORTS.end - PORTS.start)));
             match UdpSocket::bind(addr).and_then(|udp| Ok(FreePort { addr, _udp: udp, _tcp: TcpListener::bind(addr)? })) {
                 Err(_) if tries < PORT_TRIES_MAX => {}

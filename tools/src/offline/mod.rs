@@ -11,6 +11,7 @@ pub mod exit;
 mod open;
 mod repair;
 pub mod salvage;
+mod solo;
 
 use crate::setup::small_runtime;
 use bytes::Bytes;

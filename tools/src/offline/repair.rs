@@ -6,8 +6,8 @@
 
 use super::Disks;
 use super::age::Given;
+use super::solo::Solo;
 use cluster::config::{Config, DiskHealth, MemberState};
-use cluster::shell::solo::Solo;
 use cluster::{BlockNo, DiskId, Epoch, FsId, Incarnation};
 use daemon::disks::prepare;
 use daemon::host::wall_ns;

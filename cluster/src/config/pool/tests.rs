@@ -1,8 +1,6 @@
 use super::*;
 use crate::config::{Command, MemberState};
 use crate::ids::Incarnation;
-use crate::machine::Machine;
-use crate::raft::{decode_machine, encode_machine};
 use crate::testing::Rng;
 
 mod disk_balance;
@@ -195,22 +193,4 @@ fn shrinking_needs_all_nodes() {
     assert!(!run(&mut config, Command::Pool(PoolCommand::EnableShrinking([NodeId(1), NodeId(2)].into()))));
     assert!(!release(&mut config, BTreeSet::new()));
     assert!(!config.can_shrink() && shrinkable(&[20; 3]).can_shrink());
-}
-
-#[test]
-fn states_open_with_and_without_drains() {
-    let machine = Machine::new(pooled(&[20; 3], None));
-    // Programs that know only the pool write these bytes.
-    let body = postcard::to_allocvec(&(&machine, &machine.config.pool, &machine.config.returns)).unwrap();
-    let earlier = [&[3], &1u64.to_le_bytes()[..], &body].concat();
-    assert_eq!(decode_machine(&earlier).ok().as_ref(), Some(&machine));
-    assert_eq!(encode_machine(&machine), Some(earlier));
-
-    let mut machine = Machine::new(shrinkable(&[20; 3]));
-    for drains in [Drains::default(), Drains { nodes: [NodeId(2)].into(), disks: [DiskId(3)].into() }] {
-        machine.config.drains = drains;
-        let bytes = encode_machine(&machine).unwrap();
-        assert_eq!(bytes[1], 3, "earlier programs must refuse the state");
-        assert_eq!(decode_machine(&bytes).ok().as_ref(), Some(&machine));
-    }
 }

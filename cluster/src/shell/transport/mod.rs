@@ -10,7 +10,7 @@
 //! - Only the hello is read from a stream until the other end has proved that it is the member that it claims to be (`members`).
 //! - When [`QuicTransport::shutdown`] returns, both sockets are closed and the address can be bound again.
 //!
-//! Excludes: certificates and joining (`identity`), and the list of members (`membership`).
+//! Excludes: the making of certificates, joining, and the list of members (`consensus`).
 
 mod bulk;
 pub(crate) mod frame;
@@ -27,8 +27,8 @@ pub use tls::{ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_
 
 use crate::BoxFuture;
 use crate::ids::{Incarnation, NodeId};
-use crate::membership::Timing;
 use crate::roll::{PeerAddr, Roll};
+use crate::timing::Timing;
 use crate::transport::{Channel, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport};
 use crate::watch;
 use frame::Hello;
@@ -484,7 +484,8 @@ async fn accept(shared: Weak<Shared>, endpoint: quinn::Endpoint) {
 }
 
 /// The certificate of the other end.
-pub(super) fn certificate_of(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
+#[must_use]
+pub fn certificate_of(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     chain.into_iter().next()
 }

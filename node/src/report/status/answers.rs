@@ -2,8 +2,8 @@
 
 use super::{Answer, Facts, Level, answer, good_nodes, layer_name, list, node_name};
 use cluster::config::{Config, MemberState};
-use cluster::raft::Quorum;
 use cluster::{Layer, MirrorId, NodeId, View};
+use consensus::raft::Quorum;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -> Answer {

@@ -4,10 +4,11 @@
 //!
 //! Excludes: Raft. The model elects any node that a majority can elect, and commits any command that a majority can commit.
 
-use cluster::membership::{Input, Membership, Output, Timing, Wire};
-use cluster::raft::{Quorum, RaftStatus};
+use cluster::Timing;
 use cluster::testing::test_config;
 use cluster::{Command, Config, Instant, NodeId};
+use consensus::membership::{Input, Membership, Output, Wire};
+use consensus::raft::{Quorum, RaftStatus};
 use stateright::{Model, Property};
 use std::collections::BTreeMap;
 use std::sync::Arc;

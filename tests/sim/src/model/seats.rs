@@ -6,7 +6,7 @@
 //! Excludes: the locks and the leases, which have their own models. A keeper acts within half a grace.
 
 use cluster::Instant;
-use cluster::membership::Timing;
+use cluster::Timing;
 use services::groups::handover::{Mark, Marking, Tenure};
 use services::messages::{Directive, Permit};
 use services::programs::keeper::{Action as KeeperAction, Input, Keeper};

@@ -31,8 +31,10 @@ fn reverted_mirrors_await_repair_and_acknowledgement() {
     revert(&mut config);
     let (suspects, epoch) = (config.suspects(FS), config.epoch);
     assert_eq!(suspects.len(), 1);
-    let machine = Machine::new(config.clone());
-    assert_eq!(decode_machine(&encode_machine(&machine).unwrap()).unwrap(), machine);
+    let bytes = config.append_sections(postcard::to_allocvec(&config).unwrap()).unwrap();
+    let (mut read, sections): (Config, _) = postcard::take_from_bytes(&bytes).unwrap();
+    read.read_sections(sections).unwrap();
+    assert_eq!(read, config);
 
     run(&mut config, Command::Pool(PoolCommand::Repaired(FS, before)));
     run(&mut config, Command::Pool(PoolCommand::Repaired(FsId(2), epoch)));

@@ -1,0 +1,605 @@
+//! Decides which nodes are alive: heartbeats, node leases, declaring nodes dead, and the barrier between the layers'
+//! recoveries.
+//!
+//! Every node sends heartbeats to the leader of Raft, which replies with leases. Only the leader declares nodes dead. It does
+//! so with a command, so all members agree on it before it takes effect.
+//!
+//! Invariants:
+//! - When a silent node is declared dead, its lease has expired on every clock:
+//!   - A lease granted for a heartbeat ends at most `lease` after the node *sent* that heartbeat. The leader declares a
+//!     silent node dead only when more than `lease` has passed since it *received* the last one.
+//!   - A lease also ends at most `lease` after the last time at which a majority of the voters supported the leader. A voter
+//!     supports a leader by returning its time stamp in a heartbeat of the same term. It sent that heartbeat after the stamp,
+//!     and before it supported any later leader. So every later leader is elected after the stamp.
+//!   - A new leader waits for more than `lease` before it declares a silent node dead. It counts from its election, or from
+//!     an earlier moment after which no earlier leader can have had the support of a majority.
+//!   - A leader grants leases only after it has applied an entry of its own term. Before that, an earlier leader's declaration
+//!     may still be in flight. It grants none to a node that it has begun to declare dead.
+//! - A node whose process has definitely exited holds no lease. The leader declares it dead at once, but only that incarnation.
+//!   Only an announced restart delays this.
+//! - A node that leaves because of a partial network is declared dead more than `lease` after its last grant (`exclusion`).
+//! - A node holds a lease only for the incarnation that is up in the configuration.
+//! - A layer is reported as recovered only when every node that is up in the epoch has reported it, in that epoch and
+//!   incarnation.
+//!
+//! The clocks of nodes may differ by any amount. Their rates may differ by as much as `dead - lease` allows.
+//!
+//! Excludes: how members agree on commands (`raft`), and what the layers do to recover.
+
+mod duties;
+mod exclusion;
+mod leader;
+mod paths;
+
+pub(crate) use duties::voters_wanted;
+pub use duties::{voters_among, voters_of};
+pub use paths::PathReport;
+
+use crate::raft::{Quorum, RaftStatus};
+use cluster::Timing;
+use cluster::config::{Command, Config};
+use cluster::ids::{Epoch, Incarnation, NodeId};
+use cluster::node::{Layer, Reach};
+use cluster::time::Instant;
+use cluster::transport::PathFault;
+use exclusion::Exclusion;
+use paths::Paths;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Messages of this channel.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Wire {
+    /// From a node to the leader.
+    Heartbeat(Heartbeat),
+    /// The leader's reply to a heartbeat.
+    Grant(Grant),
+    /// From the leader to every node: how far an epoch has recovered.
+    Barrier {
+        /// The epoch that is recovering.
+        epoch: Epoch,
+        /// The last layer that all nodes have recovered.
+        recovered: Layer,
+    },
+}
+
+impl Wire {
+    /// Decodes a message. The heartbeat of an earlier release ends before `paths`, and a zero there stands for `None`.
+    ///
+    /// # Errors
+    /// If the bytes are not a message.
+    pub fn decode(bytes: &[u8]) -> postcard::Result<Wire> {
+        postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&[bytes, &[0]].concat()))
+    }
+
+    /// The epoch that the message names.
+    fn epoch(&self) -> Epoch {
+        match self {
+            Wire::Heartbeat(heartbeat) => heartbeat.epoch,
+            Wire::Grant(grant) => grant.epoch,
+            Wire::Barrier { epoch, .. } => *epoch,
+        }
+    }
+}
+
+/// Reports that a node is alive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Heartbeat {
+    /// The node's incarnation.
+    pub incarnation: Incarnation,
+    /// Raft's term, as the node knows it.
+    pub term: u64,
+    /// The node's clock when it sent this.
+    pub sent: Instant,
+    /// The newest time stamp from the leader of that term, on the leader's clock.
+    pub stamp: Option<Instant>,
+    /// The time since the node last supported a leader of an earlier term.
+    pub unbound: Duration,
+    /// The epoch that the node has adopted.
+    pub epoch: Epoch,
+    /// The layer up to which the node has recovered in that epoch.
+    pub layer: Layer,
+    /// Nodes whose processes have exited, with the last incarnation of each.
+    pub gone: Vec<(NodeId, Incarnation)>,
+    /// The peers that the node cannot reach. Earlier releases neither send nor read this, so it must stay behind their fields.
+    pub paths: Option<PathReport>,
+}
+
+/// The leader's reply to a heartbeat.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// The leader's term.
+    pub term: u64,
+    /// The incarnation that the lease is for.
+    pub incarnation: Incarnation,
+    /// Copied from the heartbeat.
+    pub sent: Instant,
+    /// The duration of the lease, counted from `sent`. Zero if there is none.
+    pub lease: Duration,
+    /// The leader's clock. The node returns it in its next heartbeat.
+    pub stamp: Instant,
+    /// The leader's epoch.
+    pub epoch: Epoch,
+    /// How far all nodes have recovered in it.
+    pub recovered: Layer,
+}
+
+/// Input of the core.
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// Time passes. The owner must send this several times per `heartbeat`.
+    Tick,
+    /// A message from another node.
+    Message {
+        /// The node that sent the message.
+        from: NodeId,
+        /// The decoded message.
+        wire: Wire,
+    },
+    /// This node has adopted a new configuration.
+    Config(Arc<Config>),
+    /// The new state of Raft. The core must get it before this node sends anything in the new term.
+    Raft(RaftStatus),
+    /// The process of another node has definitely exited.
+    ProcessGone {
+        /// The node whose process exited.
+        node: NodeId,
+        /// Its last incarnation that has ended. All earlier ones have ended as well.
+        upto: Incarnation,
+    },
+    /// The transport's findings about the paths to the peers have changed.
+    Paths(BTreeMap<NodeId, PathFault>),
+    /// Another node announces that its daemon restarts at once.
+    Restarting(NodeId),
+    /// A layer of this node has recovered.
+    Finish {
+        /// The epoch in which it recovered.
+        epoch: Epoch,
+        /// The layer that finished its recovery.
+        layer: Layer,
+    },
+    /// The reply to [`Output::NewIncarnation`]. The incarnation is durable.
+    Incarnation(Incarnation),
+}
+
+/// Requests from the core to its owner.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    /// Send a message.
+    Send(NodeId, Wire),
+    /// Propose a command. The core does not wait for the reply, and proposes it again if necessary.
+    Propose(Command),
+    /// Choose an incarnation greater than this one, make it durable, and return it as [`Input::Incarnation`].
+    NewIncarnation(Incarnation),
+    /// The lease of this node now ends at this time. Zero if there is none.
+    Lease(Instant),
+    /// All nodes have recovered this layer of the epoch.
+    Recovered(Epoch, Layer),
+    /// The process of Raft's leader has exited.
+    LeaderGone(NodeId),
+    /// Ask this voter to become Raft's leader.
+    HandOver(NodeId),
+}
+
+/// The membership core of one node.
+#[derive(Clone, Debug)]
+pub struct Membership {
+    me: NodeId,
+    /// The address at which this node listens.
+    addr: Option<String>,
+    timing: Timing,
+    incarnation: Incarnation,
+    config: Arc<Config>,
+    raft: RaftStatus,
+    lease_until: Instant,
+    finished: (Epoch, u8),
+    recovered: (Epoch, Layer),
+    /// The newest epoch in any message from another node.
+    newest: Epoch,
+    gone: BTreeMap<NodeId, Incarnation>,
+    /// Incarnations that have announced a restart, and until when the leader waits for their successors.
+    restarting: BTreeMap<NodeId, (Incarnation, Instant)>,
+    paths: Paths,
+    stamp: Option<(u64, Instant)>,
+    support: Support,
+    /// The voters, and when this node learned of them.
+    voters: (Vec<Quorum>, Instant),
+    next_heartbeat: Instant,
+    next_up: Instant,
+    last_tick: Instant,
+    lead: Option<Lead>,
+}
+
+/// When this process last supported a leader, by accepting its time stamp or by being the leader. An earlier process of this
+/// node may have supported one until this process started.
+#[derive(Clone, Copy, Debug, Default)]
+struct Support {
+    term: u64,
+    last: Option<Instant>,
+    /// The last support of a leader of an earlier term.
+    earlier: Option<Instant>,
+}
+
+impl Support {
+    fn give(&mut self, now: Instant, term: u64) {
+        if term > self.term {
+            self.earlier = self.last;
+            self.term = term;
+        }
+        self.last = Some(now);
+    }
+
+    /// The last support of a leader before this term, if known.
+    fn before(&self, term: u64) -> Option<Instant> {
+        if self.term < term { self.last } else { self.earlier }
+    }
+}
+
+/// The state of a leader.
+#[derive(Clone, Debug)]
+struct Lead {
+    elected: Instant,
+    /// When this leader was elected, or resumed after a stall.
+    since: Instant,
+    peers: BTreeMap<NodeId, Followed>,
+    /// Nodes that the leader is declaring dead, with the time of the last proposal.
+    declaring: BTreeMap<NodeId, (Incarnation, Instant)>,
+    exclusion: Exclusion,
+    absent: BTreeMap<NodeId, Instant>,
+    /// Voters that are down, and when this leader noticed.
+    voters_down: BTreeMap<NodeId, Instant>,
+    /// The last time at which a majority supported this leader.
+    quorum: Option<Instant>,
+    next_duty: Instant,
+    announced: (Epoch, Layer),
+}
+
+/// A leader's knowledge of another node.
+#[derive(Clone, Debug)]
+struct Followed {
+    /// The newest incarnation that sent a heartbeat.
+    incarnation: Incarnation,
+    /// When the first heartbeat of that incarnation arrived.
+    first_heard: Instant,
+    /// When the node came up, if that happened under this leader.
+    up_since: Instant,
+    heard: Option<Instant>,
+    /// The newest time stamp of this leader that the node has returned.
+    stamp: Option<Instant>,
+    /// The node has supported no earlier leader since this time.
+    unbound: Option<Instant>,
+    report: (Epoch, Layer),
+    paths: Option<PathReport>,
+}
+
+impl Followed {
+    fn new(up_since: Instant) -> Self {
+        let first_heard = Instant(0);
+        let report = (Epoch(0), Layer::None);
+        Followed {
+            incarnation: Incarnation(0),
+            first_heard,
+            up_since,
+            heard: None,
+            stamp: None,
+            unbound: None,
+            report,
+            paths: None,
+        }
+    }
+}
+
+/// How long the leader waits for an announced restart. Writes to the node's copies wait as well.
+const RESTART_MAX: Duration = Duration::from_secs(15);
+const LAYERS: [Layer; 4] = [Layer::Cluster, Layer::Mirror, Layer::Sld, Layer::Fs];
+
+impl Membership {
+    /// Creates the core for a new incarnation of a node. `addr` is where it listens, if the configuration has another
+    /// address.
+    #[must_use]
+    pub fn new(me: NodeId, incarnation: Incarnation, addr: Option<String>, config: Arc<Config>, timing: Timing) -> Self {
+        Membership {
+            me,
+            addr,
+            timing,
+            incarnation,
+            config,
+            raft: RaftStatus::default(),
+            lease_until: Instant(0),
+            finished: (Epoch(0), 0),
+            recovered: (Epoch(0), Layer::None),
+            newest: Epoch(0),
+            gone: BTreeMap::new(),
+            restarting: BTreeMap::new(),
+            paths: Paths::new(me, timing),
+            stamp: None,
+            support: Support::default(),
+            voters: (Vec::new(), Instant(0)),
+            next_heartbeat: Instant(0),
+            next_up: Instant(0),
+            last_tick: Instant(0),
+            lead: None,
+        }
+    }
+
+    /// Whether this incarnation of the node is up in the configuration.
+    #[must_use]
+    pub fn member(&self) -> bool {
+        self.config.nodes.get(&self.me).is_some_and(|n| n.up && n.incarnation == self.incarnation)
+    }
+
+    /// This node's incarnation.
+    #[must_use]
+    pub fn incarnation(&self) -> Incarnation {
+        self.incarnation
+    }
+
+    /// The last state of Raft that the core was given.
+    #[must_use]
+    pub fn raft(&self) -> &RaftStatus {
+        &self.raft
+    }
+
+    /// How far all nodes have recovered in the current epoch.
+    #[must_use]
+    pub fn recovered(&self) -> Layer {
+        if self.recovered.0 == self.config.epoch { self.recovered.1 } else { Layer::None }
+    }
+
+    /// Whether other nodes have adopted an epoch that this one has not. They wait until it does, or is declared dead.
+    #[must_use]
+    pub fn holds_others_up(&self) -> bool {
+        self.newest > self.config.epoch
+    }
+
+    /// When the lease ends.
+    #[must_use]
+    pub fn lease_until(&self) -> Instant {
+        self.lease_until
+    }
+
+    /// The last findings of the transport that the core was given.
+    #[must_use]
+    pub fn path_faults(&self) -> &BTreeMap<NodeId, PathFault> {
+        self.paths.faults()
+    }
+
+    /// Which peers this node reaches.
+    #[must_use]
+    pub fn reach(&self, now: Instant) -> Reach {
+        self.paths.reach(now, &self.config)
+    }
+
+    /// Processes one input.
+    pub fn step(&mut self, now: Instant, input: Input, out: &mut Vec<Output>) {
+        match input {
+            Input::Tick => self.tick(now, out),
+            Input::Message { from, wire } => {
+                self.newest = self.newest.max(wire.epoch());
+                match wire {
+                    Wire::Heartbeat(heartbeat) => self.on_heartbeat(now, from, heartbeat, out),
+                    Wire::Grant(grant) => self.on_grant(now, from, grant, out),
+                    Wire::Barrier { epoch, recovered } => self.on_recovered(epoch, recovered, out),
+                }
+            }
+            Input::Config(config) => self.on_config(now, config, out),
+            Input::Raft(status) => self.on_raft(now, status, out),
+            Input::ProcessGone { node, upto } => {
+                if node != self.me && self.config.nodes.get(&node).is_some_and(|n| n.up && n.incarnation <= upto) {
+                    tracing::info!("the daemon of {node} has exited (incarnation {upto})");
+                    self.gone.insert(node, upto);
+                    self.next_heartbeat = now;
+                }
+                if self.raft.leader == Some(node) {
+                    out.push(Output::LeaderGone(node));
+                }
+                self.beat(now, out);
+            }
+            Input::Paths(faults) => self.paths.on_faults(now, faults),
+            Input::Restarting(node) => {
+                self.restarting.extend(self.config.nodes.get(&node).map(|info| (node, (info.incarnation, now + RESTART_MAX))));
+            }
+            Input::Finish { epoch, layer } => self.finish(now, epoch, layer, out),
+            Input::Incarnation(incarnation) => {
+                self.incarnation = self.incarnation.max(incarnation);
+                self.set_lease(Instant(0), out);
+                self.next_up = now;
+            }
+        }
+        self.lead_step(now, out);
+    }
+
+    fn set_lease(&mut self, until: Instant, out: &mut Vec<Output>) {
+        if until != self.lease_until {
+            self.lease_until = until;
+            out.push(Output::Lease(until));
+        }
+    }
+
+    /// The last layer that this node has recovered in the current epoch.
+    #[must_use]
+    pub fn finished(&self) -> Layer {
+        if self.finished.0 == self.config.epoch { self.report().1 } else { Layer::None }
+    }
+
+    fn report(&self) -> (Epoch, Layer) {
+        let (epoch, done) = self.finished;
+        let layer = LAYERS.iter().take_while(|l| done & (1 << **l as u8) != 0).last().copied().unwrap_or(Layer::None);
+        (epoch, layer)
+    }
+
+    fn finish(&mut self, now: Instant, epoch: Epoch, layer: Layer, out: &mut Vec<Output>) {
+        if epoch != self.config.epoch || !self.member() {
+            return;
+        }
+        if self.finished.0 != epoch {
+            self.finished = (epoch, 0);
+        }
+        let before = self.report();
+        self.finished.1 |= 1 << layer as u8;
+        if self.report() != before {
+            self.next_heartbeat = now;
+            self.beat(now, out);
+        }
+    }
+
+    fn on_recovered(&mut self, epoch: Epoch, layer: Layer, out: &mut Vec<Output>) {
+        // A new leader starts counting from zero, but a layer that all nodes have recovered stays recovered.
+        if epoch == self.config.epoch && layer > self.recovered() {
+            self.recovered = (epoch, layer);
+            out.push(Output::Recovered(epoch, layer));
+        }
+    }
+
+    fn on_config(&mut self, now: Instant, config: Arc<Config>, out: &mut Vec<Output>) {
+        let was = self.member();
+        let old = std::mem::replace(&mut self.config, config);
+        let config = Arc::clone(&self.config);
+        let up_as = |node: &NodeId, incarnation| config.nodes.get(node).is_some_and(|n| n.up && n.incarnation == incarnation);
+        self.gone.retain(|node, upto| config.nodes.get(node).is_some_and(|n| n.up && n.incarnation <= *upto));
+        self.paths.on_config(now, &old, &config);
+        if was && !self.member() {
+            tracing::warn!("the cluster declared this node dead (epoch {}); the node will ask to rejoin", config.epoch);
+            self.set_lease(Instant(0), out);
+            self.next_up = now;
+        }
+        if let Some(lead) = &mut self.lead {
+            lead.declaring.retain(|node, (incarnation, _)| up_as(node, *incarnation));
+            for (id, info) in config.nodes.iter().filter(|(_, n)| n.up) {
+                if !old.nodes.get(id).is_some_and(|o| o.up && o.incarnation == info.incarnation) {
+                    lead.peers.entry(*id).or_insert_with(|| Followed::new(now)).up_since = now;
+                }
+            }
+        }
+        // The configuration is adopted. From now on, requests of older epochs are rejected.
+        let epoch = self.config.epoch;
+        self.finish(now, epoch, Layer::Cluster, out);
+        self.come_up(now, out);
+    }
+
+    fn on_raft(&mut self, now: Instant, status: RaftStatus, out: &mut Vec<Output>) {
+        if status == self.raft {
+            return;
+        }
+        let elected = status.leading && !(self.raft.leading && self.raft.term == status.term);
+        let other_leader = status.leader != self.raft.leader;
+        if self.raft.leading {
+            self.support.give(now, self.raft.term);
+        }
+        if !status.quorums.is_empty() && status.quorums != self.voters.0 {
+            self.voters = (status.quorums.clone(), now);
+        }
+        self.raft = status;
+        if !self.raft.leading {
+            self.lead = None;
+        } else if elected {
+            tracing::info!("this node leads in term {}", self.raft.term);
+            self.lead = Some(Lead {
+                elected: now,
+                since: now,
+                peers: BTreeMap::new(),
+                declaring: BTreeMap::new(),
+                exclusion: Exclusion::default(),
+                absent: BTreeMap::new(),
+                voters_down: BTreeMap::new(),
+                quorum: None,
+                next_duty: now,
+                announced: (Epoch(0), Layer::None),
+            });
+        }
+        if other_leader {
+            self.next_heartbeat = now;
+            self.next_up = now;
+            self.beat(now, out);
+        }
+    }
+
+    fn tick(&mut self, now: Instant, out: &mut Vec<Output>) {
+        let still = now.since(self.last_tick) > self.timing.lease / 2;
+        self.last_tick = now;
+        if still && let Some(lead) = &mut self.lead {
+            // This process or the whole machine stalled, so the leader cannot know which nodes were silent.
+            lead.since = now;
+        }
+        self.paths.tick(now, still, &self.config);
+        self.beat(now, out);
+        self.come_up(now, out);
+    }
+
+    /// Sends a heartbeat if it is due.
+    fn beat(&mut self, now: Instant, out: &mut Vec<Output>) {
+        let Some(leader) = self.raft.leader.filter(|l| *l != self.me) else { return };
+        if now < self.next_heartbeat {
+            return;
+        }
+        self.next_heartbeat = now + self.timing.heartbeat;
+        let (epoch, layer) = self.report();
+        let unbound = self.support.before(self.raft.term).map_or(Duration::ZERO, |last| now.since(last));
+        let heartbeat = Heartbeat {
+            incarnation: self.incarnation,
+            term: self.raft.term,
+            sent: now,
+            stamp: self.stamp.filter(|(term, _)| *term == self.raft.term).map(|(_, stamp)| stamp),
+            unbound,
+            epoch,
+            layer,
+            gone: self.gone.iter().map(|(n, i)| (*n, *i)).collect(),
+            paths: Some(self.paths.report(now, &self.config)),
+        };
+        out.push(Output::Send(leader, Wire::Heartbeat(heartbeat)));
+    }
+
+    /// Asks the cluster to admit this node if it is not a member.
+    fn come_up(&mut self, now: Instant, out: &mut Vec<Output>) {
+        let Some(info) = self.config.nodes.get(&self.me) else { return };
+        if self.member() || now < self.next_up {
+            return;
+        }
+        if info.incarnation >= self.incarnation {
+            self.next_up = now + self.timing.retry;
+            out.push(Output::NewIncarnation(info.incarnation));
+            return;
+        }
+        let addr = self.addr.clone().unwrap_or_else(|| info.addr.clone());
+        // The others already wait for a node that is up. A node that has moved cannot learn which nodes are up.
+        if !info.up && addr == info.addr && !self.paths.may_enter(now, &self.config) {
+            return;
+        }
+        self.next_up = now + self.timing.retry;
+        out.push(Output::Propose(Command::NodeUp { node: self.me, incarnation: self.incarnation, addr }));
+    }
+
+    fn on_grant(&mut self, now: Instant, from: NodeId, grant: Grant, out: &mut Vec<Output>) {
+        if grant.term == self.raft.term && self.raft.leader == Some(from) && !self.raft.leading {
+            self.support.give(now, grant.term);
+            let known = self.stamp.filter(|(term, _)| *term == grant.term);
+            if known.is_none_or(|(_, stamp)| stamp < grant.stamp) {
+                self.stamp = Some((grant.term, grant.stamp));
+            }
+            if known.is_none() {
+                // A new leader can grant no lease until its first time stamp comes back, so return it at once.
+                self.next_heartbeat = now;
+                self.beat(now, out);
+            }
+        }
+        // A time stamp from the future does not come from this process.
+        let lease = grant.lease.min(self.timing.lease);
+        if grant.incarnation == self.incarnation && self.member() && grant.sent <= now && !lease.is_zero() {
+            let until = self.lease_until.max(grant.sent + lease);
+            self.set_lease(until, out);
+        }
+        self.on_recovered(grant.epoch, grant.recovered, out);
+    }
+
+    /// Panics if an invariant does not hold.
+    pub fn check_invariants(&self, now: Instant) {
+        assert!(self.lease_until <= now + self.timing.lease, "the lease exceeds its maximum duration");
+        assert!(self.member() || self.lease_until == Instant(0), "a lease without membership");
+        assert_eq!(self.lead.is_some(), self.raft.leading);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,785 @@
+//! Runs the cores of one node, Raft and membership, and publishes their state to the layers above.
+//!
+//! A task owns the Raft core and its store, which may be slow. The membership core is behind a short lock and is stepped
+//! wherever its messages arrive, so that heartbeats never wait for a disk.
+//!
+//! Invariants:
+//! - Membership gets Raft's status before any message that follows from it is sent.
+//! - A new configuration is published to the layers (`view`) before membership reports it as adopted.
+//! - A node that has been unable to save its state for the time `absent` sends nothing if others wait for it. They declare it
+//!   dead and continue. It sends again once its state is saved.
+//! - Every task ends with [`ClusterNode::shutdown`] or when the node is dropped.
+//!
+//! Excludes: sockets (`transport`), files (`state`).
+
+use crate::machine::{Machine, REQUESTS_MAX, Request};
+use crate::membership::{Input, Membership, Output, Wire, voters_wanted};
+use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work, digest};
+use crate::store::{Batch, Store, StoreError};
+use cluster::BoxFuture;
+use cluster::Timing;
+use cluster::config::{Applied, Command, Config};
+use cluster::ids::{Epoch, Incarnation, NodeId};
+use cluster::node::{Cluster, Findings, Layer, ProposeError, View};
+use cluster::roll::{PeerAddr, Roll};
+use cluster::shell::clock::Clock;
+use cluster::time::Instant;
+use cluster::transport::{Channel, Message, Peer, PeerWatcher, Receiver, Transport};
+use cluster::watch;
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::MissedTickBehavior;
+
+/// The maximum number of inputs that may wait for the Raft task. Further inputs are dropped like lost messages, and their senders
+/// resend them.
+const RAFT_QUEUE_MAX: usize = 1024;
+/// The maximum number of inputs that the Raft task handles before it makes their results durable together.
+const RAFT_BATCH_MAX: usize = 64;
+/// Ticks of the membership core per heartbeat.
+const TICKS_PER_HEARTBEAT: u32 = 4;
+
+/// The parts and settings of a node.
+pub struct Options {
+    /// The id of the node to start.
+    pub me: NodeId,
+    /// The address at which the node listens, if it may differ from the one in the configuration.
+    pub addr: Option<String>,
+    /// The members that this node knows while it has no configuration, because it has just joined.
+    pub peers: BTreeMap<NodeId, PeerAddr>,
+    /// The store that holds the node's Raft state.
+    pub store: Arc<dyn Store>,
+    /// The transport for messages to other nodes.
+    pub transport: Arc<dyn Transport>,
+    /// The clock that times leases and heartbeats.
+    pub clock: Arc<dyn Clock>,
+    /// The seed for its random election timeouts.
+    pub seed: u64,
+    /// The cluster's timing.
+    pub timing: Timing,
+}
+
+/// Why a node did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The saved state is not usable.
+    #[error(transparent)]
+    Raft(#[from] crate::raft::RaftError),
+    /// The timing settings are inconsistent.
+    #[error("the cluster's timing settings contradict each other: {0}")]
+    Timing(String),
+}
+
+/// A running node.
+pub struct ClusterNode {
+    shared: Arc<Shared>,
+    tasks: Mutex<Vec<JoinHandle<()>>>,
+}
+
+struct Shared {
+    me: NodeId,
+    /// Identifies this run of the daemon. Requests are numbered within it.
+    life: Incarnation,
+    timing: Timing,
+    clock: Arc<dyn Clock>,
+    transport: Arc<dyn Transport>,
+    peers: BTreeMap<NodeId, PeerAddr>,
+    membership: Mutex<Membership>,
+    view: watch::Sender<Arc<View>>,
+    /// The index of the last applied entry, with the configuration after it.
+    applied: Mutex<Option<(u64, Arc<Config>)>>,
+    leader: watch::Sender<Option<NodeId>>,
+    failed: watch::Sender<Option<String>>,
+    lease_until: AtomicU64,
+    stopped: AtomicBool,
+    /// While this is set, the node sends nothing.
+    silent: AtomicBool,
+    raft: mpsc::Sender<ToRaft>,
+    requests: Mutex<Requests>,
+    slots: Semaphore,
+}
+
+#[derive(Default)]
+struct Requests {
+    last: u64,
+    waiting: BTreeMap<u64, oneshot::Sender<Applied>>,
+    /// Requests that a caller still waits for. Every lower number is done.
+    open: BTreeSet<u64>,
+}
+
+enum ToRaft {
+    Message(NodeId, RaftWire),
+    Propose(Request),
+    SessionEnded(NodeId),
+    LeaderGone(NodeId),
+    HandOver(NodeId),
+    NewIncarnation(Incarnation),
+}
+
+/// Starts a node. Must be called within a tokio runtime.
+///
+/// # Errors
+/// If its saved state cannot be read.
+pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
+    let Options { me, addr, peers, store, transport, clock, seed, timing } = options;
+    timing.check().map_err(StartError::Timing)?;
+    let saved = store.load()?;
+    let life = Incarnation(saved.incarnation.0 + 1);
+    let raft_timing =
+        RaftTiming { election_ticks: timing.election_ticks, heartbeat_ticks: 2.min(timing.election_ticks / 3).max(1) };
+    let core = RaftCore::new(me, &saved, raft_timing, seed)?;
+    let config = Arc::new(core.machine().config.clone());
+    let membership = Membership::new(me, life, addr, Arc::clone(&config), timing);
+    let (raft, inputs) = mpsc::channel(RAFT_QUEUE_MAX);
+    let view = View { me, config, recovered: Layer::None, member: false };
+    let shared = Arc::new(Shared {
+        me,
+        life,
+        timing,
+        clock,
+        transport,
+        peers,
+        membership: Mutex::new(membership),
+        view: watch::Sender::new(Arc::new(view)),
+        applied: Mutex::new(None),
+        leader: watch::Sender::new(None),
+        failed: watch::Sender::new(None),
+        lease_until: AtomicU64::new(0),
+        stopped: AtomicBool::new(false),
+        silent: AtomicBool::new(false),
+        raft,
+        requests: Mutex::new(Requests::default()),
+        slots: Semaphore::new(REQUESTS_MAX),
+    });
+    let node = Arc::new(ClusterNode { shared: Arc::clone(&shared), tasks: Mutex::new(Vec::new()) });
+    let receiver = |channel| Arc::new(Incoming { channel, shared: Arc::downgrade(&shared) });
+    shared.transport.register(Channel::Raft, receiver(Channel::Raft));
+    shared.transport.register(Channel::Membership, receiver(Channel::Membership));
+    shared.transport.watch(receiver(Channel::Membership));
+    let task = RaftTask {
+        shared: Arc::clone(&shared),
+        core,
+        store,
+        inputs,
+        batches: VecDeque::new(),
+        saving: None,
+        saving_since: Instant(0),
+        last_epoch: Epoch(0),
+        next_reintroduction: Instant(0),
+    };
+    node.tasks.lock().push(tokio::spawn(task.run(life)));
+    Ok(node)
+}
+
+impl ClusterNode {
+    /// Stops all tasks of the node. Changes that were proposed may still happen.
+    pub fn shutdown(&self) {
+        self.shared.stop();
+        self.tasks.lock().iter().for_each(JoinHandle::abort);
+    }
+
+    /// Like `shutdown`, but waits until all tasks have ended and have released the store.
+    pub async fn stop(&self) {
+        self.shutdown();
+        let tasks = std::mem::take(&mut *self.tasks.lock());
+        for task in tasks {
+            let _ = task.await;
+        }
+    }
+
+    /// This node's current incarnation.
+    #[must_use]
+    pub fn incarnation(&self) -> Incarnation {
+        self.shared.membership.lock().incarnation()
+    }
+
+    /// The Raft leader, as far as this node knows.
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        *self.shared.leader.borrow()
+    }
+
+    /// The sets of voters, as far as this node knows. A decision needs a majority of each set. While the voters change, the old
+    /// set counts as well. Empty while a change begins.
+    #[must_use]
+    pub fn quorums(&self) -> Vec<Quorum> {
+        self.shared.membership.lock().raft().quorums.clone()
+    }
+
+    /// Why the node cannot continue: its store failed, or it does not understand the cluster's configuration.
+    #[must_use]
+    pub fn failure(&self) -> watch::Receiver<Option<String>> {
+        self.shared.failed.subscribe()
+    }
+}
+
+impl Drop for ClusterNode {
+    fn drop(&mut self) {
+        self.shutdown();
+    }
+}
+
+impl Cluster for ClusterNode {
+    fn local(&self) -> NodeId {
+        self.shared.me
+    }
+
+    fn view(&self) -> watch::Receiver<Arc<View>> {
+        self.shared.view.subscribe()
+    }
+
+    fn lease_until(&self) -> Instant {
+        Instant(self.shared.lease_until.load(Ordering::Acquire))
+    }
+
+    fn now(&self) -> Instant {
+        self.shared.clock.now()
+    }
+
+    fn finished(&self) -> Layer {
+        self.shared.membership.lock().finished()
+    }
+
+    fn expect_restart(&self, node: NodeId) {
+        self.shared.step(Input::Restarting(node));
+    }
+
+    fn finish(&self, epoch: Epoch, layer: Layer) {
+        self.shared.step(Input::Finish { epoch, layer });
+    }
+
+    fn findings(&self) -> Findings {
+        let reach = self.shared.membership.lock().reach(self.now());
+        let applied = self.shared.applied.lock().clone();
+        Findings { reach, digest: applied.and_then(|(index, config)| digest(&config, index)) }
+    }
+
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+        Box::pin(self.shared.propose(command))
+    }
+
+    fn transport(&self) -> Arc<dyn Transport> {
+        Arc::clone(&self.shared.transport)
+    }
+}
+
+impl Shared {
+    /// Steps the membership core and carries out its outputs.
+    fn step(&self, input: Input) {
+        let mut out = Vec::new();
+        let now = self.clock.now();
+        let mut later = Vec::new();
+        {
+            let mut core = self.membership.lock();
+            if self.stopped.load(Ordering::Acquire) {
+                return;
+            }
+            core.step(now, input, &mut out);
+            for output in out {
+                match output {
+                    // This happens under the lock, so that an older lease or layer never replaces a newer one.
+                    Output::Lease(until) => self.lease_until.store(until.0, Ordering::Release),
+                    Output::Recovered(epoch, layer) => self.show_recovered(epoch, layer),
+                    other => later.push(other),
+                }
+            }
+        }
+        for output in later {
+            match output {
+                Output::Send(to, wire) => self.send(to, Channel::Membership, &wire),
+                Output::Propose(command) => self.propose_unanswered(command),
+                Output::NewIncarnation(above) => self.to_raft(ToRaft::NewIncarnation(above)),
+                Output::LeaderGone(node) => self.to_raft(ToRaft::LeaderGone(node)),
+                Output::HandOver(heir) => self.to_raft(ToRaft::HandOver(heir)),
+                Output::Lease(_) | Output::Recovered(..) => {}
+            }
+        }
+    }
+
+    /// Stops the membership core and ends the lease.
+    fn stop(&self) {
+        let _core = self.membership.lock();
+        self.stopped.store(true, Ordering::Release);
+        self.lease_until.store(0, Ordering::Release);
+    }
+
+    fn show_recovered(&self, epoch: Epoch, layer: Layer) {
+        self.view.send_if_modified(|view| {
+            if view.epoch() != epoch || view.recovered >= layer {
+                return false;
+            }
+            *view = Arc::new(View { recovered: layer, ..View::clone(view) });
+            true
+        });
+    }
+
+    fn send<T: Serialize>(&self, to: NodeId, channel: Channel, message: &T) {
+        if self.silent.load(Ordering::Acquire) {
+            return;
+        }
+        match postcard::to_allocvec(message) {
+            Ok(head) => self.transport.send(to, channel, Message::new(head)),
+            Err(e) => tracing::error!("cannot encode a message for {to}: {e}"),
+        }
+    }
+
+    fn to_raft(&self, input: ToRaft) {
+        if self.raft.try_send(input).is_err() {
+            tracing::debug!("the consensus queue is full; dropped an input");
+        }
+    }
+
+    /// Passes Raft's status to membership, and the leader to the tasks that wait for one.
+    fn show_status(&self, core: &RaftCore) {
+        let status = core.status();
+        let leader = status.leader;
+        if *self.membership.lock().raft() != status {
+            self.step(Input::Raft(status));
+        }
+        self.leader.send_if_modified(|old| std::mem::replace(old, leader) != leader);
+    }
+
+    /// Passes the transport's findings about the paths to membership.
+    fn show_paths(&self) {
+        let faults = self.transport.path_faults();
+        if *self.membership.lock().path_faults() != faults {
+            self.step(Input::Paths(faults));
+        }
+    }
+
+    /// Publishes a configuration to the layers, then passes it to membership.
+    fn show_config(&self, config: &Arc<Config>) {
+        // The transport comes first, because the layers send messages to every node that they see.
+        self.configure_transport(config);
+        {
+            let core = self.membership.lock();
+            let incarnation = core.incarnation();
+            let member = config.nodes.get(&self.me).is_some_and(|n| n.up && n.incarnation == incarnation);
+            self.view.send_if_modified(|view| {
+                let recovered = if view.epoch() == config.epoch { view.recovered } else { Layer::None };
+                let new = View { me: self.me, config: Arc::clone(config), recovered, member };
+                let changed = **view != new;
+                if changed {
+                    *view = Arc::new(new);
+                }
+                changed
+            });
+        }
+        self.step(Input::Config(Arc::clone(config)));
+    }
+
+    fn configure_transport(&self, config: &Config) {
+        let roll = if config.nodes.is_empty() { Roll::from(self.peers.clone()) } else { Roll::from(config) };
+        let incarnation = self.membership.lock().incarnation();
+        self.transport.configure(incarnation, &roll);
+        // New peers have not answered yet. Membership must know that before it asks to enter.
+        self.show_paths();
+    }
+
+    fn request(&self, command: Command, waiting: Option<oneshot::Sender<Applied>>) -> Request {
+        let mut requests = self.requests.lock();
+        requests.last += 1;
+        let number = requests.last;
+        if let Some(waiting) = waiting {
+            requests.waiting.insert(number, waiting);
+            requests.open.insert(number);
+        }
+        let done = requests.open.first().map_or(number, |first| *first) - 1;
+        Request { origin: self.me, life: self.life, number, done, command }
+    }
+
+    fn route(&self, request: &Request) {
+        let leader = *self.leader.borrow();
+        match leader {
+            Some(leader) if leader == self.me => self.to_raft(ToRaft::Propose(request.clone())),
+            Some(leader) => self.send(leader, Channel::Raft, &RaftWire::Request(request.clone())),
+            // Another node may know the leader. A node whose address has changed receives nothing from a leader until it has
+            // announced the new one.
+            None => {
+                let wire = RaftWire::Request(request.clone());
+                let view = self.view.borrow().clone();
+                let voters = view.config.nodes.iter().filter(|(_, n)| n.voter).map(|(id, _)| *id);
+                let peers = self.peers.keys().copied().filter(|_| view.config.nodes.is_empty());
+                voters.chain(peers).filter(|id| *id != self.me).for_each(|id| self.send(id, Channel::Raft, &wire));
+            }
+        }
+    }
+
+    fn propose_unanswered(&self, command: Command) {
+        let request = self.request(command, None);
+        self.route(&request);
+    }
+
+    async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
+        if matches!(command, Command::NodesDown { .. }) {
+            // Only the leader knows which leases have expired, and safety depends on that.
+            return Err(ProposeError::Refused("only the leader declares nodes dead, when their leases have run out".into()));
+        }
+        let deadline = tokio::time::Instant::now() + self.timing.propose;
+        let Ok(Ok(_slot)) = tokio::time::timeout_at(deadline, self.slots.acquire()).await else {
+            return Err(ProposeError::Unavailable);
+        };
+        let (waiting, mut answer) = oneshot::channel();
+        let request = self.request(command, Some(waiting));
+        let _open = OpenRequest { shared: self, number: request.number };
+        let mut leader = self.leader.subscribe();
+        loop {
+            drop(leader.borrow_and_update());
+            self.route(&request);
+            let again = tokio::time::Instant::now() + self.timing.retry;
+            tokio::select! {
+                biased;
+                applied = &mut answer => return match applied {
+                    Ok(Applied::Refused(why)) => Err(ProposeError::Refused(why)),
+                    Ok(applied) => Ok(applied),
+                    Err(_) => Err(ProposeError::Unavailable),
+                },
+                () = tokio::time::sleep_until(deadline) => return Err(ProposeError::Unavailable),
+                changed = leader.changed() => if changed.is_err() { return Err(ProposeError::Unavailable) },
+                () = tokio::time::sleep_until(again) => {}
+            }
+        }
+    }
+
+    fn answer(&self, number: u64, applied: Applied) {
+        let waiting = self.requests.lock().waiting.remove(&number);
+        if let Some(waiting) = waiting {
+            let _ = waiting.send(applied);
+        }
+    }
+}
+
+/// A request whose caller waits for the reply. Dropping it ends the wait.
+struct OpenRequest<'a> {
+    shared: &'a Shared,
+    number: u64,
+}
+
+impl Drop for OpenRequest<'_> {
+    fn drop(&mut self) {
+        let mut requests = self.shared.requests.lock();
+        requests.waiting.remove(&self.number);
+        requests.open.remove(&self.number);
+    }
+}
+
+/// Receives messages. It holds the node weakly, because the transport may keep the receiver for longer than the node lives.
+struct Incoming {
+    channel: Channel,
+    shared: Weak<Shared>,
+}
+
+fn well_formed<T>(from: Peer, decoded: postcard::Result<T>) -> Option<T> {
+    match decoded {
+        Ok(wire) => Some(wire),
+        Err(e) => {
+            tracing::warn!("{} sent a malformed message: {e}", from.node);
+            None
+        }
+    }
+}
+
+impl Receiver for Incoming {
+    fn receive(&self, from: Peer, message: Message) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        match self.channel {
+            Channel::Membership => {
+                if let Some(wire) = well_formed(from, Wire::decode(&message.head)) {
+                    shared.step(Input::Message { from: from.node, wire });
+                }
+            }
+            Channel::Raft => {
+                if let Some(wire) = well_formed(from, postcard::from_bytes(&message.head)) {
+                    shared.to_raft(ToRaft::Message(from.node, wire));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn session_ended(&self, node: NodeId) {
+        if self.channel == Channel::Raft
+            && let Some(shared) = self.shared.upgrade()
+        {
+            shared.to_raft(ToRaft::SessionEnded(node));
+        }
+    }
+}
+
+impl PeerWatcher for Incoming {
+    fn process_gone(&self, node: NodeId, upto: Incarnation) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.step(Input::ProcessGone { node, upto });
+        }
+    }
+}
+
+/// Owns the Raft core and the store.
+struct RaftTask {
+    shared: Arc<Shared>,
+    core: RaftCore,
+    store: Arc<dyn Store>,
+    inputs: mpsc::Receiver<ToRaft>,
+    /// Batches to make durable, in order, each with its purpose.
+    batches: VecDeque<(Batch, Saved)>,
+    saving: Option<BoxFuture<'static, (Result<(), StoreError>, Saved)>>,
+    saving_since: Instant,
+    last_epoch: Epoch,
+    /// When this node next asks to become a voter again, if it has lost its Raft state.
+    next_reintroduction: Instant,
+}
+
+/// The purpose of a batch.
+enum Saved {
+    Core,
+    Incarnation(Incarnation),
+}
+
+impl RaftTask {
+    async fn run(mut self, life: Incarnation) {
+        let shared = Arc::clone(&self.shared);
+        let result = async {
+            // The new incarnation must be durable before this node sends anything.
+            self.store.save(Batch { incarnation: Some(life), ..Batch::default() }).await?;
+            shared.configure_transport(&self.core.machine().config);
+            // Applies committed entries before the first tick.
+            self.work();
+            let ticks = tick_membership(Arc::downgrade(&shared), shared.timing.heartbeat / TICKS_PER_HEARTBEAT);
+            let ticks = AbortOnDrop(tokio::spawn(ticks));
+            let result = self.serve().await;
+            drop(ticks);
+            result
+        };
+        if let Err(e) = result.await {
+            tracing::error!("this node no longer takes part in the cluster: {e}");
+            self.shared.stop();
+            self.shared.failed.send_replace(Some(e.to_string()));
+        }
+    }
+
+    async fn serve(&mut self) -> Result<(), StoreError> {
+        let mut ticks = tokio::time::interval(self.shared.timing.raft_tick);
+        // If the process stalled, the missed ticks are skipped. Otherwise they would look like a silent leader.
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                _ = ticks.tick() => {
+                    self.core.tick();
+                    if voters_wanted(&self.core.machine().config, self.shared.me).is_empty() {
+                        self.core.reconcile();
+                    }
+                    self.step_back();
+                    self.reintroduce();
+                }
+                (result, what) = saving(&mut self.saving) => {
+                    result?;
+                    self.saved(what);
+                }
+                input = self.inputs.recv() => {
+                    let Some(input) = input else { return Ok(()) };
+                    self.take(input);
+                    for _ in 1..RAFT_BATCH_MAX {
+                        match self.inputs.try_recv() {
+                            Ok(input) => self.take(input),
+                            Err(_) => break,
+                        }
+                    }
+                }
+            }
+            self.work();
+        }
+    }
+
+    /// Stops sending if the state could not be saved for a long time and others wait for this node. The disk may be full or may
+    /// hang.
+    fn step_back(&self) {
+        let shared = &self.shared;
+        let stuck = self.saving.is_some() && shared.clock.now().since(self.saving_since) >= shared.timing.absent;
+        if !stuck || shared.silent.load(Ordering::Acquire) {
+            return;
+        }
+        let held_up = {
+            let membership = shared.membership.lock();
+            // The others can continue only if they have a majority without this node.
+            let can_go_on = membership.raft().majority(|node| (node != shared.me).then_some(())).is_some();
+            can_go_on && membership.holds_others_up()
+        };
+        if held_up {
+            tracing::error!("this node cannot save the cluster's state: the other nodes continue without it until it can");
+            shared.silent.store(true, Ordering::Release);
+        }
+    }
+
+    /// Asks the cluster to admit this node as a new voter, if the node has lost its Raft state.
+    fn reintroduce(&mut self) {
+        let now = self.shared.clock.now();
+        if now >= self.next_reintroduction
+            && let Some(command) = self.core.reintroduction()
+        {
+            self.next_reintroduction = now + self.shared.timing.retry;
+            self.shared.propose_unanswered(command);
+        }
+    }
+
+    fn saved(&mut self, what: Saved) {
+        self.saving = None;
+        if self.shared.silent.swap(false, Ordering::AcqRel) {
+            tracing::info!("this node has saved the cluster's state, and takes part in the cluster again");
+        }
+        match what {
+            Saved::Core => self.core.saved(),
+            Saved::Incarnation(new) => {
+                tracing::info!("this node continues as {new}");
+                self.shared.step(Input::Incarnation(new));
+                self.shared.configure_transport(&self.core.machine().config);
+            }
+        }
+    }
+
+    fn take(&mut self, input: ToRaft) {
+        match input {
+            ToRaft::Message(_, RaftWire::Request(request) | RaftWire::Forwarded(request))
+                if self.shared.membership.lock().holds_back(&request.command) => {}
+            ToRaft::Message(from, RaftWire::Raft(bytes)) => self.core.step(from, &bytes),
+            ToRaft::Message(from, RaftWire::Request(request)) => {
+                // A node may only send its own requests, and only the leader's own membership may declare nodes dead.
+                let may_ask = match &request.command {
+                    Command::NodesDown { .. } => false,
+                    Command::MemoryLost { node, .. } | Command::NodeKey { node, .. } => *node == from,
+                    _ => true,
+                };
+                if request.origin == from
+                    && may_ask
+                    && !self.core.propose(&request)
+                    && let Some(leader) = self.core.status().leader.filter(|l| *l != from && *l != self.shared.me)
+                {
+                    self.shared.send(leader, Channel::Raft, &RaftWire::Forwarded(request));
+                }
+            }
+            ToRaft::Message(_, RaftWire::Forwarded(request)) => {
+                if !matches!(request.command, Command::NodesDown { .. }) {
+                    self.core.propose(&request);
+                }
+            }
+            ToRaft::Propose(request) => {
+                self.core.propose(&request);
+            }
+            ToRaft::SessionEnded(node) => self.core.unreachable(node),
+            ToRaft::LeaderGone(node) => self.core.process_gone(node),
+            ToRaft::HandOver(heir) => self.core.hand_over(heir),
+            ToRaft::NewIncarnation(above) => {
+                let now = self.shared.membership.lock().incarnation();
+                let new = Incarnation(now.0.max(above.0) + 1);
+                self.batches.push_back((Batch { incarnation: Some(new), ..Batch::default() }, Saved::Incarnation(new)));
+            }
+        }
+    }
+
+    /// Does all the work that the core has, and starts to save the next batch.
+    fn work(&mut self) {
+        loop {
+            self.shared.show_status(&self.core);
+            while let Some(work) = self.core.poll() {
+                self.shared.show_status(&self.core);
+                self.perform(work);
+            }
+            let config = Arc::clone(&self.shared.view.borrow().config);
+            *self.shared.applied.lock() = Some((self.core.applied(), config));
+            if self.saving.is_some() {
+                return;
+            }
+            let Some((batch, what)) = self.batches.pop_front() else { return };
+            if batch.is_empty() {
+                self.saved(what);
+                continue;
+            }
+            let store = Arc::clone(&self.store);
+            self.saving_since = self.shared.clock.now();
+            self.saving = Some(Box::pin(async move { (store.save(batch).await, what) }));
+        }
+    }
+
+    fn perform(&mut self, work: Work) {
+        let Work { send, save, answers, changed, restored, unknown } = work;
+        if let Some(what) = unknown {
+            self.shared.failed.send_replace(Some(format!("this program does not understand {what}")));
+        }
+        self.send(send);
+        if let Some(batch) = save {
+            self.batches.push_back((batch, Saved::Core));
+        }
+        if changed {
+            self.adopt();
+        }
+        for (origin, life, number, applied) in answers {
+            if origin == self.shared.me && life == self.shared.life {
+                self.shared.answer(number, applied);
+            }
+        }
+        if restored {
+            self.answer_restored();
+        }
+    }
+
+    fn adopt(&mut self) {
+        let config = &self.core.machine().config;
+        if config.epoch != self.last_epoch {
+            self.last_epoch = config.epoch;
+            let up: Vec<String> = config.up().iter().map(NodeId::to_string).collect();
+            tracing::info!("epoch {}: up are {}", config.epoch, up.join(" "));
+        }
+        self.shared.show_config(&Arc::new(config.clone()));
+    }
+
+    /// Replies to requests may have arrived within a snapshot from the leader.
+    fn answer_restored(&self) {
+        let numbers: Vec<u64> = self.shared.requests.lock().waiting.keys().copied().collect();
+        let machine: &Machine = self.core.machine();
+        for number in numbers {
+            if let Some(applied) = machine.answer(self.shared.me, self.shared.life, number) {
+                self.shared.answer(number, applied.clone());
+            }
+        }
+    }
+
+    fn send(&self, messages: Vec<(NodeId, RaftWire)>) {
+        for (to, wire) in messages {
+            self.shared.send(to, Channel::Raft, &wire);
+        }
+    }
+}
+
+/// Resolves when the current batch is saved. Never resolves if there is none.
+async fn saving(slot: &mut Option<BoxFuture<'static, (Result<(), StoreError>, Saved)>>) -> (Result<(), StoreError>, Saved) {
+    match slot {
+        Some(saving) => saving.await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn tick_membership(shared: Weak<Shared>, every: std::time::Duration) {
+    let mut ticks = tokio::time::interval(every);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let Some(shared) = shared.upgrade() else { return };
+        shared.show_paths();
+        shared.step(Input::Tick);
+    }
+}
+
+struct AbortOnDrop(JoinHandle<()>);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}

@@ -1,0 +1,214 @@
+//! The store on disk: one `redb` file in the state directory.
+//!
+//! Tables: `log` (index → entry, `postcard`) and `meta` (name → value, `postcard`): `version`, `memory`, `incarnation`,
+//! `hard`, `snapshot`. A batch is one transaction.
+//!
+//! Excludes: the search for damage (`integrity`).
+
+use super::room::{PatientFile, Room};
+use crate::store::{Batch, Hard, LogEntry, Saved, SnapshotData, Store, StoreError};
+use cluster::BoxFuture;
+use cluster::ids::Incarnation;
+use cluster::watch;
+use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use serde::{Serialize, de::DeserializeOwned};
+use std::path::Path;
+use std::sync::Arc;
+
+const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+/// Version of the tables' contents.
+const VERSION: u32 = 4;
+
+/// The store on disk.
+pub struct RedbStore {
+    database: Arc<Database>,
+    room: Arc<Room>,
+}
+
+impl Drop for RedbStore {
+    fn drop(&mut self) {
+        // A call that still waits for space would keep the daemon from exiting.
+        self.room.give_up();
+    }
+}
+
+fn failed(e: impl std::fmt::Display) -> StoreError {
+    StoreError(e.to_string())
+}
+
+fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, StoreError> {
+    postcard::to_allocvec(value).map_err(failed)
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoreError> {
+    postcard::from_bytes(bytes).map_err(failed)
+}
+
+impl RedbStore {
+    /// Opens the file, or creates it. This call blocks.
+    ///
+    /// # Errors
+    /// If it cannot be read, is damaged, of another version, or open in another process.
+    pub fn open(path: &Path) -> Result<Self, StoreError> {
+        let at = |e: redb::DatabaseError| StoreError(format!("{}: {e}", path.display()));
+        let mut options = std::fs::OpenOptions::new();
+        let file = options.read(true).write(true).create(true).truncate(false).open(path).map_err(|e| at(e.into()))?;
+        let room = Room::new();
+        let file = PatientFile::new(file, Arc::clone(&room)).map_err(at)?;
+        let mut database = Database::builder().create_with_backend(file).map_err(at)?;
+        // This also mends the record of free pages, which is no damage to the contents.
+        database.check_integrity().map_err(at)?;
+        let write = begin(&database)?;
+        {
+            write.open_table(LOG).map_err(failed)?;
+            let mut meta = write.open_table(META).map_err(failed)?;
+            let version = meta.get("version").map_err(failed)?.map(|v| decode::<u32>(v.value())).transpose()?;
+            match version {
+                None => {
+                    meta.insert("version", encode(&VERSION)?.as_slice()).map_err(failed)?;
+                }
+                Some(VERSION) => {}
+                // The tables are the same. But an older program would not know newer commands in the log, so the new version
+                // keeps it out.
+                Some(1..VERSION) => {
+                    meta.insert("version", encode(&VERSION)?.as_slice()).map_err(failed)?;
+                }
+                Some(other) => {
+                    let text = format!("{} is of version {other}, this program reads versions 1 to {VERSION}", path.display());
+                    return Err(StoreError(text));
+                }
+            }
+        }
+        write.commit().map_err(failed)?;
+        Ok(RedbStore { database: Arc::new(database), room })
+    }
+
+    /// From now on, a write that finds no space waits instead of failing. The returned receiver shows the error meanwhile.
+    pub fn wait_for_room(&self) -> watch::Receiver<Option<String>> {
+        self.room.be_patient();
+        self.room.lacks()
+    }
+
+    /// Makes a batch durable, in the calling thread.
+    ///
+    /// # Errors
+    /// If the batch may not be durable.
+    pub fn save_blocking(&self, batch: Batch) -> Result<(), StoreError> {
+        save(&self.database, batch)
+    }
+}
+
+/// Begins a transaction that commits in two phases. After a crash, `redb` would otherwise take a damaged commit for an unfinished
+/// one, and silently drop it with the vote that it holds.
+fn begin(database: &Database) -> Result<WriteTransaction, StoreError> {
+    let mut write = database.begin_write().map_err(failed)?;
+    write.set_two_phase_commit(true);
+    Ok(write)
+}
+
+fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
+    let Batch { memory, incarnation, snapshot, reset_log, compact_to, entries, hard, lazy } = batch;
+    let mut write = begin(database)?;
+    if lazy {
+        write.set_durability(Durability::None).map_err(failed)?;
+    }
+    {
+        let mut meta = write.open_table(META).map_err(failed)?;
+        let mut put = |name: &str, value: Vec<u8>| meta.insert(name, value.as_slice()).map(|_| ()).map_err(failed);
+        if let Some(memory) = memory {
+            put("memory", encode(&memory)?)?;
+        }
+        if let Some(incarnation) = incarnation {
+            put("incarnation", encode(&incarnation)?)?;
+        }
+        if let Some(snapshot) = snapshot {
+            put("snapshot", encode(&snapshot)?)?;
+        }
+        if let Some(hard) = hard {
+            put("hard", encode(&hard)?)?;
+        }
+        let mut log = write.open_table(LOG).map_err(failed)?;
+        if reset_log {
+            log.retain(|_, _| false).map_err(failed)?;
+        }
+        if let Some(to) = compact_to {
+            log.retain_in(..=to, |_, _| false).map_err(failed)?;
+        }
+        if let Some(first) = entries.first() {
+            log.retain_in(first.index.., |_, _| false).map_err(failed)?;
+        }
+        for entry in &entries {
+            log.insert(entry.index, encode(entry)?.as_slice()).map_err(failed)?;
+        }
+    }
+    write.commit().map_err(failed)
+}
+
+impl Store for RedbStore {
+    fn load(&self) -> Result<Saved, StoreError> {
+        let read = self.database.begin_read().map_err(failed)?;
+        let meta = read.open_table(META).map_err(failed)?;
+        let get = |name: &str| meta.get(name).map_err(failed);
+        let mut saved = Saved {
+            memory: get("memory")?.map_or(Ok(0), |v| decode(v.value()))?,
+            incarnation: get("incarnation")?.map_or(Ok(Incarnation(0)), |v| decode(v.value()))?,
+            hard: get("hard")?.map_or(Ok(Hard::default()), |v| decode(v.value()))?,
+            snapshot: get("snapshot")?.map_or_else(|| Ok(SnapshotData::default()), |v| decode(v.value()))?,
+            entries: Vec::new(),
+        };
+        for item in read.open_table(LOG).map_err(failed)?.iter().map_err(failed)? {
+            let (index, entry) = item.map_err(failed)?;
+            let entry: LogEntry = decode(entry.value())?;
+            if entry.index != index.value() {
+                return Err(StoreError(format!("entry {} of the log is in the place of {}", entry.index, index.value())));
+            }
+            saved.entries.push(entry);
+        }
+        Ok(saved)
+    }
+
+    fn save(&self, batch: Batch) -> BoxFuture<'_, Result<(), StoreError>> {
+        let database = Arc::clone(&self.database);
+        Box::pin(async move { tokio::task::spawn_blocking(move || save(&database, batch)).await.map_err(failed)? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::EntryKind;
+    use cluster::prng::Prng;
+
+    #[test]
+    fn redb_and_memory_stores_agree() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("raft.redb");
+        let mut rng = Prng::new(1);
+        let mut expected = Saved::default();
+        for round in 0..6 {
+            let store = RedbStore::open(&path).unwrap();
+            assert_eq!(store.load().unwrap(), expected, "round {round}");
+            for _ in 0..10 {
+                let last = expected.entries.last().map_or(expected.snapshot.index, |e| e.index);
+                let mut batch = Batch { lazy: rng.one_in(3), ..Batch::default() };
+                match rng.below(4) {
+                    0 => (batch.memory, batch.incarnation) = (Some(7), Some(Incarnation(rng.below(100)))),
+                    1 => batch.hard = Some(Hard { term: rng.below(9), vote: 1, commit: rng.below(9) }),
+                    2 if last > expected.snapshot.index => {
+                        batch.snapshot = Some(SnapshotData { index: last, machine: vec![1, 2], ..SnapshotData::default() });
+                        batch.compact_to = Some(last - 1);
+                    }
+                    _ => {
+                        let first = last + 1 - rng.below(2).min(expected.entries.len() as u64);
+                        batch.entries = (first..first + 3)
+                            .map(|index| LogEntry { index, term: rng.below(5), kind: EntryKind::Normal, data: vec![7; 5] })
+                            .collect();
+                    }
+                }
+                expected.apply(batch.clone());
+                store.save_blocking(batch).unwrap();
+            }
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The node from which the cluster continues after a majority of its voters is lost for good.
+//!
+//! Invariants:
+//! - The node's daemon is stopped.
+//! - The previous state is kept beside the new one.
+
+use super::state::{StateDir, StateError, io, open};
+use crate::raft::refound::{newest, refound, with_config};
+use crate::store::{Saved, Store};
+use cluster::config::Config;
+use cluster::ids::NodeId;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+/// A stopped node that can continue the cluster.
+pub struct Survivor {
+    dir: PathBuf,
+    state: StateDir,
+    saved: Saved,
+    /// The newest configuration that the node knows.
+    pub config: Config,
+    /// Whether the node has lost its Raft state, or has one that is older than its disks.
+    pub has_forgotten: bool,
+}
+
+impl Survivor {
+    /// Examines a node whose daemon is stopped. If its Raft state is lost or older, `kept` replaces it: the configuration that
+    /// its disks carry.
+    ///
+    /// # Errors
+    /// If its state cannot be read, or it has never been a member.
+    pub fn find(dir: &Path, kept: Option<Config>) -> Result<Survivor, StateError> {
+        let state = open(dir)?;
+        let mut saved = state.store.load()?;
+        let is_old = newest(&saved).is_ok_and(|own| kept.as_ref().is_some_and(|kept| kept.revision() > own.revision()));
+        let lost = is_old || saved.snapshot.index == 0 && saved.memory > 0;
+        if let Some(with_config) = kept.filter(|_| lost).and_then(|config| with_config(&saved, config)) {
+            saved = with_config;
+        }
+        let config = newest(&saved).map_err(|e| StateError::Refused(e.to_string()))?;
+        Ok(Survivor { dir: dir.to_owned(), state, saved, config, has_forgotten: lost })
+    }
+
+    /// The id of the surviving node.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.state.identity.node
+    }
+
+    /// Makes the node the only voter. Returns the path of its previous state.
+    ///
+    /// # Errors
+    /// If something cannot be written; then nothing has changed.
+    pub fn go_on_alone(self) -> Result<PathBuf, StateError> {
+        let batch = refound(&self.saved, self.node()).map_err(|e| StateError::Refused(e.to_string()))?;
+        let (store, kept) = (self.dir.join("raft.redb"), self.dir.join("raft.redb.before-recover"));
+        std::fs::copy(&store, &kept).map_err(io(&kept))?;
+        File::open(&kept).and_then(|file| file.sync_all()).map_err(io(&kept))?;
+        self.state.store.save_blocking(batch)?;
+        Ok(kept)
+    }
+}

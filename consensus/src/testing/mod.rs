@@ -1,0 +1,4 @@
+//! Certificates for tests, and the decoders that the fuzzers run.
+
+pub mod certificates;
+pub mod decoders;

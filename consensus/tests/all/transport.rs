@@ -1,0 +1,437 @@
+//! The QUIC transport on real sockets of the loopback interface.
+
+use bytes::Bytes;
+
+use cluster::Timing;
+use cluster::shell::transport::{QuicOptions, QuicTransport, TlsIdentity, key_of};
+use cluster::transport::{PathFault, PeerWatcher};
+use cluster::{Channel, Epoch, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Roll, Transport};
+use consensus::testing::certificates::{self, Authority};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Forwards all calls to a channel.
+struct Listener(mpsc::UnboundedSender<Event>);
+
+#[derive(Debug, PartialEq)]
+enum Event {
+    Message(NodeId, Incarnation, Message),
+    Ended(NodeId),
+    Gone(NodeId, Incarnation),
+}
+
+impl Receiver for Listener {
+    fn receive(&self, from: Peer, message: Message) {
+        let _ = self.0.send(Event::Message(from.node, from.incarnation, message));
+    }
+    fn session_ended(&self, node: NodeId) {
+        let _ = self.0.send(Event::Ended(node));
+    }
+}
+
+impl PeerWatcher for Listener {
+    fn process_gone(&self, node: NodeId, upto: Incarnation) {
+        let _ = self.0.send(Event::Gone(node, upto));
+    }
+}
+
+struct Node {
+    transport: Arc<QuicTransport>,
+    events: mpsc::UnboundedReceiver<Event>,
+    addr: PeerAddr,
+}
+
+fn identity(node: u32) -> TlsIdentity {
+    certificates::identity([7; 16], NodeId(node)).unwrap()
+}
+
+async fn start(node: u32) -> Node {
+    start_as(node, identity(node)).await
+}
+
+async fn start_as(node: u32, identity: TlsIdentity) -> Node {
+    let key = key_of(&identity.certificate);
+    let transport = QuicTransport::start(QuicOptions {
+        me: NodeId(node),
+        incarnation: Incarnation(1),
+        listen: "127.0.0.1:0".parse().unwrap(),
+        identity,
+        join: None,
+        timing: Timing::default(),
+    })
+    .await
+    .unwrap();
+    let (send, events) = mpsc::unbounded_channel();
+    for channel in Channel::ALL {
+        transport.register(channel, Arc::new(Listener(send.clone())));
+    }
+    transport.watch(Arc::new(Listener(send)));
+    let addr = PeerAddr { addr: transport.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key };
+    Node { transport, events, addr }
+}
+
+/// Returns the next event. The time limit only matters if the test fails.
+async fn next(node: &mut Node) -> Event {
+    tokio::time::timeout(Duration::from_secs(20), node.events.recv()).await.expect("no event arrived").unwrap()
+}
+
+/// Reads events until all of these have arrived, in any order. Ignores others.
+async fn all_of<const N: usize>(node: &mut Node, wanted: [Event; N]) {
+    let mut missing = Vec::from(wanted);
+    while !missing.is_empty() {
+        let event = next(node).await;
+        missing.retain(|e| *e != event);
+    }
+}
+
+fn introduce(nodes: &[&Node]) {
+    let peers: BTreeMap<NodeId, PeerAddr> = nodes.iter().map(|n| (n.transport.local(), n.addr.clone())).collect();
+    for n in nodes {
+        n.transport.configure(Incarnation(1), &peers.clone().into());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_arrive_in_order_with_their_parts() {
+    let a = start(1).await;
+    let mut b = start(2).await;
+    introduce(&[&a, &b]);
+    for i in 0..2000u32 {
+        let parts = vec![Bytes::from(vec![i as u8; 4096]); (i % 4) as usize];
+        a.transport.send(NodeId(2), Channel::Mirror, Message { head: Bytes::from(i.to_le_bytes().to_vec()), parts });
+    }
+    for i in 0..2000u32 {
+        let Event::Message(from, life, m) = next(&mut b).await else { panic!("a session ended") };
+        assert_eq!((from, life), (NodeId(1), Incarnation(1)));
+        assert_eq!(&m.head[..], &i.to_le_bytes());
+        assert_eq!(m.parts.len(), (i % 4) as usize);
+        assert!(m.parts.iter().all(|p| p.len() == 4096 && p.iter().all(|x| *x == i as u8)));
+    }
+    a.transport.send(NodeId(1), Channel::Token, Message::new("to myself"));
+    let mut a = a;
+    assert_eq!(next(&mut a).await, Event::Message(NodeId(1), Incarnation(1), Message::new("to myself")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peers_notice_a_transport_shutdown() {
+    let mut a = start(1).await;
+    let mut b = start(2).await;
+    introduce(&[&a, &b]);
+    b.transport.send(NodeId(1), Channel::Token, Message::new("x"));
+    assert!(matches!(next(&mut a).await, Event::Message(..)));
+    a.transport.send(NodeId(2), Channel::Token, Message::new("y"));
+    assert!(matches!(next(&mut b).await, Event::Message(..)));
+    b.transport.shutdown().await;
+    drop(b);
+    let mut seen = (false, false);
+    while seen != (true, true) {
+        match next(&mut a).await {
+            Event::Gone(NodeId(2), Incarnation(1)) => seen.0 = true,
+            Event::Ended(NodeId(2)) => seen.1 = true,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unregistered_nodes_need_the_old_authority() {
+    let authority = Authority::new([7; 16]).unwrap();
+    let other = Authority::new([7; 16]).unwrap();
+    let mut a = start_as(1, authority.identity(NodeId(1)).unwrap()).await;
+    // One certificate is from another authority, and one from the node itself. The third one is valid, but for another node.
+    let stranger = start_as(2, other.identity(NodeId(2)).unwrap()).await;
+    let upstart = start(6).await;
+    let pretender = start_as(3, authority.identity(NodeId(4)).unwrap()).await;
+    let honest = start_as(5, authority.identity(NodeId(5)).unwrap()).await;
+    let mut nodes = [stranger, upstart, pretender, honest];
+    // No key is registered yet.
+    nodes.iter_mut().chain([&mut a]).for_each(|node| node.addr.key = None);
+    let [stranger, upstart, pretender, honest] = &mut nodes;
+    introduce(&[&a, stranger, upstart, pretender, honest]);
+    for refused in [stranger, upstart, pretender] {
+        refused.transport.send(NodeId(1), Channel::Token, Message::new("let me in"));
+        assert_eq!(next(refused).await, Event::Ended(NodeId(1)));
+    }
+    honest.transport.send(NodeId(1), Channel::Token, Message::new("honest"));
+    assert_eq!(next(&mut a).await, Event::Message(NodeId(5), Incarnation(1), Message::new("honest")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_ends_old_sessions() {
+    let mut a = start(1).await;
+    let mut b = start(2).await;
+    introduce(&[&a, &b]);
+    a.transport.send(NodeId(2), Channel::Token, Message::new("first life"));
+    assert!(matches!(next(&mut b).await, Event::Message(NodeId(1), Incarnation(1), _)));
+    a.transport.configure(Incarnation(2), &BTreeMap::new().into());
+    assert_eq!(next(&mut a).await, Event::Ended(NodeId(2)));
+    a.transport.send(NodeId(2), Channel::Token, Message::new("second life"));
+    let message = Event::Message(NodeId(1), Incarnation(2), Message::new("second life"));
+    all_of(&mut b, [Event::Ended(NodeId(1)), Event::Gone(NodeId(1), Incarnation(1)), message]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_address_is_free_when_shutdown_returns() {
+    let mut a = start(1).await;
+    let mut b = start(2).await;
+    introduce(&[&a, &b]);
+    a.transport.send(NodeId(2), Channel::Token, Message::new("x"));
+    assert!(matches!(next(&mut b).await, Event::Message(..)));
+    b.transport.send(NodeId(1), Channel::Token, Message::new("y"));
+    assert!(matches!(next(&mut a).await, Event::Message(..)));
+    let addr = a.transport.local_addr().unwrap();
+    a.transport.shutdown().await;
+    // The test still holds the transport and calls it. Neither may keep the address in use.
+    a.transport.configure(Incarnation(2), &BTreeMap::from([(NodeId(3), b.addr.clone())]).into());
+    a.transport.send(NodeId(2), Channel::Token, Message::new("late"));
+    std::net::UdpSocket::bind(addr).expect("UDP");
+    // Bind TCP like the daemon does. Connections that have ended do not block the address.
+    tokio::net::TcpListener::bind(addr).await.expect("TCP");
+}
+
+/// Blocks in `receive` while the gate is closed.
+struct Gated {
+    gate: Arc<std::sync::Mutex<()>>,
+    listener: Listener,
+}
+
+impl Receiver for Gated {
+    fn receive(&self, from: Peer, message: Message) {
+        drop(self.gate.lock());
+        self.listener.receive(from, message);
+    }
+    fn session_ended(&self, node: NodeId) {
+        self.listener.session_ended(node);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_local_message_queue_is_bounded() {
+    let mut a = start(1).await;
+    let (send, events) = mpsc::unbounded_channel();
+    a.events = events;
+    let gate = Arc::new(std::sync::Mutex::new(()));
+    a.transport.register(Channel::Token, Arc::new(Gated { gate: gate.clone(), listener: Listener(send) }));
+    {
+        let _closed = gate.lock().unwrap();
+        for _ in 0..200_000 {
+            a.transport.send(NodeId(1), Channel::Token, Message::new("too many"));
+        }
+    }
+    let mut delivered = 0;
+    while next(&mut a).await != Event::Ended(NodeId(1)) {
+        delivered += 1;
+    }
+    assert!(delivered < 200_000);
+    // The node's other messages were not delayed, and the next session works.
+    a.transport.send(NodeId(1), Channel::Token, Message::new("again"));
+    assert_eq!(next(&mut a).await, Event::Message(NodeId(1), Incarnation(1), Message::new("again")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn channels_learn_of_ended_sessions() {
+    for _ in 0..50 {
+        let a = start(1).await;
+        let mut b = start(2).await;
+        introduce(&[&a, &b]);
+        a.transport.send(NodeId(2), Channel::Mirror, Message::new("an answer"));
+        assert!(matches!(next(&mut b).await, Event::Message(..)));
+        // `b` sends nothing that could fail. It learns of the end only from its incoming streams.
+        a.transport.shutdown().await;
+        all_of(&mut b, [Event::Ended(NodeId(1))]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_sides_learn_of_early_losses() {
+    let mut a = start(1).await;
+    let mut b = start(2).await;
+    b.transport.configure(Incarnation(1), &BTreeMap::from([(NodeId(1), a.addr.clone())]).into());
+    // No node listens at this address.
+    let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let elsewhere = PeerAddr { addr: nobody.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key: None };
+    a.transport.configure(Incarnation(1), &BTreeMap::from([(NodeId(2), elsewhere)]).into());
+    a.transport.send(NodeId(2), Channel::Mirror, Message::new("an answer that somebody waits for"));
+    assert_eq!(next(&mut a).await, Event::Ended(NodeId(2)));
+    // `a` sends nothing more, but now it can reach the peer.
+    a.transport.configure(Incarnation(1), &BTreeMap::from([(NodeId(2), b.addr.clone())]).into());
+    assert_eq!(next(&mut b).await, Event::Ended(NodeId(1)));
+    a.transport.send(NodeId(2), Channel::Mirror, Message::new("the next"));
+    assert_eq!(next(&mut b).await, Event::Message(NodeId(1), Incarnation(1), Message::new("the next")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_wait_for_their_service() {
+    let a = start(1).await;
+    let own = identity(2);
+    let key = key_of(&own.certificate);
+    let late = QuicTransport::start(QuicOptions {
+        me: NodeId(2),
+        incarnation: Incarnation(1),
+        listen: "127.0.0.1:0".parse().unwrap(),
+        identity: own,
+        join: None,
+        timing: Timing::default(),
+    })
+    .await
+    .unwrap();
+    let (send, events) = mpsc::unbounded_channel();
+    // When the messages of the other channel arrive, the first ones have arrived as well.
+    late.register(Channel::Token, Arc::new(Listener(send.clone())));
+    let addr = PeerAddr { addr: late.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key };
+    let mut b = Node { transport: late, events, addr };
+    introduce(&[&a, &b]);
+    for channel in [Channel::Mirror, Channel::Token] {
+        a.transport.send(NodeId(2), channel, Message::new(format!("{channel:?}")));
+    }
+    assert_eq!(next(&mut b).await, Event::Message(NodeId(1), Incarnation(1), Message::new("Token")));
+    b.transport.register(Channel::Mirror, Arc::new(Listener(send)));
+    assert_eq!(next(&mut b).await, Event::Message(NodeId(1), Incarnation(1), Message::new("Mirror")));
+}
+
+/// When a machine loses power, its connections stay open. The next process must still get a new tether.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_incarnation_gets_its_own_tether() {
+    let a = start(1).await;
+    let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = peer.local_addr().unwrap().to_string();
+    let accept = async |life| {
+        let peers = BTreeMap::from([(NodeId(2), PeerAddr { addr: addr.clone(), incarnation: Incarnation(life), key: None })]);
+        a.transport.configure(Incarnation(1), &peers.clone().into());
+        tokio::time::timeout(Duration::from_secs(20), peer.accept()).await.expect("no tether arrived").unwrap()
+    };
+    let _first = accept(1).await;
+    let _second = accept(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusing_peer_is_retried_slowly() {
+    let a = start(1).await;
+    let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = PeerAddr { addr: peer.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key: None };
+    a.transport.configure(Incarnation(1), &BTreeMap::from([(NodeId(2), addr)]).into());
+    let mut tethers = 0;
+    let _ = tokio::time::timeout(Duration::from_secs(2), async {
+        loop {
+            drop(peer.accept().await);
+            tethers += 1;
+        }
+    })
+    .await;
+    assert!((1..=20).contains(&tethers), "{tethers} tethers in 2 s");
+}
+
+/// A roll with these members.
+fn roll(nodes: &[&Node], next: u32) -> Roll {
+    Roll { epoch: Epoch(1), nodes: nodes.iter().map(|n| (n.transport.local(), n.addr.clone())).collect(), next }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn certificates_with_other_keys_are_refused() {
+    let (mut a, b) = (start(1).await, start(2).await);
+    let mut forged = start(2).await;
+    let members = roll(&[&a, &b], 3);
+    a.transport.configure(Incarnation(1), &members);
+    forged.transport.configure(Incarnation(1), &members);
+    // The first message travels over QUIC, the second over TCP.
+    for channel in [Channel::Lock, Channel::Mirror] {
+        forged.transport.send(NodeId(1), channel, Message::new("forged"));
+        assert_eq!(next(&mut forged).await, Event::Ended(NodeId(1)));
+    }
+    b.transport.configure(Incarnation(1), &members);
+    b.transport.send(NodeId(1), Channel::Token, Message::new("real"));
+    assert_eq!(next(&mut a).await, Event::Message(NodeId(2), Incarnation(1), Message::new("real")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peers_refresh_outdated_rolls() {
+    let (mut a, b, c) = (start(1).await, start(2).await, start(3).await);
+    // Node 1 was away when node 3 joined.
+    a.transport.configure(Incarnation(1), &roll(&[&a, &b], 3));
+    let all = roll(&[&a, &b, &c], 4);
+    b.transport.configure(Incarnation(1), &all);
+    c.transport.configure(Incarnation(1), &all);
+    c.transport.send(NodeId(1), Channel::Token, Message::new("new here"));
+    assert_eq!(next(&mut a).await, Event::Message(NodeId(3), Incarnation(1), Message::new("new here")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_nodes_learn_of_their_removal() {
+    let (mut a, b) = (start(1).await, start(2).await);
+    introduce(&[&a, &b]);
+    b.transport.send(NodeId(1), Channel::Token, Message::new("hello"));
+    assert_eq!(next(&mut a).await, Event::Message(NodeId(2), Incarnation(1), Message::new("hello")));
+    let removed = Roll { epoch: Epoch(2), ..roll(&[&a], 3) };
+    a.transport.configure(Incarnation(1), &removed);
+    // The node is refused even on a connection that is already open.
+    b.transport.send(NodeId(1), Channel::Lock, Message::new("let me in"));
+    let mut told = b.transport.removed();
+    tokio::time::timeout(Duration::from_secs(20), told.wait_for(|told| *told)).await.expect("no removal notice").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bulk_data_falls_back_to_quic() {
+    let (a, mut b) = (start(1).await, start(2).await);
+    // Node 2 is behind a firewall that forwards UDP, and never answers over TCP.
+    let _silent = behind_firewall(&a, &mut b, Arc::new(AtomicUsize::new(usize::MAX))).await;
+    introduce(&[&a, &b]);
+    let message = Message { head: Bytes::from("blocks"), parts: vec![Bytes::from(vec![7; 4096]); 256] };
+    a.transport.send(NodeId(2), Channel::Mirror, message.clone());
+    all_of(&mut b, [Event::Message(NodeId(1), Incarnation(1), message)]).await;
+}
+
+async fn until_fault(node: &Node, peer: u32, fault: Option<PathFault>) {
+    let found = async {
+        while node.transport.path_faults().get(&NodeId(peer)).copied() != fault {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), found).await.unwrap_or_else(|_| panic!("the fault never became {fault:?}"));
+}
+
+/// Puts a relay before `inside` that forwards UDP packets up to the size in `limit`. Returns its TCP socket.
+async fn behind_firewall(outside: &Node, inside: &mut Node, limit: Arc<AtomicUsize>) -> tokio::net::TcpListener {
+    let tcp = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let udp = tokio::net::UdpSocket::bind(tcp.local_addr().unwrap()).await.unwrap();
+    inside.addr.addr = tcp.local_addr().unwrap().to_string();
+    let [outside, inside] = [outside, inside].map(|node| node.transport.local_addr().unwrap());
+    tokio::spawn(async move {
+        let mut packet = vec![0; 1 << 16];
+        while let Ok((len, from)) = udp.recv_from(&mut packet).await {
+            if len <= limit.load(Ordering::Relaxed) {
+                udp.send_to(&packet[..len], if from == inside { outside } else { inside }).await.unwrap();
+            }
+        }
+    });
+    tcp
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn probes_notice_dropped_large_packets() {
+    let (a, mut b, limit) = (start(1).await, start(2).await, Arc::new(AtomicUsize::new(usize::MAX)));
+    let _tcp = behind_firewall(&a, &mut b, limit.clone()).await;
+    introduce(&[&a, &b]);
+    until_fault(&a, 2, None).await;
+    limit.store(1000, Ordering::Relaxed);
+    until_fault(&a, 2, Some(PathFault::Silent)).await;
+    limit.store(usize::MAX, Ordering::Relaxed);
+    until_fault(&a, 2, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rejecting_firewall_proves_no_death() {
+    let (mut a, mut b) = (start(1).await, start(2).await);
+    let tcp = behind_firewall(&a, &mut b, Arc::new(AtomicUsize::new(usize::MAX))).await;
+    introduce(&[&a, &b]);
+    let (tether, _) = tcp.accept().await.unwrap();
+    until_fault(&a, 2, None).await;
+    // The firewall resets the tether, and refuses new ones.
+    socket2::SockRef::from(&tether).set_linger(Some(Duration::ZERO)).unwrap();
+    drop((tcp, tether));
+    until_fault(&a, 2, Some(PathFault::NoTcp)).await;
+    b.transport.send(NodeId(1), Channel::Token, Message::new("alive"));
+    assert_eq!(next(&mut a).await, Event::Message(NodeId(2), Incarnation(1), Message::new("alive")));
+}
