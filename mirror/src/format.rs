@@ -20,7 +20,7 @@
 use crate::api::{BlockDevice, Kind, Tag, Version};
 pub use crate::zones::Zones;
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, Epoch, MirrorId};
+use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId};
 use std::io;
 use std::ops::Range;
 
@@ -386,47 +386,49 @@ impl Label {
 ///
 /// # Errors
 /// `TooSmall` or `Io`.
-pub async fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8; 16]) -> Result<Label, OpenError> {
-    let blocks = device.blocks();
-    let geometry = Geometry::for_disk(blocks).ok_or(OpenError::TooSmall { found: blocks })?;
-    // The label is cleared first, so that a half-formatted disk is not mistaken for a complete one.
-    let zero = Bytes::from(vec![0; 256 * BLOCK_SIZE]);
-    device.write(0, vec![zero.slice(..LOG_START as usize * BLOCK_SIZE)]).await?;
-    device.flush().await?;
-    for start in (geometry.bitmap_start..geometry.data_start).step_by(CLEAR_BLOCKS as usize) {
-        let end = geometry.data_start.min(start + CLEAR_BLOCKS);
-        if !device.zero_quickly(start, end - start).await {
-            clear(device, start, end, &zero).await?;
+pub fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8; 16]) -> BoxFuture<'_, Result<Label, OpenError>> {
+    Box::pin(async move {
+        let blocks = device.blocks();
+        let geometry = Geometry::for_disk(blocks).ok_or(OpenError::TooSmall { found: blocks })?;
+        // The label is cleared first, so that a half-formatted disk is not mistaken for a complete one.
+        let zero = Bytes::from(vec![0; 256 * BLOCK_SIZE]);
+        device.write(0, vec![zero.slice(..LOG_START as usize * BLOCK_SIZE)]).await?;
+        device.flush().await?;
+        for start in (geometry.bitmap_start..geometry.data_start).step_by(CLEAR_BLOCKS as usize) {
+            let end = geometry.data_start.min(start + CLEAR_BLOCKS);
+            if !device.zero_quickly(start, end - start).await {
+                clear(device, start, end, &zero).await?;
+            }
         }
-    }
-    // The chain and the disk's identity already exclude records of an old log. Zeros are written to allocate the log's
-    // space in a sparse file. Then a flush after an append need not wait for the file system's own journal.
-    let mut at = LOG_START;
-    while at < geometry.bitmap_start {
-        let count = (geometry.bitmap_start - at).min(256);
-        device.write(at, vec![zero.slice(..count as usize * BLOCK_SIZE)]).await?;
-        at += count;
-    }
-    device.flush().await?;
-    let label = Label {
-        cluster,
-        uuid,
-        features: 0,
-        generation: 1,
-        geometry,
-        tail_pos: 0,
-        tail_sequence: 1,
-        tail_chain: [0; 16],
-        clock: 0,
-        epoch: Epoch(0),
-        copies: 0,
-        cleared: 0,
-        newest: MirrorId(0),
-        zones: Zones::empty(&geometry),
-    };
-    device.write(0, vec![label.encode(); 2]).await?;
-    device.flush().await?;
-    Ok(label)
+        // The chain and the disk's identity already exclude records of an old log. Zeros are written to allocate the log's
+        // space in a sparse file. Then a flush after an append need not wait for the file system's own journal.
+        let mut at = LOG_START;
+        while at < geometry.bitmap_start {
+            let count = (geometry.bitmap_start - at).min(256);
+            device.write(at, vec![zero.slice(..count as usize * BLOCK_SIZE)]).await?;
+            at += count;
+        }
+        device.flush().await?;
+        let label = Label {
+            cluster,
+            uuid,
+            features: 0,
+            generation: 1,
+            geometry,
+            tail_pos: 0,
+            tail_sequence: 1,
+            tail_chain: [0; 16],
+            clock: 0,
+            epoch: Epoch(0),
+            copies: 0,
+            cleared: 0,
+            newest: MirrorId(0),
+            zones: Zones::empty(&geometry),
+        };
+        device.write(0, vec![label.encode(); 2]).await?;
+        device.flush().await?;
+        Ok(label)
+    })
 }
 
 /// Zeroes blocks. Skips those that are already zero, so that a sparse file stays sparse.
@@ -451,31 +453,33 @@ async fn read_copy(device: &dyn BlockDevice, at: u64) -> Result<Label, OpenError
 ///
 /// # Errors
 /// Those of [`Label::decode`]; `Io`, `Shrunk`.
-pub async fn read_label(device: &dyn BlockDevice) -> Result<Label, OpenError> {
-    if device.blocks() < DISK_BLOCKS_MIN {
-        return Err(OpenError::NotPulsar);
-    }
-    // The copies are read separately, so that an unreadable one does not hide the other.
-    let first = read_copy(device, 0).await;
-    let second = read_copy(device, 1).await;
-    let label = match (first, second) {
-        (Ok(a), Ok(b)) => {
-            if a.generation >= b.generation {
-                a
-            } else {
-                b
-            }
+pub fn read_label(device: &dyn BlockDevice) -> BoxFuture<'_, Result<Label, OpenError>> {
+    Box::pin(async move {
+        if device.blocks() < DISK_BLOCKS_MIN {
+            return Err(OpenError::NotPulsar);
         }
-        // If a newer program has written one copy, the other one may describe an outdated log.
-        (Err(e @ (OpenError::Version { .. } | OpenError::Features { .. })), _)
-        | (_, Err(e @ (OpenError::Version { .. } | OpenError::Features { .. }))) => return Err(e),
-        (Ok(label), Err(_)) | (Err(_), Ok(label)) => label,
-        (Err(OpenError::NotPulsar), Err(e)) | (Err(e), _) => return Err(e),
-    };
-    if label.geometry.blocks > device.blocks() {
-        return Err(OpenError::Shrunk { found: device.blocks(), expected: label.geometry.blocks });
-    }
-    Ok(label)
+        // The copies are read separately, so that an unreadable one does not hide the other.
+        let first = read_copy(device, 0).await;
+        let second = read_copy(device, 1).await;
+        let label = match (first, second) {
+            (Ok(a), Ok(b)) => {
+                if a.generation >= b.generation {
+                    a
+                } else {
+                    b
+                }
+            }
+            // If a newer program has written one copy, the other one may describe an outdated log.
+            (Err(e @ (OpenError::Version { .. } | OpenError::Features { .. })), _)
+            | (_, Err(e @ (OpenError::Version { .. } | OpenError::Features { .. }))) => return Err(e),
+            (Ok(label), Err(_)) | (Err(_), Ok(label)) => label,
+            (Err(OpenError::NotPulsar), Err(e)) | (Err(e), _) => return Err(e),
+        };
+        if label.geometry.blocks > device.blocks() {
+            return Err(OpenError::Shrunk { found: device.blocks(), expected: label.geometry.blocks });
+        }
+        Ok(label)
+    })
 }
 
 /// Rewrites labels of older formats, so that older programs refuse the disk before it gets anything that they would misread.

@@ -3,6 +3,7 @@
 //! After each piece, the work pauses for a multiple of the time that the piece took, if programs have been active. So an idle cluster
 //! costs it nothing, a light load little, and no load can stop it.
 
+use crate::BoxFuture;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -32,25 +33,31 @@ impl Pace {
     }
 
     /// Ends a piece. Pauses if programs have been active since the last call, and returns whether it did.
-    pub async fn give_way(&mut self, activity: u64) -> bool {
-        self.pause = (self.began.elapsed() * self.share.factor).min(self.share.pause_max);
-        self.give_way_again(activity).await
+    pub fn give_way(&mut self, activity: u64) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            self.pause = (self.began.elapsed() * self.share.factor).min(self.share.pause_max);
+            self.give_way_again(activity).await
+        })
     }
 
     /// Repeats the last pause if programs have stayed active.
-    pub async fn give_way_again(&mut self, activity: u64) -> bool {
-        let is_busy = self.activity.replace(activity).is_some_and(|before| before != activity);
-        if is_busy {
-            sleep(self.pause).await;
-        }
-        self.began = Instant::now();
-        is_busy
+    pub fn give_way_again(&mut self, activity: u64) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let is_busy = self.activity.replace(activity).is_some_and(|before| before != activity);
+            if is_busy {
+                sleep(self.pause).await;
+            }
+            self.began = Instant::now();
+            is_busy
+        })
     }
 
     /// Ends a piece with a pause in any case. This suits work that cannot see the programs that it hinders.
-    pub async fn rest(&mut self) {
-        self.activity = Some(0);
-        self.give_way(1).await;
+    pub fn rest(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.activity = Some(0);
+            self.give_way(1).await;
+        })
     }
 }
 

@@ -17,7 +17,7 @@ use crate::format::{LOG_START, read_label};
 use bytes::Bytes;
 use cluster::config::Config;
 use cluster::config::stored::Config2;
-use cluster::{BLOCK_SIZE, Cluster};
+use cluster::{BLOCK_SIZE, BoxFuture, Cluster};
 use cluster::{View, watch};
 use parking_lot::Mutex;
 use std::io;
@@ -89,25 +89,29 @@ pub fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
 ///
 /// # Errors
 /// If a copy cannot be read, and the disk has no other one.
-pub async fn read(device: &dyn BlockDevice) -> io::Result<Option<(u64, Config)>> {
-    let (mut found, mut unreadable) = (Vec::new(), None);
-    for copy in read_both(device).await {
-        match copy {
-            Ok(copy) => found.extend(copy),
-            Err(e) if e.kind() == io::ErrorKind::InvalidData => {}
-            Err(e) => unreadable = Some(e),
+pub fn read(device: &dyn BlockDevice) -> BoxFuture<'_, io::Result<Option<(u64, Config)>>> {
+    Box::pin(async move {
+        let (mut found, mut unreadable) = (Vec::new(), None);
+        for copy in read_both(device).await {
+            match copy {
+                Ok(copy) => found.extend(copy),
+                Err(e) if e.kind() == io::ErrorKind::InvalidData => {}
+                Err(e) => unreadable = Some(e),
+            }
         }
-    }
-    match (found.into_iter().max_by_key(|(number, _)| *number), unreadable) {
-        (None, Some(e)) => Err(e),
-        (newest, _) => Ok(newest),
-    }
+        match (found.into_iter().max_by_key(|(number, _)| *number), unreadable) {
+            (None, Some(e)) => Err(e),
+            (newest, _) => Ok(newest),
+        }
+    })
 }
 
 /// Reads both copies. A copy that was never written is `None`, and a damaged one is the error `InvalidData`.
-pub async fn read_both(device: &dyn BlockDevice) -> [io::Result<Option<(u64, Config)>>; 2] {
-    let room = room(device).await;
-    [read_copy(device, FIRST, room).await, read_copy(device, FIRST + room, room).await]
+pub fn read_both(device: &dyn BlockDevice) -> BoxFuture<'_, [io::Result<Option<(u64, Config)>>; 2]> {
+    Box::pin(async move {
+        let room = room(device).await;
+        [read_copy(device, FIRST, room).await, read_copy(device, FIRST + room, room).await]
+    })
 }
 
 async fn read_copy(device: &dyn BlockDevice, place: u64, room: u64) -> io::Result<Option<(u64, Config)>> {
@@ -122,61 +126,67 @@ async fn read_copy(device: &dyn BlockDevice, place: u64, room: u64) -> io::Resul
 }
 
 /// Whether a disk has room for a copy of this configuration.
-pub async fn has_room(device: &dyn BlockDevice, config: &Config) -> bool {
-    encode(config, 0, room(device).await).is_some()
+pub fn has_room<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFuture<'a, bool> {
+    Box::pin(async move { encode(config, 0, room(device).await).is_some() })
 }
 
 /// Writes a configuration, or skips it if it is too large. Both copies get it, so that one bad sector brings back no older one.
 ///
 /// # Errors
 /// If the disk cannot be read or written.
-pub async fn write(device: &dyn BlockDevice, config: &Config) -> io::Result<()> {
-    let newest = read(device).await?.map_or(0, |(number, _)| number);
-    let room = room(device).await;
-    for number in [newest + 1, newest + 2] {
-        let Some(bytes) = encode(config, number, room) else {
-            tracing::warn!(
-                "the configuration is too large to store on the disks as well; offline checks will need the state directory"
-            );
-            break;
-        };
-        device.write(FIRST + number % 2 * room, vec![bytes]).await?;
-        device.flush().await?;
-    }
-    Ok(())
+pub fn write<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFuture<'a, io::Result<()>> {
+    Box::pin(async move {
+        let newest = read(device).await?.map_or(0, |(number, _)| number);
+        let room = room(device).await;
+        for number in [newest + 1, newest + 2] {
+            let Some(bytes) = encode(config, number, room) else {
+                tracing::warn!(
+                    "the configuration is too large to store on the disks as well; offline checks will need the state directory"
+                );
+                break;
+            };
+            device.write(FIRST + number % 2 * room, vec![bytes]).await?;
+            device.flush().await?;
+        }
+        Ok(())
+    })
 }
 
 /// Writes a configuration to several disks. A disk that fails or hangs holds up the others only for a moment.
-pub async fn write_all(devices: Vec<Arc<dyn BlockDevice>>, config: &Config) {
-    for device in devices {
-        match tokio::time::timeout(HINT_TIME_MAX, write(&*device, config)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(e)) => tracing::warn!("cannot write the configuration to a disk: {e}"),
-            Err(_) => tracing::warn!("writing the configuration to a disk took too long"),
+pub fn write_all(devices: Vec<Arc<dyn BlockDevice>>, config: &Config) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        for device in devices {
+            match tokio::time::timeout(HINT_TIME_MAX, write(&*device, config)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(e)) => tracing::warn!("cannot write the configuration to a disk: {e}"),
+                Err(_) => tracing::warn!("writing the configuration to a disk took too long"),
+            }
         }
-    }
+    })
 }
 
 /// Keeps a copy of the configuration on every disk, for checks of a stopped cluster.
-pub async fn keep_current(cluster: &dyn Cluster, served: &Mutex<Vec<Arc<dyn BlockDevice>>>) {
-    let (mut views, mut tasks) = (cluster.view(), JoinSet::new());
-    let mut followed: Vec<(Arc<dyn BlockDevice>, AbortHandle)> = Vec::new();
-    loop {
-        let devices = served.lock().clone();
-        followed
-            .extract_if(.., |(known, _)| !devices.iter().any(|device| Arc::ptr_eq(device, known)))
-            .for_each(|(_, task)| task.abort());
-        for device in devices {
-            if !followed.iter().any(|(known, _)| Arc::ptr_eq(&device, known)) {
-                followed.push((device.clone(), tasks.spawn(follow(device, cluster.view()))));
+pub fn keep_current<'a>(cluster: &'a dyn Cluster, served: &'a Mutex<Vec<Arc<dyn BlockDevice>>>) -> BoxFuture<'a, ()> {
+    Box::pin(async move {
+        let (mut views, mut tasks) = (cluster.view(), JoinSet::new());
+        let mut followed: Vec<(Arc<dyn BlockDevice>, AbortHandle)> = Vec::new();
+        loop {
+            let devices = served.lock().clone();
+            followed
+                .extract_if(.., |(known, _)| !devices.iter().any(|device| Arc::ptr_eq(device, known)))
+                .for_each(|(_, task)| task.abort());
+            for device in devices {
+                if !followed.iter().any(|(known, _)| Arc::ptr_eq(&device, known)) {
+                    followed.push((device.clone(), tasks.spawn(follow(device, cluster.view()))));
+                }
+            }
+            while tasks.try_join_next().is_some() {}
+            tokio::time::sleep(HINT_PAUSE).await;
+            if views.changed().await.is_err() {
+                return;
             }
         }
-        while tasks.try_join_next().is_some() {}
-        tokio::time::sleep(HINT_PAUSE).await;
-        if views.changed().await.is_err() {
-            return;
-        }
-    }
+    })
 }
 
 /// Writes each new configuration to one disk. It never gives a write up: only a write that has waited for space tells the disk

@@ -18,7 +18,7 @@ use crate::shell::server::Server;
 use crate::shell::tasks::Tasks;
 use crate::shell::{clear, full, recovery, resync, scrub};
 use cluster::config::{Level, MemberState};
-use cluster::{BlockNo, Channel, Cluster, DiskId, Epoch, Layer, Message, NodeId, Peer, Receiver, View};
+use cluster::{BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, NodeId, Peer, Receiver, View};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -77,13 +77,19 @@ impl OpenDisk {
     ///
     /// # Errors
     /// If the disk does not respond.
-    pub async fn open(device: Arc<dyn BlockDevice>, cluster: [u8; 16], options: MirrorOptions) -> Result<OpenDisk, OpenError> {
-        let device = PatientDevice::new(device, options.silence_max);
-        let expected = Expected { cluster: Some(cluster), uuid: None };
-        match Disk::replay(&device, expected, options.tag_blocks_max).await {
-            Err(OpenError::Io(e)) if e.kind() == std::io::ErrorKind::TimedOut => Err(OpenError::Io(e)),
-            core => Ok(OpenDisk { device, core }),
-        }
+    pub fn open(
+        device: Arc<dyn BlockDevice>,
+        cluster: [u8; 16],
+        options: MirrorOptions,
+    ) -> BoxFuture<'static, Result<OpenDisk, OpenError>> {
+        Box::pin(async move {
+            let device = PatientDevice::new(device, options.silence_max);
+            let expected = Expected { cluster: Some(cluster), uuid: None };
+            match Disk::replay(&device, expected, options.tag_blocks_max).await {
+                Err(OpenError::Io(e)) if e.kind() == std::io::ErrorKind::TimedOut => Err(OpenError::Io(e)),
+                core => Ok(OpenDisk { device, core }),
+            }
+        })
     }
 }
 
@@ -110,17 +116,19 @@ impl Mirror {
     /// # Errors
     /// If a disk does not respond, is not formatted, or has another format version. Also if it belongs to another
     /// cluster, or is not the expected disk.
-    pub async fn start(
+    pub fn start(
         cluster: Arc<dyn Cluster>,
         disks: Vec<(DiskId, Arc<dyn BlockDevice>)>,
         options: MirrorOptions,
-    ) -> Result<Arc<Mirror>, StartError> {
-        let id = cluster.view().borrow().config.cluster;
-        let mut open = Vec::with_capacity(disks.len());
-        for (disk, device) in disks {
-            open.push((disk, OpenDisk::open(device, id, options).await.map_err(|error| StartError { disk, error })?));
-        }
-        Mirror::start_open(cluster, open, options)
+    ) -> BoxFuture<'static, Result<Arc<Mirror>, StartError>> {
+        Box::pin(async move {
+            let id = cluster.view().borrow().config.cluster;
+            let mut open = Vec::with_capacity(disks.len());
+            for (disk, device) in disks {
+                open.push((disk, OpenDisk::open(device, id, options).await.map_err(|error| StartError { disk, error })?));
+            }
+            Mirror::start_open(cluster, open, options)
+        })
     }
 
     /// Like `start`, but with open disks.
@@ -229,10 +237,12 @@ impl Mirror {
     ///
     /// # Errors
     /// Those of `start`.
-    pub async fn add_disk(&self, id: DiskId, device: Arc<dyn BlockDevice>) -> Result<(), StartError> {
-        let cluster = self.cluster.view().borrow().config.cluster;
-        let open = OpenDisk::open(device, cluster, self.options).await.map_err(|error| StartError { disk: id, error })?;
-        self.add_open(id, open)
+    pub fn add_disk(&self, id: DiskId, device: Arc<dyn BlockDevice>) -> BoxFuture<'_, Result<(), StartError>> {
+        Box::pin(async move {
+            let cluster = self.cluster.view().borrow().config.cluster;
+            let open = OpenDisk::open(device, cluster, self.options).await.map_err(|error| StartError { disk: id, error })?;
+            self.add_open(id, open)
+        })
     }
 
     /// Serves a disk that is open.
@@ -312,13 +322,15 @@ impl Mirror {
     }
 
     /// Stops serving a disk, and closes it. For disks that the cluster no longer uses.
-    pub async fn remove_disk(&self, id: DiskId) {
-        self.broken.lock().retain(|broken| *broken != id);
-        if let Some(disk) = self.server.remove_disk(id) {
-            disk.close().await;
-            disk.abandon();
-        }
-        self.disk_tasks.lock().remove(&id);
+    pub fn remove_disk(&self, id: DiskId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.broken.lock().retain(|broken| *broken != id);
+            if let Some(disk) = self.server.remove_disk(id) {
+                disk.close().await;
+                disk.abandon();
+            }
+            self.disk_tasks.lock().remove(&id);
+        })
     }
 
     /// The device of a disk that is served here, for data that other layers keep on the disk.
@@ -339,25 +351,27 @@ impl Mirror {
 
     /// Describes blocks of the data area of one of this node's disks, for tests that compare copies. Returns the version,
     /// the tag and a checksum of the contents, as stored. `None` stands for a damaged block.
-    pub async fn copy_of(&self, disk: DiskId, blocks: std::ops::Range<u64>) -> Vec<Option<(Version, Tag, u64)>> {
-        let found = self.server.disks().into_iter().find(|(id, _)| *id == disk);
-        let Some((_, disk)) = found else { return Vec::new() };
-        let tags = disk.tags(blocks.start, (blocks.end - blocks.start) as u32).await.unwrap_or_default();
-        // Most blocks of a disk were never written. Their contents need not be read.
-        let is_new = |tag: &Option<TagEntry>| tag.is_some_and(|tag| tag.version == Version(0));
-        let written: Vec<u64> = blocks.zip(&tags).filter(|(_, tag)| !is_new(tag)).map(|(block, _)| block).collect();
-        let mut got = disk.read(&written).await.unwrap_or_default().into_iter();
-        tags.iter()
-            .filter_map(|tag| if is_new(tag) { Some(Got::Block(TagEntry::default(), None)) } else { got.next() })
-            .map(|got| match got {
-                Got::Block(entry, data) => {
-                    let sum =
-                        data.map_or(0, |d| u64::from_le_bytes(blake3::hash(&d).as_bytes()[..8].try_into().unwrap_or_default()));
-                    Some((entry.version, entry.tag, sum))
-                }
-                Got::Damaged(_) => None,
-            })
-            .collect()
+    pub fn copy_of(&self, disk: DiskId, blocks: std::ops::Range<u64>) -> BoxFuture<'_, Vec<Option<(Version, Tag, u64)>>> {
+        Box::pin(async move {
+            let found = self.server.disks().into_iter().find(|(id, _)| *id == disk);
+            let Some((_, disk)) = found else { return Vec::new() };
+            let tags = disk.tags(blocks.start, (blocks.end - blocks.start) as u32).await.unwrap_or_default();
+            // Most blocks of a disk were never written. Their contents need not be read.
+            let is_new = |tag: &Option<TagEntry>| tag.is_some_and(|tag| tag.version == Version(0));
+            let written: Vec<u64> = blocks.zip(&tags).filter(|(_, tag)| !is_new(tag)).map(|(block, _)| block).collect();
+            let mut got = disk.read(&written).await.unwrap_or_default().into_iter();
+            tags.iter()
+                .filter_map(|tag| if is_new(tag) { Some(Got::Block(TagEntry::default(), None)) } else { got.next() })
+                .map(|got| match got {
+                    Got::Block(entry, data) => {
+                        let sum = data
+                            .map_or(0, |d| u64::from_le_bytes(blake3::hash(&d).as_bytes()[..8].try_into().unwrap_or_default()));
+                        Some((entry.version, entry.tag, sum))
+                    }
+                    Got::Damaged(_) => None,
+                })
+                .collect()
+        })
     }
 
     /// Subscribes to events from now on.
@@ -459,26 +473,32 @@ impl Mirror {
     }
 
     /// Reads all copies of a block, and repairs bad ones.
-    pub async fn scrub_block(&self, block: BlockNo) {
-        scrub::stretch(&self.client, block.mirror, vec![block.index], &Mutex::default()).await;
+    pub fn scrub_block(&self, block: BlockNo) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            scrub::stretch(&self.client, block.mirror, vec![block.index], &Mutex::default()).await;
+        })
     }
 
     /// Empties the logs as far as possible, so that a restart has little to replay.
-    pub async fn checkpoint(&self) {
-        for (_, disk) in self.server.disks().into_iter().filter(|(_, disk)| !disk.is_faulted()) {
-            disk.checkpoint_detached().await;
-        }
+    pub fn checkpoint(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            for (_, disk) in self.server.disks().into_iter().filter(|(_, disk)| !disk.is_faulted()) {
+                disk.checkpoint_detached().await;
+            }
+        })
     }
 
     /// Stops cleanly. Pending calls fail with `Shutdown`, and the disks write everything home.
-    pub async fn shutdown(&self) {
-        self.client.close();
-        self.tasks.abort();
-        self.rpc.close();
-        for (_, disk) in self.server.disks() {
-            disk.close().await;
-        }
-        self.disk_tasks.lock().clear();
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.client.close();
+            self.tasks.abort();
+            self.rpc.close();
+            for (_, disk) in self.server.disks() {
+                disk.close().await;
+            }
+            self.disk_tasks.lock().clear();
+        })
     }
 }
 

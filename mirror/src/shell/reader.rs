@@ -12,7 +12,7 @@ use crate::log::{LogSlot, Record};
 use crate::replica::{DiskCore, Lookup};
 use crate::shell::open::{Expected, load_tags, open_core, read_records};
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, MirrorId};
+use cluster::{BLOCK_SIZE, BoxFuture, MirrorId};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -50,9 +50,11 @@ impl DiskReader {
     ///
     /// # Errors
     /// If it is not a complete disk of a known version, or cannot be read.
-    pub async fn open(device: Arc<dyn BlockDevice>, cluster: Option<[u8; 16]>) -> Result<DiskReader, OpenError> {
-        let core = open_core(&*device, Expected { cluster, uuid: None }, TAG_BLOCKS_MAX).await?;
-        Ok(DiskReader { device, core })
+    pub fn open(device: Arc<dyn BlockDevice>, cluster: Option<[u8; 16]>) -> BoxFuture<'static, Result<DiskReader, OpenError>> {
+        Box::pin(async move {
+            let core = open_core(&*device, Expected { cluster, uuid: None }, TAG_BLOCKS_MAX).await?;
+            Ok(DiskReader { device, core })
+        })
     }
 
     /// The label as it is on the disk: its tail is where the replay began.
@@ -68,15 +70,20 @@ impl DiskReader {
     }
 
     /// Describes the records in the log, line by line.
-    pub async fn describe_log(&self, mut line: impl FnMut(String)) {
-        let describe = |at, Record { kind, sequence, mirror, epoch, writer, wseq, slots, .. }| {
-            line(format!("record {sequence} at {at}: {kind:?} in epoch {epoch}, group {wseq} of {} for {mirror}", writer.node));
-            for LogSlot { slot, applied, .. } in slots {
-                let (index, kind, note) = (slot.index, slot.tag.kind, if applied { "" } else { ", skipped" });
-                line(format!("  {mirror}:{index}, length {}: {kind:?}, version {}{note}", slot.len, show(slot.version)));
-            }
-        };
-        read_records(&*self.device, &self.core, describe).await;
+    pub fn describe_log(&self, line: fn(String)) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let describe = |at, Record { kind, sequence, mirror, epoch, writer, wseq, slots, .. }| {
+                line(format!(
+                    "record {sequence} at {at}: {kind:?} in epoch {epoch}, group {wseq} of {} for {mirror}",
+                    writer.node
+                ));
+                for LogSlot { slot, applied, .. } in slots {
+                    let (index, kind, note) = (slot.index, slot.tag.kind, if applied { "" } else { ", skipped" });
+                    line(format!("  {mirror}:{index}, length {}: {kind:?}, version {}{note}", slot.len, show(slot.version)));
+                }
+            };
+            read_records(&*self.device, &self.core, describe).await;
+        })
     }
 
     /// The first of these blocks of a copy that may have been written, or their end.
@@ -93,21 +100,23 @@ impl DiskReader {
     ///
     /// # Errors
     /// If the disk cannot be read, or the place is not on it.
-    pub async fn tags(&mut self, base: Addr, first: u32, count: u32) -> io::Result<Vec<Option<(Tag, Version)>>> {
-        let Range { start, end } = self.place(base, first, count)?;
-        let mut out = Vec::with_capacity(count as usize);
-        let mut at = start;
-        while at < end {
-            let block = tag_block_of(at);
-            let blocks = (tag_block_of(end - 1) - block + 1).min(256);
-            let read = self.device.read(self.core.geometry.tags_start + u64::from(block), blocks as usize).await?;
-            for addr in at..end.min(first_in_tag_block(block + blocks)) {
-                let entry = self.entry(&read, block, addr);
-                out.push(entry.map(|e| (e.tag, e.version)));
+    pub fn tags(&mut self, base: Addr, first: u32, count: u32) -> BoxFuture<'_, io::Result<Vec<Option<(Tag, Version)>>>> {
+        Box::pin(async move {
+            let Range { start, end } = self.place(base, first, count)?;
+            let mut out = Vec::with_capacity(count as usize);
+            let mut at = start;
+            while at < end {
+                let block = tag_block_of(at);
+                let blocks = (tag_block_of(end - 1) - block + 1).min(256);
+                let read = self.device.read(self.core.geometry.tags_start + u64::from(block), blocks as usize).await?;
+                for addr in at..end.min(first_in_tag_block(block + blocks)) {
+                    let entry = self.entry(&read, block, addr);
+                    out.push(entry.map(|e| (e.tag, e.version)));
+                }
+                at = first_in_tag_block(block + blocks);
             }
-            at = first_in_tag_block(block + blocks);
-        }
-        Ok(out)
+            Ok(out)
+        })
     }
 
     /// Returns a tag entry. If the replay has loaded its tag block, it comes from there, otherwise from `read`, which
@@ -129,45 +138,53 @@ impl DiskReader {
     ///
     /// # Errors
     /// If the place is not on the disk.
-    pub async fn read_run(&mut self, mirror: MirrorId, base: Addr, first: u32, count: u32) -> io::Result<Vec<OfflineBlock>> {
-        let Range { start, end } = self.place(base, first, count)?;
-        let mut found = Vec::with_capacity(count as usize);
-        for addr in start..end {
-            found.push(self.find(addr).await);
-            self.core.evict_tags();
-        }
-        let is_home = |found: &Lookup| matches!(found, Lookup::Entry(entry, None) if entry.has_data);
-        let home = self.core.geometry.data_start + start;
-        let run = match found.iter().filter(|found| is_home(found)).count() {
-            0 | 1 => None,
-            // If one sector is bad, the others are read one by one.
-            _ => self.device.read(home, count as usize).await.ok(),
-        };
-        let mut blocks = Vec::with_capacity(count as usize);
-        for (i, found) in found.into_iter().enumerate() {
-            let is_home = is_home(&found);
-            let (entry, pending) = match found {
-                Lookup::Entry(entry, pending) => (entry, pending),
-                Lookup::Damaged(damage) => {
-                    blocks.push(OfflineBlock::Damaged { version: damage.version });
-                    continue;
-                }
-                Lookup::NeedTags(_) => return Err(io::Error::other("the disk's tags cannot be loaded")),
+    pub fn read_run(
+        &mut self,
+        mirror: MirrorId,
+        base: Addr,
+        first: u32,
+        count: u32,
+    ) -> BoxFuture<'_, io::Result<Vec<OfflineBlock>>> {
+        Box::pin(async move {
+            let Range { start, end } = self.place(base, first, count)?;
+            let mut found = Vec::with_capacity(count as usize);
+            for addr in start..end {
+                found.push(self.find(addr).await);
+                self.core.evict_tags();
+            }
+            let is_home = |found: &Lookup| matches!(found, Lookup::Entry(entry, None) if entry.has_data);
+            let home = self.core.geometry.data_start + start;
+            let run = match found.iter().filter(|found| is_home(found)).count() {
+                0 | 1 => None,
+                // If one sector is bad, the others are read one by one.
+                _ => self.device.read(home, count as usize).await.ok(),
             };
-            let data = match &run {
-                _ if !is_home => pending,
-                Some(run) => Some(run.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)),
-                None => match self.device.read(home + i as u64, 1).await {
-                    Ok(data) => Some(data),
-                    Err(_) => {
-                        blocks.push(OfflineBlock::Damaged { version: entry.version });
+            let mut blocks = Vec::with_capacity(count as usize);
+            for (i, found) in found.into_iter().enumerate() {
+                let is_home = is_home(&found);
+                let (entry, pending) = match found {
+                    Lookup::Entry(entry, pending) => (entry, pending),
+                    Lookup::Damaged(damage) => {
+                        blocks.push(OfflineBlock::Damaged { version: damage.version });
                         continue;
                     }
-                },
-            };
-            blocks.push(check(mirror, first + i as u32, entry, data));
-        }
-        Ok(blocks)
+                    Lookup::NeedTags(_) => return Err(io::Error::other("the disk's tags cannot be loaded")),
+                };
+                let data = match &run {
+                    _ if !is_home => pending,
+                    Some(run) => Some(run.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)),
+                    None => match self.device.read(home + i as u64, 1).await {
+                        Ok(data) => Some(data),
+                        Err(_) => {
+                            blocks.push(OfflineBlock::Damaged { version: entry.version });
+                            continue;
+                        }
+                    },
+                };
+                blocks.push(check(mirror, first + i as u32, entry, data));
+            }
+            Ok(blocks)
+        })
     }
 
     async fn find(&mut self, addr: Addr) -> Lookup {

@@ -161,55 +161,57 @@ impl QuicTransport {
     ///
     /// # Errors
     /// If the address is in use, or the identity is not usable.
-    pub async fn start(options: QuicOptions) -> io::Result<Arc<Self>> {
-        let idle = options.timing.dead.max(IDLE_MIN);
-        let transport = Arc::new(tls::transport_config(idle)?);
-        let (server, client) = (tls::server_tls(&options.identity)?, tls::client_tls(&options.identity)?);
-        let (acceptor, connector) = (Arc::new(server.clone()).into(), Arc::new(client.clone()).into());
-        let (server, client) = (tls::server_config(server, transport.clone())?, tls::client_config(client, transport)?);
-        let listener = patiently(async || tokio::net::TcpListener::bind(options.listen).await).await?;
-        // With port 0 (in tests), UDP uses the port that the system chose for TCP.
-        let addr = listener.local_addr()?;
-        let mut config = quinn::EndpointConfig::default();
-        config.max_udp_payload_size(9_000).map_err(io::Error::other)?;
-        let socket = patiently(async || udp_socket(addr)).await?;
-        let socket = Arc::new(Socket::new(quinn::TokioRuntime.wrap_udp_socket(socket)?)?);
-        let runtime = Arc::new(quinn::TokioRuntime);
-        let endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket.clone(), runtime)?;
-        let shared = Arc::new(Shared {
-            me: options.me,
-            cluster: options.identity.cluster,
-            timing: options.timing,
-            idle,
-            authority: options.identity.authority,
-            incarnation: watch::Sender::new(options.incarnation),
-            endpoint: endpoint.clone(),
-            socket,
-            client,
-            connector,
-            peers: RwLock::default(),
-            roll: RwLock::default(),
-            is_configured: watch::Sender::new(false),
-            asking: tokio::sync::Mutex::default(),
-            removed: watch::Sender::new(false),
-            receivers: watch::Sender::new(Receivers::default()),
-            last_session: AtomicU64::new(1),
-            sessions: Sessions::default(),
-            watcher: RwLock::default(),
-            runtime: tokio::runtime::Handle::current(),
-            local: std::array::from_fn(|_| Arc::default()),
-            tasks: Mutex::new(None),
-            join: options.join,
-        });
-        let mut tasks = JoinSet::new();
-        tasks.spawn(tether::accept(Arc::downgrade(&shared), listener, acceptor, idle));
-        tasks.spawn(accept(Arc::downgrade(&shared), endpoint));
-        for channel in Channel::ALL {
-            let link = link::of(&shared.local, channel).clone();
-            tasks.spawn(link::deliver_locally(Arc::downgrade(&shared), channel, link));
-        }
-        *shared.tasks.lock() = Some(tasks);
-        Ok(Arc::new(QuicTransport { shared }))
+    pub fn start(options: QuicOptions) -> BoxFuture<'static, io::Result<Arc<Self>>> {
+        Box::pin(async move {
+            let idle = options.timing.dead.max(IDLE_MIN);
+            let transport = Arc::new(tls::transport_config(idle)?);
+            let (server, client) = (tls::server_tls(&options.identity)?, tls::client_tls(&options.identity)?);
+            let (acceptor, connector) = (Arc::new(server.clone()).into(), Arc::new(client.clone()).into());
+            let (server, client) = (tls::server_config(server, transport.clone())?, tls::client_config(client, transport)?);
+            let listener = patiently(|| tokio::net::TcpListener::bind(options.listen)).await?;
+            // With port 0 (in tests), UDP uses the port that the system chose for TCP.
+            let addr = listener.local_addr()?;
+            let mut config = quinn::EndpointConfig::default();
+            config.max_udp_payload_size(9_000).map_err(io::Error::other)?;
+            let socket = patiently(|| std::future::ready(udp_socket(addr))).await?;
+            let socket = Arc::new(Socket::new(quinn::TokioRuntime.wrap_udp_socket(socket)?)?);
+            let runtime = Arc::new(quinn::TokioRuntime);
+            let endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket.clone(), runtime)?;
+            let shared = Arc::new(Shared {
+                me: options.me,
+                cluster: options.identity.cluster,
+                timing: options.timing,
+                idle,
+                authority: options.identity.authority,
+                incarnation: watch::Sender::new(options.incarnation),
+                endpoint: endpoint.clone(),
+                socket,
+                client,
+                connector,
+                peers: RwLock::default(),
+                roll: RwLock::default(),
+                is_configured: watch::Sender::new(false),
+                asking: tokio::sync::Mutex::default(),
+                removed: watch::Sender::new(false),
+                receivers: watch::Sender::new(Receivers::default()),
+                last_session: AtomicU64::new(1),
+                sessions: Sessions::default(),
+                watcher: RwLock::default(),
+                runtime: tokio::runtime::Handle::current(),
+                local: std::array::from_fn(|_| Arc::default()),
+                tasks: Mutex::new(None),
+                join: options.join,
+            });
+            let mut tasks = JoinSet::new();
+            tasks.spawn(tether::accept(Arc::downgrade(&shared), listener, acceptor, idle));
+            tasks.spawn(accept(Arc::downgrade(&shared), endpoint));
+            for channel in Channel::ALL {
+                let link = link::of(&shared.local, channel).clone();
+                tasks.spawn(link::deliver_locally(Arc::downgrade(&shared), channel, link));
+            }
+            *shared.tasks.lock() = Some(tasks);
+            Ok(Arc::new(QuicTransport { shared }))
+        })
     }
 
     /// The address that the transport listens on.
@@ -228,14 +230,16 @@ impl QuicTransport {
 
     /// Ends all tasks and connections, and releases the address. Waits briefly until the peers are notified, although they would
     /// also detect the shutdown.
-    pub async fn shutdown(&self) {
-        let tasks = self.shared.tasks.lock().take();
-        self.shared.endpoint.close(0u32.into(), b"shutting down");
-        if let Some(mut tasks) = tasks {
-            tasks.shutdown().await;
-        }
-        let _ = tokio::time::timeout(TELL_MAX, self.shared.endpoint.wait_idle()).await;
-        self.shared.socket.release();
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let tasks = self.shared.tasks.lock().take();
+            self.shared.endpoint.close(0u32.into(), b"shutting down");
+            if let Some(mut tasks) = tasks {
+                tasks.shutdown().await;
+            }
+            let _ = tokio::time::timeout(TELL_MAX, self.shared.endpoint.wait_idle()).await;
+            self.shared.socket.release();
+        })
     }
 }
 
@@ -440,7 +444,7 @@ impl Shared {
 }
 
 /// Binds a socket. If the address is in use, tries again for a while, because an exiting daemon may still hold it.
-async fn patiently<T>(bind: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+async fn patiently<T, F: Future<Output = io::Result<T>>>(bind: impl Fn() -> F) -> io::Result<T> {
     for _ in 0..BIND_TRIES_MAX {
         match bind().await {
             Err(e) if e.kind() == io::ErrorKind::AddrInUse => tokio::time::sleep(RETRY).await,
