@@ -9,6 +9,7 @@
 //! Excludes: Raft and membership, which implement [`Cluster`] (`consensus`).
 
 pub mod buffer;
+pub mod calls;
 pub mod config;
 pub mod ids;
 pub mod node;

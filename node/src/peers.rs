@@ -1,21 +1,20 @@
 //! Questions from one daemon to the others (`Channel::Admin`), for reports and tasks that concern all nodes.
 //!
-//! Invariants: at most `WAITING_MAX` questions wait. A question that is not answered in time is forgotten. Answers carry the
-//! number of their question, so late ones are dropped.
+//! Invariants: no question begins while `WAITING_MAX` others wait. A question that is not answered in time is forgotten.
 //!
 //! Excludes: the questions and their replies (`questions`).
 
 use crate::questions::{CutReply, CutStep, Envelope, Question, Reply, ServicesReply};
 use bytes::Bytes;
+use cluster::calls::Calls;
 use cluster::{BoxFuture, Channel, Cluster, Message, NodeId, Peer, Receiver, Transport};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// The maximum number of questions in flight.
@@ -44,18 +43,12 @@ pub(crate) type Stepper = Arc<dyn Fn(CutStep) -> Option<BoxFuture<'static, CutRe
 /// The other daemons.
 pub(crate) struct Peers {
     transport: Arc<dyn Transport>,
-    waiting: Mutex<Waiting>,
+    calls: Calls<NodeId, Envelope>,
     answer: Answerer,
     /// Runs the answers that take time. Each kind has permits of its own.
     runtime: Handle,
     steps: (Stepper, Arc<Semaphore>),
     services: OnceLock<(ServicesAnswerer, Arc<Semaphore>)>,
-}
-
-#[derive(Default)]
-struct Waiting {
-    next: u64,
-    questions: BTreeMap<u64, (NodeId, oneshot::Sender<Envelope>)>,
 }
 
 fn encode(wire: &Wire) -> Message {
@@ -68,7 +61,7 @@ impl Peers {
         let transport = cluster.transport();
         let peers = Arc::new(Peers {
             transport: transport.clone(),
-            waiting: Mutex::default(),
+            calls: Calls::default(),
             answer,
             runtime: Handle::current(),
             steps: (step, Arc::new(Semaphore::new(STEPS_MAX))),
@@ -119,26 +112,15 @@ impl Peers {
 
     async fn ask_once(&self, nodes: &[NodeId], question: &Question, end: Instant) -> BTreeMap<NodeId, Envelope> {
         let mut asked = Vec::new();
-        for node in nodes {
-            let (sender, receiver) = oneshot::channel();
-            let id = {
-                let mut waiting = self.waiting.lock();
-                waiting.questions.retain(|_, (_, sender)| !sender.is_closed());
-                if waiting.questions.len() >= WAITING_MAX {
-                    continue;
-                }
-                waiting.next += 1;
-                let id = waiting.next;
-                waiting.questions.insert(id, (*node, sender));
-                id
-            };
-            self.transport.send(*node, Channel::Admin, encode(&Wire::Question { id, question: question.clone() }));
-            asked.push((*node, receiver));
+        for node in nodes.iter().take(WAITING_MAX.saturating_sub(self.calls.waiting())) {
+            let call = self.calls.begin(*node);
+            self.transport.send(*node, Channel::Admin, encode(&Wire::Question { id: call.number, question: question.clone() }));
+            asked.push((*node, call));
         }
         let mut answers = BTreeMap::new();
-        for (node, receiver) in asked {
+        for (node, call) in asked {
             // An answer that has arrived counts even after the end, so a silent node hides no other one.
-            if let Ok(Ok(facts)) = tokio::time::timeout_at(end, receiver).await {
+            if let Ok(Some(facts)) = tokio::time::timeout_at(end, call).await {
                 answers.insert(node, facts);
             }
         }
@@ -157,21 +139,14 @@ impl Receiver for Ear {
                 let facts = (peers.answer)(question);
                 peers.transport.send(from.node, Channel::Admin, encode(&Wire::Facts { id, facts }));
             }
-            Ok(Wire::Facts { id, facts }) => {
-                let mut waiting = peers.waiting.lock();
-                if waiting.questions.get(&id).is_some_and(|(node, _)| *node == from.node)
-                    && let Some((_, sender)) = waiting.questions.remove(&id)
-                {
-                    let _ = sender.send(facts);
-                }
-            }
+            Ok(Wire::Facts { id, facts }) => peers.calls.replied(id, from.node, facts),
             Err(e) => tracing::warn!("cannot decode a message from {}: {e}", from.node),
         }
     }
 
     fn session_ended(&self, node: NodeId) {
         if let Some(peers) = self.0.upgrade() {
-            peers.waiting.lock().questions.retain(|_, (asked, _)| *asked != node);
+            peers.calls.fail(|asked| *asked == node);
         }
     }
 }

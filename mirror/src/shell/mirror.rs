@@ -493,7 +493,7 @@ impl Mirror {
         Box::pin(async move {
             self.client.close();
             self.tasks.abort();
-            self.rpc.close();
+            self.rpc.calls.close();
             for (_, disk) in self.server.disks() {
                 disk.close().await;
             }
@@ -505,7 +505,7 @@ impl Mirror {
 impl Drop for Mirror {
     fn drop(&mut self) {
         self.client.close();
-        self.rpc.close();
+        self.rpc.calls.close();
         self.tasks.abort();
         self.disk_tasks.lock().clear();
     }
@@ -555,7 +555,7 @@ impl Receiver for Ear {
             return;
         };
         match wire {
-            Wire::Reply { id, epoch, reply } => rpc.replied(from.node, id, epoch, reply, message.parts),
+            Wire::Reply { id, epoch, reply } => rpc.calls.replied(id, (from.node, epoch), (reply, message.parts)),
             Wire::Request { id, epoch, disk, request: Request::Write(head) } => {
                 // No node may write on behalf of another: order and completeness are tracked by writer.
                 if !may_write(from, &head) {
@@ -586,7 +586,7 @@ impl Receiver for Ear {
 
     fn session_ended(&self, node: NodeId) {
         if let Some(rpc) = self.rpc.upgrade() {
-            rpc.session_ended(node);
+            rpc.calls.fail(|(asked, _)| *asked == node);
         }
     }
 }

@@ -7,129 +7,57 @@
 use crate::client::Target;
 use crate::message::{Reply, Request, Wire, WriteHead};
 use bytes::Bytes;
+use cluster::calls::{self, Calls};
 use cluster::transport::Receipt;
-use cluster::{Channel, DiskId, Epoch, Message, NodeId, Transport};
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use cluster::{Channel, DiskId, Epoch, NodeId, Transport};
 use std::sync::Arc;
-use tokio::sync::oneshot;
 
-/// Called with the reply, or with `None` if the session ended first.
-pub(crate) type OnReply = Box<dyn FnOnce(Option<(Reply, Vec<Bytes>)>) + Send>;
-
-#[derive(Default)]
-struct Pending {
-    last: u64,
-    waiting: BTreeMap<u64, (NodeId, Epoch, OnReply)>,
-}
-
-/// Forgets a request when its caller stops waiting.
-struct Forget<'a> {
-    rpc: &'a Rpc,
-    id: u64,
-}
-
-impl Drop for Forget<'_> {
-    fn drop(&mut self) {
-        let forgotten = self.rpc.pending.lock().waiting.remove(&self.id);
-        drop(forgotten);
-    }
-}
+/// A reply with its blocks.
+type Answer = (Reply, Vec<Bytes>);
+type OnReply = calls::OnReply<Answer>;
 
 pub(crate) struct Rpc {
     transport: Arc<dyn Transport>,
-    pending: Mutex<Pending>,
+    /// A reply counts only in the epoch of its request.
+    pub calls: Calls<(NodeId, Epoch), Answer>,
 }
 
 impl Rpc {
     pub(crate) fn new(transport: Arc<dyn Transport>) -> Self {
-        Rpc { transport, pending: Mutex::default() }
+        Rpc { transport, calls: Calls::default() }
     }
 
-    /// Sends a request. Calls `on_reply` later, never from within this call. Returns the request's number.
-    pub(crate) fn ask(
-        &self,
-        node: NodeId,
-        epoch: Epoch,
-        disk: DiskId,
-        request: Request,
-        parts: Vec<Bytes>,
-        on_reply: OnReply,
-    ) -> u64 {
-        let id = self.expect(node, epoch, on_reply);
-        self.transport.send(node, Channel::Mirror, Wire::Request { id, epoch, disk, request }.encode(parts));
-        id
+    fn send(&self, node: NodeId, wire: &Wire, parts: Vec<Bytes>) {
+        self.transport.send(node, Channel::Mirror, wire.encode(parts));
+    }
+
+    /// Sends a request. Calls `on_reply` later, never from within this call.
+    pub(crate) fn ask(&self, node: NodeId, epoch: Epoch, disk: DiskId, request: Request, parts: Vec<Bytes>, on_reply: OnReply) {
+        let id = self.calls.expect((node, epoch), on_reply);
+        self.send(node, &Wire::Request { id, epoch, disk, request }, parts);
     }
 
     /// Like `ask`, for a group that has room in the peer's window until `room` is dropped.
     pub(crate) fn write(&self, to: Target, epoch: Epoch, head: WriteHead, parts: Vec<Bytes>, room: Receipt, on_reply: OnReply) {
-        let id = self.expect(to.node, epoch, on_reply);
+        let id = self.calls.expect((to.node, epoch), on_reply);
         let message = Wire::Request { id, epoch, disk: to.disk, request: Request::Write(head) }.encode(parts);
         self.transport.send_counted(to.node, Channel::Mirror, message, room);
     }
 
-    /// Returns the number of a new request.
-    fn expect(&self, node: NodeId, epoch: Epoch, on_reply: OnReply) -> u64 {
-        let mut pending = self.pending.lock();
-        pending.last += 1;
-        let id = pending.last;
-        pending.waiting.insert(id, (node, epoch, on_reply));
-        id
-    }
-
     /// Sends a request that gets no reply.
     pub(crate) fn tell(&self, node: NodeId, epoch: Epoch, disk: DiskId, request: Request) {
-        self.transport.send(node, Channel::Mirror, Wire::Request { id: 0, epoch, disk, request }.encode(Vec::new()));
+        self.send(node, &Wire::Request { id: 0, epoch, disk, request }, Vec::new());
     }
 
     /// Sends a request and waits for the reply.
-    pub(crate) async fn call(&self, node: NodeId, epoch: Epoch, disk: DiskId, request: Request) -> Option<(Reply, Vec<Bytes>)> {
-        let (tx, rx) = oneshot::channel();
-        let on_reply: OnReply = Box::new(move |reply| {
-            let _ = tx.send(reply);
-        });
-        let id = self.ask(node, epoch, disk, request, Vec::new(), on_reply);
-        let _forget = Forget { rpc: self, id };
-        rx.await.ok().flatten()
+    pub(crate) async fn call(&self, node: NodeId, epoch: Epoch, disk: DiskId, request: Request) -> Option<Answer> {
+        let call = self.calls.begin((node, epoch));
+        self.send(node, &Wire::Request { id: call.number, epoch, disk, request }, Vec::new());
+        call.await
     }
 
     /// Sends a reply that is too small to need room in the peer's window.
     pub(crate) fn answer(&self, node: NodeId, id: u64, epoch: Epoch, reply: Reply) {
-        let message: Message = Wire::Reply { id, epoch, reply }.encode(Vec::new());
-        self.transport.send(node, Channel::Mirror, message);
-    }
-
-    /// Handles a reply.
-    pub(crate) fn replied(&self, node: NodeId, id: u64, epoch: Epoch, reply: Reply, parts: Vec<Bytes>) {
-        let waiting = {
-            let mut pending = self.pending.lock();
-            match pending.waiting.get(&id) {
-                Some((asked, of, _)) if *asked == node && *of == epoch => pending.waiting.remove(&id),
-                _ => None,
-            }
-        };
-        if let Some((.., on_reply)) = waiting {
-            on_reply(Some((reply, parts)));
-        }
-    }
-
-    /// Fails all outstanding requests to a node, because they are lost.
-    pub(crate) fn session_ended(&self, node: NodeId) {
-        let lost: Vec<OnReply> = {
-            let mut pending = self.pending.lock();
-            let (lost, kept) = std::mem::take(&mut pending.waiting).into_iter().partition(|(_, (n, ..))| *n == node);
-            pending.waiting = kept;
-            let lost: BTreeMap<u64, (NodeId, Epoch, OnReply)> = lost;
-            lost.into_values().map(|(.., f)| f).collect()
-        };
-        for on_reply in lost {
-            on_reply(None);
-        }
-    }
-
-    /// Drops all pending requests, with everything that they hold.
-    pub(crate) fn close(&self) {
-        let waiting = std::mem::take(&mut self.pending.lock().waiting);
-        drop(waiting);
+        self.send(node, &Wire::Reply { id, epoch, reply }, Vec::new());
     }
 }

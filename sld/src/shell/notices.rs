@@ -14,6 +14,7 @@
 
 use crate::api::ObjectId;
 use crate::calls::{Cause, waiting_for};
+use cluster::calls::Calls;
 use cluster::{BoxFuture, Channel, Cluster, Incarnation, Message, NodeId, Peer, Receiver, Transport, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
 
 /// A notice is sent again to nodes that have not acknowledged it after this time.
 const AGAIN: Duration = Duration::from_millis(100);
@@ -40,20 +40,12 @@ pub(crate) enum NoticeMessage {
 /// Acts on a notice. Returns `None` if it has nothing to do, now or ever again.
 pub type Heed = Box<dyn Fn(ObjectId) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
-#[derive(Default)]
-struct State {
-    last: u64,
-    /// By number, the nodes that have not acknowledged a notice of this node yet.
-    told: BTreeMap<u64, BTreeMap<NodeId, Incarnation>>,
-    heeding: BTreeSet<(NodeId, Incarnation, u64)>,
-}
-
 struct Node {
     cluster: Arc<dyn Cluster>,
     transport: Arc<dyn Transport>,
-    state: Mutex<State>,
-    /// Signalled when a node has acknowledged a notice.
-    heeded: Notify,
+    /// The notices of this node that another one has not acknowledged yet.
+    told: Calls<NodeId, ()>,
+    heeding: Mutex<BTreeSet<(NodeId, Incarnation, u64)>>,
     heeds: Mutex<Vec<Arc<Heed>>>,
     runtime: Handle,
 }
@@ -70,8 +62,8 @@ impl Notices {
         let node = Arc::new(Node {
             transport: cluster.transport(),
             cluster,
-            state: Mutex::default(),
-            heeded: Notify::new(),
+            told: Calls::default(),
+            heeding: Mutex::default(),
             heeds: Mutex::default(),
             runtime: Handle::current(),
         });
@@ -93,28 +85,23 @@ impl Notices {
     pub async fn tell(&self, object: ObjectId) {
         let node = &self.node;
         let mut view = node.cluster.view();
-        let Some(up) = others(&view.borrow_and_update()).filter(|up| !up.is_empty()) else { return };
-        let telling = Telling { node, number: node.begin(up) };
+        let Some(up) = others(&view.borrow_and_update()) else { return };
+        let mut left: Vec<_> = up.into_iter().map(|(to, life)| (to, life, node.told.begin(to))).collect();
         loop {
-            for to in node.left(telling.number) {
-                node.send(to, NoticeMessage::Tell { number: telling.number, object });
+            for (to, _, call) in left.iter().filter(|(.., call)| call.is_waiting()) {
+                node.send(*to, NoticeMessage::Tell { number: call.number, object });
             }
             let again = tokio::time::sleep(AGAIN);
             tokio::pin!(again);
             loop {
-                let heeded = node.heeded.notified();
-                tokio::pin!(heeded);
-                heeded.as_mut().enable();
-                if node.left(telling.number).is_empty() {
-                    return;
-                }
+                let Some((.., call)) = left.last_mut() else { return };
                 tokio::select! {
                     biased;
-                    () = waiting_for(Cause::Notice, heeded) => {}
+                    _ = waiting_for(Cause::Notice, call) => drop(left.pop()),
                     () = &mut again => break,
                     changed = view.changed() => {
                         let Some(up) = others(&view.borrow_and_update()).filter(|_| changed.is_ok()) else { return };
-                        node.keep(telling.number, &up);
+                        left.retain(|(to, life, _)| up.get(to) == Some(life));
                     }
                 }
             }
@@ -128,18 +115,6 @@ fn others(view: &View) -> Option<BTreeMap<NodeId, Incarnation>> {
     view.member.then(|| up.map(|(id, node)| (*id, node.incarnation)).collect())
 }
 
-/// A notice whose caller waits for acknowledgements.
-struct Telling<'a> {
-    node: &'a Node,
-    number: u64,
-}
-
-impl Drop for Telling<'_> {
-    fn drop(&mut self) {
-        self.node.state.lock().told.remove(&self.number);
-    }
-}
-
 /// A notice that this node is acting on, until this is dropped.
 struct Heeding<'a> {
     node: &'a Node,
@@ -148,7 +123,7 @@ struct Heeding<'a> {
 
 impl Drop for Heeding<'_> {
     fn drop(&mut self) {
-        self.node.state.lock().heeding.remove(&self.key);
+        self.node.heeding.lock().remove(&self.key);
     }
 }
 
@@ -158,25 +133,6 @@ impl Node {
         let view = self.cluster.view();
         let view = view.borrow();
         view.config.nodes.get(&view.me).map(|node| node.incarnation).unwrap_or_default()
-    }
-
-    fn begin(&self, others: BTreeMap<NodeId, Incarnation>) -> u64 {
-        let mut state = self.state.lock();
-        state.last += 1;
-        let number = state.last;
-        state.told.insert(number, others);
-        number
-    }
-
-    fn left(&self, number: u64) -> Vec<NodeId> {
-        self.state.lock().told.get(&number).map(|left| left.keys().copied().collect()).unwrap_or_default()
-    }
-
-    /// Keeps only nodes that are up, as acknowledgements of others are not needed.
-    fn keep(&self, number: u64, up: &BTreeMap<NodeId, Incarnation>) {
-        if let Some(left) = self.state.lock().told.get_mut(&number) {
-            left.retain(|node, life| up.get(node) == Some(life));
-        }
     }
 
     fn send(&self, to: NodeId, message: NoticeMessage) {
@@ -206,7 +162,7 @@ impl Receiver for Inbox {
             Ok(NoticeMessage::Tell { number, object }) => {
                 let key = (from.node, from.incarnation, number);
                 {
-                    let heeding = &mut node.state.lock().heeding;
+                    let mut heeding = node.heeding.lock();
                     if heeding.len() == HEEDED_MAX || !heeding.insert(key) {
                         return;
                     }
@@ -219,14 +175,8 @@ impl Receiver for Inbox {
                     node.send(from.node, NoticeMessage::Heeded { life: from.incarnation, number });
                 });
             }
-            Ok(NoticeMessage::Heeded { life, number }) => {
-                if life == node.life() {
-                    if let Some(left) = node.state.lock().told.get_mut(&number) {
-                        left.remove(&from.node);
-                    }
-                    node.heeded.notify_waiters();
-                }
-            }
+            Ok(NoticeMessage::Heeded { life, number }) if life == node.life() => node.told.replied(number, from.node, ()),
+            Ok(NoticeMessage::Heeded { .. }) => {}
             Err(error) => tracing::warn!(node = %from.node, %error, "ignored a notice that cannot be decoded"),
         }
     }
