@@ -12,6 +12,7 @@ pub mod buffer;
 pub mod calls;
 pub mod config;
 pub mod ids;
+pub mod link;
 pub mod node;
 pub mod planner;
 pub mod prng;

@@ -13,7 +13,7 @@
 //! - The master does not know what the lessee of a region does with the region's inodes until it asks. It presumes that
 //!   the lessee holds every unknown inode.
 //!
-//! Excludes: delivery (`link`), the flush before a token is given up (`holder` and the shell).
+//! Excludes: delivery (`cluster::link`), the flush before a token is given up (`holder` and the shell).
 
 use crate::api::{Mode, ObjectId};
 use crate::blocks::packed::Packed;

@@ -5,10 +5,11 @@
 //! - A message about an object passes only between a holder and the object's master in that epoch.
 //! - Masters depend only on the set of members that are up. So all members agree on them.
 //!
-//! Excludes: byte-range locks (they have their own service), reliable delivery (`link`).
+//! Excludes: byte-range locks (they have their own service), reliable delivery (`cluster::link`).
 
 use crate::api::{Mode, ObjectId};
 use crate::blocks::packed::Packed;
+use cluster::link::Weighed;
 use cluster::{BlockNo, Config, Epoch, Incarnation, MirrorId, NodeId};
 use mirror::REGION_BLOCKS;
 use serde::{Deserialize, Serialize};
@@ -184,10 +185,10 @@ impl Msg {
             Msg::Unreserve { .. } | Msg::Reassert { .. } | Msg::ReassertAll | Msg::Nothing | Msg::OpensKnown => None,
         }
     }
+}
 
-    /// Estimates the encoded size in bytes, to limit the size of envelopes.
-    #[must_use]
-    pub fn weight(&self) -> usize {
+impl Weighed for Msg {
+    fn weight(&self) -> usize {
         40 + match self {
             Msg::Grant { busy, .. } => busy.len() * 5,
             Msg::Release { adopted, reserved, .. } => adopted.len() * 24 + reserved.len() * 5,
@@ -199,24 +200,8 @@ impl Msg {
     }
 }
 
-/// Messages of one node to another, numbered without gaps.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Envelope {
-    /// The sender's epoch.
-    pub epoch: Epoch,
-    /// The sender's logical clock (`Mirrors::clock`).
-    pub clock: u64,
-    /// The sender's incarnation.
-    pub from: Incarnation,
-    /// The incarnation of the receiver for which the envelope is meant.
-    pub to: Incarnation,
-    /// The sender has received all messages up to this number.
-    pub ack: u64,
-    /// Number of the first message.
-    pub first: u64,
-    /// The messages, in the order of sending.
-    pub messages: Vec<Msg>,
-}
+/// Token messages of one node to another.
+pub type Envelope = cluster::link::Envelope<Msg>;
 
 /// The members that are up in an epoch, each with its incarnation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -10,15 +10,14 @@
 //!
 //! Excludes: the handling of events (the shell), clocks (the shell witnesses an envelope's clock before `receive`).
 
+use cluster::link::Link;
 use cluster::{Epoch, Incarnation, Instant, Layer, NodeId, View};
 use holder::{Event, Holder, Out};
-use link::Link;
 use master::Master;
 use message::{Envelope, History, Membership, Msg};
 use std::collections::{BTreeMap, VecDeque};
 
 pub mod holder;
-pub mod link;
 pub mod master;
 pub mod message;
 
@@ -54,7 +53,7 @@ pub struct Tokens {
     /// Tokens in use on this node.
     pub holder: Holder,
     master: Master,
-    links: BTreeMap<NodeId, Link>,
+    links: BTreeMap<NodeId, Link<Msg>>,
     early: BTreeMap<NodeId, VecDeque<Envelope>>,
     /// Messages of this node to itself.
     local: VecDeque<Msg>,
@@ -136,11 +135,12 @@ impl Tokens {
         let history = self.history.clone();
         self.links.retain(|n, l| self.membership.up.get(n) == Some(&l.incarnation) && old.up.get(n) == Some(&l.incarnation));
         for link in self.links.values_mut() {
-            link.blank(|m| match m {
+            let is_meaningless = |m: &Msg| match m {
                 Msg::Reassert { .. } | Msg::ReassertAll | Msg::OpensKnown | Msg::Carried { .. } => true,
                 Msg::Unreserve { blocks } => blocks.iter().any(|b| history.moved(crate::tokens::message::region_of(*b))),
                 m => m.object().is_some_and(|o| history.moved(o)),
-            });
+            };
+            link.unacked().filter(|m| is_meaningless(m)).for_each(|m| *m = Msg::Nothing);
             link.resend();
         }
         for (n, i) in &self.membership.up {

@@ -5,13 +5,10 @@
 //!   sender and receiver are equal.
 //! - Unacknowledged messages are sent again: after a session has ended, in a new epoch, and when the acknowledgement is late.
 //!
-//! Bounds: the queue of unacknowledged messages is limited by what a holder and a master can have outstanding. That is a
-//! few messages per object whose token is changing hands.
-//!
-//! Excludes: the meaning of messages (`master`, `holder`), the current epoch (`tokens`).
+//! Excludes: the meaning of messages, the check of epochs, and a bound on the queue. The protocol limits what it has outstanding.
 
-use crate::tokens::message::{Envelope, Msg};
-use cluster::{Epoch, Incarnation, Instant};
+use crate::{Epoch, Incarnation, Instant};
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -22,13 +19,38 @@ const ACK_EVERY: u64 = 64;
 /// Time after which an acknowledgement is late.
 const RESEND_AFTER: Duration = Duration::from_secs(1);
 
+/// A message that a link can carry.
+pub trait Weighed: Clone {
+    /// Estimates the encoded size in bytes, to limit the size of envelopes.
+    fn weight(&self) -> usize;
+}
+
+/// Messages of one node to another, numbered without gaps.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Envelope<M> {
+    /// The sender's epoch.
+    pub epoch: Epoch,
+    /// The sender's logical clock (`Mirrors::clock`).
+    pub clock: u64,
+    /// The sender's incarnation.
+    pub from: Incarnation,
+    /// The incarnation of the receiver for which the envelope is meant.
+    pub to: Incarnation,
+    /// The sender has received all messages up to this number.
+    pub ack: u64,
+    /// Number of the first message.
+    pub first: u64,
+    /// The messages, in the order of sending.
+    pub messages: Vec<M>,
+}
+
 /// The messages between this node and one other, in both directions.
 #[derive(Clone, Debug)]
-pub struct Link {
+pub struct Link<M> {
     /// The other node's incarnation.
     pub incarnation: Incarnation,
     next: u64,
-    unacked: VecDeque<(u64, Msg)>,
+    unacked: VecDeque<(u64, M)>,
     /// Messages below this number have been sent in the current session, as far as this node knows.
     sent: u64,
     received: u64,
@@ -36,7 +58,7 @@ pub struct Link {
     last_sent: Instant,
 }
 
-impl Link {
+impl<M: Weighed> Link<M> {
     /// Creates a link to an incarnation of a node, to which nothing was sent yet.
     #[must_use]
     pub fn new(incarnation: Incarnation) -> Self {
@@ -52,7 +74,7 @@ impl Link {
     }
 
     /// Queues a message.
-    pub fn push(&mut self, msg: Msg) {
+    pub fn push(&mut self, msg: M) {
         self.unacked.push_back((self.next, msg));
         self.next += 1;
     }
@@ -62,13 +84,9 @@ impl Link {
         self.sent = self.unacked.front().map_or(self.next, |(n, _)| *n);
     }
 
-    /// Blanks unacknowledged messages that have become meaningless. Their numbers stay.
-    pub fn blank(&mut self, meaningless: impl Fn(&Msg) -> bool) {
-        for (_, msg) in &mut self.unacked {
-            if meaningless(msg) {
-                *msg = Msg::Nothing;
-            }
-        }
+    /// The unacknowledged messages, to blank those that have become meaningless. Their numbers stay.
+    pub fn unacked(&mut self) -> impl Iterator<Item = &mut M> {
+        self.unacked.iter_mut().map(|(_, msg)| msg)
     }
 
     /// Marks late messages to be sent again. Returns whether an envelope must be made even if it is empty.
@@ -81,9 +99,9 @@ impl Link {
 
     /// Makes envelopes with the messages that were not sent yet. Makes an empty one if an acknowledgement is due, or if
     /// `ack` asks for it.
-    pub fn envelopes(&mut self, now: Instant, epoch: Epoch, from: Incarnation, ack: bool, out: &mut Vec<Envelope>) {
+    pub fn envelopes(&mut self, now: Instant, epoch: Epoch, from: Incarnation, ack: bool, out: &mut Vec<Envelope<M>>) {
         let start = self.unacked.partition_point(|(n, _)| *n < self.sent);
-        let mut envelope = |first: u64, messages: Vec<Msg>, received: u64| {
+        let mut envelope = |first: u64, messages: Vec<M>, received: u64| {
             out.push(Envelope { epoch, clock: 0, from, to: self.incarnation, ack: received, first, messages });
         };
         let (mut batch, mut bytes, mut first) = (Vec::new(), 0, 0);
@@ -113,7 +131,7 @@ impl Link {
     }
 
     /// Accepts an envelope of the right epoch and incarnations. Returns the messages that are new, in order.
-    pub fn receive(&mut self, envelope: Envelope) -> Vec<Msg> {
+    pub fn receive(&mut self, envelope: Envelope<M>) -> Vec<M> {
         while self.unacked.front().is_some_and(|(n, _)| *n <= envelope.ack) {
             self.unacked.pop_front();
         }
@@ -134,24 +152,25 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::ObjectId;
+    use crate::prng::Prng;
 
-    fn msg(n: u32) -> Msg {
-        Msg::Denied { object: ObjectId::Rename(n) }
+    impl Weighed for u32 {
+        fn weight(&self) -> usize {
+            4
+        }
     }
 
     #[test]
     fn each_message_arrives_once_in_order() {
-        let (mut a, mut b) = (Link::new(Incarnation(1)), Link::new(Incarnation(1)));
-        let mut rng = 12345u64;
+        let (mut a, mut b) = (Link::new(Incarnation(1)), Link::<u32>::new(Incarnation(1)));
+        let mut rng = Prng::new(12345);
         let (mut got, mut sent) = (Vec::new(), 0u32);
         for step in 0..2000u64 {
-            rng = rng.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            let pick = (rng >> 33) % 10;
+            let pick = rng.below(10);
             let now = Instant(step * 100_000_000);
             if pick < 4 && step < 1500 {
                 sent += 1;
-                a.push(msg(sent));
+                a.push(sent);
             }
             if pick == 4 {
                 a.resend();
@@ -173,14 +192,14 @@ mod tests {
                 }
             }
         }
-        assert_eq!(got, (1..=sent).map(msg).collect::<Vec<_>>());
+        assert_eq!(got, (1..=sent).collect::<Vec<_>>());
         assert!(a.unacked.is_empty());
     }
 
     #[test]
     fn links_survive_the_highest_message_number() {
         let (from, to) = (Incarnation(1), Incarnation(1));
-        let envelope = Envelope { epoch: Epoch(1), clock: 0, from, to, ack: 0, first: u64::MAX, messages: vec![msg(1); 3] };
+        let envelope = Envelope { epoch: Epoch(1), clock: 0, from, to, ack: 0, first: u64::MAX, messages: vec![1u32; 3] };
         assert_eq!(Link::new(from).receive(envelope), []);
     }
 }
