@@ -22,6 +22,7 @@ pub mod testing;
 pub mod time;
 mod timing;
 pub mod transport;
+pub mod unflushed;
 pub mod watch;
 
 pub use config::{Command, Config};

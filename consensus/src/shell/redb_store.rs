@@ -14,6 +14,7 @@ use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinitio
 use serde::{Serialize, de::DeserializeOwned};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
@@ -29,7 +30,7 @@ pub struct RedbStore {
 impl Drop for RedbStore {
     fn drop(&mut self) {
         // A call that still waits for space would keep the daemon from exiting.
-        self.room.give_up();
+        self.room.is_patient.store(false, Ordering::Release);
     }
 }
 
@@ -54,7 +55,7 @@ impl RedbStore {
         let at = |e: redb::DatabaseError| StoreError(format!("{}: {e}", path.display()));
         let mut options = std::fs::OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(path).map_err(|e| at(e.into()))?;
-        let room = Room::new();
+        let room = Arc::<Room>::default();
         let file = PatientFile::new(file, Arc::clone(&room)).map_err(at)?;
         let mut database = Database::builder().create_with_backend(file).map_err(at)?;
         // This also mends the record of free pages, which is no damage to the contents.
@@ -86,8 +87,8 @@ impl RedbStore {
 
     /// From now on, a write that finds no space waits instead of failing. The returned receiver shows the error meanwhile.
     pub fn wait_for_room(&self) -> watch::Receiver<Option<String>> {
-        self.room.be_patient();
-        self.room.lacks()
+        self.room.is_patient.store(true, Ordering::Release);
+        self.room.lacks.subscribe()
     }
 
     /// Makes a batch durable, in the calling thread.

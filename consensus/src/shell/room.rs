@@ -2,11 +2,12 @@
 //! all later calls.
 //!
 //! Invariants:
-//! - After a sync that found no space, all writes since the last successful sync are repeated before the next one. The kernel may
-//!   have dropped them.
-//! - Calls wait only between `be_patient` and `give_up`. Earlier, a command that creates a node should fail. Later, the daemon
-//!   must be able to exit.
+//! - Those of [`Unflushed`].
+//! - Calls wait only while [`Room::is_patient`] is set. Earlier, a command that creates a node should fail. Later, the daemon must
+//!   be able to exit.
 
+use bytes::Bytes;
+use cluster::unflushed::{Unflushed, is_no_room};
 use cluster::watch;
 use nix::fcntl::{FallocateFlags, fallocate};
 use parking_lot::Mutex;
@@ -22,37 +23,16 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Whether calls wait for space, and the error that they got.
+#[derive(Default)]
 pub(super) struct Room {
-    patient: AtomicBool,
-    lacks: watch::Sender<Option<String>>,
+    pub is_patient: AtomicBool,
+    /// The error of a call that waits for space.
+    pub lacks: watch::Sender<Option<String>>,
 }
 
 impl Room {
-    pub(super) fn new() -> Arc<Room> {
-        Arc::new(Room { patient: AtomicBool::new(false), lacks: watch::Sender::new(None) })
-    }
-
-    /// From now on, calls wait for space.
-    pub(super) fn be_patient(&self) {
-        self.patient.store(true, Ordering::Release);
-    }
-
-    /// Makes waiting calls and all later ones fail if there is no space.
-    pub(super) fn give_up(&self) {
-        self.patient.store(false, Ordering::Release);
-    }
-
-    /// The error of a call that waits for space.
-    pub(super) fn lacks(&self) -> watch::Receiver<Option<String>> {
-        self.lacks.subscribe()
-    }
-
     fn tell(&self, lacks: Option<String>) {
-        self.lacks.send_if_modified(|old| {
-            let changed = *old != lacks;
-            *old = lacks;
-            changed
-        });
+        self.lacks.send_if_modified(|old| std::mem::replace(old, lacks) != *old);
     }
 }
 
@@ -61,8 +41,7 @@ pub(super) struct PatientFile {
     file: FileBackend,
     /// The same open file, to reserve its space.
     space: File,
-    /// Writes since the last successful sync, in order.
-    unsynced: Mutex<Vec<(u64, Vec<u8>)>>,
+    unflushed: Mutex<Unflushed>,
     room: Arc<Room>,
 }
 
@@ -75,7 +54,7 @@ impl std::fmt::Debug for PatientFile {
 impl PatientFile {
     pub(super) fn new(file: File, room: Arc<Room>) -> Result<Self, redb::DatabaseError> {
         let space = file.try_clone()?;
-        let file = PatientFile { file: FileBackend::new(file)?, space, unsynced: Mutex::default(), room };
+        let file = PatientFile { file: FileBackend::new(file)?, space, unflushed: Mutex::default(), room };
         // Files of older versions have holes, so their space is reserved here.
         if let Err(error) = file.reserve(file.file.len()?) {
             tracing::debug!("cannot reserve space for the store: {error}");
@@ -100,10 +79,7 @@ impl PatientFile {
         let mut waited = false;
         loop {
             match call() {
-                Err(error)
-                    if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-                        && self.room.patient.load(Ordering::Acquire) =>
-                {
+                Err(error) if is_no_room(&error) && self.room.is_patient.load(Ordering::Acquire) => {
                     self.room.tell(Some(error.to_string()));
                     waited = true;
                     std::thread::sleep(PAUSE);
@@ -134,23 +110,19 @@ impl StorageBackend for PatientFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut unsynced = self.unsynced.lock();
-        let mut failed = false;
+        let mut unflushed = self.unflushed.lock();
         self.wait(|| {
-            if failed {
-                unsynced.iter().try_for_each(|(offset, data)| self.file.write(*offset, data))?;
+            let (last, in_doubt) = unflushed.begin_flush();
+            if in_doubt {
+                unflushed.writes().iter().try_for_each(|(offset, parts)| self.file.write(*offset, &parts.concat()))?;
             }
-            let done = self.file.sync_data();
-            failed = done.is_err();
-            done
-        })?;
-        unsynced.clear();
-        Ok(())
+            self.file.sync_data().map(|()| unflushed.cover(last))
+        })
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.wait(|| self.file.write(offset, data))?;
-        self.unsynced.lock().push((offset, data.to_vec()));
+        self.unflushed.lock().push(offset, vec![Bytes::copy_from_slice(data)]);
         Ok(())
     }
 

@@ -10,9 +10,9 @@ mod storage;
 
 use crate::api::BlockDevice;
 use crate::shell::meters::disks as meters;
-use crate::shell::patient::is_no_room;
 use bytes::Bytes;
 use cluster::buffer::{Buffer, poolable};
+use cluster::unflushed::is_no_room;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use nix::unistd::{Whence, lseek};

@@ -3,9 +3,7 @@
 //! Invariants:
 //! - Only `write_now` returns "no space". This error does not mean that the disk is bad: a sparse file, a quota or a thin
 //!   volume may lack space for a moment.
-//! - After a flush that found no space, every write since the last good flush is repeated before the next flush. The
-//!   kernel may have dropped what it could not write, and reports that only once. Any other error of a flush is final.
-//! - A flush whose caller has stopped waiting may have found no space. So it is treated like one that did.
+//! - Those of [`Unflushed`]. Any error of a flush but "no space" is final.
 //! - Only one flush is in flight at a time. So the flush that gets the error also repeats the writes.
 //! - While writes are repeated, no other write begins. So older contents never replace newer ones.
 //!
@@ -14,9 +12,10 @@
 use crate::api::BlockDevice;
 use crate::events::DiskErrors;
 use bytes::Bytes;
+use cluster::unflushed::{Unflushed, is_no_room};
 use cluster::{BoxFuture, watch};
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -40,39 +39,6 @@ pub(crate) struct Condition {
     pub silent: bool,
     /// The error of a write that waits for space.
     pub no_room: Option<String>,
-}
-
-/// Whether an error means that there is no space at the moment.
-pub(crate) fn is_no_room(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-/// Writes that no flush has covered yet, oldest first: (number, place, contents).
-#[derive(Default)]
-struct Unflushed {
-    last: u64,
-    flushed: u64,
-    /// Whether a flush has begun, and has failed or not returned yet.
-    in_doubt: bool,
-    writes: VecDeque<(u64, u64, Vec<Bytes>)>,
-}
-
-impl Unflushed {
-    fn push(&mut self, at: u64, parts: Vec<Bytes>) {
-        self.last += 1;
-        self.writes.push_back((self.last, at, parts));
-    }
-
-    /// Returns the number of the last write, and whether an earlier flush may have lost writes.
-    fn begin_flush(&mut self) -> (u64, bool) {
-        (self.last, std::mem::replace(&mut self.in_doubt, true))
-    }
-
-    /// Records that a flush has made the writes up to this number durable.
-    fn cover(&mut self, last: u64) {
-        (self.flushed, self.in_doubt) = (last, false);
-        self.writes.retain(|(number, ..)| *number > last);
-    }
 }
 
 #[derive(Default)]
@@ -245,7 +211,7 @@ impl PatientDevice {
 
     async fn repeat_writes(&self) -> io::Result<()> {
         let _alone = self.order.write().await;
-        let writes: Vec<_> = self.unflushed.lock().writes.iter().map(|(_, at, parts)| (*at, parts.clone())).collect();
+        let writes = self.unflushed.lock().writes();
         tracing::warn!("retrying {} writes because their flush may have lost them", writes.len());
         for (at, parts) in writes {
             while let Err(error) = self.change(self.device.write(at, parts.clone())).await {
@@ -313,14 +279,14 @@ impl BlockDevice for PatientDevice {
 
     fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
-            let wanted = self.unflushed.lock().last;
+            let wanted = self.unflushed.lock().last();
             let _one = self.flushing.lock().await;
             let mut waited = false;
             loop {
                 let (last, in_doubt) = {
                     let mut unflushed = self.unflushed.lock();
                     // A flush that began after these writes has ended while this one waited for its turn.
-                    if wanted > 0 && unflushed.flushed >= wanted {
+                    if wanted > 0 && unflushed.flushed() >= wanted {
                         return Ok(());
                     }
                     unflushed.begin_flush()
