@@ -576,7 +576,7 @@ impl Receiver for Ear {
                     return rpc.answer(from.node, id, epoch, Reply::Refused);
                 };
                 let Some(replies) = self.replies.upgrade() else { return };
-                tasks.spawn(async move {
+                tasks.spawn_unboxed(async move {
                     let _place = place;
                     replies.answer(&server, Question { from: from.node, id, epoch, disk, request }).await;
                 });

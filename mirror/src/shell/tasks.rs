@@ -11,7 +11,13 @@ use tokio::task::JoinSet;
 pub(crate) struct Tasks(Mutex<JoinSet<()>>);
 
 impl Tasks {
+    /// Boxes the task, because Rust compiles tokio's code for tasks again for each type of future.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_unboxed(Box::pin(task) as BoxFuture<'static, ()>);
+    }
+
+    /// For the task of each request, which should cost no second allocation.
+    pub(crate) fn spawn_unboxed(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut set = self.0.lock();
         // Remove the tasks that have ended, so that the set stays small.
         while set.try_join_next().is_some() {}

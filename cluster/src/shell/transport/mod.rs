@@ -203,11 +203,11 @@ impl QuicTransport {
                 join: options.join,
             });
             let mut tasks = JoinSet::new();
-            tasks.spawn(tether::accept(Arc::downgrade(&shared), listener, acceptor, idle));
-            tasks.spawn(accept(Arc::downgrade(&shared), endpoint));
+            tasks.spawn(boxed(tether::accept(Arc::downgrade(&shared), listener, acceptor, idle)));
+            tasks.spawn(boxed(accept(Arc::downgrade(&shared), endpoint)));
             for channel in Channel::ALL {
                 let link = link::of(&shared.local, channel).clone();
-                tasks.spawn(link::deliver_locally(Arc::downgrade(&shared), channel, link));
+                tasks.spawn(boxed(link::deliver_locally(Arc::downgrade(&shared), channel, link)));
             }
             *shared.tasks.lock() = Some(tasks);
             Ok(Arc::new(QuicTransport { shared }))
@@ -322,11 +322,11 @@ impl Shared {
         let links: Links = std::array::from_fn(|_| Arc::new(Link::default()));
         for channel in Channel::ALL {
             let link = link::of(&links, channel).clone();
-            tasks.spawn_on(link::run(Arc::downgrade(shared), node, channel, link), &shared.runtime);
+            tasks.spawn_on(boxed(link::run(Arc::downgrade(shared), node, channel, link)), &shared.runtime);
         }
         let path = Arc::<probe::Path>::default();
-        tasks.spawn_on(probe::run(Arc::downgrade(shared), node, path.clone(), shared.timing.dead), &shared.runtime);
-        tasks.spawn_on(tether::watch(Arc::downgrade(shared), node, path.clone(), shared.idle), &shared.runtime);
+        tasks.spawn_on(boxed(probe::run(Arc::downgrade(shared), node, path.clone(), shared.timing.dead)), &shared.runtime);
+        tasks.spawn_on(boxed(tether::watch(Arc::downgrade(shared), node, path.clone(), shared.idle)), &shared.runtime);
         let connections = std::array::from_fn(|_| Arc::default());
         peers.insert(
             node,
@@ -443,6 +443,11 @@ impl Shared {
     }
 }
 
+/// Gives all tasks one type, because Rust compiles tokio's code for tasks again for each type of future.
+fn boxed(task: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+    Box::pin(task)
+}
+
 /// Binds a socket. If the address is in use, tries again for a while, because an exiting daemon may still hold it.
 async fn patiently<T, F: Future<Output = io::Result<T>>>(bind: impl Fn() -> F) -> io::Result<T> {
     for _ in 0..BIND_TRIES_MAX {
@@ -521,11 +526,11 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
         tokio::select! {
             biased;
             stream = connection.accept_uni() => match stream {
-                Ok(stream) => tasks.spawn(inbound(shared, Some(connection.clone()), certificate, stream)),
+                Ok(stream) => tasks.spawn(boxed(inbound(shared, Some(connection.clone()), certificate, stream))),
                 Err(e) => break e,
             },
             streams = connection.accept_bi() => match streams {
-                Ok(streams) => tasks.spawn(members::answer(shared, connection.clone(), certificate, streams)),
+                Ok(streams) => tasks.spawn(boxed(members::answer(shared, connection.clone(), certificate, streams))),
                 Err(e) => break e,
             },
         };
