@@ -139,12 +139,6 @@ pub enum OpenError {
     Io(#[from] io::Error),
 }
 
-/// Formats bytes as hexadecimal digits, for messages.
-#[must_use]
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
-
 /// Positions and sizes of a disk's areas, in blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {

@@ -91,7 +91,6 @@ struct NetState {
     sequence: u64,
     next_session: u64,
     counts: BTreeMap<Channel, Count>,
-    delivered_by_pair: BTreeMap<(NodeId, NodeId, Channel), u64>,
     /// A running hash of all deliveries, to compare two runs of a seed.
     trace: u64,
 }
@@ -212,7 +211,6 @@ impl SimNet {
                 sequence: 0,
                 next_session: 1,
                 counts: BTreeMap::new(),
-                delivered_by_pair: BTreeMap::new(),
                 trace: 0xcbf2_9ce4_8422_2325,
             }),
             wake: Arc::new(Notify::new()),
@@ -380,17 +378,9 @@ impl SimNet {
         self.shared.state.lock().counts.get(&channel).copied().unwrap_or_default()
     }
 
-    /// The number of messages of a channel from one node to another since the last [`SimNet::reset_counts`].
-    #[must_use]
-    pub fn count_between(&self, from: NodeId, to: NodeId, channel: Channel) -> u64 {
-        self.shared.state.lock().delivered_by_pair.get(&(from, to, channel)).copied().unwrap_or_default()
-    }
-
     /// Sets all counts to zero.
     pub fn reset_counts(&self) {
-        let mut state = self.shared.state.lock();
-        state.counts.clear();
-        state.delivered_by_pair.clear();
+        self.shared.state.lock().counts.clear();
     }
 
     /// A hash of all deliveries so far, with their time, place and contents. Two runs of one seed have the same hash.
@@ -625,7 +615,6 @@ impl NetState {
             let count = self.counts.entry(channel).or_default();
             count.messages += 1;
             count.bytes += message.len() as u64;
-            *self.delivered_by_pair.entry((from, to, channel)).or_default() += 1;
             let mut hash = self.trace;
             let mut mix = |bytes: &[u8]| {
                 for byte in bytes {

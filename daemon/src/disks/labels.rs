@@ -36,7 +36,7 @@ impl Labels {
     pub fn save(&self, state_dir: &Path) -> Outcome<()> {
         let path = state_dir.join(FILE);
         let what = || format!("cannot write {}", path.display());
-        let text: BTreeMap<&PathBuf, String> = self.0.iter().map(|(path, uuid)| (path, mirror::format::hex(uuid))).collect();
+        let text: BTreeMap<&PathBuf, String> = self.0.iter().map(|(path, uuid)| (path, cluster::ids::hex(uuid))).collect();
         write_atomically(&path, &serde_json::to_vec_pretty(&text).context(what)?, 0o600).context(what)
     }
 
@@ -63,7 +63,7 @@ impl Labels {
 
 /// The paths of this node's disks, by their identities as in reports.
 pub fn places(state_dir: &Path) -> BTreeMap<String, PathBuf> {
-    Labels::load(state_dir).0.into_iter().map(|(path, uuid)| (mirror::format::hex(&uuid), path)).collect()
+    Labels::load(state_dir).0.into_iter().map(|(path, uuid)| (cluster::ids::hex(&uuid), path)).collect()
 }
 
 /// The label of a disk, even while the disk is in use. `None` if no label can be read in time.

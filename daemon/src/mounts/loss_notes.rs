@@ -37,7 +37,7 @@ fn now_ms() -> u64 {
 
 impl Note {
     fn new(identity: &str, loss: Loss) -> Note {
-        Note { key: node::report::status::hex(&blake3::hash(identity.as_bytes()).as_bytes()[..8]), loss }
+        Note { key: cluster::ids::hex(&blake3::hash(identity.as_bytes()).as_bytes()[..8]), loss }
     }
 
     /// A loss whose extent nobody knows.

@@ -4,7 +4,7 @@
 
 use crate::api::{BlockDevice, Mirrors, Tag, Version};
 use crate::events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ScrubReport};
-use crate::format::{FEATURE_ONE_FLUSH, FEATURE_SNAPSHOTS, OpenError, TagEntry, hex};
+use crate::format::{FEATURE_ONE_FLUSH, FEATURE_SNAPSHOTS, OpenError, TagEntry};
 use crate::message::{Reply, Wire, WriteHead, WriteMode, Writer};
 use crate::replica::DiskCore;
 use crate::shell::client::Client;
@@ -18,6 +18,7 @@ use crate::shell::server::Server;
 use crate::shell::tasks::Tasks;
 use crate::shell::{clear, full, recovery, resync, scrub};
 use cluster::config::{Level, MemberState};
+use cluster::ids::hex;
 use cluster::{BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, NodeId, Peer, Receiver, View};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -4,12 +4,13 @@
 //! record; later records still count. A bitmap block is rebuilt from the tags, and a tag block leaves its blocks damaged.
 
 use crate::api::BlockDevice;
-use crate::format::{BITS_PER_BLOCK, Geometry, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, block_checksum, hex, read_label};
+use crate::format::{BITS_PER_BLOCK, Geometry, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, block_checksum, read_label};
 use crate::log::{BATCH_BLOCKS_MAX, LogState, Mark, RECORD_BLOCKS_MAX, Record};
 use crate::message::Slot;
 use crate::replica::DiskCore;
 use crate::shell::tasks::parallel;
 use bytes::{Bytes, BytesMut};
+use cluster::ids::hex;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use std::collections::BTreeSet;
 use std::io;

@@ -3,8 +3,8 @@
 use crate::failure::{Failure, Outcome};
 use crate::node::{Node, propose};
 use crate::report::answer::JoinTokenStatus;
-use crate::report::status::hex;
 use cluster::config::{Command, Config, JoinTokenInfo};
+use cluster::ids::hex;
 use consensus::shell::identity::JoinToken;
 
 /// How many bytes of a token's hash form the id by which people name it.

@@ -515,12 +515,6 @@ fn wanted_copies(config: &Config, mirror: &MirrorInfo) -> usize {
     config.filesystems.get(&mirror.fs).map_or(mirror.members.len(), |f| usize::from(f.copies)).max(1)
 }
 
-/// Bytes as hexadecimal digits, as identities are shown.
-#[must_use]
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

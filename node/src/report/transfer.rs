@@ -1,6 +1,6 @@
 //! The reports about comparisons of snapshots, and about copies at other sites.
 
-use super::status::hex;
+use cluster::ids::hex;
 use fs::transfer::Scope;
 use fs::transfer::record::Version;
 use serde::{Deserialize, Serialize};

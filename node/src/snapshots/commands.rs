@@ -6,8 +6,9 @@ use crate::node::{Node, tell};
 use crate::report::answer::Answer;
 use crate::report::size::human;
 use crate::report::snapshots::{SnapshotList, SnapshotOrder, SnapshotStatus, select};
-use crate::report::status::{BLOCK, SCHEMA_VERSION, hex};
+use crate::report::status::{BLOCK, SCHEMA_VERSION};
 use cluster::config::{Level, Origin, Schedule, Snapshot, SnapshotCommand};
+use cluster::ids::hex;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 

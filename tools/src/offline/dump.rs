@@ -1,9 +1,10 @@
 //! `pulsar debug dump`: shows the labels, the copies and single blocks on the disks of a stopped cluster.
 
 use super::{Disks, failed, open, run};
+use cluster::ids::hex;
 use cluster::{BlockNo, MirrorId};
 use mirror::OfflineBlock;
-use mirror::format::{Label, hex};
+use mirror::format::Label;
 use node::failure::{Context, Outcome};
 use std::path::PathBuf;
 

@@ -1,7 +1,8 @@
 //! Lists the nodes, disks, mirrors and file systems.
 
-use super::{BLOCK, CopyStatus, DiskStatus, Facts, FsStatus, MirrorStatus, NodeStatus, hex, node_name, reachable};
+use super::{BLOCK, CopyStatus, DiskStatus, Facts, FsStatus, MirrorStatus, NodeStatus, node_name, reachable};
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
+use cluster::ids::hex;
 use cluster::{DiskId, MirrorId, NodeId};
 use std::collections::BTreeMap;
 
