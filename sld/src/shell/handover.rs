@@ -150,6 +150,13 @@ impl DiskShared {
         self.outcome(Outcome { unreserve, ..Outcome::default() });
     }
 
+    pub(super) fn let_go(&self, inode: ObjectId) {
+        // If this node frees the inode, the return of its block ends the token without a flush.
+        if !self.state.lock().wb.is_dirty(inode) {
+            self.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(inode, out)));
+        }
+    }
+
     /// Caches an inode that came with its token. Call this under the `tokens` lock.
     pub(super) fn carried(&self, object: ObjectId, inode: &[u8]) {
         let ObjectId::Inode(own) = object else { return };

@@ -13,7 +13,10 @@ mod node;
 pub(crate) mod notices;
 mod placing;
 mod release;
+mod search;
 mod suspects;
+mod usage;
+mod view;
 
 pub use disk::{PulsarDisk, Status, TokenSet};
 pub use locks::{Bequest, Claim, LockUse, Locks, LostLocks};

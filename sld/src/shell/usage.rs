@@ -1,0 +1,101 @@
+//! Asks the mirrors for their free blocks, and adds them up for `df`.
+
+use super::disk::DiskShared;
+use super::fetch::disk_error;
+use super::lease::PATIENCE;
+use super::view::is_within_reach;
+use crate::api::{DiskError, Usage};
+use cluster::{Config, MirrorId};
+use mirror::Space;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// How long a result of `usage` is valid.
+const USAGE_AGE: Duration = Duration::from_secs(1);
+
+impl DiskShared {
+    /// Asks the mirrors for their space in parallel. Returns the replies, and whether all mirrors have replied. Once one
+    /// mirror has replied, it does not wait long for the others.
+    pub(super) async fn spaces(&self, config: &Config) -> Result<(Vec<(MirrorId, Space)>, bool), DiskError> {
+        let all = self.mirrors_in(config);
+        let mut asked: Vec<_> = all.iter().copied().filter(|(mirror, _)| is_within_reach(config, *mirror)).collect();
+        if asked.is_empty() {
+            asked.clone_from(&all);
+        }
+        let mut asking = JoinSet::new();
+        for (mirror, blocks) in asked {
+            let space = self.node.mirrors.space(mirror);
+            asking.spawn(async move { (mirror, u64::from(blocks), space.await) });
+        }
+        let mut spaces = Vec::new();
+        let mut patience = pin!(tokio::time::sleep(PATIENCE));
+        while !asking.is_empty() {
+            tokio::select! {
+                biased;
+                answer = asking.join_next() => {
+                    if let Some(Ok((mirror, blocks, space))) = answer {
+                        let space = match space {
+                            // Its blocks are in the pool now, where `config` does not count them.
+                            Err(_) if self.is_released(mirror) => Space { blocks, free: blocks, offers: Vec::new() },
+                            space => space.map_err(disk_error)?,
+                        };
+                        spaces.push((mirror, space));
+                    }
+                }
+                () = &mut patience, if !spaces.is_empty() => break,
+            }
+        }
+        spaces.sort_by_key(|(mirror, _)| *mirror);
+        let is_all = spaces.len() == all.len();
+        Ok((spaces, is_all))
+    }
+
+    /// The space of the mirrors in which programs may allocate, and whether all those within reach have replied.
+    pub(super) async fn open_spaces(&self) -> Result<(Vec<(MirrorId, Space)>, bool), DiskError> {
+        let config = self.config();
+        let ((mut spaces, _), suspects) = (self.spaces(&config).await?, config.suspects(self.fs));
+        let is_all = spaces.len() >= self.mirrors_in(&config).iter().filter(|(id, _)| is_within_reach(&config, *id)).count();
+        spaces.retain(|(mirror, _)| !suspects.contains(mirror));
+        Ok((spaces, is_all))
+    }
+
+    /// The free blocks of the mirrors that reply, and whether all do. While all is well, that costs one request to each node.
+    async fn free_counts(&self, config: &Config) -> Result<(Vec<(MirrorId, u64)>, bool), DiskError> {
+        let all = self.mirrors_in(config).into_iter().map(|(mirror, _)| mirror).collect();
+        if let Ok(Some(counts)) = tokio::time::timeout(PATIENCE / 4, self.node.mirrors.free_counts(all)).await {
+            return Ok((counts, true));
+        }
+        let heard = tokio::time::timeout(2 * PATIENCE, self.spaces(config)).await;
+        let (spaces, is_all) = heard.unwrap_or_else(|_| Ok((Vec::new(), false)))?;
+        Ok((spaces.into_iter().map(|(mirror, space)| (mirror, space.free)).collect(), is_all))
+    }
+
+    pub(super) async fn usage(self: &Arc<Self>) -> Result<Usage, DiskError> {
+        let now = self.node.cluster.now();
+        {
+            let state = self.state.lock();
+            if now < state.usage_until {
+                return Ok(state.usage);
+            }
+        }
+        let config = self.config();
+        let (mirrors, pooled) = (self.mirrors_in(&config), config.room_soon_for(self.fs));
+        let (spaces, is_all) = self.free_counts(&config).await?;
+        let mut state = self.state.lock();
+        let state = &mut *state;
+        state.last_free.extend(spaces.iter().copied());
+        let mut usage = Usage { blocks: pooled, free: pooled, free_away: 0, is_partial: !is_all };
+        for (mirror, blocks) in mirrors {
+            usage.blocks += u64::from(blocks);
+            let is_heard = spaces.is_empty() || spaces.iter().any(|(heard, _)| *heard == mirror);
+            let sum = if is_heard { &mut usage.free } else { &mut usage.free_away };
+            *sum += state.last_free.get(&mirror).copied().unwrap_or_default();
+        }
+        usage.free = usage.free.saturating_sub(state.allocator.pending_count() as u64) + state.wb.frees() as u64;
+        usage.free = usage.free.min(usage.blocks - usage.free_away);
+        (state.usage, state.usage_until) = (usage, now + USAGE_AGE);
+        Ok(usage)
+    }
+}
