@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// The reason why a call waits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Cause {
     /// The code that waits has named no cause.
     #[default]
@@ -31,8 +31,12 @@ pub enum Cause {
     Read(MirrorId),
     /// This node's write-behind.
     Writes,
-    /// Free blocks.
+    /// Free blocks, while the search has met no obstacle.
     Space,
+    /// The answer of a mirror about its free blocks.
+    Mirror(MirrorId),
+    /// The end of this node's promise to stay out of some empty mirrors.
+    Promise,
     /// Room in the pool, which copies are vacating.
     Pool,
     /// The other nodes' answers to a notice.

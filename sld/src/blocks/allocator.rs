@@ -732,6 +732,12 @@ impl Allocator {
         self.regions.contains_key(&id)
     }
 
+    /// Whether this node has a region, and still reads its free blocks.
+    #[must_use]
+    pub fn is_loading(&self, id: RegionId) -> bool {
+        self.regions.get(&id).is_some_and(|r| r.loading.is_some())
+    }
+
     /// Regions that this node should request, best first. `mine` says whether this node is the region's master. The list includes
     /// leased regions if the disks have more free blocks there than this node knows, because other nodes have freed some.
     #[must_use]

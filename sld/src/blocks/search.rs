@@ -1,21 +1,54 @@
-//! The order in which a node looks for space. This core decides `ENOSPC`.
+//! The order in which a node looks for space. This core decides `ENOSPC`, each wait, and the cause that the wait names.
 //!
-//! 1. The regions that the node leases. The shell tries them before every step.
-//! 2. Regions that no node leases, and then the blocks that this node has just freed.
-//! 3. New mirrors from the pool.
-//! 4. The node's regions for the other use, and then the regions of other nodes.
-//! 5. A fresh count of the free blocks.
+//! A *round* has these steps. The shell tries the node's own regions after each of them.
+//! 1. Regions that no node leases, and then the blocks that this node has just freed.
+//! 2. New mirrors from the pool.
+//! 3. The node's regions for the other use, and then the regions of other nodes.
+//! 4. A fresh count of the free blocks.
 //!
-//! Invariant: the search ends without space only if the fresh count shows no block that it has not proved unusable.
+//! Invariants:
+//! - The search ends without space only if the fresh count shows no block that it has not proved unusable, the pool expects
+//!   no room, and the mirrors have stayed the same for the whole round.
+//! - The pool does not grow while a mirror is late, because the new mirrors would use the same disks.
+//! - A wish takes no region from another node, and never waits for a change.
 //!
-//! Excludes: the requests for regions (`shell::lease`), and the places of new mirrors (`cluster::planner`).
+//! Excludes: the work of the steps (`shell::search`), and the places of new mirrors (`cluster::planner`).
 
 use super::allocator::RegionId;
+use crate::calls::Cause;
+use cluster::Revision;
 use std::collections::BTreeMap;
 
+/// For windows, a file system takes mirrors from the pool until it has this many free blocks: 8 GiB.
+const SPARE_MAX: u64 = 2 << 20;
+/// It never takes more than one part in this many of the pool's room.
+const SPARE_SHARE: u64 = 8;
+
+/// The reason for a search.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Goal {
+    /// An operation needs blocks.
+    Blocks,
+    /// A repair needs blocks. It may use the suspect mirrors last.
+    Repair,
+    /// An operation would like a special place, and can do without it.
+    #[default]
+    Wish,
+}
+
 /// The shell's next step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Next {
+    /// Wait for the node's lease.
+    AwaitCluster,
+    /// Wait until no other search of this node has the turn.
+    AwaitTurn,
+    /// Wait for the end of this node's promise.
+    AwaitPromise,
+    /// Wait until copies have vacated more space.
+    AwaitPool,
+    /// Wait a moment.
+    Pause,
     /// Lease a region that no other node has.
     Lease,
     /// Make this node's frees durable, so that their blocks come back.
@@ -28,75 +61,181 @@ pub enum Next {
     Steal,
     /// Ask the mirrors for their free blocks.
     Count,
-    /// Wait a moment.
-    Pause,
-    /// Give up for now: only mirrors out of reach may have space.
+    /// Use the suspect mirrors from now on.
+    EnterSuspects,
+    /// Give up for now, because other nodes may want what the operation holds. Only absent or suspect mirrors may have space.
     OutOfReach,
-    /// Give up: the file system is full.
+    /// Give up: there is no space for this goal.
     Full,
 }
 
+impl Next {
+    /// Whether the search has the turn when this step ends. The other steps can take long, and others may find space meanwhile.
+    #[must_use]
+    pub fn has_turn(self) -> bool {
+        matches!(self, Next::AwaitTurn | Next::Lease | Next::Grow | Next::Share | Next::Steal | Next::Count | Next::EnterSuspects)
+    }
+}
+
 /// The result of a step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Found {
     /// The step may have brought free blocks, or has shown some.
     Something,
-    /// The mirrors within reach have nothing for this step.
+    /// The mirrors within reach have nothing for this step. A wait also has this result.
     Nothing,
-    /// The step has not seen everything: a reply is late, or there are too many regions to ask for.
+    /// No region suits a window, although the mirrors have this many free blocks.
+    Scraps(u64),
+    /// The step has not asked for all regions.
     Unsure,
+    /// A mirror or the token of a region is late, in this step or since an earlier one.
+    Late(Cause),
 }
 
 /// The facts from which the node chooses a step.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Situation {
-    /// The pool has room for the file system.
-    pub can_grow: bool,
+    /// The node has no lease.
+    pub is_cut_off: bool,
+    /// The revision of the configuration.
+    pub revision: Revision,
+    /// The revision that the allocator has entered.
+    pub entered: Revision,
+    /// A promise keeps the allocator out of some mirrors until that revision ends.
+    pub is_withholding: bool,
+    /// The number of blocks that the file system can take from the pool.
+    pub room: u64,
+    /// The same, once copies have vacated their areas.
+    pub room_soon: u64,
+    /// An extension should wait for the clearing.
+    pub is_early: bool,
     /// Some frees of this node are not durable yet.
     pub has_leaving: bool,
     /// The node's regions for the other use have free blocks.
     pub has_other_use: bool,
     /// Some mirrors are out of reach.
     pub has_away: bool,
+    /// Some mirrors wait for a repair.
+    pub has_suspects: bool,
 }
 
 /// One search for space.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Search {
+    goal: Goal,
     last: Option<Next>,
+    /// The allocator's revision at the start of this round, and whether some mirrors were suspect then.
+    began: (Revision, bool),
+    /// The pool's room when this round asked for mirrors. The round asks again only if there is more.
+    asked_at: u64,
     has_flushed: bool,
-    /// Whether the pool has refused in this round.
-    is_refused: bool,
+    has_grown: bool,
+    is_in_suspects: bool,
+    /// What has held up the search last. It stays the cause during the next round, which only checks whether it is gone.
+    obstacle: Option<Cause>,
     /// The regions that this node has leased in vain, each with the number of free blocks that its mirror had reported.
     spent: BTreeMap<RegionId, u32>,
 }
 
 impl Search {
-    /// Chooses the next step. `found` is the result of the last one.
+    /// Begins a search.
+    #[must_use]
+    pub fn new(goal: Goal) -> Search {
+        Search { goal, ..Search::default() }
+    }
+
+    /// Chooses the next step, because the node's own regions have no block. `found` is the result of the last step.
     pub fn next(&mut self, found: Found, now: Situation) -> Next {
-        self.is_refused |= (self.last, found) == (Some(Next::Grow), Found::Nothing);
-        let grows = now.can_grow && !self.is_refused;
-        let share_or_steal = if now.has_other_use { Next::Share } else { Next::Steal };
-        let next = match (self.last, found) {
-            (Some(Next::Count), _) if now.has_away => Next::OutOfReach,
-            (Some(Next::Count), Found::Nothing) => Next::Full,
-            (Some(Next::Count), _) => Next::Pause,
-            (None | Some(Next::FlushFrees | Next::Share | Next::Pause | Next::OutOfReach | Next::Full), _)
-            | (_, Found::Something) => {
-                self.is_refused = false;
-                Next::Lease
-            }
-            (Some(Next::Lease | Next::Steal), Found::Nothing) if now.has_leaving && !self.has_flushed => Next::FlushFrees,
-            (Some(Next::Lease | Next::Steal), Found::Nothing) if grows => Next::Grow,
-            (Some(Next::Lease | Next::Grow), _) => share_or_steal,
-            // The holder may be unable to flush into a mirror that is away.
-            (Some(Next::Steal), Found::Unsure) if now.has_away && grows => Next::Grow,
-            (Some(Next::Steal), Found::Unsure) if !now.has_away => Next::Pause,
-            (Some(Next::Steal), _) => Next::Count,
+        let next = if self.goal == Goal::Wish { self.for_wish(found, now) } else { self.for_need(found, now) };
+        let expects_room = now.is_early || now.room_soon > now.room;
+        self.obstacle = match found {
+            _ if next == Next::AwaitPool => Some(Cause::Pool),
+            Found::Late(cause) => Some(cause),
+            Found::Nothing => self.obstacle.filter(|cause| *cause != Cause::Pool || expects_room),
+            Found::Something | Found::Scraps(_) | Found::Unsure => None,
         };
-        self.has_flushed |= next == Next::FlushFrees;
-        self.last = Some(next);
-        next
+        match next {
+            Next::Lease => (self.began, self.asked_at) = ((now.entered, now.has_suspects), 0),
+            Next::Grow => (self.has_grown, self.asked_at) = (true, now.room),
+            Next::FlushFrees => self.has_flushed = true,
+            Next::EnterSuspects => self.is_in_suspects = true,
+            _ => {}
+        }
+        *self.last.insert(next)
+    }
+
+    fn for_need(&self, found: Found, now: Situation) -> Next {
+        let can_grow = now.room > self.asked_at;
+        match (self.last.filter(|last| last.has_turn()), found) {
+            _ if now.is_cut_off => Next::AwaitCluster,
+            _ if now.is_withholding => Next::AwaitPromise,
+            (None, _) => Next::AwaitTurn,
+            (Some(Next::Count), _) if now.has_away => Next::OutOfReach,
+            (Some(Next::Count), Found::Nothing) if !can_grow && !self.is_outdated(now) => self.last_resort(now),
+            (Some(Next::Count), _) => Next::Pause,
+            (Some(Next::AwaitTurn | Next::Share | Next::EnterSuspects), _) | (_, Found::Something) => Next::Lease,
+            (Some(Next::Lease | Next::Steal), Found::Nothing) if now.has_leaving && !self.has_flushed => Next::FlushFrees,
+            (Some(Next::Lease | Next::Steal), Found::Nothing) if can_grow => self.grow(now),
+            (Some(Next::Lease | Next::Grow), _) if now.has_other_use => Next::Share,
+            (Some(Next::Lease | Next::Grow), _) => Next::Steal,
+            // The holder may be unable to flush into a mirror that is away.
+            (_, Found::Unsure | Found::Late(Cause::Token(_))) if now.has_away && can_grow => self.grow(now),
+            (_, Found::Unsure | Found::Late(_)) if !now.has_away => Next::Pause,
+            _ => Next::Count,
+        }
+    }
+
+    fn grow(&self, now: Situation) -> Next {
+        if self.is_outdated(now) {
+            Next::Pause
+        } else if now.is_early {
+            Next::AwaitPool
+        } else {
+            Next::Grow
+        }
+    }
+
+    /// Chooses the step after a whole round has found nothing.
+    fn last_resort(&self, now: Situation) -> Next {
+        match self.goal {
+            _ if now.room_soon > now.room => Next::AwaitPool,
+            _ if !now.has_suspects || self.is_in_suspects => Next::Full,
+            Goal::Repair => Next::EnterSuspects,
+            Goal::Blocks | Goal::Wish => Next::OutOfReach,
+        }
+    }
+
+    fn for_wish(&self, found: Found, now: Situation) -> Next {
+        let may_grow = !self.has_grown && self.grow(now) == Next::Grow;
+        match (self.last, found) {
+            _ if now.is_cut_off || now.has_away || now.has_suspects => Next::Full,
+            (None, _) => Next::AwaitTurn,
+            (Some(Next::AwaitTurn), _) | (Some(Next::Grow), Found::Something) => Next::Lease,
+            (_, Found::Scraps(free)) if may_grow && free < SPARE_MAX.min(now.room / SPARE_SHARE) => Next::Grow,
+            _ => Next::Full,
+        }
+    }
+
+    /// Whether this round may have missed mirrors: new ones, repaired ones, or those of a promise, which ends with its revision.
+    fn is_outdated(&self, now: Situation) -> bool {
+        self.began != (now.revision.max(now.entered), now.has_suspects)
+    }
+
+    /// What the caller waits for during the current step.
+    #[must_use]
+    pub fn cause(&self) -> Cause {
+        match self.last {
+            Some(Next::AwaitCluster | Next::Grow) => Cause::Cluster,
+            Some(Next::AwaitPromise) => Cause::Promise,
+            Some(Next::FlushFrees) => Cause::Writes,
+            _ => self.obstacle.unwrap_or(Cause::Space),
+        }
+    }
+
+    /// Whether the search may use the suspect mirrors.
+    #[must_use]
+    pub fn is_in_suspects(&self) -> bool {
+        self.is_in_suspects
     }
 
     /// Records that the lease of a region has brought no usable block, although its mirror reports this many free ones.
@@ -119,26 +258,45 @@ mod tests {
 
     /// The first steps of a search in which each step has the same result.
     fn steps(found: Found, now: Situation, count: usize) -> Vec<Next> {
-        let mut search = Search::default();
+        let mut search = Search::new(Goal::Blocks);
         (0..count).map(|_| search.next(found, now)).collect()
+    }
+
+    fn with_room() -> Situation {
+        Situation { room: 800, room_soon: 800, ..Situation::default() }
     }
 
     #[test]
     fn a_fresh_count_precedes_the_end() {
-        let now = Situation { can_grow: true, has_leaving: true, ..Situation::default() };
-        assert_eq!(steps(Found::Nothing, now, 7), [Lease, FlushFrees, Lease, Grow, Steal, Count, Full]);
+        let steps = steps(Found::Nothing, Situation { has_leaving: true, ..with_room() }, 9);
+        assert_eq!(steps, [AwaitTurn, Lease, FlushFrees, AwaitTurn, Lease, Grow, Steal, Count, Full]);
     }
 
     #[test]
     fn an_absent_mirror_stops_no_growth() {
-        let now = Situation { can_grow: true, has_away: true, ..Situation::default() };
-        assert_eq!(steps(Found::Nothing, now, 5), [Lease, Grow, Steal, Count, OutOfReach]);
+        let now = Situation { has_away: true, ..with_room() };
+        assert_eq!(steps(Found::Nothing, now, 6), [AwaitTurn, Lease, Grow, Steal, Count, OutOfReach]);
+        let stuck = Found::Late(Cause::Token(crate::ObjectId::Region(1, 0)));
+        assert_eq!(steps(stuck, now, 4), [AwaitTurn, Lease, Steal, Grow]);
     }
 
     #[test]
     fn silence_never_means_full() {
-        let now = Situation { can_grow: true, ..Situation::default() };
-        assert_eq!(steps(Found::Unsure, now, 4), [Lease, Steal, Pause, Lease]);
+        for found in [Found::Unsure, Found::Late(Cause::Mirror(MirrorId(1)))] {
+            assert_eq!(steps(found, with_room(), 6), [AwaitTurn, Lease, Steal, Pause, AwaitTurn, Lease]);
+        }
+    }
+
+    #[test]
+    fn windows_take_little_from_the_pool() {
+        let steps = |free, now| {
+            let mut search = Search::new(Goal::Wish);
+            let scraps = Found::Scraps(free);
+            [Found::Nothing, Found::Nothing, scraps, Found::Something, scraps].map(|found| search.next(found, now))
+        };
+        assert_eq!(steps(99, with_room()), [AwaitTurn, Lease, Grow, Lease, Full]);
+        assert_eq!(steps(100, with_room())[2], Full);
+        assert_eq!(steps(99, Situation { is_early: true, ..with_room() })[2], Full);
     }
 
     #[test]

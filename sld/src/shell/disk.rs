@@ -9,24 +9,25 @@ use super::handover::Handovers;
 use super::losses::Losses;
 use super::meters;
 use super::node::Node;
+use super::search::Wanted;
 use crate::api::{
     Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Upcalls, Usage, Use,
     Want, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
+use crate::blocks::search::Situation;
 use crate::blocks::vetting::Vetting;
 use crate::blocks::writeback::{FlushId, Settled, Ticket, WriteBack};
 use crate::blocks::young::Young;
 use crate::calls::{self, Calls, Cause, waiting_for};
 use crate::tokens::holder::Forgotten;
 use cluster::config::{Life, Snapshots};
-use cluster::{BlockNo, FsId, MirrorId};
+use cluster::{BlockNo, Config, FsId, MirrorId};
 use mirror::{BlockRead, Kind, MirrorError, Newer, Tag};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -101,6 +102,8 @@ pub(super) struct DiskShared {
     pub(super) room: Notify,
     /// Held by the caller that asks for regions, so that only one does so at a time.
     pub(super) leasing: tokio::sync::Mutex<()>,
+    /// The configuration that a search has seen last, with the facts that follow from it alone.
+    pub(super) planned: Mutex<Option<(Arc<Config>, Situation)>>,
 }
 
 impl DiskShared {
@@ -137,6 +140,7 @@ impl DiskShared {
             kick: Notify::new(),
             room: Notify::new(),
             leasing: tokio::sync::Mutex::new(()),
+            planned: Mutex::new(None),
         });
         disk.look_around(&node.cluster.view().borrow().config);
         node.spawn(disk.clone().drive());
@@ -679,7 +683,7 @@ impl Disk for PulsarDisk {
     }
 
     async fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
-        waiting_for(Cause::Space, pin!(self.shared.alloc(use_, near, count))).await
+        self.shared.search(super::suspects::goal(), Wanted::Blocks { use_, near, count }).await
     }
 
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {

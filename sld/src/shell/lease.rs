@@ -6,6 +6,7 @@ use super::view::is_within_reach;
 use crate::api::{DiskError, ObjectId, Use};
 use crate::blocks::allocator::RegionId;
 use crate::blocks::search::{Found, Search};
+use crate::calls::Cause;
 use cluster::MirrorId;
 use mirror::Space;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +25,7 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 pub(super) enum Leased {
     /// The node has the region, and has read its free blocks.
     Yes,
-    /// The node has the region, but cannot read its free blocks.
+    /// The node cannot read the free blocks of the region, and gives it back.
     Unreadable,
     /// Another node has it, or has taken it meanwhile.
     No,
@@ -71,6 +72,11 @@ pub(super) fn object(id: RegionId) -> ObjectId {
     ObjectId::Region(id.0.0, id.1)
 }
 
+/// The regions that these mirrors offer, each with its number of free blocks.
+pub(super) fn offers(spaces: &[(MirrorId, Space)]) -> impl Iterator<Item = (RegionId, u32)> {
+    spaces.iter().flat_map(|(mirror, space)| space.offers.iter().map(|(region, free)| ((*mirror, *region), *free)))
+}
+
 impl DiskShared {
     /// Leases a region that has free blocks.
     pub(super) async fn lease_one(
@@ -90,11 +96,9 @@ impl DiskShared {
         {
             return Ok(lease);
         }
-        let (spaces, is_all) = self.open_spaces().await?;
-        match self.lease_among(&spaces, use_, near, asking, search).await? {
-            Lease { found: Found::Nothing, .. } if !is_all => Ok(Found::Unsure.into()),
-            lease => Ok(lease),
-        }
+        let (spaces, late) = self.open_spaces(search).await?;
+        let lease = self.lease_among(&spaces, use_, near, asking, search).await?;
+        Ok(late.filter(|_| lease.found != Found::Something).map_or(lease, Lease::from))
     }
 
     /// Like `lease_one`, among the regions that these mirrors offer.
@@ -107,9 +111,7 @@ impl DiskShared {
         search: &mut Search,
     ) -> Result<Lease, DiskError> {
         let (me, steals) = (self.node.cluster.local(), asking == Asking::Rudely);
-        let offers =
-            spaces.iter().flat_map(|(mirror, space)| space.offers.iter().map(|(region, free)| ((*mirror, *region), *free)));
-        let offers: BTreeMap<RegionId, u32> = offers.collect();
+        let offers: BTreeMap<RegionId, u32> = offers(spaces).collect();
         let mine: BTreeSet<RegionId> = offers.keys().copied().filter(|id| self.node.is_master(me, object(*id))).collect();
         let mut candidates = {
             let mut state = self.state.lock();
@@ -118,15 +120,13 @@ impl DiskShared {
         };
         candidates.retain(|id| search.has_hope(*id, offers[id]));
         let most = if steals { usize::MAX } else { ASK_MAX };
-        let mut is_all = candidates.len() <= most;
+        let mut found = if candidates.len() <= most { Found::Nothing } else { Found::Unsure };
         for id in candidates.into_iter().take(most).filter(|id| !self.is_released(id.0)) {
             let ((answer, answered), (grace, is_done)) = (oneshot::channel(), oneshot::channel());
             let before = {
                 let mut state = self.state.lock();
                 // An earlier caller has asked another node for this region, and no longer waits for it.
-                let is_asked = state.leases.contains_key(&id);
-                is_all &= !(is_asked && steals);
-                if is_asked || asking == Asking::Ahead && state.allocator.is_leased(id) {
+                if state.leases.contains_key(&id) || asking == Asking::Ahead && state.allocator.is_leased(id) {
                     continue;
                 }
                 state.leases.insert(id, Applicant { answer, is_done: Some(is_done) });
@@ -142,11 +142,16 @@ impl DiskShared {
                 Ok(Ok(Leased::Unreadable)) => search.note_spent(id, offers[&id]),
                 Ok(Ok(Leased::Yes | Leased::No)) => {}
                 Ok(Err(_)) => return Err(self.node.broken()),
-                // The region's mirror may be unreachable, or a mirror that its holder must write to first.
-                Err(_) => return Ok(Found::Unsure.into()),
+                Err(_) => {
+                    found = Found::Unsure;
+                    break;
+                }
             }
         }
-        Ok(if is_all { Found::Nothing } else { Found::Unsure }.into())
+        let state = self.state.lock();
+        let loading = offers.keys().find(|id| state.allocator.is_loading(**id)).map(|id| Cause::Mirror(id.0));
+        let asked = || offers.keys().find(|id| state.leases.contains_key(id)).map(|id| Cause::Token(object(*id)));
+        Ok(loading.or_else(asked).map_or(found, Found::Late).into())
     }
 
     /// Starts a lease that was granted. Call this under the `tokens` lock.
@@ -198,6 +203,8 @@ impl DiskShared {
                 Err(_) if disk.is_released(id.0) => Leased::No,
                 Err(error) => {
                     tracing::warn!(region = ?id, %error, "cannot read which blocks of a region are free");
+                    // The region would otherwise count as late for ever.
+                    disk.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(region, out)));
                     Leased::Unreadable
                 }
             };

@@ -52,7 +52,7 @@ impl PulsarDisk {
     /// If the node stops.
     pub async fn empty_mirrors(&self) -> Result<BTreeSet<MirrorId>, DiskError> {
         let config = self.shared.config();
-        let (spaces, _) = self.shared.spaces(&config).await?;
+        let spaces = self.shared.spaces(&config).await?;
         let empty = spaces.into_iter().filter(|(_, space)| space.free == space.blocks).map(|(mirror, _)| mirror);
         Ok(config.releasable_of(self.shared.fs, &empty.collect()))
     }

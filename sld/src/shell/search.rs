@@ -1,19 +1,30 @@
-//! Runs the search for space. `blocks::search` chooses the steps.
+//! Performs the steps of a search for space. `blocks::search` chooses all of them.
 
 use super::disk::DiskShared;
-use super::lease::{Asking, Lease, PATIENCE};
+use super::lease::{Asking, Lease, PATIENCE, offers};
 use super::view::is_within_reach;
-use crate::api::{DiskError, Extent, FlushTarget, Use};
-use crate::blocks::search::{Found, Next, Search, Situation};
-use crate::calls::{Cause, waiting_for};
+use crate::api::{DiskError, Extent, FlushTarget, InWindow, Use};
+use crate::blocks::search::{Found, Goal, Next, Search, Situation};
+use crate::calls::waiting_for;
 use cluster::config::Applied;
-use cluster::{BlockNo, Config, Layer, ProposeError, Revision};
+use cluster::{BlockNo, Config, Layer, MirrorId, ProposeError, View};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Pause before the next search for regions.
 const PAUSE: Duration = Duration::from_millis(50);
+
+/// The place that a search looks for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Wanted {
+    /// Up to `count` blocks anywhere.
+    Blocks { use_: Use, near: Option<BlockNo>, count: u32 },
+    /// Up to `count` blocks in a window.
+    Window { place: InWindow, count: u32 },
+    /// A region in one mirror, for later allocations.
+    Region { use_: Use, mirror: MirrorId },
+}
 
 impl DiskShared {
     pub(super) fn try_alloc(self: &Arc<Self>, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
@@ -32,7 +43,7 @@ impl DiskShared {
             let disk = self.clone();
             self.node.spawn(async move {
                 let Ok(_one) = disk.leasing.try_lock() else { return };
-                let _ = disk.lease_one(use_, mirror, Asking::Ahead, &mut Search::default()).await;
+                let _ = disk.lease_one(use_, mirror, Asking::Ahead, &mut Search::new(Goal::Wish)).await;
                 disk.state.lock().allocator.tried(use_, mirror);
                 disk.give_back_surplus();
             });
@@ -40,142 +51,123 @@ impl DiskShared {
         Some(extent)
     }
 
-    pub(super) async fn alloc(self: &Arc<Self>, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
-        let (generation, mirror) = (self.node.look(|t| t.holder.generation()), near.map(|near| near.mirror));
-        let (mut search, mut last, mut turn) = (Search::default(), Lease::from(Found::Nothing), None);
-        let (mut seen, mut config) = (Revision(0), self.config());
+    pub(super) async fn search(self: &Arc<Self>, goal: Goal, wanted: Wanted) -> Result<Extent, DiskError> {
+        let generation = self.node.look(|t| t.holder.generation());
+        let (mut search, mut last, mut turn) = (Search::new(goal), Lease::from(Found::Nothing), None);
         loop {
-            if !self.node.serving() {
-                (last, turn) = (last.found.into(), None);
-                self.node.wait_serving().await?;
-            }
-            if let Some(extent) = self.try_alloc(use_, near, count) {
+            if let Some(extent) = self.take(wanted, &search) {
                 return Ok(extent);
             }
+            // Other nodes may take the new region from now on.
             last = last.found.into();
-            if turn.is_none() {
-                turn = Some(self.leasing.lock().await);
-                continue;
-            }
             // Everything that the operation holds was lost with the rest.
             if self.node.look(|t| t.holder.generation()) != generation {
                 return Err(self.node.broken());
             }
-            if let (revision, true) = self.promise_state() {
-                (search, turn) = (Search::default(), None);
-                self.await_revision_after(revision).await;
-                continue;
-            }
-            let next = search.next(last.found, self.situation());
-            if next == Next::Lease {
-                (seen, config) = (self.promise_state().0, self.config());
-            }
-            // These steps can wait long, and other callers may find space meanwhile.
-            let awaits_clearing = next == Next::Grow && config.is_early_to_extend(self.fs);
-            turn.take_if(|_| awaits_clearing || matches!(next, Next::FlushFrees | Next::Pause | Next::Full));
-            match next {
-                Next::Lease => last = self.lease_one(use_, mirror, Asking::Politely, &mut search).await?,
-                Next::Steal => last = self.lease_one(use_, mirror, Asking::Rudely, &mut search).await?,
-                Next::Grow => last.found = if self.extend(&config).await { Found::Something } else { Found::Nothing },
-                Next::Count => last.found = self.count(&search).await?,
-                Next::Share => self.state.lock().allocator.share(),
-                Next::FlushFrees => self.flush_freed().await?,
-                Next::Pause => tokio::time::sleep(PAUSE).await,
-                // This state can persist, and other nodes may want what the operation holds.
-                Next::OutOfReach => return Err(DiskError::OutOfReach),
-                Next::Full if self.await_room(seen, &config).await => {}
-                Next::Full if config.suspects(self.fs).is_empty() => {
-                    return self.try_alloc(use_, near, count).ok_or(DiskError::NoSpace);
+            let config = self.config();
+            let now = self.situation(&config);
+            let (next, cause) = (search.next(last.found, now), search.cause());
+            turn.take_if(|_| !next.has_turn());
+            let step = async {
+                match next {
+                    Next::AwaitCluster => drop(self.node.wait_serving().await?),
+                    Next::AwaitTurn => turn = Some(self.leasing.lock().await),
+                    Next::AwaitPromise => self.pause_after(|view| view.config.revision() > now.entered).await,
+                    Next::AwaitPool => self.await_view(|view| view.config != config).await,
+                    Next::Pause => self.pause_after(|_| true).await,
+                    Next::Lease => return self.lease(wanted, Asking::Politely, &mut search).await,
+                    Next::Steal => return self.lease(wanted, Asking::Rudely, &mut search).await,
+                    Next::FlushFrees => self.flush_freed().await?,
+                    Next::Grow => return Ok(self.extend(&config).await.into()),
+                    Next::Share => self.state.lock().allocator.share(),
+                    Next::Count => return self.count(&search).await.map(Lease::from),
+                    Next::EnterSuspects => {}
+                    Next::OutOfReach => return Err(DiskError::OutOfReach),
+                    Next::Full => return Err(DiskError::NoSpace),
                 }
-                Next::Full => return self.alloc_in_suspects(&config, use_, count).await,
-            }
+                Ok(Found::Nothing.into())
+            };
+            last = waiting_for(cause, pin!(step)).await?;
         }
     }
 
-    fn situation(&self) -> Situation {
-        let config = self.config();
-        let has_away = self.mirrors_in(&config).iter().any(|(mirror, _)| !is_within_reach(&config, *mirror));
-        let (can_grow, state) = (config.room_for(self.fs) > 0, self.state.lock());
-        Situation { can_grow, has_leaving: state.allocator.has_leaving(), has_other_use: state.allocator.has_any(), has_away }
+    /// Allocates in the regions that this node has.
+    pub(super) fn take(self: &Arc<Self>, wanted: Wanted, search: &Search) -> Option<Extent> {
+        match wanted {
+            _ if !self.node.serving() => None,
+            Wanted::Blocks { use_, count, .. } if search.is_in_suspects() => {
+                let suspects = self.config().suspects(self.fs);
+                self.state.lock().allocator.alloc_despite(&suspects, use_, count)
+            }
+            Wanted::Blocks { use_, near, count } => self.try_alloc(use_, near, count),
+            Wanted::Window { place, count } => self.state.lock().allocator.alloc_in_window(place, count),
+            Wanted::Region { .. } => None,
+        }
+    }
+
+    async fn lease(self: &Arc<Self>, wanted: Wanted, asking: Asking, search: &mut Search) -> Result<Lease, DiskError> {
+        match wanted {
+            Wanted::Blocks { use_, near, .. } => self.lease_one(use_, near.map(|near| near.mirror), asking, search).await,
+            Wanted::Window { place, .. } => self.lease_for_window(place, search).await,
+            Wanted::Region { use_, mirror } => self.lease_in(use_, mirror, search).await,
+        }
+    }
+
+    fn situation(&self, config: &Arc<Config>) -> Situation {
+        // During a clearing these facts cost a run of the planner, so all searches share them.
+        let known = self.planned.lock().clone().filter(|(known, _)| Arc::ptr_eq(known, config));
+        let (_, planned) = known.unwrap_or_else(|| {
+            let planned = Situation {
+                revision: config.revision(),
+                room: config.room_for(self.fs),
+                room_soon: config.room_soon_for(self.fs),
+                is_early: config.is_early_to_extend(self.fs),
+                has_away: self.mirrors_in(config).iter().any(|(mirror, _)| !is_within_reach(config, *mirror)),
+                has_suspects: !config.suspects(self.fs).is_empty(),
+                ..Situation::default()
+            };
+            self.planned.lock().insert((config.clone(), planned)).clone()
+        });
+        let (is_cut_off, allocator) = (!self.node.serving(), &self.state.lock().allocator);
+        Situation {
+            is_cut_off,
+            entered: allocator.revision(),
+            is_withholding: allocator.is_withholding(),
+            has_leaving: allocator.has_leaving(),
+            has_other_use: allocator.has_any(),
+            ..planned
+        }
     }
 
     /// Asks the mirrors whether they have a block that a search may still get.
     async fn count(&self, search: &Search) -> Result<Found, DiskError> {
-        let (spaces, is_all) = self.open_spaces().await?;
+        let (spaces, late) = self.open_spaces(search).await?;
         let state = self.state.lock();
-        let mut offers =
-            spaces.iter().flat_map(|(mirror, space)| space.offers.iter().map(|(region, free)| ((*mirror, *region), *free)));
-        let has_hope = offers.any(|(region, free)| search.has_hope(region, free) && state.allocator.may_gain(region, free));
-        Ok(if has_hope {
-            Found::Something
-        } else if is_all {
-            Found::Nothing
-        } else {
-            Found::Unsure
-        })
+        let has_hope =
+            offers(&spaces).any(|(region, free)| search.has_hope(region, free) && state.allocator.may_gain(region, free));
+        Ok(late.unwrap_or(if has_hope { Found::Something } else { Found::Nothing }))
     }
 
-    /// The allocator's revision, and whether it withholds mirrors until that revision ends.
-    fn promise_state(&self) -> (Revision, bool) {
-        let state = self.state.lock();
-        (state.allocator.revision(), state.allocator.is_withholding())
-    }
-
-    /// Waits a limited time for a later revision, and pauses so that the allocator can enter it.
-    async fn await_revision_after(&self, revision: Revision) {
+    /// Waits a limited time for a view in which the tokens have recovered. Until then, free regions would look taken.
+    async fn await_view(&self, is_due: impl Fn(&View) -> bool) {
         let mut views = self.node.cluster.view();
-        let _ = tokio::time::timeout(
-            PATIENCE,
-            views.wait_for(|view| view.config.revision() > revision && view.recovered >= Layer::Sld),
-        )
-        .await;
-        if self.promise_state().0 == revision {
-            tokio::time::sleep(PAUSE).await;
-        }
+        let _ = tokio::time::timeout(PATIENCE, views.wait_for(|view| view.recovered >= Layer::Sld && is_due(view))).await;
     }
 
-    /// Waits a limited time for a change that may bring room into the pool.
-    async fn await_pool(&self, change: impl Future) {
-        // An unanswered request for a region may be the only reason why the search has found nothing.
-        let cause = if self.state.lock().leases.is_empty() { Cause::Pool } else { Cause::Space };
-        let _ = waiting_for(cause, pin!(tokio::time::timeout(PATIENCE, change))).await;
+    /// Like `await_view`, and then gives the allocator the time to follow.
+    async fn pause_after(&self, is_due: impl Fn(&View) -> bool) {
+        self.await_view(is_due).await;
+        tokio::time::sleep(PAUSE).await;
     }
 
-    /// Handles a search for space that has found none, and that began in the allocator's revision `seen` with the configuration
-    /// `before`. Returns false if the file system is really full. Otherwise it waits until another search makes sense.
-    async fn await_room(&self, seen: Revision, before: &Config) -> bool {
-        // A promise ends only with its revision. So in this order no promise during the search stays unnoticed.
-        let (_, is_withholding) = self.promise_state();
-        let mut views = self.node.cluster.view();
-        let config = views.borrow_and_update().config.clone();
-        if config.limit_of(self.fs).is_none() {
-            return false;
-        }
-        let room = config.room_for(self.fs);
-        if is_withholding || config.revision() != seen {
-            self.await_revision_after(seen).await;
-        } else if room <= before.room_for(self.fs) {
-            if config.room_soon_for(self.fs) <= room {
-                return false;
-            }
-            self.await_pool(views.changed()).await;
-        }
-        true
-    }
-
-    /// Asks the pool for more mirrors than `config` has, or waits a while for a better moment. Returns false if the pool refuses.
-    pub(super) async fn extend(&self, config: &Config) -> bool {
-        if config.is_early_to_extend(self.fs) {
-            self.await_pool(self.node.cluster.view().wait_for(|view| *view.config != *config)).await;
-            return true;
-        }
-        let Some(growth) = cluster::planner::growth(config, self.fs) else { return false };
+    /// Asks the pool for more mirrors than `config` has.
+    async fn extend(&self, config: &Config) -> Found {
+        let Some(growth) = cluster::planner::growth(config, self.fs) else { return Found::Nothing };
         let answer = self.node.cluster.propose(growth).await;
-        // Before the tokens have recovered, the new regions would look taken.
-        let mut views = self.node.cluster.view();
-        let _ = tokio::time::timeout(PATIENCE, views.wait_for(|view| view.recovered >= Layer::Sld)).await;
+        self.await_view(|_| true).await;
+        let is_refused = matches!(answer, Ok(Applied::Refused(_)) | Err(ProposeError::Refused(_)));
         // Another change may have come first, perhaps the growth that another node has asked for.
-        !matches!(answer, Ok(Applied::Refused(_)) | Err(ProposeError::Refused(_))) || *self.config() != *config
+        if is_refused && *self.config() == *config { Found::Nothing } else { Found::Something }
     }
 
     /// Makes pending frees durable.

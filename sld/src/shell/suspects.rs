@@ -4,12 +4,10 @@
 //! pointer, and the repair recognises such a pointer by the block's tag.
 
 use super::disk::DiskShared;
-use super::lease::{Asking, object};
-use crate::api::{DiskError, Extent, Use};
-use crate::blocks::search::Search;
+use super::lease::object;
+use crate::blocks::search::Goal;
 use cluster::{Config, MirrorId};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 tokio::task_local! {
     static REPAIR: ();
@@ -18,6 +16,10 @@ tokio::task_local! {
 /// Runs a repair. Its allocations never wait for the end of a repair.
 pub async fn as_repair<T>(repair: impl Future<Output = T>) -> T {
     REPAIR.scope((), repair).await
+}
+
+pub(super) fn goal() -> Goal {
+    REPAIR.try_with(|()| Goal::Repair).unwrap_or(Goal::Blocks)
 }
 
 impl DiskShared {
@@ -40,22 +42,5 @@ impl DiskShared {
         for region in regions {
             self.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(region), out)));
         }
-    }
-
-    /// Handles an allocation that has found no room outside the suspect mirrors of `config`.
-    pub(super) async fn alloc_in_suspects(self: &Arc<Self>, config: &Config, use_: Use, count: u32) -> Result<Extent, DiskError> {
-        if REPAIR.try_with(|()| ()).is_err() {
-            return Err(DiskError::OutOfReach);
-        }
-        let suspects = config.suspects(self.fs);
-        let _one = self.leasing.lock().await;
-        let take = || self.state.lock().allocator.alloc_despite(&suspects, use_, count);
-        if let Some(extent) = take() {
-            return Ok(extent);
-        }
-        let (mut spaces, _) = self.spaces(config).await?;
-        spaces.retain(|(mirror, _)| suspects.contains(mirror));
-        let _lease = self.lease_among(&spaces, use_, None, Asking::Rudely, &mut Search::default()).await?;
-        take().ok_or(DiskError::NoSpace)
     }
 }

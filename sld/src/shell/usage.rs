@@ -5,70 +5,69 @@ use super::fetch::disk_error;
 use super::lease::PATIENCE;
 use super::view::is_within_reach;
 use crate::api::{DiskError, Usage};
+use crate::blocks::search::{Found, Search};
+use crate::calls::{Cause, waiting_for};
 use cluster::{Config, MirrorId};
 use mirror::Space;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// How long a result of `usage` is valid.
 const USAGE_AGE: Duration = Duration::from_secs(1);
 
 impl DiskShared {
-    /// Asks the mirrors for their space in parallel. Returns the replies, and whether all mirrors have replied. Once one
-    /// mirror has replied, it does not wait long for the others.
-    pub(super) async fn spaces(&self, config: &Config) -> Result<(Vec<(MirrorId, Space)>, bool), DiskError> {
-        let all = self.mirrors_in(config);
-        let mut asked: Vec<_> = all.iter().copied().filter(|(mirror, _)| is_within_reach(config, *mirror)).collect();
-        if asked.is_empty() {
-            asked.clone_from(&all);
+    /// Asks the mirrors for their space in parallel. Once one mirror has replied, it does not wait long for the others.
+    pub(super) async fn spaces(&self, config: &Config) -> Result<Vec<(MirrorId, Space)>, DiskError> {
+        let mut asked = self.mirrors_in(config);
+        if asked.iter().any(|(mirror, _)| is_within_reach(config, *mirror)) {
+            asked.retain(|(mirror, _)| is_within_reach(config, *mirror));
         }
         let mut asking = JoinSet::new();
-        for (mirror, blocks) in asked {
+        for &(mirror, blocks) in &asked {
             let space = self.node.mirrors.space(mirror);
             asking.spawn(async move { (mirror, u64::from(blocks), space.await) });
         }
-        let mut spaces = Vec::new();
-        let mut patience = pin!(tokio::time::sleep(PATIENCE));
+        let (mut spaces, until) = (Vec::new(), Instant::now() + PATIENCE);
         while !asking.is_empty() {
-            tokio::select! {
-                biased;
-                answer = asking.join_next() => {
-                    if let Some(Ok((mirror, blocks, space))) = answer {
-                        let space = match space {
-                            // Its blocks are in the pool now, where `config` does not count them.
-                            Err(_) if self.is_released(mirror) => Space { blocks, free: blocks, offers: Vec::new() },
-                            space => space.map_err(disk_error)?,
-                        };
-                        spaces.push((mirror, space));
-                    }
-                }
-                () = &mut patience, if !spaces.is_empty() => break,
-            }
+            let answer = match timeout_at(until, asking.join_next()).await {
+                Ok(answer) => answer,
+                Err(_) if spaces.is_empty() => waiting_for(Cause::Mirror(asked[0].0), pin!(asking.join_next())).await,
+                Err(_) => break,
+            };
+            let Some(Ok((mirror, blocks, space))) = answer else { continue };
+            let space = match space {
+                // Its blocks are in the pool now, where `config` does not count them.
+                Err(_) if self.is_released(mirror) => Space { blocks, free: blocks, offers: Vec::new() },
+                space => space.map_err(disk_error)?,
+            };
+            spaces.push((mirror, space));
         }
         spaces.sort_by_key(|(mirror, _)| *mirror);
-        let is_all = spaces.len() == all.len();
-        Ok((spaces, is_all))
+        Ok(spaces)
     }
 
-    /// The space of the mirrors in which programs may allocate, and whether all those within reach have replied.
-    pub(super) async fn open_spaces(&self) -> Result<(Vec<(MirrorId, Space)>, bool), DiskError> {
+    /// The space of the mirrors that a search may use. Also returns `Late` if a mirror within reach has not replied.
+    pub(super) async fn open_spaces(&self, search: &Search) -> Result<(Vec<(MirrorId, Space)>, Option<Found>), DiskError> {
         let config = self.config();
-        let ((mut spaces, _), suspects) = (self.spaces(&config).await?, config.suspects(self.fs));
-        let is_all = spaces.len() >= self.mirrors_in(&config).iter().filter(|(id, _)| is_within_reach(&config, *id)).count();
-        spaces.retain(|(mirror, _)| !suspects.contains(mirror));
-        Ok((spaces, is_all))
+        let (mut spaces, suspects) = (self.spaces(&config).await?, config.suspects(self.fs));
+        let is_late =
+            |id: &MirrorId| spaces.binary_search_by_key(id, |(heard, _)| *heard).is_err() && is_within_reach(&config, *id);
+        let late = self.mirrors_in(&config).into_iter().map(|(id, _)| id).find(is_late);
+        spaces.retain(|(mirror, _)| search.is_in_suspects() || !suspects.contains(mirror));
+        Ok((spaces, late.map(|mirror| Found::Late(Cause::Mirror(mirror)))))
     }
 
     /// The free blocks of the mirrors that reply, and whether all do. While all is well, that costs one request to each node.
     async fn free_counts(&self, config: &Config) -> Result<(Vec<(MirrorId, u64)>, bool), DiskError> {
         let all = self.mirrors_in(config).into_iter().map(|(mirror, _)| mirror).collect();
-        if let Ok(Some(counts)) = tokio::time::timeout(PATIENCE / 4, self.node.mirrors.free_counts(all)).await {
+        if let Ok(Some(counts)) = timeout(PATIENCE / 4, self.node.mirrors.free_counts(all)).await {
             return Ok((counts, true));
         }
-        let heard = tokio::time::timeout(2 * PATIENCE, self.spaces(config)).await;
-        let (spaces, is_all) = heard.unwrap_or_else(|_| Ok((Vec::new(), false)))?;
+        let spaces = timeout(2 * PATIENCE, self.spaces(config)).await.unwrap_or_else(|_| Ok(Vec::new()))?;
+        let is_all = spaces.len() == self.mirrors_in(config).len();
         Ok((spaces.into_iter().map(|(mirror, space)| (mirror, space.free)).collect(), is_all))
     }
 

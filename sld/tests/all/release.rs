@@ -6,6 +6,8 @@ use cluster::{BlockNo, FsId, MirrorId, Revision};
 use sld::calls::Cause;
 use sld::{Disk, Extent, FlushTarget, Mode, Promise, Use};
 use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -59,17 +61,31 @@ async fn writers_outwait_a_lost_coordinator() {
     assert_eq!(world.group.config().revision().0, promise.revision.0 + 1);
 }
 
-/// Checks that a writer waits for a minute, and names the pool as its cause between its searches.
-async fn assert_awaits_pool(world: &World) {
-    let disk = world.disk(1);
-    let calls = world.n(1).sld.calls();
-    let mut write = Box::pin(calls.watch("write", Box::pin(disk.alloc(Use::Data, None, 1))));
-    let mut causes = Vec::new();
-    for _ in 0..120 {
-        assert!(timeout(Duration::from_millis(500), &mut write).await.is_err());
+/// Checks that a writer waits for a minute. Returns the causes that it has named, without repetitions.
+async fn causes_of_writer(world: &World) -> Vec<Cause> {
+    let (disk, calls, mut causes) = (world.disk(1), world.n(1).sld.calls(), Vec::new());
+    let mut write = pin!(calls.watch("write", Box::pin(disk.alloc(Use::Data, None, 1))));
+    let sampled = poll_fn(|context| {
+        let polled = write.as_mut().poll(context);
         causes.extend(calls.sample().waiting.into_values().map(|(_, trace)| trace.cause));
+        polled
+    });
+    assert!(timeout(Duration::from_secs(60), sampled).await.is_err());
+    causes.dedup();
+    causes
+}
+
+/// Checks that a writer names the pool as its cause after its first search, also during all later ones.
+async fn assert_awaits_pool(world: &World) {
+    assert_eq!(causes_of_writer(world).await, [Cause::Space, Cause::Pool]);
+}
+
+fn clear(world: &World, mirror: MirrorId) {
+    for (id, disk) in &world.group.config().disks {
+        for area in disk.waste.iter().filter(|area| area.mirror == mirror) {
+            assert_eq!(world.group.apply(&Command::AreaCleared { disk: *id, area: *area }), Applied::Ok);
+        }
     }
-    assert!(causes.windows(4).all(|causes| causes.contains(&Cause::Pool)), "{causes:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,11 +103,7 @@ async fn queued_writers_also_await_the_pool() {
     let world = pooled().await;
     release_all(&world).await;
     // The pool gets some room, but too little for an extension.
-    for (id, disk) in &world.group.config().disks {
-        for area in disk.waste.iter().filter(|area| area.mirror == MirrorId(2)) {
-            assert_eq!(world.group.apply(&Command::AreaCleared { disk: *id, area: *area }), Applied::Ok);
-        }
-    }
+    clear(&world, MirrorId(2));
     let (config, disk) = (world.group.config(), world.disk(1));
     assert!(config.room_for(FS) > 0 && config.is_early_to_extend(FS));
     disk.alloc(Use::Data, None, REGION).await.unwrap();
@@ -100,6 +112,35 @@ async fn queued_writers_also_await_the_pool() {
         first = disk.alloc(Use::Data, None, 1) => panic!("the first writer gets {first:?}"),
         () = assert_awaits_pool(&world) => {}
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_name_a_hung_mirror() {
+    let world = pooled().await;
+    release_all(&world).await;
+    world.store.hang_regions(true);
+    assert_eq!(causes_of_writer(&world).await, [Cause::Space, Cause::Mirror(MirrorId(1))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_name_a_silent_mirror() {
+    let world = pooled().await;
+    release_all(&world).await;
+    world.store.silence(Some(MirrorId(1)));
+    assert_eq!(causes_of_writer(&world).await, [Cause::Space, Cause::Mirror(MirrorId(1))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_disk_causes_no_growth() {
+    let world = pooled().await;
+    release_all(&world).await;
+    (2..=3).for_each(|mirror| clear(&world, MirrorId(mirror)));
+    assert!(world.group.config().room_for(FS) > 0);
+    world.store.hang_regions(true);
+    causes_of_writer(&world).await;
+    assert_eq!(world.disk(1).mirrors().len(), 1);
+    world.store.hang_regions(false);
+    timeout(Duration::from_secs(2), world.disk(1).alloc(Use::Data, None, 1)).await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]

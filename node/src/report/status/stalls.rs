@@ -6,7 +6,8 @@
 //!   node hides no hang.
 //! - It waits for disks, and one of them *creeps*: no reply comes, but that disk or its link moves bytes for this node.
 //! - It waits for room in the pool, and some node clears vacated areas.
-//! - It waits for other work, and some node has a long wait that advances. It may be waiting for that one.
+//! - It waits for other work, and some node has a long wait that advances. It may be waiting for that one. That excuses no
+//!   late mirror while a write of this node has stalled on a disk.
 //!
 //! Excludes: taking the samples (`stalls` of the node).
 
@@ -217,12 +218,15 @@ impl Watch {
             Waiter::Call(..) => !waits_for_disks(on),
             _ => false,
         };
-        let stall = |(waiter, record): (&Waiter, &Record)| {
+        let stall = |(waiter, record): (&Waiter, &Record), slow: Option<Duration>| {
             let (waiter, on, idle) = (*waiter, record.wait.on, now.since(record.advanced));
             let is_held_up = waits_for_work(waiter, on) && slow.is_some_and(|slow| idle <= slow + CHAIN_MAX);
             (idle >= STALL && !is_held_up).then_some(Stall { waiter, on, idle })
         };
-        self.records.iter().filter_map(stall).collect()
+        let has_hung_disk = self.records.iter().any(|it| matches!(it.0, Waiter::DiskWrites(_)) && stall(it, slow).is_some());
+        let excuse =
+            |record: &Record| slow.filter(|_| !(has_hung_disk && matches!(record.wait.on, Awaited::Cause(Cause::Mirror(_)))));
+        self.records.iter().filter_map(|it| stall(it, excuse(it.1))).collect()
     }
 }
 
@@ -267,10 +271,12 @@ impl Names<'_> {
     }
 
     fn advice_for_call(&self, on: Awaited) -> &'static str {
+        let is_moving = !self.config.placement.moves.is_empty();
         match on {
             Awaited::Cause(Cause::Pool) => AWAIT_SPACE,
             // A move can slow the links so much that the searches between the waits take most of the time.
-            Awaited::Cause(Cause::Space) if !self.config.placement.moves.is_empty() => AWAIT_SPACE,
+            Awaited::Cause(Cause::Space | Cause::Mirror(_) | Cause::Token(ObjectId::Region(..))) if is_moving => AWAIT_SPACE,
+            Awaited::Cause(Cause::Mirror(_)) => CHECK_PATH,
             _ => FOLLOW_CHAIN,
         }
     }
@@ -296,7 +302,8 @@ impl Names<'_> {
         match (stall.waiter, stall.on) {
             (Waiter::Question(node), _) => format!("an answer of node {}", node_name(self.config, node)),
             (Waiter::DiskWrites(disk), _) => self.disk(disk),
-            (Waiter::MirrorWrites(mirror), _) | (_, Awaited::Copies(mirror) | Awaited::Cause(Cause::Read(mirror))) => {
+            (Waiter::MirrorWrites(mirror), _)
+            | (_, Awaited::Copies(mirror) | Awaited::Cause(Cause::Read(mirror) | Cause::Mirror(mirror))) => {
                 let copies = self.config.mirrors.get(&mirror).into_iter().flat_map(|info| &info.members);
                 list(copies.filter(|copy| copy.state == MemberState::InSync).map(|copy| self.disk(copy.disk)))
             }
@@ -308,6 +315,7 @@ impl Names<'_> {
             (_, Awaited::Cause(Cause::Writes)) => "the writes of this node".into(),
             (_, Awaited::Cause(Cause::Space)) => "the allocation of free blocks".into(),
             (_, Awaited::Cause(Cause::Pool)) => "the space that copies are vacating".into(),
+            (_, Awaited::Cause(Cause::Promise)) => "the end of a trim".into(),
             (_, Awaited::Cause(Cause::Notice)) => "the other nodes' answers".into(),
             (_, Awaited::Cause(Cause::Unnamed | Cause::Lock) | Awaited::Itself) => "other work of this node's daemon".into(),
         }
@@ -374,6 +382,8 @@ mod tests {
             Cause::Read(MirrorId(1)),
             Cause::Writes,
             Cause::Space,
+            Cause::Mirror(MirrorId(1)),
+            Cause::Promise,
             Cause::Pool,
         ] {
             assert_eq!(first_stall(|_| (vec![call(1, cause, 0)], None)), Some(10), "{cause:?}");
@@ -480,6 +490,22 @@ mod tests {
         watch.observe(at(0), Sample { waits: [writes, call(1, Cause::Token(FILE), 0)].into(), ..Sample::default() });
         let stalls = watch.stalls(at(20), Some(Duration::from_secs(20)));
         assert_eq!(stalls.iter().map(|stall| stall.waiter).collect::<Vec<_>>(), [writes.0]);
+    }
+
+    #[test]
+    fn blocked_allocations_name_the_hung_disk() {
+        let lines = |others: &[(Waiter, Wait)]| {
+            let mut watch = Watch::default();
+            let waits = others.iter().copied().chain([call(1, Cause::Mirror(MirrorId(1)), 0)]).collect();
+            watch.observe(at(0), Sample { waits, ..Sample::default() });
+            let stalls = watch.stalls(at(12), Some(Duration::from_secs(12)));
+            Names { config: &three(), me: NodeId(1), holders: &[] }.problems(&stalls)
+        };
+        assert_eq!(lines(&[]), [], "slow work can delay the answer of a mirror");
+        let problems = lines(&[(Waiter::DiskWrites(DiskId(2)), Wait { on: Awaited::Itself, steps: 0 })]);
+        let [_, own] = &problems[..] else { panic!("{problems:?}") };
+        assert!(own.what.contains("the call 'fsync'") && own.what.contains("disk d2 on node n2"), "{own:?}");
+        assert_eq!(own.action, CHECK_PATH);
     }
 
     #[test]

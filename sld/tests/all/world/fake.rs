@@ -41,6 +41,8 @@ struct Store {
     refuse: bool,
     /// A mirror that does not reply.
     silent: Option<MirrorId>,
+    /// Whether the reads of regions hang. They need all copies of a mirror, so one hung disk is enough for that.
+    hangs_regions: bool,
 }
 
 /// The contents of the disks of all nodes.
@@ -63,6 +65,7 @@ impl FakeStore {
             offers: 0,
             refuse: false,
             silent: None,
+            hangs_regions: false,
         })))
     }
 
@@ -103,6 +106,10 @@ impl FakeStore {
     /// Sets the mirror that does not reply from now on. All others reply.
     pub(crate) fn silence(&self, mirror: Option<MirrorId>) {
         self.0.lock().silent = mirror;
+    }
+
+    pub(crate) fn hang_regions(&self, hangs: bool) {
+        self.0.lock().hangs_regions = hangs;
     }
 
     async fn answers(&self, mirror: MirrorId) {
@@ -282,6 +289,9 @@ impl Mirrors for FakeMirrors {
         let (store, node) = (self.store.clone(), self.node);
         Box::pin(async move {
             store.answers(mirror).await;
+            while store.0.lock().hangs_regions {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
             tokio::time::sleep(delay).await;
             let free = {
                 let mut s = store.0.lock();
