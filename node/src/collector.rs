@@ -8,7 +8,7 @@
 use crate::failure::{Context, Failure, Outcome};
 use crate::node::{Node, in_full};
 use crate::questions::GcReply;
-use crate::report::answer::{Answer, TaskAction, TaskReport};
+use crate::report::answer::{Answer, TaskAction, TaskReport, TaskState};
 use crate::report::check::summary;
 use crate::report::events::Kind;
 use crate::report::status::SCHEMA_VERSION;
@@ -60,13 +60,12 @@ fn report(state: &State) -> TaskReport {
         schema_version: SCHEMA_VERSION,
         task: "gc".into(),
         state: match state {
-            State { running: true, .. } => "running",
-            State { failed: Some(_), .. } => "failed",
-            State { stop: true, .. } => "stopped",
-            State { fs, .. } if fs.is_empty() => "idle",
-            _ => "done",
-        }
-        .into(),
+            State { running: true, .. } => TaskState::Running,
+            State { failed: Some(_), .. } => TaskState::Failed,
+            State { stop: true, .. } => TaskState::Stopped,
+            State { fs, .. } if fs.is_empty() => TaskState::Idle,
+            _ => TaskState::Done,
+        },
         done: r.swept,
         total: r.blocks,
         found,
@@ -80,22 +79,21 @@ fn report(state: &State) -> TaskReport {
 fn of_all(nodes: impl Iterator<Item = (String, Option<TaskReport>)>) -> TaskReport {
     let mut lines = Vec::new();
     let mut shown: Option<TaskReport> = None;
-    let rank = |r: &TaskReport| ["idle", "done", "stopped", "failed", "running"].iter().position(|s| *s == r.state);
     for (name, report) in nodes {
         let Some(report) = report else {
             lines.push(format!("{name}: no answer"));
             continue;
         };
-        if report.state == "idle" && report.lines.is_empty() {
+        if report.state == TaskState::Idle && report.lines.is_empty() {
             lines.push(format!("{name}: no run since its daemon started"));
         } else {
             lines.push(format!("{name}: {}; {}", report.state, report.lines.join("; ")));
         }
-        if shown.as_ref().is_none_or(|s| rank(s) < rank(&report)) {
+        if shown.as_ref().is_none_or(|s| s.state < report.state) {
             shown = Some(report);
         }
     }
-    let idle = TaskReport { schema_version: SCHEMA_VERSION, task: "gc".into(), state: "idle".into(), ..TaskReport::default() };
+    let idle = TaskReport { schema_version: SCHEMA_VERSION, task: "gc".into(), ..TaskReport::default() };
     TaskReport { lines, ..shown.unwrap_or(idle) }
 }
 
@@ -237,18 +235,18 @@ mod tests {
         let idle = report(&State::default());
         let names = || ["n1", "n2", "n3"].map(String::from).into_iter();
         let all = of_all(names().zip([Some(idle.clone()), Some(ran(true, None, 7)), None]));
-        assert_eq!((&*all.state, all.done), ("running", 7));
+        assert_eq!((all.state, all.done), (TaskState::Running, 7));
         assert_eq!((&*all.lines[0], &*all.lines[2]), ("n1: no run since its daemon started", "n3: no answer"));
         assert!(all.lines[1].starts_with("n2: running; data: "));
         let all = of_all(names().zip([Some(ran(false, None, 5)), Some(ran(false, Some("no"), 1)), Some(idle.clone())]));
-        assert_eq!(all.state, "failed");
-        assert_eq!(of_all(names().zip([Some(idle.clone()), None, Some(idle)])).state, "idle");
+        assert_eq!(all.state, TaskState::Failed);
+        assert_eq!(of_all(names().zip([Some(idle.clone()), None, Some(idle)])).state, TaskState::Idle);
     }
 
     #[test]
     fn only_a_running_collector_is_stopped() {
         let collector = Collector::default();
         collector.stop();
-        assert_eq!(collector.report().state, "idle");
+        assert_eq!(collector.report().state, TaskState::Idle);
     }
 }

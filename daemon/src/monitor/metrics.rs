@@ -1,7 +1,7 @@
 //! Renders the status and the counters in the text format of Prometheus. An unknown value has no sample.
 
 use node::report::answer::Work;
-use node::report::status::{Level, ServiceState, Status};
+use node::report::status::{CopyState, DiskState, Level, ServiceState, Standing, Status};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 
@@ -79,14 +79,14 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
     out.gauge("epoch", "The current epoch.", &[cluster], status.epoch);
     let left: u64 = status.resync.iter().map(|copy| copy.left_bytes).sum();
     out.gauge("resync_left_bytes", "Bytes that resyncs must still compare, and copy if they differ.", &[cluster], left);
-    let behind = status.mirrors.iter().flat_map(|mirror| &mirror.copies).filter(|copy| copy.state != "in_sync").count();
+    let behind = status.mirrors.iter().flat_map(|mirror| &mirror.copies).filter(|copy| copy.state != CopyState::InSync).count();
     out.gauge("copies_behind", "Copies that are not in sync.", &[cluster], behind as u64);
     for node in &status.nodes {
         out.gauge("node_up", "Whether the node is up.", &[cluster, ("node", &node.name)], node.up);
     }
     for disk in &status.disks {
         let labels = [cluster, ("node", &disk.node), ("disk", &format!("d{}", disk.id))];
-        out.gauge("disk_up", "Whether the cluster uses the disk.", &labels, disk.state == "ok");
+        out.gauge("disk_up", "Whether the cluster uses the disk.", &labels, disk.state == DiskState::Ok);
         out.gauge("disk_size_bytes", "The size of the data area.", &labels, disk.size_bytes);
         out.gauge("disk_allocated_bytes", "The space that file systems have taken.", &labels, disk.used_bytes);
     }
@@ -100,7 +100,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             out.gauge("seat_up", "Whether the service is ready.", &labels, state == ServiceState::Running);
         }
         if let Some(count) = service.disagreements {
-            let current = service.members.iter().filter(|member| member.state == "current").count() as u64;
+            let current = service.members.iter().filter(|member| member.state == Standing::Current).count() as u64;
             out.gauge("troupe_members_current", "The members that have the troupe's state.", &labels, current);
             out.counter("troupe_disagreements_total", "The calls on which members have disagreed.", &labels, count);
         }

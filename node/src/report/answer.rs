@@ -1,5 +1,7 @@
 //! A node's answers to a command, and the orders that both ends name.
 
+pub use super::states::TaskState;
+
 use super::events::Event;
 use super::locks::LockReport;
 use super::losses::LossReport;
@@ -149,8 +151,8 @@ pub struct TaskReport {
     pub schema_version: u32,
     /// `gc`, `scrub`, `fsck`.
     pub task: String,
-    /// `idle`, `running`, `done`, `stopped`, `failed`.
-    pub state: String,
+    /// Its state.
+    pub state: TaskState,
     /// Steps done.
     pub done: u64,
     /// Total steps; 0 if unknown.

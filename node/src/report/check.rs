@@ -1,6 +1,6 @@
 //! Describes what a check or a collector has found.
 
-use super::answer::TaskReport;
+use super::answer::{TaskReport, TaskState};
 use super::names::show_path;
 use super::size::human;
 use super::status::SCHEMA_VERSION;
@@ -62,7 +62,7 @@ pub async fn report_of<D: Disk>(name: &str, fs: &FileSystem<D>, found: &Report) 
     TaskReport {
         schema_version: SCHEMA_VERSION,
         task: "fsck".into(),
-        state: "done".into(),
+        state: TaskState::Done,
         done: found.blocks,
         total: found.blocks,
         found: found.damage,

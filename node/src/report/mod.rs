@@ -10,5 +10,6 @@ pub mod quotas;
 pub(crate) mod resyncs;
 pub mod size;
 pub mod snapshots;
+mod states;
 pub mod status;
 pub mod transfer;

@@ -16,7 +16,8 @@ mod services;
 mod snapshots;
 pub mod stalls;
 
-pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceState, ServiceStatus};
+pub use super::states::{CopyState, DiskState, ServiceState, Standing};
+pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, SnapshotSummary};
 
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
@@ -241,8 +242,8 @@ pub struct DiskStatus {
     pub size_bytes: u64,
     /// Bytes allocated to mirrors.
     pub used_bytes: u64,
-    /// `ok`, `offline` (its node is down), `faulted`, `missing` (its node's daemon runs without it).
-    pub state: String,
+    /// Its state.
+    pub state: DiskState,
     /// Whether it is leaving the cluster. Its copies move to other disks first.
     #[serde(default)]
     pub leaving: bool,
@@ -261,8 +262,8 @@ pub struct CopyStatus {
     pub disk: u32,
     /// Name of its node.
     pub node: String,
-    /// `in_sync`, `syncing` or `stale`, even if the copy is not `reachable`.
-    pub state: String,
+    /// Its state, even if it is not `reachable`.
+    pub state: CopyState,
     /// Whether its node is up and its disk not faulted.
     pub reachable: bool,
 }
@@ -338,7 +339,8 @@ pub struct Status {
     /// The newest epoch that this node knows.
     pub epoch: u64,
     /// The epoch's last recovered layer: `none`, `cluster`, `mirror`, `sld`, `fs` (all done).
-    pub recovered: String,
+    #[serde(with = "LayerWord")]
+    pub recovered: Layer,
     /// Name of the node that leads the configuration, if known.
     pub leader: Option<String>,
     /// The state of each node.
@@ -387,6 +389,17 @@ impl Status {
 }
 
 pub(crate) const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
+
+/// A layer in JSON.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Layer", rename_all = "snake_case")]
+enum LayerWord {
+    None,
+    Cluster,
+    Mirror,
+    Sld,
+    Fs,
+}
 
 /// The name of a layer, as it is printed.
 #[must_use]
@@ -470,7 +483,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
             .collect(),
         problems: Vec::new(),
         epoch: config.epoch.0,
-        recovered: layer_name(view.recovered).into(),
+        recovered: view.recovered,
         leader: facts.leader.map(|l| node_name(config, l)),
         nodes: nodes(config, facts),
         disks: disks(config, facts),

@@ -5,7 +5,7 @@
 use crate::failure::{Failure, Outcome};
 use crate::node::Node;
 use crate::questions::{ScrubFacts, ScrubReply};
-use crate::report::answer::{TaskAction, TaskReport};
+use crate::report::answer::{TaskAction, TaskReport, TaskState};
 use crate::report::status::SCHEMA_VERSION;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,8 +92,8 @@ fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> Ta
         report.found += s.repaired + s.unrepaired;
         report.repaired += s.repaired;
         let state = match s {
-            ScrubFacts { running: true, .. } => "running",
-            ScrubFacts { finished: true, .. } => "done",
+            ScrubFacts { running: true, .. } => TaskState::Running,
+            ScrubFacts { finished: true, .. } => TaskState::Done,
             _ => {
                 report.lines.push(format!("{name}: no scrub since its daemon started"));
                 continue;
@@ -105,18 +105,12 @@ fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> Ta
         ));
     }
     report.state = match (running, finished) {
-        (true, _) => "running",
+        (true, _) => TaskState::Running,
         // Only some nodes have finished. The lines show which.
-        (false, true) => {
-            if all {
-                "done"
-            } else {
-                "incomplete"
-            }
-        }
-        (false, false) => "idle",
-    }
-    .into();
+        (false, true) if !all => TaskState::Incomplete,
+        (false, true) => TaskState::Done,
+        (false, false) => TaskState::Idle,
+    };
     report
 }
 
@@ -131,13 +125,13 @@ mod tests {
         };
         let report = |nodes: [Option<ScrubFacts>; 3]| scrub_report(["n1", "n2", "n3"].map(String::from).into_iter().zip(nodes));
         let r = report([of(true, false, 40), of(false, true, 100), Some(ScrubFacts::default())]);
-        assert_eq!((&*r.state, r.done, r.total), ("running", 140, 200));
+        assert_eq!((r.state, r.done, r.total), (TaskState::Running, 140, 200));
         assert!(r.lines[0].starts_with("n1: running; 40 of 100") && r.lines[1].starts_with("n2: done; 100 of 100"));
         assert_eq!(r.lines[2], "n3: no scrub since its daemon started");
-        assert_eq!(report([of(false, true, 100), of(false, true, 0), of(false, true, 100)]).state, "done");
+        assert_eq!(report([of(false, true, 100), of(false, true, 0), of(false, true, 100)]).state, TaskState::Done);
         let r = report([of(false, true, 100), None, of(false, true, 100)]);
-        assert_eq!((&*r.state, &*r.lines[1]), ("incomplete", "n2: no answer"));
-        assert_eq!(report([Some(ScrubFacts::default()); 3]).state, "idle");
+        assert_eq!((r.state, &*r.lines[1]), (TaskState::Incomplete, "n2: no answer"));
+        assert_eq!(report([Some(ScrubFacts::default()); 3]).state, TaskState::Idle);
     }
 
     #[test]

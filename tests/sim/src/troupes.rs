@@ -12,6 +12,7 @@ use super::seats::{FAIL_OVER_MAX, RETURN_MAX, Run, apply_all};
 use super::world::World;
 use cluster::testing::Rng;
 use node::report::answer::Answer;
+use node::report::status::Standing;
 use parking_lot::Mutex;
 use services::Services;
 use services::admin::Order;
@@ -145,7 +146,7 @@ async fn until_whole(services: &Arc<Services>, traits: Traits) -> Result<usize, 
     loop {
         let said = services.overview().await.services;
         let is_whole =
-            said.iter().all(|troupe| troupe.members.iter().filter(|member| member.state == "current").count() >= least);
+            said.iter().all(|troupe| troupe.members.iter().filter(|member| member.state == Standing::Current).count() >= least);
         match said.first().and_then(|troupe| troupe.node.as_ref()?[1..].parse::<usize>().ok()) {
             Some(number) if is_whole => return Ok(number - 1),
             _ if began.elapsed() > 2 * RETURN_MAX => return Err(format!("the troupes stay degraded: {said:#?}")),

@@ -170,7 +170,7 @@ pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
         vec![
             format!("d{}", d.id),
             d.node.clone(),
-            with_plans(&d.state, d.leaving, d.drain.as_deref()),
+            with_plans(&d.state.to_string(), d.leaving, d.drain.as_deref()),
             human(d.size_bytes),
             human(d.used_bytes),
             d.uuid.clone(),

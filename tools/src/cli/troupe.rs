@@ -7,7 +7,7 @@ use crate::show::table;
 use clap::{Args, Subcommand};
 use core::net::SocketAddr;
 use node::failure::{Context, Failure, Outcome};
-use node::report::status::ServiceStatus;
+use node::report::status::{ServiceStatus, Standing};
 use services::Name;
 use services::admin::Order;
 use services::spec::{self, Kind, Spec, TroupeSpec};
@@ -159,7 +159,8 @@ fn show(items: &[ServiceStatus], is_one: bool) {
     let mut rows = vec![["NAME", "STATE", "NODE", "MEMBERS", "CALLS", "LISTEN", "REASON"].map(String::from).to_vec()];
     let place = |node: &Option<String>| node.clone().unwrap_or_else(|| "-".into());
     for ServiceStatus { name, state, node, listen, reason, members, calls, .. } in items {
-        let current = format!("{} of {}", members.iter().filter(|member| member.state == "current").count(), members.len());
+        let current =
+            format!("{} of {}", members.iter().filter(|member| member.state == Standing::Current).count(), members.len());
         let calls = calls.map_or("-".into(), |calls| calls.to_string());
         rows.push(vec![
             name.clone(),
@@ -171,7 +172,7 @@ fn show(items: &[ServiceStatus], is_one: bool) {
             reason.clone(),
         ]);
         for (number, member) in (1..).zip(members).filter(|_| is_one) {
-            let start = [format!("  member {number}"), member.state.clone(), place(&member.node), String::new()];
+            let start = [format!("  member {number}"), member.state.to_string(), place(&member.node), String::new()];
             rows.push([&start[..], &[member.applied.to_string(), String::new(), String::new()]].concat());
         }
     }

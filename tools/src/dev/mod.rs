@@ -296,7 +296,9 @@ impl Dev {
             return Ok(());
         }
         self.wait_for("the cluster to serve its file system again", Duration::from_secs(60), |s| {
-            s.current && s.recovered == "fs" && nodes.iter().all(|n| s.nodes.iter().any(|x| x.name == format!("n{n}") && x.up))
+            s.current
+                && s.recovered == cluster::Layer::Fs
+                && nodes.iter().all(|n| s.nodes.iter().any(|x| x.name == format!("n{n}") && x.up))
         })?;
         for node in nodes {
             let mut waited = Duration::ZERO;

@@ -104,7 +104,7 @@ impl Dev {
         std::fs::remove_file(&token_file).context(|| format!("cannot remove {token}"))?;
         self.wait_for("all nodes and disks to come up", Duration::from_secs(60), |s| {
             let up = s.nodes.iter().filter(|n| n.up).count();
-            up == self.record.nodes && s.disks.len() == self.record.nodes && s.recovered == "fs" && s.current
+            up == self.record.nodes && s.disks.len() == self.record.nodes && s.recovered == cluster::Layer::Fs && s.current
         })?;
         self.wait_for_votes()?;
         let copies = self.record.copies.to_string();

@@ -1,8 +1,11 @@
 //! Renders the report of `pulsar status` as text.
 
+use cluster::Layer;
 use mirror::DiskErrors;
 use node::report::size::{duration, human};
-use node::report::status::{Answer, Level, MirrorStatus, NodeStatus, Problem, Resync, ServiceState, Status};
+use node::report::status::{
+    Answer, CopyState, DiskState, Level, MirrorStatus, NodeStatus, Problem, Resync, ServiceState, Standing, Status, layer_name,
+};
 use std::io::IsTerminal;
 
 pub(crate) fn colour(level: Level, text: &str) -> String {
@@ -54,10 +57,10 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         return lines.join("\n");
     }
     let leader = status.leader.as_ref().map_or_else(|| "leader unknown".into(), |l| format!("led by {l}"));
-    let recovered = if status.recovered == "fs" {
+    let recovered = if status.recovered == Layer::Fs {
         "all layers recovered".into()
     } else {
-        format!("last recovered layer: {}", status.recovered)
+        format!("last recovered layer: {}", layer_name(status.recovered))
     };
     lines.push(format!(
         "\ncluster {}, epoch {}, {leader}, {recovered}; reported by {}, up for {}",
@@ -90,7 +93,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     }
     for s in &status.services {
         let level = match s.state {
-            ServiceState::Running if !s.reason.is_empty() || s.members.iter().any(|member| member.state != "current") => {
+            ServiceState::Running if !s.reason.is_empty() || s.members.iter().any(|member| member.state != Standing::Current) => {
                 Level::Warning
             }
             ServiceState::Running | ServiceState::Done => Level::Ok,
@@ -105,12 +108,12 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         lines.push("\ndisks".into());
     }
     for d in &status.disks {
-        let level = if d.state == "ok" { Level::Ok } else { Level::Bad };
+        let level = if d.state == DiskState::Ok { Level::Ok } else { Level::Bad };
         lines.push(format!(
             "  d{:<11} {:<22} {}, {} of {} allocated to file systems{}",
             d.id,
             d.node,
-            colour(level, &d.state),
+            colour(level, &d.state.to_string()),
             human(d.used_bytes),
             human(d.size_bytes),
             plans(d.leaving, d.drain.as_deref())
@@ -134,7 +137,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         let mirrors: Vec<_> = status.mirrors.iter().filter(|m| m.fs == f.name).collect();
         let well = |m: &&&MirrorStatus| {
             let nodes: std::collections::BTreeSet<_> = m.copies.iter().map(|c| &c.node).collect();
-            nodes.len() >= usize::from(f.copies) && m.copies.iter().all(|c| c.state == "in_sync" && c.reachable)
+            nodes.len() >= usize::from(f.copies) && m.copies.iter().all(|c| c.state == CopyState::InSync && c.reachable)
         };
         let good = mirrors.iter().filter(well).count();
         lines.push(format!(
@@ -148,11 +151,11 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
                 .copies
                 .iter()
                 .map(|c| {
-                    let (level, state) = match (c.state.as_str(), c.reachable) {
-                        ("in_sync", true) => (Level::Ok, "in sync"),
-                        ("in_sync", false) => (Level::Bad, "in sync, unreachable"),
-                        ("syncing", true) => (Level::Warning, "syncing"),
-                        (_, true) => (Level::Warning, "out of date"),
+                    let (level, state) = match (c.state, c.reachable) {
+                        (CopyState::InSync, true) => (Level::Ok, "in sync"),
+                        (CopyState::InSync, false) => (Level::Bad, "in sync, unreachable"),
+                        (CopyState::Syncing, true) => (Level::Warning, "syncing"),
+                        (CopyState::Stale, true) => (Level::Warning, "out of date"),
                         (_, false) => (Level::Warning, "out of date, unreachable"),
                     };
                     format!("{} d{} {}", c.node, c.disk, colour(level, state))

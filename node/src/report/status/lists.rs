@@ -1,6 +1,8 @@
 //! Lists the nodes, disks, mirrors and file systems.
 
-use super::{BLOCK, CopyStatus, DiskStatus, Facts, FsStatus, MirrorStatus, NodeStatus, node_name, reachable};
+use super::{
+    BLOCK, CopyState, CopyStatus, DiskState, DiskStatus, Facts, FsStatus, MirrorStatus, NodeStatus, node_name, reachable,
+};
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
 use cluster::ids::hex;
 use cluster::{DiskId, MirrorId, NodeId};
@@ -42,12 +44,11 @@ pub(super) fn disks(config: &Config, facts: &Facts) -> Vec<DiskStatus> {
         size_bytes: d.blocks * BLOCK,
         used_bytes: used.get(id).copied().unwrap_or(0),
         state: match d.health {
-            DiskHealth::Failed => "faulted",
-            DiskHealth::Missing => "missing",
-            DiskHealth::Good if config.nodes.get(&d.node).is_some_and(|n| n.up) => "ok",
-            DiskHealth::Good => "offline",
-        }
-        .into(),
+            DiskHealth::Failed => DiskState::Faulted,
+            DiskHealth::Missing => DiskState::Missing,
+            DiskHealth::Good if config.nodes.get(&d.node).is_some_and(|n| n.up) => DiskState::Ok,
+            DiskHealth::Good => DiskState::Offline,
+        },
         leaving: config.leaves(*id),
         drain: config.is_drained(*id).then(|| drain_state(config, Drainee::Disk(*id))),
         facts: facts.disks.get(&id.0).cloned().unwrap_or_default(),
@@ -60,11 +61,10 @@ pub(super) fn mirrors(config: &Config) -> Vec<MirrorStatus> {
         disk: m.disk.0,
         node: config.node_of(m.disk).map_or_else(|| "?".into(), |n| node_name(config, n)),
         state: match m.state {
-            MemberState::InSync => "in_sync",
-            MemberState::Syncing { .. } => "syncing",
-            MemberState::Stale { .. } => "stale",
-        }
-        .into(),
+            MemberState::InSync => CopyState::InSync,
+            MemberState::Syncing { .. } => CopyState::Syncing,
+            MemberState::Stale { .. } => CopyState::Stale,
+        },
         reachable: reachable(config, m),
     };
     let one = |(id, m): (&MirrorId, &MirrorInfo)| MirrorStatus {

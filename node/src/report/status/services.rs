@@ -1,33 +1,7 @@
 //! The entries of the services in the report.
 
+use crate::report::states::{ServiceState, Standing};
 use serde::{Deserialize, Serialize};
-use std::fmt;
-
-/// The state of a service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ServiceState {
-    /// It should run, and waits for a node or for another service.
-    Waiting,
-    /// It has begun, and is not ready yet.
-    Starting,
-    /// It is ready.
-    Running,
-    /// The administrator has stopped it.
-    Stopped,
-    /// It has failed, and has not been ready since.
-    Failing,
-    /// It needs help: one of its processes cannot be killed, no node can continue from its checkpoint, or no replay of its log fits.
-    Stuck,
-    /// Its program has checkpoints, and has exited with code 0.
-    Done,
-}
-
-impl fmt::Display for ServiceState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&format!("{self:?}").to_lowercase())
-    }
-}
 
 /// The kinds of things that run on seats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -51,12 +25,6 @@ impl ServiceKind {
             ServiceKind::Store => "pulsar kv",
             ServiceKind::Troupe => "pulsar troupe",
         }
-    }
-}
-
-impl fmt::Display for ServiceKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&format!("{self:?}").to_lowercase())
     }
 }
 
@@ -84,8 +52,8 @@ pub struct PartitionStatus {
 pub struct MemberStatus {
     /// The node that holds its seat.
     pub node: Option<String>,
-    /// `current`, `rebuilding` or `absent`.
-    pub state: String,
+    /// Its state.
+    pub state: Standing,
     /// The number of calls that it has finished, some seconds ago.
     pub applied: u64,
 }
