@@ -49,8 +49,8 @@ pub(crate) use replay::layout::{AREA_REGIONS_MAX, free_space_on};
 pub use revisions::Revisions;
 pub use safeguards::Safeguards;
 pub use snapshots::{
-    Attempt, Cut, HAS_GAPS, Life, Origin, Replica, Run, SLOTS, SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotCommand, Snapshots,
-    Title,
+    Attempt, Cut, HAS_GAPS, Life, Origin, Replica, ReplicaFailure, Run, SLOTS, SNAPSHOTS_MAX, Schedule, Snapshot,
+    SnapshotCommand, Snapshots, Title,
 };
 pub use steps::{Move, Sizing, Step};
 

@@ -19,7 +19,7 @@ pub const SNAPSHOTS_MAX: usize = 250;
 pub const SLOTS: RangeInclusive<u8> = 1..=254;
 /// The maximum number of targets of one file system.
 const REPLICAS_MAX: usize = 16;
-/// The failure of a replication begins with these words while its target has gaps. The configuration stores them.
+/// The sentence of a [`ReplicaFailure`] begins with these words while the target has gaps. The configuration stores them.
 pub const HAS_GAPS: &str = "the copy lacks files that the target has refused; only a new directory makes it whole";
 /// These words lead from [`HAS_GAPS`] to a further failure.
 const BESIDES: &str = "; besides, ";
@@ -134,28 +134,32 @@ pub struct Replica {
     pub added: u64,
     /// The last run that has ended well.
     pub last: Option<Run>,
-    /// Why the runs since then have failed, or that the target has gaps, or both.
-    pub failure: Option<String>,
+    /// What is wrong with the copy.
+    pub failure: ReplicaFailure,
 }
 
-impl Replica {
+/// What is wrong with a copy at another site. The configuration stores it as one sentence, which older versions read too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Option<String>", into = "Option<String>")]
+pub struct ReplicaFailure {
     /// Whether the last complete run has left files out. Only another complete run changes that.
-    #[must_use]
-    pub fn has_gaps(&self) -> bool {
-        self.failure.as_ref().is_some_and(|failure| failure.starts_with(HAS_GAPS))
-    }
-
+    pub has_gaps: bool,
     /// Why the last run has not reached its end.
-    #[must_use]
-    pub fn stopped_by(&self) -> Option<&str> {
-        let failure = self.failure.as_deref()?;
-        failure.strip_prefix(HAS_GAPS).map_or(Some(failure), |rest| rest.strip_prefix(BESIDES))
-    }
+    pub stopped_by: Option<String>,
+}
 
-    fn record(&mut self, result: Result<Run, &str>, has_gaps: bool) {
-        self.last = result.ok().or(self.last);
-        let parts = Vec::from_iter(has_gaps.then_some(HAS_GAPS).into_iter().chain(result.err()));
-        self.failure = (!parts.is_empty()).then(|| parts.join(BESIDES));
+impl From<ReplicaFailure> for Option<String> {
+    fn from(ReplicaFailure { has_gaps, stopped_by }: ReplicaFailure) -> Option<String> {
+        has_gaps.then(|| HAS_GAPS.to_owned()).into_iter().chain(stopped_by).reduce(|gaps, why| gaps + BESIDES + &why)
+    }
+}
+
+impl From<Option<String>> for ReplicaFailure {
+    fn from(sentence: Option<String>) -> ReplicaFailure {
+        match sentence.as_ref().and_then(|sentence| sentence.strip_prefix(HAS_GAPS)) {
+            Some(rest) => ReplicaFailure { has_gaps: true, stopped_by: rest.strip_prefix(BESIDES).map(str::to_owned) },
+            None => ReplicaFailure { has_gaps: false, stopped_by: sentence },
+        }
     }
 }
 
@@ -364,17 +368,20 @@ impl Config {
                 if own.replicas.len() >= REPLICAS_MAX {
                     return Err(refuse(format!("a file system has at most {REPLICAS_MAX} targets")));
                 }
-                let failure = old.has_gaps().then(|| HAS_GAPS.into());
+                let failure = ReplicaFailure { stopped_by: None, ..old.failure };
                 own.replicas.insert(target.clone(), Replica { last: old.last, failure, ..replica.clone() });
             }
             SnapshotCommand::Ran(target, result) => {
                 if let Some(replica) = own.replicas.get_mut(target) {
-                    replica.record(result.as_ref().copied().map_err(String::as_str), result.is_err() && replica.has_gaps());
+                    match result {
+                        Ok(run) => (replica.last, replica.failure) = (Some(*run), ReplicaFailure::default()),
+                        Err(why) => replica.failure.stopped_by = Some(why.clone()),
+                    }
                 }
             }
             SnapshotCommand::RanWithGaps(target, run) => {
                 if let Some(replica) = own.replicas.get_mut(target) {
-                    replica.record(Ok(*run), true);
+                    (replica.last, replica.failure) = (Some(*run), ReplicaFailure { has_gaps: true, stopped_by: None });
                 }
             }
         }
@@ -431,7 +438,7 @@ mod tests {
         let mut change = |command| {
             config.change_snapshots(FS, &command).unwrap();
             let replica = &config.snapshots_of(FS).replicas["b2"];
-            (replica.has_gaps(), replica.stopped_by().map(str::to_owned), replica.last)
+            (replica.failure.has_gaps, replica.failure.stopped_by.clone(), replica.last)
         };
         let order = || SnapshotCommand::Replicate(target(), Some(Replica::default()));
         let failed = || SnapshotCommand::Ran(target(), Err("no route".into()));
@@ -442,6 +449,24 @@ mod tests {
         assert_eq!(change(failed()), (true, Some("no route".into()), Some(run)));
         assert_eq!(change(order()), (true, None, Some(run)));
         assert_eq!(change(SnapshotCommand::Ran(target(), Ok(run))), (false, None, Some(run)));
+    }
+
+    #[test]
+    fn gaps_are_stored_as_their_old_sentence() {
+        let gaps = "the copy lacks files that the target has refused; only a new directory makes it whole";
+        let both = format!("{gaps}; besides, no route");
+        let cases = [
+            (false, None, None),
+            (false, Some("no route"), Some("no route")),
+            (true, None, Some(gaps)),
+            (true, Some("no route"), Some(&*both)),
+        ];
+        for (has_gaps, why, sentence) in cases {
+            let (failure, old) =
+                (ReplicaFailure { has_gaps, stopped_by: why.map(Into::into) }, postcard::to_stdvec(&sentence).unwrap());
+            assert_eq!(postcard::to_stdvec(&failure).unwrap(), old);
+            assert_eq!(postcard::from_bytes(&old), Ok(failure));
+        }
     }
 
     #[test]

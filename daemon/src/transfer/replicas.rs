@@ -71,8 +71,8 @@ pub(super) fn status(node: &Node) -> Vec<ReplicaStatus> {
         next_in_s: due_in(replica, now(node)),
         last_bytes: replica.last.map(|last| last.bytes),
         last_s: replica.last.map(|last| last.seconds),
-        failure: replica.failure.clone().or_else(|| orphaned(replica)),
-        has_gaps: replica.has_gaps(),
+        failure: Option::from(replica.failure.clone()).or_else(|| orphaned(replica)),
+        has_gaps: replica.failure.has_gaps,
     };
     all(&config).map(describe).collect()
 }
@@ -128,7 +128,7 @@ impl Commands {
             }
             _ => ssh,
         };
-        let replica = Replica { every, node, ssh, added: now(&self.node), last: None, failure: None };
+        let replica = Replica { every, node, ssh, added: now(&self.node), last: None, failure: Default::default() };
         self.node.require(Level::SNAPSHOTS).await?;
         let file = fs.consent(&settings, &target, &replica);
         let record = || {
@@ -189,7 +189,7 @@ impl Commands {
                 let state = if has_gaps { "incomplete" } else { "current" };
                 let text = format!("{name} -> {target}: {state}; this run {} in {} s", human(run.bytes), run.seconds);
                 let text = if warnings.is_empty() { text } else { format!("{text}; {warnings}") };
-                if before.stopped_by().is_some() || before.has_gaps() != has_gaps || before.last.is_none() {
+                if before.failure.stopped_by.is_some() || before.failure.has_gaps != has_gaps || before.last.is_none() {
                     self.node.events().add(Kind::Task, has_gaps, text.clone());
                 } else if !warnings.is_empty() {
                     tracing::warn!("{text}");
@@ -198,10 +198,10 @@ impl Commands {
             }
             Err(failure) => {
                 let text = format!("cannot copy {name} to {target}: {failure}");
-                if before.stopped_by().is_none() {
+                if before.failure.stopped_by.is_none() {
                     self.node.events().add(Kind::Task, true, text.clone());
                 }
-                if before.stopped_by() != Some(&failure.message) {
+                if before.failure.stopped_by.as_ref() != Some(&failure.message) {
                     fs.change(SnapshotCommand::Ran(target.into(), Err(failure.message))).await?;
                 }
                 Err(Failure::new(text))

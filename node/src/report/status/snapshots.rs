@@ -61,10 +61,10 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
             let lag = lag(replica, facts.now_s);
             if lag > replica.every.saturating_mul(INTERVALS_MAX) {
                 let state = if replica.last.is_some() { "is behind by" } else { "has not been complete for" };
-                let why = replica.failure.as_ref().map_or_else(String::new, |why| format!(": {why}"));
+                let why = Option::from(replica.failure.clone()).map_or_else(String::new, |why: String| format!(": {why}"));
                 let action = "'pulsar replicate status' shows the last run; check the other site, and the way to it".into();
                 add("replica_lags", format!("the copy of {name} at {target} {state} {}{why}", duration(lag)), action);
-            } else if replica.has_gaps() {
+            } else if replica.failure.has_gaps {
                 let action = "'pulsar events' names the first one; replicate into a new directory that can take it".into();
                 add("replica_lags", format!("the copy of {name} at {target} lacks files that the target has refused"), action);
             }
@@ -76,7 +76,7 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
 mod tests {
     use crate::report::status::{Facts, SpaceUse, assess};
     use crate::testing::{facts, three, view};
-    use cluster::config::{HAS_GAPS, Replica, Schedule};
+    use cluster::config::{Replica, ReplicaFailure, Schedule};
 
     #[test]
     fn lagging_copies_and_paused_schedules_warn() {
@@ -97,7 +97,12 @@ mod tests {
     #[test]
     fn a_fresh_copy_with_gaps_warns() {
         let mut config = three();
-        let replica = Replica { every: 60, added: 1000, failure: Some(HAS_GAPS.into()), ..Replica::default() };
+        let replica = Replica {
+            every: 60,
+            added: 1000,
+            failure: ReplicaFailure { has_gaps: true, stopped_by: None },
+            ..Replica::default()
+        };
         let id = *config.filesystems.keys().next().unwrap();
         config.snapshots.entry(id).or_default().replicas.insert("b2".into(), replica);
         let problems = assess(&view(config), &Facts { now_s: 1000, ..facts() }).problems;
