@@ -66,10 +66,8 @@ impl Node {
         true
     }
 
-    /// Records that a disk named in the settings cannot be used.
+    /// Records that a disk named in the settings cannot be used. Events and status put its name before `why`.
     pub fn disk_failed(&self, name: String, why: String) {
-        // Events and status name the disk themselves.
-        let why = why.strip_prefix(&format!("disk {name}: ")).unwrap_or(&why).to_owned();
         self.events.add(Kind::DiskFault, true, format!("cannot use disk {name}: {why}"));
         self.disk_errors.lock().push((name, why));
     }

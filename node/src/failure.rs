@@ -17,12 +17,23 @@ pub struct Failure {
     pub message: String,
     /// The exit code.
     pub code: u8,
+    /// The cause, if a caller acts on it. No caller searches the message.
+    pub cause: Option<Cause>,
+}
+
+/// A cause of failures on which some caller acts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The daemon is older than the request.
+    UnknownRequest,
+    /// The reader of a stream has closed its end.
+    ReaderGone,
 }
 
 impl Failure {
     /// A failure with exit code 1.
     pub fn new(message: impl Into<String>) -> Self {
-        Failure { message: message.into(), code: 1 }
+        Failure { message: message.into(), code: 1, cause: None }
     }
 
     /// The same failure with another exit code.

@@ -1,10 +1,11 @@
 //! The command's end of the control socket. It never waits longer than its caller allows, even if the daemon is frozen.
 
-use super::{AnswerLine, Request, RequestLine, public_socket};
+use super::{AnswerLine, NOT_UNDERSTOOD, Request, RequestLine, public_socket};
 use crate::process;
 use crate::process::Process;
 use crate::settings::Settings;
-use node::failure::{Failure, Outcome};
+use crate::transfer::READER_GONE;
+use node::failure::{Cause, Failure, Outcome};
 use node::report::answer::Answer;
 use std::io::{BufRead, BufReader};
 use std::os::fd::{AsFd, OwnedFd};
@@ -86,7 +87,7 @@ impl Client {
         let answers = self.open(request, fd);
         loop {
             match next(&answers, idle)? {
-                Answer::Error { message } => return Err(Failure::new(message)),
+                Answer::Error { message } => return Err(Client::failure(message)),
                 answer if answer.is_last() => return Ok(answer),
                 answer => progress(answer),
             }
@@ -107,6 +108,19 @@ impl Client {
     /// The reason why no answer came.
     pub fn try_call(&self, request: Request, idle: Duration) -> Result<Answer, NoAnswer> {
         next(&self.open(request, None), idle)
+    }
+
+    /// Reads an [`Answer::Error`]. Daemons of all versions send only a sentence, so this alone finds the cause in it.
+    #[must_use]
+    pub fn failure(message: String) -> Failure {
+        let cause = match message.split_once(": ") {
+            Some((READER_GONE, _)) => Some(Cause::ReaderGone),
+            Some((NOT_UNDERSTOOD | "the request was not understood", why)) if why.starts_with("unknown variant") => {
+                Some(Cause::UnknownRequest)
+            }
+            _ => None,
+        };
+        Failure { cause, ..Failure::new(message) }
     }
 
     /// Sends the request in a separate thread, because neither connecting nor reading has a time limit of its own.
@@ -166,4 +180,24 @@ fn converse(
         }
     }
     Err(NoAnswer::Broken("end of file".into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sentences_of_old_daemons_have_causes() {
+        let unknown = serde_json::from_str::<Request>(r#""later""#).unwrap_err();
+        let cases = [
+            ("the receiver has gone: Broken pipe (os error 32)".into(), Some(Cause::ReaderGone)),
+            (format!("pulsard did not understand the request: {unknown}"), Some(Cause::UnknownRequest)),
+            (format!("the request was not understood: {unknown}"), Some(Cause::UnknownRequest)),
+            (format!("cannot read catalog in file system pulsar.services: {unknown}"), None),
+            ("pulsard did not understand the request: it is too long".into(), None),
+        ];
+        for (message, cause) in cases {
+            assert_eq!(Client::failure(message.clone()), Failure { message, code: 1, cause });
+        }
+    }
 }

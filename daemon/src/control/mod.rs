@@ -17,6 +17,9 @@ use node::report::status::SCHEMA_VERSION;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
+/// The beginning of the answer to a request that the daemon cannot decode. Clients of other versions depend on it.
+const NOT_UNDERSTOOD: &str = "pulsard did not understand the request";
+
 /// The longest request line. The longest file of `pulsar apply` must fit.
 pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 

@@ -98,7 +98,7 @@ async fn serve(mut stream: UnixStream, mut ticket: Ticket, public: bool, handler
     let (request, fd) = match tokio::time::timeout(REQUEST_TIME_MAX, ticket.wait_for_client(read_request(&mut stream))).await {
         Ok(Ok(Ok(request))) => request,
         Ok(Ok(Err(e))) => {
-            let refusal = Answer::error(format!("pulsard did not understand the request: {e}"));
+            let refusal = Answer::error(format!("{}: {e}", super::NOT_UNDERSTOOD));
             let _ = ticket.wait_for_client(write(&mut stream, refusal)).await;
             return;
         }

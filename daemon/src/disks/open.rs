@@ -111,7 +111,7 @@ async fn replay(found: Found, cluster: [u8; 16], options: MirrorOptions) -> Resu
         config_copy::read(&device).await.ok().flatten().map(|(_, config)| config).filter(|config| config.cluster == cluster);
     match OpenDisk::open(Arc::new(device), cluster, options).await {
         Ok(disk) => Ok((Device { name, uuid, blocks, disk }, config)),
-        Err(e) => Err(format!("disk {name}: {e}")),
+        Err(e) => Err(e.to_string()),
     }
 }
 
@@ -144,7 +144,7 @@ async fn open(path: &Path, cluster: [u8; 16], known: &Labels, patience: &mut Dur
         }
         if devices.len() > 1 {
             let places: Vec<String> = devices.iter().map(|(_, place)| place.display().to_string()).collect();
-            return Err(format!("disk {}: {} have the same label; remove the copy", path.display(), places.join(" and ")));
+            return Err(format!("{} have the same label; remove the copy", places.join(" and ")));
         }
         if let Some((device, place)) = devices.pop() {
             return check_label(path, device, cluster).await.map(|device| (device, place));
@@ -152,7 +152,7 @@ async fn open(path: &Path, cluster: [u8; 16], known: &Labels, patience: &mut Dur
         let may_come = failed.as_ref().is_none_or(|e| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::ResourceBusy));
         if last || !may_come {
             return match failed {
-                Some(e) => Err(format!("disk {}: {e}", path.display())),
+                Some(e) => Err(e.to_string()),
                 None => open_other(path, cluster, known).await,
             };
         }
@@ -164,7 +164,7 @@ async fn open(path: &Path, cluster: [u8; 16], known: &Labels, patience: &mut Dur
 
 /// Opens the disk that is now at another disk's path, if it belongs to the cluster and is no other known disk of this node.
 async fn open_other(path: &Path, cluster: [u8; 16], known: &Labels) -> Result<(Found, PathBuf), String> {
-    let gone = |what: &str| format!("disk {}: {what}, and no device of this machine has the label of this disk", path.display());
+    let gone = |what: &str| format!("{what}, and no device of this machine has the label of this disk");
     let device = FileDevice::open(path).map_err(|e| gone(&e.to_string()))?;
     let device = check_label(path, device, cluster).await.map_err(|_| gone("another disk is at this path"))?;
     if known.has(&device.uuid) {
@@ -175,10 +175,9 @@ async fn open_other(path: &Path, cluster: [u8; 16], known: &Labels) -> Result<(F
 
 /// Reads the label of an open disk. `path` is the one in the settings.
 async fn check_label(path: &Path, device: FileDevice, cluster: [u8; 16]) -> Result<Found, String> {
-    let what = || format!("disk {}", path.display());
-    let label = read_label(&device).await.map_err(|e| format!("{}: {e}", what()))?;
+    let label = read_label(&device).await.map_err(|e| e.to_string())?;
     if label.cluster != cluster {
-        return Err(format!("{} belongs to another cluster", what()));
+        return Err("it belongs to another cluster".into());
     }
     let name = path.display().to_string();
     Ok(Found { name, uuid: label.uuid, blocks: label.geometry.data_blocks, device })

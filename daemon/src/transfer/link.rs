@@ -2,7 +2,7 @@
 //!
 //! Invariant: the host and the path stay text. Neither ssh nor the remote shell can take them for options or commands.
 
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Cause, Context, Failure, Outcome};
 use node::report::names::show_name;
 use std::path::Path;
 use std::process::Stdio;
@@ -162,7 +162,7 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
     match fed {
         Ok(fed) if status.success() => Ok((fed, Printed { output, warnings })),
         Ok(_) => Err(Failure::new(said)),
-        Err(own) if own.message.starts_with(super::READER_GONE) => Err(Failure::new(said)),
+        Err(Failure { cause: Some(Cause::ReaderGone), .. }) => Err(Failure::new(said)),
         // Either side can be the cause of the other's failure.
         Err(own) => Err(Failure::new(format!("{said} ({own})"))),
     }

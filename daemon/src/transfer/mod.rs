@@ -33,8 +33,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The beginning of the error of a stream whose reader has closed its end.
-pub const READER_GONE: &str = "the receiver has gone";
+/// The beginning of the error of a stream whose reader has closed its end. The control socket carries only this sentence.
+pub(crate) const READER_GONE: &str = "the receiver has gone";
 /// The interval at which a client hears of the progress. It gives up on a silent daemon.
 const TELL_EVERY: Duration = Duration::from_millis(250);
 

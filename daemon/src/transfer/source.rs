@@ -5,7 +5,7 @@ use cluster::config::{Origin, Snapshot};
 use fs::transfer::record::{Path, Subject, Version};
 use fs::transfer::{Difference, Scope};
 use fs::{FileKind, FsError};
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Cause, Context, Failure, Outcome};
 use node::in_full;
 use node::report::names::show_path;
 use node::report::size::human;
@@ -169,7 +169,7 @@ impl Opened {
             while let Some(batch) = batches.recv().await {
                 let stalled = |_| Failure::new(format!("the receiver has taken nothing for {} s", patience.as_secs()));
                 let write = tokio::time::timeout(patience, to.write_all(&batch)).await.map_err(stalled)?;
-                write.context(|| super::READER_GONE.into())?;
+                write.context(|| super::READER_GONE.into()).map_err(|gone| Failure { cause: Some(Cause::ReaderGone), ..gone })?;
                 written.fetch_add(batch.len() as u64, Ordering::Relaxed);
             }
             Ok(())

@@ -11,7 +11,7 @@ use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
 use daemon::control::client::{NoAnswer, QUICK};
 use daemon::settings::{Settings, set_allowed};
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Cause, Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::status::{SCHEMA_VERSION, ServiceState, ServiceStatus};
 use services::admin::Order;
@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// The daemon tells of its progress each second, but first waits for the cluster and for other commands.
 const SILENCE_MAX: Duration = Duration::from_secs(3 * CHANGE.as_secs());
-const TOO_OLD: &str = "the running pulsard knows no services; 'pulsar restart' starts the installed version";
+const TOO_OLD: &str = "the running pulsard is too old for this command; 'pulsar restart' starts the installed version";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum HaCommand {
@@ -246,10 +246,7 @@ pub(super) fn ask_with(place: &Place, order: Order, mut other: impl FnMut(Answer
         answer => other(answer),
     });
     bar.clear();
-    answer.map_err(|failure| match failure.message.contains("unknown variant `services`") {
-        true => Failure::new(TOO_OLD),
-        false => failure,
-    })
+    answer.map_err(|failure| if failure.cause == Some(Cause::UnknownRequest) { Failure::new(TOO_OLD) } else { failure })
 }
 
 pub(super) fn carry_out(place: &Place, order: Order) -> Outcome<u8> {
@@ -356,9 +353,7 @@ pub(super) fn allow(place: &Place, args: &AllowArgs) -> Outcome<u8> {
     let (client, file) = (place.client()?, place.config_file());
     if args.none || !args.users.is_empty() {
         // An older daemon could not read its settings afterwards, and so could not restart.
-        if let Ok(Answer::Error { message }) = client.try_call(Request::RenewConsent, CHANGE)
-            && message.contains("unknown variant")
-        {
+        if let Err(Failure { cause: Some(Cause::UnknownRequest), .. }) = client.call(Request::RenewConsent, CHANGE) {
             return Err(Failure::new(TOO_OLD));
         }
         let before = Settings::load(&file)?.allow;

@@ -3,10 +3,10 @@
 use super::Place;
 use super::cluster::{CHANGE, start, unexpected, warn_of_setup};
 use daemon::control::Request;
-use daemon::control::client::{NoAnswer, QUICK};
+use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::process::log_file;
 use daemon::settings::Settings;
-use node::failure::{Failure, Outcome};
+use node::failure::{Cause, Failure, Outcome};
 use node::report::answer::Answer;
 use std::time::Duration;
 
@@ -19,8 +19,9 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
         Err(NoAnswer::NotRunning(..)) => return start(place),
         Err(other) => return Err(other.into()),
         Ok(Answer::Error { message }) => {
+            let Failure { message, cause, .. } = Client::failure(message);
             let why =
-                if message.contains("unknown variant") { "the running version cannot hand over its mounts" } else { &message };
+                if cause == Some(Cause::UnknownRequest) { "the running version cannot hand over its mounts" } else { &message };
             return Err(Failure::new(format!(
                 "{why}\npulsard keeps running. 'pulsar stop' and 'pulsar start' also restart it, but programs then lose their open files"
             )));

@@ -9,7 +9,7 @@ use daemon::control::client::Client;
 use daemon::transfer::Order;
 use fs::transfer::Scope;
 use fs::transfer::record::Path;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Cause, Context, EXIT_USAGE, Failure, Outcome};
 use node::report::answer::Answer;
 use std::io::IsTerminal;
 use std::net::Shutdown;
@@ -89,7 +89,7 @@ pub(super) fn with_stream<T>(client: &Client, order: Order, read: impl FnOnce(&U
         let read = read(&own);
         let _ = own.shutdown(Shutdown::Both);
         match sender.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
-            Err(failure) if read.is_ok() || !failure.message.starts_with(daemon::transfer::READER_GONE) => Err(failure),
+            Err(failure) if read.is_ok() || failure.cause != Some(Cause::ReaderGone) => Err(failure),
             _ => read,
         }
     })
