@@ -1,19 +1,26 @@
-//! Decides on which addresses a node listens for the clients of stores and troupes.
+//! Decides on which addresses a node listens for the clients of stores and troupes, and says which nodes cannot.
 
-use crate::Name;
+use crate::admin::{Answers, note};
 use crate::calls::Route;
 use crate::groups::catalog::{Catalog, Edition, Service};
 use crate::groups::world::World;
+use crate::kind::SeatKind;
 use crate::machine::Means;
 use crate::spec::{Kind, ROOT};
+use crate::{Name, Services};
 use cluster::NodeId;
 use core::net::SocketAddr;
-use node::report::status::node_name;
+use node::failure::{Failure, Outcome};
+use node::report::status::{Level, Problem, node_name};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// Only root may listen on lower ports.
 const PORT_UNPRIVILEGED: u16 = 1024;
+/// How long a command waits for the nodes to listen, and the pause between its looks.
+const LISTEN_TIME: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(50));
 
 /// An address on which a node listens for clients.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -66,7 +73,7 @@ impl World {
     /// The seats that take calls.
     pub(crate) fn routes(&self) -> BTreeMap<Name, Route> {
         let route = |service: &Service| Route { born: service.born, owner: self.holders.get(&service.seat).copied() };
-        let called = self.catalog.services.iter().filter(|service| service.has_data() || service.has_cell());
+        let called = self.catalog.services.iter().filter(|service| service.kind() != SeatKind::Program);
         called.map(|service| (service.name.clone(), route(service))).collect()
     }
 
@@ -87,5 +94,43 @@ impl World {
             }
         }
         found
+    }
+
+    /// Finds nodes that cannot listen for a service's clients.
+    pub(crate) fn deafness(&self, service: &Service) -> Option<Problem> {
+        let faults = Some(self.listeners(service).faults).filter(|faults| !faults.is_empty())?;
+        let what = format!("some clients cannot reach {} {}: {}", service.spec.kind(), service.name, faults.join(", "));
+        let action = "stop the program that has the port, or choose another one with 'pulsar apply'".into();
+        Some(Problem { code: "not_listening".into(), level: Level::Bad, what, action })
+    }
+}
+
+impl Services {
+    /// Waits until each node has tried to listen for the clients of these services. Fails if none can.
+    pub(crate) async fn until_listening(&self, names: &[Name], answers: &Answers) -> Outcome<()> {
+        let began = Instant::now();
+        for name in names {
+            let (address, listeners) = loop {
+                let world = self.look().await?;
+                let Some(service) = world.catalog.get(name) else { break Default::default() };
+                let listeners = world.listeners(service);
+                if !listeners.are_late || began.elapsed() >= LISTEN_TIME.0 {
+                    break (service.door().map(|door| door.address), listeners);
+                }
+                sleep(LISTEN_TIME.1).await;
+            };
+            let Some(address) = address else { continue };
+            if listeners.open.is_empty() {
+                let why = listeners.faults.first().map_or("a port below 1024 needs 'pulsar allow root'", |why| why);
+                return Err(Failure::new(format!(
+                    "no node listens for {name}: {why}\nthe nodes keep trying; free the port, or choose another one with 'pulsar apply'"
+                )));
+            }
+            note(answers, format!("{name} listens on {address} of {}", listeners.open.join(", "))).await;
+            for fault in listeners.faults {
+                note(answers, format!("warning: {fault}")).await;
+            }
+        }
+        Ok(())
     }
 }

@@ -16,6 +16,7 @@
 //!
 //! - [`spec`] describes a service, and [`language`] reads the file of `pulsar apply`. [`admin`] and `report` pass each command and
 //!   each report on to its product.
+//! - `kind` tells the seats of the products apart, and a [`Reason`] explains the state of each.
 //! - [`Services`] runs all products on a node, and keeps their state in a file system (`store`, `journal`). It reaches the keepers
 //!   through a [`Machine`]. The daemon has the real one ([`shell`]), and the simulator its own.
 //! - Clients connect to the `doors` of any node, and `calls` carries their requests to the owner.
@@ -28,12 +29,14 @@ mod doors;
 pub mod groups;
 pub mod http;
 mod journal;
+mod kind;
 mod kv;
 pub mod language;
 mod machine;
 pub mod messages;
 mod name;
 pub mod programs;
+mod reason;
 mod report;
 pub mod shell;
 pub mod spec;
@@ -45,5 +48,6 @@ pub use doors::Door;
 pub use groups::lock::has_seats;
 pub use machine::{Excerpt, Link, Machine, Means, Part, Survey, Trial, UnitFault};
 pub use name::Name;
+pub use reason::Reason;
 pub use report::Overview;
 pub use store::FS_NAME;

@@ -1,12 +1,17 @@
 //! The messages between a daemon and a keeper.
 //!
-//! Invariant: a keeper outlives upgrades, so these types only gain fields, and each new field has a default.
+//! Invariant: a keeper outlives upgrades, and the records of the seats store its reports. So these types, and the types in their
+//! fields, only gain fields, and each new field has a default.
 
 pub use crate::groups::catalog::{Edition, Term};
 pub use node::report::status::ServiceState;
 
 use crate::Name;
+use crate::checkpoints::report::{Inside, Phase};
+use crate::kv::report::Usage;
+use crate::reason::Reason;
 use crate::spec::Spec;
+use crate::troupes::report::Roster;
 use cluster::Instant;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -31,9 +36,9 @@ pub enum Gate {
     /// It should run.
     Open,
     /// It may continue, but must not start, for this reason.
-    Wait(String),
+    Wait(Reason),
     /// It must not run, for this reason.
-    Shut(String),
+    Shut(Reason),
 }
 
 /// The mount that holds a service's directory.
@@ -100,7 +105,7 @@ pub struct Condition {
     /// Its state.
     pub state: ServiceState,
     /// Why it is not running.
-    pub reason: String,
+    pub reason: Reason,
     /// The edition that it runs, if it has any process or address.
     pub runs: Option<Edition>,
     /// The number of its starts in this term.
@@ -110,42 +115,6 @@ pub struct Condition {
     pub inside: Option<Inside>,
 }
 
-/// The start of each failure that says that a checkpoint is of no use on a node.
-pub(crate) const CANNOT_RESTORE: &str = "cannot continue from its checkpoint";
-
-/// A cell is in one of these phases.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Phase {
-    /// It has not tried a checkpoint of its program yet.
-    #[default]
-    Unknown,
-    /// It returns to a checkpoint.
-    Restoring,
-    /// Its program runs.
-    Running,
-    /// Its program has exited with code 0.
-    Done,
-    /// Its journal is of no use, for this reason.
-    Stuck(String),
-}
-
-/// The state of a cell.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Inside {
-    /// Its run.
-    pub born: Edition,
-    /// What it does.
-    pub phase: Phase,
-    /// Why its last checkpoint has failed.
-    pub trouble: Option<String>,
-    /// The time of the last durable checkpoint of this cell, in seconds since 1970.
-    pub checkpoint_at: Option<u64>,
-    /// The fingerprints of the libraries that this checkpoint needs.
-    pub libraries: Option<BTreeMap<String, String>>,
-}
-
 /// The failures of a seat that still count.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -153,78 +122,7 @@ pub struct Failures {
     /// Their number.
     pub count: u32,
     /// The service of the last one, and what it did.
-    pub last: Option<(Name, String)>,
-}
-
-/// The figures of a partition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Usage {
-    /// The number of its keys.
-    pub keys: u64,
-    /// Their memory.
-    pub bytes: u64,
-    /// Whether that has reached its limit.
-    pub is_full: bool,
-    /// Whether the pool has space for its log.
-    pub has_room: bool,
-}
-
-/// The state of a troupe's member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Standing {
-    /// Its program has the troupe's state.
-    Current,
-    /// It is on its way there.
-    Rebuilding,
-    /// It does not answer.
-    Absent,
-}
-
-/// The word of a troupe's leader.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Roster {
-    /// The number of verdicts.
-    pub calls: u64,
-    /// The number of calls on which members have disagreed.
-    pub disagreements: u64,
-    /// Each member, with the number of calls that it has finished.
-    pub members: Vec<(Standing, u64)>,
-    /// Whether enough of them are current.
-    pub has_majority: bool,
-    /// The version of the program, if all members that answer are current in it.
-    pub version: Option<Edition>,
-    /// The wanted version, if it has failed its trial, with the reason.
-    pub refused: Option<(Edition, String)>,
-    /// Whether the program of that version works, but disagrees with the log.
-    pub refused_differs: bool,
-    /// Why the rebuild of a member has failed. The text ends a sentence about its program.
-    pub failure: Option<String>,
-    /// Whether so many fail that no majority is left.
-    pub is_stuck: bool,
-    /// Whether members have disagreed often lately.
-    pub is_diverging: bool,
-}
-
-impl Roster {
-    /// Says why a troupe has refused this edition of its program, and what helps.
-    pub(crate) fn refusal(&self, name: &Name, edition: Edition) -> Option<(String, String)> {
-        let (_, why) = self.refused.as_ref().filter(|(refused, _)| *refused == edition)?;
-        let advice = if self.refused_differs {
-            format!("'pulsar troupe restart {name} --accept-loss' with the new command takes it anyway")
-        } else {
-            format!("'pulsar troupe logs {name}' shows its output")
-        };
-        Some((format!("troupe {name} keeps its old program, because the new one {why}"), advice))
-    }
-
-    /// The same without the figures that change with each call.
-    pub(crate) fn health(&self) -> Roster {
-        let members = self.members.iter().map(|(standing, _)| (*standing, 0)).collect();
-        Roster { calls: 0, disagreements: 0, members, ..self.clone() }
-    }
+    pub last: Option<(Name, Reason)>,
 }
 
 /// The state of a seat's services.

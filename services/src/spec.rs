@@ -2,8 +2,9 @@
 
 mod listeners;
 
+pub use crate::kv::spec::StoreSpec;
 pub use crate::troupes::spec::TroupeSpec;
-pub use listeners::{StoreSpec, listen, password};
+pub use listeners::{listen, password};
 pub use node::report::status::ServiceKind as Kind;
 
 use crate::Name;
@@ -258,6 +259,7 @@ impl Spec {
             self.check_program()?;
         }
         self.check_listener()?;
+        self.store.iter().try_for_each(|store| store.check(&self))?;
         self.troupe.iter().try_for_each(|troupe| troupe.check(&self))?;
         if self.is_kept() && self.command.is_empty() {
             return Err(Mistake::new(

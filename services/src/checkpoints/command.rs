@@ -2,16 +2,22 @@
 //!
 //! The cell takes another one at its end. But that one comes after the change, so its failure could refuse nothing, and warn nobody.
 
+use super::report::{Inside, Phase};
 use crate::admin::{Answers, find};
 use crate::groups::catalog::{Catalog, Service};
-use crate::groups::wait::Pace;
+use crate::groups::lack::Lack;
+use crate::groups::wait::{Pace, SLACK};
 use crate::groups::world::World;
-use crate::messages::{Inside, Phase};
 use crate::{Name, Services};
 use bytes::Bytes;
 use node::failure::{Failure, Outcome};
+use tokio::time::Instant;
 
 impl World {
+    pub(crate) fn awaits_trial(&self, service: &Service) -> bool {
+        self.offers.keys().any(|node| self.why_not(*node, service) == Some(Lack::TriesCriu))
+    }
+
     /// Whether a service must end its program on the way to `next`, and then continue it.
     fn interrupts(&self, old: &Service, next: &Catalog) -> bool {
         let Some((owner, new)) = self.holder(&old.seat).zip(next.get(&old.name).filter(|new| new.born == old.born)) else {
@@ -32,6 +38,18 @@ impl World {
 }
 
 impl Services {
+    /// Waits until each node knows whether its CRIU works. A daemon that has just started would otherwise refuse a move.
+    pub(crate) async fn until_tried(&self, answers: &Answers) -> Outcome<()> {
+        let (mut pace, began) = (Pace::new(answers), Instant::now());
+        loop {
+            let world = self.look().await?;
+            if began.elapsed() >= SLACK || !world.catalog.services.iter().any(|service| world.awaits_trial(service)) {
+                return Ok(());
+            }
+            pace.wait(|| format!("a node {}", Lack::TriesCriu), 0, 0).await;
+        }
+    }
+
     /// Waits for a new checkpoint of each service that the way to `next` interrupts.
     pub(crate) async fn save_work(&self, world: &World, next: &Catalog, answers: &Answers) -> Outcome<()> {
         for service in world.catalog.services.iter().filter(|service| service.spec.is_kept() && world.interrupts(service, next)) {

@@ -2,8 +2,11 @@
 //!
 //! Invariant: the tasks have ended before the seat's lock is released.
 
+use super::report::{Inside, Phase};
 use crate::groups::catalog::{Edition, Service, Term};
-use crate::messages::{Inside, Orders, Phase, Progress, ServiceState};
+use crate::kind::SeatKind;
+use crate::messages::{Orders, Progress, ServiceState};
+use crate::reason::Reason;
 use crate::{Name, Services, checkpoints, troupes};
 use cluster::{Incarnation, watch};
 use std::collections::BTreeMap;
@@ -80,7 +83,7 @@ impl Companions {
             self.running.entry((service.name.clone(), service.born)).or_insert_with(|| {
                 let (services, service, insides) = (services.clone(), service.clone(), self.insides.clone());
                 let companion = Companion { services, service, term, life, insides };
-                if companion.service.spec.is_kept() {
+                if companion.service.kind() == SeatKind::Kept {
                     self.tasks.spawn(checkpoints::attend(companion))
                 } else {
                     self.tasks.spawn(troupes::relay(companion))
@@ -107,8 +110,8 @@ impl Companions {
             match member.inside.as_ref().map_or(&Phase::Unknown, |inside| &inside.phase) {
                 _ if member.state != ServiceState::Running => {}
                 Phase::Running => {}
-                Phase::Unknown => (member.state, member.reason) = (ServiceState::Starting, "is not ready yet".into()),
-                Phase::Restoring => (member.state, member.reason) = (ServiceState::Starting, "returns to its checkpoint".into()),
+                Phase::Unknown => (member.state, member.reason) = (ServiceState::Starting, Reason::NotReady),
+                Phase::Restoring => (member.state, member.reason) = (ServiceState::Starting, Reason::Restoring),
                 Phase::Done => member.state = ServiceState::Done,
                 Phase::Stuck(why) => (member.state, member.reason) = (ServiceState::Stuck, why.clone()),
             }

@@ -2,6 +2,8 @@
 //!
 //! The journal has one whole checkpoint, and the changes of each later one. Another whole one replaces it at twice that size.
 //!
+//! A [`cell`] runs the program, and its `companion` in the daemon stores what the cell sends. `shell` is the process of a cell.
+//!
 //! Invariants:
 //! - The cell hears that a checkpoint is stored only when it is durable. So does a command that has called for one.
 //! - The parts of a checkpoint without a commit never reach a cell.
@@ -9,16 +11,18 @@
 pub mod cell;
 mod command;
 pub(crate) mod companion;
+pub(crate) mod report;
 pub(crate) mod shell;
 
 use crate::journal::{Files, Journal, Reader, Volume};
-use crate::messages::{CANNOT_RESTORE, Phase};
+use crate::reason::Reason;
 use crate::store::Store;
 use bytes::Bytes;
 use cell::{Commit, FromCell, Opening, Part, Pipe, Stage, ToCell};
 use companion::Companion;
 use node::failure::{Context, Outcome};
 use node::report::events::Kind;
+use report::Phase;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::time::Duration;
@@ -86,8 +90,8 @@ pub(crate) async fn attend(companion: Companion) -> Infallible {
         setback = Some(Setback { why: error.message.clone(), bytes: unfinished, at: Instant::now() });
         let mut trouble = None;
         companion.report(|inside| match &inside.phase {
-            Phase::Restoring => inside.phase = Phase::Stuck(format!("{CANNOT_RESTORE}: {error}")),
-            Phase::Unknown => inside.phase = Phase::Stuck(format!("cannot start, because its first checkpoint fails: {error}")),
+            Phase::Restoring => inside.phase = Phase::Stuck(Reason::CannotRestore(error.message)),
+            Phase::Unknown => inside.phase = Phase::Stuck(Reason::NoFirstCheckpoint(error.message)),
             _ => trouble = Some(error.message),
         });
         trouble.into_iter().for_each(|why| note_trouble(&companion, why));

@@ -5,6 +5,7 @@
 //! - No two services have the same address or unit.
 
 use crate::Name;
+use crate::kind::SeatKind;
 use crate::spec::{Kind, Mistake, Spec};
 use cluster::{FsId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -13,9 +14,6 @@ use std::path::Path;
 
 /// The number of services in a cluster. Each partition and each member counts as one.
 pub(crate) const SERVICES_MAX: usize = 128;
-
-/// Ends the key of a troupe's image, which begins with that of its log.
-pub(crate) const IMAGE_SUFFIX: &str = "@image";
 
 /// Counts the changes of the catalog.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -130,11 +128,7 @@ impl Catalog {
                 let key = if spec.store.is_some() { "partitions" } else { "replicas" };
                 return Err(Mistake::new(key, format!("the number of its {key} never changes")));
             }
-            // A replay would run the old calls under the new values, without a trial.
-            let fixed = known.differences(spec).into_iter().find(|(key, restarts)| *restarts && *key != "command");
-            if let Some((key, _)) = fixed.filter(|_| spec.troupe.is_some()) {
-                return Err(Mistake::new(key, format!("the {key} of a troupe never changes; put what changes into the command")));
-            }
+            crate::troupes::spec::check_change(known, spec)?;
         }
         let edition = self.edition;
         for name in (0..spec.parts()).map(|index| name.part(index)) {
@@ -154,7 +148,7 @@ impl Catalog {
                 continue;
             };
             // The leader gives the members a new command one by one.
-            let concerns = |(key, restarts): &(&str, bool)| *restarts && !(*key == "command" && known.is_member());
+            let concerns = |(key, restarts): &(&str, bool)| *restarts && !(*key == "command" && known.kind() == SeatKind::Member);
             if known.spec.differences(&spec).iter().any(concerns) || known.home != home {
                 known.edition = edition;
             }
@@ -258,52 +252,23 @@ impl Catalog {
             let restarts = (old.edition != new.edition || old.seat != new.seat) && !new.is_stopped;
             let effect = match restarts {
                 _ if old.born != new.born && old.spec.is_kept() => "and start it from its beginning, without its checkpoint",
-                true if new.spec.troupe.is_some() => "and replay its log on the new program",
+                true if new.kind() == SeatKind::Leader => "and replay its log on the new program",
                 true => "and restart it",
                 false => "without a restart",
             };
             (!keys.is_empty()).then(|| format!("change {} ({}), {effect}", new.name, keys.join(", ")))
         };
         let gone = self.wholes().filter(|old| next.get(&old.name).is_none());
-        let remove = |old: &Service| match old {
-            _ if old.is_resident() => format!("remove {}, and delete its data", old.name),
-            _ if old.spec.is_kept() => format!("remove {}, and delete its checkpoint", old.name),
-            _ => format!("remove {}", old.name),
+        let remove = |old: &Service| match old.kind() {
+            SeatKind::Partition | SeatKind::Leader => format!("remove {}, and delete its data", old.name),
+            SeatKind::Kept => format!("remove {}, and delete its checkpoint", old.name),
+            SeatKind::Program | SeatKind::Member => format!("remove {}", old.name),
         };
         gone.map(remove).chain(next.wholes().filter_map(line)).collect()
     }
 }
 
 impl Service {
-    /// Its name in a sentence.
-    pub(crate) fn title(&self) -> String {
-        match self.spec.kind() {
-            Kind::Store if self.spec.parts() > 1 => format!("partition {} of store {}", self.name.index(), self.name.whole()),
-            Kind::Troupe if self.is_member() => format!("member {} of troupe {}", self.name.index(), self.name.whole()),
-            kind => format!("{kind} {}", self.name),
-        }
-    }
-
-    /// Whether it runs in its owner's daemon.
-    pub(crate) fn is_resident(&self) -> bool {
-        self.spec.kind() != Kind::Service && !self.is_member()
-    }
-
-    /// Whether it is a member of a troupe.
-    pub(crate) fn is_member(&self) -> bool {
-        self.spec.troupe.is_some() && self.name.index() > 0
-    }
-
-    /// Whether it has files in the file system of the state, which end with it.
-    pub(crate) fn has_data(&self) -> bool {
-        self.is_resident() || self.spec.is_kept()
-    }
-
-    /// Whether a cell runs its program.
-    pub(crate) fn has_cell(&self) -> bool {
-        self.spec.is_kept() || self.is_member()
-    }
-
     /// The file system of its directory, and the path in that.
     fn place(&self) -> Option<(FsId, &Path)> {
         let home = self.home.as_ref()?;

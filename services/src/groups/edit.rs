@@ -4,7 +4,7 @@
 //! - A change that is refused writes nothing, and creates no file system.
 //! - A service ends before another seat gets its name, its address or its unit.
 
-use super::catalog::{Catalog, Edition, Home, Term};
+use super::catalog::{Catalog, Edition, Home, Service, Term};
 use super::lock;
 use super::lock::Lock;
 use super::world::{CATALOG, World};
@@ -13,18 +13,20 @@ use crate::agent::Question;
 use crate::language::Entry;
 use crate::spec::{Mistake, Spec};
 use crate::store::{FS_NAME, Store};
+use crate::troupes::IMAGE_SUFFIX;
 use crate::{Name, Services, Survey, UnitFault, store};
 use cluster::Incarnation;
+use cluster::config::Level;
 use core::net::SocketAddr;
 use node::admin::{Space, find_node};
-use node::failure::{Failure, Outcome};
-use node::report::answer::Answer;
+use node::failure::{Context, Failure, Outcome};
+use node::report::answer::{Answer, FsSetting};
 use node::report::status::{MountInfo, node_name};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 /// The limit of the state's file system until it gets a store: one region.
@@ -250,5 +252,29 @@ impl Services {
         })?;
         let _ = answers.send(Answer::Note { text: format!("created file system {FS_NAME} for the state of the services") }).await;
         Ok(())
+    }
+
+    /// Prepares the cluster for the first seat with data of its own.
+    async fn admit_data(&self, before: &Catalog, next: &Catalog) -> Outcome<()> {
+        let has_data = |catalog: &Catalog| catalog.services.iter().any(Service::has_data);
+        if has_data(before) || !has_data(next) {
+            return Ok(());
+        }
+        self.node.require(Level::CALLS).await?;
+        let config = self.node.config();
+        if config.fs_named(FS_NAME).is_some_and(|(fs, _)| config.limit_of(fs).is_some()) {
+            Box::pin(self.node.fs_set(FS_NAME, FsSetting::Limit(None), false, &mpsc::channel(1).0)).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the data that belongs to no seat of this catalog, and to none of a later one.
+    async fn sweep(&self, catalog: &Catalog) -> Outcome<()> {
+        let (store, keys) = (Store::open(&self.node).await?, Vec::from_iter(catalog.services.iter().map(Service::data_key)));
+        let is_left = |key: &str| {
+            Service::birth_in(key).is_some_and(|born| born <= catalog.edition)
+                && !keys.contains(&key.trim_end_matches(IMAGE_SUFFIX).into())
+        };
+        Box::pin(store.remove(is_left)).await.context(|| format!("cannot delete old data in file system {FS_NAME}"))
     }
 }

@@ -4,8 +4,12 @@
 //! its reads. So a successor needs no wait.
 
 use super::catalog::{Service, Term};
-use crate::messages::{Condition, Progress, Roster, ServiceState, Usage};
+use crate::kind::SeatKind;
+use crate::kv::report::Usage;
+use crate::messages::{Condition, Progress, ServiceState};
+use crate::reason::Reason;
 use crate::spec::Spec;
+use crate::troupes::report::Roster;
 use crate::{Services, troupes};
 use cluster::watch;
 use fs::ops::data::Allowed;
@@ -22,8 +26,6 @@ const FIGURES_EVERY: Duration = Duration::from_secs(3);
 const STALL: Duration = Duration::from_secs(15);
 /// The failures of earlier terms expire after this time.
 const STEADY: Duration = Duration::from_secs(60);
-
-pub(crate) const LOST: &str = "was killed, because the cluster has declared its node dead";
 
 /// The word of a seat that serves calls.
 #[derive(Clone, Debug)]
@@ -66,7 +68,7 @@ impl<'a> Residence<'a> {
         loop {
             let has_lease = self.services.node.cluster().lease_valid();
             if !(self.is_held)() {
-                return Err(Failure::new(LOST));
+                return Err(Failure::new(Reason::NodeDead));
             }
             if has_lease {
                 return Ok(());
@@ -84,25 +86,28 @@ impl<'a> Residence<'a> {
         });
     }
 
-    /// Runs the seat until it must yield, and tells each change of its progress. The error ends a sentence about the seat.
-    pub(crate) async fn run(&self, progress: Progress, tell: impl FnMut(&Progress)) -> Result<(), String> {
-        let work: cluster::BoxFuture<'_, _> =
-            if self.service.spec.store.is_some() { Box::pin(crate::kv::own(self)) } else { Box::pin(troupes::lead(self)) };
+    /// Runs the seat until it must yield, and tells each change of its progress.
+    pub(crate) async fn run(&self, progress: Progress, tell: impl FnMut(&Progress)) -> Result<(), Reason> {
+        let work: cluster::BoxFuture<'_, _> = if self.service.kind() == SeatKind::Partition {
+            Box::pin(crate::kv::own(self))
+        } else {
+            Box::pin(troupes::lead(self))
+        };
         tokio::select! {
             biased;
             ended = self.follow(progress, tell) => ended,
-            Err(failure) = work => Err(if (self.is_held)() { format!("has failed: {failure}") } else { LOST.into() }),
+            Err(failure) = work => Err(if (self.is_held)() { Reason::Failed(failure.message) } else { Reason::NodeDead }),
         }
     }
 
-    async fn follow(&self, mut progress: Progress, mut tell: impl FnMut(&Progress)) -> Result<(), String> {
+    async fn follow(&self, mut progress: Progress, mut tell: impl FnMut(&Progress)) -> Result<(), Reason> {
         let (services, name) = (self.services, &self.service.name);
         let (mut worlds, mut plans, mut figures) =
             (services.world.subscribe(), services.plans.subscribe(), self.figures.subscribe());
         let (began, mut figures_at) = (Instant::now(), Instant::now());
         loop {
             if !(self.is_held)() {
-                return Err(LOST.into());
+                return Err(Reason::NodeDead);
             }
             let world = worlds.borrow_and_update().clone().unwrap_or_default();
             let orders = world.orders(name, (services.node.cluster().local(), self.term), &services.means(), &progress);
@@ -138,15 +143,12 @@ impl<'a> Residence<'a> {
 }
 
 /// The state of a seat whose last report has this age, and its reason.
-fn state_of(progress: &Progress, age: Duration) -> (ServiceState, String) {
+fn state_of(progress: &Progress, age: Duration) -> (ServiceState, Reason) {
     match (&progress.usage, &progress.roster) {
-        (None, None) => (ServiceState::Starting, "reads its log".into()),
-        _ if age >= STALL => (ServiceState::Starting, "answers no call, because it waits for its disks".into()),
-        (_, Some(Roster { is_stuck: true, failure: Some(why), .. })) => {
-            (ServiceState::Stuck, format!("has no working members, because the program {why}"))
-        }
-        (_, Some(Roster { has_majority: false, .. })) => (ServiceState::Starting, "waits for a majority of its members".into()),
-        _ => (ServiceState::Running, String::new()),
+        (None, None) => (ServiceState::Starting, Reason::ReadingLog),
+        _ if age >= STALL => (ServiceState::Starting, Reason::Stalled),
+        (_, Some(roster)) => roster.state(),
+        (Some(_), None) => (ServiceState::Running, Reason::None),
     }
 }
 

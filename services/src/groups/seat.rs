@@ -10,12 +10,13 @@ use super::catalog::{Service, Term};
 use super::handover::{Mark, Marking, Tenure};
 use super::lock;
 use super::lock::Lock;
-use super::resident::{LOST, Residence};
+use super::resident::Residence;
 use super::world::Record;
 use crate::agent::{Services, Stage, is_recovered};
 use crate::checkpoints::companion::Companions;
 use crate::messages::{Directive, Failures, Orders, Progress, Report, ServiceState};
 use crate::programs::keeper::STUCK;
+use crate::reason::Reason;
 use crate::store::Store;
 use crate::{Link, Name, store};
 use cluster::{Incarnation, watch};
@@ -175,7 +176,7 @@ impl Seat<'_> {
                     companions.end().await;
                     directed.err()
                 }
-                Occupant::Keeper(Err(why)) => Some(format!("has no keeper: {why}")),
+                Occupant::Keeper(Err(why)) => Some(Reason::NoKeeper(why)),
                 Occupant::Resident(service) => Box::pin(self.reside(*service, &word)).await.err(),
             };
             self.end(&word, lost).await;
@@ -183,7 +184,7 @@ impl Seat<'_> {
         tokio::join!(run, self.record(words, &stored));
     }
 
-    async fn reside(&self, service: Service, word: &watch::Sender<Word>) -> Result<(), String> {
+    async fn reside(&self, service: Service, word: &watch::Sender<Word>) -> Result<(), Reason> {
         let ((marking, first), is_held) = (word.borrow().clone(), || self.is_held());
         let tell = |progress: &Progress| {
             let before = word.borrow().1.clone();
@@ -232,7 +233,7 @@ impl Seat<'_> {
         word: &watch::Sender<Word>,
         mut stored: watch::Receiver<Option<Marking>>,
         companions: &mut Companions,
-    ) -> Result<(), String> {
+    ) -> Result<(), Reason> {
         let (services, cluster) = (self.services, self.services.node.cluster());
         let (mut worlds, mut plans, mut progress) =
             (services.world.subscribe(), services.plans.subscribe(), word.borrow().1.clone());
@@ -243,7 +244,7 @@ impl Seat<'_> {
         loop {
             let (lease, plan) = (cluster.lease_until(), *plans.borrow_and_update());
             if !self.is_held() {
-                return Err(LOST.into());
+                return Err(Reason::NodeDead);
             }
             if said.is_idle() && (said.has_given_up || yields.is_some_and(|serial| confirmed >= serial)) {
                 self.tell(&progress, &said);
@@ -278,7 +279,7 @@ impl Seat<'_> {
                 next = Instant::now() + RENEW;
             }
             if tenure.unconfirmed() > UNCONFIRMED_MAX {
-                return Err("was killed, because its keeper did not answer".into());
+                return Err(Reason::KeeperSilent);
             }
             drop(insides.borrow_and_update());
             let mut complete = said.clone();
@@ -292,7 +293,7 @@ impl Seat<'_> {
                 report = link.reports.recv() => {
                     let Some(report) = report else {
                         if self.is_held() {
-                            return Err("was killed, because its keeper has died".into());
+                            return Err(Reason::KeeperDead);
                         }
                         continue;
                     };
@@ -319,7 +320,7 @@ impl Seat<'_> {
     }
 
     /// Clears the seat, and gives the last word. `lost` says what has happened to the services, if they did not end in order.
-    async fn end(&self, word: &watch::Sender<Word>, lost: Option<String>) {
+    async fn end(&self, word: &watch::Sender<Word>, lost: Option<Reason>) {
         self.services.set_stage(self.name, Stage::Passing);
         let (marking, before) = word.borrow().clone();
         let mut last = before.clone();
@@ -335,7 +336,7 @@ impl Seat<'_> {
         let mut cleared = std::pin::pin!(self.services.clear(self.name));
         if timeout(STUCK, &mut cleared).await.is_err() {
             for member in last.members.values_mut().filter(|member| member.runs.is_some()) {
-                (member.state, member.reason) = (ServiceState::Stuck, "has a process that survives SIGKILL".into());
+                (member.state, member.reason) = (ServiceState::Stuck, Reason::Unkillable);
             }
             word.send_replace((marking, last.clone()));
             cleared.await;

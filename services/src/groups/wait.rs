@@ -2,9 +2,9 @@
 
 use super::catalog::{Catalog, Service};
 use super::handover::Mark;
-use super::place::TRIES_CRIU;
 use super::world::World;
 use crate::admin::{Answers, find};
+use crate::kind::SeatKind;
 use crate::messages::ServiceState;
 use crate::spec::Kind;
 use crate::{Name, Part, Services};
@@ -23,7 +23,7 @@ const PROGRESS: Duration = Duration::from_secs(1);
 /// A command gives up after a service has been hopeless for this long. A node that restarts has no offer for a moment.
 const HOPELESS: Duration = Duration::from_secs(1);
 /// The time for a fail-over, which a command allows beyond those of the services.
-const SLACK: Duration = Duration::from_secs(20);
+pub(crate) const SLACK: Duration = Duration::from_secs(20);
 /// The number of lines that a failed command shows from a service's log.
 const LINES: usize = 10;
 
@@ -55,10 +55,6 @@ impl World {
         self.is_ready(&service.name) && self.holders.get(seat).is_some_and(stays)
     }
 
-    fn awaits_trial(&self, service: &Service) -> bool {
-        self.offers.keys().any(|node| self.why_not(*node, service).is_some_and(|why| why == TRIES_CRIU))
-    }
-
     /// The services that will not become ready without help. Each comes with the service that is the cause.
     fn hopeless(&self) -> BTreeMap<&Name, &Service> {
         let mut found: BTreeMap<&Name, &Service> = BTreeMap::new();
@@ -77,10 +73,8 @@ impl World {
             let member = self.live(seat).and_then(|record| record.progress.members.get(&service.name));
             let is_trying = service.spec.is_kept() && member.is_some_and(|member| member.state == ServiceState::Starting);
             let may_change = is_trying || self.awaits_trial(service);
-            // A troupe that is stuck may be trying a new program.
-            let is_old = self.roster(service).is_some_and(|roster| roster.calls > 0 && roster.refused.is_none());
             // The status keeps the last failure during a restore, which may well succeed.
-            let is_stuck = self.status_of(service).state == ServiceState::Stuck && !is_old && !is_trying;
+            let is_stuck = self.status_of(service).state == ServiceState::Stuck && !self.may_renew(service) && !is_trying;
             let is_own = is_lost && !may_change || is_stuck;
             let inherited = before.into_iter().chain(&service.spec.after).find_map(|name| found.get(name).copied());
             found.extend(inherited.or(is_own.then_some(service)).map(|cause| (&service.name, cause)));
@@ -110,18 +104,6 @@ impl<'a> Pace<'a> {
 }
 
 impl Services {
-    /// Waits until each node knows whether its CRIU works. A daemon that has just started would otherwise refuse a move.
-    pub(crate) async fn until_tried(&self, answers: &Answers) -> Outcome<()> {
-        let (mut pace, began) = (Pace::new(answers), Instant::now());
-        loop {
-            let world = self.look().await?;
-            if began.elapsed() >= SLACK || !world.catalog.services.iter().any(|service| world.awaits_trial(service)) {
-                return Ok(());
-            }
-            pace.wait(|| format!("a node {TRIES_CRIU}"), 0, 0).await;
-        }
-    }
-
     /// Waits until these services are ready. Returns a line about each.
     pub(crate) async fn until_ready(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
         let mut pace = Pace::new(answers);
@@ -164,14 +146,11 @@ impl Services {
         }
         let mut lines = vec![format!("{waits}{} {}", cause.title(), status.reason)];
         // The first member's output speaks for a troupe.
-        let name = &if cause.spec.troupe.is_some() && !cause.is_member() { name.part(1) } else { name.clone() };
+        let name = &if cause.kind() == SeatKind::Leader { name.part(1) } else { name.clone() };
         let speaker = world.catalog.get(name).unwrap_or(cause);
-        let (seat, has_output) = (&speaker.seat, speaker.spec.store.is_none() && world.status_of(speaker).starts > 0);
+        let (seat, has_output) = (&speaker.seat, !speaker.is_resident() && world.status_of(speaker).starts > 0);
         if let Some(node) = world.records.get(seat).and_then(|record| record.node()).filter(|_| has_output) {
-            let mut last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().lines;
-            // The lines before the last start that has said anything may stem from another description.
-            let start = last.windows(2).rposition(|pair| pair[0].contains(&format!(" pulsar: starting {name} on ")));
-            last.drain(..start.unwrap_or(0));
+            let last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().since_start(name);
             lines.extend((!last.is_empty()).then(|| format!("its last lines on {}:", node_name(&world.config, node))));
             lines.extend(last.iter().map(|line| format!("  {line}")));
         }

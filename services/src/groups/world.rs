@@ -3,7 +3,8 @@
 use super::catalog::{Catalog, Edition, Service, Term};
 use super::handover::Mark;
 use super::lock::Lock;
-use crate::messages::{Failures, Inside, Progress, Roster, ServiceState};
+use crate::checkpoints::report::Inside;
+use crate::messages::{Failures, Progress, ServiceState};
 use crate::store::Store;
 use crate::{Means, Name, store};
 use cluster::{Config, Incarnation, NodeId};
@@ -185,25 +186,6 @@ impl World {
         self.records.get(seat).map(|record| record.history(self.catalog.basis(seat))).unwrap_or_default()
     }
 
-    /// The libraries of a service's last checkpoint, with their fingerprints.
-    pub(crate) fn libraries(&self, service: &Service) -> impl Iterator<Item = (&String, &String)> {
-        self.records.get(&service.seat).and_then(|record| record.checkpoint(service)?.libraries.as_ref()).into_iter().flatten()
-    }
-
-    pub(crate) fn roster(&self, leader: &Service) -> Option<&Roster> {
-        self.live(&leader.seat)?.progress.roster.as_ref()
-    }
-
-    /// Why a service's checkpoints fail.
-    pub(crate) fn trouble(&self, service: &Service) -> Option<&String> {
-        self.inside(service)?.trouble.as_ref()
-    }
-
-    /// The state of the program in a service's cell.
-    pub(crate) fn inside(&self, service: &Service) -> Option<&Inside> {
-        self.live(&service.seat)?.progress.members.get(&service.name)?.inside.as_ref()
-    }
-
     /// Whether a service runs its newest edition, and has passed a check.
     pub(crate) fn is_ready(&self, name: &Name) -> bool {
         let is_ready = || {
@@ -227,7 +209,8 @@ mod tests {
         let (old, owner) = (catalog.services[0].clone(), (NodeId(1), Incarnation::default()));
         let term = |before: &Record, catalog: &Catalog| {
             let mut record = before.succeed(owner, catalog, &old.name);
-            let member = Condition { state: ServiceState::Running, reason: String::new(), runs: None, starts: 2, inside: None };
+            let member =
+                Condition { state: ServiceState::Running, reason: Default::default(), runs: None, starts: 2, inside: None };
             record.progress.members.insert(old.name.clone(), member);
             record
         };

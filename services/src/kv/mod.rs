@@ -3,7 +3,9 @@
 
 mod command;
 mod owner;
+pub(crate) mod report;
 pub(crate) mod shell;
+pub(crate) mod spec;
 
 pub(crate) use owner::{load, own};
 

@@ -6,11 +6,11 @@
 //! - No answer leaves before its turn's record is durable.
 //! - Only a turn that has room in the journal changes the table.
 
+use super::report::Usage;
 use crate::calls::{Incoming, Memory, Recall, Ticket};
 use crate::groups::catalog::Service;
 use crate::groups::resident::{Figures, Residence};
 use crate::journal::{Files, Journal, Reader, Volume, Writer};
-use crate::messages::Usage;
 use crate::store::Store;
 use bytes::Bytes;
 use kv::script::Interpreter;

@@ -5,8 +5,10 @@
 //! - A service starts only when all before it are ready. One service starts or stops at a time.
 //! - Checks and start times count only while the cluster is calm.
 
+use crate::Name;
+use crate::checkpoints::report;
 use crate::messages::{Condition, Directive, Failures, Gate, Member, Orders, Permit, Progress, Report, ServiceState};
-use crate::{Name, messages};
+use crate::reason::Reason;
 use cluster::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,10 +48,10 @@ pub enum Input {
     Leave,
     /// The service has its addresses, and its program has begun.
     Started(Name),
-    /// The program has ended, or could not begin. The text continues a sentence about the service.
-    Exited(Name, String),
+    /// The program has ended, or could not begin.
+    Exited(Name, Reason),
     /// An address of the service has stopped working, so only another node can help.
-    Unreachable(Name, String),
+    Unreachable(Name, Reason),
     /// A check has ended.
     Checked(Name, Result<(), String>),
     /// The service has no process and no address any more.
@@ -107,10 +109,10 @@ struct Run {
     check: Check,
     misses: u32,
     /// The result of the last failed check.
-    miss: String,
+    miss: Option<String>,
     must_end: bool,
     has_exited: bool,
-    failure: Option<String>,
+    failure: Option<Reason>,
 }
 
 /// The state of a keeper.
@@ -281,18 +283,21 @@ impl Keeper {
                     run.phase = Phase::Ready;
                 }
             }
-            Err(why) if counts => (run.misses, run.miss) = (run.misses + 1, why),
+            Err(why) if counts => (run.misses, run.miss) = (run.misses + 1, Some(why)),
             Err(_) => {}
         }
         run.check = Check::Due(calm + if run.phase == Phase::Ready { CHECK_EVERY } else { CHECK_EARLY });
         if run.phase == Phase::Ready && run.misses >= MISSES_MAX {
-            let why = format!("has failed {MISSES_MAX} checks in a row: the last one {}", run.miss);
+            let why = Reason::FailedChecks(format!(
+                "{MISSES_MAX} checks in a row: the last one {}",
+                run.miss.as_deref().unwrap_or_default()
+            ));
             self.fail(name, why, true, out);
         }
     }
 
     /// The first failure restarts a service, and a second one ends the term. A restart cannot help a bare address.
-    fn fail(&mut self, name: &Name, why: String, may_pass: bool, out: &mut Vec<Action>) {
+    fn fail(&mut self, name: &Name, why: Reason, may_pass: bool, out: &mut Vec<Action>) {
         let has_given_up = self.has_given_up;
         let Some(run) = self.run(name).filter(|run| !run.must_end && !has_given_up) else { return };
         (run.must_end, run.failure) = (true, Some(why.clone()));
@@ -313,8 +318,7 @@ impl Keeper {
         for run in &mut self.runs {
             let (name, spec, age) = (&run.member.name, &run.member.spec, calm - run.began);
             let has_settled = age >= spec.start_time() || matches!(run.check, Check::Due(started) if started + SETTLE <= calm);
-            let (is_done, is_restoring) =
-                (run.member.phase == messages::Phase::Done, run.member.phase == messages::Phase::Restoring);
+            let (is_done, is_restoring) = (run.member.phase == report::Phase::Done, run.member.phase == report::Phase::Restoring);
             match run.phase {
                 Phase::Stopping(since) if now.since(since) >= spec.stop_time() => {
                     run.phase = Phase::Killing(now);
@@ -327,9 +331,9 @@ impl Keeper {
                     run.phase = Phase::Ready;
                 }
                 Phase::Launching | Phase::Starting if age >= spec.start_time() => {
-                    let miss = if run.miss.is_empty() { String::new() } else { format!(": its last check {}", run.miss) };
+                    let miss = run.miss.as_ref().map(|why| format!(": its last check {why}")).unwrap_or_default();
                     let time = humantime::format_duration(spec.start_time());
-                    late.push((name.clone(), format!("was not ready within {time}{miss}")));
+                    late.push((name.clone(), Reason::Late(format!("{time}{miss}"))));
                 }
                 _ => {}
             }
@@ -399,7 +403,7 @@ impl Keeper {
             began: self.calm,
             check: Check::Due(self.calm),
             misses: 0,
-            miss: String::new(),
+            miss: None,
             must_end: false,
             has_exited: false,
             failure: None,
@@ -431,12 +435,12 @@ impl Keeper {
         let run = self.runs.iter().find(|run| run.member.name == *name);
         let (state, reason) = match run {
             Some(Run { phase: Phase::Killing(since), .. }) if self.now.since(*since) >= STUCK => {
-                (ServiceState::Stuck, "has a process that survives SIGKILL".into())
+                (ServiceState::Stuck, Reason::Unkillable)
             }
             Some(Run { failure: Some(why), .. }) => (ServiceState::Failing, why.clone()),
-            Some(Run { must_end: true, .. }) => (ServiceState::Waiting, "is stopping".into()),
-            Some(Run { phase: Phase::Ready, .. }) => (ServiceState::Running, String::new()),
-            Some(_) => (ServiceState::Starting, "is not ready yet".into()),
+            Some(Run { must_end: true, .. }) => (ServiceState::Waiting, Reason::Stopping),
+            Some(Run { phase: Phase::Ready, .. }) => (ServiceState::Running, Reason::None),
+            Some(_) => (ServiceState::Starting, Reason::NotReady),
             None => (ServiceState::Waiting, self.why_down(name)),
         };
         Condition {
@@ -448,14 +452,14 @@ impl Keeper {
         }
     }
 
-    fn why_down(&self, name: &Name) -> String {
+    fn why_down(&self, name: &Name) -> Reason {
         let Some(member) = self.orders.members.iter().find(|member| member.name == *name).filter(|_| !self.has_given_up) else {
-            return "leaves its node".into();
+            return Reason::Leaving;
         };
         match (&member.gate, self.first_unready()) {
             (Gate::Wait(why) | Gate::Shut(why), _) => why.clone(),
-            (Gate::Open, Some(first)) if first.name != *name => format!("waits for {}", first.name),
-            (Gate::Open, _) => "is about to start".into(),
+            (Gate::Open, Some(first)) if first.name != *name => Reason::WaitsFor(first.name.to_string()),
+            (Gate::Open, _) => Reason::AboutToStart,
         }
     }
 }

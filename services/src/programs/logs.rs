@@ -14,6 +14,19 @@ use std::time::Duration;
 /// The pause between two requests for new lines.
 const FOLLOW: Duration = Duration::from_millis(300);
 
+/// The first words of the line with which a keeper marks each start in a service's log. Old logs have them, so they never change.
+pub(super) fn start_note(name: &Name) -> String {
+    format!("starting {name} on ")
+}
+
+impl Excerpt {
+    /// The lines from the last start that has said anything. Earlier ones may stem from another description.
+    pub(crate) fn since_start(mut self, name: &Name) -> Vec<String> {
+        let mark = format!(" pulsar: {}", start_note(name));
+        self.lines.split_off(self.lines.windows(2).rposition(|pair| pair[0].contains(&mark)).unwrap_or(0))
+    }
+}
+
 impl Services {
     /// Reads a service's log on a node. `None` if the node does not answer.
     pub(crate) async fn excerpt(&self, node: NodeId, name: &Name, part: Part) -> Option<Excerpt> {

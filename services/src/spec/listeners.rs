@@ -1,37 +1,11 @@
-//! The part of a description that concerns clients and stores.
+//! The part of a description that concerns clients.
 
 use super::{Mistake, Spec};
 use crate::Name;
 use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 use kv::PasswordHash;
-use node::report::size::human;
-use serde::{Deserialize, Serialize};
 
-const PARTITIONS_MAX: u16 = 64;
-/// The least memory of one partition.
-const PARTITION_BYTES_MIN: u64 = 64 << 10;
 const PASSWORD_BYTES_MAX: usize = 1024;
-
-/// The size of a store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreSpec {
-    /// The number of its partitions, which never changes.
-    pub partitions: u16,
-    /// The memory of all its keys. Each partition has an equal share.
-    pub max_memory: u64,
-}
-
-impl Default for StoreSpec {
-    fn default() -> StoreSpec {
-        StoreSpec { partitions: 1, max_memory: 256 << 20 }
-    }
-}
-
-impl StoreSpec {
-    pub(crate) fn partition_bytes(self) -> u64 {
-        self.max_memory / u64::from(self.partitions.max(1))
-    }
-}
 
 /// Reads `[HOST:]PORT`.
 ///
@@ -71,21 +45,7 @@ impl Spec {
             let why = format!("other machines can reach {address}, so it needs a password; name its file with --password-file");
             return Err(Mistake::new("listen", why));
         }
-        match self.store {
-            None => Ok(()),
-            Some(_) if self.listen.is_none() => Err(Mistake::new("", "it needs a port, such as listen = 6379")),
-            Some(store) if !(1..=PARTITIONS_MAX).contains(&store.partitions) => {
-                Err(Mistake::new("partitions", format!("it can have 1 to {PARTITIONS_MAX} partitions")))
-            }
-            Some(store) if store.partition_bytes() < PARTITION_BYTES_MIN => {
-                let (given, least) = (human(store.max_memory), human(PARTITION_BYTES_MIN));
-                Err(Mistake::new(
-                    "max_memory",
-                    format!("{given} is too little, with {least} for each partition; write 256M or 2G"),
-                ))
-            }
-            Some(_) => Ok(()),
-        }
+        Ok(())
     }
 }
 

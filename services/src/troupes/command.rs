@@ -1,15 +1,18 @@
 //! The commands of `pulsar troupe` that services do not have.
 
+use super::report::Roster;
 use super::{Call, PATIENCE, Refusal};
 use crate::admin::{Answers, find_as};
 use crate::groups::catalog::{Catalog, Edition, Service};
 use crate::groups::edit::Change;
 use crate::groups::world::World;
-use crate::messages::{Roster, ServiceState, Standing};
+use crate::kind::SeatKind;
+use crate::messages::ServiceState;
 use crate::spec::{Kind, Spec};
 use crate::{Name, Services};
 use node::failure::{Failure, Outcome};
 use node::report::answer::Answer;
+use node::report::status::Standing;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -26,6 +29,11 @@ fn set_command(catalog: &mut Catalog, name: &Name, command: &[String]) {
 }
 
 impl World {
+    /// Whether a troupe that is stuck may be trying a new program.
+    pub(crate) fn may_renew(&self, leader: &Service) -> bool {
+        self.roster(leader).is_some_and(|roster| roster.calls > 0 && roster.refused.is_none())
+    }
+
     /// Says why a troupe has refused the program that the catalog names.
     pub(crate) fn refusal(&self, leader: &Service) -> Option<String> {
         let (what, advice) = self.roster(leader)?.refusal(&leader.name, leader.edition)?;
@@ -116,7 +124,7 @@ impl Services {
         let (mut seen, mut advanced, mut told) = (Vec::new(), Instant::now(), Instant::now());
         loop {
             let world = self.look().await?;
-            let Some(leader) = world.catalog.get(name).filter(|own| own.spec.kind() == Kind::Troupe) else { return Ok(None) };
+            let Some(leader) = world.catalog.get(name).filter(|own| own.kind() == SeatKind::Leader) else { return Ok(None) };
             let is_present = |((standing, _), part): (&(Standing, u64), &Service)| {
                 *standing != Standing::Absent || world.holder(&part.seat).is_none()
             };

@@ -9,9 +9,10 @@
 
 use super::log::{Entry, Log, Version};
 use super::member::{Health, Index, Nested, State, Step};
+use super::report::Roster;
 use crate::groups::catalog::Edition;
-use crate::messages::{Roster, Standing};
 use bytes::Bytes;
+use node::report::status::Standing;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::time::Instant;

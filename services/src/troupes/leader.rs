@@ -7,11 +7,12 @@
 use super::council::{Council, Image, Plan};
 use super::log::{Entry, Ids, Log};
 use super::member::{Act, Digest, Index, Nested, NestedAnswer, Order, Report};
+use super::report::Roster;
 use super::{Answer, Call, Refusal};
 use crate::calls::{Incoming, Memory, Recall};
 use crate::groups::resident::{Figures, Residence};
 use crate::journal::{Files, Journal, Reader};
-use crate::spec::Kind as ServiceKind;
+use crate::kind::SeatKind;
 use crate::store::Store;
 use bytes::Bytes;
 use cluster::{BoxFuture, watch};
@@ -127,7 +128,7 @@ impl Replay<'_> {
 pub(crate) async fn lead(home: &Residence<'_>) -> Outcome<Infallible> {
     let inbox = home.services.calls.open(&home.service.name, home.term);
     let (store, key) = (Store::open(&home.services.node).await?, home.service.data_key());
-    let image_key = format!("{key}{}", crate::groups::catalog::IMAGE_SUFFIX);
+    let image_key = format!("{key}{}", super::IMAGE_SUFFIX);
     let (log_files, image_files) = (Files::open(&store, &key).await?, Files::open(&store, &image_key).await?);
     let (mut reader, mut log, mut ids) = (log_files.read().await?, Log::default(), Ids::default());
     while let Some(record) = reader.next().await? {
@@ -228,7 +229,7 @@ impl<'a> Leader<'a> {
                 }
                 book.council.log.shrink_to(WINDOW.0, WINDOW.1);
                 let is_diverging = book.disagreements.get(DIVERGING.0 - 1).is_some_and(|at| at.elapsed() < DIVERGING.1);
-                crate::messages::Roster { is_diverging, ..book.council.roster() }
+                Roster { is_diverging, ..book.council.roster() }
             });
             self.home.report(Figures::Troupe(roster.await?));
             sleep(TICK).await;
@@ -354,7 +355,7 @@ impl<'a> Leader<'a> {
             return Err(format!("troupe {name} waits for this very call"));
         }
         let world = services.world.borrow().clone().unwrap_or_default();
-        let other = world.catalog.wholes().find(|other| other.name == *name && other.spec.kind() == ServiceKind::Troupe);
+        let other = world.catalog.get(name).filter(|other| other.kind() == SeatKind::Leader);
         let born = other.ok_or_else(|| format!("there is no troupe {name}"))?.born;
         let mut call = Call { callers, ..Call::new(nested.id.as_deref(), &nested.line)? };
         call.id.get_or_insert_with(|| [b"troupe ", &encode(&(&own.name, own.born, place))[..]].concat().into());

@@ -6,6 +6,7 @@
 //! - The cores: `log` has the calls and verdicts, `council` counts the replies and plans each member's next step, and [`member`]
 //!   runs a program for the leader.
 //! - `leader` runs the first two in its owner's daemon, and `http` serves the callers on each node.
+//! - `place` keeps the members apart, and `shell` is the cell of a member.
 
 mod command;
 mod council;
@@ -13,6 +14,8 @@ mod http;
 mod leader;
 mod log;
 pub mod member;
+mod place;
+pub(crate) mod report;
 pub(crate) mod shell;
 pub(crate) mod spec;
 
@@ -20,8 +23,8 @@ pub(crate) use leader::lead;
 
 use crate::checkpoints::cell::{FromCell, ToCell};
 use crate::checkpoints::companion::Companion;
+use crate::checkpoints::report::Phase;
 use crate::groups::catalog::Edition;
-use crate::messages::Phase;
 use crate::{Name, Services, Trial};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -30,6 +33,8 @@ use std::time::Duration;
 
 /// The size limit of a call, and of a reply.
 pub const LINE_BYTES_MAX: usize = 1 << 20;
+/// Ends the key of a troupe's image, which begins with that of its log.
+pub(crate) const IMAGE_SUFFIX: &str = "@image";
 /// The size limit of an id.
 const ID_BYTES_MAX: usize = 256;
 /// How long a caller waits for a majority.

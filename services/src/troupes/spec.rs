@@ -45,3 +45,13 @@ impl TroupeSpec {
         })
     }
 }
+
+/// Refuses a change under which a replay would run a troupe's old calls without a trial.
+pub(crate) fn check_change(old: &Spec, new: &Spec) -> Result<(), Mistake> {
+    match old.differences(new).into_iter().find(|(key, restarts)| old.troupe.is_some() && *restarts && *key != "command") {
+        Some((key, _)) => {
+            Err(Mistake::new(key, format!("the {key} of a troupe never changes; put what changes into the command")))
+        }
+        None => Ok(()),
+    }
+}

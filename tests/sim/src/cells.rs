@@ -59,7 +59,9 @@ impl Program for Adder {
                 *sum += times * number.parse::<u64>().expect("a number") + u64::from(self.lies && self.rng.percent(10));
                 match verb {
                     "toss" => *note = self.rng.next_u64(),
-                    "die" => return self.state.take().map_or(Err("has ended".into()), |_| Err("has crashed".into())),
+                    "die" => {
+                        return self.state.take().map_or(Err("has ended".into()), |_| Err("has crashed".into()));
+                    }
                     "pass" => {
                         return Ok(Said::Call(Nested { troupe: "b".parse()?, line: format!("add {number}").into(), id: None }));
                     }

@@ -14,7 +14,7 @@ use services::messages::{Directive, Member, Report};
 use services::programs::keeper::{Action, Input, Keeper};
 use services::spec::Spec;
 use services::troupes::member;
-use services::{Excerpt, Link, Machine, Means, Name, Part, Survey, Trial};
+use services::{Excerpt, Link, Machine, Means, Name, Part, Reason, Survey, Trial};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,7 +105,7 @@ impl Floor {
         } else if let Some((member, _)) = &keepers[&seat].cell {
             member.lock().program().crash();
         } else if let Some(name) = self.rng.pick(&Vec::from_iter(keepers[&seat].programs.keys().cloned())) {
-            let _ = keepers[&seat].news.send(News::Program(Input::Exited(name.clone(), "has crashed".into())));
+            let _ = keepers[&seat].news.send(News::Program(Input::Exited(name.clone(), Reason::Other("has crashed".into()))));
         }
     }
 
@@ -259,7 +259,7 @@ impl SimMachine {
                         .keepers
                         .get(&seat)?
                         .news
-                        .send(News::Program(Input::Exited(seat.clone(), "has quit".into())));
+                        .send(News::Program(Input::Exited(seat.clone(), Reason::Other("has quit".into()))));
                 }
                 reports.send(FromCell::Member(report?)).await.ok()?;
             }

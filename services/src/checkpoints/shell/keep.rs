@@ -12,10 +12,10 @@ use super::inspect::{Bounds, Findings, Lock, fingerprint, is_deserted};
 use super::job::Job;
 use super::{Address, Daemon, TICK, criu, furnish, inputs, must_end, wait_for};
 use crate::checkpoints::cell::{Blob, Commit, FromCell, Opening, Part, Piece, Stage, ToCell};
-use crate::messages::CANNOT_RESTORE;
 use crate::programs::shell::launch::{Plan, lend_stderr};
 use crate::programs::shell::log;
 use crate::programs::shell::program::describe;
+use crate::reason::Reason;
 use crate::shell::failed;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -253,7 +253,7 @@ impl<'a> Cell<'a> {
                 Some(ToCell::Begin(None)) => self.stage = Some(Stage::Unborn),
                 Some(ToCell::Begin(Some(commit))) => match self.restore(criu, &commit) {
                     Err(error) if error.kind() == io::ErrorKind::NotConnected => {}
-                    Err(error) => return Err(failed(CANNOT_RESTORE)(error)),
+                    Err(error) => return Err(io::Error::other(Reason::CannotRestore(error.to_string()).to_string())),
                     Ok(None) if commit.stage == Stage::Unborn => {}
                     Ok(job) => return Ok(job),
                 },

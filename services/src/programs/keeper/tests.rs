@@ -68,7 +68,7 @@ impl Bench {
     }
 
     fn exit(&mut self, text: &str) {
-        self.step(Input::Exited(name(text), "has exited".into()));
+        self.step(Input::Exited(name(text), Reason::Other("has exited".into())));
     }
 }
 
@@ -78,10 +78,10 @@ fn groups_start_in_order_and_stop_reversed() {
     assert_eq!(bench.pass(5), "Thaw +a +b +c");
     bench.members[1].edition = Edition(2);
     assert_eq!(bench.pass(5), "-c -b +b +c");
-    bench.members[0].gate = Gate::Wait(String::new());
+    bench.members[0].gate = Gate::Wait(Reason::None);
     bench.members.remove(1);
     assert_eq!(bench.pass(5), "-b");
-    bench.members[0].gate = Gate::Shut(String::new());
+    bench.members[0].gate = Gate::Shut(Reason::None);
     assert_eq!(bench.pass(5), "-c -a");
     assert!(bench.keeper.report().progress.is_idle());
 }

@@ -4,6 +4,7 @@
 //! so the machine's own connections never come from it.
 
 use super::announce::{Interface, announce};
+use crate::reason::Reason;
 use crate::shell::failed;
 use crate::spec::Address;
 use cluster::Instant;
@@ -191,11 +192,11 @@ impl Addresses {
         wanted.extend(addresses.iter().filter(|_| are_wanted).cloned());
     }
 
-    /// Finds an address that has stopped working, and says so in a sentence about its service.
-    pub(super) fn loss(&self, addresses: &[Placed]) -> Option<String> {
+    /// Finds an address that has stopped working.
+    pub(super) fn loss(&self, addresses: &[Placed]) -> Option<Reason> {
         let misses = self.misses.lock();
         let lost = addresses.iter().find(|placed| misses.get(*placed).is_some_and(|count| *count >= MISSES_MAX))?;
-        Some(format!("has lost its address {}: {} is gone, or has no carrier", lost.ip, lost.interface.ifname))
+        Some(Reason::Lost(format!("address {}: {} is gone, or has no carrier", lost.ip, lost.interface.ifname)))
     }
 
     /// Adds, renews, announces and removes addresses, until the machine has those that it should. This blocks.

@@ -7,8 +7,11 @@ use super::process::Shared;
 use super::unit::{Activity, Unit};
 use super::{addresses, launch, log, unit};
 use crate::checkpoints::shell::{Address, Role, Rules};
+use crate::kind::SeatKind;
 use crate::messages::{Member, Term};
 use crate::programs::keeper::Input;
+use crate::programs::logs::start_note;
+use crate::reason::Reason;
 use crate::shell::OWN_PROGRAM;
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
@@ -74,7 +77,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
     let own =
         [("PULSAR_SERVICE", name.whole().to_string()), ("PULSAR_NODE", site.node.clone()), ("PULSAR_TERM", term.0.to_string())];
     // The members of a troupe must not be able to tell themselves apart.
-    let own = own.into_iter().take(if member.spec.troupe.is_some() { 1 } else { usize::MAX });
+    let own = own.into_iter().take(if SeatKind::of(&name, &member.spec) == SeatKind::Member { 1 } else { usize::MAX });
     let program = Arc::new(Program {
         env: own.map(|(key, value)| (key.to_owned(), value)).chain(member.spec.env.clone()).collect(),
         cgroup: shared.programs().child(&format!("service-{name}")),
@@ -85,7 +88,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
         member,
         shared: shared.clone(),
     });
-    program.note(format!("starting {name} on {}, in term {}", site.node, term.0)).await;
+    program.note(format!("{}{}, in term {}", start_note(&name), site.node, term.0)).await;
     // A blocking step cannot be cancelled, so the end must come after it.
     let prepared = program.blocking(Program::prepare).await;
     let mut work = JoinSet::new();
@@ -147,9 +150,10 @@ impl Program {
     fn role(&self) -> Option<Role> {
         let Member { name, spec, born, .. } = &self.member;
         let address = Address { keepers: self.shared.setup.site.keepers.clone(), name: name.clone(), born: *born };
-        match spec.troupe {
-            Some(_) => Some(Role::Member(address)),
-            None => spec.is_kept().then(|| Role::Keep(address, spec.keep, self.rules())),
+        match SeatKind::of(name, spec) {
+            SeatKind::Member => Some(Role::Member(address)),
+            SeatKind::Kept => Some(Role::Keep(address, spec.keep, self.rules())),
+            SeatKind::Program | SeatKind::Partition | SeatKind::Leader => None,
         }
     }
 
@@ -183,7 +187,7 @@ impl Program {
             let _ = self.shared.inputs.send(Input::Leave);
             return;
         }
-        let why = ended.unwrap_or_else(|error| format!("cannot start: {}", log::printable(&error.to_string())));
+        let why = ended.unwrap_or_else(|error| Reason::CannotStart(log::printable(&error.to_string())));
         let _ = self.shared.inputs.send(Input::Exited(self.member.name.clone(), why));
     }
 
@@ -202,7 +206,7 @@ impl Program {
         let _ = self.shared.inputs.send(Input::Started(self.member.name.clone()));
     }
 
-    async fn run_command(self: &Arc<Self>) -> io::Result<String> {
+    async fn run_command(self: &Arc<Self>) -> io::Result<Reason> {
         if self.member.spec.command.is_empty() {
             self.tell_started();
             return std::future::pending().await;
@@ -213,11 +217,11 @@ impl Program {
         let mut child = self.launch(self.member.spec.command.clone(), None, "main", [self.output(), self.output()]).await?;
         self.tell_started();
         let status = child.wait().await?;
-        Ok(describe(status) + if status.success() { ", but must stay in the foreground" } else { "" })
+        Ok(Reason::Other(describe(status) + if status.success() { ", but must stay in the foreground" } else { "" }))
     }
 
     /// Returns the cell's last words.
-    async fn run_cell(self: &Arc<Self>, role: Role) -> io::Result<String> {
+    async fn run_cell(self: &Arc<Self>, role: Role) -> io::Result<Reason> {
         let (own, theirs) = std::os::unix::net::UnixStream::pair()?;
         own.set_nonblocking(true)?;
         *self.cell.lock() = Some(own.try_clone()?);
@@ -227,10 +231,10 @@ impl Program {
         let mut words = Vec::new();
         UnixStream::from_std(own)?.read_to_end(&mut words).await?;
         child.wait().await?;
-        Ok(if words.is_empty() { "has lost its cell".into() } else { log::printable(&String::from_utf8_lossy(&words)) })
+        Ok(if words.is_empty() { Reason::Lost("cell".into()) } else { log::printable(&String::from_utf8_lossy(&words)).into() })
     }
 
-    async fn run_unit(self: &Arc<Self>, unit: Unit) -> io::Result<String> {
+    async fn run_unit(self: &Arc<Self>, unit: Unit) -> io::Result<Reason> {
         if let Some(mount) = self.member.mount.clone() {
             spawn_blocking(move || launch::require_mounted(&mount.here)).await??;
         }
@@ -251,8 +255,8 @@ impl Program {
                 Ok(Activity::Active) | Err(_) => away = Duration::ZERO,
                 // The upgrade of a package restarts its unit, and a kill would interrupt the shutdown.
                 Ok(Activity::Restarting) if away < self.member.spec.stop_time() => away += UNIT_LOOK,
-                Ok(Activity::Restarting) => return Ok("has lost its unit, whose restart takes too long".into()),
-                Ok(Activity::Ended(result)) => return Ok(format!("has lost its unit, with the result {result}")),
+                Ok(Activity::Restarting) => return Ok(Reason::Lost("unit, whose restart takes too long".into())),
+                Ok(Activity::Ended(result)) => return Ok(Reason::Lost(format!("unit, with the result {result}"))),
             }
         }
     }

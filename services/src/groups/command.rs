@@ -1,0 +1,139 @@
+//! The commands that all products have: `add`, `remove`, `pulsar apply` and `pulsar node standby`.
+
+use super::catalog::Service;
+use super::edit;
+use super::edit::Change;
+use crate::admin::{Answers, find_as, note};
+use crate::language::Entry;
+use crate::spec::{Kind, Spec};
+use crate::{Name, Services};
+use node::admin::find_node;
+use node::failure::{Failure, Outcome};
+use std::sync::Arc;
+
+impl Services {
+    pub(crate) async fn add(self: &Arc<Self>, name: Name, spec: Spec, answers: &Answers) -> Outcome<String> {
+        let entry = Entry { name: name.clone(), spec, lines: Default::default() };
+        let entries = self.locate(None, vec![entry]).await?;
+        let change: Change = Box::new(move |_, catalog| {
+            if let Some(Service { name, spec, .. }) = catalog.get(&entries.entries[0].0.name) {
+                return Err(Failure::new(format!(
+                    "{} {name} exists; choose another name, or change it with 'pulsar apply'",
+                    spec.kind()
+                )));
+            }
+            entries.put_into(catalog)
+        });
+        self.edit(change, answers).await?;
+        self.until_serving(&[name], answers).await
+    }
+
+    /// Waits until all parts of these services are ready, and the nodes listen for their clients.
+    async fn until_serving(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
+        let world = self.look().await?;
+        let parts =
+            names.iter().flat_map(|name| (0..world.catalog.get(name).map_or(1, |own| own.spec.parts())).map(|at| name.part(at)));
+        let ready = self.until_ready(&Vec::from_iter(parts), answers).await?;
+        for name in names {
+            if let Some(refusal) = self.until_renewed(name, answers).await? {
+                return Err(Failure::new(refusal));
+            }
+        }
+        self.until_listening(names, answers).await.map(|()| ready)
+    }
+
+    /// `prune`: the services whose data may be deleted, unless nothing is to be removed.
+    pub(crate) async fn apply(
+        self: &Arc<Self>,
+        file: String,
+        entries: Vec<Entry>,
+        dry_run: bool,
+        prune: Option<Vec<Name>>,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        let names: Vec<Name> = entries.iter().map(|entry| entry.name.clone()).collect();
+        let (entries, kept) = (self.locate(Some(file), entries).await?, names.clone());
+        let change: Change = Box::new(move |_, catalog| {
+            if let Some(deletes) = &prune {
+                let goes = |service: &&Service| service.is_resident() && !kept.contains(&service.name);
+                if let Some(Service { name, .. }) =
+                    catalog.wholes().filter(goes).find(|own| !dry_run && !deletes.contains(&own.name))
+                {
+                    return Err(Failure::new(format!(
+                        "--prune would delete the data of {name}, so it needs --yes; nothing was changed"
+                    )));
+                }
+                catalog.services.retain(|service| kept.contains(&service.name.whole()));
+            }
+            entries.put_into(catalog)
+        });
+        let world = self.look().await?;
+        let next = edit::preview(&world, &change)?;
+        let plan = world.catalog.plan_for(&next);
+        for line in &plan {
+            note(answers, line).await;
+        }
+        for service in next.wholes().filter(|service| !names.contains(&service.name)) {
+            note(answers, format!("keep {}, which the file omits; --prune removes it", service.name)).await;
+        }
+        if plan.is_empty() && world.catalog.retiring.is_empty() {
+            // An earlier command may have ended before its troupe has refused the program.
+            let refusal = names.iter().find_map(|name| world.refusal(world.catalog.get(name)?));
+            return refusal.map_or(Ok("nothing to change".into()), |refusal| Err(Failure::new(refusal)));
+        }
+        if dry_run {
+            return Ok("nothing was changed".into());
+        }
+        let (before, world) = (world, self.edit(change, answers).await?);
+        Box::pin(self.renew_troupes(&before, &world.catalog, answers)).await?;
+        let should_run = |name: &Name| world.catalog.get(name).is_some_and(|service| world.stopped_before(service).is_none());
+        let ready = self.until_serving(&Vec::from_iter(names.into_iter().filter(should_run)), answers).await?;
+        Ok(if ready.is_empty() { "done".into() } else { ready })
+    }
+
+    pub(crate) async fn remove(self: &Arc<Self>, kind: Kind, name: Name, answers: &Answers) -> Outcome<String> {
+        let done =
+            format!("{kind} {name} is removed{}", if kind == Kind::Service { "; its files stay" } else { ", with its data" });
+        let change: Change = Box::new(move |_, catalog| {
+            find_as(catalog, &name, kind)?;
+            catalog.services.retain(|service| service.name.whole() != name);
+            catalog
+                .arrange()
+                .map_err(|(other, _)| Failure::new(format!("service {other} needs {name}; remove or change {other} first")))
+        });
+        self.edit(change, answers).await.map(|_| done)
+    }
+
+    pub(crate) async fn standby(self: &Arc<Self>, name: &str, cancel: bool, answers: &Answers) -> Outcome<String> {
+        let (node, name) = find_node(&self.node.config(), name).map(|(id, node)| (id, node.name.clone()))?;
+        if !cancel {
+            self.until_tried(answers).await?;
+        }
+        let own = name.clone();
+        let change: Change = Box::new(move |world, catalog| {
+            catalog.standby.retain(|other| *other != node && world.config.nodes.contains_key(other));
+            if cancel {
+                return Ok(());
+            }
+            if let Some(seat) =
+                world.seats_of(node).find(|seat| !world.catalog.is_member(seat) && world.others_for(seat, node).next().is_none())
+            {
+                let reasons = world.refusals_of(seat, |other| other != node);
+                return Err(Failure::new(match world.catalog.get(seat).filter(|part| part.is_resident()) {
+                    Some(part) => format!("{own} must keep {} until 'pulsar apply' widens its 'on': {reasons}", part.title()),
+                    None => format!("{own} must keep service {seat} until you stop it: {reasons}"),
+                }));
+            }
+            catalog.standby.push(node);
+            Ok(())
+        });
+        let world = self.edit(change, answers).await?;
+        if cancel {
+            return Ok(format!("{name} takes services again; 'pulsar ha move' brings some back"));
+        }
+        let moving =
+            world.seats_of(node).filter(|seat| !world.catalog.is_member(seat)).flat_map(|seat| world.catalog.active(seat));
+        let ready = self.until_ready(&Vec::from_iter(moving.map(|service| service.name.clone())), answers).await?;
+        Ok(format!("{ready}\n{name} is on standby; 'pulsar node standby {name} --cancel' ends that").trim_start().into())
+    }
+}

@@ -1,0 +1,114 @@
+//! The state of any service, whatever its kind, and the nodes that could take it.
+
+use super::catalog::Service;
+use super::lack::Lack;
+use super::world::World;
+use crate::Name;
+use crate::messages::ServiceState;
+use crate::reason::Reason;
+use cluster::NodeId;
+use node::report::status::{Level, Problem, ServiceStatus, node_name};
+
+impl World {
+    /// Says why each node cannot take a service.
+    pub(crate) fn refusals(&self, service: &Service) -> Vec<String> {
+        let nodes = self.config.nodes.iter();
+        nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, self.why_not(*id, service)?))).collect()
+    }
+
+    /// Says why some nodes cannot run all of a seat.
+    pub(crate) fn refusals_of(&self, seat: &Name, is_meant: impl Fn(NodeId) -> bool) -> String {
+        let why_not = |id| self.catalog.active(seat).find_map(|service| self.why_not(id, service));
+        let nodes = self.config.nodes.iter().filter(|(id, _)| is_meant(**id));
+        let reasons: Vec<String> = nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, why_not(*id)?))).collect();
+        if reasons.is_empty() { "the cluster has no other node".into() } else { reasons.join(", ") }
+    }
+
+    pub(crate) fn status_of(&self, service: &Service) -> ServiceStatus {
+        let (record, (state, reason)) = (self.records.get(&service.seat), self.state_of(service));
+        let trouble = self.trouble(service).filter(|_| state == ServiceState::Running);
+        let reason = trouble.map_or_else(|| reason.to_string(), |why| format!("runs, but its checkpoints fail: {why}"));
+        // No packet leaves such a service.
+        let state = if trouble.is_some() && service.spec.hold { ServiceState::Failing } else { state };
+        let holder = self.holder(&service.seat).filter(|_| state != ServiceState::Stopped);
+        ServiceStatus {
+            name: service.name.to_string(),
+            state,
+            node: holder.map(|node| node_name(&self.config, node)),
+            term: record.map_or(0, |record| record.term.0.into()),
+            reason,
+            seat: service.seat.to_string(),
+            addresses: service.spec.ip.iter().map(ToString::to_string).collect(),
+            starts: record.map_or(0, |record| record.starts(service)),
+            ineligible: self.refusals(service),
+            kind: service.spec.kind(),
+            listen: service.spec.listen.map(|address| address.to_string()),
+            checkpoint_at: record.and_then(|record| record.checkpoint(service)?.checkpoint_at),
+            members: Vec::new(),
+            calls: None,
+            disagreements: None,
+            partitions: Vec::new(),
+        }
+    }
+
+    /// The last failure of a service that still counts.
+    pub(crate) fn failure_of(&self, service: &Service) -> Option<Reason> {
+        self.history(&service.seat).failures.last.filter(|(name, _)| *name == service.name).map(|(_, why)| why)
+    }
+
+    fn has_failed_everywhere(&self, seat: &Name) -> bool {
+        let failed = self.history(seat).nodes;
+        self.offers.keys().all(|node| self.fit(*node, seat) == 0 || failed.contains(node))
+    }
+
+    /// The stopped service that keeps this one from running. That may be this one itself.
+    pub(crate) fn stopped_before<'a>(&'a self, service: &'a Service) -> Option<&'a Name> {
+        let before = self.catalog.group(&service.seat).take_while(|other| other.name != service.name);
+        [service].into_iter().chain(before).find(|other| other.is_stopped).map(|other| &other.name)
+    }
+
+    /// The state of a service, and its reason.
+    pub(crate) fn state_of(&self, service: &Service) -> (ServiceState, Reason) {
+        let member = self.live(&service.seat).and_then(|record| record.progress.members.get(&service.name));
+        let is_retiring = [&service.name, &service.seat].iter().any(|name| self.catalog.retiring.contains(*name));
+        match (member, self.failure_of(service), self.stopped_before(service)) {
+            (Some(member), ..) if member.runs.is_some() && member.state != ServiceState::Starting => {
+                (member.state, member.reason.clone())
+            }
+            (.., Some(stopped)) if *stopped == service.name => (ServiceState::Stopped, Reason::None),
+            (.., Some(stopped)) => (ServiceState::Stopped, Reason::Follows(format!("{stopped}, which is stopped"))),
+            _ if is_retiring => (ServiceState::Waiting, Reason::Retiring),
+            _ if self.holder(&service.seat).is_none() && self.offers.keys().all(|node| self.fit(*node, &service.seat) == 0) => {
+                let first = self.catalog.get(&service.seat).unwrap_or(service);
+                let why = self.refusals(first).join(", ");
+                if self.config.nodes.keys().any(|node| matches!(self.why_not(*node, first), Some(Lack::Library(_)))) {
+                    (ServiceState::Stuck, Reason::CannotRestore(why))
+                } else {
+                    (ServiceState::Waiting, Reason::NoNode(why))
+                }
+            }
+            (_, Some(failure @ Reason::CannotRestore(_)), _) if self.has_failed_everywhere(&service.seat) => {
+                (ServiceState::Stuck, failure)
+            }
+            (_, Some(failure), _) => (ServiceState::Failing, failure),
+            (Some(member), ..) => (member.state, member.reason.clone()),
+            (None, ..) => (ServiceState::Waiting, Reason::NoOwner),
+        }
+    }
+
+    pub(crate) fn lacks_standby(&self, service: &Service) -> Option<Problem> {
+        let (seat, holder) = (&service.seat, self.holder(&service.seat)?);
+        if service.name != *seat || self.others_for(seat, holder).next().is_some() {
+            return None;
+        }
+        let reasons = self.refusals_of(seat, |node| node != holder);
+        let what =
+            format!("no other node could take over {} from {}: {reasons}", service.title(), node_name(&self.config, holder));
+        Some(Problem {
+            code: "no_standby_node".into(),
+            level: Level::Warning,
+            what,
+            action: "make a second node eligible".into(),
+        })
+    }
+}

@@ -1,0 +1,50 @@
+//! The problems of the services of `pulsar ha`.
+
+use crate::groups::catalog::Service;
+use crate::groups::world::World;
+use crate::messages::ServiceState;
+use node::report::status::{Level, Problem, ServiceStatus};
+
+/// A restart and a move explain this many failures. A service with more is failing, even while it runs.
+const FAILURES_USUAL: u32 = 2;
+
+impl World {
+    pub(crate) fn service_problem(&self, service: &Service, status: &ServiceStatus) -> Option<Problem> {
+        let (name, failures) = (&service.name, self.history(&service.seat).failures.count);
+        let what = format!("service {name} {}", status.reason);
+        let logs = format!("'pulsar ha logs {name}' shows its output");
+        let failing = |level, what| {
+            let action = match status.checkpoint_at {
+                Some(_) => format!("{logs}; each start returns to its checkpoint, until you run 'pulsar ha start {name} --anew'"),
+                None => format!("{logs}; correct the cause, and run 'pulsar ha restart {name}'"),
+            };
+            Problem { code: "service_failing".into(), level, what, action }
+        };
+        let down = |level, action| Problem { code: "service_down".into(), level, what: what.clone(), action };
+        match (status.state, self.failure_of(service)) {
+            (ServiceState::Stopped | ServiceState::Done, _) => None,
+            (ServiceState::Failing, _) => Some(failing(Level::Bad, what.clone())),
+            (ServiceState::Starting, _) => Some(down(Level::Warning, format!("wait; {logs}"))),
+            (ServiceState::Waiting, _) => Some(down(Level::Bad, format!("'pulsar ha status {name}' shows what each node lacks"))),
+            (ServiceState::Stuck, _) => {
+                let node = status.node.as_deref().unwrap_or_default();
+                Some(down(
+                    Level::Bad,
+                    format!("look for the cause in 'dmesg' on {node}; if you reboot {node}, the service moves"),
+                ))
+            }
+            (ServiceState::Running, Some(why)) if failures > FAILURES_USUAL => {
+                Some(failing(Level::Warning, format!("service {name} runs after {failures} failures; at last it {why}")))
+            }
+            (ServiceState::Running, _) => self.lacks_standby(service),
+        }
+    }
+
+    /// Finds a node that runs a service's unit outside the cluster's control.
+    pub(crate) fn stray(&self, service: &Service) -> Option<Problem> {
+        let (unit, node) = (service.spec.unit.as_ref()?, self.stray_node(service)?);
+        let what = format!("node {node} runs the unit of service {} by itself, so two servers may share its files", service.name);
+        let action = format!("run 'systemctl disable --now {unit}' on {node}, and check the files");
+        Some(Problem { code: "unit_not_managed".into(), level: Level::Bad, what, action })
+    }
+}

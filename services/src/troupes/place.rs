@@ -1,0 +1,53 @@
+//! Keeps the members of a troupe apart, and keeps the seat of a dead node's member for that node.
+
+use super::spec::TroupeSpec;
+use crate::Name;
+use crate::groups::catalog::{Catalog, Service};
+use crate::groups::handover::Mark;
+use crate::groups::world::World;
+use crate::kind::SeatKind;
+use cluster::NodeId;
+use std::time::Duration;
+
+impl Service {
+    /// The description of its troupe, if it is a member.
+    fn as_member(&self) -> Option<&TroupeSpec> {
+        self.spec.troupe.as_ref().filter(|_| self.kind() == SeatKind::Member)
+    }
+
+    /// The key of the label in which its node must differ from those of the other members.
+    pub(crate) fn spread(&self) -> Option<&String> {
+        self.as_member()?.spread.as_ref()
+    }
+}
+
+impl Catalog {
+    /// A troupe does without a member for a while, so that one needs no other node before it yields.
+    pub(crate) fn is_member(&self, seat: &Name) -> bool {
+        self.get(seat).and_then(Service::as_member).is_some()
+    }
+}
+
+impl World {
+    /// The other members of a troupe that run on this node, or under its label.
+    pub(crate) fn rivals<'a>(&'a self, node: NodeId, member: &'a Service) -> impl Iterator<Item = &'a Service> {
+        let label = move |node| self.label(node, member.spread()?);
+        let is_close = move |other: NodeId| other == node || label(other).is_some() && label(other) == label(node);
+        let whole = member.as_member().map(|_| member.name.whole());
+        let is_sibling = move |other: &&Service| {
+            whole.is_some() && other.as_member().is_some() && other.name != member.name && Some(other.name.whole()) == whole
+        };
+        self.catalog.services.iter().filter(is_sibling).filter(move |other| self.holder(&other.seat).is_some_and(is_close))
+    }
+
+    /// Whether a member has raced with another one for its place. The first of the two stays.
+    pub(crate) fn must_give_way(&self, node: NodeId, seat: &Name) -> bool {
+        self.catalog.get(seat).is_some_and(|own| self.rivals(node, own).any(|other| other.name < own.name))
+    }
+
+    /// The node whose death has freed a member's seat, and how long the other nodes leave the seat to it.
+    pub(crate) fn awaited(&self, seat: &Name) -> Option<(NodeId, Duration)> {
+        let time = self.catalog.get(seat)?.as_member()?.replace_after;
+        Some((self.records.get(seat).filter(|record| record.mark != Mark::Released)?.node()?, time))
+    }
+}

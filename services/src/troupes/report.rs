@@ -1,0 +1,124 @@
+//! The state and the problems of a troupe, as its leader tells them.
+
+use crate::Name;
+use crate::groups::catalog::{Edition, Service};
+use crate::groups::world::World;
+use crate::kind::SeatKind;
+use crate::messages::ServiceState;
+use crate::reason::Reason;
+use node::report::status::{Level, MemberStatus, Problem, ServiceStatus, Standing, node_name};
+use serde::{Deserialize, Serialize};
+
+/// The word of a troupe's leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Roster {
+    /// The number of verdicts.
+    pub calls: u64,
+    /// The number of calls on which members have disagreed.
+    pub disagreements: u64,
+    /// Each member, with the number of calls that it has finished.
+    pub members: Vec<(Standing, u64)>,
+    /// Whether enough of them are current.
+    pub has_majority: bool,
+    /// The version of the program, if all members that answer are current in it.
+    pub version: Option<Edition>,
+    /// The wanted version, if it has failed its trial, with the reason.
+    pub refused: Option<(Edition, String)>,
+    /// Whether the program of that version works, but disagrees with the log.
+    pub refused_differs: bool,
+    /// Why the rebuild of a member has failed. The text ends a sentence about its program.
+    pub failure: Option<String>,
+    /// Whether so many fail that no majority is left.
+    pub is_stuck: bool,
+    /// Whether members have disagreed often lately.
+    pub is_diverging: bool,
+}
+
+impl Roster {
+    /// The state of a leader that serves calls.
+    pub(crate) fn state(&self) -> (ServiceState, Reason) {
+        match self {
+            Roster { is_stuck: true, failure: Some(why), .. } => (ServiceState::Stuck, Reason::NoMembers(why.clone())),
+            Roster { has_majority: false, .. } => (ServiceState::Starting, Reason::NoMajority),
+            _ => (ServiceState::Running, Reason::None),
+        }
+    }
+
+    /// Says why a troupe has refused this edition of its program, and what helps.
+    pub(crate) fn refusal(&self, name: &Name, edition: Edition) -> Option<(String, String)> {
+        let (_, why) = self.refused.as_ref().filter(|(refused, _)| *refused == edition)?;
+        let advice = if self.refused_differs {
+            format!("'pulsar troupe restart {name} --accept-loss' with the new command takes it anyway")
+        } else {
+            format!("'pulsar troupe logs {name}' shows its output")
+        };
+        Some((format!("troupe {name} keeps its old program, because the new one {why}"), advice))
+    }
+
+    /// The same without the figures that change with each call.
+    pub(crate) fn health(&self) -> Roster {
+        let members = self.members.iter().map(|(standing, _)| (*standing, 0)).collect();
+        Roster { calls: 0, disagreements: 0, members, ..self.clone() }
+    }
+}
+
+impl World {
+    pub(crate) fn roster(&self, leader: &Service) -> Option<&Roster> {
+        self.live(&leader.seat)?.progress.roster.as_ref()
+    }
+
+    /// The members of a troupe, each with the number of its calls.
+    fn members<'a>(&'a self, leader: &'a Service) -> impl Iterator<Item = (&'a Service, Standing, u64)> {
+        let said = self.roster(leader).map_or(&[][..], |roster| &roster.members);
+        self.catalog.parts(&leader.name).filter(|part| part.kind() == SeatKind::Member).enumerate().map(|(at, part)| {
+            let (standing, applied) =
+                said.get(at).copied().filter(|_| self.holder(&part.seat).is_some()).unwrap_or((Standing::Absent, 0));
+            (part, standing, applied)
+        })
+    }
+
+    /// Adds the members and their figures to the status of a troupe.
+    pub(crate) fn add_members(&self, leader: &Service, summary: &mut ServiceStatus) {
+        (summary.calls, summary.disagreements) = self.roster(leader).map(|roster| (roster.calls, roster.disagreements)).unzip();
+        for (part, state, applied) in self.members(leader) {
+            let node = self.holder(&part.seat).map(|node| node_name(&self.config, node));
+            summary.members.push(MemberStatus { node, state, applied });
+        }
+    }
+
+    pub(crate) fn troupe_problem(&self, leader: &Service, status: &ServiceStatus) -> Option<Problem> {
+        let name = &leader.name;
+        let look = format!("'pulsar troupe status {name}' and 'pulsar troupe logs {name}' show more");
+        let degraded = |level, what, action| Some(Problem { code: "troupe_degraded".into(), level, what, action });
+        let diverging = |what, action| Some(Problem { code: "troupe_diverging".into(), level: Level::Warning, what, action });
+        match (status.state, self.roster(leader)) {
+            (ServiceState::Stuck, _) => {
+                let action =
+                    format!("correct the program, and run 'pulsar troupe restart {name}'; --accept-loss takes other replies");
+                degraded(Level::Bad, format!("troupe {name} {}", status.reason), action)
+            }
+            (ServiceState::Running, Some(roster @ Roster { refused: Some((edition, _)), .. })) => {
+                let (what, advice) = roster.refusal(name, *edition)?;
+                diverging(what, format!("apply the old command again; {advice}"))
+            }
+            (ServiceState::Running, Some(Roster { is_diverging: true, .. })) => {
+                let action = format!(
+                    "look for clocks, random numbers and parallel nested calls in the program, or for a bad machine in 'pulsar events'; {look}"
+                );
+                diverging(format!("the members of troupe {name} often disagree"), action)
+            }
+            (ServiceState::Running, roster) => {
+                let (part, standing, _) = self.members(leader).find(|(_, standing, _)| *standing != Standing::Current)?;
+                let why = match (standing, roster.and_then(|roster| roster.failure.as_ref()), self.state_of(part).1) {
+                    (Standing::Absent, _, Reason::None) => "does not answer".into(),
+                    (Standing::Absent, _, reason) => reason.to_string(),
+                    (_, Some(why), _) => format!("cannot be rebuilt, because its program {why}"),
+                    _ => "is being rebuilt".into(),
+                };
+                degraded(Level::Warning, format!("{} {why}", part.title()), look)
+            }
+            _ => degraded(Level::Bad, format!("troupe {name} {}", status.reason), format!("its callers wait; {look}")),
+        }
+    }
+}
