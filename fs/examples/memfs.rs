@@ -21,7 +21,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         now: now(),
     };
     FileSystem::format(&disk, &params).await?;
-    let fs = Arc::new(FileSystem::mount(disk, Arc::new(now)).await?);
+    let fs = Arc::new(FileSystem::mount(Arc::new(disk), Arc::new(now)).await?);
     let server = Server::new(fs);
     let mut handles = Vec::new();
     for directory in arguments.map(PathBuf::from) {

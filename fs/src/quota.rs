@@ -21,14 +21,15 @@ pub(crate) use shares::{Shares, Transfer};
 use crate::error::Result;
 use crate::ops::{FileSystem, StatFs};
 use crate::store::inode::Ino;
+use cluster::BoxFuture;
 use ledger::Ledger;
-use sld::{Disk, Mode};
+use sld::Mode;
 use std::time::Duration;
 
 /// `df` must answer even while the ledger is out of reach.
 const STAT_TIME_MAX: Duration = Duration::from_secs(2);
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Whether the file system counts the use of its accounts.
     #[must_use]
     pub fn has_quotas(&self) -> bool {
@@ -39,41 +40,51 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of the disk.
-    pub async fn accounts(&self) -> Result<Vec<(Who, Account)>> {
-        if !self.has_quotas() {
-            return Ok(Vec::new());
-        }
-        let ledger = Ledger::open(self, Mode::Shared).await?;
-        let mut all = ledger.accounts().await?;
-        for (who, account) in &mut all {
-            account.limit = Some(ledger.limit_of(*who, account).await?);
-        }
-        Ok(all)
+    pub fn accounts(&self) -> BoxFuture<'_, Result<Vec<(Who, Account)>>> {
+        Box::pin(async move {
+            if !self.has_quotas() {
+                return Ok(Vec::new());
+            }
+            let ledger = Ledger::open(self, Mode::Shared).await?;
+            let mut all = ledger.accounts().await?;
+            for (who, account) in &mut all {
+                account.limit = Some(ledger.limit_of(*who, account).await?);
+            }
+            Ok(all)
+        })
     }
 
     /// Changes the limit that applies to an account. It binds a node after that has returned its shares.
     ///
     /// # Errors
     /// `NoSpace`, those of the disk.
-    pub async fn change_limit(&self, who: Who, change: &(dyn Fn(Limit) -> Option<Limit> + Sync)) -> Result<()> {
-        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-        let account = ledger.account(who).await?;
-        let limit = change(ledger.limit_of(who, &account).await?);
-        ledger.set(who, &Account { limit, ..account }).await?;
-        ledger.save().await
+    pub fn change_limit<'a>(
+        &'a self,
+        who: Who,
+        change: &'a (dyn Fn(Limit) -> Option<Limit> + Sync),
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+            let account = ledger.account(who).await?;
+            let limit = change(ledger.limit_of(who, &account).await?);
+            ledger.set(who, &Account { limit, ..account }).await?;
+            ledger.save().await
+        })
     }
 
     /// Like `stat_fs`, within the tightest limits of the projects above an inode.
     ///
     /// # Errors
     /// Those of `stat_fs`.
-    pub async fn stat_fs_at(&self, ino: Ino) -> Result<StatFs> {
-        let whole = self.stat_fs().await?;
-        if !self.has_quotas() {
-            return Ok(whole);
-        }
-        let limited = tokio::time::timeout(STAT_TIME_MAX, Box::pin(self.within_quotas(ino, whole))).await;
-        Ok(limited.ok().and_then(Result::ok).unwrap_or(whole))
+    pub fn stat_fs_at(&self, ino: Ino) -> BoxFuture<'_, Result<StatFs>> {
+        Box::pin(async move {
+            let whole = self.stat_fs().await?;
+            if !self.has_quotas() {
+                return Ok(whole);
+            }
+            let limited = tokio::time::timeout(STAT_TIME_MAX, Box::pin(self.within_quotas(ino, whole))).await;
+            Ok(limited.ok().and_then(Result::ok).unwrap_or(whole))
+        })
     }
 
     async fn within_quotas(&self, ino: Ino, mut stat: StatFs) -> Result<StatFs> {

@@ -15,15 +15,13 @@ use crate::ops::{FileSystem, load_even_removed};
 use crate::store::history::History;
 use crate::store::inode::{Age, Ino};
 use crate::store::transaction::Source;
-use crate::upkeep::frozen::{BlockSource, Frozen, Stored};
+use crate::upkeep::frozen::{BlockSource, Frozen};
 use crate::upkeep::sweep::Sizes;
 use cluster::config::{Cut, Snapshot};
-use cluster::{BlockNo, MirrorId};
+use cluster::{BlockNo, BoxFuture, MirrorId};
 use parking_lot::Mutex;
 use sld::{Block, BlockRead, Disk, DiskError, FlushTarget, Kind, Mode, ObjectId, Tag};
-use std::any::Any;
 use std::collections::BTreeMap;
-use std::marker::PhantomData;
 use std::sync::Arc;
 
 /// The name under which the root shows the snapshots.
@@ -33,29 +31,20 @@ pub(crate) const REQUEST_INODES: usize = 256;
 /// The number of snapshots that keep their caches.
 const VIEWS_MAX: usize = 4;
 
-/// A file system as one snapshot sees it.
-pub type View<D> = FileSystem<Frozen<AsOf<D>>>;
-
 type Read<T> = std::result::Result<T, DiskError>;
 
-/// The views that were used last, the newest at the end. Their type is erased, because a view is a file system too.
-pub(crate) struct Views<D>(Mutex<Vec<(Cut, Arc<dyn Any + Send + Sync>)>>, PhantomData<D>);
+/// The views that were used last, the newest at the end.
+#[derive(Default)]
+pub(crate) struct Views(Mutex<Vec<(Cut, Arc<FileSystem>)>>);
 
-impl<D> Default for Views<D> {
-    fn default() -> Self {
-        Views(Mutex::default(), PhantomData)
-    }
-}
-
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Opens a snapshot. After its deletion, reads fail or return its contents.
     #[must_use]
-    pub fn as_of(&self, snapshot: &Snapshot) -> Arc<View<D>> {
+    pub fn as_of(&self, snapshot: &Snapshot) -> Arc<FileSystem> {
         let mut views = self.views.0.lock();
         let known = views.extract_if(.., |(number, _)| *number == snapshot.number).next();
-        let view = known
-            .and_then(|(_, view)| view.downcast().ok())
-            .unwrap_or_else(|| Arc::new(self.on(Frozen::new(AsOf::new(self.disk().clone(), snapshot)))));
+        let open = || Arc::new(self.on(Frozen::new(Arc::new(AsOf::new(self.shared_disk(), snapshot)))));
+        let view = known.map_or_else(open, |(_, view)| view);
         if views.len() == VIEWS_MAX {
             views.remove(0);
         }
@@ -65,7 +54,7 @@ impl<D: Disk> FileSystem<D> {
 }
 
 /// Reads blocks as the disks store them. A damaged one fails by itself.
-pub(crate) async fn read_each(disk: &impl Disk, blocks: &[BlockNo]) -> Read<Vec<Read<BlockRead>>> {
+pub(crate) async fn read_each(disk: &dyn Disk, blocks: &[BlockNo]) -> Read<Vec<Read<BlockRead>>> {
     let is_local = |error: &DiskError| matches!(error, DiskError::Corrupt(_) | DiskError::NoSuchBlock(_));
     match if blocks.is_empty() { Ok(Vec::new()) } else { disk.stored(blocks).await } {
         Err(error) if is_local(&error) => {}
@@ -82,15 +71,15 @@ pub(crate) async fn read_each(disk: &impl Disk, blocks: &[BlockNo]) -> Read<Vec<
 }
 
 /// Reads some inodes and the roots of their histories, in two requests.
-async fn preload_roots<D: Disk>(stored: &Frozen<Stored<D>>, inodes: &[Ino]) {
+async fn preload_roots(stored: &Frozen, inodes: &[Ino]) {
     stored.preload(&Vec::from_iter(inodes.iter().map(|ino| ino.block()))).await;
     let root = |ino: &Ino| Some((ino.object(), Age::of(&stored.try_read(ino.object(), ino.block())?).history?));
     stored.preload_owned(&Vec::from_iter(inodes.iter().filter_map(root))).await;
 }
 
 /// A disk without tokens that has read some inodes and the roots of their histories.
-pub(crate) async fn preloaded<D: Disk>(disk: &D, inodes: &[Ino]) -> Frozen<Stored<D>> {
-    let stored = Frozen::new(Stored(disk.clone()));
+pub(crate) async fn preloaded(disk: Arc<dyn Disk>, inodes: &[Ino]) -> Frozen {
+    let stored = Frozen::of(disk);
     preload_roots(&stored, inodes).await;
     stored
 }
@@ -104,11 +93,11 @@ pub(crate) struct Changed {
 }
 
 impl Changed {
-    pub(crate) fn after(disk: &impl Disk, counter: u64) -> Changed {
+    pub(crate) fn after(disk: &dyn Disk, counter: u64) -> Changed {
         Changed { sizes: Sizes::of(disk), position: BlockNo::default(), counter, passed: 0 }
     }
 
-    pub(crate) async fn next(&mut self, disk: &impl Disk) -> Result<Option<Vec<(BlockNo, Tag)>>> {
+    pub(crate) async fn next(&mut self, disk: &dyn Disk) -> Result<Option<Vec<(BlockNo, Tag)>>> {
         tokio::task::yield_now().await;
         let Some(rest) = self.sizes.next(self.position, u32::MAX) else { return Ok(None) };
         let newer = disk.newer(rest.start, self.counter).await?;
@@ -124,8 +113,8 @@ impl Changed {
 }
 
 /// The blocks of a disk as one snapshot sees them.
-pub struct AsOf<D> {
-    disk: D,
+pub struct AsOf {
+    disk: Arc<dyn Disk>,
     number: Cut,
     counter: u64,
 }
@@ -133,9 +122,9 @@ pub struct AsOf<D> {
 /// The places in a request of the blocks that have changed since the snapshot, by owner and block.
 type Misses = BTreeMap<Ino, BTreeMap<BlockNo, Vec<usize>>>;
 
-impl<D: Disk> AsOf<D> {
+impl AsOf {
     /// The blocks of a snapshot of this disk.
-    pub fn new(disk: D, snapshot: &Snapshot) -> Self {
+    pub fn new(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
         AsOf { disk, number: snapshot.number, counter: snapshot.counter }
     }
 
@@ -158,7 +147,7 @@ impl<D: Disk> AsOf<D> {
     }
 
     /// Finds the copies of an inode's blocks. A damaged or changing history hides them.
-    async fn places<E: Disk>(&self, source: Source<'_, E>, ino: Ino, blocks: &[BlockNo]) -> Read<Vec<Option<BlockNo>>> {
+    async fn places(&self, source: Source<'_>, ino: Ino, blocks: &[BlockNo]) -> Read<Vec<Option<BlockNo>>> {
         let found = async {
             match History::of(source, &load_even_removed(source, ino).await?).await? {
                 Some(history) => history.copies(source, blocks, self.number).await,
@@ -173,7 +162,7 @@ impl<D: Disk> AsOf<D> {
 
     /// Reads copies, and takes those whose tags prove that they are the right ones.
     async fn take(&self, places: Vec<(Ino, BlockNo, BlockNo)>, misses: &mut Misses, results: &mut [Read<Block>]) -> Read<()> {
-        let reads = read_each(&self.disk, &Vec::from_iter(places.iter().map(|(.., copy)| *copy))).await?;
+        let reads = read_each(&*self.disk, &Vec::from_iter(places.iter().map(|(.., copy)| *copy))).await?;
         for ((ino, block, _), read) in places.into_iter().zip(reads) {
             let is_right = |Tag { kind, owner, offset, birth }| {
                 (kind, owner, offset) == (Kind::Kept, ino.0, block.pack()) && birth <= self.number.0
@@ -187,7 +176,7 @@ impl<D: Disk> AsOf<D> {
         Ok(())
     }
 
-    async fn find_copies(&self, stored: Frozen<Stored<D>>, mut misses: Misses, results: &mut [Read<Block>]) -> Read<()> {
+    async fn find_copies(&self, stored: Frozen, mut misses: Misses, results: &mut [Read<Block>]) -> Read<()> {
         preload_roots(&stored, &Vec::from_iter(misses.keys().copied())).await;
         for has_token in [false, true] {
             let mut places = Vec::new();
@@ -197,7 +186,7 @@ impl<D: Disk> AsOf<D> {
                     let _tokens = self.disk.acquire(&[(ino.object(), Mode::Shared)]).await?;
                     // One disk may show this node's overwrite before another disk has the copy.
                     let _ = self.disk.flush_quietly(&[FlushTarget::Object(ino.object())]).await;
-                    self.places(Source::disk(&self.disk), *ino, &blocks).await?
+                    self.places(Source::disk(&*self.disk), *ino, &blocks).await?
                 } else {
                     self.places(Source::disk(&stored), *ino, &blocks).await?
                 };
@@ -209,34 +198,36 @@ impl<D: Disk> AsOf<D> {
     }
 }
 
-impl<D: Disk> BlockSource for AsOf<D> {
-    async fn owned(&self, blocks: &[(ObjectId, BlockNo)]) -> Read<Vec<Read<Block>>> {
-        let reads = read_each(&self.disk, &Vec::from_iter(blocks.iter().map(|(_, block)| *block))).await?;
-        let (mut results, mut misses, stored) = (Vec::new(), Misses::new(), Frozen::new(Stored(self.disk.clone())));
-        for (at, (&(object, block), read)) in blocks.iter().zip(&reads).enumerate() {
-            let ObjectId::Inode(ino) = object else { return Err(DiskError::NoSuchBlock(block)) };
-            results.push(self.judge(Ino(ino), block, read).unwrap_or_else(|| {
-                read.iter().filter(|_| block.pack() == ino).for_each(|read| stored.remember((object, block), &read.data));
-                misses.entry(Ino(ino)).or_default().entry(block).or_default().push(at);
-                Err(DiskError::Corrupt(block))
-            }));
-        }
-        if !misses.is_empty() {
-            Box::pin(self.find_copies(stored, misses, &mut results)).await?;
-        }
-        Ok(results)
+impl BlockSource for AsOf {
+    fn owned<'a>(&'a self, blocks: &'a [(ObjectId, BlockNo)]) -> BoxFuture<'a, Read<Vec<Read<Block>>>> {
+        Box::pin(async move {
+            let reads = read_each(&*self.disk, &Vec::from_iter(blocks.iter().map(|(_, block)| *block))).await?;
+            let (mut results, mut misses, stored) = (Vec::new(), Misses::new(), Frozen::of(self.disk.clone()));
+            for (at, (&(object, block), read)) in blocks.iter().zip(&reads).enumerate() {
+                let ObjectId::Inode(ino) = object else { return Err(DiskError::NoSuchBlock(block)) };
+                results.push(self.judge(Ino(ino), block, read).unwrap_or_else(|| {
+                    read.iter().filter(|_| block.pack() == ino).for_each(|read| stored.remember((object, block), &read.data));
+                    misses.entry(Ino(ino)).or_default().entry(block).or_default().push(at);
+                    Err(DiskError::Corrupt(block))
+                }));
+            }
+            if !misses.is_empty() {
+                Box::pin(self.find_copies(stored, misses, &mut results)).await?;
+            }
+            Ok(results)
+        })
     }
 
-    async fn stored(&self, blocks: &[BlockNo]) -> Read<Vec<BlockRead>> {
-        self.disk.stored(blocks).await
+    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Read<Vec<BlockRead>>> {
+        Box::pin(self.disk.stored(blocks))
     }
 
-    async fn tags(&self, first: BlockNo, count: u32) -> Read<Vec<Tag>> {
-        self.disk.tags(first, count).await
+    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Read<Vec<Tag>>> {
+        Box::pin(self.disk.tags(first, count))
     }
 
-    async fn skip_empty(&self, first: BlockNo) -> BlockNo {
-        self.disk.skip_empty(first).await
+    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
+        Box::pin(self.disk.skip_empty(first))
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {

@@ -41,7 +41,7 @@ impl Mounted {
             FileSystem::format(&disk, &params).await.unwrap();
             let ticks = AtomicU64::new(2_000_000_000_000_000_000);
             let clock = Arc::new(move || Time::from_nanos(ticks.fetch_add(1000, Ordering::Relaxed)));
-            let server = Server::new(Arc::new(FileSystem::mount(disk, clock).await.unwrap()));
+            let server = Server::new(Arc::new(FileSystem::mount(Arc::new(disk), clock).await.unwrap()));
             let mut handles = Vec::new();
             for number in 0..count {
                 let path = directory.path().join(number.to_string());

@@ -16,7 +16,7 @@ use cluster::{FsId, watch};
 use fs::FileSystem;
 use fs::upkeep::gc::{GcOptions, GcReport};
 use parking_lot::Mutex;
-use sld::{Disk, Mode, ObjectId};
+use sld::{Mode, ObjectId, TokenSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -154,7 +154,7 @@ impl Collector {
     ///
     /// # Errors
     /// If a collector is already running.
-    pub(crate) async fn turn<D: Disk>(fs: &FileSystem<D>, id: FsId, name: &str) -> Outcome<D::Tokens> {
+    pub(crate) async fn turn(fs: &FileSystem, id: FsId, name: &str) -> Outcome<TokenSet> {
         let turn = [(ObjectId::Task(id.0, TASK), Mode::Exclusive)];
         match tokio::time::timeout(TURN_TIME_MAX, fs.disk().acquire(&turn)).await {
             Ok(tokens) => tokens.context(|| "cannot start the collector".into()),

@@ -1,16 +1,16 @@
 //! Opens the file systems on this node, and flushes them.
 
 use crate::failure::{Context, Failure, Outcome};
-use crate::node::{NEWS_TIME_MAX, Node, PulsarFs, time};
+use crate::node::{NEWS_TIME_MAX, Node, time};
 use crate::notice::Notice;
 use cluster::config::Config;
 use cluster::{FsId, View, watch};
 use fs::FileSystem;
-use sld::{Disk, FlushTarget};
+use sld::FlushTarget;
 use std::sync::Arc;
 
 /// Prefetches for the programs that walk through a file system, as long as that exists.
-async fn prefetch(fs: Arc<PulsarFs>, id: FsId, mut views: watch::Receiver<Arc<View>>) {
+async fn prefetch(fs: Arc<FileSystem>, id: FsId, mut views: watch::Receiver<Arc<View>>) {
     tokio::select! {
         biased;
         _ = views.wait_for(|view| !view.config.filesystems.contains_key(&id)) => {}
@@ -23,7 +23,7 @@ impl Node {
     ///
     /// # Errors
     /// If there is none of that name, or it is damaged. Without a majority this waits.
-    pub async fn filesystem(&self, name: &str) -> Outcome<(FsId, Arc<PulsarFs>)> {
+    pub async fn filesystem(&self, name: &str) -> Outcome<(FsId, Arc<FileSystem>)> {
         let known = |view: &View| view.config.fs_named(name).filter(|(_, f)| f.formatted).map(|(id, _)| id);
         let mut views = self.cluster.view();
         // Before this node is a member, it does not know which file systems there are.
@@ -43,7 +43,7 @@ impl Node {
         let open = self.open.lock().entry(id).or_default().clone();
         let opened = open.get_or_try_init(async || {
             let host = self.host.clone();
-            let fs = Arc::new(FileSystem::mount(self.sld.disk(id), Arc::new(move || time(host.wall_ns()))).await?);
+            let fs = Arc::new(FileSystem::mount(Arc::new(self.sld.disk(id)), Arc::new(move || time(host.wall_ns()))).await?);
             let notices = self.notices();
             fs.on_recall(Box::new(move || {
                 let notices = notices.clone();
@@ -56,7 +56,7 @@ impl Node {
         Ok((id, fs.clone()))
     }
 
-    pub(crate) fn opened(&self) -> Vec<Arc<PulsarFs>> {
+    pub(crate) fn opened(&self) -> Vec<Arc<FileSystem>> {
         self.open.lock().values().filter_map(|fs| fs.get().cloned()).collect()
     }
 

@@ -4,12 +4,12 @@
 //! files are named, but all are counted.
 
 use crate::loss_record::LossRecord;
-use crate::node::{Node, PulsarFs};
+use crate::node::Node;
 use crate::report::events::Kind;
 use crate::report::losses::{Cause, Loss, LostFile};
 use crate::report::names::show_path;
 use cluster::Layer;
-use fs::Ino;
+use fs::{FileSystem, Ino};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +73,7 @@ pub(crate) async fn find_paths(node: Arc<Node>, loss: Loss) {
     }
 }
 
-async fn path_of(fs: &PulsarFs, file: &LostFile) -> Option<Vec<u8>> {
+async fn path_of(fs: &FileSystem, file: &LostFile) -> Option<Vec<u8>> {
     let ino = Ino(file.inode);
     // Another file may have got the number of a file whose creation was lost.
     if let Some(generation) = file.generation
@@ -85,7 +85,7 @@ async fn path_of(fs: &PulsarFs, file: &LostFile) -> Option<Vec<u8>> {
 }
 
 /// Finds the paths of a loss, for the record and for the events.
-pub(crate) async fn name_files(node: &Node, fs: &PulsarFs, loss: &Loss, mut patience: Duration) {
+pub(crate) async fn name_files(node: &Node, fs: &FileSystem, loss: &Loss, mut patience: Duration) {
     let (name, mut paths) = (loss.fs.as_deref().unwrap_or_default(), Vec::new());
     for file in &loss.files {
         let path = tokio::time::timeout(patience, path_of(fs, file)).await.unwrap_or_else(|_| {

@@ -21,7 +21,7 @@ use consensus::raft::Quorum;
 use fs::{FileSystem, Time};
 use mirror::{BlockDevice, Mirror};
 use parking_lot::Mutex;
-use sld::{PulsarDisk, Sld};
+use sld::Sld;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -31,9 +31,6 @@ use tokio::task::JoinSet;
 
 /// Returns the Raft leader and the voter sets that currently need a majority.
 pub type Deciders = Arc<dyn Fn() -> (Option<NodeId>, Vec<Quorum>) + Send + Sync>;
-
-/// The file system on a cluster.
-pub type PulsarFs = FileSystem<PulsarDisk>;
 
 /// A node with all its layers.
 pub struct Node {
@@ -55,7 +52,7 @@ pub struct Node {
     /// Whether this node is shutting down while programs may still write to its mounts.
     pub(crate) ending: watch::Sender<bool>,
     /// File systems that are open or being opened. Opening one waits until all blocks that it needs can be reached.
-    pub(crate) open: Mutex<BTreeMap<FsId, Arc<OnceCell<Arc<PulsarFs>>>>>,
+    pub(crate) open: Mutex<BTreeMap<FsId, Arc<OnceCell<Arc<FileSystem>>>>>,
     pub(crate) collector: Arc<Collector>,
     pub(crate) lost_blocks: Arc<LostBlocks>,
     pub(crate) losses: LossRecord,

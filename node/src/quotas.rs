@@ -7,7 +7,7 @@
 //! Excludes: the accounts and the shares (`fs::quota`).
 
 use crate::failure::{Context, Failure, Outcome};
-use crate::node::{Node, PulsarFs, in_full, tell};
+use crate::node::{Node, in_full, tell};
 use crate::report::answer::Answer;
 use crate::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
 use crate::report::status::{BLOCK, SCHEMA_VERSION};
@@ -16,8 +16,7 @@ use cluster::FsId;
 use cluster::config::{Level, Origin};
 use fs::quota::{Account, Limit, Who};
 use fs::upkeep::check::Progress;
-use fs::{FsError, Ino};
-use sld::Disk;
+use fs::{FileSystem, FsError, Ino};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -28,7 +27,7 @@ const LOOK: Duration = Duration::from_secs(1);
 const COUNT_NEEDS: u64 = 200;
 
 /// The account of an owner. `None` for a directory that has none.
-async fn who_is(fs: &PulsarFs, subject: Subject) -> Outcome<Option<Who>> {
+async fn who_is(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
     Ok(match subject {
         Subject::Root => Some(Who::Project(0)),
         Subject::Directory(dir) => fs.project_at(Ino(dir)).await.context(|| "cannot use the directory".into())?.map(Who::Project),
@@ -38,7 +37,7 @@ async fn who_is(fs: &PulsarFs, subject: Subject) -> Outcome<Option<Who>> {
 }
 
 /// The account of an owner, if it has a limit. Such an account has been counted.
-async fn limited_account(fs: &PulsarFs, subject: Subject) -> Outcome<Option<Who>> {
+async fn limited_account(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
     let accounts = fs.accounts().await.context(|| "cannot read the accounts".into())?;
     let who = if accounts.is_empty() { None } else { who_is(fs, subject).await? };
     Ok(who
@@ -46,7 +45,7 @@ async fn limited_account(fs: &PulsarFs, subject: Subject) -> Outcome<Option<Who>
 }
 
 /// `None` for the account of a directory that is gone, and for one that says nothing.
-async fn status_of(fs: &PulsarFs, who: Who, account: &Account) -> Option<QuotaStatus> {
+async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<QuotaStatus> {
     let limit = account.limit.unwrap_or_default();
     let id = |id| (id != Who::EVERY).then_some(id);
     let (subject, path) = match who {
@@ -66,7 +65,7 @@ async fn status_of(fs: &PulsarFs, who: Who, account: &Account) -> Option<QuotaSt
     Some(QuotaStatus { subject, path, used_bytes: blocks * BLOCK, limit_bytes, files, limit_files: limit.files })
 }
 
-async fn until_full(fs: &PulsarFs) {
+async fn until_full(fs: &FileSystem) {
     loop {
         tokio::time::sleep(LOOK).await;
         if fs.disk().usage().await.is_ok_and(|usage| usage.free < usage.blocks / COUNT_NEEDS) {
@@ -112,7 +111,7 @@ impl Node {
         }
     }
 
-    async fn list_quotas(&self, fs: &PulsarFs, only: Option<Subject>) -> Outcome<QuotaList> {
+    async fn list_quotas(&self, fs: &FileSystem, only: Option<Subject>) -> Outcome<QuotaList> {
         let what = || "cannot read the accounts".to_owned();
         let mut list = QuotaList { schema_version: SCHEMA_VERSION, ..QuotaList::default() };
         if !fs.has_quotas() {
@@ -128,7 +127,13 @@ impl Node {
         Ok(QuotaList { is_counting: self.needs_count(fs).await.context(what)?, ..list })
     }
 
-    async fn change_quotas(self: &Arc<Self>, id: FsId, fs: &PulsarFs, order: QuotaOrder, progress: Progress<'_>) -> Outcome<()> {
+    async fn change_quotas(
+        self: &Arc<Self>,
+        id: FsId,
+        fs: &FileSystem,
+        order: QuotaOrder,
+        progress: Progress<'_>,
+    ) -> Outcome<()> {
         let what = || "cannot change the quota".to_owned();
         self.require(Level::SNAPSHOTS).await?;
         let set = async |who, bytes: NewLimit, files: NewLimit| {
@@ -179,14 +184,14 @@ impl Node {
     }
 
     /// Whether a daemon has died with changes that the accounts lack, or a marking has not ended.
-    pub(crate) async fn needs_count(&self, fs: &PulsarFs) -> Result<bool, FsError> {
+    pub(crate) async fn needs_count(&self, fs: &FileSystem) -> Result<bool, FsError> {
         let (slots, config) = (fs.open_slots().await?, self.config());
         let is_unmarked = |(_, account): &(Who, Account)| account.project.is_some_and(|project| !project.is_marked);
         Ok(slots.into_iter().any(|slot| config.has_ended(slot)) || fs.accounts().await?.iter().any(is_unmarked))
     }
 
     /// Ends all markings, and counts if the ledger calls for it. The caller holds the token of [`Task::Quotas`].
-    pub(crate) async fn complete_accounts(self: &Arc<Self>, id: FsId, fs: &PulsarFs, progress: Progress<'_>) -> Outcome<()> {
+    pub(crate) async fn complete_accounts(self: &Arc<Self>, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
         let counted = async {
             fs.mark_projects(progress).await.context(|| "cannot mark the files of a quota".into())?;
             tokio::select! {
@@ -201,7 +206,7 @@ impl Node {
         self.delete_snapshots(id, hidden.map(|snapshot| snapshot.number).collect()).await.and(counted)
     }
 
-    async fn count(self: &Arc<Self>, id: FsId, fs: &PulsarFs, progress: Progress<'_>) -> Outcome<()> {
+    async fn count(self: &Arc<Self>, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
         let what = || "cannot count the files".to_owned();
         let (slots, before) = (fs.open_slots().await.context(what)?, self.config());
         if !slots.iter().any(|slot| before.has_ended(*slot)) {

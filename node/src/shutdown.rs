@@ -1,12 +1,12 @@
 //! The steps of a clean stop: all nodes flush, this one releases its tokens, and closes its disks.
 
 use crate::losses::{loss_now, name_files};
-use crate::node::{Node, PulsarFs, RETRY};
+use crate::node::{Node, RETRY};
 use crate::report::losses::Cause;
 use cluster::{Cluster, View};
-use fs::Ino;
+use fs::{FileSystem, Ino};
 use mirror::config_copy;
-use sld::ObjectId;
+use sld::{ObjectId, PulsarDisk};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,8 +58,10 @@ impl Node {
     pub fn written(&self) -> Written {
         let config = self.config();
         let open = self.open.lock();
-        let names = open.iter().filter_map(|(id, fs)| Some((config.filesystems.get(id)?.name.clone(), fs.get()?.clone())));
-        Written::to(names.collect(), self.cluster.clone())
+        let all = open
+            .iter()
+            .filter_map(|(id, fs)| Some((config.filesystems.get(id)?.name.clone(), fs.get()?.clone(), self.sld.disk(*id))));
+        Written { cluster: self.cluster.clone(), filesystems: all.collect() }
     }
 
     /// Call this at the start of shutdown, before the daemon stops serving its mounts.
@@ -118,19 +120,15 @@ impl Node {
 /// The data that programs have written to the open file systems of this node. Used during shutdown.
 pub struct Written {
     cluster: Arc<dyn Cluster>,
-    filesystems: Vec<(String, Arc<PulsarFs>)>,
+    /// The open file systems, with their names and disks.
+    filesystems: Vec<(String, Arc<FileSystem>, PulsarDisk)>,
 }
 
 impl Written {
-    /// `filesystems` are the open ones, with their names.
-    pub(crate) fn to(filesystems: Vec<(String, Arc<PulsarFs>)>, cluster: Arc<dyn Cluster>) -> Written {
-        Written { cluster, filesystems }
-    }
-
     /// Returns once the daemon has been unable to flush for so long that it should give up.
     pub async fn is_stuck(&self) {
         let is_stuck = || {
-            let disks = self.filesystems.iter().map(|(_, fs)| fs.disk());
+            let disks = self.filesystems.iter().map(|(.., disk)| disk);
             let mut changed = disks.filter(|disk| disk.status().dirty_bytes > 0).peekable();
             if changed.peek().is_some() {
                 return changed.all(|disk| disk.is_stuck_for() >= STUCK_WITH_CHANGES);
@@ -145,8 +143,8 @@ impl Written {
     /// Records the data that is not durable, and never will be. Returns whether there is any.
     pub async fn tell_lost(&self, node: &Node) -> bool {
         let mut losses = Vec::new();
-        for (name, fs) in &self.filesystems {
-            let files = fs.disk().dirty_objects().into_iter().filter_map(|object| match object {
+        for (name, fs, disk) in &self.filesystems {
+            let files = disk.dirty_objects().into_iter().filter_map(|object| match object {
                 ObjectId::Inode(ino) => Some(Ino(ino)),
                 _ => None,
             });

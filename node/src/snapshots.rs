@@ -11,15 +11,15 @@ mod commands;
 pub(crate) mod schedule;
 
 use crate::failure::{Context, Failure, Outcome};
-use crate::node::{NEWS_TIME_MAX, Node, PulsarFs, find_fs, propose, tell};
+use crate::node::{NEWS_TIME_MAX, Node, find_fs, propose, tell};
 use crate::questions::{CutReply, CutStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
 use cluster::config::{Attempt, Command, Config, Cut, Level, MemberState, Origin, PoolCommand, Snapshot, SnapshotCommand, Title};
 use cluster::{BoxFuture, FsId, Layer, NodeId, View};
-use fs::Ino;
 use fs::upkeep::check::Progress;
-use sld::{Disk, Mode, ObjectId, PulsarDisk};
+use fs::{FileSystem, Ino};
+use sld::{Mode, ObjectId, TokenSet};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub(crate) enum Task {
 
 impl Task {
     /// Takes the task's token.
-    pub(crate) async fn turn(self, id: FsId, fs: &PulsarFs, progress: Progress<'_>) -> Outcome<<PulsarDisk as Disk>::Tokens> {
+    pub(crate) async fn turn(self, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<TokenSet> {
         let wanted = [(ObjectId::Task(id.0, self as u32), Mode::Exclusive)];
         loop {
             match timeout(TURN_LOOK, fs.disk().acquire(&wanted)).await {

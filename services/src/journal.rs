@@ -12,8 +12,7 @@
 use crate::store::{FS_NAME, Store};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use fs::ops::data::{Allocate, Allowed, At, Payload, Terms};
-use fs::{FsError, Ino};
-use node::PulsarFs;
+use fs::{FileSystem, FsError, Ino};
 use node::failure::{Context, Failure, Outcome};
 
 const MAGIC: &[u8; 8] = b"PLSRLOG1";
@@ -55,7 +54,7 @@ impl Volume {
         [fields.as_flattened(), &checksum(&[fields.as_flattened()])].concat()
     }
 
-    async fn read_header(fs: &PulsarFs, file: Ino) -> fs::Result<(Option<Volume>, u64)> {
+    async fn read_header(fs: &FileSystem, file: Ino) -> fs::Result<(Option<Volume>, u64)> {
         let (bytes, reserved) = (fs.read(file, 0, 48).await?.contiguous(), fs.attributes(file).await?.size);
         let field = |at: usize| bytes.get(8 * at..).and_then(|mut rest| rest.try_get_u64_le().ok()).unwrap_or(0);
         let volume = Volume { file, generation: field(1), salt: field(2), base: field(3), end: FIRST, reserved };
@@ -88,7 +87,7 @@ pub(crate) struct Reader<'a> {
 /// The two files of a journal.
 #[derive(Clone, Copy)]
 pub(crate) struct Files<'a> {
-    fs: &'a PulsarFs,
+    fs: &'a FileSystem,
     key: &'a str,
     both: [Ino; 2],
 }
@@ -123,8 +122,8 @@ impl<'a> Files<'a> {
     pub(crate) async fn read(self) -> Outcome<Reader<'a>> {
         for file in self.both {
             // The first call may report the loss of a record that nobody has counted on.
-            if Box::pin(self.fs.fsync(file, false)).await.is_err() {
-                Box::pin(self.fs.fsync(file, false)).await.context(|| self.cannot("flush"))?;
+            if self.fs.fsync(file, false).await.is_err() {
+                self.fs.fsync(file, false).await.context(|| self.cannot("flush"))?;
             }
         }
         Ok(Reader { files: self, volume: self.newest().await?, buffer: BytesMut::new() })

@@ -9,9 +9,9 @@
 
 use cluster::config::Config;
 use fs::ops::data::{Allowed, At, Payload, Terms};
-use fs::{AccessPolicy, AccessTimes, Caller, FsError, Ino, NewNode};
+use fs::{AccessPolicy, AccessTimes, Caller, FileSystem, FsError, Ino, NewNode};
+use node::Node;
 use node::failure::{Context, Failure, Outcome};
-use node::{Node, PulsarFs};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ pub(crate) fn require_within_reach(config: &Config) -> Outcome<()> {
 }
 
 /// The open file system.
-pub(crate) struct Store(Arc<PulsarFs>);
+pub(crate) struct Store(Arc<FileSystem>);
 
 impl Store {
     pub(crate) async fn open(node: &Node) -> Outcome<Store> {
@@ -120,7 +120,7 @@ impl Store {
         self.0.fsync(file, false).await
     }
 
-    pub(crate) fn fs(&self) -> &PulsarFs {
+    pub(crate) fn fs(&self) -> &FileSystem {
         &self.0
     }
 
@@ -136,7 +136,7 @@ impl Store {
             names.push(entry.name);
             true
         };
-        fs.read_directory(fs.root(), 0, &mut note, false).await?;
+        fs.read_directory(fs.root(), 0, &mut note, fs::ops::Detail::Names).await?;
         for name in names
             .iter()
             .filter(|name| str::from_utf8(name).ok().and_then(|name| name.rsplit_once('.')).is_some_and(|(key, _)| is_meant(key)))

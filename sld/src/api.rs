@@ -12,10 +12,10 @@
 
 use bytes::Bytes;
 use cluster::config::{Life, Snapshots};
-use cluster::{BLOCK_SIZE, BlockNo};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture};
 use mirror::{BlockRead, Newer, Tag};
 use serde::{Deserialize, Serialize};
-use std::future::Future;
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -309,20 +309,30 @@ pub enum InWindow {
     New(u32),
 }
 
-/// The shared logical disk of one file system, seen from one node. Cheap to clone.
-pub trait Disk: Clone + Send + Sync + 'static {
-    /// Tokens in use by an operation. After they are dropped they stay cached on the node, but can be revoked.
-    type Tokens: Send + Sync + 'static;
+/// Tokens in use by an operation. After they are dropped they stay cached on the node, but can be revoked.
+pub struct TokenSet {
+    _guard: Box<dyn Send + Sync>,
+}
 
+impl TokenSet {
+    /// Wraps a value that releases the tokens when it is dropped.
+    pub fn new(guard: impl Send + Sync + 'static) -> TokenSet {
+        TokenSet { _guard: Box::new(guard) }
+    }
+}
+
+/// The shared logical disk of one file system, seen from one node. Callers use it as a trait object, so that the compiler
+/// translates the file operations only once.
+pub trait Disk: Any + Send + Sync {
     /// Gets all of the tokens, or none. `wants` may be in any order, and of duplicates the stronger one counts. Tokens
     /// are taken in the order of `ObjectId`, so that there are no deadlocks.
     ///
     /// Within the node, each object has a readers-writer lock: an exclusive want also excludes other operations of this
     /// node. Never call this while holding tokens.
-    fn acquire(&self, wants: &[Want]) -> impl Future<Output = Result<Self::Tokens, DiskError>> + Send;
+    fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>>;
 
     /// Like `acquire`, but returns `None` if that would involve another node or a wait.
-    fn try_acquire(&self, wants: &[Want]) -> Option<Self::Tokens>;
+    fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet>;
 
     /// Prefetches tokens of inodes that an operation will probably want soon. Returns at once.
     fn ask_ahead(&self, wants: &[Want]);
@@ -334,26 +344,31 @@ pub trait Disk: Clone + Send + Sync + 'static {
 
     /// Declares a new object: an inode in a block that `alloc` has just returned. Takes its token exclusively without
     /// asking anyone, because no other node can know the object. Does not wait, and may be called while holding tokens.
-    fn adopt(&self, object: ObjectId) -> Self::Tokens;
+    fn adopt(&self, object: ObjectId) -> TokenSet;
 
     /// Reads the newest version of a block, from the cache if it is there. The caller must hold the object's token.
     /// Returns `Corrupt` if the block belongs to another object. Returns `NoSuchBlock` if the block is the object's own
     /// one, and the object no longer exists.
-    fn read(&self, object: ObjectId, block: BlockNo) -> impl Future<Output = Result<Block, DiskError>> + Send;
+    fn read(&self, object: ObjectId, block: BlockNo) -> BoxFuture<'_, Result<Block, DiskError>>;
 
     /// Like `read`, but returns `None` if the block is not in memory.
     fn try_read(&self, object: ObjectId, block: BlockNo) -> Option<Block>;
 
     /// Reads many blocks, in the order given. Blocks that are not cached are fetched in parallel.
-    fn read_many(&self, object: ObjectId, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<Block>, DiskError>> + Send;
+    fn read_many<'a>(&'a self, object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>>;
 
     /// Starts to fetch blocks into the cache, many to a request, and returns at once. It skips objects whose tokens are elsewhere.
     fn read_ahead(&self, _blocks: &[(ObjectId, BlockNo)]) {}
 
+    /// Reads many inodes into memory at once, if the disk needs no tokens for that. Later reads report any errors.
+    fn preload<'a>(&'a self, _inodes: &'a [BlockNo]) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+
     /// Allocates up to `count` contiguous blocks, but at least 1. They begin at `near` if it is free, otherwise close to
     /// it, preferably in the same mirror. Mirrors unreachable are not used. The allocation becomes durable only when
     /// something is written to the blocks. Give unused blocks back with `unalloc`.
-    fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> impl Future<Output = Result<Extent, DiskError>> + Send;
+    fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>>;
 
     /// Like `alloc`, but returns `None` if that would involve another node or a wait.
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent>;
@@ -365,19 +380,19 @@ pub trait Disk: Clone + Send + Sync + 'static {
     }
 
     /// Allocates up to `count` blocks of file data in a window. Returns `None` if there is no room for that.
-    fn alloc_in_window(&self, _place: InWindow, _count: u32) -> impl Future<Output = Option<Extent>> + Send {
-        std::future::ready(None)
+    fn alloc_in_window(&self, _place: InWindow, _count: u32) -> BoxFuture<'_, Option<Extent>> {
+        Box::pin(async move { None })
     }
 
     /// Releases allocated blocks that were never written.
     fn unalloc(&self, extent: Extent);
 
     /// Waits until there is room for more dirty data. Call this before `acquire`, never while holding tokens.
-    fn admit(&self) -> impl Future<Output = Result<(), DiskError>> + Send;
+    fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>>;
 
     /// Like `admit`, for data of one file. A file that other nodes watch gets little room, because they wait for all of it.
-    fn admit_to(&self, _object: ObjectId) -> impl Future<Output = Result<(), DiskError>> + Send {
-        self.admit()
+    fn admit_to(&self, _object: ObjectId) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(self.admit())
     }
 
     /// Starts all changes so far for the disks within a second, and returns at once.
@@ -397,8 +412,8 @@ pub trait Disk: Clone + Send + Sync + 'static {
     }
 
     /// Waits until a cut that is under way has ended. The caller may hold tokens, because a cut needs none.
-    fn until_cut(&self) -> impl Future<Output = ()> + Send {
-        std::future::ready(())
+    fn until_cut(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 
     /// The parts of a run that this node has not written since the last cut, as far as it remembers.
@@ -423,12 +438,12 @@ pub trait Disk: Clone + Send + Sync + 'static {
 
     /// Makes targets durable on every in-sync copy, with everything that must come before them. Returns `Lost` if data of
     /// the targets was lost since the last report.
-    fn flush(&self, targets: &[FlushTarget]) -> impl Future<Output = Result<(), DiskError>> + Send;
+    fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>>;
 
     /// Like `flush`, but does not count as a report of a loss. It is for callers that have not written the data: the collector,
     /// other nodes, `sync(2)`. If something is lost in the meantime, it continues with the rest. Returns `Lost` if data of the
     /// targets was lost, and that was not reported yet.
-    fn flush_quietly(&self, targets: &[FlushTarget]) -> impl Future<Output = Result<(), DiskError>> + Send;
+    fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>>;
 
     /// Returns whether data of an object was lost since the last report. This does not count as a report.
     fn has_loss(&self, object: ObjectId) -> bool;
@@ -455,39 +470,41 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn open_elsewhere(&self, object: ObjectId) -> Option<bool>;
 
     /// Space of the file system. Returns within seconds, even if mirrors are unreachable.
-    fn usage(&self) -> impl Future<Output = Result<Usage, DiskError>> + Send;
+    fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>>;
 
     /// Tags of blocks as they are on the disks, for the collector and the checker. See `mirror::Mirrors::tags`.
     /// The blocks of a mirror that has gone back to the pool count as free.
-    fn tags(&self, first: BlockNo, count: u32) -> impl Future<Output = Result<Vec<Tag>, DiskError>> + Send;
+    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>>;
 
     /// Like `tags`, with the counter of each version.
-    fn dated_tags(&self, blocks: Extent) -> impl Future<Output = Result<Vec<(Tag, u64)>, DiskError>> + Send {
-        async move { Ok(self.stored(&Vec::from_iter(blocks.blocks())).await?.iter().map(|r| (r.tag, r.version.counter())).collect()) }
+    fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
+        Box::pin(async move {
+            Ok(self.stored(&Vec::from_iter(blocks.blocks())).await?.iter().map(|r| (r.tag, r.version.counter())).collect())
+        })
     }
 
     /// See `mirror::Mirrors::newer`.
-    fn newer(&self, first: BlockNo, counter: u64) -> impl Future<Output = Result<Newer, DiskError>> + Send {
-        async move {
+    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
+        Box::pin(async move {
             let size = self.mirrors().into_iter().find(|(mirror, _)| *mirror == first.mirror).map_or(0, |(_, size)| size);
             let blocks = Extent { start: first, len: size.saturating_sub(first.index).min(mirror::REGION_BLOCKS) };
             let all = blocks.blocks().zip(self.dated_tags(blocks).await?);
             let newer = all.filter(|(_, (tag, own))| tag.kind.is_tracked() && *own > counter);
             Ok(Newer { blocks: newer.map(|(block, (tag, _))| (block, tag)).collect(), next: blocks.end().index })
-        }
+        })
     }
 
     /// Skips blocks from `first` on that are certainly free on the disks, at most to the end of the mirror.
-    fn skip_empty(&self, first: BlockNo) -> impl Future<Output = BlockNo> + Send {
-        std::future::ready(first)
+    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
+        Box::pin(async move { first })
     }
 
     /// Reads blocks with their tags as they are on the disks, past tokens and caches. Any node may have newer versions.
-    fn stored(&self, blocks: &[BlockNo]) -> impl Future<Output = Result<Vec<BlockRead>, DiskError>> + Send;
+    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>>;
 
     /// Brings outdated copies of blocks up to date, and returns whether all agreed. See `mirror::Mirrors::compare`.
-    fn compare(&self, _blocks: Extent) -> impl Future<Output = Result<bool, DiskError>> + Send {
-        std::future::ready(Ok(true))
+    fn compare(&self, _blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(async move { Ok(true) })
     }
 
     /// Drops the clean blocks of an object, because they may come from an outdated copy. The caller must hold its token

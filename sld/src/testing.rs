@@ -10,14 +10,14 @@
 //! Excludes: other nodes, the order of writes, the cost of anything.
 
 use crate::api::{
-    After, Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, Upcalls, Usage, Use, Want, Write,
-    WriteId, ZEROS,
+    After, Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, TokenSet, Upcalls, Usage, Use, Want,
+    Write, WriteId, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome};
 use crate::tokens::holder::Forgotten;
 use bytes::Bytes;
 use cluster::config::{Life, Snapshots, Title};
-use cluster::{BLOCK_SIZE, BlockNo, MirrorId};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId};
 use mirror::{BlockRead, REGION_BLOCKS, Tag, Version};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -169,7 +169,7 @@ impl State {
 /// Tokens of [`MemoryDisk`]: the guards of the objects' locks.
 #[derive(Default)]
 #[allow(dead_code, reason = "they are kept to be dropped")]
-pub struct MemoryTokens {
+struct MemoryTokens {
     shared: Vec<OwnedRwLockReadGuard<()>>,
     exclusive: Vec<OwnedRwLockWriteGuard<()>>,
 }
@@ -354,23 +354,23 @@ fn in_single_blocks(operation: Operation) -> Operation {
 }
 
 impl Disk for MemoryDisk {
-    type Tokens = MemoryTokens;
-
-    async fn acquire(&self, wants: &[Want]) -> Result<MemoryTokens, DiskError> {
-        let mut tokens = MemoryTokens::default();
-        for (object, mode) in Self::sorted(wants) {
-            let lock = self.lock_of(object);
-            match mode {
-                Mode::Shared => tokens.shared.push(lock.read_owned().await),
-                Mode::Exclusive => tokens.exclusive.push(lock.write_owned().await),
+    fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>> {
+        Box::pin(async move {
+            let mut tokens = MemoryTokens::default();
+            for (object, mode) in Self::sorted(wants) {
+                let lock = self.lock_of(object);
+                match mode {
+                    Mode::Shared => tokens.shared.push(lock.read_owned().await),
+                    Mode::Exclusive => tokens.exclusive.push(lock.write_owned().await),
+                }
             }
-        }
-        Ok(tokens)
+            Ok(TokenSet::new(tokens))
+        })
     }
 
     fn ask_ahead(&self, _: &[Want]) {}
 
-    fn try_acquire(&self, wants: &[Want]) -> Option<MemoryTokens> {
+    fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
         let mut tokens = MemoryTokens::default();
         for (object, mode) in Self::sorted(wants) {
             let lock = self.lock_of(object);
@@ -379,10 +379,10 @@ impl Disk for MemoryDisk {
                 Mode::Exclusive => tokens.exclusive.push(lock.try_write_owned().ok()?),
             }
         }
-        Some(tokens)
+        Some(TokenSet::new(tokens))
     }
 
-    fn adopt(&self, object: ObjectId) -> MemoryTokens {
+    fn adopt(&self, object: ObjectId) -> TokenSet {
         // A stale name may still lead another operation here. That operation finds no live inode and changes nothing, so
         // the new object can get a new lock.
         let lock = self.lock_of(object);
@@ -391,23 +391,23 @@ impl Disk for MemoryDisk {
             self.shared.locks.lock().insert(object, fresh.clone());
             fresh.try_write_owned().unwrap_or_else(|_| unreachable!("nobody else knows the new lock"))
         });
-        MemoryTokens { shared: Vec::new(), exclusive: vec![guard] }
+        TokenSet::new(guard)
     }
 
-    async fn read(&self, object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
-        self.block_for(object, block)
+    fn read(&self, object: ObjectId, block: BlockNo) -> BoxFuture<'_, Result<Block, DiskError>> {
+        Box::pin(async move { self.block_for(object, block) })
     }
 
     fn try_read(&self, object: ObjectId, block: BlockNo) -> Option<Block> {
         self.block_for(object, block).ok()
     }
 
-    async fn read_many(&self, _object: ObjectId, blocks: &[BlockNo]) -> Result<Vec<Block>, DiskError> {
-        blocks.iter().map(|block| self.block(*block)).collect()
+    fn read_many<'a>(&'a self, _object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
+        Box::pin(async move { blocks.iter().map(|block| self.block(*block)).collect() })
     }
 
-    async fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
-        self.try_alloc(use_, near, count).ok_or(DiskError::NoSpace)
+    fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        Box::pin(async move { self.try_alloc(use_, near, count).ok_or(DiskError::NoSpace) })
     }
 
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
@@ -427,8 +427,8 @@ impl Disk for MemoryDisk {
         state.allocator.unalloc(extent, &mut Outcome::default());
     }
 
-    async fn admit(&self) -> Result<(), DiskError> {
-        Ok(())
+    fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(async move { Ok(()) })
     }
 
     fn commit(&self, operation: Operation) -> Result<(), DiskError> {
@@ -493,19 +493,23 @@ impl Disk for MemoryDisk {
         Ok(())
     }
 
-    async fn flush(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
-        let mut state = self.shared.state.lock();
-        let before = state.lost.len();
-        let whole =
-            |target: &FlushTarget| if let FlushTarget::Essentials(o) = target { FlushTarget::Object(*o) } else { *target };
-        state.lost.retain(|lost| !targets.iter().any(|target| whole(target) == *lost));
-        if state.lost.len() == before { Ok(()) } else { Err(DiskError::Lost) }
+    fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        Box::pin(async move {
+            let mut state = self.shared.state.lock();
+            let before = state.lost.len();
+            let whole =
+                |target: &FlushTarget| if let FlushTarget::Essentials(o) = target { FlushTarget::Object(*o) } else { *target };
+            state.lost.retain(|lost| !targets.iter().any(|target| whole(target) == *lost));
+            if state.lost.len() == before { Ok(()) } else { Err(DiskError::Lost) }
+        })
     }
 
-    async fn flush_quietly(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
-        let state = self.shared.state.lock();
-        let concerns = |lost: &FlushTarget| targets.contains(lost) || targets.contains(&FlushTarget::All);
-        if state.lost.iter().any(concerns) { Err(DiskError::Lost) } else { Ok(()) }
+    fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        Box::pin(async move {
+            let state = self.shared.state.lock();
+            let concerns = |lost: &FlushTarget| targets.contains(lost) || targets.contains(&FlushTarget::All);
+            if state.lost.iter().any(concerns) { Err(DiskError::Lost) } else { Ok(()) }
+        })
     }
 
     fn has_loss(&self, object: ObjectId) -> bool {
@@ -530,39 +534,45 @@ impl Disk for MemoryDisk {
         (!state.in_doubt).then(|| state.open_elsewhere.contains(&object))
     }
 
-    async fn usage(&self) -> Result<Usage, DiskError> {
-        let state = self.shared.state.lock();
-        Ok(state.mirrors.values().fold(Usage::default(), |sum, space| Usage {
-            blocks: sum.blocks + u64::from(space.blocks),
-            free: sum.free + u64::from(space.free),
-            ..sum
-        }))
+    fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>> {
+        Box::pin(async move {
+            let state = self.shared.state.lock();
+            Ok(state.mirrors.values().fold(Usage::default(), |sum, space| Usage {
+                blocks: sum.blocks + u64::from(space.blocks),
+                free: sum.free + u64::from(space.free),
+                ..sum
+            }))
+        })
     }
 
-    async fn tags(&self, first: BlockNo, count: u32) -> Result<Vec<Tag>, DiskError> {
-        let state = self.shared.state.lock();
-        let Some(space) = state.mirrors.get(&first.mirror).filter(|s| first.index < s.blocks) else {
-            return Err(DiskError::NoSuchBlock(first));
-        };
-        let end = first.index.saturating_add(count).min(space.blocks);
-        let mut tags = vec![Tag::default(); (end - first.index) as usize];
-        let range = first..BlockNo::new(first.mirror, end);
-        for (block, (tag, _)) in state.blocks.range(range) {
-            tags[(block.index - first.index) as usize] = *tag;
-        }
-        Ok(tags)
+    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
+        Box::pin(async move {
+            let state = self.shared.state.lock();
+            let Some(space) = state.mirrors.get(&first.mirror).filter(|s| first.index < s.blocks) else {
+                return Err(DiskError::NoSuchBlock(first));
+            };
+            let end = first.index.saturating_add(count).min(space.blocks);
+            let mut tags = vec![Tag::default(); (end - first.index) as usize];
+            let range = first..BlockNo::new(first.mirror, end);
+            for (block, (tag, _)) in state.blocks.range(range) {
+                tags[(block.index - first.index) as usize] = *tag;
+            }
+            Ok(tags)
+        })
     }
 
-    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<BlockRead>, DiskError> {
-        let read = |block: &BlockNo| {
-            let (data, (tag, counter)) = (self.block(*block)?, self.dated(*block));
-            Ok(BlockRead { data, tag, version: Version(counter.into()) })
-        };
-        blocks.iter().map(read).collect()
+    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
+        Box::pin(async move {
+            let read = |block: &BlockNo| {
+                let (data, (tag, counter)) = (self.block(*block)?, self.dated(*block));
+                Ok(BlockRead { data, tag, version: Version(counter.into()) })
+            };
+            blocks.iter().map(read).collect()
+        })
     }
 
-    async fn dated_tags(&self, blocks: Extent) -> Result<Vec<(Tag, u64)>, DiskError> {
-        Ok(blocks.blocks().map(|block| self.dated(block)).collect())
+    fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
+        Box::pin(async move { Ok(blocks.blocks().map(|block| self.dated(block)).collect()) })
     }
 
     fn snapshots(&self) -> Arc<Snapshots> {
@@ -573,11 +583,13 @@ impl Disk for MemoryDisk {
         self.life
     }
 
-    async fn compare(&self, blocks: Extent) -> Result<bool, DiskError> {
-        let mut state = self.shared.state.lock();
-        let newer: Image = blocks.blocks().filter_map(|block| state.newer.remove_entry(&block)).collect();
-        state.blocks.extend(newer.clone());
-        Ok(newer.is_empty())
+    fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(async move {
+            let mut state = self.shared.state.lock();
+            let newer: Image = blocks.blocks().filter_map(|block| state.newer.remove_entry(&block)).collect();
+            state.blocks.extend(newer.clone());
+            Ok(newer.is_empty())
+        })
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {

@@ -4,21 +4,20 @@ use fs::shell::Server;
 use node::report::losses::{BarredProgram, Bars};
 use node::report::names::show_name;
 use parking_lot::Mutex;
-use sld::PulsarDisk;
 use std::sync::{Arc, Weak};
 
 /// The servers of the mounts, each with the name under which it reports losses.
 #[derive(Default)]
-pub(super) struct MountBars(Mutex<Vec<(String, Weak<Server<PulsarDisk>>)>>);
+pub(super) struct MountBars(Mutex<Vec<(String, Weak<Server>)>>);
 
 impl MountBars {
-    pub(super) fn add(&self, fs: &str, server: &Arc<Server<PulsarDisk>>) {
+    pub(super) fn add(&self, fs: &str, server: &Arc<Server>) {
         let mut servers = self.0.lock();
         servers.retain(|(_, server)| server.strong_count() > 0);
         servers.push((fs.to_owned(), Arc::downgrade(server)));
     }
 
-    fn servers(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Arc<Server<PulsarDisk>>> {
+    fn servers(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Arc<Server>> {
         self.0.lock().iter().filter(|(fs, _)| is_wanted(fs)).filter_map(|(_, server)| server.upgrade()).collect()
     }
 }

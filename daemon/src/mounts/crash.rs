@@ -7,8 +7,8 @@ use super::loss_notes::Note;
 use super::restart::Handed;
 use super::serve::Session;
 use super::{Mounts, Remembered};
+use fs::FileSystem;
 use fs::shell::{Ledger, Remains};
-use node::PulsarFs;
 use node::failure::{Context, Outcome};
 use node::losses::Inherited;
 use node::report::events::Kind;
@@ -47,7 +47,7 @@ impl Held {
 }
 
 /// Ends the holder of a mount that is gone, once the changes in its ledger are durable. It would tell of their loss in a crash.
-pub(super) async fn release_when_saved(holder: Option<MountHolder>, fs: Arc<PulsarFs>, _ledger: Arc<Ledger>) {
+pub(super) async fn release_when_saved(holder: Option<MountHolder>, fs: Arc<FileSystem>, _ledger: Arc<Ledger>) {
     if matches!(fs.sync().await, Err(fs::FsError::Disk(sld::DiskError::Shutdown))) {
         // The daemon records the loss itself, and then ends all holders.
         std::future::pending::<()>().await;
@@ -90,7 +90,7 @@ impl Mounts {
         let ledger = Arc::new(Ledger::open(parcel.ledger.as_fd()).context(what)?);
         let remains = Remains::read(&ledger).context(what)?;
         let claims = remains.claims(&fs, &ledger).await;
-        let mut lost = self.node.locks().0.reclaim(claims, self.node.grants_after(remains.epoch())).await;
+        let mut lost = self.node.locks().0.reclaim(claims, Box::pin(self.node.grants_after(remains.epoch()))).await;
         lost.extend(remains.spoiled());
         let _recorded = Inherited::new(&self.node, mounted.source().fs, ledger.unsaved().into_keys().collect());
         let session = Session { fuse: parcel.fuse, predecessor: Some(remains), ledger, holder: Some(holder), hidden_root: None };

@@ -40,7 +40,6 @@ use node::report::status::MountInfo;
 use parking_lot::Mutex;
 use record::Remembered;
 use serve::Served;
-use sld::PulsarDisk;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -55,7 +54,7 @@ pub struct Mounts {
     writing: Mutex<()>,
     state: Mutex<State>,
     holds: Arc<tokio::sync::Mutex<BTreeMap<u64, holds::Hold>>>,
-    servers: tokio::sync::Mutex<BTreeMap<FsId, Arc<Server<PulsarDisk>>>>,
+    servers: tokio::sync::Mutex<BTreeMap<FsId, Arc<Server>>>,
     bars: Arc<bars::MountBars>,
     detached: Mutex<writable::Detached>,
 }

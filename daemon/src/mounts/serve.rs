@@ -3,10 +3,10 @@
 use super::holder::MountHolder;
 use super::{Mounts, Remembered, Source, crash, stop, table};
 use cluster::config::{Cut, Level};
+use fs::FileSystem;
 use fs::shell::{EnableFlags, HiddenRoot, Ledger, MountHandle, Remains, ServeOptions};
 use linux::mounts::Mounted;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use node::PulsarFs;
 use node::failure::{Context, Failure, Outcome};
 use node::report::events::Kind;
 use std::ops::Deref;
@@ -108,8 +108,8 @@ impl Mounts {
         if session.predecessor.is_none() && is_unmounted(&session.fuse) {
             return Err(Failure::new(format!("{} was unmounted before {fs} could be reached", dir.display())));
         }
-        let opened = self.node.filesystem(source.fs).await?.1;
-        let serve = self.serve_options(&opened, dir, &options, &session, pinned)?;
+        let (fs_id, opened) = self.node.filesystem(source.fs).await?;
+        let serve = self.serve_options(self.node.sld().disk(fs_id), dir, &options, &session, pinned)?;
         let Session { fuse, predecessor, ledger, holder, hidden_root } = session;
         let for_holder = fuse.try_clone().context(what)?;
         let has_crashed = predecessor.as_ref().is_some_and(Remains::is_of_crash);
@@ -142,13 +142,12 @@ impl Mounts {
 
     fn serve_options(
         &self,
-        fs: &PulsarFs,
+        disk: sld::PulsarDisk,
         dir: &Path,
         options: &[String],
         session: &Session,
         pinned: Option<Cut>,
     ) -> Outcome<ServeOptions> {
-        let disk = fs.disk().clone();
         Ok(ServeOptions {
             directory: Some(dir.to_path_buf()),
             access_times: table::MountOptions::parse(options, true)?.parsed.access_times(),
@@ -189,7 +188,7 @@ impl Mounts {
     }
 
     /// Forgets a mount when a user has unmounted it. Restores one whose session has failed.
-    async fn follow(this: Weak<Self>, id: u64, handle: Arc<Served>, fs: Arc<PulsarFs>, ledger: Arc<Ledger>) {
+    async fn follow(this: Weak<Self>, id: u64, handle: Arc<Served>, fs: Arc<FileSystem>, ledger: Arc<Ledger>) {
         let failure = handle.ended().await;
         let Some(this) = this.upgrade() else { return };
         let holder = this.holds().await.remove(&id).and_then(|hold| hold.holder);

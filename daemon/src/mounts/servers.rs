@@ -5,13 +5,12 @@ use cluster::config::Config;
 use fs::shell::Server;
 use node::failure::{Context, Outcome};
 use node::losses;
-use sld::PulsarDisk;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
 impl Mounts {
     /// The server for the mounts of a file system. The first call opens the file system.
-    pub(super) async fn server(&self, fs: &str) -> Outcome<Arc<Server<PulsarDisk>>> {
+    pub(super) async fn server(&self, fs: &str) -> Outcome<Arc<Server>> {
         let name = fs.to_owned();
         let (id, fs) = self.node.filesystem(fs).await?;
         if !self.servers.lock().await.contains_key(&id) {

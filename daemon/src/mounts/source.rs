@@ -3,7 +3,6 @@
 use cluster::config::Cut;
 use node::Node;
 use node::failure::{Failure, Outcome};
-use sld::Disk;
 
 /// What a mount shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

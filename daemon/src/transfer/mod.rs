@@ -19,15 +19,15 @@ pub use link::{Address, RECEIVER};
 
 use crate::commands::Commands;
 use cluster::config::{Origin, Snapshot, SnapshotCommand, Snapshots};
+use fs::FileSystem;
 use fs::transfer::Scope;
 use fs::transfer::record::{Path, Subject};
 use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::transfer::TransferReport;
-use node::{Node, PulsarFs, name_at};
+use node::{Node, name_at};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sld::Disk;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,7 +152,7 @@ struct Opened {
     node: Arc<Node>,
     id: cluster::FsId,
     name: String,
-    fs: Arc<PulsarFs>,
+    fs: Arc<FileSystem>,
 }
 
 impl Opened {

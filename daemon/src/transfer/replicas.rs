@@ -16,7 +16,7 @@ use node::report::events::Kind;
 use node::report::size::{duration, human};
 use node::report::status::node_name;
 use node::report::transfer::ReplicaStatus;
-use sld::{Disk, Mode, ObjectId, PulsarDisk};
+use sld::{Mode, ObjectId};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ impl Opened {
     }
 
     /// Takes the token of a target, unless another run has it.
-    async fn turn(&self, target: &str) -> Outcome<Option<<PulsarDisk as Disk>::Tokens>> {
+    async fn turn(&self, target: &str) -> Outcome<Option<sld::TokenSet>> {
         let [a, b, c, ..] = *blake3::hash(target.as_bytes()).as_bytes();
         // The other tasks have small numbers.
         let turn = [(ObjectId::Task(self.id.0, u32::from_le_bytes([a, b, c, 1])), Mode::Exclusive)];

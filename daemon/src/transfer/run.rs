@@ -10,7 +10,6 @@ use cluster::ids::hex;
 use fs::transfer::Scope;
 use node::failure::{Context, Failure, Outcome};
 use node::report::transfer::{SnapshotId, TargetReport};
-use sld::Disk;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;

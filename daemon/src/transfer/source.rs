@@ -71,7 +71,7 @@ impl Opened {
     async fn kind(&self, snapshot: Option<&Snapshot>, path: &Path) -> Outcome<Option<FileKind>> {
         let found = match snapshot {
             Some(snapshot) => Box::pin(self.fs.as_of(snapshot).lookup_path(&path.0)).await,
-            None => Box::pin(self.fs.lookup_path(&path.0)).await,
+            None => self.fs.lookup_path(&path.0).await,
         };
         match found {
             Err(FsError::NotFound | FsError::NotDirectory) => Ok(None),
@@ -98,8 +98,7 @@ impl Opened {
         let (from, to) = (self.side(from.as_deref()).await?, self.side(to.as_deref()).await?);
         self.require_directory(&from.1, &scope.dir).await?;
         self.require_directory(&to.1, &scope.dir).await?;
-        let differences =
-            Box::pin(self.fs.diff(&from.1, &to.1, scope, &mut |text, done, total| meter.set(text, done, total))).await;
+        let differences = self.fs.diff(&from.1, &to.1, scope, &mut |text, done, total| meter.set(text, done, total)).await;
         let differences = differences.map_err(|error| self.explain("compare", error))?;
         Ok(differences.iter().map(|difference| line(difference, scope)).collect())
     }

@@ -20,8 +20,9 @@ use crate::error::{FsError, Result};
 use crate::store::format::Time;
 use crate::store::inode::{Ino, Inode};
 use crate::store::transaction::Source;
+use cluster::BoxFuture;
 use parking_lot::Mutex;
-use sld::{Disk, Mode};
+use sld::Mode;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -101,7 +102,7 @@ fn due(policy: AccessPolicy, inode: &Inode, now: Time) -> Option<Time> {
     is_due.then_some(time)
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Sets when reads on this node change access times.
     pub fn keep_access_times(&self, times: AccessTimes) {
         self.accesses.policy.store(times.policy as u8, Ordering::Relaxed);
@@ -154,17 +155,19 @@ impl<D: Disk> FileSystem<D> {
 
     /// Sets access times for remembered reads, some per call. Returns the inodes whose times changed. The caller must call
     /// this regularly.
-    pub async fn set_access_times(&self) -> Vec<Ino> {
-        let mut changed = Vec::new();
-        for _ in 0..TURN_MAX {
-            let Some((ino, access)) = self.accesses.pending.lock().pop_first() else { break };
-            match self.set_due(access).await {
-                Ok(true) => changed.push(ino),
-                Ok(false) | Err(FsError::Stale) => {}
-                Err(error) => tracing::debug!(%ino, %error, "cannot update an access time"),
+    pub fn set_access_times(&self) -> BoxFuture<'_, Vec<Ino>> {
+        Box::pin(async move {
+            let mut changed = Vec::new();
+            for _ in 0..TURN_MAX {
+                let Some((ino, access)) = self.accesses.pending.lock().pop_first() else { break };
+                match self.set_due(access).await {
+                    Ok(true) => changed.push(ino),
+                    Ok(false) | Err(FsError::Stale) => {}
+                    Err(error) => tracing::debug!(%ino, %error, "cannot update an access time"),
+                }
             }
-        }
-        changed
+            changed
+        })
     }
 
     async fn set_due(&self, access: Access) -> Result<bool> {
@@ -242,7 +245,7 @@ mod tests {
                 match ino {
                     ino if ino == file => drop(f.fs.read(ino, 0, 10).await.unwrap()),
                     ino if ino == link => drop(f.fs.read_link(ino).await.unwrap()),
-                    ino => f.fs.read_directory(ino, 0, &mut |_| true, false).await.unwrap(),
+                    ino => f.fs.read_directory(ino, 0, &mut |_| true, Detail::Names).await.unwrap(),
                 }
                 let after = f.fs.attributes(ino).await.unwrap();
                 assert_eq!(after.atime > before.atime, round == 0, "round {round}");
@@ -270,7 +273,7 @@ mod tests {
                     if ino == file {
                         drop(fs.read(ino, 0, 10).await.unwrap());
                     } else {
-                        fs.read_directory(ino, 0, &mut |_| true, false).await.unwrap();
+                        fs.read_directory(ino, 0, &mut |_| true, Detail::Names).await.unwrap();
                     }
                     fs.set_access_times().await;
                     *seen = fs.attributes(ino).await.unwrap().atime != at(1);

@@ -6,8 +6,9 @@ use super::{Caller, FileSystem, Locks, xattr};
 use crate::error::{FsError, Result};
 use crate::store::format::Time;
 use crate::store::inode::{APPEND_ONLY, Attributes, FileKind, HAS_CAPABILITY, IMMUTABLE, Ino, Inode};
+use cluster::BoxFuture;
 use nix::libc;
-use sld::{After, Disk, Mode};
+use sld::{After, Mode};
 
 /// A time to set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,14 +72,14 @@ impl SetAttributes {
     }
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Changes attributes for a caller that has permission. Also makes the changes that follow from it, such as clearing mode bits.
     ///
     /// # Errors
     /// `IsDirectory` or `Invalid` if a size is given and the inode is not a regular file; `TooLarge`, `NoSpace`, `Stale`,
     /// those of the disk.
-    pub async fn set_attributes(&self, _caller: &Caller, ino: Ino, set: SetAttributes) -> Result<Attributes> {
-        self.set_attributes_with(ino, set, Terms::NONE, &|_, set| Ok(set)).await
+    pub fn set_attributes<'a>(&'a self, _caller: &'a Caller, ino: Ino, set: SetAttributes) -> BoxFuture<'a, Result<Attributes>> {
+        Box::pin(async move { self.set_attributes_with(ino, set, Terms::NONE, &|_, set| Ok(set)).await })
     }
 
     /// Changes attributes under the given terms, as far as `permit` allows. The kernel has checked permissions as well, but
@@ -86,26 +87,28 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of `permit`; `Disk(Lost)` if the terms do not allow it, or no longer; and those of `set_attributes`.
-    pub async fn set_attributes_with(
-        &self,
+    pub fn set_attributes_with<'a>(
+        &'a self,
         ino: Ino,
         set: SetAttributes,
-        terms: Terms<'_>,
-        permit: Permit<'_>,
-    ) -> Result<Attributes> {
-        if let Some(size) = set.size {
-            let terms = if set.kill { Terms { kill: true, is_privileged: &|| false, ..terms } } else { terms };
-            self.truncate_with(ino, size, terms).await?;
-        }
-        // The truncation may be lost, so a retry must not build on it.
-        let is_sized = set.size.is_some();
-        let again = if is_sized { &|| false } else { terms.allowed };
-        let truncated_program = is_sized && self.inode(ino).await?.flags & HAS_CAPABILITY != 0;
-        let set = SetAttributes { size: None, kill: set.kill && set.size.is_none(), ..set };
-        if is_sized && set.is_empty() && !truncated_program {
-            return self.attributes(ino).await;
-        }
-        self.again_if(again, || self.try_set_attributes(ino, set, truncated_program, terms, permit)).await
+        terms: Terms<'a>,
+        permit: Permit<'a>,
+    ) -> BoxFuture<'a, Result<Attributes>> {
+        Box::pin(async move {
+            if let Some(size) = set.size {
+                let terms = if set.kill { Terms { kill: true, is_privileged: &|| false, ..terms } } else { terms };
+                self.truncate_with(ino, size, terms).await?;
+            }
+            // The truncation may be lost, so a retry must not build on it.
+            let is_sized = set.size.is_some();
+            let again = if is_sized { &|| false } else { terms.allowed };
+            let truncated_program = is_sized && self.inode(ino).await?.flags & HAS_CAPABILITY != 0;
+            let set = SetAttributes { size: None, kill: set.kill && set.size.is_none(), ..set };
+            if is_sized && set.is_empty() && !truncated_program {
+                return self.attributes(ino).await;
+            }
+            self.again_if(again, || self.try_set_attributes(ino, set, truncated_program, terms, permit)).await
+        })
     }
 
     async fn try_set_attributes(

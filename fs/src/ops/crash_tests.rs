@@ -18,6 +18,7 @@ use crate::testing::crash::Graph;
 use crate::upkeep::gc::{GcOptions, GcReport};
 use sld::testing::{Image, MemoryDisk};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 const NAMES: [&[u8]; 2] = [b"a", b"b"];
 const SIZES: [u32; 2] = [160, 160];
@@ -132,7 +133,7 @@ fn reachable(mut names: Names, dir2: Dir2) -> Names {
     names
 }
 
-async fn perform(fs: &FileSystem<MemoryDisk>, dirs: &[Ino], dir2: &mut Dir2, names: &mut Names, op: Op) -> Option<Done> {
+async fn perform(fs: &FileSystem, dirs: &[Ino], dir2: &mut Dir2, names: &mut Names, op: Op) -> Option<Done> {
     if !possible(names, *dir2, op) {
         return None;
     }
@@ -199,7 +200,7 @@ async fn perform(fs: &FileSystem<MemoryDisk>, dirs: &[Ino], dir2: &mut Dir2, nam
 }
 
 /// Returns the names that are visible in a mounted crash state, after checking that listings and lookups agree.
-async fn visible(fs: &FileSystem<MemoryDisk>, dirs: &[Ino], dir2: Dir2, context: &dyn Fn() -> String) -> Names {
+async fn visible(fs: &FileSystem, dirs: &[Ino], dir2: Dir2, context: &dyn Fn() -> String) -> Names {
     let mut names = Names::new();
     let mut counts: BTreeMap<Ino, (u32, u32)> = BTreeMap::new();
     for d in 0..3 {
@@ -215,7 +216,7 @@ async fn visible(fs: &FileSystem<MemoryDisk>, dirs: &[Ino], dir2: Dir2, context:
             }
             true
         };
-        fs.read_directory(dir, 2, &mut sink, false).await.unwrap();
+        fs.read_directory(dir, 2, &mut sink, Detail::Names).await.unwrap();
         for (n, name) in NAMES.iter().enumerate() {
             let found = match fs.lookup(dir, name).await {
                 Ok(found) => Some(found),
@@ -289,7 +290,7 @@ impl Checker {
             let offset = 1_000_000_000 * (phase as u64 + 1);
             Arc::new(move || Time::from_nanos(ticks().as_nanos() + offset)) as Clock
         };
-        let fs = FileSystem::mount(disk.clone(), clock).await.unwrap();
+        let fs = FileSystem::mount(Arc::new(disk.clone()), clock).await.unwrap();
         let start = visible(&fs, &self.dirs, dir2, &|| "the start".to_owned()).await;
         let mut dir2 = dir2.filter(|d| start.values().any(|id| id == d));
         let mut names = start.clone();
@@ -333,7 +334,7 @@ impl Checker {
             let image = graph.image(base, &state);
             let crashed = MemoryDisk::from_image(&SIZES, image.clone());
             let context = || format!("{done:#?}\nstate {state:?} of {:#?}", graph.versions.len());
-            let fs = FileSystem::mount(crashed.clone(), super::tests::clock()).await.unwrap();
+            let fs = FileSystem::mount(Arc::new(crashed.clone()), super::tests::clock()).await.unwrap();
             let shown = visible(&fs, &self.dirs, dir2, &context).await;
             assert!(
                 explained(&start, &done, dir2, &required, &shown),
@@ -385,7 +386,7 @@ async fn base((filler, len): (usize, usize), start: &[Op]) -> (Image, Vec<Ino>) 
     for op in start {
         perform(&fs, &dirs, &mut None, &mut names, *op).await.unwrap();
     }
-    (fs.disk().image(), dirs)
+    (fs.memory().image(), dirs)
 }
 
 fn budget(default: usize) -> usize {
@@ -493,7 +494,7 @@ async fn crashes_never_split_an_exchange() {
     for filler in FILLERS {
         let (image, dirs) = base(filler, &[]).await;
         let disk = MemoryDisk::from_image(&SIZES, image);
-        let fs = FileSystem::mount(disk.clone(), clock()).await.unwrap();
+        let fs = FileSystem::mount(Arc::new(disk.clone()), clock()).await.unwrap();
         let mut inner = Vec::new();
         for (dir, name) in dirs.iter().zip(NAMES) {
             let made = fs.make(&ROOT, *dir, name, NewNode::Directory, 0o755).await.unwrap().ino;
@@ -511,7 +512,7 @@ async fn crashes_never_split_an_exchange() {
         let mut seen = BTreeSet::new();
         for state in states {
             let crashed = MemoryDisk::from_image(&SIZES, graph.image(&base, &state));
-            let fs = FileSystem::mount(crashed.clone(), clock()).await.unwrap();
+            let fs = FileSystem::mount(Arc::new(crashed.clone()), clock()).await.unwrap();
             let found = [fs.lookup(dirs[0], NAMES[0]).await.unwrap().ino, fs.lookup(dirs[1], NAMES[1]).await.unwrap().ino];
             let exchanged = found == [inner[1], inner[0]];
             assert!(exchanged || found == [inner[0], inner[1]], "{found:?} of {inner:?}, state {state:?}");

@@ -28,7 +28,6 @@ use super::time::next_timestamp;
 use crate::store::inode::{FileKind, Inode, MENDED};
 use crate::{FileSystem, FsError, Result};
 use cluster::BLOCK_SIZE;
-use sld::Disk;
 
 /// Size of a block, as a file offset.
 const BS: u64 = BLOCK_SIZE as u64;
@@ -170,7 +169,7 @@ fn blocks_of(bytes: u64) -> u64 {
     bytes.div_ceil(BS)
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Updates the times and the version of an inode whose data changes.
     fn changed(&self, inode: &mut Inode) {
         let now = self.now();

@@ -15,11 +15,12 @@ use super::*;
 use crate::testing::crash::Graph;
 use crate::upkeep::gc::GcOptions;
 use sld::testing::{Image, MemoryDisk};
+use std::sync::Arc;
 
 const SIZES: [u32; 1] = [96];
 pub(crate) const OPERATIONS: usize = 16;
 
-type Fs = FileSystem<MemoryDisk>;
+type Fs = FileSystem;
 /// For each name: the generation of its inode, and the contents if it is a file.
 type Tree = Vec<Option<(u64, Bytes)>>;
 
@@ -66,7 +67,7 @@ async fn tree(fs: &Fs, dir: Ino) -> Tree {
 /// Mounts an image. Each `life` is later than the one before, so generations never repeat.
 async fn mount(image: Image, life: i64) -> Fs {
     let clock = Arc::new(move || Time { seconds: 3_000_000_000 + life, nanos: 0 });
-    FileSystem::mount(MemoryDisk::from_image(&SIZES, image), clock).await.unwrap()
+    FileSystem::mount(Arc::new(MemoryDisk::from_image(&SIZES, image)), clock).await.unwrap()
 }
 
 async fn check_state(image: Image, dir: Ino, history: &[Tree], context: &str) {
@@ -84,10 +85,10 @@ async fn check_state(image: Image, dir: Ino, history: &[Tree], context: &str) {
     let report = fs.report().await;
     assert!(report.is_sound(), "{:?} after {context}", report.issues);
     fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
-    let collected = fs.disk().image();
+    let collected = fs.memory().image();
     let report = fs.repair_all().await.unwrap();
     assert!(report.is_clean() && tree(&fs, dir).await == found, "{:?} after {context}", report.issues);
-    assert!(fs.disk().image() == collected, "one run of the collector leaves work after {context}");
+    assert!(fs.memory().image() == collected, "one run of the collector leaves work after {context}");
 
     let fs = mount(image, 2).await;
     for (dir, name) in places(&fs, dir) {
@@ -107,20 +108,20 @@ async fn every_crash_of_short_workloads_is_harmless() {
     let dir = fs.make(&ROOT, fs.root(), b"dir", NewNode::Directory, 0o755).await.unwrap().ino;
     let file = fs.make(&ROOT, fs.root(), b"a", NewNode::File, 0o644).await.unwrap().ino;
     fs.write(file, At::Offset(0), Payload::new(0, &[9; 5000]), false).await.unwrap();
-    let (base, mut workloads, mut states) = (fs.disk().image(), 0, 0);
+    let (base, mut workloads, mut states) = (fs.memory().image(), 0, 0);
     // The crash states of a sequence include those of its beginnings.
     'workloads: for number in 0..OPERATIONS.pow(length) {
         let operations: Vec<usize> = (0..length).map(|digit| number / OPERATIONS.pow(digit) % OPERATIONS).collect();
         let fs = mount(base.clone(), 1).await;
         let mut history = vec![tree(&fs, dir).await];
-        fs.disk().record();
+        fs.memory().record();
         for (operation, byte) in operations.iter().zip(1..) {
             if perform(&fs, dir, *operation, byte).await.is_err() {
                 continue 'workloads;
             }
             history.push(tree(&fs, dir).await);
         }
-        let graph = Graph::new(&fs.disk().recorded());
+        let graph = Graph::new(&fs.memory().recorded());
         for state in graph.all_closed(100_000).expect("few enough states") {
             check_state(graph.image(&base, &state), dir, &history, &format!("{operations:?}, versions {state:?}")).await;
             states += 1;

@@ -42,7 +42,6 @@ mod tests {
     use super::*;
     use crate::testing::fixture::fixture;
     use crate::{Caller, NewNode};
-    use sld::Disk;
 
     #[tokio::test]
     async fn a_reused_inode_number_is_stale() {

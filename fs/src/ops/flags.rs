@@ -4,8 +4,9 @@ use super::time::next_timestamp;
 use super::{FileSystem, Locks};
 use crate::error::Result;
 use crate::store::inode::{APPEND_ONLY, IMMUTABLE, Ino, Inode};
+use cluster::BoxFuture;
 use serde::{Deserialize, Serialize};
-use sld::{Disk, Mode};
+use sld::Mode;
 
 /// The flags of `chattr` that an inode can have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,21 +37,21 @@ impl Flags {
     }
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// The flags of an inode.
     ///
     /// # Errors
     /// `Stale`, those of the disk.
-    pub async fn flags(&self, ino: Ino) -> Result<Flags> {
-        Ok(Flags::of(&self.inode(ino).await?))
+    pub fn flags(&self, ino: Ino) -> BoxFuture<'_, Result<Flags>> {
+        Box::pin(async move { Ok(Flags::of(&self.inode(ino).await?)) })
     }
 
     /// Sets the flags of an inode, for a caller that has permission. All nodes must know them.
     ///
     /// # Errors
     /// `Stale`, `NoSpace`, those of the disk.
-    pub async fn set_flags(&self, ino: Ino, flags: Flags) -> Result<()> {
-        self.again(|| self.try_set_flags(ino, flags)).await
+    pub fn set_flags(&self, ino: Ino, flags: Flags) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.again(|| self.try_set_flags(ino, flags)).await })
     }
 
     async fn try_set_flags(&self, ino: Ino, flags: Flags) -> Result<()> {

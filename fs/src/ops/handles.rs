@@ -6,8 +6,8 @@ use crate::store::extent::RESIDUE;
 use crate::store::inode::{APPEND_ONLY, Attributes, IMMUTABLE, Ino, Parent};
 use crate::store::parents;
 use crate::store::transaction::Source;
-use cluster::BlockNo;
-use sld::{Disk, DiskError, FlushTarget, Mode, ObjectId};
+use cluster::{BlockNo, BoxFuture};
+use sld::{DiskError, FlushTarget, Mode, ObjectId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Access for which a file is opened.
@@ -126,7 +126,7 @@ impl Names {
     }
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     pub(crate) fn remember_name(&self, ino: Ino, entry_block: BlockNo) {
         let losses = self.disk.loss_count();
         let mut names = self.names.lock();
@@ -178,9 +178,11 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// The opens of this node's programs, for its next daemon.
-    pub async fn save_opens(&self) -> Opens {
-        self.let_go(true).await;
-        self.opens.lock().clone()
+    pub fn save_opens(&self) -> BoxFuture<'_, Opens> {
+        Box::pin(async move {
+            self.let_go(true).await;
+            self.opens.lock().clone()
+        })
     }
 
     /// Adds the opens that the previous daemon has saved.
@@ -197,13 +199,13 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Stale` if it is gone; those of the disk.
-    pub async fn open(&self, ino: Ino, flags: OpenFlags) -> Result<Attributes> {
-        self.again(|| self.try_open(ino, flags)).await
+    pub fn open(&self, ino: Ino, flags: OpenFlags) -> BoxFuture<'_, Result<Attributes>> {
+        Box::pin(async move { self.again(|| self.try_open(ino, flags)).await })
     }
 
     async fn try_open(&self, ino: Ino, flags: OpenFlags) -> Result<Attributes> {
         let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
-        let inode = self.load(Source::disk(&self.disk), ino).await?;
+        let inode = self.load(Source::disk(self.disk()), ino).await?;
         if flags.write {
             inode.refuse_if(if flags.append { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
         }
@@ -246,30 +248,32 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of the disk. The inode is closed even then.
-    pub async fn close(&self, ino: Ino) -> Result<()> {
-        {
-            let mut opens = self.opens.lock();
-            match opens.counts.get_mut(&ino.0) {
-                Some(count) if *count > 1 => {
-                    *count -= 1;
-                    return Ok(());
+    pub fn close(&self, ino: Ino) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            {
+                let mut opens = self.opens.lock();
+                match opens.counts.get_mut(&ino.0) {
+                    Some(count) if *count > 1 => {
+                        *count -= 1;
+                        return Ok(());
+                    }
+                    Some(_) => {
+                        opens.counts.remove(&ino.0);
+                        opens.nameless.remove(&ino.0);
+                        self.disk.set_open(ino.object(), false);
+                    }
+                    None => return Ok(()),
                 }
-                Some(_) => {
-                    opens.counts.remove(&ino.0);
-                    opens.nameless.remove(&ino.0);
-                    self.disk.set_open(ino.object(), false);
+            }
+            match self.inode(ino).await {
+                Ok(inode) if inode.is_orphan() => {
+                    self.free_later(vec![ino]).await;
+                    Ok(())
                 }
-                None => return Ok(()),
+                Ok(_) | Err(FsError::Stale) => Ok(()),
+                Err(error) => Err(error),
             }
-        }
-        match self.inode(ino).await {
-            Ok(inode) if inode.is_orphan() => {
-                self.free_later(vec![ino]).await;
-                Ok(())
-            }
-            Ok(_) | Err(FsError::Stale) => Ok(()),
-            Err(error) => Err(error),
-        }
+        })
     }
 
     /// Called when the kernel forgets an inode. Nothing is kept for it, so there is nothing to do.
@@ -280,25 +284,27 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Disk(Lost)`, once, if any of it was lost; those of the disk.
-    pub async fn fsync(&self, ino: Ino, data_only: bool) -> Result<()> {
-        // Data that other nodes have written becomes durable when they give up the token.
-        drop(self.tokens(&[(ino.object(), Mode::Shared)]).await?);
-        let names = self.name_blocks(ino);
-        let blocks: Vec<FlushTarget> = names.iter().map(|block| FlushTarget::Block(*block)).collect();
-        let object = [if data_only { FlushTarget::Essentials } else { FlushTarget::Object }(ino.object())];
-        let (own, entries) = tokio::join!(self.disk.flush(&object), self.disk.flush(&blocks));
-        let result = match own {
-            Ok(()) => self.confirm_names(ino, &blocks, entries.map_err(Into::into)).await,
-            Err(error) => Err(error.into()),
-        };
-        let mut remembered = self.names_now();
-        if matches!(result, Ok(()) | Err(FsError::Disk(DiskError::Lost))) {
-            remembered.doubtful.remove(&ino.0);
-        }
-        if result.is_ok() {
-            remembered.durable(&[(ino.0, names)]);
-        }
-        result
+    pub fn fsync(&self, ino: Ino, data_only: bool) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            // Data that other nodes have written becomes durable when they give up the token.
+            drop(self.tokens(&[(ino.object(), Mode::Shared)]).await?);
+            let names = self.name_blocks(ino);
+            let blocks: Vec<FlushTarget> = names.iter().map(|block| FlushTarget::Block(*block)).collect();
+            let object = [if data_only { FlushTarget::Essentials } else { FlushTarget::Object }(ino.object())];
+            let (own, entries) = tokio::join!(self.disk.flush(&object), self.disk.flush(&blocks));
+            let result = match own {
+                Ok(()) => self.confirm_names(ino, &blocks, entries.map_err(Into::into)).await,
+                Err(error) => Err(error.into()),
+            };
+            let mut remembered = self.names_now();
+            if matches!(result, Ok(()) | Err(FsError::Disk(DiskError::Lost))) {
+                remembered.doubtful.remove(&ino.0);
+            }
+            if result.is_ok() {
+                remembered.durable(&[(ino.0, names)]);
+            }
+            result
+        })
     }
 
     /// Fails with `Lost` if a loss has taken one of the inode's names. `flushed` is the result of a flush of its entry blocks.
@@ -353,7 +359,7 @@ impl<D: Disk> FileSystem<D> {
 
     pub(crate) async fn records(&self, ino: Ino) -> Result<Vec<Parent>> {
         let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
-        let source = Source::disk(&self.disk);
+        let source = Source::disk(self.disk());
         parents::all(source, &self.load(source, ino).await?).await
     }
 
@@ -361,8 +367,8 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of [`FileSystem::fsync`].
-    pub async fn fsync_directory(&self, ino: Ino) -> Result<()> {
-        self.fsync(ino, false).await
+    pub fn fsync_directory(&self, ino: Ino) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.fsync(ino, false))
     }
 
     /// Makes everything durable that this node has written. Does not report lost data, since the caller may not have
@@ -370,18 +376,20 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of the disk, except `Lost`.
-    pub async fn sync(&self) -> Result<()> {
-        let before: Vec<(u64, Vec<BlockNo>)> = {
-            let names = self.names.lock();
-            names.blocks.iter().filter(|(_, b)| !b.is_empty()).map(|(ino, b)| (*ino, b.clone())).collect()
-        };
-        match self.disk.flush_quietly(&[FlushTarget::All]).await {
-            Ok(()) => self.names_now().durable(&before),
-            // The loss may concern names, so the next fsync of their inodes must look for them.
-            Err(DiskError::Lost) => {}
-            Err(error) => return Err(error.into()),
-        }
-        Ok(())
+    pub fn sync(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let before: Vec<(u64, Vec<BlockNo>)> = {
+                let names = self.names.lock();
+                names.blocks.iter().filter(|(_, b)| !b.is_empty()).map(|(ino, b)| (*ino, b.clone())).collect()
+            };
+            match self.disk.flush_quietly(&[FlushTarget::All]).await {
+                Ok(()) => self.names_now().durable(&before),
+                // The loss may concern names, so the next fsync of their inodes must look for them.
+                Err(DiskError::Lost) => {}
+                Err(error) => return Err(error.into()),
+            }
+            Ok(())
+        })
     }
 }
 
@@ -396,7 +404,7 @@ mod tests {
     async fn names_are_durable_before_they_are_forgotten() {
         let f = fixture(&[4096]).await;
         let disk = CutOff::new(f.disk.clone());
-        let fs = FileSystem::mount(disk.clone(), Arc::new(|| Time { seconds: 7000, nanos: 0 })).await.unwrap();
+        let fs = FileSystem::mount(Arc::new(disk.clone()), Arc::new(|| Time { seconds: 7000, nanos: 0 })).await.unwrap();
         fs.names.lock().max = 10;
         let mut made = Vec::new();
         for number in 0..100 {

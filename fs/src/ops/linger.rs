@@ -10,8 +10,8 @@ use super::FileSystem;
 use crate::OpenFlags;
 use crate::error::Result;
 use crate::store::inode::Ino;
+use cluster::BoxFuture;
 use parking_lot::Mutex;
-use sld::Disk;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
@@ -31,7 +31,7 @@ pub(crate) struct Lingering {
     queue: Mutex<VecDeque<(Instant, Ino)>>,
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// From now on, replaced files are kept for a moment. The caller must call `let_go` regularly.
     pub fn keep_replaced(&self) {
         self.lingering.wanted.store(true, Ordering::Relaxed);
@@ -49,28 +49,32 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of `open`.
-    pub async fn open_briefly(&self, ino: Ino) -> Result<()> {
-        self.open(ino, OpenFlags::default()).await?;
-        self.lingering.queue.lock().push_back((Instant::now(), ino));
-        Ok(())
+    pub fn open_briefly(&self, ino: Ino) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.open(ino, OpenFlags::default()).await?;
+            self.lingering.queue.lock().push_back((Instant::now(), ino));
+            Ok(())
+        })
     }
 
     /// Releases files that were kept long enough, or all of them. If that fails, the collector frees the file.
-    pub async fn let_go(&self, all: bool) {
-        loop {
-            let next = {
-                let mut queue = self.lingering.queue.lock();
-                let many = queue.len() > LINGERING_MAX;
-                match queue.front() {
-                    Some((since, _)) if all || many || since.elapsed() >= MOMENT => queue.pop_front(),
-                    _ => None,
+    pub fn let_go(&self, all: bool) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            loop {
+                let next = {
+                    let mut queue = self.lingering.queue.lock();
+                    let many = queue.len() > LINGERING_MAX;
+                    match queue.front() {
+                        Some((since, _)) if all || many || since.elapsed() >= MOMENT => queue.pop_front(),
+                        _ => None,
+                    }
+                };
+                let Some((_, ino)) = next else { return };
+                if let Err(error) = self.close(ino).await {
+                    tracing::debug!(%ino, %error, "a replaced file is left to the collector");
                 }
-            };
-            let Some((_, ino)) = next else { return };
-            if let Err(error) = self.close(ino).await {
-                tracing::debug!(%ino, %error, "a replaced file is left to the collector");
             }
-        }
+        })
     }
 
     /// Releases all files, because their space is needed. The future is boxed because closing a file can lead back here.

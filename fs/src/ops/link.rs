@@ -8,23 +8,26 @@ use crate::store::directory::{Entry, check_name};
 use crate::store::inode::{APPEND_ONLY, Attributes, FileKind, IMMUTABLE, Ino, Parent};
 use crate::store::parents;
 use bytes::Bytes;
-use sld::{After, Disk, Mode, WriteId};
+use cluster::BoxFuture;
+use sld::{After, Mode, WriteId};
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Gives an inode another name, or its first one if it was created without a name (`make_nameless`).
     ///
     /// # Errors
     /// `Exists`, `NotPermitted` (a directory), `NotFound`, `NotDirectory`, `TooManyLinks`, `NameTooLong`, `NoSpace`, `Stale`,
     /// those of the disk.
-    pub async fn link(&self, ino: Ino, new_parent: Ino, new_name: &[u8]) -> Result<Attributes> {
-        check_name(new_name)?;
-        if new_name == b"." || new_name == b".." {
-            return Err(FsError::Exists);
-        }
-        if ino == new_parent {
-            return Err(FsError::NotPermitted);
-        }
-        self.again(|| self.try_link(ino, new_parent, new_name)).await
+    pub fn link<'a>(&'a self, ino: Ino, new_parent: Ino, new_name: &'a [u8]) -> BoxFuture<'a, Result<Attributes>> {
+        Box::pin(async move {
+            check_name(new_name)?;
+            if new_name == b"." || new_name == b".." {
+                return Err(FsError::Exists);
+            }
+            if ino == new_parent {
+                return Err(FsError::NotPermitted);
+            }
+            self.again(|| self.try_link(ino, new_parent, new_name)).await
+        })
     }
 
     async fn try_link(&self, ino: Ino, new_parent: Ino, new_name: &[u8]) -> Result<Attributes> {
@@ -70,7 +73,7 @@ impl<D: Disk> FileSystem<D> {
     }
 }
 
-impl<D: Disk> Work<'_, D> {
+impl Work<'_> {
     /// Gives a loaded inode another name, which must be free. Returns its attributes, and the write that makes the entry durable.
     pub(crate) async fn attach(&mut self, ino: Ino, resolved: &Resolved) -> Result<(Attributes, WriteId)> {
         let (parent, now, seq) = (resolved.dir, self.fs.now(), resolved.counter + 1);

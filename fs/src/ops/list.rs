@@ -9,7 +9,8 @@ use crate::store::directory::{Entry, Listed};
 use crate::store::inode::{Attributes, FileKind, Ino};
 use crate::store::transaction::Source;
 use bytes::Bytes;
-use sld::{Disk, Mode};
+use cluster::BoxFuture;
+use sld::Mode;
 
 /// Maximum number of names that are read while the directory's token is held.
 const BATCH: usize = 64;
@@ -46,43 +47,39 @@ pub enum Detail {
     Attributes,
 }
 
-impl From<bool> for Detail {
-    fn from(has_attributes: bool) -> Detail {
-        if has_attributes { Detail::Attributes } else { Detail::Names }
-    }
-}
-
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Lists a directory from `cookie` on (0 is the start), until the sink returns false. `.` and `..` come first. Cookies
     /// stay valid while names come and go. A name that exists all the time is listed exactly once.
     ///
     /// # Errors
     /// `NotDirectory`, `Stale`, those of the disk.
-    pub async fn read_directory(
-        &self,
+    pub fn read_directory<'a>(
+        &'a self,
         ino: Ino,
         cookie: u64,
-        sink: &mut (dyn FnMut(DirEntry) -> bool + Send),
-        detail: impl Into<Detail>,
-    ) -> Result<()> {
-        if let Some(access) = self.list(ino, cookie, sink, detail.into()).await? {
-            self.accessed(access).await;
-        }
-        Ok(())
+        sink: &'a mut (dyn FnMut(DirEntry) -> bool + Send),
+        detail: Detail,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if let Some(access) = self.list(ino, cookie, sink, detail).await? {
+                self.accessed(access).await;
+            }
+            Ok(())
+        })
     }
 
     /// Like `read_directory`, but does not count as an access (`O_NOATIME`).
     ///
     /// # Errors
     /// Those of `read_directory`.
-    pub async fn read_directory_unnoticed(
-        &self,
+    pub fn read_directory_unnoticed<'a>(
+        &'a self,
         ino: Ino,
         cookie: u64,
-        sink: &mut (dyn FnMut(DirEntry) -> bool + Send),
-        detail: impl Into<Detail>,
-    ) -> Result<()> {
-        self.list(ino, cookie, sink, detail.into()).await.map(drop)
+        sink: &'a mut (dyn FnMut(DirEntry) -> bool + Send),
+        detail: Detail,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.list(ino, cookie, sink, detail).await.map(drop) })
     }
 
     /// Lists a directory. Also returns the access that its access time must show, if any.

@@ -9,8 +9,8 @@ use crate::store::inode::{Attributes, Body, FileKind, Ino, Inode};
 use crate::store::transaction::Source;
 use crate::store::{btree, directory};
 use bytes::Bytes;
-use cluster::BLOCK_SIZE;
-use sld::{Disk, Mode};
+use cluster::{BLOCK_SIZE, BoxFuture};
+use sld::Mode;
 
 /// Result of `statfs`. Inodes are blocks, so any free block can become one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,20 +34,22 @@ pub struct StatFs {
 /// Maximum depth of a path that `path_of` returns.
 const DEPTH_MAX: usize = 1024;
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Looks up a name in a directory. Returns the attributes of its inode.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NameTooLong`, `Stale`, those of the disk.
-    pub async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attributes> {
-        check_name(name)?;
-        if name == b"." {
-            return self.attributes(parent).await;
-        }
-        if name == b".." {
-            return self.attributes(self.directory_above(parent).await?).await;
-        }
-        self.again(|| self.try_lookup(parent, name)).await
+    pub fn lookup<'a>(&'a self, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Attributes>> {
+        Box::pin(async move {
+            check_name(name)?;
+            if name == b"." {
+                return self.attributes(parent).await;
+            }
+            if name == b".." {
+                return self.attributes(self.directory_above(parent).await?).await;
+            }
+            self.again(|| self.try_lookup(parent, name)).await
+        })
     }
 
     async fn try_lookup(&self, parent: Ino, name: &[u8]) -> Result<Attributes> {
@@ -75,12 +77,14 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of [`FileSystem::lookup`].
-    pub async fn lookup_path(&self, path: &[u8]) -> Result<Attributes> {
-        let mut found = self.attributes(self.root()).await?;
-        for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
-            found = self.lookup(found.ino, name).await?;
-        }
-        Ok(found)
+    pub fn lookup_path<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Attributes>> {
+        Box::pin(async move {
+            let mut found = self.attributes(self.root()).await?;
+            for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+                found = self.lookup(found.ino, name).await?;
+            }
+            Ok(found)
+        })
     }
 
     /// The inode and the generation that a name leads to. Like a listing, this mostly needs no token of that inode.
@@ -111,20 +115,22 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of [`FileSystem::lookup`].
-    pub async fn lookup_damaged(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
-        check_name(name)?;
-        let mut locks = Locks::new([(parent.object(), Mode::Shared)]);
-        loop {
-            let mut work = self.begin_read(&mut locks).await?;
-            work.load_dir(parent).await?;
-            let Some(resolved) = work.resolve_damaged(parent, name, Mode::Shared).await? else {
-                locks.need(work.needs);
-                continue;
-            };
-            let Some(entry) = resolved.damaged.first() else { return Ok(None) };
-            let inode = Inode::new(entry.ino, entry.generation, entry.kind.mode_bits(), 0, 0, Time::default());
-            return Ok(Some(inode.attributes()));
-        }
+    pub fn lookup_damaged<'a>(&'a self, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Option<Attributes>>> {
+        Box::pin(async move {
+            check_name(name)?;
+            let mut locks = Locks::new([(parent.object(), Mode::Shared)]);
+            loop {
+                let mut work = self.begin_read(&mut locks).await?;
+                work.load_dir(parent).await?;
+                let Some(resolved) = work.resolve_damaged(parent, name, Mode::Shared).await? else {
+                    locks.need(work.needs);
+                    continue;
+                };
+                let Some(entry) = resolved.damaged.first() else { return Ok(None) };
+                let inode = Inode::new(entry.ino, entry.generation, entry.kind.mode_bits(), 0, 0, Time::default());
+                return Ok(Some(inode.attributes()));
+            }
+        })
     }
 
     /// The directory that contains a directory. For the root this is the root itself.
@@ -149,13 +155,13 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Stale` if it is gone; those of the disk.
-    pub async fn attributes(&self, ino: Ino) -> Result<Attributes> {
-        Ok(self.inode(ino).await?.attributes())
+    pub fn attributes(&self, ino: Ino) -> BoxFuture<'_, Result<Attributes>> {
+        Box::pin(async move { Ok(self.inode(ino).await?.attributes()) })
     }
 
     /// Whether an inode holds the accounts of the quotas, and so is no file of a user.
-    pub async fn is_ledger(&self, ino: Ino) -> bool {
-        self.inode(ino).await.is_ok_and(|inode| inode.is_ledger())
+    pub fn is_ledger(&self, ino: Ino) -> BoxFuture<'_, bool> {
+        Box::pin(async move { self.inode(ino).await.is_ok_and(|inode| inode.is_ledger()) })
     }
 
     /// One of an inode's paths, relative to the root directory and without a leading slash. Returns `None` if the inode has
@@ -163,48 +169,54 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Stale` if it is gone; those of the disk.
-    pub async fn path_of(&self, ino: Ino) -> Result<Option<Vec<u8>>> {
-        let mut names = Vec::new();
-        let mut at = ino;
-        while at != self.root() {
-            let Some((dir, name)) = self.name_of(at).await? else { return Ok(None) };
-            names.push(name);
-            if names.len() > DEPTH_MAX {
-                return Ok(None);
+    pub fn path_of(&self, ino: Ino) -> BoxFuture<'_, Result<Option<Vec<u8>>>> {
+        Box::pin(async move {
+            let mut names = Vec::new();
+            let mut at = ino;
+            while at != self.root() {
+                let Some((dir, name)) = self.name_of(at).await? else { return Ok(None) };
+                names.push(name);
+                if names.len() > DEPTH_MAX {
+                    return Ok(None);
+                }
+                at = dir;
             }
-            at = dir;
-        }
-        names.reverse();
-        Ok(Some(names.join(&b'/')))
+            names.reverse();
+            Ok(Some(names.join(&b'/')))
+        })
     }
 
     /// The last known path of an inode. Directories along it may be damaged. An unknown name shows as `#` and the inode number.
-    pub async fn likely_path_of(&self, ino: Ino) -> Option<Vec<u8>> {
-        let mut names = Vec::new();
-        let (mut at, mut seen) = (ino, std::collections::BTreeSet::new());
-        while at != self.root() && names.len() < DEPTH_MAX {
-            if !seen.insert(at) {
-                return None;
+    pub fn likely_path_of(&self, ino: Ino) -> BoxFuture<'_, Option<Vec<u8>>> {
+        Box::pin(async move {
+            let mut names = Vec::new();
+            let (mut at, mut seen) = (ino, std::collections::BTreeSet::new());
+            while at != self.root() && names.len() < DEPTH_MAX {
+                if !seen.insert(at) {
+                    return None;
+                }
+                let (dir, name) = match self.name_of(at).await {
+                    Ok(Some((dir, name))) => (dir, Some(name)),
+                    _ => self.remembered_names(at).await.ok()?.into_iter().next()?,
+                };
+                names.push(name.map_or_else(|| format!("#{}", at.0).into_bytes(), |name| name.to_vec()));
+                at = dir;
             }
-            let (dir, name) = match self.name_of(at).await {
-                Ok(Some((dir, name))) => (dir, Some(name)),
-                _ => self.remembered_names(at).await.ok()?.into_iter().next()?,
-            };
-            names.push(name.map_or_else(|| format!("#{}", at.0).into_bytes(), |name| name.to_vec()));
-            at = dir;
-        }
-        names.reverse();
-        Some(names.join(&b'/'))
+            names.reverse();
+            Some(names.join(&b'/'))
+        })
     }
 
     /// The directories that an inode's parent records point to, with the names that the inode has kept.
     ///
     /// # Errors
     /// `Stale` if it is gone; those of the disk.
-    pub async fn remembered_names(&self, ino: Ino) -> Result<Vec<(Ino, Option<Bytes>)>> {
-        let records = self.records(ino).await?;
-        let inode = self.inode(ino).await?;
-        Ok(records.into_iter().map(|record| (Ino(record.dir), inode.name_of(record).cloned())).collect())
+    pub fn remembered_names(&self, ino: Ino) -> BoxFuture<'_, Result<Vec<(Ino, Option<Bytes>)>>> {
+        Box::pin(async move {
+            let records = self.records(ino).await?;
+            let inode = self.inode(ino).await?;
+            Ok(records.into_iter().map(|record| (Ino(record.dir), inode.name_of(record).cloned())).collect())
+        })
     }
 
     /// One of an inode's names, with the directory that contains it.
@@ -229,12 +241,14 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Invalid` if the inode is not a symbolic link; `Stale`; those of the disk.
-    pub async fn read_link(&self, ino: Ino) -> Result<Bytes> {
-        let (target, access) = self.again(|| self.target_of(ino)).await?;
-        if let Some(access) = access {
-            self.accessed(access).await;
-        }
-        Ok(target)
+    pub fn read_link(&self, ino: Ino) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            let (target, access) = self.again(|| self.target_of(ino)).await?;
+            if let Some(access) = access {
+                self.accessed(access).await;
+            }
+            Ok(target)
+        })
     }
 
     async fn target_of(&self, ino: Ino) -> Result<(Bytes, Option<Access>)> {
@@ -258,17 +272,19 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of the disk.
-    pub async fn stat_fs(&self) -> Result<StatFs> {
-        self.free_for_a_moment().await;
-        let usage = self.disk().usage().await?;
-        Ok(StatFs {
-            block_size: BLOCK_SIZE as u32,
-            blocks: usage.blocks,
-            free: usage.free + usage.free_away,
-            available: usage.free,
-            files: usage.blocks,
-            files_free: usage.free + usage.free_away,
-            name_max: NAME_MAX as u32,
+    pub fn stat_fs(&self) -> BoxFuture<'_, Result<StatFs>> {
+        Box::pin(async move {
+            self.free_for_a_moment().await;
+            let usage = self.disk().usage().await?;
+            Ok(StatFs {
+                block_size: BLOCK_SIZE as u32,
+                blocks: usage.blocks,
+                free: usage.free + usage.free_away,
+                available: usage.free,
+                files: usage.blocks,
+                files_free: usage.free + usage.free_away,
+                name_max: NAME_MAX as u32,
+            })
         })
     }
 }

@@ -7,8 +7,9 @@ use crate::store::directory::{Entry, check_name};
 use crate::store::format::{BODY_LEN, TARGET_MAX, Time};
 use crate::store::inode::{Attributes, Body, FileKind, IMMUTABLE, Ino, Inode, Parent};
 use bytes::Bytes;
+use cluster::BoxFuture;
 use nix::libc;
-use sld::{After, Disk, Mode};
+use sld::{After, Mode, TokenSet};
 
 /// The kind of inode to create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,27 +43,36 @@ impl NewNode<'_> {
     }
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Creates an inode with a name. `mode` holds the permission bits. The directory's default list limits them, or the
     /// caller's umask if there is no such list.
     ///
     /// # Errors
     /// `Exists`, `NotFound` (the directory was removed), `NotDirectory`, `NameTooLong`, `NoSpace`, `TooManyLinks`, `Stale`,
     /// those of the disk.
-    pub async fn make(&self, caller: &Caller, parent: Ino, name: &[u8], node: NewNode<'_>, mode: u32) -> Result<Attributes> {
-        check_name(name)?;
-        if name == b"." || name == b".." {
-            return Err(FsError::Exists);
-        }
-        if let NewNode::Symlink(target) = node {
-            if target.len() > TARGET_MAX {
-                return Err(FsError::NameTooLong);
+    pub fn make<'a>(
+        &'a self,
+        caller: &'a Caller,
+        parent: Ino,
+        name: &'a [u8],
+        node: NewNode<'a>,
+        mode: u32,
+    ) -> BoxFuture<'a, Result<Attributes>> {
+        Box::pin(async move {
+            check_name(name)?;
+            if name == b"." || name == b".." {
+                return Err(FsError::Exists);
             }
-            if target.is_empty() || target.contains(&0) {
-                return Err(FsError::NotFound);
+            if let NewNode::Symlink(target) = node {
+                if target.len() > TARGET_MAX {
+                    return Err(FsError::NameTooLong);
+                }
+                if target.is_empty() || target.contains(&0) {
+                    return Err(FsError::NotFound);
+                }
             }
-        }
-        self.again(|| self.try_make(caller, parent, name, node, mode)).await
+            self.again(|| self.try_make(caller, parent, name, node, mode)).await
+        })
     }
 
     async fn try_make(&self, caller: &Caller, parent: Ino, name: &[u8], node: NewNode<'_>, mode: u32) -> Result<Attributes> {
@@ -131,8 +141,8 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `NotFound` (the directory was removed), `NotDirectory`, `NoSpace`, `Stale`, those of the disk.
-    pub async fn make_nameless(&self, caller: &Caller, parent: Ino, mode: u32) -> Result<Attributes> {
-        self.again(|| self.try_make_nameless(caller, parent, mode)).await
+    pub fn make_nameless<'a>(&'a self, caller: &'a Caller, parent: Ino, mode: u32) -> BoxFuture<'a, Result<Attributes>> {
+        Box::pin(async move { self.again(|| self.try_make_nameless(caller, parent, mode)).await })
     }
 
     async fn try_make_nameless(&self, caller: &Caller, parent: Ino, mode: u32) -> Result<Attributes> {
@@ -153,13 +163,13 @@ impl<D: Disk> FileSystem<D> {
     /// caller must hold the directory's token.
     async fn new_inode(
         &self,
-        work: &mut Work<'_, D>,
+        work: &mut Work<'_>,
         caller: &Caller,
         parent: Ino,
         kind: FileKind,
         mode: u32,
         now: Time,
-    ) -> Result<(Inode, D::Tokens)> {
+    ) -> Result<(Inode, TokenSet)> {
         work.inode(parent)?.refuse_if(IMMUTABLE)?;
         let is_directory = kind == FileKind::Directory;
         // Spread directories over the mirrors, and keep files near their directory.

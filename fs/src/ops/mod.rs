@@ -70,10 +70,11 @@ use crate::store::format::{FEATURES_KNOWN, Superblock, Time};
 use crate::store::inode::{Attributes, Ino, Inode, Parent};
 use crate::store::transaction::{Source, Transaction};
 use bytes::Bytes;
-use cluster::{BlockNo, MirrorId};
+use cluster::{BlockNo, BoxFuture, MirrorId};
 use handles::Names;
 use parking_lot::Mutex;
-use sld::{Disk, FlushTarget, Kind, Mode, ObjectId, Tag, Want};
+use sld::{Disk, FlushTarget, Kind, Mode, ObjectId, Tag, TokenSet, Want};
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -112,9 +113,23 @@ pub struct FormatParams {
     pub now: Time,
 }
 
-/// A file system on a shared disk, as one node sees it. Share it through an `Arc`.
-pub struct FileSystem<D: Disk> {
-    disk: D,
+/// A file system on a shared disk, as one node sees it. Clones share its state.
+#[derive(Clone)]
+pub struct FileSystem {
+    disk: Arc<dyn Disk>,
+    state: Arc<State>,
+}
+
+impl Deref for FileSystem {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.state
+    }
+}
+
+/// What all clones of a [`FileSystem`] share.
+pub struct State {
     whole: ObjectId,
     superblock: Superblock,
     pub(crate) hash: NameHash,
@@ -137,7 +152,7 @@ pub struct FileSystem<D: Disk> {
     /// This node's shares of the quotas.
     pub(crate) shares: crate::quota::Shares,
     /// The snapshots that were read last.
-    pub(crate) views: crate::snapshot::Views<D>,
+    pub(crate) views: crate::snapshot::Views,
     /// Called when an inode has lost its last name.
     on_removal: OnceLock<Box<OnRemoval>>,
 }
@@ -146,7 +161,7 @@ pub struct FileSystem<D: Disk> {
 /// attributes later. The caller holds the inode's token, so the function must return at once.
 pub type OnRemoval = dyn Fn(&Attributes) + Send + Sync;
 
-pub(crate) fn first_block(disk: &impl Disk) -> Result<BlockNo> {
+pub(crate) fn first_block(disk: &dyn Disk) -> Result<BlockNo> {
     let first = disk.mirrors().into_iter().map(|(mirror, _)| mirror).min().ok_or(FsError::NoSpace)?;
     Ok(BlockNo::new(first, 0))
 }
@@ -155,98 +170,111 @@ pub(crate) fn root_after(superblock: BlockNo) -> Ino {
     Ino(BlockNo::new(superblock.mirror, superblock.index + 1).pack())
 }
 
-async fn spare_superblock(disk: &impl Disk, root: Ino) -> Option<Superblock> {
+async fn spare_superblock(disk: &dyn Disk, root: Ino) -> Option<Superblock> {
     let _tokens = disk.acquire(&[(root.object(), Mode::Shared)]).await.ok()?;
     Superblock::from_spare(root.0, &load(Source::disk(disk), root).await.ok()?.spare)
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Creates an empty file system: the superblock and the root directory. Both are durable on return.
     ///
     /// # Errors
     /// Those of the disk.
-    pub async fn format(disk: &D, params: &FormatParams) -> Result<()> {
-        let block = first_block(disk)?;
-        let root = root_after(block);
-        let object = ObjectId::Inode(block.pack());
-        disk.admit().await?;
-        let _tokens = disk.acquire(&[(object, Mode::Exclusive), (root.object(), Mode::Exclusive)]).await?;
-        let superblock = Superblock {
-            uuid: params.uuid,
-            hash_key: params.hash_key,
-            root: root.0,
-            created: params.now.seconds,
-            label: params.label.clone(),
-            features: FEATURES_KNOWN,
-        };
-        let mut inode =
-            Inode::new(root, params.now.as_nanos().max(1), 0o040_000 | params.mode & 0o7777, params.uid, params.gid, params.now);
-        // The root's only parent record names the root itself. No entry leads to it.
-        inode.parents.push(Parent { dir: root.0, hash: 0, seq: 0 });
-        inode.links = 1;
-        inode.spare = superblock.spare();
-        let mut tx = Transaction::new(disk);
-        let write = inode.write(&mut tx, &[]);
-        let tag = Tag { kind: Kind::Super, owner: 0, offset: 0, birth: 0 };
-        tx.write(object, block, Bytes::from(superblock.encode(block)), tag, &[sld::After::Write(write)]);
-        tx.commit().await?;
-        disk.flush(&[FlushTarget::All]).await?;
-        Ok(())
+    pub fn format<'a>(disk: &'a dyn Disk, params: &'a FormatParams) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let block = first_block(disk)?;
+            let root = root_after(block);
+            let object = ObjectId::Inode(block.pack());
+            disk.admit().await?;
+            let _tokens = disk.acquire(&[(object, Mode::Exclusive), (root.object(), Mode::Exclusive)]).await?;
+            let superblock = Superblock {
+                uuid: params.uuid,
+                hash_key: params.hash_key,
+                root: root.0,
+                created: params.now.seconds,
+                label: params.label.clone(),
+                features: FEATURES_KNOWN,
+            };
+            let mut inode = Inode::new(
+                root,
+                params.now.as_nanos().max(1),
+                0o040_000 | params.mode & 0o7777,
+                params.uid,
+                params.gid,
+                params.now,
+            );
+            // The root's only parent record names the root itself. No entry leads to it.
+            inode.parents.push(Parent { dir: root.0, hash: 0, seq: 0 });
+            inode.links = 1;
+            inode.spare = superblock.spare();
+            let mut tx = Transaction::new(disk);
+            let write = inode.write(&mut tx, &[]);
+            let tag = Tag { kind: Kind::Super, owner: 0, offset: 0, birth: 0 };
+            tx.write(object, block, Bytes::from(superblock.encode(block)), tag, &[sld::After::Write(write)]);
+            tx.commit().await?;
+            disk.flush(&[FlushTarget::All]).await?;
+            Ok(())
+        })
     }
 
     /// Opens the file system on a disk. Needs only the superblock, so that a repair can rebuild the root directory.
     ///
     /// # Errors
     /// `Corrupt` if the disk has no file system; `TooNew` if a newer version made it; those of the disk.
-    pub async fn mount(disk: D, clock: Clock) -> Result<FileSystem<D>> {
-        let block = first_block(&disk)?;
-        let object = ObjectId::Inode(block.pack());
-        let tokens = disk.acquire(&[(object, Mode::Shared)]).await?;
-        let read = async { Superblock::decode(&disk.read(object, block).await?, block) }.await;
-        drop(tokens);
-        let superblock = match read {
-            Err(error) if error.is_damage() => {
-                tracing::error!(%error, "the superblock is damaged; trying its spare in the root directory");
-                spare_superblock(&disk, root_after(block)).await.ok_or(error)?
-            }
-            read => read?,
-        };
-        Ok(FileSystem::new(disk, object, superblock, clock))
+    pub fn mount(disk: Arc<dyn Disk>, clock: Clock) -> BoxFuture<'static, Result<FileSystem>> {
+        Box::pin(async move {
+            let block = first_block(&*disk)?;
+            let object = ObjectId::Inode(block.pack());
+            let tokens = disk.acquire(&[(object, Mode::Shared)]).await?;
+            let read = async { Superblock::decode(&disk.read(object, block).await?, block) }.await;
+            drop(tokens);
+            let superblock = match read {
+                Err(error) if error.is_damage() => {
+                    tracing::error!(%error, "the superblock is damaged; trying its spare in the root directory");
+                    spare_superblock(&*disk, root_after(block)).await.ok_or(error)?
+                }
+                read => read?,
+            };
+            Ok(FileSystem::new(disk, object, superblock, clock))
+        })
     }
 
     /// Checks that programs can use the root directory.
     ///
     /// # Errors
     /// `Corrupt`; those of the disk.
-    pub async fn require_root(&self) -> Result<()> {
-        match self.inode(self.root()).await?.is_directory() {
-            true => Ok(()),
-            false => Err(FsError::corrupt(self.root().block(), "the root is not a directory")),
-        }
+    pub fn require_root(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            match self.inode(self.root()).await?.is_directory() {
+                true => Ok(()),
+                false => Err(FsError::corrupt(self.root().block(), "the root is not a directory")),
+            }
+        })
     }
 
     /// Opens a file system that may be damaged anywhere, to read the intact parts. Without the superblock, names can be listed
     /// but not looked up.
-    pub async fn open_damaged(disk: D, clock: Clock) -> FileSystem<D> {
-        let block = first_block(&disk).unwrap_or(BlockNo::new(MirrorId(0), 0));
-        let object = ObjectId::Inode(block.pack());
-        let superblock = match disk.read(object, block).await {
-            Ok(bytes) => Superblock::decode(&bytes, block).ok(),
-            Err(_) => None,
-        };
-        let superblock = match superblock {
-            None => spare_superblock(&disk, root_after(block)).await,
-            intact => intact,
-        };
-        let root = root_after(block).0;
-        let superblock = superblock.unwrap_or_else(|| Superblock { root, ..Superblock::default() });
-        FileSystem::new(disk, object, superblock, clock)
+    pub fn open_damaged(disk: Arc<dyn Disk>, clock: Clock) -> BoxFuture<'static, FileSystem> {
+        Box::pin(async move {
+            let block = first_block(&*disk).unwrap_or(BlockNo::new(MirrorId(0), 0));
+            let object = ObjectId::Inode(block.pack());
+            let superblock = match disk.read(object, block).await {
+                Ok(bytes) => Superblock::decode(&bytes, block).ok(),
+                Err(_) => None,
+            };
+            let superblock = match superblock {
+                None => spare_superblock(&*disk, root_after(block)).await,
+                intact => intact,
+            };
+            let root = root_after(block).0;
+            let superblock = superblock.unwrap_or_else(|| Superblock { root, ..Superblock::default() });
+            FileSystem::new(disk, object, superblock, clock)
+        })
     }
 
-    fn new(disk: D, whole: ObjectId, superblock: Superblock, clock: Clock) -> FileSystem<D> {
-        FileSystem {
+    fn new(disk: Arc<dyn Disk>, whole: ObjectId, superblock: Superblock, clock: Clock) -> FileSystem {
+        let state = State {
             hash: NameHash::new(&superblock.hash_key),
-            disk,
             whole,
             superblock,
             clock,
@@ -262,12 +290,13 @@ impl<D: Disk> FileSystem<D> {
             shares: Default::default(),
             views: Default::default(),
             on_removal: OnceLock::new(),
-        }
+        };
+        FileSystem { disk, state: Arc::new(state) }
     }
 
     /// The same file system on another disk.
-    pub(crate) fn on<E: Disk>(&self, disk: E) -> FileSystem<E> {
-        FileSystem::new(disk, self.whole, self.superblock.clone(), self.clock.clone())
+    pub(crate) fn on(&self, disk: impl Disk) -> FileSystem {
+        FileSystem::new(Arc::new(disk), self.whole, self.superblock.clone(), self.clock.clone())
     }
 
     /// Sets the function to call when an inode has lost its last name. It can be set only once.
@@ -296,8 +325,20 @@ impl<D: Disk> FileSystem<D> {
 
     /// The shared disk that stores this file system.
     #[must_use]
-    pub fn disk(&self) -> &D {
-        &self.disk
+    pub fn disk(&self) -> &dyn Disk {
+        &*self.disk
+    }
+
+    /// The same disk, for a user that outlives the call.
+    #[must_use]
+    pub fn shared_disk(&self) -> Arc<dyn Disk> {
+        self.disk.clone()
+    }
+
+    /// The same file system with the same state, through another handle of its disk.
+    #[must_use]
+    pub fn through(&self, disk: Arc<dyn Disk>) -> FileSystem {
+        FileSystem { disk, ..self.clone() }
     }
 
     /// The time of day.
@@ -306,8 +347,8 @@ impl<D: Disk> FileSystem<D> {
         (self.clock)()
     }
 
-    pub(crate) fn transaction(&self) -> Transaction<'_, D> {
-        Transaction::new(&self.disk).with_features(self.superblock.features).with_shares(&self.shares)
+    pub(crate) fn transaction(&self) -> Transaction<'_> {
+        Transaction::new(self.disk()).with_features(self.superblock.features).with_shares(&self.shares)
     }
 
     /// Takes tokens, without waiting if this node can have them at once. An operation that changes something must call
@@ -315,7 +356,7 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of the disk.
-    pub(crate) async fn tokens(&self, wants: &[Want]) -> Result<D::Tokens> {
+    pub(crate) async fn tokens(&self, wants: &[Want]) -> Result<TokenSet> {
         match self.disk.try_acquire(wants) {
             Some(tokens) => Ok(tokens),
             None => Ok(self.disk.acquire(wants).await?),
@@ -326,7 +367,7 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Stale` if it is gone; `Corrupt`; those of the disk.
-    pub(crate) async fn load(&self, source: Source<'_, D>, ino: Ino) -> Result<Inode> {
+    pub(crate) async fn load(&self, source: Source<'_>, ino: Ino) -> Result<Inode> {
         load(source, ino).await
     }
 
@@ -340,7 +381,7 @@ impl<D: Disk> FileSystem<D> {
 
     async fn try_inode(&self, ino: Ino) -> Result<Inode> {
         let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
-        let loaded = self.load(Source::disk(&self.disk), ino).await;
+        let loaded = self.load(Source::disk(self.disk()), ino).await;
         if matches!(loaded, Err(FsError::Stale)) {
             self.disk.let_go(ino.object());
         }
@@ -358,7 +399,7 @@ impl<D: Disk> FileSystem<D> {
     }
 }
 
-pub(crate) async fn load<D: Disk>(source: Source<'_, D>, ino: Ino) -> Result<Inode> {
+pub(crate) async fn load(source: Source<'_>, ino: Ino) -> Result<Inode> {
     let inode = load_even_removed(source, ino).await?;
     if inode.age.until.is_some() {
         return Err(FsError::Stale);
@@ -368,7 +409,7 @@ pub(crate) async fn load<D: Disk>(source: Source<'_, D>, ino: Ino) -> Result<Ino
 }
 
 /// Also loads an inode that only snapshots need. It still owns its blocks.
-pub(crate) async fn load_even_removed<D: Disk>(source: Source<'_, D>, ino: Ino) -> Result<Inode> {
+pub(crate) async fn load_even_removed(source: Source<'_>, ino: Ino) -> Result<Inode> {
     match source.read(ino.object(), ino.block()).await {
         Ok(bytes) => Inode::decode(&bytes, ino),
         // A number that leads nowhere is treated like the number of a removed inode.

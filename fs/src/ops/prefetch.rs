@@ -13,8 +13,8 @@ use crate::store::directory::{self, Entry};
 use crate::store::extent::{self, written_blocks};
 use crate::store::inode::{Body, FileKind, Ino};
 use crate::store::transaction::Source;
-use cluster::BlockNo;
-use sld::{Disk, Mode, ObjectId};
+use cluster::{BlockNo, BoxFuture};
+use sld::{Mode, ObjectId};
 use std::time::Duration;
 
 /// The time after which the prefetch gives up a wave.
@@ -22,16 +22,18 @@ const WAVE_TIME: Duration = Duration::from_secs(3);
 /// The prefetch stops if other nodes take back this many tokens during one wave.
 const CONTENTION_MAX: u64 = 4;
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Prefetches for all programs that walk through trees. Never returns.
-    pub async fn prefetch(&self) {
-        loop {
-            let wave = self.trees.wave().await;
-            let before = self.disk.contention();
-            let fetched = tokio::time::timeout(WAVE_TIME, self.fetch_wave(&wave)).await.ok().and_then(Result::ok);
-            self.trees.fetched(&wave, fetched.filter(|_| self.disk.contention() - before < CONTENTION_MAX));
-            tokio::task::yield_now().await;
-        }
+    pub fn prefetch(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            loop {
+                let wave = self.trees.wave().await;
+                let before = self.disk.contention();
+                let fetched = tokio::time::timeout(WAVE_TIME, self.fetch_wave(&wave)).await.ok().and_then(Result::ok);
+                self.trees.fetched(&wave, fetched.filter(|_| self.disk.contention() - before < CONTENTION_MAX));
+                tokio::task::yield_now().await;
+            }
+        })
     }
 
     async fn fetch_wave(&self, wave: &Wave) -> Result<Fetched> {
@@ -79,14 +81,14 @@ impl<D: Disk> FileSystem<D> {
     }
 
     async fn names_from(&self, (dir, position): Place, most: usize) -> Result<Vec<directory::Listed>> {
-        let (_tokens, source) = (self.tokens(&[(dir.object(), Mode::Shared)]).await?, Source::disk(&self.disk));
+        let (_tokens, source) = (self.tokens(&[(dir.object(), Mode::Shared)]).await?, Source::disk(self.disk()));
         let inode = self.load(source, dir).await?;
         if inode.is_directory() { directory::list(source, &inode, position.max(2), most).await } else { Ok(Vec::new()) }
     }
 
     /// Those of the first blocks of a file that are not in memory.
     async fn missing_head(&self, ino: Ino) -> Result<Vec<(ObjectId, BlockNo)>> {
-        let (object, source) = (ino.object(), Source::disk(&self.disk));
+        let (object, source) = (ino.object(), Source::disk(self.disk()));
         let Some(_tokens) = self.disk.try_acquire(&[(object, Mode::Shared)]) else { return Ok(Vec::new()) };
         let inode = self.load(source, ino).await?;
         if inode.kind() != FileKind::File || !matches!(inode.body, Body::Tree(_)) {

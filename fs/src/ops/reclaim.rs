@@ -17,10 +17,10 @@ use crate::store::format::{ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_NEXT_AT, check_heade
 use crate::store::inode::{Body, FileKind, Ino, Inode};
 use crate::store::transaction::{Source, Transaction};
 use crate::store::{btree, extent};
-use cluster::BlockNo;
 use cluster::shell::pace::{Pace, Share};
+use cluster::{BlockNo, BoxFuture};
 use parking_lot::Mutex;
-use sld::{Disk, DiskError, FlushTarget, Mode};
+use sld::{DiskError, FlushTarget, Mode};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -85,7 +85,7 @@ pub(crate) struct Removed {
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub(crate) async fn attribute_blocks<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Vec<BlockNo>> {
+pub(crate) async fn attribute_blocks(source: Source<'_>, inode: &Inode) -> Result<Vec<BlockNo>> {
     let mut blocks = Vec::new();
     let mut next = inode.attribute_block;
     while next != 0 {
@@ -105,7 +105,7 @@ pub(crate) async fn attribute_blocks<D: Disk>(source: Source<'_, D>, inode: &Ino
 }
 
 /// All blocks that an inode owns besides its own. Returns `None` if they are too many to free at once (`FREE_MAX`).
-pub(crate) async fn owned_blocks<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Option<Vec<BlockNo>>> {
+pub(crate) async fn owned_blocks(source: Source<'_>, inode: &Inode) -> Result<Option<Vec<BlockNo>>> {
     if inode.blocks > FREE_MAX as u64 {
         return Ok(None);
     }
@@ -125,7 +125,7 @@ pub(crate) async fn owned_blocks<D: Disk>(source: Source<'_, D>, inode: &Inode) 
     Ok((owned.len() <= 2 * FREE_MAX).then_some(owned))
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// From now on, large removed files are freed in the background. The caller must call `free_removed` each time that
     /// `removed` returns.
     pub fn free_in_background(&self) {
@@ -138,17 +138,21 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Waits until there may be something to free.
-    pub async fn removed(&self) {
-        self.removed.added.notified().await;
+    pub fn removed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.removed.added.notified().await;
+        })
     }
 
     /// Frees all removed files in the queue. Returns whether there were any.
-    pub async fn free_removed(&self) -> bool {
-        let mut any = false;
-        while self.free_next(TURN_OPERATIONS).await != Turn::Idle {
-            any = true;
-        }
-        any
+    pub fn free_removed(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let mut any = false;
+            while self.free_next(TURN_OPERATIONS).await != Turn::Idle {
+                any = true;
+            }
+            any
+        })
     }
 
     /// Frees removed files, but only for a moment. A query of the free space calls this, so that it includes space that is
@@ -160,21 +164,23 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Like `free_removed`, but leaves most of the time to active programs.
-    pub async fn free_gently(&self) {
-        let _one = self.removed.pace.lock().await;
-        let mut is_busy = true;
-        loop {
-            let mut pace = Pace::new(SHARE, Some(self.activity()));
-            match self.free_next(if is_busy { 1 } else { TURN_OPERATIONS }).await {
-                Turn::Idle => return,
-                Turn::Finished => {}
-                Turn::Unfinished(ino) => {
-                    // Otherwise the frees would fill the write-behind, and programs would wait for room there.
-                    let _ = timeout(MOMENT, self.disk().flush_quietly(&[FlushTarget::Object(ino.object())])).await;
-                    is_busy = pace.give_way(self.activity()).await;
+    pub fn free_gently(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _one = self.removed.pace.lock().await;
+            let mut is_busy = true;
+            loop {
+                let mut pace = Pace::new(SHARE, Some(self.activity()));
+                match self.free_next(if is_busy { 1 } else { TURN_OPERATIONS }).await {
+                    Turn::Idle => return,
+                    Turn::Finished => {}
+                    Turn::Unfinished(ino) => {
+                        // Otherwise the frees would fill the write-behind, and programs would wait for room there.
+                        let _ = timeout(MOMENT, self.disk().flush_quietly(&[FlushTarget::Object(ino.object())])).await;
+                        is_busy = pace.give_way(self.activity()).await;
+                    }
                 }
             }
-        }
+        })
     }
 
     /// Gives the first job a turn. If the job needs more, it goes to the end of the queue.
@@ -324,8 +330,8 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of the disk; `Corrupt`.
-    pub async fn reclaim(&self, ino: Ino) -> Result<bool> {
-        Ok(self.patiently(|| self.try_reclaim(ino, usize::MAX)).await? == Some(true))
+    pub fn reclaim(&self, ino: Ino) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move { Ok(self.patiently(|| self.try_reclaim(ino, usize::MAX)).await? == Some(true)) })
     }
 
     /// Runs a job, and runs it again if the node was cut off, or a part of the file system is unreachable.
@@ -405,7 +411,7 @@ impl<D: Disk> FileSystem<D> {
 }
 
 /// Removes some entries from the tree of a large removed directory. They are all invalid, since the directory was empty.
-async fn free_entries<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode) -> Result<()> {
+async fn free_entries(tx: &mut Transaction<'_>, inode: &mut Inode) -> Result<()> {
     let before = inode.blocks;
     for (key, _) in btree::range(tx.source(), inode, 0, FREE_MAX).await? {
         btree::remove(tx, inode, key, &[]).await?;

@@ -9,6 +9,7 @@ use crate::{NewNode, OpenFlags, RenameFlags, SetAttributes, SetTime};
 use cluster::BLOCK_SIZE;
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 async fn fill(f: &Fixture, ino: Ino, blocks: u64) {
@@ -278,7 +279,7 @@ async fn reads_retry_after_disconnection() {
     f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false).await.unwrap();
     f.fs.set_xattr(file, b"user.a", b"1", SetMode::Any).await.unwrap();
     let disk = CutOff::new(f.disk.clone());
-    let fs = FileSystem::mount(disk.clone(), clock()).await.unwrap();
+    let fs = FileSystem::mount(Arc::new(disk.clone()), clock()).await.unwrap();
     let cut_off = || disk.times.store(3, Ordering::Relaxed);
     cut_off();
     assert_eq!(fs.lookup(fs.root(), b"f").await.unwrap().ino, file);

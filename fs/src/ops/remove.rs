@@ -2,37 +2,42 @@
 
 use super::time::next_timestamp;
 use super::{Caller, FileSystem, Locks, Work};
+use cluster::BoxFuture;
 
 use crate::error::{FsError, Result};
 use crate::store::directory::check_name;
 use crate::store::format::Time;
 use crate::store::inode::{APPEND_ONLY, IMMUTABLE, Ino, Parent};
 use crate::store::parents;
-use sld::{After, Disk, Mode, WriteId};
+use sld::{After, Mode, WriteId};
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Removes a name that does not lead to a directory.
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`, `NotDirectory`, `NameTooLong`, `Stale`, those of the disk.
-    pub async fn unlink(&self, _caller: &Caller, parent: Ino, name: &[u8]) -> Result<()> {
-        if name == b"." || name == b".." {
-            return Err(FsError::IsDirectory);
-        }
-        self.remove(parent, name, false).await
+    pub fn unlink<'a>(&'a self, _caller: &'a Caller, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if name == b"." || name == b".." {
+                return Err(FsError::IsDirectory);
+            }
+            self.remove(parent, name, false).await
+        })
     }
 
     /// Removes an empty directory.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NotEmpty`, `NameTooLong`, `Stale`, those of the disk.
-    pub async fn rmdir(&self, _caller: &Caller, parent: Ino, name: &[u8]) -> Result<()> {
-        match name {
-            b"." => return Err(FsError::Invalid("a directory cannot be removed by the name `.`")),
-            b".." => return Err(FsError::NotEmpty),
-            _ => {}
-        }
-        self.remove(parent, name, true).await
+    pub fn rmdir<'a>(&'a self, _caller: &'a Caller, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match name {
+                b"." => return Err(FsError::Invalid("a directory cannot be removed by the name `.`")),
+                b".." => return Err(FsError::NotEmpty),
+                _ => {}
+            }
+            self.remove(parent, name, true).await
+        })
     }
 
     async fn remove(&self, parent: Ino, name: &[u8], directory: bool) -> Result<()> {
@@ -103,7 +108,7 @@ impl<D: Disk> FileSystem<D> {
     }
 }
 
-impl<D: Disk> Work<'_, D> {
+impl Work<'_> {
     /// Removes a parent record from an inode, after `gone` has removed the entry. The caller must hold the inode's token
     /// exclusively. If the inode has no record left and no node has it open, it must be freed. This frees a small inode at
     /// once. It returns any other one, which the caller must reclaim after the commit.

@@ -14,9 +14,9 @@ use crate::store::format::Time;
 use crate::store::inode::{APPEND_ONLY, FileKind, IMMUTABLE, Ino, Inode, Parent};
 use crate::store::parents;
 use bytes::Bytes;
-use cluster::BlockNo;
+use cluster::{BlockNo, BoxFuture};
 use nix::libc;
-use sld::{After, Disk, Mode, ObjectId, WriteId};
+use sld::{After, Mode, ObjectId, WriteId};
 
 /// How a rename treats an existing new name, and what it leaves under the old one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,23 +50,23 @@ const DEPTH_MAX: usize = 1 << 16;
 /// The token for moving directories.
 const MOVING: ObjectId = ObjectId::Rename(0);
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Moves a name, atomically even across crashes. At every moment the inode has either the old name or the new one. A
     /// name that is replaced always leads somewhere. An exchange changes both names at once.
     ///
     /// # Errors
     /// `NotFound`, `Exists`, `IsDirectory`, `NotDirectory`, `NotEmpty`, `Invalid` (a directory below itself), `TooManyLinks`,
     /// `NameTooLong`, `NoSpace`, `Stale`, those of the disk.
-    pub async fn rename(
-        &self,
-        caller: &Caller,
+    pub fn rename<'a>(
+        &'a self,
+        caller: &'a Caller,
         parent: Ino,
-        name: &[u8],
+        name: &'a [u8],
         new_parent: Ino,
-        new_name: &[u8],
+        new_name: &'a [u8],
         flags: RenameFlags,
-    ) -> Result<()> {
-        self.rename_returning(caller, parent, name, new_parent, new_name, flags).await.map(drop)
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.rename_returning(caller, parent, name, new_parent, new_name, flags).await.map(drop) })
     }
 
     /// Renames. Returns the inode that now has the new name and, after an exchange, the one that has the old name. Returns
@@ -194,7 +194,7 @@ impl<D: Disk> FileSystem<D> {
 
     /// Creates a whiteout in memory and allocates its block. Returns it with the edges for its write. As on ext4, and
     /// unlike XFS, it inherits the directory's default list like everything else that is created there.
-    async fn whiteout(&self, work: &mut Work<'_, D>, caller: &Caller, parent: Ino) -> Result<(Inode, Vec<After>)> {
+    async fn whiteout(&self, work: &mut Work<'_>, caller: &Caller, parent: Ino) -> Result<(Inode, Vec<After>)> {
         let ino = Ino(work.tx.alloc(Some(parent.block()), 1).await?.start.pack());
         let dir = work.inode(parent)?;
         let gid = if dir.mode & libc::S_ISGID != 0 { dir.gid } else { caller.gid };
@@ -210,7 +210,7 @@ impl<D: Disk> FileSystem<D> {
     /// missing, and notes them in `locks`.
     ///
     /// The operation then holds the right to move directories, so the directories above `into` stay where they are.
-    async fn may_move(&self, work: &mut Work<'_, D>, locks: &mut Locks, moved: Ino, into: Ino) -> Result<bool> {
+    async fn may_move(&self, work: &mut Work<'_>, locks: &mut Locks, moved: Ino, into: Ino) -> Result<bool> {
         let mut complete = work.want(MOVING, Mode::Exclusive);
         let mut at = into;
         for _ in 0..DEPTH_MAX {
@@ -278,7 +278,7 @@ impl Buckets {
     }
 }
 
-impl<D: Disk> Work<'_, D> {
+impl Work<'_> {
     /// Checks the flags of `chattr` and the borders of projects. A file with one name joins the project of its new directory.
     fn permit_rename(&mut self, (from, moved): (Ino, Ino), (to, displaced): (Ino, Option<Ino>), exchange: bool) -> Result<()> {
         self.inode(to)?.refuse_if(IMMUTABLE)?;

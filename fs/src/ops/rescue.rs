@@ -14,7 +14,7 @@ use crate::store::format::NAME_MAX;
 use crate::store::inode::{Attributes, FileKind, Ino, Parent};
 use crate::store::parents;
 use bytes::Bytes;
-use sld::{Disk, Mode, Want};
+use sld::{Mode, Want};
 
 /// Name of the directory in the root where the collector puts such inodes.
 pub const LOST_AND_FOUND: &[u8] = b"lost+found";
@@ -26,7 +26,7 @@ fn is_private(found: &Attributes) -> bool {
     found.kind == FileKind::Directory && found.uid == 0 && found.mode & 0o077 == 0
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Gives an inode a name in `lost+found`: its old one, and its number after a `#` if that name is taken or unknown. `records`
     /// are its parent records, which have no readable entries. Returns false if the inode has a name after all, or is gone.
     ///

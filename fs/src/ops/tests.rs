@@ -1,30 +1,31 @@
 use super::*;
 use crate::store::inode::FileKind;
 use sld::testing::MemoryDisk;
+use std::sync::Arc;
 
 pub(crate) fn clock() -> Clock {
     let ticks = AtomicU64::new(1_000_000_000_000);
     Arc::new(move || Time::from_nanos(ticks.fetch_add(1000, Ordering::Relaxed)))
 }
 
-pub(crate) async fn fresh(mirrors: &[u32]) -> FileSystem<MemoryDisk> {
+pub(crate) async fn fresh(mirrors: &[u32]) -> FileSystem {
     let disk = MemoryDisk::new(mirrors);
     let clock = clock();
     let params =
         FormatParams { uuid: [1; 16], hash_key: [2; 16], label: "test".into(), uid: 0, gid: 0, mode: 0o755, now: clock() };
     FileSystem::format(&disk, &params).await.unwrap();
-    FileSystem::mount(disk, clock).await.unwrap()
+    FileSystem::mount(Arc::new(disk), clock).await.unwrap()
 }
 
 pub(crate) const ROOT: Caller = Caller { uid: 0, gid: 0, pid: 1, umask: 0 };
 
-async fn names(fs: &FileSystem<MemoryDisk>, dir: Ino) -> Vec<String> {
+async fn names(fs: &FileSystem, dir: Ino) -> Vec<String> {
     let mut names = Vec::new();
     let mut sink = |entry: DirEntry| {
         names.push(String::from_utf8_lossy(&entry.name).into_owned());
         true
     };
-    fs.read_directory(dir, 2, &mut sink, false).await.unwrap();
+    fs.read_directory(dir, 2, &mut sink, Detail::Names).await.unwrap();
     names.sort();
     names
 }
@@ -120,21 +121,21 @@ async fn an_open_file_survives_its_unlink() {
     assert_eq!(fs.link(f, root, b"g").await, Err(FsError::NotFound));
     fs.close(f).await.unwrap();
     assert!(fs.attributes(f).await.is_ok());
-    fs.disk().set_open_elsewhere(f.object(), true);
+    fs.memory().set_open_elsewhere(f.object(), true);
     fs.close(f).await.unwrap();
     assert!(fs.attributes(f).await.is_ok());
-    fs.disk().set_open_elsewhere(f.object(), false);
+    fs.memory().set_open_elsewhere(f.object(), false);
     assert!(fs.reclaim(f).await.unwrap());
     assert_eq!(fs.stat_fs().await.unwrap().free, free);
     // The removal waits until it is known whether another node has the file open.
     for open in [true, false] {
         let f = fs.make(&ROOT, root, b"f", NewNode::File, 0o644).await.unwrap().ino;
-        fs.disk().set_in_doubt(true);
+        fs.memory().set_in_doubt(true);
         let known = async {
             tokio::task::yield_now().await;
             assert_eq!(fs.attributes(f).await.unwrap().nlink, 0);
-            fs.disk().set_open_elsewhere(f.object(), open);
-            fs.disk().set_in_doubt(false);
+            fs.memory().set_open_elsewhere(f.object(), open);
+            fs.memory().set_in_doubt(false);
         };
         let (removed, ()) = tokio::join!(fs.unlink(&ROOT, root, b"f"), known);
         removed.unwrap();
@@ -207,7 +208,7 @@ async fn the_operations_may_move_between_threads() {
     send(fs.close(root)).await.unwrap();
 }
 
-async fn assert_clean(fs: &FileSystem<MemoryDisk>) {
+async fn assert_clean(fs: &FileSystem) {
     let report = fs.report().await;
     assert!(report.is_clean(), "{:?}", report.issues);
 }
@@ -303,7 +304,7 @@ async fn concurrent_operations_leave_no_damage() {
                         },
                         6 => {
                             let mut sink = |_: DirEntry| true;
-                            fs.read_directory(from, 0, &mut sink, true).await
+                            fs.read_directory(from, 0, &mut sink, Detail::Attributes).await
                         }
                         _ => {
                             let flags = [RenameFlags::Replace, RenameFlags::NoReplace, RenameFlags::Exchange][below(3)];
@@ -332,7 +333,7 @@ async fn concurrent_operations_leave_no_damage() {
             }
             true
         };
-        fs.read_directory(dir, 2, &mut sink, false).await.unwrap();
+        fs.read_directory(dir, 2, &mut sink, Detail::Names).await.unwrap();
     }
     for (dir, name, kind) in order.into_iter().rev() {
         match kind {
@@ -398,9 +399,9 @@ async fn large_files_are_freed_in_bounded_operations() {
         fs.write(file, data::At::Offset(i * (3 << 20)), payload, false).await.unwrap();
     }
     assert_eq!(fs.attributes(file).await.unwrap().blocks512, 12 * 2048);
-    fs.disk().record();
+    fs.memory().record();
     fs.unlink(&ROOT, root, b"f").await.unwrap();
-    let operations = fs.disk().recorded();
+    let operations = fs.memory().recorded();
     assert!(operations.len() > 5);
     assert!(operations.iter().all(|op| op.writes.len() < 2 * reclaim::FREE_MAX));
     assert_eq!(fs.stat_fs().await.unwrap().free, free);
@@ -430,23 +431,23 @@ async fn losses_are_reported_to_the_writers() {
     let file = fs.make(&ROOT, root, b"f", NewNode::File, 0o644).await.unwrap().ino;
     let lost = Err(FsError::Disk(sld::DiskError::Lost));
     // A part of the entry block was lost, but this name is there.
-    fs.disk().lose(FlushTarget::Block(root.block()));
+    fs.memory().lose(FlushTarget::Block(root.block()));
     assert_eq!(fs.fsync(file, false).await, Ok(()));
     // The file's own data was lost. One fsync reports it, even after a sync has made everything durable.
-    fs.disk().lose(FlushTarget::Object(file.object()));
+    fs.memory().lose(FlushTarget::Object(file.object()));
     assert_eq!(fs.sync().await, Ok(()));
     assert_eq!(fs.fsync(file, false).await, lost);
     assert_eq!(fs.fsync(file, false).await, Ok(()));
     // The name was lost: the directory is as it was before.
-    let before = fs.disk().image()[&root.block()].clone();
+    let before = fs.memory().image()[&root.block()].clone();
     let other = fs.make(&ROOT, root, b"g", NewNode::File, 0o644).await.unwrap().ino;
-    fs.disk().overwrite(root.block(), before.0, before.1);
-    fs.disk().lose(FlushTarget::Block(root.block()));
+    fs.memory().overwrite(root.block(), before.0, before.1);
+    fs.memory().lose(FlushTarget::Block(root.block()));
     assert_eq!(fs.fsync(other, false).await, lost);
-    fs.disk().lose(FlushTarget::Object(root.object()));
+    fs.memory().lose(FlushTarget::Object(root.object()));
     assert_eq!(fs.fsync_directory(root).await, lost);
     // A close sees the loss, and only an fsync clears it.
-    fs.disk().lose(FlushTarget::Object(file.object()));
+    fs.memory().lose(FlushTarget::Object(file.object()));
     assert!(fs.disk().has_loss(file.object()));
     assert_eq!(fs.fsync(file, false).await, lost);
     assert_eq!(fs.fsync(file, false).await, Ok(()));
@@ -457,15 +458,15 @@ async fn fsync_reports_each_lost_name() {
     let fs = fresh(&[4096]).await;
     let (root, lost) = (fs.root(), Err(FsError::Disk(sld::DiskError::Lost)));
     let kept = fs.make(&ROOT, root, b"kept", NewNode::File, 0o644).await.unwrap().ino;
-    let before = fs.disk().image()[&root.block()].clone();
+    let before = fs.memory().image()[&root.block()].clone();
     let mut files = Vec::new();
     for name in [&b"rescued"[..], b"first", b"second"] {
         files.push(fs.make(&ROOT, root, name, NewNode::File, 0o644).await.unwrap().ino);
     }
-    fs.disk().overwrite(root.block(), before.0, before.1);
-    fs.disk().lose(FlushTarget::Block(root.block()));
+    fs.memory().overwrite(root.block(), before.0, before.1);
+    fs.memory().lose(FlushTarget::Block(root.block()));
     // Another node's collector comes before the fsync.
-    let other = FileSystem::mount(fs.disk().clone(), std::sync::Arc::new(Time::default)).await.unwrap();
+    let other = FileSystem::mount(fs.shared_disk(), std::sync::Arc::new(Time::default)).await.unwrap();
     assert_eq!(other.rescue(files[0], &other.records(files[0]).await.unwrap()).await, Ok(true));
     for file in files {
         assert_eq!((fs.fsync(file, false).await, fs.fsync(file, false).await), (lost.clone(), Ok(())), "{file}");
@@ -609,19 +610,19 @@ async fn listings_include_damaged_inodes() {
     for name in [&b"a"[..], b"b", b"c"] {
         inodes.push(fs.make(&ROOT, fs.root(), name, NewNode::File, 0o644).await.unwrap().ino);
     }
-    let mut image = fs.disk().image();
+    let mut image = fs.memory().image();
     let (tag, bytes) = image[&inodes[1].block()].clone();
     let mut bytes = bytes.to_vec();
     bytes[4] = 99; // No version of Pulsar knows this one.
     image.insert(inodes[1].block(), (tag, bytes.into()));
-    let fs = FileSystem::mount(MemoryDisk::from_image(&[4096], image), clock()).await.unwrap();
+    let fs = FileSystem::mount(Arc::new(MemoryDisk::from_image(&[4096], image)), clock()).await.unwrap();
     for plus in [false, true] {
         let mut listed = Vec::new();
         let mut sink = |entry: DirEntry| {
             listed.push((entry.ino, entry.attributes.is_some()));
             true
         };
-        fs.read_directory(fs.root(), 2, &mut sink, plus).await.unwrap();
+        fs.read_directory(fs.root(), 2, &mut sink, if plus { Detail::Attributes } else { Detail::Names }).await.unwrap();
         listed.sort_unstable();
         let expected: Vec<_> = inodes.iter().map(|ino| (*ino, plus && *ino != inodes[1])).collect();
         assert_eq!(listed, expected);

@@ -12,7 +12,7 @@ use crate::store::directory::{Entry, SLOT_MAX};
 use crate::store::inode::{FileKind, Ino, Inode};
 use lru::LruCache;
 use parking_lot::Mutex;
-use sld::{Disk, Mode, Want};
+use sld::{Mode, Want};
 use std::num::NonZeroUsize;
 
 /// Maximum number of directories to watch.
@@ -100,7 +100,7 @@ fn names_in(dir: &Inode) -> u64 {
     (dir.blocks + 1) * NAMES_PER_BLOCK
 }
 
-impl<D: Disk> Work<'_, D> {
+impl Work<'_> {
     /// The hashes and entries of the files after a name, in the order of the listing. Other nodes may be working in directories
     /// among them, so it leaves these out.
     async fn following(&self, dir: &Inode, hash: u64) -> Vec<(u64, Entry)> {

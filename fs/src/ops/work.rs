@@ -8,7 +8,7 @@ use crate::store::format::Time;
 use crate::store::inode::{FileKind, Ino, Inode, MENDED, Parent};
 use crate::store::transaction::{Duty, Transaction};
 use crate::store::{directory, parents};
-use sld::{After, Disk, Mode, ObjectId, Want, WriteClass, WriteId};
+use sld::{After, Mode, ObjectId, TokenSet, Want, WriteClass, WriteId};
 use std::collections::BTreeMap;
 
 /// Number of attempts after which an operation lets others run before it tries again.
@@ -48,12 +48,12 @@ impl Locks {
 }
 
 /// Tokens that an operation holds.
-pub(crate) struct Held<D: Disk> {
-    tokens: Vec<D::Tokens>,
+pub(crate) struct Held {
+    tokens: Vec<TokenSet>,
     modes: BTreeMap<ObjectId, Mode>,
 }
 
-impl<D: Disk> Held<D> {
+impl Held {
     pub(crate) fn covers(&self, want: Want) -> bool {
         match self.modes.get(&want.0) {
             Some(Mode::Exclusive) => true,
@@ -115,10 +115,10 @@ impl Resolved {
 }
 
 /// An operation in progress.
-pub(crate) struct Work<'a, D: Disk> {
-    pub(crate) fs: &'a FileSystem<D>,
-    pub(crate) held: Held<D>,
-    pub(crate) tx: Transaction<'a, D>,
+pub(crate) struct Work<'a> {
+    pub(crate) fs: &'a FileSystem,
+    pub(crate) held: Held,
+    pub(crate) tx: Transaction<'a>,
     pub(crate) inodes: BTreeMap<Ino, Inode>,
     /// Missing tokens, for the next attempt.
     pub(crate) needs: Vec<Want>,
@@ -126,30 +126,30 @@ pub(crate) struct Work<'a, D: Disk> {
     changes_names: bool,
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Waits until there is room for a change, and takes the tokens for the next attempt.
-    pub(crate) async fn begin(&self, locks: &mut Locks) -> Result<Work<'_, D>> {
+    pub(crate) async fn begin(&self, locks: &mut Locks) -> Result<Work<'_>> {
         self.disk.admit().await?;
         self.make_room_for_names().await?;
         self.begin_read(locks).await
     }
 
     /// Like `begin`, for the collector. No quota refuses its changes.
-    pub(crate) async fn begin_upkeep(&self, locks: &mut Locks) -> Result<Work<'_, D>> {
+    pub(crate) async fn begin_upkeep(&self, locks: &mut Locks) -> Result<Work<'_>> {
         let mut work = self.begin(locks).await?;
         work.tx.set_duty(Duty::Upkeep);
         Ok(work)
     }
 
     /// Like `begin`, for a repair.
-    pub(crate) async fn begin_repair(&self, locks: &mut Locks) -> Result<Work<'_, D>> {
+    pub(crate) async fn begin_repair(&self, locks: &mut Locks) -> Result<Work<'_>> {
         let mut work = self.begin(locks).await?;
         work.tx.set_duty(Duty::Repair);
         Ok(work)
     }
 
     /// Takes the tokens for the next attempt.
-    pub(crate) async fn begin_read(&self, locks: &mut Locks) -> Result<Work<'_, D>> {
+    pub(crate) async fn begin_read(&self, locks: &mut Locks) -> Result<Work<'_>> {
         locks.attempts += 1;
         if locks.attempts > ATTEMPTS_MAX {
             return Err(FsError::Again);
@@ -171,7 +171,7 @@ impl<D: Disk> FileSystem<D> {
     }
 }
 
-impl<'a, D: Disk> Work<'a, D> {
+impl<'a> Work<'a> {
     /// Takes another token if that needs no waiting, and so cannot deadlock. Otherwise adds it to `needs` and returns false.
     pub(crate) fn want(&mut self, object: ObjectId, mode: Mode) -> bool {
         if self.held.covers((object, mode)) {
@@ -354,7 +354,7 @@ impl<'a, D: Disk> Work<'a, D> {
 
     /// Edges for a new entry in a directory: it comes after the entry blocks of the directory's own name. This extends rule 9 to
     /// the subtree below a name. Otherwise a crash could keep the file but not the directory in which it was created.
-    pub(crate) fn name_of_dir(&self, dir: Ino) -> impl Iterator<Item = After> + use<D> {
+    pub(crate) fn name_of_dir(&self, dir: Ino) -> impl Iterator<Item = After> + use<> {
         self.fs.name_blocks(dir).into_iter().filter(move |block| *block != dir.block()).map(After::Block)
     }
 
@@ -390,13 +390,13 @@ impl<'a, D: Disk> Work<'a, D> {
     }
 
     /// Like `commit`, for changes that no program would miss after a crash.
-    pub(crate) async fn commit_expendable(mut self) -> Result<Held<D>> {
+    pub(crate) async fn commit_expendable(mut self) -> Result<Held> {
         (0..self.tx.len()).for_each(|write| self.tx.classify(WriteId(write), WriteClass::Expendable));
         self.commit().await
     }
 
     /// Commits the transaction. The tokens stay held until the caller drops the result.
-    pub(crate) async fn commit(self) -> Result<Held<D>> {
+    pub(crate) async fn commit(self) -> Result<Held> {
         self.tx.commit().await?;
         if self.changes_names {
             self.fs.disk.hasten();

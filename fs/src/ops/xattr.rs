@@ -20,9 +20,9 @@ use crate::store::inode::{APPEND_ONLY, FileKind, HAS_ACCESS_ACL, HAS_CAPABILITY,
 use crate::store::transaction::{Source, Transaction};
 use crate::{FileSystem, FsError, Ino, Result};
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, BlockNo};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture};
 use nix::libc;
-use sld::{After, Disk, Kind, Mode};
+use sld::{After, Kind, Mode};
 use std::collections::BTreeMap;
 
 /// Maximum length of a value.
@@ -101,7 +101,7 @@ fn encode(name: &[u8], value: &[u8], into: &mut Vec<u8>) {
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn chain<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<(Vec<BlockNo>, Bytes)> {
+pub(crate) async fn chain(source: Source<'_>, inode: &Inode) -> Result<(Vec<BlockNo>, Bytes)> {
     let (mut blocks, mut stream) = (Vec::new(), Vec::new());
     let mut next = inode.attribute_block;
     while next != 0 {
@@ -122,7 +122,7 @@ pub async fn chain<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<(Vec
     Ok((blocks, Bytes::from(stream)))
 }
 
-pub(crate) async fn all<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Attributes> {
+pub(crate) async fn all(source: Source<'_>, inode: &Inode) -> Result<Attributes> {
     let mut attributes = Attributes::new();
     parse(inode.attributes_inline.clone(), inode.ino.block(), &mut attributes)?;
     if inode.attribute_block != 0 {
@@ -141,7 +141,7 @@ fn flags_for(inode: &Inode, attributes: &Attributes) -> u32 {
 }
 
 /// Reads all attributes of an inode, and returns the flags that it must have.
-pub(crate) async fn expected_flags<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<u32> {
+pub(crate) async fn expected_flags(source: Source<'_>, inode: &Inode) -> Result<u32> {
     Ok(flags_for(inode, &all(source, inode).await?))
 }
 
@@ -158,7 +158,7 @@ fn place(attributes: &Attributes, room: usize) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// Writes a new chain, from its end to its beginning. Returns its first block, and the edges for the write of the inode.
-async fn write_chain<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, stream: &[u8]) -> Result<(u64, Vec<After>)> {
+async fn write_chain(tx: &mut Transaction<'_>, inode: &mut Inode, stream: &[u8]) -> Result<(u64, Vec<After>)> {
     let (mut next, mut after) = (0, Vec::new());
     for part in stream.chunks(STREAM_LEN).rev() {
         let block = tx.alloc(Some(inode.ino.block()), 1).await?.start;
@@ -177,15 +177,17 @@ async fn write_chain<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, st
     Ok((next, after))
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// The value of an attribute.
     ///
     /// # Errors
     /// `NoData` if there is none; `NotSupported` for other namespaces; `Stale`, `Corrupt`, those of the disk.
-    pub async fn get_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
-        check_name(name)?;
-        let attributes = self.again(|| self.xattrs(ino)).await?;
-        attributes.get(name).map(|value| value.to_vec()).ok_or(FsError::NoData)
+    pub fn get_xattr<'a>(&'a self, ino: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>>> {
+        Box::pin(async move {
+            check_name(name)?;
+            let attributes = self.again(|| self.xattrs(ino)).await?;
+            attributes.get(name).map(|value| value.to_vec()).ok_or(FsError::NoData)
+        })
     }
 
     /// The names of all attributes, each followed by a zero byte. Names that only administrators can see are left out
@@ -193,10 +195,12 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Stale`, `Corrupt`, those of the disk.
-    pub async fn list_xattr(&self, ino: Ino, privileged: bool) -> Result<Vec<u8>> {
-        let attributes = self.again(|| self.xattrs(ino)).await?;
-        let names = attributes.keys().filter(|name| privileged || !name.starts_with(b"trusted."));
-        Ok(names.flat_map(|name| name.iter().copied().chain(std::iter::once(0))).collect())
+    pub fn list_xattr(&self, ino: Ino, privileged: bool) -> BoxFuture<'_, Result<Vec<u8>>> {
+        Box::pin(async move {
+            let attributes = self.again(|| self.xattrs(ino)).await?;
+            let names = attributes.keys().filter(|name| privileged || !name.starts_with(b"trusted."));
+            Ok(names.flat_map(|name| name.iter().copied().chain(std::iter::once(0))).collect())
+        })
     }
 
     async fn xattrs(&self, ino: Ino) -> Result<Attributes> {
@@ -210,65 +214,76 @@ impl<D: Disk> FileSystem<D> {
     /// # Errors
     /// `Exists` or `NoData` if the condition `mode` fails; `TooBig` if the value is too long; `NoSpace`, which can mean
     /// that the inode has too many attributes; and those of `get_xattr`.
-    pub async fn set_xattr(&self, ino: Ino, name: &[u8], value: &[u8], mode: SetMode) -> Result<()> {
-        self.set_xattr_with(ino, name, value, mode, &|_| Ok(false)).await
+    pub fn set_xattr<'a>(&'a self, ino: Ino, name: &'a [u8], value: &'a [u8], mode: SetMode) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.set_xattr_with(ino, name, value, mode, &|_| Ok(false)).await })
     }
 
     /// Sets an attribute. For an access control list, `permit` must allow it, and can clear set-group-id.
     ///
     /// # Errors
     /// Those of `permit` and of `set_xattr`.
-    pub async fn set_xattr_with(&self, ino: Ino, name: &[u8], value: &[u8], mode: SetMode, permit: PermitList<'_>) -> Result<()> {
-        check_name(name)?;
-        if value.len() > VALUE_MAX {
-            return Err(FsError::TooBig);
-        }
-        let change = |inode: &mut Inode, attributes: &mut Attributes| {
-            match (mode, attributes.contains_key(name)) {
-                (SetMode::Create | SetMode::Both, true) => return Err(FsError::Exists),
-                (SetMode::Replace | SetMode::Both, false) => return Err(FsError::NoData),
-                _ => {}
+    pub fn set_xattr_with<'a>(
+        &'a self,
+        ino: Ino,
+        name: &'a [u8],
+        value: &'a [u8],
+        mode: SetMode,
+        permit: PermitList<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check_name(name)?;
+            if value.len() > VALUE_MAX {
+                return Err(FsError::TooBig);
             }
-            if name == acl::ACCESS || name == acl::DEFAULT {
-                let loses_group = permit(&inode.attributes())?;
-                set_acl(inode, attributes, name, value)?;
-                if name == acl::ACCESS && loses_group {
-                    inode.mode &= !libc::S_ISGID;
+            let change = |inode: &mut Inode, attributes: &mut Attributes| {
+                match (mode, attributes.contains_key(name)) {
+                    (SetMode::Create | SetMode::Both, true) => return Err(FsError::Exists),
+                    (SetMode::Replace | SetMode::Both, false) => return Err(FsError::NoData),
+                    _ => {}
                 }
-                return Ok(());
-            }
-            attributes.insert(name.to_vec(), Bytes::copy_from_slice(value));
-            Ok(())
-        };
-        self.again(|| self.change_xattrs(ino, change)).await
+                if name == acl::ACCESS || name == acl::DEFAULT {
+                    let loses_group = permit(&inode.attributes())?;
+                    set_acl(inode, attributes, name, value)?;
+                    if name == acl::ACCESS && loses_group {
+                        inode.mode &= !libc::S_ISGID;
+                    }
+                    return Ok(());
+                }
+                attributes.insert(name.to_vec(), Bytes::copy_from_slice(value));
+                Ok(())
+            };
+            self.again(|| self.change_xattrs(ino, change)).await
+        })
     }
 
     /// Removes an attribute.
     ///
     /// # Errors
     /// Those of `get_xattr`.
-    pub async fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<()> {
-        self.remove_xattr_with(ino, name, &|_| Ok(false)).await
+    pub fn remove_xattr<'a>(&'a self, ino: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.remove_xattr_with(ino, name, &|_| Ok(false)).await })
     }
 
     /// Removes an attribute. For an access control list, `permit` must allow it.
     ///
     /// # Errors
     /// Those of `permit` and of `remove_xattr`.
-    pub async fn remove_xattr_with(&self, ino: Ino, name: &[u8], permit: PermitList<'_>) -> Result<()> {
-        check_name(name)?;
-        let is_acl = name == acl::ACCESS || name == acl::DEFAULT;
-        let change = |inode: &mut Inode, attributes: &mut Attributes| {
-            if is_acl {
-                permit(&inode.attributes())?;
-            }
-            match attributes.remove(name) {
-                // A missing list says the same as the mode, so a caller can remove it again and again.
-                None if !is_acl => Err(FsError::NoData),
-                _ => Ok(()),
-            }
-        };
-        self.again(|| self.change_xattrs(ino, change)).await
+    pub fn remove_xattr_with<'a>(&'a self, ino: Ino, name: &'a [u8], permit: PermitList<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            check_name(name)?;
+            let is_acl = name == acl::ACCESS || name == acl::DEFAULT;
+            let change = |inode: &mut Inode, attributes: &mut Attributes| {
+                if is_acl {
+                    permit(&inode.attributes())?;
+                }
+                match attributes.remove(name) {
+                    // A missing list says the same as the mode, so a caller can remove it again and again.
+                    None if !is_acl => Err(FsError::NoData),
+                    _ => Ok(()),
+                }
+            };
+            self.again(|| self.change_xattrs(ino, change)).await
+        })
     }
 
     async fn change_xattrs(&self, ino: Ino, change: impl FnOnce(&mut Inode, &mut Attributes) -> Result<()>) -> Result<()> {
@@ -293,13 +308,13 @@ pub(super) struct Changed {
 
 impl Changed {
     /// Writes the inode after a change of its attributes.
-    fn write<D: Disk>(self, tx: &mut Transaction<'_, D>, inode: &Inode) {
+    fn write(self, tx: &mut Transaction<'_>, inode: &Inode) {
         let written = inode.write(tx, &self.after);
         self.free(tx, inode, After::Write(written));
     }
 
     /// Frees blocks that the inode no longer has, after `written`, the write of the inode.
-    pub(super) fn free<D: Disk>(self, tx: &mut Transaction<'_, D>, inode: &Inode, written: After) {
+    pub(super) fn free(self, tx: &mut Transaction<'_>, inode: &Inode, written: After) {
         for block in self.free {
             tx.free(inode.object(), block, &[written]);
         }
@@ -307,8 +322,8 @@ impl Changed {
 }
 
 /// Changes the attributes of an inode. The caller must write the inode.
-async fn change_attributes<D: Disk>(
-    tx: &mut Transaction<'_, D>,
+async fn change_attributes(
+    tx: &mut Transaction<'_>,
     inode: &mut Inode,
     change: impl FnOnce(&mut Inode, &mut Attributes) -> Result<()>,
 ) -> Result<Changed> {
@@ -355,7 +370,7 @@ fn list_of(attributes: &Attributes, name: &[u8]) -> Result<Option<Acl>> {
 }
 
 /// Adapts an inode's access list after its mode was set. The caller must write the inode.
-pub(super) async fn follow_mode<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode) -> Result<Changed> {
+pub(super) async fn follow_mode(tx: &mut Transaction<'_>, inode: &mut Inode) -> Result<Changed> {
     if inode.flags & HAS_ACCESS_ACL == 0 {
         return Ok(Changed::default());
     }
@@ -370,7 +385,7 @@ pub(super) async fn follow_mode<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mu
 
 /// Applies the default list of a directory to a new inode in it. Without a list, `umask` clears bits of the mode instead.
 /// The caller must write the inode.
-pub(super) async fn inherit<D: Disk>(tx: &mut Transaction<'_, D>, dir: &Inode, inode: &mut Inode, umask: u32) -> Result<Changed> {
+pub(super) async fn inherit(tx: &mut Transaction<'_>, dir: &Inode, inode: &mut Inode, umask: u32) -> Result<Changed> {
     if inode.kind() == FileKind::Symlink {
         return Ok(Changed::default());
     }
@@ -397,7 +412,7 @@ pub(super) async fn inherit<D: Disk>(tx: &mut Transaction<'_, D>, dir: &Inode, i
 }
 
 /// Removes a program's capabilities, because its data or owner changes. The caller must write the inode.
-pub(super) async fn drop_capability<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode) -> Result<Changed> {
+pub(super) async fn drop_capability(tx: &mut Transaction<'_>, inode: &mut Inode) -> Result<Changed> {
     if inode.flags & HAS_CAPABILITY == 0 {
         return Ok(Changed::default());
     }

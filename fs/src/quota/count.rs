@@ -11,27 +11,30 @@ use crate::store::inode::Payer;
 use crate::upkeep::check::Progress;
 use crate::upkeep::frozen::BlockSource;
 use crate::upkeep::sweep::owners_in;
+use cluster::BoxFuture;
 use cluster::config::{Life, Snapshot};
-use sld::{Disk, Mode, ObjectId};
+use sld::{Mode, ObjectId};
 use std::collections::BTreeMap;
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// The incarnations whose changes the accounts may lack. One that has ended calls for a count.
     ///
     /// # Errors
     /// Those of the disk.
-    pub async fn open_slots(&self) -> Result<Vec<Life>> {
-        Ledger::open(self, Mode::Shared).await?.slots().await
+    pub fn open_slots(&self) -> BoxFuture<'_, Result<Vec<Life>>> {
+        Box::pin(async move { Ledger::open(self, Mode::Shared).await?.slots().await })
     }
 
     /// Makes the ledger call for a count.
     ///
     /// # Errors
     /// `NoSpace`, those of the disk.
-    pub async fn call_for_count(&self) -> Result<()> {
-        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-        ledger.call_for_count().await?;
-        ledger.save().await
+    pub fn call_for_count(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+            ledger.call_for_count().await?;
+            ledger.save().await
+        })
     }
 
     /// Corrects all accounts by a snapshot of the origin `Count`. `had_ended` says which incarnations had ended before its cut.
@@ -39,54 +42,58 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Again` if the snapshot is gone; `NoSpace`; those of the disk.
-    pub async fn count(
-        &self,
-        snapshot: &Snapshot,
-        slots: &[Life],
-        had_ended: &(dyn Fn(Life) -> bool + Sync),
-        progress: Progress<'_>,
-    ) -> Result<()> {
-        // Afterwards the nodes have only changes that came after the cut.
-        self.recall_shares().await?;
-        let (mut sums, mut accounts) = (BTreeMap::new(), BTreeMap::new());
-        for (payer, amount) in self.sum_inodes(snapshot, progress).await? {
-            let projects = Ledger::open(self, Mode::Shared).await?.chain(payer.project).await?.into_iter().map(|(who, _)| who);
-            for who in projects.chain([Who::User(payer.uid), Who::Group(payer.gid)]) {
-                sums.entry(who).and_modify(|sum| *sum = *sum + amount).or_insert(amount);
+    pub fn count<'a>(
+        &'a self,
+        snapshot: &'a Snapshot,
+        slots: &'a [Life],
+        had_ended: &'a (dyn Fn(Life) -> bool + Sync),
+        progress: Progress<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            // Afterwards the nodes have only changes that came after the cut.
+            self.recall_shares().await?;
+            let (mut sums, mut accounts) = (BTreeMap::new(), BTreeMap::new());
+            for (payer, amount) in self.sum_inodes(snapshot, progress).await? {
+                let projects =
+                    Ledger::open(self, Mode::Shared).await?.chain(payer.project).await?.into_iter().map(|(who, _)| who);
+                for who in projects.chain([Who::User(payer.uid), Who::Group(payer.gid)]) {
+                    sums.entry(who).and_modify(|sum| *sum = *sum + amount).or_insert(amount);
+                }
             }
-        }
-        accounts
-            .extend(Ledger::open(self, Mode::Shared).await?.accounts().await?.into_iter().map(|(who, _)| (who, Amount::ZERO)));
-        accounts.extend(sums);
-        for some in Vec::from_iter(accounts).chunks(REQUEST_INODES) {
-            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-            if self.disk().snapshots().counting() != Some(snapshot.number) {
-                return Err(FsError::Again);
-            }
-            for (who, counted) in some {
-                let mut account: Account = ledger.account(*who).await?;
-                // A later count has overtaken this one, and has ended.
-                if account.recent.0 > snapshot.number {
+            accounts.extend(
+                Ledger::open(self, Mode::Shared).await?.accounts().await?.into_iter().map(|(who, _)| (who, Amount::ZERO)),
+            );
+            accounts.extend(sums);
+            for some in Vec::from_iter(accounts).chunks(REQUEST_INODES) {
+                let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+                if self.disk().snapshots().counting() != Some(snapshot.number) {
                     return Err(FsError::Again);
                 }
-                let is_recent = account.recent.0 == snapshot.number && !planted::is(Bug::CountDropsRecent);
-                account.used = if is_recent { *counted + account.recent.1 } else { *counted };
-                account.shares.retain(|(holder, _)| !had_ended(*holder));
-                ledger.set(*who, &account).await?;
+                for (who, counted) in some {
+                    let mut account: Account = ledger.account(*who).await?;
+                    // A later count has overtaken this one, and has ended.
+                    if account.recent.0 > snapshot.number {
+                        return Err(FsError::Again);
+                    }
+                    let is_recent = account.recent.0 == snapshot.number && !planted::is(Bug::CountDropsRecent);
+                    account.used = if is_recent { *counted + account.recent.1 } else { *counted };
+                    account.shares.retain(|(holder, _)| !had_ended(*holder));
+                    ledger.set(*who, &account).await?;
+                }
+                ledger.save().await?;
             }
-            ledger.save().await?;
-        }
-        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-        let closing = if planted::is(Bug::ClosesLaterSlots) { ledger.slots().await? } else { slots.to_vec() };
-        for slot in closing.into_iter().filter(|slot| had_ended(*slot) || planted::is(Bug::ClosesLaterSlots)) {
-            ledger.set_slot(slot, false).await?;
-        }
-        ledger.save().await
+            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+            let closing = if planted::is(Bug::ClosesLaterSlots) { ledger.slots().await? } else { slots.to_vec() };
+            for slot in closing.into_iter().filter(|slot| had_ended(*slot) || planted::is(Bug::ClosesLaterSlots)) {
+                ledger.set_slot(slot, false).await?;
+            }
+            ledger.save().await
+        })
     }
 
     async fn sum_inodes(&self, snapshot: &Snapshot, progress: Progress<'_>) -> Result<BTreeMap<Payer, Amount>> {
         let (mut all, mut sums, source) =
-            (Changed::after(self.disk(), 0), BTreeMap::new(), AsOf::new(self.disk().clone(), snapshot));
+            (Changed::after(self.disk(), 0), BTreeMap::new(), AsOf::new(self.shared_disk(), snapshot));
         while let Some(batch) = all.next(self.disk()).await? {
             for some in owners_in(&batch).chunks(REQUEST_INODES) {
                 if self.disk().snapshots().counting() != Some(snapshot.number) {

@@ -10,10 +10,10 @@ use crate::store::transaction::Duty;
 use crate::upkeep::check::damage;
 use crate::upkeep::repair::IsWhole;
 use cluster::config::{Cut, Life};
-use cluster::{Incarnation, NodeId};
+use cluster::{BoxFuture, Incarnation, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sld::{After, Disk, DiskError, FlushTarget, Mode};
+use sld::{After, DiskError, FlushTarget, Mode};
 use std::ops::{Add, Neg, Sub};
 
 /// The maximum number of projects above an inode.
@@ -138,26 +138,28 @@ pub struct Account {
 }
 
 /// The ledger under its token.
-pub(super) struct Ledger<'a, D: Disk> {
-    work: Work<'a, D>,
+pub(super) struct Ledger<'a> {
+    work: Work<'a>,
     inode: Inode,
     /// This node's incarnation when it got the token.
     pub(super) life: Life,
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Makes a ledger that calls for a count. A cut must then switch it on.
     ///
     /// # Errors
     /// `NoSpace`, those of the disk.
-    pub async fn make_ledger(&self) -> Result<Ino> {
-        let mut work = self.begin(&mut Locks::new([])).await?;
-        work.tx.set_duty(Duty::Bare);
-        let ino = Ino(work.tx.alloc(Some(self.root().block()), 1).await?.start.pack());
-        let _adopted = self.disk().adopt(ino.object());
-        let mut ledger = Ledger { work, inode: self.empty_ledger(ino), life: self.disk().life() };
-        ledger.call_for_count().await?;
-        ledger.save().await.map(|()| ino)
+    pub fn make_ledger(&self) -> BoxFuture<'_, Result<Ino>> {
+        Box::pin(async move {
+            let mut work = self.begin(&mut Locks::new([])).await?;
+            work.tx.set_duty(Duty::Bare);
+            let ino = Ino(work.tx.alloc(Some(self.root().block()), 1).await?.start.pack());
+            let _adopted = self.disk().adopt(ino.object());
+            let mut ledger = Ledger { work, inode: self.empty_ledger(ino), life: self.disk().life() };
+            ledger.call_for_count().await?;
+            ledger.save().await.map(|()| ino)
+        })
     }
 
     fn empty_ledger(&self, ino: Ino) -> Inode {
@@ -197,8 +199,8 @@ impl<D: Disk> FileSystem<D> {
     }
 }
 
-impl<'a, D: Disk> Ledger<'a, D> {
-    pub(super) async fn open(fs: &'a FileSystem<D>, mode: Mode) -> Result<Self> {
+impl<'a> Ledger<'a> {
+    pub(super) async fn open(fs: &'a FileSystem, mode: Mode) -> Result<Self> {
         let ino = Ino(fs.disk().snapshots().ledger.ok_or(FsError::Invalid("the file system has no quotas"))?);
         let mut locks = Locks::new([(ino.object(), mode)]);
         let mut work = if mode == Mode::Shared { fs.begin_read(&mut locks).await? } else { fs.begin(&mut locks).await? };

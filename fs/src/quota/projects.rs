@@ -8,7 +8,8 @@ use crate::ops::{Detail, FileSystem, Locks};
 use crate::store::inode::{FileKind, Ino};
 use crate::store::parents;
 use crate::upkeep::check::{Progress, damage};
-use sld::{Disk, Mode};
+use cluster::BoxFuture;
+use sld::Mode;
 use std::collections::BTreeSet;
 
 /// The number of names that a walk keeps in memory for one directory.
@@ -23,19 +24,21 @@ struct Marking {
     inner: BTreeSet<u32>,
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// The project whose directory this is, if it has one.
     ///
     /// # Errors
     /// `NotDirectory`, `Stale`, those of the disk.
-    pub async fn project_at(&self, dir: Ino) -> Result<Option<u32>> {
-        let inode = self.inode(dir).await?;
-        if !inode.is_directory() {
-            return Err(FsError::NotDirectory);
-        }
-        let is_own = |own: Project| (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false);
-        let found = self.accounts().await?.into_iter().find(|(_, account)| account.project.is_some_and(is_own));
-        Ok(if let Some((Who::Project(id), _)) = found { Some(id) } else { (dir == self.root()).then_some(0) })
+    pub fn project_at(&self, dir: Ino) -> BoxFuture<'_, Result<Option<u32>>> {
+        Box::pin(async move {
+            let inode = self.inode(dir).await?;
+            if !inode.is_directory() {
+                return Err(FsError::NotDirectory);
+            }
+            let is_own = |own: Project| (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false);
+            let found = self.accounts().await?.into_iter().find(|(_, account)| account.project.is_some_and(is_own));
+            Ok(if let Some((Who::Project(id), _)) = found { Some(id) } else { (dir == self.root()).then_some(0) })
+        })
     }
 
     /// Gives a directory a project, which [`FileSystem::mark_projects`] must fill. Only one caller may change projects at a time,
@@ -43,35 +46,39 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Invalid` if projects would nest too deeply; `NoSpace`, `Stale`, those of the disk.
-    pub async fn add_project(&self, dir: Ino) -> Result<u32> {
-        let inode = self.inode(dir).await?;
-        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-        let mut inner_depth = 0;
-        let mut id = 1;
-        for (who, _) in ledger.accounts().await? {
-            let Who::Project(other) = who else { continue };
-            let chain = ledger.chain(other).await?;
-            inner_depth = chain.iter().position(|(who, _)| *who == Who::Project(inode.project)).unwrap_or(0).max(inner_depth);
-            id = other + 1;
-        }
-        // All projects beside the new one might lie below it.
-        if ledger.chain(inode.project).await?.len() + inner_depth >= DEPTH_MAX {
-            return Err(FsError::Invalid("quotas nest at most 30 deep"));
-        }
-        let project = Project { dir, generation: inode.generation, parent: inode.project, ..Project::default() };
-        ledger.set(Who::Project(id), &Account { project: Some(project), ..Account::default() }).await?;
-        ledger.save().await.map(|()| id)
+    pub fn add_project(&self, dir: Ino) -> BoxFuture<'_, Result<u32>> {
+        Box::pin(async move {
+            let inode = self.inode(dir).await?;
+            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+            let mut inner_depth = 0;
+            let mut id = 1;
+            for (who, _) in ledger.accounts().await? {
+                let Who::Project(other) = who else { continue };
+                let chain = ledger.chain(other).await?;
+                inner_depth = chain.iter().position(|(who, _)| *who == Who::Project(inode.project)).unwrap_or(0).max(inner_depth);
+                id = other + 1;
+            }
+            // All projects beside the new one might lie below it.
+            if ledger.chain(inode.project).await?.len() + inner_depth >= DEPTH_MAX {
+                return Err(FsError::Invalid("quotas nest at most 30 deep"));
+            }
+            let project = Project { dir, generation: inode.generation, parent: inode.project, ..Project::default() };
+            ledger.set(Who::Project(id), &Account { project: Some(project), ..Account::default() }).await?;
+            ledger.save().await.map(|()| id)
+        })
     }
 
     /// Removes the limits of a project. [`FileSystem::mark_projects`] must then return its inodes to the project around it.
     ///
     /// # Errors
     /// `NoSpace`, those of the disk.
-    pub async fn dissolve_project(&self, id: u32) -> Result<()> {
-        self.change_project(id, &|account, project| {
-            (account.limit, project.is_dissolved, project.is_marked) = (None, true, false);
+    pub fn dissolve_project(&self, id: u32) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.change_project(id, &|account, project| {
+                (account.limit, project.is_dissolved, project.is_marked) = (None, true, false);
+            })
+            .await
         })
-        .await
     }
 
     async fn change_project(&self, id: u32, change: &(dyn Fn(&mut Account, &mut Project) + Sync)) -> Result<()> {
@@ -92,29 +99,34 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `NoSpace`, those of the disk. A later call continues.
-    pub async fn mark_projects(&self, progress: Progress<'_>) -> Result<()> {
-        for (who, account) in self.accounts().await? {
-            let (Who::Project(id), Some(project)) = (who, account.project.filter(|project| !project.is_marked)) else { continue };
-            let (from, to) = if project.is_dissolved { (id, project.parent) } else { (project.parent, id) };
-            let (mut marking, life) = (Marking { from, to, marked: 0, inner: BTreeSet::new() }, self.disk().life());
-            if self.inode(project.dir).await.is_ok_and(|dir| dir.generation == project.generation) {
-                while self.mark_tree(project.dir, &mut marking, progress).await? {}
+    pub fn mark_projects<'a>(&'a self, progress: Progress<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            for (who, account) in self.accounts().await? {
+                let (Who::Project(id), Some(project)) = (who, account.project.filter(|project| !project.is_marked)) else {
+                    continue;
+                };
+                let (from, to) = if project.is_dissolved { (id, project.parent) } else { (project.parent, id) };
+                let (mut marking, life) = (Marking { from, to, marked: 0, inner: BTreeSet::new() }, self.disk().life());
+                if self.inode(project.dir).await.is_ok_and(|dir| dir.generation == project.generation) {
+                    while self.mark_tree(project.dir, &mut marking, progress).await? {}
+                }
+                self.recall_shares().await?;
+                for inner in marking.inner {
+                    let adopt = |_: &mut Account, inner: &mut Project| {
+                        inner.parent = if inner.parent == from { to } else { inner.parent }
+                    };
+                    let _ = damage(self.change_project(inner, &adopt).await)?;
+                }
+                self.recall_shares().await?;
+                // An earlier loss of a program is no reason to mark again.
+                let _ = self.disk().flush_quietly(&[sld::FlushTarget::All]).await;
+                if self.disk().life() != life {
+                    return Err(sld::DiskError::Lost.into());
+                }
+                self.change_project(id, &|_, project| project.is_marked = true).await?;
             }
-            self.recall_shares().await?;
-            for inner in marking.inner {
-                let adopt =
-                    |_: &mut Account, inner: &mut Project| inner.parent = if inner.parent == from { to } else { inner.parent };
-                let _ = damage(self.change_project(inner, &adopt).await)?;
-            }
-            self.recall_shares().await?;
-            // An earlier loss of a program is no reason to mark again.
-            let _ = self.disk().flush_quietly(&[sld::FlushTarget::All]).await;
-            if self.disk().life() != life {
-                return Err(sld::DiskError::Lost.into());
-            }
-            self.change_project(id, &|_, project| project.is_marked = true).await?;
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Returns whether the pass has marked anything.
@@ -127,7 +139,7 @@ impl<D: Disk> FileSystem<D> {
                 entries.push(entry);
                 entries.len() < PORTION
             };
-            match damage(Box::pin(self.read_directory_unnoticed(dir, cookie, &mut take, Detail::Attributes)).await) {
+            match damage(self.read_directory_unnoticed(dir, cookie, &mut take, Detail::Attributes).await) {
                 Ok(_) | Err(FsError::NotDirectory) => {}
                 Err(error) => return Err(error),
             }

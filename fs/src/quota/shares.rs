@@ -10,7 +10,7 @@ use crate::store::inode::Payer;
 use cluster::BoxFuture;
 use cluster::config::{Cut, Life};
 use parking_lot::Mutex;
-use sld::{Disk, DiskError, FlushTarget, Mode};
+use sld::{DiskError, FlushTarget, Mode};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -237,7 +237,7 @@ enum Visit {
     Short(Vec<Who>, bool),
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Sets the function that recalls the shares of the other nodes.
     pub fn on_recall(&self, recall: Recall) {
         let _ = self.shares.recall.set(recall);
@@ -247,9 +247,11 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of `return_shares`.
-    pub async fn recall_shares(&self) -> Result<()> {
-        self.recall_from_others().await;
-        self.return_shares().await
+    pub fn recall_shares(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.recall_from_others().await;
+            self.return_shares().await
+        })
     }
 
     async fn recall_from_others(&self) {
@@ -336,7 +338,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// No await lies between the commit and its note in memory, so a cancelled call settles nothing twice.
-    async fn commit_settled(&self, ledger: Ledger<'_, D>, settled: Vec<(Who, Unsettled)>) -> Result<()> {
+    async fn commit_settled(&self, ledger: Ledger<'_>, settled: Vec<(Who, Unsettled)>) -> Result<()> {
         let life = ledger.life;
         ledger.commit().await?;
         let mut state = self.shares.state.lock();
@@ -376,43 +378,47 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `NoSpace`, those of the disk.
-    pub async fn return_shares(&self) -> Result<()> {
-        // Another node may wait for the room of the files that this one has removed.
-        let _ = tokio::time::timeout(FREEING, Box::pin(self.free_removed())).await;
-        let _turn = self.shares.turn.lock().await;
-        // A count that has recalled the shares would add the unsettled changes twice.
-        self.settle_accounts(self.drop_terms()).await.inspect_err(|_| self.shares.state.lock().is_lax = true)
+    pub fn return_shares(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            // Another node may wait for the room of the files that this one has removed.
+            let _ = tokio::time::timeout(FREEING, self.free_removed()).await;
+            let _turn = self.shares.turn.lock().await;
+            // A count that has recalled the shares would add the unsettled changes twice.
+            self.settle_accounts(self.drop_terms()).await.inspect_err(|_| self.shares.state.lock().is_lax = true)
+        })
     }
 
     /// Settles this node's changes. Closes its slot if it is idle, or if the caller says so. Call this every few seconds.
     ///
     /// # Errors
     /// `NoSpace`, those of the disk.
-    pub async fn tend_shares(&self, must_close: bool) -> Result<()> {
-        let _turn = self.shares.turn.lock().await;
-        if std::mem::take(&mut self.shares.state.lock().is_lax) {
-            self.call_for_count().await.inspect_err(|_| self.shares.state.lock().is_lax = true)?;
-        }
-        let life = self.disk().life();
-        let (changed, slot) = {
-            let mut state = self.shares.state.lock();
-            let changed = state.follow(life).accounts.iter().filter(|(_, local)| local.unsettled.all != Amount::ZERO);
-            (Vec::from_iter(changed.map(|(who, _)| *who)), state.slot)
-        };
-        match slot {
-            None => return Ok(()),
-            Some(last) if !must_close && last.elapsed() < IDLE => return self.settle_accounts(changed).await,
-            Some(_) => {}
-        }
-        self.settle_accounts(self.drop_terms()).await?;
-        // The accounts now say what programs have done, and a crash must not undo either.
-        let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
-        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-        if ledger.life == life {
-            ledger.set_slot(life, false).await?;
-            ledger.save().await?;
-            self.shares.state.lock().slot = None;
-        }
-        Ok(())
+    pub fn tend_shares(&self, must_close: bool) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let _turn = self.shares.turn.lock().await;
+            if std::mem::take(&mut self.shares.state.lock().is_lax) {
+                self.call_for_count().await.inspect_err(|_| self.shares.state.lock().is_lax = true)?;
+            }
+            let life = self.disk().life();
+            let (changed, slot) = {
+                let mut state = self.shares.state.lock();
+                let changed = state.follow(life).accounts.iter().filter(|(_, local)| local.unsettled.all != Amount::ZERO);
+                (Vec::from_iter(changed.map(|(who, _)| *who)), state.slot)
+            };
+            match slot {
+                None => return Ok(()),
+                Some(last) if !must_close && last.elapsed() < IDLE => return self.settle_accounts(changed).await,
+                Some(_) => {}
+            }
+            self.settle_accounts(self.drop_terms()).await?;
+            // The accounts now say what programs have done, and a crash must not undo either.
+            let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
+            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+            if ledger.life == life {
+                ledger.set_slot(life, false).await?;
+                ledger.save().await?;
+                self.shares.state.lock().slot = None;
+            }
+            Ok(())
+        })
     }
 }

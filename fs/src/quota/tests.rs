@@ -9,11 +9,10 @@ use cluster::config::{Cut, Life, Origin, Title};
 use cluster::{BLOCK_SIZE, Incarnation, NodeId};
 use parking_lot::Mutex;
 use sld::Kind;
-use sld::testing::MemoryDisk;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-type Fs = FileSystem<MemoryDisk>;
+type Fs = FileSystem;
 
 /// Nodes that share a disk in memory. A crash there loses only a node's shares and unsettled changes.
 struct Nodes {
@@ -28,13 +27,13 @@ impl Nodes {
         let all = (1..=count).map(|node| nodes.start(&first, Life(NodeId(node), Incarnation(1))));
         *nodes.all.lock() = all.collect();
         let ledger = first.make_ledger().await.unwrap();
-        first.disk().change_snapshots(|all| all.ledger = Some(ledger.0));
+        first.memory().change_snapshots(|all| all.ledger = Some(ledger.0));
         nodes.count(async {}).await;
         nodes
     }
 
     fn start(&self, like: &Fs, life: Life) -> Arc<Fs> {
-        let (fs, all, recalls) = (like.on(like.disk().of(life)), Arc::downgrade(&self.all), self.recalls.clone());
+        let (fs, all, recalls) = (like.on(like.memory().of(life)), Arc::downgrade(&self.all), self.recalls.clone());
         fs.on_recall(Box::new(move || {
             *recalls.lock() += 1;
             let all = Weak::upgrade(&all).unwrap().lock().clone();
@@ -65,7 +64,7 @@ impl Nodes {
     async fn count(&self, meanwhile: impl Future<Output = ()>) {
         let (fs, lives) = (self.get(0), self.lives());
         let slots = fs.open_slots().await.unwrap();
-        let number = fs.disk().cut(Title { origin: Origin::Count(lives[0]), ..Title::default() });
+        let number = fs.memory().cut(Title { origin: Origin::Count(lives[0]), ..Title::default() });
         let had_ended = |life: Life| lives.iter().all(|own| own.0 != life.0 || own.1 > life.1);
         let (snapshots, progress) = (fs.disk().snapshots(), &mut |_: &str, _, _| {});
         let ((), counted) =
@@ -76,7 +75,7 @@ impl Nodes {
 
     async fn delete(&self, number: Cut) {
         let fs = self.get(0);
-        fs.disk().change_snapshots(|all| all.delete(&[number].into()));
+        fs.memory().change_snapshots(|all| all.delete(&[number].into()));
         fs.expire(0, true, &mut |_, _, _| {}).await.unwrap();
     }
 
@@ -104,7 +103,7 @@ impl Nodes {
         let (fs, mut truth) = (self.get(0), BTreeMap::<Who, Amount>::new());
         let accounts = BTreeMap::from_iter(fs.accounts().await.unwrap());
         let above = |id: &u32| Some(accounts.get(&Who::Project(*id))?.project?.parent);
-        let inodes = fs.disk().image().into_values().filter(|(tag, _)| tag.kind == Kind::Inode);
+        let inodes = fs.memory().image().into_values().filter(|(tag, _)| tag.kind == Kind::Inode);
         for (payer, blocks) in inodes.filter_map(|(_, block)| Payer::of(&block)) {
             let projects = std::iter::successors(Some(payer.project), above).map(Who::Project);
             for who in projects.chain([Who::User(payer.uid), Who::Group(payer.gid)]) {
@@ -165,7 +164,7 @@ async fn random_operations_overshoot_no_limit() {
                 6..16 => tokio::time::advance(Duration::from_secs(1)).await,
                 16 => nodes.crash(node),
                 17 if nodes.calls_for_count().await => nodes.count(async {}).await,
-                18 => _ = nodes.get(0).disk().cut(Title::default()),
+                18 => _ = nodes.get(0).memory().cut(Title::default()),
                 _ => {}
             }
             let truth = nodes.truth().await;
@@ -352,7 +351,7 @@ async fn a_count_spares_a_later_dead_slot() {
 async fn an_overtaken_count_changes_nothing() {
     let nodes = Nodes::new(1, 256).await;
     let fs = nodes.get(0);
-    fs.disk().cut(Title { origin: Origin::Count(nodes.lives()[0]), ..Title::default() });
+    fs.memory().cut(Title { origin: Origin::Count(nodes.lives()[0]), ..Title::default() });
     let slow = fs.disk().snapshots().all[0].clone();
     nodes.count(async { _ = file(&fs, 0, fs.root(), "file").await.unwrap() }).await;
     assert_eq!(fs.count(&slow, &[], &|_| false, &mut |_, _, _| {}).await, Err(FsError::Again));
@@ -404,8 +403,10 @@ async fn repairs_mend_the_ledger_and_count_again() {
         }
         fs.tend_shares(true).await.unwrap();
         let owners = [fs.disk().snapshots().ledger.unwrap(), fs.lookup(root, b"7").await.unwrap().ino.0];
-        let image = fs.disk().image().into_iter();
-        image.filter(|(_, (tag, _))| tag.kind == victim && owners.contains(&tag.owner)).for_each(|(at, _)| fs.disk().damage(at));
+        let image = fs.memory().image().into_iter();
+        image
+            .filter(|(_, (tag, _))| tag.kind == victim && owners.contains(&tag.owner))
+            .for_each(|(at, _)| fs.memory().damage(at));
         assert!(file(&fs, 1, root, "new").await.is_err_and(|error| error.is_damage()));
         assert_eq!(fs.repair_all().await.unwrap().issues, [], "{victim:?}");
         file(&fs, 1, root, "new").await.unwrap();
@@ -420,9 +421,9 @@ async fn a_rescued_file_leaves_its_quota() {
     let nodes = Nodes::new(1, 4096).await;
     let (fs, dir) = (nodes.get(0), nodes.dir(nodes.get(0).root(), "dir").await);
     let project = Who::Project(nodes.project(dir).await);
-    let (tag, empty) = fs.disk().image()[&dir.block()].clone();
+    let (tag, empty) = fs.memory().image()[&dir.block()].clone();
     let lost = file(&fs, 0, dir, "lost").await.unwrap();
-    fs.disk().overwrite(dir.block(), tag, empty);
+    fs.memory().overwrite(dir.block(), tag, empty);
     let records = fs.records(lost).await.unwrap();
     assert_eq!(fs.patiently(|| fs.rescue(lost, &records)).await, Ok(true));
     nodes.require_exact("after the rescue").await;

@@ -38,7 +38,7 @@ use cluster::BoxFuture;
 use cluster::config::Cut;
 use fuser::{Config, Session, SessionACL};
 use parking_lot::Mutex;
-use sld::{CommitMark, Disk, Locks, Mode, Notices, ObjectId, Upcalls};
+use sld::{CommitMark, Locks, Mode, Notices, ObjectId, Upcalls};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -111,14 +111,14 @@ impl Default for ServeOptions {
 pub type OnLoss = dyn Fn(Vec<Ino>) + Send + Sync;
 
 /// All mounts of one file system on this node.
-pub struct Server<D: Disk> {
-    fs: Arc<FileSystem<D>>,
+pub struct Server {
+    fs: Arc<FileSystem>,
     mounts: Arc<Mounts>,
 }
 
-impl<D: Disk> Server<D> {
+impl Server {
     /// A server without mounts. It takes over the disk's upcalls, so make only one per disk.
-    pub fn new(fs: Arc<FileSystem<D>>) -> Self {
+    pub fn new(fs: Arc<FileSystem>) -> Self {
         let mounts = Arc::new(Mounts::default());
         fs.disk().set_upcalls(mounts.clone());
         let sent = Arc::downgrade(&mounts);
@@ -261,7 +261,7 @@ impl<D: Disk> Server<D> {
         let mount = Arc::downgrade(&cx);
 
         let cached = mount.clone();
-        let (tending, mut ended) = (cx.fence.clone().tend(self.fs.disk().clone(), cx.stuck.clone()), stopped.clone());
+        let (tending, mut ended) = (cx.fence.clone().tend(self.fs.shared_disk(), cx.stuck.clone()), stopped.clone());
         runtime.spawn(async move {
             tokio::select! {
                 biased;
@@ -331,7 +331,7 @@ impl<D: Disk> Server<D> {
 }
 
 /// Regular upkeep of a mounted file system.
-async fn tend<D: Disk>(fs: Weak<FileSystem<D>>, mounts: Weak<Mounts>, mut stop: watch::Receiver<bool>) {
+async fn tend(fs: Weak<FileSystem>, mounts: Weak<Mounts>, mut stop: watch::Receiver<bool>) {
     loop {
         let stopped = tokio::select! {
             biased;
@@ -354,14 +354,14 @@ async fn tend<D: Disk>(fs: Weak<FileSystem<D>>, mounts: Weak<Mounts>, mut stop: 
 }
 
 /// Forgets the kernel's names when they have expired.
-async fn sweep_names<D: Disk>(mount: Weak<Context<D>>) {
+async fn sweep_names(mount: Weak<Context>) {
     while let Some(()) = mount.upgrade().map(|mount| mount.cache.names().sweep(tokio::time::Instant::now())) {
         tokio::time::sleep(TEND).await;
     }
 }
 
 /// Frees large removed files in the background.
-async fn free<D: Disk>(fs: Arc<FileSystem<D>>, mut stop: watch::Receiver<bool>) {
+async fn free(fs: Arc<FileSystem>, mut stop: watch::Receiver<bool>) {
     loop {
         fs.free_gently().await;
         tokio::select! {
@@ -376,7 +376,7 @@ async fn free<D: Disk>(fs: Arc<FileSystem<D>>, mut stop: watch::Receiver<bool>) 
 ///
 /// # Errors
 /// Those of [`Server::serve`].
-pub fn serve<D: Disk>(fs: Arc<FileSystem<D>>, fuse: OwnedFd, options: ServeOptions) -> io::Result<MountHandle> {
+pub fn serve(fs: Arc<FileSystem>, fuse: OwnedFd, options: ServeOptions) -> io::Result<MountHandle> {
     Server::new(fs).serve(fuse, options)
 }
 
@@ -413,46 +413,59 @@ impl MountHandle {
     ///
     /// # Errors
     /// The session ended instead.
-    pub async fn ready(&self) -> io::Result<()> {
-        let mut states = self.states.clone();
-        match states.wait_for(|s| *s != State::Starting).await.as_deref() {
-            Ok(State::Ended(reason)) => Err(io::Error::other(reason.clone().unwrap_or_else(|| "the mount is gone".to_owned()))),
-            Ok(_) => Ok(()),
-            Err(_) => Err(io::Error::other("the mount's thread is gone")),
-        }
+    pub fn ready(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let mut states = self.states.clone();
+            match states.wait_for(|s| *s != State::Starting).await.as_deref() {
+                Ok(State::Ended(reason)) => {
+                    Err(io::Error::other(reason.clone().unwrap_or_else(|| "the mount is gone".to_owned())))
+                }
+                Ok(_) => Ok(()),
+                Err(_) => Err(io::Error::other("the mount's thread is gone")),
+            }
+        })
     }
 
     /// Waits until the mount is gone. Returns the reason if it could not be served any more, and `None` if it was unmounted or
     /// aborted.
-    pub async fn ended(&self) -> Option<String> {
-        let mut states = self.states.clone();
-        match states.wait_for(|s| matches!(s, State::Ended(_))).await.as_deref() {
-            Ok(State::Ended(reason)) => reason.clone(),
-            Ok(_) => None,
-            Err(_) => Some("the mount's thread is gone".to_owned()),
-        }
+    pub fn ended(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move {
+            let mut states = self.states.clone();
+            match states.wait_for(|s| matches!(s, State::Ended(_))).await.as_deref() {
+                Ok(State::Ended(reason)) => reason.clone(),
+                Ok(_) => None,
+                Err(_) => Some("the mount's thread is gone".to_owned()),
+            }
+        })
     }
 
     /// Makes all requests wait, so that another process can take the mount over.
     ///
     /// # Errors
     /// If the kernel is too old, or the mount is gone.
-    pub async fn pause(&self) -> io::Result<Paused> {
-        Paused::new(self.mount.upgrade().ok_or_else(|| io::Error::other("the mount is gone"))?, self.directory.as_deref()).await
+    pub fn pause(&self) -> BoxFuture<'_, io::Result<Paused>> {
+        Box::pin(async move {
+            Paused::new(self.mount.upgrade().ok_or_else(|| io::Error::other("the mount is gone"))?, self.directory.as_deref())
+                .await
+        })
     }
 
     /// Fetches the stores into mappings, which only the kernel has. This needs no path into the mount.
-    pub async fn fetch_stores(&self) {
-        if let Some(mount) = self.mount.upgrade() {
-            mount.fetch_stores().await;
-        }
+    pub fn fetch_stores(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(mount) = self.mount.upgrade() {
+                mount.fetch_stores().await;
+            }
+        })
     }
 
     /// Like `fetch_stores`, but those that would have to wait count as a loss from now on. Call this before a stop that cannot write
     /// them, or nobody would hear of that loss.
-    pub async fn give_up_stores(&self) {
-        self.mount.upgrade().into_iter().for_each(|mount| mount.refuse_stores());
-        self.fetch_stores().await;
+    pub fn give_up_stores(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.mount.upgrade().into_iter().for_each(|mount| mount.refuse_stores());
+            self.fetch_stores().await;
+        })
     }
 
     /// Whether an older version has made the mount, so that it lacks features until somebody mounts it again.
@@ -519,7 +532,7 @@ struct Mounts {
 
 impl Mounts {
     /// From now on the mounts act on notices from other nodes.
-    fn handle_notices<D: Disk>(self: &Arc<Self>, notices: &Notices, fs: &Arc<FileSystem<D>>) {
+    fn handle_notices(self: &Arc<Self>, notices: &Notices, fs: &Arc<FileSystem>) {
         if self.handles_notices.swap(true, Ordering::SeqCst) {
             return;
         }

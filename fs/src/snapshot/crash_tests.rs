@@ -38,7 +38,7 @@ async fn check_state(mut scene: Scene, context: &str) {
 async fn check_crashes(scene: &mut Scene, context: &str, run: impl AsyncFnOnce(&mut Scene)) -> usize {
     let before = scene.record();
     run(scene).await;
-    let graph = Graph::new(&scene.fs.disk().recorded());
+    let graph = Graph::new(&scene.fs.memory().recorded());
     let states = graph.all_closed(1_000_000).expect("few enough states");
     for state in &states {
         check_state(scene.crashed(&before, &graph, state), &format!("{context}, versions {state:?}")).await;

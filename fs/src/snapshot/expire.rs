@@ -17,9 +17,9 @@ use crate::store::inode::{Age, FileKind, Ino, Inode};
 use crate::store::transaction::{Duty, Source, Transaction};
 use crate::upkeep::check::{Progress, damage};
 use crate::upkeep::gc::{GcReport, skip_in_doubt};
-use cluster::BlockNo;
 use cluster::config::Snapshots;
-use sld::{After, Disk, FlushTarget, Kind, Mode, Tag};
+use cluster::{BlockNo, BoxFuture};
+use sld::{After, FlushTarget, Kind, Mode, Tag};
 use std::collections::BTreeSet;
 
 /// A sweep finishes removals if less than this part of the space is free.
@@ -45,7 +45,7 @@ fn is_unfinished(inode: &Inode) -> bool {
     inode.age.until.is_none() && (inode.is_orphan() || inode.flags & RESIDUE != 0)
 }
 
-async fn has_work<D: Disk>(source: Source<'_, D>, ino: Ino, snapshots: &Snapshots, finishes: bool) -> Result<bool> {
+async fn has_work(source: Source<'_>, ino: Ino, snapshots: &Snapshots, finishes: bool) -> Result<bool> {
     let inode = load_even_removed(source, ino).await?;
     let (mut needed, mut unneeded) = (0, 0);
     if let Some(history) = History::of(source, &inode).await? {
@@ -57,7 +57,7 @@ async fn has_work<D: Disk>(source: Source<'_, D>, ino: Ino, snapshots: &Snapshot
 }
 
 /// Whether the inode itself points to blocks that a record calls its own. Only damage or a reverted copy causes that.
-async fn is_in_use<D: Disk>(source: Source<'_, D>, inode: &Inode, record: &Record) -> Result<bool> {
+async fn is_in_use(source: Source<'_>, inode: &Inode, record: &Record) -> Result<bool> {
     Ok(match record.kind {
         _ if record.place != Place::Stays || inode.root().is_err() => false,
         Kind::Data if inode.kind() == FileKind::File => {
@@ -69,28 +69,30 @@ async fn is_in_use<D: Disk>(source: Source<'_, D>, inode: &Inode, record: &Recor
     })
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Frees the blocks of the snapshots that were deleted, from the one with this counter on. Returns the number of damaged inodes
     /// that it has skipped. The caller tells whether all nodes are up, because only those report their open files.
     ///
     /// # Errors
     /// Those of the disk.
-    pub async fn expire(&self, counter: u64, are_all_up: bool, progress: Progress<'_>) -> Result<u64> {
-        let finishes = are_all_up && self.disk().usage().await.map(|usage| usage.free < usage.blocks / SHORT)?;
-        let (mut changed, mut skipped) = (Changed::after(self.disk(), counter), 0);
-        // The nodes of a large history lie in many batches, and each visit reads all of them.
-        let (life, mut large) = (self.disk().life(), BTreeSet::new());
-        while let Some(mut batch) = changed.next(self.disk()).await? {
-            batch.retain(|(_, tag)| tag.kind != Kind::History || tag.offset == 0 || large.insert(tag.owner));
-            let (done, total) = changed.progress();
-            for some in batch.chunks(4 * REQUEST_INODES) {
-                progress("freeing blocks", done, total);
-                skipped += self.expire_inodes(with_past(some), finishes).await?;
+    pub fn expire<'a>(&'a self, counter: u64, are_all_up: bool, progress: Progress<'a>) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let finishes = are_all_up && self.disk().usage().await.map(|usage| usage.free < usage.blocks / SHORT)?;
+            let (mut changed, mut skipped) = (Changed::after(self.disk(), counter), 0);
+            // The nodes of a large history lie in many batches, and each visit reads all of them.
+            let (life, mut large) = (self.disk().life(), BTreeSet::new());
+            while let Some(mut batch) = changed.next(self.disk()).await? {
+                batch.retain(|(_, tag)| tag.kind != Kind::History || tag.offset == 0 || large.insert(tag.owner));
+                let (done, total) = changed.progress();
+                for some in batch.chunks(4 * REQUEST_INODES) {
+                    progress("freeing blocks", done, total);
+                    skipped += self.expire_inodes(with_past(some), finishes).await?;
+                }
             }
-        }
-        // An earlier loss of a program is no reason to sweep again.
-        let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
-        if self.disk().life() == life { Ok(skipped) } else { Err(sld::DiskError::Lost.into()) }
+            // An earlier loss of a program is no reason to sweep again.
+            let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
+            if self.disk().life() == life { Ok(skipped) } else { Err(sld::DiskError::Lost.into()) }
+        })
     }
 
     /// The same for the removed inodes among some blocks, and for the histories whose roots are there.
@@ -101,7 +103,7 @@ impl<D: Disk> FileSystem<D> {
     async fn expire_inodes(&self, inodes: BTreeSet<Ino>, finishes: bool) -> Result<u64> {
         let mut report = GcReport::default();
         for some in Vec::from_iter(inodes).chunks(REQUEST_INODES) {
-            let (stored, snapshots, mut due) = (preloaded(self.disk(), some).await, self.disk().snapshots(), Vec::new());
+            let (stored, snapshots, mut due) = (preloaded(self.shared_disk(), some).await, self.disk().snapshots(), Vec::new());
             for ino in some {
                 due.extend((has_work(Source::disk(&stored), *ino, &snapshots, finishes).await != Ok(false)).then_some(*ino));
             }
@@ -135,12 +137,7 @@ impl<D: Disk> FileSystem<D> {
 }
 
 /// Removes some of an inode's unneeded records from a key on. Returns the next key, or `None` at the end.
-async fn expire_portion<D: Disk>(
-    tx: &mut Transaction<'_, D>,
-    inode: &mut Inode,
-    from: u64,
-    snapshots: &Snapshots,
-) -> Result<Option<u64>> {
+async fn expire_portion(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, snapshots: &Snapshots) -> Result<Option<u64>> {
     let object = inode.object();
     if let Some(mut history) = History::of(tx.source(), inode).await? {
         let (records, mut frees) = (history.records(tx.source(), from, PORTION).await?, Vec::new());

@@ -8,8 +8,8 @@ use crate::store::history::{History, Record};
 use crate::store::inode::Ino;
 use crate::store::transaction::Source;
 use crate::upkeep::check::{Progress, damage};
+use cluster::BoxFuture;
 use cluster::config::{Cut, Snapshots};
-use sld::Disk;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The numbers of blocks that ranges of snapshots hold.
@@ -31,7 +31,7 @@ impl Held {
         self.0.iter().filter(|(range, _)| is_freed(**range)).map(|(_, blocks)| blocks).sum()
     }
 
-    async fn add_inode<D: Disk>(&mut self, source: Source<'_, D>, ino: Ino) -> Result<()> {
+    async fn add_inode(&mut self, source: Source<'_>, ino: Ino) -> Result<()> {
         let inode = load_even_removed(source, ino).await?;
         let first = inode.age.born.next();
         if let Some(until) = inode.age.until {
@@ -49,28 +49,32 @@ impl Held {
     }
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Finds out what the snapshots hold.
     ///
     /// # Errors
     /// Those of the disk.
-    pub async fn held(&self, progress: Progress<'_>) -> Result<Held> {
-        let Some(counter) = self.disk().snapshots().all.first().map(|oldest| oldest.counter) else { return Ok(Held::default()) };
-        let (mut changed, mut inodes, mut held) = (Changed::after(self.disk(), counter), BTreeSet::new(), Held::default());
-        while let Some(batch) = changed.next(self.disk()).await? {
-            let (done, total) = changed.progress();
-            progress("searching for changes", done, total);
-            inodes.extend(with_past(&batch));
-        }
-        let inodes = Vec::from_iter(inodes);
-        for (done, some) in (0..).step_by(REQUEST_INODES).zip(inodes.chunks(REQUEST_INODES)) {
-            progress("counting blocks", done, inodes.len() as u64);
-            let stored = preloaded(self.disk(), some).await;
-            for ino in some {
-                // `fsck` reports the damage.
-                let _ = damage(held.add_inode(Source::disk(&stored), *ino).await)?;
+    pub fn held<'a>(&'a self, progress: Progress<'a>) -> BoxFuture<'a, Result<Held>> {
+        Box::pin(async move {
+            let Some(counter) = self.disk().snapshots().all.first().map(|oldest| oldest.counter) else {
+                return Ok(Held::default());
+            };
+            let (mut changed, mut inodes, mut held) = (Changed::after(self.disk(), counter), BTreeSet::new(), Held::default());
+            while let Some(batch) = changed.next(self.disk()).await? {
+                let (done, total) = changed.progress();
+                progress("searching for changes", done, total);
+                inodes.extend(with_past(&batch));
             }
-        }
-        Ok(held)
+            let inodes = Vec::from_iter(inodes);
+            for (done, some) in (0..).step_by(REQUEST_INODES).zip(inodes.chunks(REQUEST_INODES)) {
+                progress("counting blocks", done, inodes.len() as u64);
+                let stored = preloaded(self.shared_disk(), some).await;
+                for ino in some {
+                    // `fsck` reports the damage.
+                    let _ = damage(held.add_inode(Source::disk(&stored), *ino).await)?;
+                }
+            }
+            Ok(held)
+        })
     }
 }

@@ -14,7 +14,7 @@ const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
 
 /// A file system, and what each of its snapshots must show.
 pub(crate) struct Scene {
-    pub(crate) fs: FileSystem<MemoryDisk>,
+    pub(crate) fs: FileSystem,
     pub(crate) expected: BTreeMap<Cut, Arc<Listing>>,
 }
 
@@ -28,14 +28,14 @@ impl Scene {
 
     pub(crate) async fn cut(&mut self) -> Cut {
         let listing = Listing::of(&self.fs).await.unwrap();
-        let number = self.fs.disk().cut(Title::default());
+        let number = self.fs.memory().cut(Title::default());
         self.expected.insert(number, listing.into());
         number
     }
 
     pub(crate) fn delete(&mut self, numbers: &BTreeSet<Cut>) {
         self.expected.retain(|number, _| !numbers.contains(number));
-        self.fs.disk().change_snapshots(|all| all.delete(numbers));
+        self.fs.memory().change_snapshots(|all| all.delete(numbers));
     }
 
     pub(crate) fn all(&self) -> BTreeSet<Cut> {
@@ -43,7 +43,7 @@ impl Scene {
     }
 
     pub(crate) async fn expire(&self) {
-        if let Some(counter) = self.fs.disk().change_snapshots(|all| all.unswept.take()) {
+        if let Some(counter) = self.fs.memory().change_snapshots(|all| all.unswept.take()) {
             assert_eq!(self.fs.expire(counter, true, &mut |_, _, _| {}).await, Ok(0));
         }
     }
@@ -55,7 +55,7 @@ impl Scene {
     /// Reads each snapshot through a view that has cached nothing.
     pub(crate) async fn verify(&self, context: &str) {
         for snapshot in &self.fs.disk().snapshots().all {
-            let view = self.fs.on(Frozen::new(AsOf::new(self.fs.disk().clone(), snapshot)));
+            let view = self.fs.on(Frozen::new(std::sync::Arc::new(AsOf::new(self.fs.shared_disk(), snapshot))));
             self.expected[&snapshot.number].require_in(&view, &format!("{context}, snapshot {:?}", snapshot.number)).await;
         }
     }
@@ -91,8 +91,8 @@ impl Scene {
     }
 
     pub(crate) fn record(&self) -> Before {
-        self.fs.disk().record();
-        Before(self.fs.disk().image(), self.fs.disk().with_timeline(|timeline| timeline.clone()))
+        self.fs.memory().record();
+        Before(self.fs.memory().image(), self.fs.memory().with_timeline(|timeline| timeline.clone()))
     }
 
     /// The state in which only some recorded versions are durable. No cut may lie among them.
@@ -119,7 +119,7 @@ impl Scene {
 
     pub(crate) fn blocks_of(&self, ino: Ino, kind: Kind) -> Vec<BlockNo> {
         self.fs
-            .disk()
+            .memory()
             .image()
             .into_iter()
             .filter(|(_, (tag, _))| (tag.owner, tag.kind) == (ino.0, kind))
@@ -156,7 +156,7 @@ async fn run_randomly(seed: u64, crashes: bool) {
                 _ => {}
             }
         }
-        let graph = Graph::new(&scene.fs.disk().recorded());
+        let graph = Graph::new(&scene.fs.memory().recorded());
         if crashes && workload.random.below(2) == 0 {
             scene = scene.crashed(&before, &graph, &graph.random_closed(workload.random.below(u64::MAX)));
             workload.open = Some(Vec::new());
@@ -312,9 +312,9 @@ async fn expire_with_an_old_view() {
     scene.cut().await;
     scene.write(kept, 0..2, 2).await.unwrap();
     scene.fs.unlink(&ROOT, scene.fs.root(), b"gone").await.unwrap();
-    let new = scene.fs.disk().with_timeline(|timeline| std::mem::replace(&mut timeline.snapshots, old));
+    let new = scene.fs.memory().with_timeline(|timeline| std::mem::replace(&mut timeline.snapshots, old));
     scene.collect().await;
-    scene.fs.disk().with_timeline(|timeline| timeline.snapshots = new);
+    scene.fs.memory().with_timeline(|timeline| timeline.snapshots = new);
     scene.verify("old view").await;
 }
 
@@ -332,7 +332,7 @@ async fn repair_a_tree() {
     }
     let contents = async || scene.fs.read_unnoticed(ino, 0, u32::MAX).await.unwrap().contiguous();
     let before = contents().await;
-    scene.blocks_of(ino, Kind::Extents).into_iter().for_each(|leaf| scene.fs.disk().damage(leaf));
+    scene.blocks_of(ino, Kind::Extents).into_iter().for_each(|leaf| scene.fs.memory().damage(leaf));
     assert_eq!(scene.fs.repair_all().await.unwrap().issues, []);
     assert!(contents().await == before);
     scene.verify("repaired").await;
@@ -357,7 +357,7 @@ async fn damaged_histories_spare_the_live_tree() {
     assert!(victims.len() > 3);
     for victim in victims {
         let (mut scene, context) = (whole.crashed(&before, &Graph::default(), &BTreeSet::new()), format!("block {victim}"));
-        scene.fs.disk().damage(victim);
+        scene.fs.memory().damage(victim);
         assert!(!scene.fs.report().await.is_sound(), "{context}");
         assert_eq!(scene.fs.repair_all().await.unwrap().issues, [], "{context}");
         live.require_in(&scene.fs, &context).await;
@@ -372,7 +372,7 @@ async fn a_write_replaces_a_damaged_old_block() {
     let mut scene = Scene::new(&[256]).await;
     let ino = scene.file("file", 3).await;
     scene.cut().await;
-    scene.fs.disk().damage(scene.blocks_of(ino, Kind::Data)[1]);
+    scene.fs.memory().damage(scene.blocks_of(ino, Kind::Data)[1]);
     scene.write(ino, 0..3, 2).await.unwrap();
     let view = scene.fs.as_of(&scene.fs.disk().snapshots().all[0]);
     let read = async |block| view.read_unnoticed(ino, block * BLOCK, 1).await.map(|data| data.contiguous()[0]).ok();
@@ -389,7 +389,7 @@ async fn snapshots_outlive_a_damaged_inode() {
         scene.cut().await;
         scene.write(ino, 0..300, 2).await.and(scene.fs.truncate(ino, 350 * BLOCK).await).unwrap();
         scene.file("new", 1).await;
-        scene.fs.disk().damage(if is_root { scene.fs.root() } else { ino }.block());
+        scene.fs.memory().damage(if is_root { scene.fs.root() } else { ino }.block());
         assert_eq!(scene.fs.repair_all().await.unwrap().issues, []);
         scene.verify("repaired").await;
         scene.end("repaired").await;

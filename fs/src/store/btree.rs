@@ -25,7 +25,7 @@ use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{After, Disk, Kind, ObjectId, Tag, Write, WriteId};
+use sld::{After, Kind, ObjectId, Tag, Write, WriteId};
 
 /// Maximum number of levels to follow. More levels mean a cycle of damaged pointers: 4 already hold 10⁸ extents.
 const LEVELS_MAX: usize = 12;
@@ -144,14 +144,14 @@ fn child_of(node: &Node, index: usize, at: BlockNo) -> Result<BlockNo> {
     Ok(BlockNo::unpack(get_u64(&value, 0)))
 }
 
-async fn descend<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Result<Vec<Step>> {
+async fn descend(source: Source<'_>, host: &Host, key: u64) -> Result<Vec<Step>> {
     let mut path = Vec::new();
     descend_into(source, host, key, &mut path).await?;
     Ok(path)
 }
 
 /// Follows the path to a key. After an error, `path` has the nodes that were readable.
-async fn descend_into<D: Disk>(source: Source<'_, D>, host: &Host, key: u64, path: &mut Vec<Step>) -> Result<()> {
+async fn descend_into(source: Source<'_>, host: &Host, key: u64, path: &mut Vec<Step>) -> Result<()> {
     path.push(Step { block: None, node: host.root()?.clone(), index: 0, low: 0, high: None });
     loop {
         let last = &path[path.len() - 1];
@@ -180,7 +180,7 @@ async fn descend_into<D: Disk>(source: Source<'_, D>, host: &Host, key: u64, pat
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn leaf<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Result<Leaf> {
+pub(crate) async fn leaf(source: Source<'_>, host: &Host, key: u64) -> Result<Leaf> {
     let mut path = descend(source, host, key).await?;
     let step = path.pop().ok_or(FsError::corrupt(host.home(), "no root"))?;
     Ok(Leaf { block: step.block.unwrap_or(host.home()), node: step.node, low: step.low, high: step.high })
@@ -197,7 +197,7 @@ pub(crate) struct Visit {
 }
 
 /// Visits the leaf that covers a key. If a node on its path is damaged, the walk continues after that node's range.
-pub(crate) async fn visit<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Visit {
+pub(crate) async fn visit(source: Source<'_>, host: &Host, key: u64) -> Visit {
     let mut path = Vec::new();
     let mut found = descend_into(source, host, key, &mut path).await;
     let entered = || path.iter().filter(|step| step.low == key);
@@ -216,7 +216,7 @@ pub(crate) async fn visit<D: Disk>(source: Source<'_, D>, host: &Host, key: u64)
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn get<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Result<Option<Bytes>> {
+pub(crate) async fn get(source: Source<'_>, host: &Host, key: u64) -> Result<Option<Bytes>> {
     let leaf = leaf(source, host, key).await?;
     let Ok(index) = leaf.node.search(key) else {
         return Ok(None);
@@ -228,7 +228,7 @@ pub async fn get<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Resul
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn floor<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Result<Option<(u64, Bytes)>> {
+pub(crate) async fn floor(source: Source<'_>, host: &Host, key: u64) -> Result<Option<(u64, Bytes)>> {
     let mut key = key;
     loop {
         let leaf = leaf(source, host, key).await?;
@@ -248,7 +248,7 @@ pub async fn floor<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Res
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn range<D: Disk>(source: Source<'_, D>, host: &Host, from: u64, max: usize) -> Result<Vec<(u64, Bytes)>> {
+pub(crate) async fn range(source: Source<'_>, host: &Host, from: u64, max: usize) -> Result<Vec<(u64, Bytes)>> {
     let mut found = Vec::new();
     let mut from = from;
     loop {
@@ -269,7 +269,7 @@ pub async fn range<D: Disk>(source: Source<'_, D>, host: &Host, from: u64, max: 
 }
 
 /// The blocks of the nodes on the path from the root to a key.
-pub(crate) async fn path<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) -> Result<Vec<BlockNo>> {
+pub(crate) async fn path(source: Source<'_>, host: &Host, key: u64) -> Result<Vec<BlockNo>> {
     Ok(descend(source, host, key).await?.iter().filter_map(|step| step.block).collect())
 }
 
@@ -277,7 +277,7 @@ pub(crate) async fn path<D: Disk>(source: Source<'_, D>, host: &Host, key: u64) 
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn blocks<D: Disk>(source: Source<'_, D>, host: &Host, max: usize) -> Result<Vec<BlockNo>> {
+pub(crate) async fn blocks(source: Source<'_>, host: &Host, max: usize) -> Result<Vec<BlockNo>> {
     let mut found = Vec::new();
     let mut pending = vec![(host.home(), host.root()?.clone())];
     while let Some((at, node)) = pending.pop() {
@@ -311,7 +311,7 @@ pub async fn blocks<D: Disk>(source: Source<'_, D>, host: &Host, max: usize) -> 
 const MEND_MAX: usize = 32;
 
 /// Reads a child of an inner node. Returns `None` if the child is damaged.
-async fn readable<D: Disk>(source: Source<'_, D>, host: &Host, parent: &Step, index: usize) -> Result<Option<Step>> {
+async fn readable(source: Source<'_>, host: &Host, parent: &Step, index: usize) -> Result<Option<Step>> {
     let block = child_of(&parent.node, index, parent.block.unwrap_or(host.home()))?;
     let low = if index == 0 { parent.low } else { parent.node.key(index) };
     let high = if index + 1 < parent.node.len() { Some(parent.node.key(index + 1)) } else { parent.high };
@@ -335,7 +335,7 @@ async fn readable<D: Disk>(source: Source<'_, D>, host: &Host, parent: &Step, in
 ///
 /// # Errors
 /// Those of the disk; `Corrupt` if a pointer makes no sense.
-pub async fn damaged<D: Disk>(source: Source<'_, D>, host: &Host) -> Result<(usize, u64)> {
+pub(crate) async fn damaged(source: Source<'_>, host: &Host) -> Result<(usize, u64)> {
     let (mut count, mut aux) = (0, 0);
     let mut pending = vec![Step { block: None, node: host.root()?.clone(), index: 0, low: 0, high: None }];
     while let Some(step) = pending.pop() {
@@ -356,7 +356,7 @@ pub async fn damaged<D: Disk>(source: Source<'_, D>, host: &Host) -> Result<(usi
 ///
 /// # Errors
 /// `NoSpace`, those of the disk, `Corrupt`. After an error the caller must not write the host.
-pub async fn mend<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, after: After) -> Result<usize> {
+pub(crate) async fn mend(tx: &mut Transaction<'_>, host: &mut Host, after: After) -> Result<usize> {
     let mut count = 0;
     let mut pending = vec![Step { block: None, node: host.root()?.clone(), index: 0, low: 0, high: None }];
     while let Some(mut step) = pending.pop().filter(|_| count < MEND_MAX) {
@@ -386,8 +386,8 @@ pub async fn mend<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, after: 
 }
 
 /// Writes nodes of this level and all below it, with an empty leaf at the end. Returns the uppermost block and the leaf.
-async fn empty_subtree<D: Disk>(
-    tx: &mut Transaction<'_, D>,
+async fn empty_subtree(
+    tx: &mut Transaction<'_>,
     host: &mut Host,
     level: u8,
     low: u64,
@@ -409,7 +409,7 @@ async fn empty_subtree<D: Disk>(
 }
 
 /// Writes a node, after `after`. The root is written as part of the inode, other nodes to their own blocks.
-fn write_node<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, step: &Step, after: &[After]) -> WriteId {
+fn write_node(tx: &mut Transaction<'_>, host: &mut Host, step: &Step, after: &[After]) -> WriteId {
     match step.block {
         None => {
             host.set_root(step.node.clone());
@@ -422,7 +422,7 @@ fn write_node<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, step: &Step
     }
 }
 
-async fn alloc_node<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host) -> Result<BlockNo> {
+async fn alloc_node(tx: &mut Transaction<'_>, host: &mut Host) -> Result<BlockNo> {
     let extent = tx.alloc(Some(host.home()), 1).await?;
     host.count_nodes(1);
     Ok(extent.start)
@@ -433,8 +433,8 @@ async fn alloc_node<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host) -> Re
 ///
 /// # Errors
 /// `NoSpace`, those of the disk, `Corrupt`. After an error the host may have changed, and the caller must not write it.
-pub async fn insert<D: Disk>(
-    tx: &mut Transaction<'_, D>,
+pub(crate) async fn insert(
+    tx: &mut Transaction<'_>,
     host: &mut Host,
     key: u64,
     value: &[u8],
@@ -469,7 +469,7 @@ pub async fn insert<D: Disk>(
 }
 
 /// Moves the root's contents into a new child.
-async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, after: &[After]) -> Result<()> {
+async fn grow(tx: &mut Transaction<'_>, host: &mut Host, after: &[After]) -> Result<()> {
     let root = host.root()?.clone();
     if root.level() as usize >= LEVELS_MAX {
         return Err(FsError::NoSpace);
@@ -492,14 +492,7 @@ async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, after: &[Af
 
 /// Splits a node whose parent has room for another pointer. The half that `key` belongs to is written last, so that a
 /// following insertion into it can be merged with that write.
-async fn split<D: Disk>(
-    tx: &mut Transaction<'_, D>,
-    host: &mut Host,
-    path: &mut [Step],
-    at: usize,
-    key: u64,
-    after: &[After],
-) -> Result<()> {
+async fn split(tx: &mut Transaction<'_>, host: &mut Host, path: &mut [Step], at: usize, key: u64, after: &[After]) -> Result<()> {
     let left_block = path[at].block.ok_or(FsError::corrupt(host.home(), "the root has no parent"))?;
     let node = path[at].node.clone();
     if node.len() < 2 {
@@ -542,7 +535,7 @@ async fn split<D: Disk>(
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn remove<D: Disk>(tx: &mut Transaction<'_, D>, host: &mut Host, key: u64, after: &[After]) -> Result<Option<WriteId>> {
+pub(crate) async fn remove(tx: &mut Transaction<'_>, host: &mut Host, key: u64, after: &[After]) -> Result<Option<WriteId>> {
     let mut path = descend(tx.source(), host, key).await?;
     let last = path.len() - 1;
     if !path[last].node.remove(key) {
@@ -613,13 +606,7 @@ enum Edge {
 
 /// Writes the nodes at the edge of a subtree once more, after its range has grown. `after` is the parent's write that made it grow.
 /// The nodes' newest versions then imply that write. So an entry in the new range is never durable before readers can find it.
-async fn rewrite_edge<D: Disk>(
-    tx: &mut Transaction<'_, D>,
-    host: &mut Host,
-    block: BlockNo,
-    edge: Edge,
-    after: WriteId,
-) -> Result<()> {
+async fn rewrite_edge(tx: &mut Transaction<'_>, host: &mut Host, block: BlockNo, edge: Edge, after: WriteId) -> Result<()> {
     let mut block = block;
     loop {
         let bytes = tx.source().read(host.object(), block).await?;
@@ -635,8 +622,8 @@ async fn rewrite_edge<D: Disk>(
 
 /// Prepares the left sibling of `path[at]` to take over that node's range. Drops the entries that the sibling and the nodes at
 /// its right edge hold beyond their current range. Without this, entries that an interrupted split left behind would come back.
-async fn trim_left<D: Disk>(
-    tx: &mut Transaction<'_, D>,
+async fn trim_left(
+    tx: &mut Transaction<'_>,
     host: &mut Host,
     path: &[Step],
     at: usize,

@@ -27,7 +27,7 @@ use super::inode::{FileKind, Ino, Inode, Parent};
 use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
 use bytes::Bytes;
-use sld::{After, Disk, WriteId};
+use sld::{After, WriteId};
 
 /// Size of an encoded entry without its name.
 const ENTRY_LEN: usize = 28;
@@ -231,7 +231,7 @@ impl Bucket {
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn bucket<D: Disk>(source: Source<'_, D>, dir: &Inode, hash: u64) -> Result<(Bucket, Leaf)> {
+pub(crate) async fn bucket(source: Source<'_>, dir: &Inode, hash: u64) -> Result<(Bucket, Leaf)> {
     let leaf = btree::leaf(source, dir, hash).await?;
     let Ok(index) = leaf.node.search(hash) else {
         return Ok((Bucket::default(), leaf));
@@ -256,8 +256,8 @@ pub fn counter(dir: &Inode, leaf: &Leaf) -> Result<u64> {
 ///
 /// # Errors
 /// `NoSpace`, those of the disk, `Corrupt`. After an error the caller must not write `dir`.
-pub async fn put<D: Disk>(
-    tx: &mut Transaction<'_, D>,
+pub(crate) async fn put(
+    tx: &mut Transaction<'_>,
     dir: &mut Inode,
     hash: u64,
     bucket: &Bucket,
@@ -296,7 +296,7 @@ impl Listed {
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn list<D: Disk>(source: Source<'_, D>, dir: &Inode, position: u64, max: usize) -> Result<Vec<Listed>> {
+pub(crate) async fn list(source: Source<'_>, dir: &Inode, position: u64, max: usize) -> Result<Vec<Listed>> {
     let hash = position & !u64::from(SLOT_MAX);
     let mut listed = Vec::new();
     for (hash, value) in btree::range(source, dir, hash, max + 1).await? {

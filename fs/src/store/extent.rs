@@ -16,7 +16,7 @@ use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
 use bytes::Bytes;
 use cluster::BlockNo;
-use sld::{After, Disk, Extent, WriteId};
+use sld::{After, Extent, WriteId};
 use std::collections::BTreeMap;
 
 /// Flag of an inode: a truncation is unfinished, so records beyond the end of the file still point to old data. They must
@@ -88,7 +88,7 @@ impl Run {
 
 /// Reads the records with keys in `from..=to` and the one before them, in order. Their lengths are as stored, not cut at
 /// the next key.
-async fn records<D: Disk>(source: Source<'_, D>, inode: &Inode, from: u64, to: u64) -> Result<Vec<Run>> {
+async fn records(source: Source<'_>, inode: &Inode, from: u64, to: u64) -> Result<Vec<Run>> {
     let mut runs: Vec<Run> = Vec::new();
     if let Some(before) = from.checked_sub(1)
         && let Some((at, value)) = btree::floor(source, inode, before).await?
@@ -120,7 +120,7 @@ fn visible(records: &[Run]) -> impl Iterator<Item = Run> {
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn map<D: Disk>(source: Source<'_, D>, inode: &Inode, from: u64, to: u64) -> Result<Vec<Run>> {
+pub(crate) async fn map(source: Source<'_>, inode: &Inode, from: u64, to: u64) -> Result<Vec<Run>> {
     if from >= to {
         return Ok(Vec::new());
     }
@@ -132,7 +132,7 @@ pub async fn map<D: Disk>(source: Source<'_, D>, inode: &Inode, from: u64, to: u
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn next<D: Disk>(source: Source<'_, D>, inode: &Inode, at: u64) -> Result<Option<Run>> {
+pub(crate) async fn next(source: Source<'_>, inode: &Inode, at: u64) -> Result<Option<Run>> {
     let following = match at.checked_add(1) {
         Some(from) => btree::range(source, inode, from, 2).await?,
         None => Vec::new(),
@@ -151,7 +151,7 @@ pub async fn next<D: Disk>(source: Source<'_, D>, inode: &Inode, at: u64) -> Res
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn before<D: Disk>(source: Source<'_, D>, inode: &Inode, at: u64) -> Result<Option<Run>> {
+pub(crate) async fn before(source: Source<'_>, inode: &Inode, at: u64) -> Result<Option<Run>> {
     let Some(before) = at.checked_sub(1) else { return Ok(None) };
     match btree::floor(source, inode, before).await? {
         Some((key, value)) => Run::decode(key, &value, inode).map(Some),
@@ -181,8 +181,8 @@ fn splice(old: &[Run], from: u64, to: u64, new: &[Run]) -> Vec<Run> {
 ///
 /// # Errors
 /// `NoSpace`, those of the disk, `Corrupt`. After an error the caller must not write the inode.
-pub async fn replace<D: Disk>(
-    tx: &mut Transaction<'_, D>,
+pub(crate) async fn replace(
+    tx: &mut Transaction<'_>,
     inode: &mut Inode,
     from: u64,
     to: u64,
@@ -218,7 +218,7 @@ pub async fn replace<D: Disk>(
 }
 
 /// Edges to all of these writes, except the newest write of the inode's own block: the next write of that block replaces it.
-fn edges<D: Disk>(tx: &Transaction<'_, D>, inode: &Inode, after: &[After], written: &[WriteId]) -> Vec<After> {
+fn edges(tx: &Transaction<'_>, inode: &Inode, after: &[After], written: &[WriteId]) -> Vec<After> {
     let own = tx.newest(inode.ino.block());
     let mut edges = after.to_vec();
     for id in written {
@@ -247,7 +247,7 @@ impl Removed {
     }
 
     /// Frees the blocks after `written`, the write of the inode.
-    pub fn free<D: Disk>(self, tx: &mut Transaction<'_, D>, inode: &Inode, written: WriteId) {
+    pub fn free(self, tx: &mut Transaction<'_>, inode: &Inode, written: WriteId) {
         let mut after = self.after;
         after.push(After::Write(written));
         for extent in self.extents {
@@ -271,8 +271,8 @@ impl Removed {
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`; `NoSpace` if a node must be split. After an error the caller must not write the inode.
-pub async fn remove<D: Disk>(
-    tx: &mut Transaction<'_, D>,
+pub(crate) async fn remove(
+    tx: &mut Transaction<'_>,
     inode: &mut Inode,
     from: u64,
     to: u64,

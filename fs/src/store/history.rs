@@ -14,7 +14,7 @@ use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
 use cluster::BlockNo;
 use cluster::config::{Cut, Snapshots};
-use sld::{After, Content, Disk, Extent, Kind, Tag, Write, WriteClass, WriteId};
+use sld::{After, Content, Extent, Kind, Tag, Write, WriteClass, WriteId};
 use std::ops::Range;
 
 /// The number of blocks in a window.
@@ -164,7 +164,7 @@ impl History {
     }
 
     /// Reads the root of an inode's history, if it has one.
-    pub(crate) async fn of<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Option<History>> {
+    pub(crate) async fn of(source: Source<'_>, inode: &Inode) -> Result<Option<History>> {
         let Some(home) = inode.age.history else { return Ok(None) };
         let mut history = History::empty(inode, home);
         history.root = btree::decode_block(&source.read(inode.object(), home).await?, home, &history)?;
@@ -172,16 +172,16 @@ impl History {
     }
 
     /// Up to `max` records from a key on, with their keys.
-    pub(crate) async fn records<D: Disk>(&self, source: Source<'_, D>, from: u64, max: usize) -> Result<Vec<(u64, Record)>> {
+    pub(crate) async fn records(&self, source: Source<'_>, from: u64, max: usize) -> Result<Vec<(u64, Record)>> {
         let decode = |(key, value): (u64, bytes::Bytes)| Some((key, Record::decode(key, &value)?));
         let records = btree::range(source, self, from, max).await?.into_iter().map(decode);
         records.collect::<Option<_>>().ok_or(FsError::corrupt(self.home, "a record of its history is damaged"))
     }
 
     /// Shows each record with one of these keys.
-    pub(crate) async fn visit<D: Disk>(
+    pub(crate) async fn visit(
         &self,
-        source: Source<'_, D>,
+        source: Source<'_>,
         mut keys: Range<u64>,
         show: &mut (dyn FnMut(Record) + Send),
     ) -> Result<()> {
@@ -198,23 +198,13 @@ impl History {
     }
 
     /// Shows at least the records that cover a block.
-    pub(crate) async fn around<D: Disk>(
-        &self,
-        source: Source<'_, D>,
-        block: BlockNo,
-        show: &mut (dyn FnMut(Record) + Send),
-    ) -> Result<()> {
+    pub(crate) async fn around(&self, source: Source<'_>, block: BlockNo, show: &mut (dyn FnMut(Record) + Send)) -> Result<()> {
         let window = window_of(block);
         self.visit(source, keys(window, BlockNo::new(window.mirror, window.index + (WINDOW - 1))), show).await
     }
 
     /// Finds a snapshot's copies of some blocks, which must ascend.
-    pub(crate) async fn copies<D: Disk>(
-        &self,
-        source: Source<'_, D>,
-        blocks: &[BlockNo],
-        snapshot: Cut,
-    ) -> Result<Vec<Option<BlockNo>>> {
+    pub(crate) async fn copies(&self, source: Source<'_>, blocks: &[BlockNo], snapshot: Cut) -> Result<Vec<Option<BlockNo>>> {
         let mut all = Vec::with_capacity(blocks.len());
         for blocks in blocks.chunk_by(|a, b| window_of(*a) == window_of(*b)) {
             let (first, last, mut found) = (blocks[0], blocks[blocks.len() - 1], vec![None; blocks.len()]);
@@ -238,12 +228,7 @@ impl History {
     }
 
     /// Adds a record. Returns the write that makes it durable.
-    pub(crate) async fn add<D: Disk>(
-        &mut self,
-        tx: &mut Transaction<'_, D>,
-        record: &Record,
-        after: &[After],
-    ) -> Result<WriteId> {
+    pub(crate) async fn add(&mut self, tx: &mut Transaction<'_>, record: &Record, after: &[After]) -> Result<WriteId> {
         let mut free = keys(record.blocks.start, record.blocks.start);
         if free.start >> SLOT_BITS != record.blocks.start.pack() {
             return Err(FsError::Invalid("snapshots need mirrors with numbers below 2²⁴"));
@@ -258,7 +243,7 @@ impl History {
     }
 
     /// A sweep that is late can leave all slots of a block to deleted snapshots.
-    async fn replace_unneeded<D: Disk>(&mut self, tx: &mut Transaction<'_, D>, new: &Record, after: &[After]) -> Result<WriteId> {
+    async fn replace_unneeded(&mut self, tx: &mut Transaction<'_>, new: &Record, after: &[After]) -> Result<WriteId> {
         let (snapshots, ino) = (tx.disk().snapshots(), self.owner.0);
         let mut slots = self.records(tx.source(), key_of(new.blocks.start), 1 << SLOT_BITS).await?.into_iter();
         let (key, old) =
@@ -269,7 +254,7 @@ impl History {
     }
 
     /// The blocks of the tree, with the root last.
-    pub(crate) async fn nodes<D: Disk>(&self, source: Source<'_, D>) -> Result<Vec<BlockNo>> {
+    pub(crate) async fn nodes(&self, source: Source<'_>) -> Result<Vec<BlockNo>> {
         let mut nodes = btree::blocks(source, self, usize::MAX).await?;
         nodes.push(self.home);
         Ok(nodes)

@@ -22,7 +22,7 @@ use cluster::config::Cut;
 use cluster::{BLOCK_SIZE, BlockNo};
 use nix::libc;
 use serde::{Deserialize, Serialize};
-use sld::{After, Content, Disk, Kind, ObjectId, Tag, Write, WriteClass, WriteId};
+use sld::{After, Content, Kind, ObjectId, Tag, Write, WriteClass, WriteId};
 use std::fmt;
 
 /// An inode's number: the packed number of its block.
@@ -626,12 +626,12 @@ impl Inode {
     }
 
     /// Writes the inode in its current state. The write comes after `after`.
-    pub fn write<D: Disk>(&self, tx: &mut Transaction<'_, D>, after: &[After]) -> WriteId {
+    pub fn write(&self, tx: &mut Transaction<'_>, after: &[After]) -> WriteId {
         tx.push(self.write_root(after))
     }
 
     /// Like `write`, but the inode comes after a file's data only if `after` says so.
-    pub(crate) fn write_only_after<D: Disk>(&self, tx: &mut Transaction<'_, D>, after: &[After]) -> WriteId {
+    pub(crate) fn write_only_after(&self, tx: &mut Transaction<'_>, after: &[After]) -> WriteId {
         tx.write(self.object(), self.ino.block(), self.encode(), self.tag(self.age.kind(), 0), after)
     }
 

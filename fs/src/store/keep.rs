@@ -17,7 +17,7 @@ use crate::quota::Transfer;
 use bytes::Bytes;
 use cluster::BlockNo;
 use cluster::config::{Cut, Snapshots};
-use sld::{After, Block, Content, Disk, DiskError, Extent, Kind, ObjectId, Operation, Tag, Write, WriteClass, WriteId};
+use sld::{After, Block, Content, DiskError, Extent, Kind, ObjectId, Operation, Tag, Write, WriteClass, WriteId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of tags in one request.
@@ -73,7 +73,7 @@ impl Plan {
     }
 }
 
-impl<D: Disk> Transaction<'_, D> {
+impl Transaction<'_> {
     /// Gives the inodes of an operation their ages, and finds what it must keep and what it costs.
     pub(super) async fn survey(&self, operation: &mut Operation, snapshots: &Snapshots) -> Result<(Vec<Plan>, Vec<Transfer>)> {
         let owner = |write: &Write| match write.object {

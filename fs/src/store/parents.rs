@@ -14,7 +14,7 @@ use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{After, Disk, Kind};
+use sld::{After, Kind};
 
 /// Work that the caller must do after a change of the records, besides writing the inode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct Change {
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn overflow<D: Disk>(source: Source<'_, D>, inode: &Inode, block: BlockNo) -> Result<Vec<Parent>> {
+pub(crate) async fn overflow(source: Source<'_>, inode: &Inode, block: BlockNo) -> Result<Vec<Parent>> {
     let bytes = source.read(inode.object(), block).await?;
     check_header(&bytes, magic::PARENTS, block)?;
     let count = usize::from(get_u16(&bytes, 32));
@@ -43,7 +43,7 @@ pub async fn overflow<D: Disk>(source: Source<'_, D>, inode: &Inode, block: Bloc
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn all<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Vec<Parent>> {
+pub(crate) async fn all(source: Source<'_>, inode: &Inode) -> Result<Vec<Parent>> {
     let mut records = inode.parents.clone();
     for block in &inode.overflow {
         records.extend(overflow(source, inode, BlockNo::unpack(*block)).await?);
@@ -55,7 +55,7 @@ pub async fn all<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Vec<Pa
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub async fn contains<D: Disk>(source: Source<'_, D>, inode: &Inode, record: Parent) -> Result<bool> {
+pub(crate) async fn contains(source: Source<'_>, inode: &Inode, record: Parent) -> Result<bool> {
     if inode.parents.contains(&record) {
         return Ok(true);
     }
@@ -67,7 +67,7 @@ pub async fn contains<D: Disk>(source: Source<'_, D>, inode: &Inode, record: Par
     Ok(false)
 }
 
-async fn write_overflow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, records: &[Parent]) -> Result<(u64, After)> {
+async fn write_overflow(tx: &mut Transaction<'_>, inode: &Inode, records: &[Parent]) -> Result<(u64, After)> {
     let block = tx.alloc(Some(inode.ino.block()), 1).await?.start;
     let mut bytes = vec![0; BLOCK_SIZE];
     put_header(&mut bytes, magic::PARENTS, Kind::Attribute, block);
@@ -86,7 +86,7 @@ async fn write_overflow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, rec
 ///
 /// # Errors
 /// `TooManyLinks`, `NoSpace`, those of the disk.
-pub async fn add<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, record: Parent, name: &[u8]) -> Result<Change> {
+pub(crate) async fn add(tx: &mut Transaction<'_>, inode: &mut Inode, record: Parent, name: &[u8]) -> Result<Change> {
     let mut change = Change::default();
     if inode.parents.len() < PARENTS_INLINE && inode.has_room_for_record() {
         inode.add_record(record, name);
@@ -120,7 +120,7 @@ pub async fn add<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, record
 ///
 /// # Errors
 /// `NoSpace`, those of the disk, `Corrupt`.
-pub async fn remove<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, record: Parent) -> Result<Option<Change>> {
+pub(crate) async fn remove(tx: &mut Transaction<'_>, inode: &mut Inode, record: Parent) -> Result<Option<Change>> {
     let mut change = Change::default();
     if let Some(index) = inode.parents.iter().position(|r| *r == record) {
         inode.parents.swap_remove(index);

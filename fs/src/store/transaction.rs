@@ -20,22 +20,22 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Where operations read blocks from: the disk, or the disk with the changes of a transaction on top.
-pub struct Source<'a, D: Disk> {
-    disk: &'a D,
-    tx: Option<&'a Transaction<'a, D>>,
+pub struct Source<'a> {
+    disk: &'a dyn Disk,
+    tx: Option<&'a Transaction<'a>>,
 }
 
-impl<D: Disk> Clone for Source<'_, D> {
+impl Clone for Source<'_> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<D: Disk> Copy for Source<'_, D> {}
+impl Copy for Source<'_> {}
 
-impl<'a, D: Disk> Source<'a, D> {
+impl<'a> Source<'a> {
     /// Creates a source that reads only the disk.
-    pub fn disk(disk: &'a D) -> Self {
+    pub fn disk(disk: &'a dyn Disk) -> Self {
         Source { disk, tx: None }
     }
 
@@ -43,7 +43,7 @@ impl<'a, D: Disk> Source<'a, D> {
     ///
     /// # Errors
     /// Those of the disk; `Corrupt` if the transaction itself frees the block.
-    pub async fn read(&self, object: ObjectId, block: BlockNo) -> Result<Block> {
+    pub(crate) async fn read(&self, object: ObjectId, block: BlockNo) -> Result<Block> {
         if let Some(content) = self.tx.and_then(|tx| tx.latest(block)) {
             return match content {
                 Content::Data(data) => Ok(data.clone()),
@@ -62,8 +62,8 @@ impl<'a, D: Disk> Source<'a, D> {
 }
 
 /// The changes of one file operation.
-pub struct Transaction<'a, D: Disk> {
-    disk: &'a D,
+pub struct Transaction<'a> {
+    disk: &'a dyn Disk,
     op: Operation,
     /// Only the first block of a run is listed. No operation reads a run that it has written, reserved or freed.
     newest: BTreeMap<BlockNo, WriteId>,
@@ -87,9 +87,9 @@ pub(crate) enum Duty {
     Bare,
 }
 
-impl<'a, D: Disk> Transaction<'a, D> {
+impl<'a> Transaction<'a> {
     /// Creates an empty transaction.
-    pub fn new(disk: &'a D) -> Self {
+    pub fn new(disk: &'a dyn Disk) -> Self {
         Transaction {
             disk,
             op: Operation::new(),
@@ -132,7 +132,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
 
     /// The disk that the transaction changes.
     #[must_use]
-    pub fn disk(&self) -> &'a D {
+    pub fn disk(&self) -> &'a dyn Disk {
         self.disk
     }
 
@@ -144,7 +144,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
 
     /// A source that sees this transaction's changes.
     #[must_use]
-    pub fn source(&self) -> Source<'_, D> {
+    pub fn source(&self) -> Source<'_> {
         Source { disk: self.disk, tx: Some(self) }
     }
 
@@ -192,7 +192,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
     ///
     /// # Errors
     /// `NoSpace`, and those of the disk.
-    pub async fn alloc(&mut self, near: Option<BlockNo>, count: u32) -> Result<Extent> {
+    pub(crate) async fn alloc(&mut self, near: Option<BlockNo>, count: u32) -> Result<Extent> {
         self.alloc_for(Use::Meta, near, near, count).await
     }
 
@@ -200,7 +200,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
     ///
     /// # Errors
     /// Those of `alloc`.
-    pub async fn alloc_data(&mut self, inode: BlockNo, near: Option<BlockNo>, count: u32) -> Result<Extent> {
+    pub(crate) async fn alloc_data(&mut self, inode: BlockNo, near: Option<BlockNo>, count: u32) -> Result<Extent> {
         self.alloc_for(Use::Data, Some(inode), near, count).await
     }
 
@@ -318,7 +318,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
     ///
     /// # Errors
     /// `Refused`, `NoSpace`, `OverQuota`, `NeedsShare`, and those of the disk. Nothing is applied in that case.
-    pub async fn commit(mut self) -> Result<()> {
+    pub(crate) async fn commit(mut self) -> Result<()> {
         let mut op = std::mem::take(&mut self.op);
         while !op.writes.is_empty() {
             let snapshots = self.disk.snapshots();
@@ -330,7 +330,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
                 Err(FsError::Disk(DiskError::Outdated(original))) => op = *original,
                 committed => return committed.map(|()| self.allocated.clear()),
             }
-            Box::pin(self.disk.until_cut()).await;
+            self.disk.until_cut().await;
         }
         Ok(())
     }
@@ -364,7 +364,7 @@ impl<'a, D: Disk> Transaction<'a, D> {
     }
 }
 
-impl<D: Disk> Drop for Transaction<'_, D> {
+impl Drop for Transaction<'_> {
     fn drop(&mut self) {
         for extent in self.allocated.drain(..) {
             self.disk.unalloc(extent);

@@ -1,17 +1,17 @@
 //! Shared by the tests of operations: a file system in memory, and random numbers from a seed.
 
 use crate::{Caller, FileSystem, FormatParams, Ino, NewNode, SetAttributes, Time};
-use cluster::{BlockNo, MirrorId};
+use cluster::{BlockNo, BoxFuture, MirrorId};
 use parking_lot::Mutex;
 use sld::testing::{Image, MemoryDisk};
-use sld::{Block, Disk, DiskError, Extent, FlushTarget, ObjectId, Operation, Tag, Upcalls, Usage, Use, Want};
+use sld::{Block, Disk, DiskError, Extent, FlushTarget, ObjectId, Operation, Tag, TokenSet, Upcalls, Usage, Use, Want};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 /// A file system in memory.
 pub(crate) struct Fixture {
     pub(crate) disk: MemoryDisk,
-    pub(crate) fs: FileSystem<MemoryDisk>,
+    pub(crate) fs: FileSystem,
 }
 
 /// Creates an empty file system on mirrors of these sizes.
@@ -34,7 +34,7 @@ async fn open(disk: MemoryDisk) -> Fixture {
     // A clock that gives each time twice.
     let ticks = AtomicU64::new(5_000_000_000_000);
     let clock = Arc::new(move || Time::from_nanos(ticks.fetch_add(1, Ordering::Relaxed) / 2));
-    let fs = FileSystem::mount(disk.clone(), clock).await.unwrap();
+    let fs = FileSystem::mount(Arc::new(disk.clone()), clock).await.unwrap();
     Fixture { disk, fs }
 }
 
@@ -108,30 +108,32 @@ impl CutOff {
 }
 
 impl Disk for CutOff {
-    type Tokens = <MemoryDisk as Disk>::Tokens;
-
-    async fn acquire(&self, wants: &[Want]) -> Result<Self::Tokens, DiskError> {
-        self.reads.0.store(0, Ordering::Relaxed);
-        match self.times.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |times| times.checked_sub(1)) {
-            Ok(_) => Err(DiskError::Lost),
-            Err(_) => self.disk.acquire(wants).await,
-        }
+    fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>> {
+        Box::pin(async move {
+            self.reads.0.store(0, Ordering::Relaxed);
+            match self.times.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |times| times.checked_sub(1)) {
+                Ok(_) => Err(DiskError::Lost),
+                Err(_) => self.disk.acquire(wants).await,
+            }
+        })
     }
 
     fn ask_ahead(&self, _: &[Want]) {}
 
-    fn try_acquire(&self, wants: &[Want]) -> Option<Self::Tokens> {
+    fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
         self.reads.0.store(0, Ordering::Relaxed);
         if self.times.load(Ordering::Relaxed) > 0 { None } else { self.disk.try_acquire(wants) }
     }
 
-    fn adopt(&self, object: ObjectId) -> Self::Tokens {
+    fn adopt(&self, object: ObjectId) -> TokenSet {
         self.disk.adopt(object)
     }
 
-    async fn read(&self, object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
-        self.count_read();
-        self.disk.read(object, block).await
+    fn read(&self, object: ObjectId, block: BlockNo) -> BoxFuture<'_, Result<Block, DiskError>> {
+        Box::pin(async move {
+            self.count_read();
+            self.disk.read(object, block).await
+        })
     }
 
     fn try_read(&self, object: ObjectId, block: BlockNo) -> Option<Block> {
@@ -139,12 +141,12 @@ impl Disk for CutOff {
         self.disk.try_read(object, block)
     }
 
-    async fn read_many(&self, object: ObjectId, blocks: &[BlockNo]) -> Result<Vec<Block>, DiskError> {
-        self.disk.read_many(object, blocks).await
+    fn read_many<'a>(&'a self, object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
+        Box::pin(self.disk.read_many(object, blocks))
     }
 
-    async fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
-        self.disk.alloc(use_, near, count).await
+    fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        Box::pin(self.disk.alloc(use_, near, count))
     }
 
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
@@ -155,21 +157,23 @@ impl Disk for CutOff {
         self.disk.unalloc(extent);
     }
 
-    async fn admit(&self) -> Result<(), DiskError> {
-        self.disk.admit().await
+    fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(self.disk.admit())
     }
 
     fn commit(&self, operation: Operation) -> Result<(), DiskError> {
         self.disk.commit(operation)
     }
 
-    async fn flush(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
-        self.disk.flush(targets).await
+    fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        Box::pin(self.disk.flush(targets))
     }
 
-    async fn flush_quietly(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
-        self.flushed.lock().extend(targets);
-        self.disk.flush_quietly(targets).await
+    fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        Box::pin(async move {
+            self.flushed.lock().extend(targets);
+            self.disk.flush_quietly(targets).await
+        })
     }
 
     fn has_loss(&self, object: ObjectId) -> bool {
@@ -184,18 +188,20 @@ impl Disk for CutOff {
         self.disk.open_elsewhere(object)
     }
 
-    async fn usage(&self) -> Result<Usage, DiskError> {
-        self.disk.usage().await
+    fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>> {
+        Box::pin(self.disk.usage())
     }
 
-    async fn tags(&self, first: BlockNo, count: u32) -> Result<Vec<Tag>, DiskError> {
-        self.disk.tags(first, count).await
+    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
+        Box::pin(self.disk.tags(first, count))
     }
 
-    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<sld::BlockRead>, DiskError> {
-        // Lets a test change the file system in the middle of a survey.
-        tokio::task::yield_now().await;
-        self.disk.stored(blocks).await
+    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<sld::BlockRead>, DiskError>> {
+        Box::pin(async move {
+            // Lets a test change the file system in the middle of a survey.
+            tokio::task::yield_now().await;
+            self.disk.stored(blocks).await
+        })
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
@@ -207,7 +213,12 @@ impl Disk for CutOff {
     }
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
+    /// The disk of a file system in memory.
+    pub(crate) fn memory(&self) -> &MemoryDisk {
+        (self.disk() as &dyn std::any::Any).downcast_ref().unwrap()
+    }
+
     pub(crate) async fn report(&self) -> crate::upkeep::check::Report {
         self.check(&mut |_, _, _| {}).await.unwrap()
     }

@@ -3,13 +3,13 @@
 //! Long names and scattered writes make the trees split early.
 
 use super::fixture::Random;
+use crate::ops::Detail;
 use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::xattr::SetMode;
 use crate::{
     Attributes, Caller, FileKind, FileSystem, FsError, Ino, NewNode, OpenFlags, RenameFlags, Result, SetAttributes, Time,
 };
 use bytes::Bytes;
-use sld::Disk;
 use std::collections::BTreeMap;
 
 const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
@@ -19,7 +19,7 @@ const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
 pub(crate) struct Listing(pub(crate) BTreeMap<String, (Attributes, Bytes, Vec<Vec<u8>>)>);
 
 impl Listing {
-    pub(crate) async fn of<D: Disk>(fs: &FileSystem<D>) -> Result<Listing> {
+    pub(crate) async fn of(fs: &FileSystem) -> Result<Listing> {
         let (mut all, mut pending) = (BTreeMap::new(), vec![(String::new(), fs.root())]);
         while let Some((path, ino)) = pending.pop() {
             let (found, mut values) = (fs.attributes(ino).await?, Vec::new());
@@ -36,7 +36,7 @@ impl Listing {
                     pending.push((format!("{path}/{}", String::from_utf8_lossy(&entry.name)), entry.ino));
                     true
                 };
-                fs.read_directory_unnoticed(ino, 2, &mut note, false).await?;
+                fs.read_directory_unnoticed(ino, 2, &mut note, Detail::Names).await?;
             }
             all.insert(path, (Attributes { atime: Time::default(), ..found }, contents, values));
         }
@@ -44,7 +44,7 @@ impl Listing {
     }
 
     /// Panics unless a file system shows exactly this.
-    pub(crate) async fn require_in<D: Disk>(&self, fs: &FileSystem<D>, context: &str) {
+    pub(crate) async fn require_in(&self, fs: &FileSystem, context: &str) {
         let found = Listing::of(fs).await.unwrap_or_else(|error| panic!("{context}: {error}"));
         let differing = self.0.keys().chain(found.0.keys()).find(|path| self.0.get(*path) != found.0.get(*path));
         assert_eq!(differing, None, "{context}");
@@ -70,7 +70,7 @@ impl Workload {
     }
 
     /// Runs one step. Returns only the errors that no wrong name explains.
-    pub(crate) async fn step<D: Disk>(&mut self, fs: &FileSystem<D>) -> Result<()> {
+    pub(crate) async fn step(&mut self, fs: &FileSystem) -> Result<()> {
         use FsError::{
             CrossesBorder, Exists, Invalid, IsDirectory, NoData, NotDirectory, NotEmpty, NotFound, NotPermitted, Stale,
         };
@@ -82,7 +82,7 @@ impl Workload {
         }
     }
 
-    pub(crate) async fn close_all<D: Disk>(&mut self, fs: &FileSystem<D>) {
+    pub(crate) async fn close_all(&mut self, fs: &FileSystem) {
         for ino in self.open.iter_mut().flat_map(std::mem::take) {
             fs.close(ino).await.unwrap();
         }
@@ -96,7 +96,7 @@ impl Workload {
         Caller { uid: self.random.below(3) as u32, gid: self.random.below(3) as u32, ..Caller::default() }
     }
 
-    async fn change_names<D: Disk>(&mut self, fs: &FileSystem<D>) -> Result<()> {
+    async fn change_names(&mut self, fs: &FileSystem) -> Result<()> {
         let ((dir, own), (to, other), caller) = (self.place(), self.place(), self.caller());
         let many = (6..6 + self.random.below(90)).map(name);
         match self.random.below(16) {
@@ -132,7 +132,7 @@ impl Workload {
         }
     }
 
-    async fn change_file<D: Disk>(&mut self, fs: &FileSystem<D>) -> Result<()> {
+    async fn change_file(&mut self, fs: &FileSystem) -> Result<()> {
         let ((dir, own), caller) = (self.place(), self.caller());
         let (random, open) = (&mut self.random, self.open.as_deref().unwrap_or_default());
         let ino = match (open.get(random.below(8) as usize), fs.lookup(dir, &own).await) {

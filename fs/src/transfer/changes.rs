@@ -7,7 +7,7 @@ use super::OWN_DIRECTORY;
 use super::record::Path;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, load_even_removed};
-use crate::snapshot::{Changed, REQUEST_INODES, View};
+use crate::snapshot::{Changed, REQUEST_INODES};
 use crate::store::btree;
 use crate::store::directory::{Bucket, Entry};
 use crate::store::extent::{self, Run};
@@ -16,10 +16,10 @@ use crate::store::inode::{Body, FileKind, Ino, Inode};
 use crate::store::transaction::Source;
 use crate::upkeep::check::Progress;
 use bytes::Bytes;
-use cluster::BLOCK_SIZE;
 use cluster::config::{Cut, Snapshot};
+use cluster::{BLOCK_SIZE, BoxFuture};
 use serde::{Deserialize, Serialize};
-use sld::{Disk, Kind, Mode};
+use sld::{Kind, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -90,16 +90,16 @@ impl Change {
 }
 
 /// One snapshot within a scope.
-pub(super) struct Side<'a, D: Disk> {
-    pub(super) view: Arc<View<D>>,
+pub(super) struct Side<'a> {
+    pub(super) view: Arc<FileSystem>,
     pub(super) top: Ino,
     scope: &'a Scope,
     /// The paths of the directories that were needed so far. Those outside the scope have none.
     paths: BTreeMap<Ino, Option<Path>>,
 }
 
-impl<'a, D: Disk> Side<'a, D> {
-    pub(super) async fn open(fs: &FileSystem<D>, snapshot: &Snapshot, scope: &'a Scope) -> Result<Self> {
+impl<'a> Side<'a> {
+    pub(super) async fn open(fs: &FileSystem, snapshot: &Snapshot, scope: &'a Scope) -> Result<Self> {
         let view = fs.as_of(snapshot);
         let top = Box::pin(view.lookup_path(&scope.dir.0)).await?;
         if top.kind != FileKind::Directory {
@@ -168,7 +168,7 @@ impl<'a, D: Disk> Side<'a, D> {
             entries.push(entry);
             entries.len() < REQUEST_INODES
         };
-        Box::pin(self.view.read_directory_unnoticed(dir, cookie.max(2), &mut take, false)).await?;
+        self.view.read_directory_unnoticed(dir, cookie.max(2), &mut take, crate::ops::Detail::Names).await?;
         let next = entries.last().filter(|_| entries.len() == REQUEST_INODES).map(|last| last.next_cookie);
         entries.retain(|entry| dir != self.top || self.scope.admits(&entry.name));
         Ok((entries, next))
@@ -252,17 +252,17 @@ pub(super) fn pieces(
 }
 
 /// Two snapshots of a file system.
-pub(super) struct Pair<'a, D: Disk> {
-    live: &'a FileSystem<D>,
-    pub(super) sides: [Side<'a, D>; 2],
+pub(super) struct Pair<'a> {
+    live: &'a FileSystem,
+    pub(super) sides: [Side<'a>; 2],
     /// The older snapshot and the newer one, and the side of the older one.
     numbers: (Cut, Cut),
     older: usize,
     counter: u64,
 }
 
-impl<'a, D: Disk> Pair<'a, D> {
-    pub(super) async fn open(live: &'a FileSystem<D>, from: &Snapshot, to: &Snapshot, scope: &'a Scope) -> Result<Self> {
+impl<'a> Pair<'a> {
+    pub(super) async fn open(live: &'a FileSystem, from: &Snapshot, to: &Snapshot, scope: &'a Scope) -> Result<Self> {
         let sides = [Side::open(live, from, scope).await?, Side::open(live, to, scope).await?];
         let (numbers, older) = ((from.number.min(to.number), from.number.max(to.number)), usize::from(to.number < from.number));
         Ok(Pair { live, sides, numbers, older, counter: from.counter.min(to.counter) })
@@ -296,7 +296,7 @@ impl<'a, D: Disk> Pair<'a, D> {
             }
             for ino in some {
                 let mut further = BTreeSet::new();
-                judged.insert(ino, Box::pin(self.compare(ino, &mut further)).await?);
+                judged.insert(ino, self.compare(ino, &mut further).await?);
                 pending.extend(further);
             }
             pending.retain(|ino| !judged.contains_key(ino));
@@ -383,7 +383,7 @@ impl<'a, D: Disk> Pair<'a, D> {
     }
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Fails if one of these snapshots is deleted. Its inodes then vanish one by one, and would look like removed ones.
     pub(super) fn require_snapshots(&self, numbers: &[Cut]) -> Result<()> {
         let all = self.disk().snapshots();
@@ -394,20 +394,28 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `NotFound` or `NotDirectory` if a snapshot lacks the scope's directory; `Stale` if it is deleted; those of the disk.
-    pub async fn diff(&self, from: &Snapshot, to: &Snapshot, scope: &Scope, progress: Progress<'_>) -> Result<Vec<Difference>> {
-        let mut lines = Vec::new();
-        for change in Pair::open(self, from, to, scope).await?.changes(progress).await? {
-            let [mut gone, mut new] = [0, 1].map(|side| change.only_in(side).map(|name| name.path.clone()));
-            lines.extend(std::iter::from_fn(|| match (gone.next(), new.next()) {
-                (Some(old), Some(new)) => Some(Difference::Renamed(old, new)),
-                (old, new) => old.map(Difference::Removed).or(new.map(Difference::Added)),
-            }));
-            let path = change.names[1].first().map(|name| name.path.clone());
-            let counts = change.is_modified && (path.is_some() || scope.only.is_none());
-            lines.extend(counts.then(|| Difference::Modified(path.unwrap_or_default())));
-        }
-        lines.sort_by(|a, b| a.path().cmp(b.path()).then(b.cmp(a)));
-        Ok(lines)
+    pub fn diff<'a>(
+        &'a self,
+        from: &'a Snapshot,
+        to: &'a Snapshot,
+        scope: &'a Scope,
+        progress: Progress<'a>,
+    ) -> BoxFuture<'a, Result<Vec<Difference>>> {
+        Box::pin(async move {
+            let mut lines = Vec::new();
+            for change in Pair::open(self, from, to, scope).await?.changes(progress).await? {
+                let [mut gone, mut new] = [0, 1].map(|side| change.only_in(side).map(|name| name.path.clone()));
+                lines.extend(std::iter::from_fn(|| match (gone.next(), new.next()) {
+                    (Some(old), Some(new)) => Some(Difference::Renamed(old, new)),
+                    (old, new) => old.map(Difference::Removed).or(new.map(Difference::Added)),
+                }));
+                let path = change.names[1].first().map(|name| name.path.clone());
+                let counts = change.is_modified && (path.is_some() || scope.only.is_none());
+                lines.extend(counts.then(|| Difference::Modified(path.unwrap_or_default())));
+            }
+            lines.sort_by(|a, b| a.path().cmp(b.path()).then(b.cmp(a)));
+            Ok(lines)
+        })
     }
 }
 

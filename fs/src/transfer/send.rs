@@ -11,14 +11,13 @@ use super::changes::{Change, Pair, Piece, Scope, Side, pieces};
 use super::record::{Encoder, Facts, NewInode, Path, Record, Subject};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Flags, xattr};
-use crate::snapshot::{REQUEST_INODES, View};
+use crate::snapshot::REQUEST_INODES;
 use crate::store::inode::{FileKind, Ino, Inode};
 use crate::store::transaction::Source;
 use crate::upkeep::check::Progress;
 use bytes::Bytes;
-use cluster::BLOCK_SIZE;
 use cluster::config::Snapshot;
-use sld::Disk;
+use cluster::{BLOCK_SIZE, BoxFuture};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use tokio::sync::mpsc;
@@ -33,8 +32,8 @@ const INODE_BYTES: u64 = BLOCK_SIZE as u64;
 /// Takes the bytes of a stream.
 pub type Sink = mpsc::Sender<Vec<u8>>;
 
-struct Sender<'a, D: Disk> {
-    view: &'a View<D>,
+struct Sender<'a> {
+    view: &'a FileSystem,
     sink: &'a Sink,
     encoder: Encoder,
     /// The number of records that the receiver has already.
@@ -48,7 +47,7 @@ fn depth(path: &Path) -> usize {
     path.names().count()
 }
 
-impl<D: Disk> Sender<'_, D> {
+impl Sender<'_> {
     /// Counts the next record if the receiver has it.
     fn skips(&mut self) -> bool {
         let skips = self.skipped > 0;
@@ -73,7 +72,7 @@ impl<D: Disk> Sender<'_, D> {
 
     async fn make(&mut self, path: &Path, inode: &Inode) -> Result<()> {
         let kind = inode.kind();
-        let target = if kind == FileKind::Symlink { Box::pin(self.view.read_link(inode.ino)).await? } else { Bytes::new() };
+        let target = if kind == FileKind::Symlink { self.view.read_link(inode.ino).await? } else { Bytes::new() };
         self.add(Record::Make(path.clone(), NewInode { kind, rdev: inode.rdev, target })).await
     }
 
@@ -87,7 +86,7 @@ impl<D: Disk> Sender<'_, D> {
             for at in bytes.clone().step_by(WRITE_BYTES as usize) {
                 let len = WRITE_BYTES.min(bytes.end - at);
                 if !self.skips() {
-                    let data = Box::pin(self.view.read_unnoticed(inode.ino, at, len as u32)).await?.contiguous();
+                    let data = self.view.read_unnoticed(inode.ino, at, len as u32).await?.contiguous();
                     self.add(Record::Write(path.clone(), at, data)).await?;
                 }
                 self.advance(len);
@@ -100,7 +99,7 @@ impl<D: Disk> Sender<'_, D> {
         self.add(Record::Facts(path.clone(), facts)).await
     }
 
-    async fn send_tree(&mut self, side: &Side<'_, D>) -> Result<()> {
+    async fn send_tree(&mut self, side: &Side<'_>) -> Result<()> {
         let mut first_names = BTreeMap::new();
         // Each directory has the cookie of its next entries. Without one, only its attributes are missing.
         let mut pending = vec![(side.top, Path::default(), Some(0))];
@@ -192,47 +191,51 @@ impl<D: Disk> Sender<'_, D> {
     }
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Writes the stream from one snapshot, or from nothing, to another. It omits the records that the receiver has already.
     ///
     /// # Errors
     /// `Interrupted` if the sink closes; `Invalid` if the stream has fewer records than the receiver; those of `diff`.
-    pub async fn send(
-        &self,
-        (from, to): (Option<&Snapshot>, &Snapshot),
-        scope: &Scope,
+    pub fn send<'a>(
+        &'a self,
+        (from, to): (Option<&'a Snapshot>, &'a Snapshot),
+        scope: &'a Scope,
         (subject, skipped): (Subject, u64),
-        sink: &Sink,
-        progress: Progress<'_>,
-    ) -> Result<()> {
-        let mut changes = None;
-        if let Some(from) = from {
-            changes = Some(Box::pin(Pair::open(self, from, to, scope).await?.changes(progress)).await?);
-        }
-        let (side, mut encoder) = (Side::open(self, to, scope).await?, Encoder::default());
-        encoder.add(&Record::Begin(subject, skipped));
-        let size = |change: &Change| {
-            let data = change.pieces.iter().filter(|piece| !piece.is_hole).map(|piece| piece.bytes.end - piece.bytes.start);
-            data.sum::<u64>() + if change.names[1].is_empty() { 0 } else { INODE_BYTES }
-        };
-        let total = match &changes {
-            Some(changes) => changes.iter().map(size).sum(),
-            None if scope.dir.0.is_empty() => self.disk().usage().await.map(|usage| (usage.blocks - usage.free) * INODE_BYTES)?,
-            None => 0,
-        };
-        let mut sender = Sender { view: &side.view, sink, encoder, skipped, done: 0, total, progress };
-        match changes {
-            None => Box::pin(sender.send_tree(&side)).await?,
-            Some(changes) => {
-                sender.send_departures(&changes).await?;
-                Box::pin(sender.send_arrivals(&changes)).await?;
-                Box::pin(sender.send_contents(&changes, scope.only.is_none().then_some(side.top))).await?;
+        sink: &'a Sink,
+        progress: Progress<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut changes = None;
+            if let Some(from) = from {
+                changes = Some(Box::pin(Pair::open(self, from, to, scope).await?.changes(progress)).await?);
             }
-        }
-        if sender.skipped > 0 {
-            return Err(FsError::Invalid("the position lies beyond the end of the stream"));
-        }
-        self.require_snapshots(&[to.number])?;
-        sender.add(Record::End).await
+            let (side, mut encoder) = (Side::open(self, to, scope).await?, Encoder::default());
+            encoder.add(&Record::Begin(subject, skipped));
+            let size = |change: &Change| {
+                let data = change.pieces.iter().filter(|piece| !piece.is_hole).map(|piece| piece.bytes.end - piece.bytes.start);
+                data.sum::<u64>() + if change.names[1].is_empty() { 0 } else { INODE_BYTES }
+            };
+            let total = match &changes {
+                Some(changes) => changes.iter().map(size).sum(),
+                None if scope.dir.0.is_empty() => {
+                    self.disk().usage().await.map(|usage| (usage.blocks - usage.free) * INODE_BYTES)?
+                }
+                None => 0,
+            };
+            let mut sender = Sender { view: &side.view, sink, encoder, skipped, done: 0, total, progress };
+            match changes {
+                None => Box::pin(sender.send_tree(&side)).await?,
+                Some(changes) => {
+                    sender.send_departures(&changes).await?;
+                    Box::pin(sender.send_arrivals(&changes)).await?;
+                    Box::pin(sender.send_contents(&changes, scope.only.is_none().then_some(side.top))).await?;
+                }
+            }
+            if sender.skipped > 0 {
+                return Err(FsError::Invalid("the position lies beyond the end of the stream"));
+            }
+            self.require_snapshots(&[to.number])?;
+            sender.add(Record::End).await
+        })
     }
 }

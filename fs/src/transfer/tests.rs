@@ -1,5 +1,6 @@
 use super::record::{Decoder, Path, Record, StreamError, Subject, Version};
 use super::{Difference, Scope};
+use crate::ops::Detail;
 use crate::ops::Flags;
 use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::xattr::SetMode;
@@ -21,7 +22,7 @@ pub(crate) struct Found {
 }
 
 /// All names below a directory, after the directory itself.
-pub(crate) async fn walk<D: Disk>(fs: &FileSystem<D>, top: Ino) -> Vec<Found> {
+pub(crate) async fn walk(fs: &FileSystem, top: Ino) -> Vec<Found> {
     let (mut found, mut next) = (vec![Found { path: Path::default(), ino: top, kind: FileKind::Directory, dir: top }], 0);
     while let Some(Found { path, ino: dir, kind, .. }) = found.get(next) {
         let (above, dir) = (path.clone(), *dir);
@@ -30,7 +31,7 @@ pub(crate) async fn walk<D: Disk>(fs: &FileSystem<D>, top: Ino) -> Vec<Found> {
                 found.push(Found { path: above.join(&entry.name), ino: entry.ino, kind: entry.kind, dir });
                 true
             };
-            fs.read_directory_unnoticed(dir, 2, &mut take, false).await.unwrap();
+            fs.read_directory_unnoticed(dir, 2, &mut take, Detail::Names).await.unwrap();
         }
         next += 1;
     }
@@ -81,7 +82,7 @@ impl Fixture {
         let version = |snapshot: &Snapshot| Version { name: snapshot.title.name.clone(), uuid: snapshot.title.uuid, taken: 0 };
         let subject = Subject { from: sides.0.map(version), to: version(sides.1), dir: scope.dir.clone(), is_replica: false };
         let (sink, mut batches) = tokio::sync::mpsc::channel(1 << 20);
-        Box::pin(self.fs.send(sides, scope, (subject, skipped), &sink, &mut |_, _, _| {})).await?;
+        self.fs.send(sides, scope, (subject, skipped), &sink, &mut |_, _, _| {}).await?;
         Ok(std::iter::from_fn(|| batches.try_recv().ok()).flatten().collect())
     }
 

@@ -15,12 +15,13 @@ mod walk;
 pub use issue::{Issue, Name, Problem, cause};
 pub(crate) use walk::{claim, possible_size};
 
-use super::frozen::{Frozen, Stored};
+use super::frozen::Frozen;
 use super::sweep::{Sweep, by_owner, owners_in};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, first_block};
 use crate::store::format::Superblock;
 use crate::store::inode::Ino;
+use cluster::BoxFuture;
 use cluster::shell::pace::{Pace, Share};
 use examine::Examiner;
 use sld::Disk;
@@ -87,44 +88,46 @@ impl Report {
 /// Receives the progress of long work: the name of the current step, and its finished and total parts.
 pub type Progress<'a> = &'a mut (dyn FnMut(&str, u64, u64) + Send);
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Checks the file system.
     ///
     /// # Errors
     /// Those of the disk if it stops working altogether. Everything else is an issue in the report.
-    pub async fn check(&self, progress: Progress<'_>) -> Result<Report> {
-        self.sync().await?;
-        let (disk, usage) = (self.disk(), self.disk().usage().await?);
-        let mut report = Report { blocks: usage.blocks, ..Report::default() };
-        if !self.check_top(&mut report).await? {
-            return Ok(report);
-        }
-        let (mut survey, mut sweep) = (Survey::new(self), Sweep::new(disk));
-        let mut pace = Pace::new(SHARE, Some(self.activity()));
-        while let Some(batch) = sweep.next(disk).await? {
-            let done = report.blocks_used;
-            let mut tell = || progress("reading structures", done, done.max(usage.blocks - usage.free));
-            tell();
-            survey.add(&batch, &mut report, &mut tell).await?;
-            pace.give_way(self.activity()).await;
-        }
-        let Some(suspects) = survey.suspects() else { return Ok(report) };
-        let (mut sweep, mut done, used) = (Sweep::new(disk), 0, report.blocks_used);
-        while let Some(batch) = sweep.next(disk).await? {
-            let mut tell = || progress("examining suspects", done, used.max(done));
-            tell();
-            let mut examiner = Examiner::new(self, &suspects, &mut report);
-            for block in owners_in(&batch) {
-                examiner.inode(Ino(block.pack()), &mut tell).await?;
+    pub fn check<'a>(&'a self, progress: Progress<'a>) -> BoxFuture<'a, Result<Report>> {
+        Box::pin(async move {
+            self.sync().await?;
+            let (disk, usage) = (self.disk(), self.disk().usage().await?);
+            let mut report = Report { blocks: usage.blocks, ..Report::default() };
+            if !self.check_top(&mut report).await? {
+                return Ok(report);
             }
-            for (owner, blocks) in by_owner(&batch) {
-                examiner.blocks(Ino(owner), &blocks).await?;
+            let (mut survey, mut sweep) = (Survey::new(self), Sweep::new(disk));
+            let mut pace = Pace::new(SHARE, Some(self.activity()));
+            while let Some(batch) = sweep.next(disk).await? {
+                let done = report.blocks_used;
+                let mut tell = || progress("reading structures", done, done.max(usage.blocks - usage.free));
+                tell();
+                survey.add(&batch, &mut report, &mut tell).await?;
+                pace.give_way(self.activity()).await;
             }
-            done += batch.len() as u64;
-            pace.give_way(self.activity()).await;
-        }
-        report.blocks_used = used.saturating_sub(report.blocks_leaked);
-        Ok(report)
+            let Some(suspects) = survey.suspects() else { return Ok(report) };
+            let (mut sweep, mut done, used) = (Sweep::new(disk), 0, report.blocks_used);
+            while let Some(batch) = sweep.next(disk).await? {
+                let mut tell = || progress("examining suspects", done, used.max(done));
+                tell();
+                let mut examiner = Examiner::new(self, &suspects, &mut report);
+                for block in owners_in(&batch) {
+                    examiner.inode(Ino(block.pack()), &mut tell).await?;
+                }
+                for (owner, blocks) in by_owner(&batch) {
+                    examiner.blocks(Ino(owner), &blocks).await?;
+                }
+                done += batch.len() as u64;
+                pace.give_way(self.activity()).await;
+            }
+            report.blocks_used = used.saturating_sub(report.blocks_leaked);
+            Ok(report)
+        })
     }
 
     /// Fails if an inode has damaged structures, or a pointer whose first `blocks` blocks disagree with their tags.
@@ -140,7 +143,7 @@ impl<D: Disk> FileSystem<D> {
 
     /// Checks the superblock and the root directory. Returns false if the key of the name hash is lost with them.
     async fn check_top(&self, report: &mut Report) -> Result<bool> {
-        let (stored, block) = (Frozen::new(Stored(self.disk().clone())), first_block(self.disk())?);
+        let (stored, block) = (Frozen::of(self.shared_disk()), first_block(self.disk())?);
         let read = async { Superblock::decode(&stored.read(self.whole(), block).await?, block) };
         if let Err(error) = damage(read.await)? {
             report.add(self.root(), Problem::Superblock(error));

@@ -33,9 +33,9 @@ use crate::store::inode::{Ino, MENDED, Parent};
 use crate::store::transaction::Source;
 use crate::store::{directory, parents};
 use bytes::Bytes;
-use cluster::BlockNo;
+use cluster::{BlockNo, BoxFuture};
 use serde::{Deserialize, Serialize};
-use sld::{After, Disk, Mode};
+use sld::{After, Mode};
 
 /// The name in the entry that matches a parent record. Without an entry: the block where it would be, if there is one.
 pub(crate) type Found = std::result::Result<Bytes, Option<BlockNo>>;
@@ -79,35 +79,41 @@ pub struct GcReport {
     pub next: Option<BlockNo>,
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Runs the collector. Calls `progress` after each batch, and stops if that returns false.
     ///
     /// # Errors
     /// Those of the disk when it stops working altogether. Damaged objects are skipped and counted.
-    pub async fn collect(&self, options: GcOptions, progress: &mut (dyn FnMut(&GcReport) -> bool + Send)) -> Result<GcReport> {
-        let mut sweep = Sweep::new(self.disk());
-        sweep.position = options.from.unwrap_or_default();
-        let mut report = GcReport { blocks: sweep.sizes.blocks(), ..GcReport::default() };
-        while let Some(batch) = sweep.next(self.disk()).await? {
-            if !options.dry_run {
-                report.skipped += self.expire_among(&batch).await?;
+    pub fn collect<'a>(
+        &'a self,
+        options: GcOptions,
+        progress: &'a mut (dyn FnMut(&GcReport) -> bool + Send),
+    ) -> BoxFuture<'a, Result<GcReport>> {
+        Box::pin(async move {
+            let mut sweep = Sweep::new(self.disk());
+            sweep.position = options.from.unwrap_or_default();
+            let mut report = GcReport { blocks: sweep.sizes.blocks(), ..GcReport::default() };
+            while let Some(batch) = sweep.next(self.disk()).await? {
+                if !options.dry_run {
+                    report.skipped += self.expire_among(&batch).await?;
+                }
+                let (inodes, owners) = self.suspects(&batch).await;
+                for ino in inodes {
+                    let done = self.collect_inode(ino, options, &mut report).await;
+                    skip_in_doubt(ino, done, &mut report)?;
+                }
+                for (owner, blocks) in owners {
+                    let freed = self.free_leaks(Ino(owner), &blocks, options.dry_run).await;
+                    skip_in_doubt(Ino(owner), freed.map(|freed| report.leaked += freed), &mut report)?;
+                }
+                report.swept = sweep.swept;
+                if !progress(&report) {
+                    report.next = Some(sweep.position);
+                    break;
+                }
             }
-            let (inodes, owners) = self.suspects(&batch).await;
-            for ino in inodes {
-                let done = self.collect_inode(ino, options, &mut report).await;
-                skip_in_doubt(ino, done, &mut report)?;
-            }
-            for (owner, blocks) in owners {
-                let freed = self.free_leaks(Ino(owner), &blocks, options.dry_run).await;
-                skip_in_doubt(Ino(owner), freed.map(|freed| report.leaked += freed), &mut report)?;
-            }
-            report.swept = sweep.swept;
-            if !progress(&report) {
-                report.next = Some(sweep.position);
-                break;
-            }
-        }
-        Ok(report)
+            Ok(report)
+        })
     }
 
     /// Handles an inode: its names if it is a directory, its counts, its parent records, and whether it is still needed.

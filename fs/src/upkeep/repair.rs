@@ -18,8 +18,7 @@ use super::sweep::{Sizes, TAGS_MAX};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::store::inode::{FileKind, Ino};
-use cluster::BlockNo;
-use sld::Disk;
+use cluster::{BlockNo, BoxFuture};
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -80,113 +79,125 @@ impl fmt::Display for Change {
 /// A change that a repair has tried, with its result.
 pub type Tried = (Ino, Change, Result<()>);
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// The changes that the issues of a check call for, unless another copy has the blocks.
-    pub async fn plan_repair(&self, found: &Report) -> Vec<(Ino, Change)> {
-        let leads_to = |ino: Ino, issue: &Issue| matches!(&issue.problem, Problem::DamagedEntry(name) if name.entry.ino == ino);
-        let mut plan = Vec::new();
-        for Issue { ino, problem } in &found.issues {
-            let change = match problem {
-                Problem::Superblock(FsError::TooNew(_))
-                | Problem::Tree(FsError::TooNew(_))
-                | Problem::Fields(FsError::TooNew(_)) => continue,
-                Problem::Superblock(_) => Change::Superblock,
-                Problem::Inode(_) | Problem::Tree(_) if self.disk().snapshots().ledger == Some(ino.0) => Change::Ledger,
-                Problem::NoRoot if self.superblock().hash_key != [0; 16] => Change::Root,
-                Problem::DamagedEntry(name) => Change::Child(name.clone()),
-                Problem::Inode(_) if *ino != self.root() && !found.issues.iter().any(|issue| leads_to(*ino, issue)) => {
-                    Change::Inode
-                }
-                Problem::History(_) => Change::History,
-                Problem::Fields(_) | Problem::Tree(_) | Problem::WrongPointer(_) if self.is_removed(*ino).await => {
-                    Change::History
-                }
-                Problem::Fields(_) => Change::Fields,
-                Problem::CounterTooLow(seq) => Change::Counter(*seq),
-                Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) => Change::Remove(name.clone()),
-                Problem::Tree(_) | Problem::WrongPointer(_) | Problem::Mended => {
-                    match self.inode(*ino).await.map(|inode| inode.kind()) {
-                        Ok(FileKind::Directory) => Change::Names,
-                        Ok(FileKind::File) => Change::Extents,
-                        _ => continue,
+    pub fn plan_repair<'a>(&'a self, found: &'a Report) -> BoxFuture<'a, Vec<(Ino, Change)>> {
+        Box::pin(async move {
+            let leads_to =
+                |ino: Ino, issue: &Issue| matches!(&issue.problem, Problem::DamagedEntry(name) if name.entry.ino == ino);
+            let mut plan = Vec::new();
+            for Issue { ino, problem } in &found.issues {
+                let change = match problem {
+                    Problem::Superblock(FsError::TooNew(_))
+                    | Problem::Tree(FsError::TooNew(_))
+                    | Problem::Fields(FsError::TooNew(_)) => continue,
+                    Problem::Superblock(_) => Change::Superblock,
+                    Problem::Inode(_) | Problem::Tree(_) if self.disk().snapshots().ledger == Some(ino.0) => Change::Ledger,
+                    Problem::NoRoot if self.superblock().hash_key != [0; 16] => Change::Root,
+                    Problem::DamagedEntry(name) => Change::Child(name.clone()),
+                    Problem::Inode(_) if *ino != self.root() && !found.issues.iter().any(|issue| leads_to(*ino, issue)) => {
+                        Change::Inode
                     }
+                    Problem::History(_) => Change::History,
+                    Problem::Fields(_) | Problem::Tree(_) | Problem::WrongPointer(_) if self.is_removed(*ino).await => {
+                        Change::History
+                    }
+                    Problem::Fields(_) => Change::Fields,
+                    Problem::CounterTooLow(seq) => Change::Counter(*seq),
+                    Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) => Change::Remove(name.clone()),
+                    Problem::Tree(_) | Problem::WrongPointer(_) | Problem::Mended => {
+                        match self.inode(*ino).await.map(|inode| inode.kind()) {
+                            Ok(FileKind::Directory) => Change::Names,
+                            Ok(FileKind::File) => Change::Extents,
+                            _ => continue,
+                        }
+                    }
+                    _ => continue,
+                };
+                if !plan.contains(&(*ino, change.clone())) {
+                    plan.push((*ino, change));
                 }
-                _ => continue,
-            };
-            if !plan.contains(&(*ino, change.clone())) {
-                plan.push((*ino, change));
             }
-        }
-        plan
+            plan
+        })
     }
 
     /// Brings all outdated copies of blocks up to date, and then checks the file system.
     ///
     /// # Errors
     /// Those of the disk.
-    pub async fn take_from_copies(&self, found: Report, progress: Progress<'_>) -> Result<Report> {
-        let (sizes, mut position, mut done) = (Sizes::of(self.disk()), BlockNo::default(), 0);
-        while let Some(blocks) = sizes.next(position, TAGS_MAX) {
-            if !self.disk().compare(blocks).await? {
-                // A copy may have missed the first request. Other nodes may have cached an outdated version.
-                self.disk().compare(blocks).await?;
-                let tags = self.disk().tags(blocks.start, blocks.len).await.unwrap_or_default();
-                let owners: BTreeSet<Ino> =
-                    tags.iter().map(|tag| Ino(tag.owner)).filter(|ino| sizes.contain(ino.block(), 1)).collect();
-                for ino in owners {
+    pub fn take_from_copies<'a>(&'a self, found: Report, progress: Progress<'a>) -> BoxFuture<'a, Result<Report>> {
+        Box::pin(async move {
+            let (sizes, mut position, mut done) = (Sizes::of(self.disk()), BlockNo::default(), 0);
+            while let Some(blocks) = sizes.next(position, TAGS_MAX) {
+                if !self.disk().compare(blocks).await? {
+                    // A copy may have missed the first request. Other nodes may have cached an outdated version.
+                    self.disk().compare(blocks).await?;
+                    let tags = self.disk().tags(blocks.start, blocks.len).await.unwrap_or_default();
+                    let owners: BTreeSet<Ino> =
+                        tags.iter().map(|tag| Ino(tag.owner)).filter(|ino| sizes.contain(ino.block(), 1)).collect();
+                    for ino in owners {
+                        self.read_anew(ino).await?;
+                    }
+                }
+                position = self.disk().skip_empty(blocks.end()).await;
+                done += u64::from(position.index - blocks.start.index);
+                progress("comparing copies", done, sizes.blocks());
+            }
+            if found.is_clean() {
+                return Ok(found);
+            }
+            // A scrub may have replaced outdated versions that caches still have.
+            for issue in &found.issues {
+                let mut inodes: Vec<Ino> = self.records(issue.ino).await.iter().flatten().map(|record| Ino(record.dir)).collect();
+                inodes.push(issue.ino);
+                if let Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) = &issue.problem {
+                    inodes.push(name.entry.ino);
+                }
+                inodes.retain(|ino| sizes.contain(ino.block(), 1));
+                for ino in inodes {
                     self.read_anew(ino).await?;
                 }
             }
-            position = self.disk().skip_empty(blocks.end()).await;
-            done += u64::from(position.index - blocks.start.index);
-            progress("comparing copies", done, sizes.blocks());
-        }
-        if found.is_clean() {
-            return Ok(found);
-        }
-        // A scrub may have replaced outdated versions that caches still have.
-        for issue in &found.issues {
-            let mut inodes: Vec<Ino> = self.records(issue.ino).await.iter().flatten().map(|record| Ino(record.dir)).collect();
-            inodes.push(issue.ino);
-            if let Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) = &issue.problem {
-                inodes.push(name.entry.ino);
-            }
-            inodes.retain(|ino| sizes.contain(ino.block(), 1));
-            for ino in inodes {
-                self.read_anew(ino).await?;
-            }
-        }
-        self.check(progress).await
+            self.check(progress).await
+        })
     }
 
     /// Repairs what a check has found. No collector may run meanwhile. Returns the changes, and the report of a later check.
     ///
     /// # Errors
     /// `Again` if a copy went missing; `NoSpace`; those of the disk. A second repair then continues.
-    pub async fn repair(&self, found: Report, is_whole: IsWhole<'_>, progress: Progress<'_>) -> Result<(Vec<Tried>, Report)> {
-        let (mut found, mut tried) = (self.take_from_copies(found, progress).await?, Vec::<Tried>::new());
-        for _ in 0..ROUNDS_MAX {
-            let mut plan = self.plan_repair(&found).await;
-            plan.retain(|(ino, change)| !tried.iter().any(|before| (before.0, &before.1) == (*ino, change)));
-            // An inode's name may turn up in a later round, and it says more about the inode.
-            if plan.iter().any(|(_, change)| *change != Change::Inode) {
-                plan.retain(|(_, change)| *change != Change::Inode);
+    pub fn repair<'a>(
+        &'a self,
+        found: Report,
+        is_whole: IsWhole<'a>,
+        progress: Progress<'a>,
+    ) -> BoxFuture<'a, Result<(Vec<Tried>, Report)>> {
+        Box::pin(async move {
+            let (mut found, mut tried) = (self.take_from_copies(found, progress).await?, Vec::<Tried>::new());
+            for _ in 0..ROUNDS_MAX {
+                let mut plan = self.plan_repair(&found).await;
+                plan.retain(|(ino, change)| !tried.iter().any(|before| (before.0, &before.1) == (*ino, change)));
+                // An inode's name may turn up in a later round, and it says more about the inode.
+                if plan.iter().any(|(_, change)| *change != Change::Inode) {
+                    plan.retain(|(_, change)| *change != Change::Inode);
+                }
+                if !is_whole() {
+                    return Err(FsError::Again);
+                }
+                if plan.is_empty() {
+                    break;
+                }
+                let applied = self.apply(plan, is_whole, progress).await;
+                if self.has_quotas() {
+                    // A later round mends a damaged ledger.
+                    let _ = damage(self.patiently(|| self.call_for_count()).await)?;
+                }
+                tried.extend(applied?);
+                found = self.check(progress).await?;
             }
-            if !is_whole() {
-                return Err(FsError::Again);
-            }
-            if plan.is_empty() {
-                break;
-            }
-            let applied = self.apply(plan, is_whole, progress).await;
-            if self.has_quotas() {
-                // A later round mends a damaged ledger.
-                let _ = damage(self.patiently(|| self.call_for_count()).await)?;
-            }
-            tried.extend(applied?);
-            found = self.check(progress).await?;
-        }
-        Ok((tried, found))
+            Ok((tried, found))
+        })
     }
 
     async fn apply(&self, plan: Vec<(Ino, Change)>, is_whole: IsWhole<'_>, progress: Progress<'_>) -> Result<Vec<Tried>> {

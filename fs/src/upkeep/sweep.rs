@@ -17,7 +17,7 @@ const TAGS_AMONG_INODES: u32 = 512;
 pub(crate) struct Sizes(BTreeMap<MirrorId, u32>);
 
 impl Sizes {
-    pub(crate) fn of(disk: &impl Disk) -> Sizes {
+    pub(crate) fn of(disk: &dyn Disk) -> Sizes {
         Sizes(disk.mirrors().into_iter().collect())
     }
 
@@ -51,12 +51,12 @@ pub(crate) struct Sweep {
 }
 
 impl Sweep {
-    pub(crate) fn new(disk: &impl Disk) -> Sweep {
+    pub(crate) fn new(disk: &dyn Disk) -> Sweep {
         Sweep { sizes: Sizes::of(disk), position: BlockNo::default(), swept: 0, lost: 0, tags_max: TAGS_MAX }
     }
 
     /// The blocks in use within the next batch, with their tags.
-    pub(crate) async fn next(&mut self, disk: &impl Disk) -> Result<Option<Vec<(BlockNo, Tag)>>> {
+    pub(crate) async fn next(&mut self, disk: &dyn Disk) -> Result<Option<Vec<(BlockNo, Tag)>>> {
         // A sweep over cached blocks never waits, and the node's other tasks share its thread.
         tokio::task::yield_now().await;
         let Some(mut batch) = self.sizes.next(self.position, self.tags_max) else { return Ok(None) };

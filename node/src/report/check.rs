@@ -8,19 +8,18 @@ use cluster::BLOCK_SIZE;
 use fs::upkeep::check::{Issue, Report};
 use fs::upkeep::gc::GcReport;
 use fs::{FileSystem, Ino};
-use sld::Disk;
 
 /// The maximum number of issues that the report lists.
 const LINES_MAX: usize = 200;
 /// The maximum number of unnamed files among them.
 const UNNAMED_MAX: usize = 20;
 /// The path of an inode, or its number if the path is unknown.
-pub async fn place_of<D: Disk>(fs: &FileSystem<D>, ino: Ino) -> String {
+pub async fn place_of(fs: &FileSystem, ino: Ino) -> String {
     fs.likely_path_of(ino).await.map_or_else(|| ino.to_string(), |path| show_path(&path))
 }
 
 /// The result of a check, as text and as JSON.
-pub async fn report_of<D: Disk>(name: &str, fs: &FileSystem<D>, found: &Report) -> TaskReport {
+pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskReport {
     let mut listed: Vec<&Issue> = found.issues.iter().filter(|issue| !issue.is_leftover()).collect();
     listed.sort_by_key(|issue| !issue.is_damage());
     listed.truncate(LINES_MAX.min(found.damage as usize + UNNAMED_MAX));

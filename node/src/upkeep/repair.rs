@@ -6,7 +6,6 @@ use fs::upkeep::check::{Issue, Problem, Progress, Report, cause};
 use fs::upkeep::gc::{GcOptions, GcReport};
 use fs::upkeep::repair::IsWhole;
 use fs::{FileSystem, FsError, Ino};
-use sld::Disk;
 
 fn unnamed(found: &Report) -> Vec<Ino> {
     let is_unnamed = |issue: &&Issue| matches!(issue.problem, Problem::Unnamed | Problem::CutOff);
@@ -14,7 +13,7 @@ fn unnamed(found: &Report) -> Vec<Ino> {
 }
 
 /// The changes that a repair would make, unless another copy has the blocks.
-pub async fn plan<D: Disk>(name: &str, fs: &FileSystem<D>, found: &Report) -> Vec<String> {
+pub async fn plan(name: &str, fs: &FileSystem, found: &Report) -> Vec<String> {
     let mut lines = Vec::new();
     for (ino, change) in fs.plan_repair(found).await {
         lines.push(format!("{name}: {}: would {change}", place_of(fs, ino).await));
@@ -29,9 +28,9 @@ pub async fn plan<D: Disk>(name: &str, fs: &FileSystem<D>, found: &Report) -> Ve
 }
 
 /// Repairs what a check has found, runs the collector, and checks again. No other collector may run meanwhile.
-pub async fn repair<D: Disk>(
+pub async fn repair(
     name: &str,
-    fs: &FileSystem<D>,
+    fs: &FileSystem,
     found: Report,
     is_whole: IsWhole<'_>,
     progress: Progress<'_>,

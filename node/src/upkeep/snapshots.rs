@@ -10,7 +10,6 @@ use crate::report::status::SpaceUse;
 use crate::snapshots::{Task, schedule};
 use cluster::FsId;
 use cluster::config::{Config, Cut, Level, Origin, Snapshots};
-use sld::Disk;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

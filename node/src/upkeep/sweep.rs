@@ -17,7 +17,7 @@ use cluster::shell::pace::{Pace, Share};
 use cluster::{BlockNo, FsId, Incarnation, NodeId};
 use fs::upkeep::gc::{GcOptions, GcReport};
 use serde::{Deserialize, Serialize};
-use sld::{Disk, Mode, ObjectId};
+use sld::{Mode, ObjectId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -40,7 +40,8 @@ impl Node {
     /// Releases those of the mirrors that are empty. Returns the number of their blocks.
     async fn release(&self, fs: FsId, mirrors: &Mirrors) -> Result<u64, ReleaseError> {
         let before = self.config();
-        let blocks = before.blocks_in(&self.sld().disk(fs).release(mirrors, |promise| self.collect_promises(promise)).await?);
+        let blocks =
+            before.blocks_in(&self.sld().disk(fs).release(mirrors, &|promise| Box::pin(self.collect_promises(promise))).await?);
         if blocks > 0 {
             let text = format!("file system {} gave {} back to the pool", name_of(&before, fs), shown(blocks));
             self.events().add(Kind::Task, false, text);

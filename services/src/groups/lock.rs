@@ -58,7 +58,7 @@ impl Lock {
     /// Takes the lock unless another node has it. The term travels in place of a process id.
     pub(crate) async fn take(self, node: &Node, term: Term) -> bool {
         let locks = node.locks().0;
-        locks.lock(self.target(), self.byte, self.range(), LockKind::Write, term.0, Wait::No, pending()).await
+        locks.lock(self.target(), self.byte, self.range(), LockKind::Write, term.0, Wait::No, Box::pin(pending())).await
             == Ok(LockAnswer::Done)
     }
 

@@ -12,7 +12,7 @@ use crate::api::{DiskError, Extent, FlushTarget};
 use crate::blocks::young::Young;
 use crate::calls::{Cause, waiting_for};
 use cluster::config::{Attempt, Life, PoolCommand, SnapshotCommand, Snapshots};
-use cluster::{Command, Config, Instant};
+use cluster::{BoxFuture, Command, Config, Instant};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -142,44 +142,50 @@ impl DiskShared {
 
 impl PulsarDisk {
     /// Flushes, and lets little become dirty afterwards. Returns false if the node has stopped.
-    pub async fn prepare_cut(&self) -> bool {
-        let shared = &self.shared;
-        let tighten = || {
-            let mut state = shared.state.lock();
-            let dirty = state.wb.dirty_bytes();
-            state.gate.narrowing.tighten(dirty, shared.node.cluster.now())
-        };
-        // Each flush at least halves the limit.
-        loop {
-            let is_narrow = tighten();
-            if !shared.flush_all().await {
-                return false;
+    pub fn prepare_cut(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            let tighten = || {
+                let mut state = shared.state.lock();
+                let dirty = state.wb.dirty_bytes();
+                state.gate.narrowing.tighten(dirty, shared.node.cluster.now())
+            };
+            // Each flush at least halves the limit.
+            loop {
+                let is_narrow = tighten();
+                if !shared.flush_all().await {
+                    return false;
+                }
+                if is_narrow {
+                    tighten();
+                    return true;
+                }
             }
-            if is_narrow {
-                tighten();
-                return true;
-            }
-        }
+        })
     }
 
     /// Stops the writers until an attempt ends, and flushes. Returns this node's clock, or `None` if the attempt has ended.
-    pub async fn hold_for_cut(&self, attempt: Attempt) -> Option<u64> {
-        let shared = &self.shared;
-        shared.until_gate(|gate| gate.attempt >= attempt).await;
-        let was_closed = {
-            let gate = &mut shared.state.lock().gate;
-            (gate.attempt == attempt).then(|| std::mem::replace(&mut gate.is_closed, true))?
-        };
-        if !was_closed {
-            shared.node.spawn(shared.clone().end_attempt(attempt));
-        }
-        shared.flush_all().await.then(|| shared.node.mirrors.clock())
+    pub fn hold_for_cut(&self, attempt: Attempt) -> BoxFuture<'_, Option<u64>> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            shared.until_gate(|gate| gate.attempt >= attempt).await;
+            let was_closed = {
+                let gate = &mut shared.state.lock().gate;
+                (gate.attempt == attempt).then(|| std::mem::replace(&mut gate.is_closed, true))?
+            };
+            if !was_closed {
+                shared.node.spawn(shared.clone().end_attempt(attempt));
+            }
+            shared.flush_all().await.then(|| shared.node.mirrors.clock())
+        })
     }
 
     /// Waits until this node knows a revision of the snapshots, and flushes all that it has prepared for earlier ones.
-    pub async fn catch_up(&self, revision: u64) -> bool {
-        self.shared.until_gate(|gate| gate.snapshots.revision >= revision).await;
-        self.shared.flush_all().await
+    pub fn catch_up(&self, revision: u64) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            self.shared.until_gate(|gate| gate.snapshots.revision >= revision).await;
+            self.shared.flush_all().await
+        })
     }
 }
 

@@ -11,8 +11,8 @@ use super::meters;
 use super::node::Node;
 use super::search::Wanted;
 use crate::api::{
-    Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Upcalls, Usage, Use,
-    Want, ZEROS,
+    Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, TokenSet, Upcalls,
+    Usage, Use, Want, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
@@ -23,7 +23,7 @@ use crate::blocks::young::Young;
 use crate::calls::{self, Calls, Cause, waiting_for};
 use crate::tokens::holder::Forgotten;
 use cluster::config::{Life, Snapshots};
-use cluster::{BlockNo, Config, FsId, MirrorId};
+use cluster::{BlockNo, BoxFuture, Config, FsId, MirrorId};
 use mirror::{BlockRead, Kind, MirrorError, Newer, Tag};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -499,13 +499,13 @@ pub(super) async fn flushed(done: oneshot::Receiver<()>) -> bool {
 type Wants = smallvec::SmallVec<[Want; 3]>;
 
 /// Tokens in use by one operation. Dropping the set ends that use.
-pub struct TokenSet {
+struct Held {
     disk: Arc<DiskShared>,
-    pub(super) generation: u64,
+    generation: u64,
     held: Wants,
 }
 
-impl Drop for TokenSet {
+impl Drop for Held {
     fn drop(&mut self) {
         if !self.held.is_empty() {
             self.disk.release(self.generation, &self.held);
@@ -593,38 +593,38 @@ impl PulsarDisk {
             return None;
         }
         let generation = self.shared.node.look(|t| t.holder.try_acquire(wants).then(|| t.holder.generation()))?;
-        Some(TokenSet { disk: self.shared.clone(), generation, held: Wants::from_slice(wants) })
+        Some(TokenSet::new(Held { disk: self.shared.clone(), generation, held: Wants::from_slice(wants) }))
     }
 }
 
 impl Disk for PulsarDisk {
-    type Tokens = TokenSet;
-
-    async fn acquire(&self, wants: &[Want]) -> Result<TokenSet, DiskError> {
-        let wants = sorted(wants);
-        if let Some(tokens) = self.try_tokens(&wants) {
-            return Ok(tokens);
-        }
-        let node = &self.shared.node;
-        'again: loop {
-            let generation = node.wait_serving().await?;
-            let shared: Vec<Want> = wants.iter().copied().filter(|want| want.1 == Mode::Shared).collect();
-            if shared.len() > 1 {
-                // The requests are sent together, although this operation takes the tokens one after the other.
-                self.ask_ahead(&shared);
-            }
-            let mut tokens = TokenSet { disk: self.shared.clone(), generation, held: Wants::new() };
-            for (object, mode) in &wants {
-                if node.wait_token(*object, *mode, generation).await.is_none() {
-                    drop(tokens);
-                    continue 'again;
-                }
-                tokens.held.push((*object, *mode));
-            }
-            if node.serving() {
+    fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>> {
+        Box::pin(async move {
+            let wants = sorted(wants);
+            if let Some(tokens) = self.try_tokens(&wants) {
                 return Ok(tokens);
             }
-        }
+            let node = &self.shared.node;
+            'again: loop {
+                let generation = node.wait_serving().await?;
+                let shared: Vec<Want> = wants.iter().copied().filter(|want| want.1 == Mode::Shared).collect();
+                if shared.len() > 1 {
+                    // The requests are sent together, although this operation takes the tokens one after the other.
+                    self.ask_ahead(&shared);
+                }
+                let mut tokens = Held { disk: self.shared.clone(), generation, held: Wants::new() };
+                for (object, mode) in &wants {
+                    if node.wait_token(*object, *mode, generation).await.is_none() {
+                        drop(tokens);
+                        continue 'again;
+                    }
+                    tokens.held.push((*object, *mode));
+                }
+                if node.serving() {
+                    return Ok(TokenSet::new(tokens));
+                }
+            }
+        })
     }
 
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
@@ -663,27 +663,27 @@ impl Disk for PulsarDisk {
         });
         self.shared.outcome(outcome);
         let held = if adopted { Wants::from_slice(&[(object, Mode::Exclusive)]) } else { Wants::new() };
-        TokenSet { disk: self.shared.clone(), generation, held }
+        TokenSet::new(Held { disk: self.shared.clone(), generation, held })
     }
 
-    async fn read(&self, object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
-        self.shared.read(object, block).await
+    fn read(&self, object: ObjectId, block: BlockNo) -> BoxFuture<'_, Result<Block, DiskError>> {
+        Box::pin(self.shared.read(object, block))
     }
 
     fn try_read(&self, object: ObjectId, block: BlockNo) -> Option<Block> {
         self.shared.cached(object, block)
     }
 
-    async fn read_many(&self, object: ObjectId, blocks: &[BlockNo]) -> Result<Vec<Block>, DiskError> {
-        self.shared.read_many(object, blocks).await
+    fn read_many<'a>(&'a self, object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
+        Box::pin(self.shared.read_many(object, blocks))
     }
 
     fn read_ahead(&self, blocks: &[(ObjectId, BlockNo)]) {
         self.shared.read_ahead(blocks);
     }
 
-    async fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Result<Extent, DiskError> {
-        self.shared.search(super::suspects::goal(), Wanted::Blocks { use_, near, count }).await
+    fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        Box::pin(self.shared.search(super::suspects::goal(), Wanted::Blocks { use_, near, count }))
     }
 
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
@@ -694,8 +694,8 @@ impl Disk for PulsarDisk {
         self.shared.alloc_beside(use_, inode, near, count)
     }
 
-    async fn alloc_in_window(&self, place: InWindow, count: u32) -> Option<Extent> {
-        self.shared.alloc_in_window(place, count).await
+    fn alloc_in_window(&self, place: InWindow, count: u32) -> BoxFuture<'_, Option<Extent>> {
+        Box::pin(self.shared.alloc_in_window(place, count))
     }
 
     fn unalloc(&self, extent: Extent) {
@@ -704,12 +704,12 @@ impl Disk for PulsarDisk {
         self.shared.outcome(outcome);
     }
 
-    async fn admit(&self) -> Result<(), DiskError> {
-        self.shared.admit(None).await
+    fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(self.shared.admit(None))
     }
 
-    async fn admit_to(&self, object: ObjectId) -> Result<(), DiskError> {
-        self.shared.admit(Some(object)).await
+    fn admit_to(&self, object: ObjectId) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(async move { self.shared.admit(Some(object)).await })
     }
 
     fn commit(&self, operation: Operation) -> Result<(), DiskError> {
@@ -720,12 +720,12 @@ impl Disk for PulsarDisk {
         self.shared.state.lock().hastened = self.shared.node.cluster.now();
     }
 
-    async fn flush(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
-        self.shared.flush(targets).await
+    fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        Box::pin(self.shared.flush(targets))
     }
 
-    async fn flush_quietly(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
-        self.shared.flush_quietly(targets).await
+    fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        Box::pin(self.shared.flush_quietly(targets))
     }
 
     fn saved_until(&self, object: ObjectId) -> CommitMark {
@@ -765,44 +765,52 @@ impl Disk for PulsarDisk {
         self.shared.node.look(|t| t.holder.open_elsewhere(object))
     }
 
-    async fn usage(&self) -> Result<Usage, DiskError> {
-        self.shared.usage().await
+    fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>> {
+        Box::pin(self.shared.usage())
     }
 
-    async fn tags(&self, first: BlockNo, count: u32) -> Result<Vec<Tag>, DiskError> {
-        match self.shared.node.mirrors.tags(first, count).await {
-            Ok(tags) => Ok(tags.into_iter().map(|(tag, _)| tag).collect()),
-            Err(_) if self.shared.is_released(first.mirror) => Ok(vec![Tag::default(); count as usize]),
-            Err(error) => Err(super::fetch::disk_error(error)),
-        }
+    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
+        Box::pin(async move {
+            match self.shared.node.mirrors.tags(first, count).await {
+                Ok(tags) => Ok(tags.into_iter().map(|(tag, _)| tag).collect()),
+                Err(_) if self.shared.is_released(first.mirror) => Ok(vec![Tag::default(); count as usize]),
+                Err(error) => Err(super::fetch::disk_error(error)),
+            }
+        })
     }
 
-    async fn skip_empty(&self, first: BlockNo) -> BlockNo {
-        self.shared.node.mirrors.skip_empty(first).await
+    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
+        Box::pin(self.shared.node.mirrors.skip_empty(first))
     }
 
-    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<BlockRead>, DiskError> {
-        self.shared.node.mirrors.read(blocks.to_vec()).await.map_err(super::fetch::disk_error)
+    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
+        Box::pin(async move { self.shared.node.mirrors.read(blocks.to_vec()).await.map_err(super::fetch::disk_error) })
     }
 
-    async fn dated_tags(&self, blocks: Extent) -> Result<Vec<(Tag, u64)>, DiskError> {
-        let tags = self.shared.node.mirrors.tags(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;
-        Ok(tags.into_iter().map(|(tag, version)| (tag, version.counter())).collect())
+    fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
+        Box::pin(async move {
+            let tags = self.shared.node.mirrors.tags(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;
+            Ok(tags.into_iter().map(|(tag, version)| (tag, version.counter())).collect())
+        })
     }
 
-    async fn newer(&self, first: BlockNo, counter: u64) -> Result<Newer, DiskError> {
-        match self.shared.node.mirrors.newer(first, counter).await {
-            Err(_) if self.shared.is_released(first.mirror) => Ok(Newer { blocks: Vec::new(), next: u32::MAX }),
-            newer => newer.map_err(super::fetch::disk_error),
-        }
+    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
+        Box::pin(async move {
+            match self.shared.node.mirrors.newer(first, counter).await {
+                Err(_) if self.shared.is_released(first.mirror) => Ok(Newer { blocks: Vec::new(), next: u32::MAX }),
+                newer => newer.map_err(super::fetch::disk_error),
+            }
+        })
     }
 
     fn snapshots(&self) -> Arc<Snapshots> {
         self.shared.state.lock().gate.snapshots.clone()
     }
 
-    async fn until_cut(&self) {
-        self.shared.until_cut().await;
+    fn until_cut(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.shared.until_cut().await;
+        })
     }
 
     fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
@@ -813,10 +821,12 @@ impl Disk for PulsarDisk {
         self.shared.state.lock().gate.life
     }
 
-    async fn compare(&self, blocks: Extent) -> Result<bool, DiskError> {
-        let agree = self.shared.node.mirrors.compare(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;
-        // All copies of a released mirror agreed that it was empty.
-        Ok(agree || self.shared.is_released(blocks.start.mirror))
+    fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(async move {
+            let agree = self.shared.node.mirrors.compare(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;
+            // All copies of a released mirror agreed that it was empty.
+            Ok(agree || self.shared.is_released(blocks.start.mirror))
+        })
     }
 
     fn let_go(&self, object: ObjectId) {

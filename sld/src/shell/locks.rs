@@ -14,7 +14,7 @@ use crate::locks::{
 };
 use crate::tokens::message::Membership;
 use cluster::config::Level;
-use cluster::{Channel, Cluster, Epoch, Instant, Layer, Message, NodeId, Peer, Receiver, Transport, View};
+use cluster::{BoxFuture, Channel, Cluster, Epoch, Instant, Layer, Message, NodeId, Peer, Receiver, Transport, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -167,33 +167,39 @@ impl Locks {
     /// # Errors
     /// `Shutdown` when the service stops.
     #[allow(clippy::too_many_arguments, reason = "they are a process's request, as the kernel passes it on")]
-    pub async fn lock(
-        &self,
+    pub fn lock<'a>(
+        &'a self,
         target: LockTarget,
         owner: u64,
         range: LockRange,
         kind: LockKind,
         pid: u32,
         wait: Wait,
-        interrupted: impl Future<Output = ()> + Send,
-    ) -> Result<LockAnswer, DiskError> {
-        self.ask(target, owner, range, LockRequest::Lock { kind, pid, wait }, interrupted).await
+        interrupted: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, Result<LockAnswer, DiskError>> {
+        Box::pin(async move { self.ask(target, owner, range, LockRequest::Lock { kind, pid, wait }, interrupted).await })
     }
 
     /// Releases the locks of `owner` within the range. Sends no message if the owner has no lock on the object.
     ///
     /// # Errors
     /// `Shutdown` when the service stops.
-    pub async fn unlock(&self, target: LockTarget, owner: u64, range: LockRange) -> Result<(), DiskError> {
-        self.ask(target, owner, range, LockRequest::Unlock, pending()).await.map(|_| ())
+    pub fn unlock(&self, target: LockTarget, owner: u64, range: LockRange) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(async move { self.ask(target, owner, range, LockRequest::Unlock, pending()).await.map(|_| ()) })
     }
 
     /// Returns the lock that would keep this one from being taken, if there is one.
     ///
     /// # Errors
     /// `Shutdown` when the service stops.
-    pub async fn query(&self, target: LockTarget, owner: u64, range: LockRange, kind: LockKind) -> Result<LockAnswer, DiskError> {
-        self.ask(target, owner, range, LockRequest::Query { kind }, pending()).await
+    pub fn query(
+        &self,
+        target: LockTarget,
+        owner: u64,
+        range: LockRange,
+        kind: LockKind,
+    ) -> BoxFuture<'_, Result<LockAnswer, DiskError>> {
+        Box::pin(async move { self.ask(target, owner, range, LockRequest::Query { kind }, pending()).await })
     }
 
     /// Drops this node's locks, because its tokens are gone. The callbacks for lost locks have run when this returns,
@@ -241,29 +247,32 @@ impl Locks {
 
     /// Takes the locks of a crashed daemon again. Returns the objects on which another node may have held a conflicting lock
     /// meanwhile, and leaves these unlocked. `others` returns the other nodes' `grants_after` an epoch before the crash.
-    pub async fn reclaim(
-        &self,
+    pub fn reclaim<'a>(
+        &'a self,
         claims: Vec<Claim>,
-        others: impl Future<Output = Option<Vec<(LockTarget, LockKind)>>>,
-    ) -> BTreeSet<ObjectId> {
-        let mut lost = BTreeSet::new();
-        if claims.is_empty() {
-            return lost;
-        }
-        for &Claim { target, owner, range, kind, pid } in &claims {
-            if self.lock(target, owner, range, kind, pid, Wait::No, pending()).await != Ok(LockAnswer::Done) {
-                lost.insert(target.object);
+        others: BoxFuture<'a, Option<Vec<(LockTarget, LockKind)>>>,
+    ) -> BoxFuture<'a, BTreeSet<ObjectId>> {
+        Box::pin(async move {
+            let mut lost = BTreeSet::new();
+            if claims.is_empty() {
+                return lost;
             }
-        }
-        // The question follows the locks, so that no grant can fall between the two.
-        let granted: Option<BTreeSet<_>> = others.await.map(BTreeSet::from_iter);
-        let has = |target, kind| granted.as_ref().is_none_or(|granted| granted.contains(&(target, kind)));
-        let is_broken = |c: &&Claim| has(c.target, LockKind::Write) || c.kind == LockKind::Write && has(c.target, LockKind::Read);
-        lost.extend(claims.iter().filter(is_broken).map(|claim| claim.target.object));
-        for claim in claims.iter().filter(|claim| lost.contains(&claim.target.object)) {
-            let _ = self.unlock(claim.target, claim.owner, LockRange::ALL).await;
-        }
-        lost
+            for &Claim { target, owner, range, kind, pid } in &claims {
+                if self.lock(target, owner, range, kind, pid, Wait::No, Box::pin(pending())).await != Ok(LockAnswer::Done) {
+                    lost.insert(target.object);
+                }
+            }
+            // The question follows the locks, so that no grant can fall between the two.
+            let granted: Option<BTreeSet<_>> = others.await.map(BTreeSet::from_iter);
+            let has = |target, kind| granted.as_ref().is_none_or(|granted| granted.contains(&(target, kind)));
+            let is_broken =
+                |c: &&Claim| has(c.target, LockKind::Write) || c.kind == LockKind::Write && has(c.target, LockKind::Read);
+            lost.extend(claims.iter().filter(is_broken).map(|claim| claim.target.object));
+            for claim in claims.iter().filter(|claim| lost.contains(&claim.target.object)) {
+                let _ = self.unlock(claim.target, claim.owner, LockRange::ALL).await;
+            }
+            lost
+        })
     }
 
     /// Whether `owner` holds any lock on an object, or has asked for one.

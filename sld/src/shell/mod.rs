@@ -18,7 +18,7 @@ mod suspects;
 mod usage;
 mod view;
 
-pub use disk::{PulsarDisk, Status, TokenSet};
+pub use disk::{PulsarDisk, Status};
 pub use locks::{Bequest, Claim, LockUse, Locks, LostLocks};
 pub use node::{Options, Sld, with_last_known};
 pub use notices::{Heed, Notices};

@@ -12,7 +12,7 @@ use crate::calls::{Calls, Cause, waiting_for};
 use crate::tokens::holder::{Event, Holder, Out, WaiterId};
 use crate::tokens::message::{Envelope, fs_of};
 use crate::tokens::{Step, Tokens};
-use cluster::{Channel, Cluster, FsId, Layer, Message, NodeId, Peer, Receiver, Transport, watch};
+use cluster::{BoxFuture, Channel, Cluster, FsId, Layer, Message, NodeId, Peer, Receiver, Transport, watch};
 use mirror::Mirrors;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -460,31 +460,33 @@ impl Sld {
     ///
     /// # Errors
     /// `Lost` if dirty data was lost before.
-    pub async fn shutdown(&self) -> Result<(), DiskError> {
-        let disks: Vec<Arc<DiskShared>> = self.node.disks.lock().values().cloned().collect();
-        let mut result = Ok(());
-        for disk in disks {
-            result = result.and(disk.flush(&[crate::api::FlushTarget::All]).await);
-        }
-        let give_up = async {
-            loop {
-                let left = self.node.step(|t, now, step| {
-                    t.with(now, step, |h, out| {
-                        for object in h.all_held() {
-                            h.give_up(object, out);
-                        }
-                        h.held_count()
-                    })
-                });
-                if left == 0 {
-                    return;
-                }
-                tokio::time::sleep(LEASE_POLL).await;
+    pub fn shutdown(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(async move {
+            let disks: Vec<Arc<DiskShared>> = self.node.disks.lock().values().cloned().collect();
+            let mut result = Ok(());
+            for disk in disks {
+                result = result.and(disk.flush(&[crate::api::FlushTarget::All]).await);
             }
-        };
-        let _ = tokio::time::timeout(GOODBYE, give_up).await;
-        self.node.stop();
-        result
+            let give_up = async {
+                loop {
+                    let left = self.node.step(|t, now, step| {
+                        t.with(now, step, |h, out| {
+                            for object in h.all_held() {
+                                h.give_up(object, out);
+                            }
+                            h.held_count()
+                        })
+                    });
+                    if left == 0 {
+                        return;
+                    }
+                    tokio::time::sleep(LEASE_POLL).await;
+                }
+            };
+            let _ = tokio::time::timeout(GOODBYE, give_up).await;
+            self.node.stop();
+            result
+        })
     }
 
     /// How often a node (the first) had to wait until another one gave up a token that this node manages.

@@ -77,35 +77,39 @@ impl Notices {
     }
 
     /// Runs this node's handlers for a notice.
-    pub async fn heed(&self, object: ObjectId) {
-        self.node.heed(object).await;
+    pub fn heed(&self, object: ObjectId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.node.heed(object).await;
+        })
     }
 
     /// Notifies all other members about an object, and waits until they have acted on it.
-    pub async fn tell(&self, object: ObjectId) {
-        let node = &self.node;
-        let mut view = node.cluster.view();
-        let Some(up) = others(&view.borrow_and_update()) else { return };
-        let mut left: Vec<_> = up.into_iter().map(|(to, life)| (to, life, node.told.begin(to))).collect();
-        loop {
-            for (to, _, call) in left.iter().filter(|(.., call)| call.is_waiting()) {
-                node.send(*to, NoticeMessage::Tell { number: call.number, object });
-            }
-            let again = tokio::time::sleep(AGAIN);
-            tokio::pin!(again);
+    pub fn tell(&self, object: ObjectId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let node = &self.node;
+            let mut view = node.cluster.view();
+            let Some(up) = others(&view.borrow_and_update()) else { return };
+            let mut left: Vec<_> = up.into_iter().map(|(to, life)| (to, life, node.told.begin(to))).collect();
             loop {
-                let Some((.., call)) = left.last_mut() else { return };
-                tokio::select! {
-                    biased;
-                    _ = waiting_for(Cause::Notice, call) => drop(left.pop()),
-                    () = &mut again => break,
-                    changed = view.changed() => {
-                        let Some(up) = others(&view.borrow_and_update()).filter(|_| changed.is_ok()) else { return };
-                        left.retain(|(to, life, _)| up.get(to) == Some(life));
+                for (to, _, call) in left.iter().filter(|(.., call)| call.is_waiting()) {
+                    node.send(*to, NoticeMessage::Tell { number: call.number, object });
+                }
+                let again = tokio::time::sleep(AGAIN);
+                tokio::pin!(again);
+                loop {
+                    let Some((.., call)) = left.last_mut() else { return };
+                    tokio::select! {
+                        biased;
+                        _ = waiting_for(Cause::Notice, call) => drop(left.pop()),
+                        () = &mut again => break,
+                        changed = view.changed() => {
+                            let Some(up) = others(&view.borrow_and_update()).filter(|_| changed.is_ok()) else { return };
+                            left.retain(|(to, life, _)| up.get(to) == Some(life));
+                        }
                     }
                 }
             }
-        }
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use super::disk::{DiskShared, PulsarDisk};
 use super::lease::object;
 use crate::api::{DiskError, ObjectId};
 use cluster::config::PoolCommand;
-use cluster::{BlockNo, Command, Config, FsId, Layer, MirrorId, NodeId, Revision};
+use cluster::{BlockNo, BoxFuture, Command, Config, FsId, Layer, MirrorId, NodeId, Revision};
 use mirror::{Kind, REGION_BLOCKS};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,16 +45,21 @@ pub enum ReleaseError {
     Interrupted,
 }
 
+/// The idle mirrors that each node has promised.
+type Promised = BTreeMap<NodeId, BTreeSet<MirrorId>>;
+
 impl PulsarDisk {
     /// The mirrors that the file system could give back, as far as one copy of each knows.
     ///
     /// # Errors
     /// If the node stops.
-    pub async fn empty_mirrors(&self) -> Result<BTreeSet<MirrorId>, DiskError> {
-        let config = self.shared.config();
-        let spaces = self.shared.spaces(&config).await?;
-        let empty = spaces.into_iter().filter(|(_, space)| space.free == space.blocks).map(|(mirror, _)| mirror);
-        Ok(config.releasable_of(self.shared.fs, &empty.collect()))
+    pub fn empty_mirrors(&self) -> BoxFuture<'_, Result<BTreeSet<MirrorId>, DiskError>> {
+        Box::pin(async move {
+            let config = self.shared.config();
+            let spaces = self.shared.spaces(&config).await?;
+            let empty = spaces.into_iter().filter(|(_, space)| space.free == space.blocks).map(|(mirror, _)| mirror);
+            Ok(config.releasable_of(self.shared.fs, &empty.collect()))
+        })
     }
 
     /// Gives a promise. Returns those of its mirrors in which this node has no unfinished allocation, write or free.
@@ -89,47 +94,46 @@ impl PulsarDisk {
     ///
     /// # Errors
     /// If the cluster cannot decide now. The caller can try again.
-    pub async fn release<F>(
-        &self,
-        mirrors: &BTreeSet<MirrorId>,
-        ask: impl Fn(Promise) -> F,
-    ) -> Result<BTreeSet<MirrorId>, ReleaseError>
-    where
-        F: Future<Output = BTreeMap<NodeId, BTreeSet<MirrorId>>>,
-    {
-        let shared = &self.shared;
-        let mirrors = shared.without_tagged(mirrors).await;
-        let mut views = shared.node.cluster.view();
-        let _ = tokio::time::timeout(PROMISE_MAX, views.wait_for(|view| view.recovered == Layer::Fs)).await;
-        let view = views.borrow().clone();
-        let (config, revision) = (&view.config, view.config.revision());
-        if !(view.member && view.recovered == Layer::Fs && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
-            return Err(ReleaseError::NotReady);
-        }
-        let mirrors = config.releasable_of(shared.fs, &mirrors);
-        if mirrors.is_empty() {
-            return Ok(mirrors);
-        }
-        let idle_everywhere = |mirrors: BTreeSet<MirrorId>| {
-            let answers = ask(Promise { fs: shared.fs, revision, mirrors: mirrors.clone() });
-            async move {
-                let answers = answers.await;
-                config.nodes.keys().try_fold(mirrors, |idle, node| Some(&idle & answers.get(node)?))
+    pub fn release<'a>(
+        &'a self,
+        mirrors: &'a BTreeSet<MirrorId>,
+        ask: &'a (dyn Fn(Promise) -> BoxFuture<'a, Promised> + Sync),
+    ) -> BoxFuture<'a, Result<BTreeSet<MirrorId>, ReleaseError>> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            let mirrors = shared.without_tagged(mirrors).await;
+            let mut views = shared.node.cluster.view();
+            let _ = tokio::time::timeout(PROMISE_MAX, views.wait_for(|view| view.recovered == Layer::Fs)).await;
+            let view = views.borrow().clone();
+            let (config, revision) = (&view.config, view.config.revision());
+            if !(view.member && view.recovered == Layer::Fs && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
+                return Err(ReleaseError::NotReady);
             }
-        };
-        let proof = async {
-            let idle = idle_everywhere(mirrors).await?;
-            let empty = shared.empty_on_all_copies(config, idle).await;
-            // A free may have reached all copies while its writer still waits for the acknowledgement.
-            idle_everywhere(empty).await
-        };
-        let proven = tokio::select! {
-            biased;
-            () = shared.end_of(revision) => None,
-            proven = proof => proven,
-        };
-        shared.end_revision(revision, proven.clone().unwrap_or_default()).await;
-        proven.filter(|mirrors| mirrors.iter().all(|mirror| shared.is_released(*mirror))).ok_or(ReleaseError::Interrupted)
+            let mirrors = config.releasable_of(shared.fs, &mirrors);
+            if mirrors.is_empty() {
+                return Ok(mirrors);
+            }
+            let idle_everywhere = |mirrors: BTreeSet<MirrorId>| {
+                let answers = ask(Promise { fs: shared.fs, revision, mirrors: mirrors.clone() });
+                async move {
+                    let answers = answers.await;
+                    config.nodes.keys().try_fold(mirrors, |idle, node| Some(&idle & answers.get(node)?))
+                }
+            };
+            let proof = async {
+                let idle = idle_everywhere(mirrors).await?;
+                let empty = shared.empty_on_all_copies(config, idle).await;
+                // A free may have reached all copies while its writer still waits for the acknowledgement.
+                idle_everywhere(empty).await
+            };
+            let proven = tokio::select! {
+                biased;
+                () = shared.end_of(revision) => None,
+                proven = proof => proven,
+            };
+            shared.end_revision(revision, proven.clone().unwrap_or_default()).await;
+            proven.filter(|mirrors| mirrors.iter().all(|mirror| shared.is_released(*mirror))).ok_or(ReleaseError::Interrupted)
+        })
     }
 }
 

@@ -32,15 +32,19 @@ fn run<F: Future<Output = ()>>(seed: u64, test: impl FnOnce(FixedGroup, Vec<Arc<
 fn a_lock_excludes_others_until_released() {
     run(1, |_, nodes| async move {
         let (a, b) = (nodes[0].clone(), nodes[1].clone());
-        assert_eq!(a.lock(FILE, 10, LockRange::ALL, LockKind::Write, 4711, Wait::No, pending()).await, Ok(LockAnswer::Done));
-        let LockAnswer::Conflict(held) = b.lock(FILE, 10, bytes(5, 6), LockKind::Read, 1, Wait::No, pending()).await.unwrap()
+        assert_eq!(
+            a.lock(FILE, 10, LockRange::ALL, LockKind::Write, 4711, Wait::No, Box::pin(pending())).await,
+            Ok(LockAnswer::Done)
+        );
+        let LockAnswer::Conflict(held) =
+            b.lock(FILE, 10, bytes(5, 6), LockKind::Read, 1, Wait::No, Box::pin(pending())).await.unwrap()
         else {
             panic!("two nodes hold the same byte");
         };
         assert_eq!((held.pid, held.owner.node), (4711, NodeId(1)));
         let waiting = tokio::spawn({
             let b = b.clone();
-            async move { b.lock(FILE, 10, bytes(5, 6), LockKind::Read, 1, Wait::UnlessDeadlock, pending()).await }
+            async move { b.lock(FILE, 10, bytes(5, 6), LockKind::Read, 1, Wait::UnlessDeadlock, Box::pin(pending())).await }
         });
         a.unlock(FILE, 10, bytes(0, 4)).await.unwrap();
         assert!(matches!(b.query(FILE, 11, bytes(5, 6), LockKind::Read).await, Ok(LockAnswer::Conflict(_))));
@@ -55,10 +59,10 @@ fn a_lock_excludes_others_until_released() {
 fn a_dropped_wait_leaves_no_lock() {
     for seed in 0..50 {
         run(seed, |_, nodes| async move {
-            nodes[0].lock(FILE, 1, LockRange::ALL, LockKind::Write, 1, Wait::No, pending()).await.unwrap();
+            nodes[0].lock(FILE, 1, LockRange::ALL, LockKind::Write, 1, Wait::No, Box::pin(pending())).await.unwrap();
             let waiting = tokio::spawn({
                 let b = nodes[1].clone();
-                async move { b.lock(FILE, 2, LockRange::ALL, LockKind::Write, 2, Wait::UnlessDeadlock, pending()).await }
+                async move { b.lock(FILE, 2, LockRange::ALL, LockKind::Write, 2, Wait::UnlessDeadlock, Box::pin(pending())).await }
             });
             tokio::time::sleep(Duration::from_millis(seed % 7)).await;
             // The holder unlocks and the waiter is killed. Their messages may arrive in any order.
@@ -72,7 +76,7 @@ fn a_dropped_wait_leaves_no_lock() {
             }
             unlock.await.unwrap().unwrap();
             assert_eq!(
-                nodes[2].lock(FILE, 3, LockRange::ALL, LockKind::Write, 3, Wait::UnlessDeadlock, pending()).await,
+                nodes[2].lock(FILE, 3, LockRange::ALL, LockKind::Write, 3, Wait::UnlessDeadlock, Box::pin(pending())).await,
                 Ok(LockAnswer::Done)
             );
         });
@@ -86,12 +90,12 @@ fn an_interrupted_wait_reports_its_lock() {
         let outcome = Arc::new(std::sync::Mutex::new(None));
         let tell = outcome.clone();
         run(seed, |_, nodes| async move {
-            nodes[0].lock(FILE, 1, LockRange::ALL, LockKind::Write, 1, Wait::No, pending()).await.unwrap();
+            nodes[0].lock(FILE, 1, LockRange::ALL, LockKind::Write, 1, Wait::No, Box::pin(pending())).await.unwrap();
             let after = Duration::from_micros(5_000 + seed * 40);
             let waiting = tokio::spawn({
                 let b = nodes[1].clone();
                 let interrupted = tokio::time::sleep(after);
-                async move { b.lock(FILE, 2, LockRange::ALL, LockKind::Write, 2, Wait::UnlessDeadlock, interrupted).await }
+                async move { b.lock(FILE, 2, LockRange::ALL, LockKind::Write, 2, Wait::UnlessDeadlock, Box::pin(interrupted)).await }
             });
             tokio::time::sleep(Duration::from_millis(5)).await;
             nodes[0].unlock(FILE, 1, LockRange::ALL).await.unwrap();
@@ -112,16 +116,16 @@ fn an_interrupted_wait_reports_its_lock() {
 fn locks_end_with_their_node() {
     for seed in 0..30 {
         run(seed, |group, nodes| async move {
-            nodes[0].lock(FILE, 1, bytes(0, 9), LockKind::Write, 1, Wait::No, pending()).await.unwrap();
-            nodes[1].lock(FILE, 1, bytes(10, 19), LockKind::Write, 2, Wait::No, pending()).await.unwrap();
+            nodes[0].lock(FILE, 1, bytes(0, 9), LockKind::Write, 1, Wait::No, Box::pin(pending())).await.unwrap();
+            nodes[1].lock(FILE, 1, bytes(10, 19), LockKind::Write, 2, Wait::No, Box::pin(pending())).await.unwrap();
             let waiting = tokio::spawn({
                 let c = nodes[2].clone();
-                async move { c.lock(FILE, 1, bytes(10, 19), LockKind::Write, 3, Wait::UnlessDeadlock, pending()).await }
+                async move { c.lock(FILE, 1, bytes(10, 19), LockKind::Write, 3, Wait::UnlessDeadlock, Box::pin(pending())).await }
             });
             tokio::time::sleep(Duration::from_millis(20)).await;
             group.down(NodeId(2));
             assert_eq!(waiting.await.unwrap(), Ok(LockAnswer::Done), "a dead node's lock was not released");
-            let answer = nodes[2].lock(FILE, 1, bytes(0, 9), LockKind::Read, 3, Wait::No, pending()).await.unwrap();
+            let answer = nodes[2].lock(FILE, 1, bytes(0, 9), LockKind::Read, 3, Wait::No, Box::pin(pending())).await.unwrap();
             assert!(matches!(answer, LockAnswer::Conflict(_)), "the epoch change dropped a live node's lock");
         });
     }
@@ -135,7 +139,7 @@ fn flock_and_fcntl_locks_never_conflict() {
         run(seed, |group, nodes| async move {
             let take = |n: usize, target, owner, wait| {
                 let locks = nodes[n].clone();
-                async move { locks.lock(target, owner, LockRange::ALL, LockKind::Write, 1, wait, pending()).await }
+                async move { locks.lock(target, owner, LockRange::ALL, LockKind::Write, 1, wait, Box::pin(pending())).await }
             };
             assert_eq!(take(0, FILE, 1, Wait::No).await, Ok(LockAnswer::Done));
             assert_eq!(take(0, WHOLE, 2, Wait::No).await, Ok(LockAnswer::Done), "another owner, as a process with flock is");
@@ -166,7 +170,7 @@ fn deadlocks_are_reported_on_request() {
         run(1, |_, nodes| async move {
             let take = |n: usize, owner, start, wait| {
                 let locks = nodes[n].clone();
-                async move { locks.lock(FILE, owner, bytes(start, start), LockKind::Write, 1, wait, pending()).await }
+                async move { locks.lock(FILE, owner, bytes(start, start), LockKind::Write, 1, wait, Box::pin(pending())).await }
             };
             assert_eq!(take(0, 1, 0, Wait::No).await, Ok(LockAnswer::Done));
             assert_eq!(take(1, 2, 1, Wait::No).await, Ok(LockAnswer::Done));

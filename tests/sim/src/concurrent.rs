@@ -6,7 +6,7 @@
 
 use super::registers::{Register, Version};
 use super::snapshots::Gallery;
-use super::stack::StackDisk;
+use super::stack::disk_of;
 use super::world::{PATIENCE, World};
 use super::{Planted, trim};
 use crate::driver::NodeDriver;
@@ -84,7 +84,7 @@ pub(super) struct Program {
     shared: Arc<Shared>,
     node: usize,
     rng: Rng,
-    driver: NodeDriver<StackDisk>,
+    driver: NodeDriver,
     /// For each file, the node's number of doubts when an fsync last reported a loss.
     told: BTreeMap<String, u64>,
 }
@@ -334,7 +334,7 @@ impl Program {
 }
 
 /// No fault and no concurrent change may look like damage. The registers show whether the collector frees something live.
-async fn check_and_collect(shared: Arc<Shared>, fs: Arc<FileSystem<StackDisk>>) {
+async fn check_and_collect(shared: Arc<Shared>, fs: Arc<FileSystem>) {
     loop {
         tokio::time::sleep(Duration::from_secs(2)).await;
         // Both fail if the node is cut off meanwhile.
@@ -403,10 +403,10 @@ impl Programs {
             .collect();
         if let Some(running) = world.node(node).filter(|_| world.is_pooled()) {
             let (shared, program) = (self.shared.clone(), self.program(world.rng.fork(), node, fs.clone()));
-            let trim =
-                trim::run(running, fs.clone(), world.planted == Some(Planted::FalsePromises), world.rng.fork(), move || {
-                    shared.count("mirror released")
-                });
+            let disk = disk_of(&running).expect("the file system is mounted");
+            let trim = trim::run(running, disk, world.planted == Some(Planted::FalsePromises), world.rng.fork(), move || {
+                shared.count("mirror released")
+            });
             self.tasks[node].extend([tokio::spawn(trim), tokio::spawn(program.spread())]);
         }
         if let Some((gallery, running)) = self.gallery.clone().zip(world.node(node)) {
@@ -418,7 +418,7 @@ impl Programs {
         Ok(())
     }
 
-    fn program(&self, rng: Rng, node: usize, fs: Arc<FileSystem<StackDisk>>) -> Program {
+    fn program(&self, rng: Rng, node: usize, fs: Arc<FileSystem>) -> Program {
         Program { shared: self.shared.clone(), node, rng, driver: NodeDriver::new(vec![Some(fs)]), told: BTreeMap::new() }
     }
 

@@ -1,6 +1,7 @@
 //! Runs operations directly on file systems, as the kernel would through FUSE. The driver walks paths name by name, follows
 //! symbolic links, and checks the access of descriptors.
 
+use fs::ops::Detail;
 use fs::ops::data::{Allocate, At, Payload, Seek};
 use fs::ops::expected_generation;
 use fs::ops::xattr::SetMode;
@@ -10,7 +11,6 @@ use fs::{
 };
 use oracle::driver::Driver;
 use oracle::op::{Acl, Fallocate, FileKind, Op, OpenHow, Outcome, RenameFlag, Reply, Special, Stat, XattrHow, errno::*, pattern};
-use sld::Disk;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ const LINKS_FOLLOWED_MAX: u32 = 40;
 const AGAIN_MAX: u32 = 50;
 
 /// The file systems of several nodes. `None` for a node that is down.
-pub struct NodeDriver<D: Disk> {
-    nodes: Vec<Option<Arc<FileSystem<D>>>>,
+pub struct NodeDriver {
+    nodes: Vec<Option<Arc<FileSystem>>>,
     /// The open files, with their generations.
     slots: BTreeMap<(usize, u8), (Ino, u64, OpenHow)>,
 }
@@ -29,10 +29,10 @@ fn err(error: &FsError) -> i32 {
     error.errno()
 }
 
-impl<D: Disk> NodeDriver<D> {
+impl NodeDriver {
     /// Creates a driver for the file systems of some nodes.
     #[must_use]
-    pub fn new(nodes: Vec<Option<Arc<FileSystem<D>>>>) -> Self {
+    pub fn new(nodes: Vec<Option<Arc<FileSystem>>>) -> Self {
         NodeDriver { nodes, slots: BTreeMap::new() }
     }
 
@@ -54,13 +54,13 @@ impl<D: Disk> NodeDriver<D> {
     }
 
     /// A node is up again.
-    pub fn up(&mut self, node: usize, fs: Arc<FileSystem<D>>) {
+    pub fn up(&mut self, node: usize, fs: Arc<FileSystem>) {
         self.nodes[node] = Some(fs);
     }
 
     /// The file system of a node, if the node is up.
     #[must_use]
-    pub fn fs(&self, node: usize) -> Option<Arc<FileSystem<D>>> {
+    pub fn fs(&self, node: usize) -> Option<Arc<FileSystem>> {
         self.nodes[node].clone()
     }
 
@@ -68,11 +68,11 @@ impl<D: Disk> NodeDriver<D> {
         Caller::default()
     }
 
-    async fn lookup(fs: &FileSystem<D>, dir: Ino, name: &str) -> Result<Attributes, i32> {
+    async fn lookup(fs: &FileSystem, dir: Ino, name: &str) -> Result<Attributes, i32> {
         fs.lookup(dir, name.as_bytes()).await.map_err(|e| err(&e))
     }
 
-    async fn walk(fs: &FileSystem<D>, path: &str, follow: bool) -> Result<Attributes, i32> {
+    async fn walk(fs: &FileSystem, path: &str, follow: bool) -> Result<Attributes, i32> {
         let mut at = fs.attributes(fs.root()).await.map_err(|e| err(&e))?;
         // The names that remain to be walked, in reverse order.
         let mut left: Vec<String> = path.split('/').filter(|n| !n.is_empty()).rev().map(str::to_owned).collect();
@@ -97,7 +97,7 @@ impl<D: Disk> NodeDriver<D> {
         Ok(at)
     }
 
-    async fn parent<'a>(fs: &FileSystem<D>, path: &'a str) -> Result<(Ino, &'a str), i32> {
+    async fn parent<'a>(fs: &FileSystem, path: &'a str) -> Result<(Ino, &'a str), i32> {
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
         let dir = Self::walk(fs, dir, true).await?;
         if dir.kind != NodeKind::Directory {
@@ -117,18 +117,18 @@ impl<D: Disk> NodeDriver<D> {
         if how.write { Ok((ino, how)) } else { Err(otherwise) }
     }
 
-    async fn make(fs: &FileSystem<D>, path: &str, what: NewNode<'_>, mode: u32) -> Result<Attributes, i32> {
+    async fn make(fs: &FileSystem, path: &str, what: NewNode<'_>, mode: u32) -> Result<Attributes, i32> {
         let (dir, name) = Self::parent(fs, path).await?;
         fs.make(&Self::caller(), dir, name.as_bytes(), what, mode).await.map_err(|e| err(&e))
     }
 
-    async fn change(fs: &FileSystem<D>, path: &str, change: SetAttributes) -> Outcome {
+    async fn change(fs: &FileSystem, path: &str, change: SetAttributes) -> Outcome {
         let ino = Self::walk(fs, path, true).await?.ino;
         fs.set_attributes(&Self::caller(), ino, change).await.map(|_| Reply::Done).map_err(|e| err(&e))
     }
 
     /// Finds an inode that can have the attribute. Only files and directories can have attributes of users.
-    async fn attributed(fs: &FileSystem<D>, path: &str, name: &str, otherwise: i32) -> Result<Ino, i32> {
+    async fn attributed(fs: &FileSystem, path: &str, name: &str, otherwise: i32) -> Result<Ino, i32> {
         let attributes = Self::walk(fs, path, true).await?;
         match attributes.kind {
             _ if !name.starts_with("user.") => Ok(attributes.ino),
@@ -137,7 +137,7 @@ impl<D: Disk> NodeDriver<D> {
         }
     }
 
-    async fn must_not_exist(fs: &FileSystem<D>, dir: Ino, name: &str) -> Result<(), i32> {
+    async fn must_not_exist(fs: &FileSystem, dir: Ino, name: &str) -> Result<(), i32> {
         match Self::lookup(fs, dir, name).await {
             Ok(_) => Err(EEXIST),
             Err(ENOENT) => Ok(()),
@@ -146,7 +146,7 @@ impl<D: Disk> NodeDriver<D> {
     }
 
     /// The parent of a directory. The root is its own parent.
-    async fn dir_of(fs: &FileSystem<D>, dir: Ino) -> Result<Ino, i32> {
+    async fn dir_of(fs: &FileSystem, dir: Ino) -> Result<Ino, i32> {
         let mut up = dir;
         let mut take = |entry: DirEntry| {
             if entry.name == ".." {
@@ -154,12 +154,12 @@ impl<D: Disk> NodeDriver<D> {
             }
             entry.name == "."
         };
-        fs.read_directory(dir, 0, &mut take, false).await.map_err(|e| err(&e))?;
+        fs.read_directory(dir, 0, &mut take, Detail::Names).await.map_err(|e| err(&e))?;
         Ok(up)
     }
 
     /// Whether `dir` is `ancestor` or below it.
-    async fn is_below(fs: &FileSystem<D>, dir: Ino, ancestor: Ino) -> Result<bool, i32> {
+    async fn is_below(fs: &FileSystem, dir: Ino, ancestor: Ino) -> Result<bool, i32> {
         let mut at = dir;
         loop {
             if at == ancestor {
@@ -175,7 +175,7 @@ impl<D: Disk> NodeDriver<D> {
 
     /// Makes the kernel's checks before a rename. Returns true if both names lead to one inode, so that there is nothing to
     /// do. If the inode cannot have two names, it was moved between the two lookups, and the kernel starts again.
-    async fn check_rename(fs: &FileSystem<D>, from: (Ino, &str), to: (Ino, &str), flag: RenameFlag) -> Result<bool, i32> {
+    async fn check_rename(fs: &FileSystem, from: (Ino, &str), to: (Ino, &str), flag: RenameFlag) -> Result<bool, i32> {
         for _ in 0..AGAIN_MAX {
             match Self::check_rename_once(fs, from, to, flag).await {
                 Err(ESTALE) => {}
@@ -185,7 +185,7 @@ impl<D: Disk> NodeDriver<D> {
         Err(ESTALE)
     }
 
-    async fn check_rename_once(fs: &FileSystem<D>, from: (Ino, &str), to: (Ino, &str), flag: RenameFlag) -> Result<bool, i32> {
+    async fn check_rename_once(fs: &FileSystem, from: (Ino, &str), to: (Ino, &str), flag: RenameFlag) -> Result<bool, i32> {
         let old = Self::lookup(fs, from.0, from.1).await?;
         let new = match Self::lookup(fs, to.0, to.1).await {
             Err(ENOENT) => None,
@@ -215,7 +215,7 @@ impl<D: Disk> NodeDriver<D> {
         }
     }
 
-    async fn open(&mut self, fs: &FileSystem<D>, node: usize, slot: u8, path: &str, how: OpenHow) -> Outcome {
+    async fn open(&mut self, fs: &FileSystem, node: usize, slot: u8, path: &str, how: OpenHow) -> Outcome {
         let found = match Self::walk(fs, path, false).await {
             Err(ENOENT) if how.create => None,
             found => Some(found?),
@@ -247,7 +247,7 @@ impl<D: Disk> NodeDriver<D> {
     }
 
     /// Opens an inode in a slot, and closes what was open there.
-    async fn fill(&mut self, fs: &FileSystem<D>, slot: (usize, u8), file: &Attributes, how: OpenHow) -> Outcome {
+    async fn fill(&mut self, fs: &FileSystem, slot: (usize, u8), file: &Attributes, how: OpenHow) -> Outcome {
         if let Some((old, ..)) = self.slots.insert(slot, (file.ino, file.generation, how)) {
             fs.close(old).await.map_err(|e| err(&e))?;
         }
@@ -282,7 +282,7 @@ fn stat(a: &Attributes) -> Reply {
     })
 }
 
-impl<D: Disk> Driver for NodeDriver<D> {
+impl Driver for NodeDriver {
     async fn run(&mut self, node: usize, op: &Op) -> Outcome {
         match expected_generation::scope(self.attempt(node, op)).await {
             // The inode behind a name has disappeared meanwhile. The kernel walks the path again, but only once.
@@ -292,7 +292,7 @@ impl<D: Disk> Driver for NodeDriver<D> {
     }
 }
 
-impl<D: Disk> NodeDriver<D> {
+impl NodeDriver {
     async fn attempt(&mut self, node: usize, op: &Op) -> Outcome {
         let Some(fs) = self.nodes[node].clone() else { return Err(EIO) };
         let done = |result: Result<(), FsError>| result.map(|()| Reply::Done).map_err(|e| err(&e));
@@ -480,7 +480,7 @@ impl<D: Disk> NodeDriver<D> {
                         }
                         true
                     };
-                    fs.read_directory(dir.ino, from, &mut take, false).await.map_err(|e| err(&e))?;
+                    fs.read_directory(dir.ino, from, &mut take, Detail::Names).await.map_err(|e| err(&e))?;
                 }
                 names.sort();
                 Ok(Reply::Names(names))

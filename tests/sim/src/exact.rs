@@ -3,7 +3,6 @@
 
 use super::disks::{self, Disks};
 use super::snapshots::Album;
-use super::stack::StackDisk;
 use super::world::{PATIENCE, World};
 use crate::driver::NodeDriver;
 use cluster::Epoch;
@@ -15,7 +14,7 @@ use std::time::Duration;
 
 struct Run<'a> {
     world: &'a mut World,
-    driver: NodeDriver<StackDisk>,
+    driver: NodeDriver,
     generator: Generator,
     oracle: Oracle,
     disks: Disks,
@@ -70,12 +69,12 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool, mut a
     comparer.check_identities(|ino| oracle.is_live(ino))
 }
 
-async fn timed(driver: &mut NodeDriver<StackDisk>, node: usize, op: &Op) -> Result<Outcome, String> {
+async fn timed(driver: &mut NodeDriver, node: usize, op: &Op) -> Result<Outcome, String> {
     tokio::time::timeout(PATIENCE, driver.run(node, op)).await.map_err(|_| format!("{op:?} on n{} does not finish", node + 1))
 }
 
 /// Makes all changes of a node durable.
-async fn sync(driver: &NodeDriver<StackDisk>, node: usize) -> Result<(), String> {
+async fn sync(driver: &NodeDriver, node: usize) -> Result<(), String> {
     let Some(fs) = driver.fs(node) else { return Ok(()) };
     let synced = tokio::time::timeout(PATIENCE, fs.sync()).await.map_err(|_| format!("sync on n{} does not finish", node + 1))?;
     synced.map_err(|e| format!("sync on n{}: {e}", node + 1))

@@ -13,9 +13,8 @@ use cluster::config::{Command, Config, Drainee, MirrorInfo, PoolCommand};
 use cluster::testing::Rng;
 use cluster::{DiskId, MirrorId};
 use fs::ops::data::{Allocate, At, Payload};
-use fs::{Caller, FsError, NewNode};
+use fs::{Caller, FileSystem, FsError, NewNode};
 use mirror::testing::Fault as DiskFault;
-use node::PulsarFs;
 use node::report::status::Level;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -85,7 +84,7 @@ pub(super) fn shape(options: &mut WorldOptions) {
 }
 
 struct Program {
-    fs: Arc<PulsarFs>,
+    fs: Arc<FileSystem>,
     calls: Arc<sld::calls::Calls>,
     name: String,
     rng: Rng,

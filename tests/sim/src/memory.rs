@@ -23,7 +23,7 @@ async fn fresh() -> NodeDriver<MemoryDisk> {
     FileSystem::format(&disk, &params).await.expect("it can be made");
     let ticks = AtomicI64::new(1);
     let clock: fs::Clock = Arc::new(move || Time { seconds: ticks.fetch_add(1, Ordering::Relaxed), nanos: 0 });
-    let fs = FileSystem::mount(disk, clock).await.expect("it can be mounted");
+    let fs = FileSystem::mount(Arc::new(disk), clock).await.expect("it can be mounted");
     NodeDriver::new(vec![Some(Arc::new(fs))])
 }
 

@@ -6,24 +6,24 @@
 
 use super::concurrent::{self, Shared};
 use super::exact;
-use super::stack::StackDisk;
 use super::world::{FS_NAME, PATIENCE, World};
 use crate::driver::NodeDriver;
 use cluster::config::{Cut, Origin, Snapshot};
 use cluster::testing::Rng;
 use cluster::{BLOCK_SIZE, BlockNo};
+use fs::ops::Detail;
 use fs::ops::data::{At, Payload};
 use fs::quota::Who;
-use fs::snapshot::{AsOf, View};
+use fs::snapshot::AsOf;
 use fs::upkeep::frozen::Frozen;
-use fs::{Caller, DirEntry, FileKind, FsError, Ino, Inode, NewNode, Time};
+use fs::{Caller, DirEntry, FileKind, FileSystem, FsError, Ino, Inode, NewNode, Time};
 use mirror::{Kind, REGION_BLOCKS, Tag};
+use node::Node;
 use node::report::quotas::{NewLimit, QuotaOrder, Subject};
-use node::{Node, PulsarFs};
 use oracle::driver::compare_trees;
 use oracle::reference::{Comparer, Oracle};
 use parking_lot::Mutex;
-use sld::{Disk, DiskError};
+use sld::DiskError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,8 +66,8 @@ async fn within<T>(what: &str, work: impl Future<Output = T>) -> Result<T, Strin
 }
 
 /// Opens a snapshot without any cached blocks.
-async fn open(fs: &PulsarFs, snapshot: &Snapshot) -> fs::Result<View<StackDisk>> {
-    View::mount(Frozen::new(AsOf::new(fs.disk().clone(), snapshot)), Arc::new(Time::default)).await
+async fn open(fs: &FileSystem, snapshot: &Snapshot) -> fs::Result<FileSystem> {
+    FileSystem::mount(Arc::new(Frozen::new(Arc::new(AsOf::new(fs.shared_disk(), snapshot)))), Arc::new(Time::default)).await
 }
 
 async fn take(node: &Arc<Node>, rng: &mut Rng) -> Result<Snapshot, String> {
@@ -136,7 +136,7 @@ type Files = BTreeMap<String, Vec<u8>>;
 /// A snapshot of the concurrent workload, as its first reader saw it.
 struct Picture(Snapshot, Files);
 
-async fn files_of(view: &View<StackDisk>) -> fs::Result<Files> {
+async fn files_of(view: &FileSystem) -> fs::Result<Files> {
     let (mut files, mut pending) = (Files::new(), vec![(String::new(), view.root(), FileKind::Directory)]);
     while let Some((path, ino, kind)) = pending.pop() {
         if kind == FileKind::Directory {
@@ -144,7 +144,7 @@ async fn files_of(view: &View<StackDisk>) -> fs::Result<Files> {
                 pending.push((format!("{path}/{}", String::from_utf8_lossy(&entry.name)), entry.ino, entry.kind));
                 true
             };
-            view.read_directory_unnoticed(ino, 2, &mut note, false).await?;
+            view.read_directory_unnoticed(ino, 2, &mut note, Detail::Names).await?;
         } else {
             files.insert(path, view.read_unnoticed(ino, 0, u32::MAX).await?.contiguous().into());
         }
@@ -153,7 +153,7 @@ async fn files_of(view: &View<StackDisk>) -> fs::Result<Files> {
 }
 
 /// Returns `None` if the snapshot was deleted, or the node was cut off.
-async fn read(fs: &PulsarFs, snapshot: &Snapshot) -> Result<Option<Files>, String> {
+async fn read(fs: &FileSystem, snapshot: &Snapshot) -> Result<Option<Files>, String> {
     match async { files_of(&open(fs, snapshot).await?).await }.await {
         Err(FsError::Disk(DiskError::Lost | DiskError::Shutdown)) => Ok(None),
         _ if !fs.disk().snapshots().all.contains(snapshot) => Ok(None),
@@ -162,7 +162,7 @@ async fn read(fs: &PulsarFs, snapshot: &Snapshot) -> Result<Option<Files>, Strin
 }
 
 impl Picture {
-    async fn check(&self, fs: &PulsarFs) -> Result<(), String> {
+    async fn check(&self, fs: &FileSystem) -> Result<(), String> {
         let Some(files) = read(fs, &self.0).await? else { return Ok(()) };
         let changed = files.keys().chain(self.1.keys()).find(|path| files.get(*path) != self.1.get(*path));
         changed.map_or(Ok(()), |path| Err(format!("{path} has changed in snapshot {:?}", self.0.number)))
@@ -179,7 +179,7 @@ impl Gallery {
         self: Arc<Self>,
         shared: Arc<Shared>,
         node: Arc<Node>,
-        fs: Arc<PulsarFs>,
+        fs: Arc<FileSystem>,
         mut rng: Rng,
     ) -> [JoinHandle<()>; 2] {
         let (filled, mut names) = (fs.clone(), rng.fork());
@@ -199,7 +199,7 @@ impl Gallery {
         [tokio::spawn(filler), tokio::spawn(visitor)]
     }
 
-    async fn visit(&self, shared: &Shared, node: &Arc<Node>, fs: &PulsarFs, rng: &mut Rng) -> Result<(), String> {
+    async fn visit(&self, shared: &Shared, node: &Arc<Node>, fs: &FileSystem, rng: &mut Rng) -> Result<(), String> {
         let known = Vec::from_iter(self.0.lock().values().cloned());
         let Some(picture) = rng.pick(&known).filter(|_| known.len() > KEPT || rng.percent(50)) else {
             return self.add(shared, node, fs, rng).await;
@@ -213,7 +213,7 @@ impl Gallery {
         Ok(())
     }
 
-    async fn add(&self, shared: &Shared, node: &Arc<Node>, fs: &PulsarFs, rng: &mut Rng) -> Result<(), String> {
+    async fn add(&self, shared: &Shared, node: &Arc<Node>, fs: &FileSystem, rng: &mut Rng) -> Result<(), String> {
         let registers = || Vec::from_iter(shared.registers.iter().map(|register| register.lock().clone()));
         let before = registers();
         let Ok(snapshot) = take(node, rng).await.inspect_err(|_| shared.count("snapshot refused")) else { return Ok(()) };
@@ -234,7 +234,7 @@ impl Gallery {
 }
 
 /// Makes a file of the user with the quota. Its tree stays within its inode, so a crash cannot leave its count too low.
-async fn fill(fs: &PulsarFs, blocks: u64, rng: &mut Rng) -> fs::Result<()> {
+async fn fill(fs: &FileSystem, blocks: u64, rng: &mut Rng) -> fs::Result<()> {
     let (caller, name) = (Caller { uid: FILLER, ..Caller::default() }, format!("filler-{}", rng.next_u64()));
     let ino = fs.make(&caller, fs.root(), name.as_bytes(), NewNode::File, 0o644).await?.ino;
     fs.write(ino, At::Offset(0), Payload::new(0, &vec![1; blocks as usize * BLOCK_SIZE]), false).await.map(drop)
@@ -256,7 +256,7 @@ async fn delete_all(world: &World) -> Result<(), String> {
 }
 
 /// The blocks in use, after all nodes have written their changes.
-async fn used_blocks(world: &World, fs: &PulsarFs) -> fs::Result<Vec<(BlockNo, Tag)>> {
+async fn used_blocks(world: &World, fs: &FileSystem) -> fs::Result<Vec<(BlockNo, Tag)>> {
     let mut used = Vec::new();
     for other in world.up().into_iter().filter_map(|node| world.fs(node)) {
         other.sync().await?;

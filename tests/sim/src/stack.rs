@@ -6,21 +6,24 @@ use super::world::{FS_NAME, PATIENCE};
 use super::{Planted, planted};
 use cluster::{Cluster, Config};
 use consensus::shell::driver::ClusterNode;
+use fs::FileSystem;
 use mirror::Mirror;
-use node::{Node, Parts, PulsarFs, Upkeep};
+use node::{Node, Parts, Upkeep};
 use sld::PulsarDisk;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The disk below the file systems.
-pub type StackDisk = PulsarDisk;
+/// The disk below a node's file system.
+pub(super) fn disk_of(node: &Node) -> Option<PulsarDisk> {
+    node.config().fs_named(FS_NAME).map(|(id, _)| node.sld().disk(id))
+}
 
 /// A running node. It dies when this is dropped.
 pub struct Stack {
     /// The node itself.
     pub node: Arc<Node>,
-    fs: Option<Arc<PulsarFs>>,
+    fs: Option<Arc<FileSystem>>,
     is_alive: Arc<AtomicBool>,
 }
 
@@ -104,7 +107,7 @@ impl Stack {
 
     /// The file system, if it is mounted.
     #[must_use]
-    pub fn fs(&self) -> Option<Arc<PulsarFs>> {
+    pub fn fs(&self) -> Option<Arc<FileSystem>> {
         self.fs.clone()
     }
 
@@ -117,7 +120,11 @@ impl Stack {
     /// Describes pending work in the layers, for reports of failures.
     #[must_use]
     pub fn dump(&self) -> String {
-        let disk = self.fs.as_ref().map_or_else(|| "not mounted".into(), |fs| format!("{:?}", fs.disk().status()));
+        let disk = self
+            .fs
+            .as_ref()
+            .and_then(|_| disk_of(&self.node))
+            .map_or_else(|| "not mounted".into(), |disk| format!("{:?}", disk.status()));
         tracing::debug!("tokens: {}", self.node.sld().dump());
         format!("groups waiting {}, {disk}", self.node.mirror().status().groups_waiting)
     }

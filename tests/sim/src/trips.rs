@@ -1,7 +1,6 @@
 //! Counts the round trips in series, the flushes and the reads of everyday jobs. The network is so slow that nothing else takes time.
 
 use super::in_virtual_time;
-use super::stack::StackDisk;
 use super::world::{World, WorldOptions};
 use cluster::testing::Rng;
 use fs::ops::data::{At, Payload};
@@ -16,7 +15,7 @@ const ROUND_TRIP: Duration = Duration::from_millis(40);
 /// Disks and timers add this share of a round trip.
 const SLACK: f64 = 1.25;
 
-type Fs = Arc<FileSystem<StackDisk>>;
+type Fs = Arc<FileSystem>;
 
 /// The cost of one step of a job.
 #[derive(Debug)]
@@ -101,7 +100,7 @@ fn lonely_locks_take_no_round_trip() {
         let target = LockTarget { object: fs.root().object(), space: LockSpace::Record };
         for (locks, _) in (0..3).filter_map(|node| world.node(node)).map(|node| node.locks()) {
             let step = async |_| {
-                locks.lock(target, 1, LockRange::ALL, LockKind::Write, 1, Wait::No, std::future::pending()).await?;
+                locks.lock(target, 1, LockRange::ALL, LockKind::Write, 1, Wait::No, Box::pin(std::future::pending())).await?;
                 Ok(locks.unlock(target, 1, LockRange::ALL).await?)
             };
             assert_eq!(usual_cost(world, step).await?.trips, 0.0);

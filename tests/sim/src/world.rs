@@ -10,7 +10,7 @@ use super::Planted;
 use super::bay::{Bay, CLUSTER, Device};
 use super::clocks::{LeaseClock, WallClock};
 use super::machine::SimHost;
-use super::stack::{Stack, StackDisk, StackOptions};
+use super::stack::{Stack, StackOptions};
 use cluster::Timing;
 use cluster::config::{Applied, Command, Level, MemberState};
 use cluster::roll::Roll;
@@ -340,7 +340,7 @@ impl World {
 
     /// A node's file system, if it runs.
     #[must_use]
-    pub fn fs(&self, node: usize) -> Option<Arc<FileSystem<StackDisk>>> {
+    pub fn fs(&self, node: usize) -> Option<Arc<FileSystem>> {
         self.stack(node)?.fs()
     }
 

@@ -90,12 +90,12 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
         let lack = format!("{name}: the given disks have no current copy of some mirrors; add the disks of {nodes}");
         return Err(disks.lack(lack));
     }
-    let disk = Frozen::new(Source::new(disks, info));
-    let fs = FileSystem::open_damaged(disk, Arc::new(fs::Time::default)).await;
+    let source = Arc::new(Source::new(disks, info));
+    let fs = FileSystem::open_damaged(Arc::new(Frozen::new(source.clone())), Arc::new(fs::Time::default)).await;
     let bar = Bar::default();
     let progress = &mut |text: &str, done, total| bar.show(text, done, total);
     let found = fs.check(progress).await.context(|| name.clone()).map_err(|e| e.code(exit::OPERATIONAL))?;
-    let bad = fs.disk().source().repairable.lock().clone();
+    let bad = source.repairable.lock().clone();
     let mut report = report_of(name, &fs, &found).await;
     report.lines.splice(..0, node::upkeep::repair::plan(name, &fs, &found).await);
     if let good @ 1.. = bad.values().filter(|is_good| **is_good).count() {

@@ -16,7 +16,7 @@ mod solo;
 use crate::setup::small_runtime;
 use bytes::Bytes;
 use cluster::config::{Config, FsInfo, MemberState};
-use cluster::{BlockNo, DiskId, MirrorId};
+use cluster::{BlockNo, BoxFuture, DiskId, MirrorId};
 use fs::upkeep::frozen::BlockSource;
 use mirror::{DiskReader, OfflineBlock, Tag, Version};
 use node::failure::{Context, Failure, Outcome};
@@ -154,40 +154,46 @@ impl Source {
 }
 
 impl BlockSource for Source {
-    async fn stored(&self, blocks: &[BlockNo]) -> Result<Vec<sld::BlockRead>, DiskError> {
-        let runs: Vec<&[BlockNo]> =
-            blocks.chunk_by(|a, b| a.mirror == b.mirror && a.index.checked_add(1) == Some(b.index)).collect();
-        let mut stored = Vec::with_capacity(blocks.len());
-        for run in runs {
-            stored.extend(self.read_run(run[0], run.len() as u32).await?);
-        }
-        Ok(stored)
+    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<sld::BlockRead>, DiskError>> {
+        Box::pin(async move {
+            let runs: Vec<&[BlockNo]> =
+                blocks.chunk_by(|a, b| a.mirror == b.mirror && a.index.checked_add(1) == Some(b.index)).collect();
+            let mut stored = Vec::with_capacity(blocks.len());
+            for run in runs {
+                stored.extend(self.read_run(run[0], run.len() as u32).await?);
+            }
+            Ok(stored)
+        })
     }
 
-    async fn tags(&self, first: BlockNo, count: u32) -> Result<Vec<Tag>, DiskError> {
-        let size = self.disks.config.mirrors.get(&first.mirror).map_or(0, |m| m.blocks);
-        let count = count.min(size.saturating_sub(first.index));
-        let mut best: Vec<Option<(Tag, Version)>> = vec![None; count as usize];
-        for (reader, base) in self.disks.copies(first.mirror) {
-            let Ok(found) = reader.lock().await.tags(base, first.index, count).await else { continue };
-            for (best, found) in best.iter_mut().zip(found) {
-                if let Some((_, version)) = found
-                    && best.is_none_or(|(_, v)| v < version)
-                {
-                    *best = found;
+    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
+        Box::pin(async move {
+            let size = self.disks.config.mirrors.get(&first.mirror).map_or(0, |m| m.blocks);
+            let count = count.min(size.saturating_sub(first.index));
+            let mut best: Vec<Option<(Tag, Version)>> = vec![None; count as usize];
+            for (reader, base) in self.disks.copies(first.mirror) {
+                let Ok(found) = reader.lock().await.tags(base, first.index, count).await else { continue };
+                for (best, found) in best.iter_mut().zip(found) {
+                    if let Some((_, version)) = found
+                        && best.is_none_or(|(_, v)| v < version)
+                    {
+                        *best = found;
+                    }
                 }
             }
-        }
-        best.into_iter().map(|tag| tag.map(|(t, _)| t).ok_or(DiskError::Corrupt(first))).collect()
+            best.into_iter().map(|tag| tag.map(|(t, _)| t).ok_or(DiskError::Corrupt(first))).collect()
+        })
     }
 
-    async fn skip_empty(&self, first: BlockNo) -> BlockNo {
-        let size = self.disks.config.mirrors.get(&first.mirror).map_or(0, |m| m.blocks);
-        let mut next = size.max(first.index);
-        for (reader, base) in self.disks.copies(first.mirror) {
-            next = reader.lock().await.skip_unwritten(base, first.index..next);
-        }
-        BlockNo::new(first.mirror, next)
+    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
+        Box::pin(async move {
+            let size = self.disks.config.mirrors.get(&first.mirror).map_or(0, |m| m.blocks);
+            let mut next = size.max(first.index);
+            for (reader, base) in self.disks.copies(first.mirror) {
+                next = reader.lock().await.skip_unwritten(base, first.index..next);
+            }
+            BlockNo::new(first.mirror, next)
+        })
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {

@@ -123,7 +123,7 @@ impl Workshop {
             progress("replacing damaged copies", done, bad.len() as u64);
             self.mirror.scrub_block(*block).await;
         }
-        let fs = FileSystem::mount(sld.disk(self.id), Arc::new(|| time(wall_ns()))).await?;
+        let fs = FileSystem::mount(Arc::new(sld.disk(self.id)), Arc::new(|| time(wall_ns()))).await?;
         let found = fs.check(progress).await?;
         let mut report = match depth {
             Depth::Copies => report_of(&self.name, &fs, &fs.take_from_copies(found, progress).await?).await,

@@ -12,6 +12,7 @@ use super::{Disks, Source, age, failed, open, run};
 use bytes::Bytes;
 use cluster::config::{FsInfo, Snapshot};
 use cluster::{BLOCK_SIZE, BlockNo, FsId};
+use fs::ops::Detail;
 use fs::ops::data::Seek;
 use fs::snapshot::AsOf;
 use fs::upkeep::frozen::{BlockSource, Frozen};
@@ -23,7 +24,7 @@ use node::failure::{Context, Outcome};
 use node::report::names::{show_name, show_path};
 use node::report::size::human;
 use rustix::fs::XattrFlags;
-use sld::{Disk, Kind};
+use sld::Kind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{File, Permissions};
@@ -101,11 +102,12 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
             }
             made => made.context(|| format!("cannot create {}", top.display()))?,
         }
-        let stored = Source::new(&disks, info);
-        complete &= match snapshot_in(id) {
-            Some(snapshot) => salvage_one(&disks, (id, info), AsOf::new(Frozen::new(stored), snapshot), top, tell).await?,
-            None => salvage_one(&disks, (id, info), stored, top, tell).await?,
+        let stored = Arc::new(Source::new(&disks, info));
+        let source: Arc<dyn BlockSource> = match snapshot_in(id) {
+            Some(snapshot) => Arc::new(AsOf::new(Arc::new(Frozen::new(stored)), snapshot)),
+            None => stored,
         };
+        complete &= salvage_one(&disks, (id, info), source, top, tell).await?;
     }
     Ok(complete)
 }
@@ -125,7 +127,7 @@ fn list_snapshots(disks: &Disks, systems: &[(FsId, &FsInfo)]) -> String {
 async fn salvage_one(
     disks: &Disks,
     (id, info): (FsId, &FsInfo),
-    source: impl BlockSource + 'static,
+    source: Arc<dyn BlockSource>,
     top: PathBuf,
     tell: &Tell,
 ) -> Outcome<bool> {
@@ -141,7 +143,7 @@ async fn salvage_one(
     doubts.iter().for_each(|doubt| say!("{doubt}"));
     // A flush reports only the errors that occur after its descriptor was opened.
     let target = File::open(&top).context(|| format!("cannot open {}", top.display()))?;
-    let fs = FileSystem::open_damaged(Frozen::new(source), Arc::new(Time::default)).await;
+    let fs = FileSystem::open_damaged(Arc::new(Frozen::new(source)), Arc::new(Time::default)).await;
     let mut work = Salvage {
         fs,
         name: name.clone(),
@@ -190,8 +192,8 @@ fn show_time(time: Time) -> Option<String> {
     Some(humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string())
 }
 
-struct Salvage<'a, S: BlockSource + 'static> {
-    fs: FileSystem<Frozen<S>>,
+struct Salvage<'a> {
+    fs: FileSystem,
     name: String,
     top: PathBuf,
     is_root: bool,
@@ -223,7 +225,7 @@ fn is_fatal(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(EDQUOT | EIO | ENOSPC | EROFS))
 }
 
-impl<S: BlockSource> Salvage<'_, S> {
+impl Salvage<'_> {
     fn problem(&mut self, path: &Path, what: &str) {
         self.problems += 1;
         let path = path.strip_prefix(&self.top).unwrap_or(path);
@@ -233,7 +235,7 @@ impl<S: BlockSource> Salvage<'_, S> {
     /// Counts the blocks to copy, and finds all inodes.
     async fn survey(&mut self) -> BTreeSet<Ino> {
         let mut inodes = BTreeSet::new();
-        let disk = self.fs.disk().clone();
+        let disk = self.fs.shared_disk();
         for (mirror, blocks) in disk.mirrors() {
             let mut index = 0;
             while index < blocks {
@@ -292,7 +294,7 @@ impl<S: BlockSource> Salvage<'_, S> {
                     entries.push(entry);
                     entries.len() < BATCH
                 };
-                let listed = self.fs.read_directory_unnoticed(dir, cookie, &mut sink, false).await;
+                let listed = self.fs.read_directory_unnoticed(dir, cookie, &mut sink, Detail::Names).await;
                 let count = entries.len();
                 for entry in entries {
                     cookie = entry.next_cookie;

@@ -16,14 +16,14 @@ use crate::store::inode::{Body, Inode, MENDED};
 use crate::store::transaction::{Source, Transaction};
 use crate::{FileSystem, Ino, Result};
 use bytes::Bytes;
-use sld::{After, Disk, Mode};
+use sld::{After, Mode};
 
 /// Maximum number of runs that one operation makes read as zeros.
 const RUNS_MAX: usize = 256;
 
 /// Whether a file that must grow has data beyond its end that must stay invisible. Only blocks before `to` count: the current
 /// change writes later ones, or leaves them beyond the end.
-pub(super) async fn is_in_the_way<D: Disk>(source: Source<'_, D>, inode: &Inode, to: u64) -> Result<bool> {
+pub(super) async fn is_in_the_way(source: Source<'_>, inode: &Inode, to: u64) -> Result<bool> {
     if inode.flags & RESIDUE != 0 {
         return Ok(true);
     }
@@ -39,7 +39,7 @@ pub(super) async fn is_in_the_way<D: Disk>(source: Source<'_, D>, inode: &Inode,
 }
 
 /// Whether a file has blocks in this range.
-async fn has_blocks<D: Disk>(source: Source<'_, D>, inode: &Inode, from: u64, to: u64) -> Result<bool> {
+async fn has_blocks(source: Source<'_>, inode: &Inode, from: u64, to: u64) -> Result<bool> {
     Ok(matches!(inode.body, Body::Tree(_)) && extent::next(source, inode, from).await?.is_some_and(|run| run.at < to))
 }
 
@@ -50,12 +50,7 @@ fn can_stay(inode: &Inode) -> bool {
 }
 
 /// The offset up to which a write of `offset..end` beyond the end of the file must clear old data; `None` if there is none.
-pub(super) async fn in_the_way_of_write<D: Disk>(
-    source: Source<'_, D>,
-    inode: &Inode,
-    offset: u64,
-    end: u64,
-) -> Result<Option<u64>> {
+pub(super) async fn in_the_way_of_write(source: Source<'_>, inode: &Inode, offset: u64, end: u64) -> Result<Option<u64>> {
     if !can_stay(inode) {
         return Ok(is_in_the_way(source, inode, offset / BS).await?.then_some(offset));
     }
@@ -63,11 +58,11 @@ pub(super) async fn in_the_way_of_write<D: Disk>(
     Ok(has_blocks(source, inode, blocks_of(inode.size), blocks_of(end)).await?.then_some(end))
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Removes some blocks in `from..to` from a file, writes its inode and frees the blocks. The caller may have changed the
     /// inode in memory. Returns whether no block is left in the range. If some are left beyond the end, the inode gets the flag
     /// `RESIDUE`.
-    pub(super) async fn cut(&self, tx: &mut Transaction<'_, D>, inode: &mut Inode, from: u64, to: u64) -> Result<bool> {
+    pub(super) async fn cut(&self, tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, to: u64) -> Result<bool> {
         let beyond = from >= blocks_of(inode.size);
         let mut after = Vec::new();
         if inode.root()?.level() > 0 {
@@ -92,7 +87,7 @@ impl<D: Disk> FileSystem<D> {
         Ok(done)
     }
 
-    pub(super) fn write_and_free(&self, tx: &mut Transaction<'_, D>, inode: &Inode, removed: Removed) {
+    pub(super) fn write_and_free(&self, tx: &mut Transaction<'_>, inode: &Inode, removed: Removed) {
         let written = inode.write(tx, &removed.after);
         removed.free(tx, inode, written);
     }

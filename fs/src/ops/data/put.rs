@@ -9,10 +9,10 @@ use crate::store::inode::{Body, Inode};
 use crate::store::transaction::Transaction;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{After, Content, Disk, Kind, RUN_MAX, RUN_MIN, Write, WriteClass, ZEROS};
+use sld::{After, Content, Kind, RUN_MAX, RUN_MIN, Write, WriteClass, ZEROS};
 use std::ops::Range;
 
-fn write_data<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, at: u64, block: BlockNo, data: Bytes, class: WriteClass) {
+fn write_data(tx: &mut Transaction<'_>, inode: &Inode, at: u64, block: BlockNo, data: Bytes, class: WriteClass) {
     let (tag, len) = (inode.tag(Kind::Data, at), (data.len() / BLOCK_SIZE) as u32);
     tx.push(Write { block, len, object: inode.object(), content: Content::Data(data), tag, class, after: Vec::new() });
 }
@@ -27,13 +27,7 @@ pub(super) struct Put {
 
 /// Puts contents into `from..to` of a file: writes data blocks and changes the tree. Changes the inode in memory, except
 /// for its size and times. The caller must write the inode.
-pub(super) async fn put<D: Disk>(
-    tx: &mut Transaction<'_, D>,
-    inode: &mut Inode,
-    from: u64,
-    to: u64,
-    fill: Fill<'_>,
-) -> Result<Put> {
+pub(super) async fn put(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, to: u64, fill: Fill<'_>) -> Result<Put> {
     let (size, had_tree) = (inode.size, matches!(inode.body, Body::Tree(_)));
     if let Body::Inline(bytes) = &inode.body
         && to <= BODY_LEN as u64
@@ -164,8 +158,8 @@ struct Place {
 
 /// Covers all of `first..end` with blocks: those that are mapped there, and new ones for holes. For locality, `mapped`
 /// starts one block earlier. Also returns the number of new blocks.
-async fn fill_holes<D: Disk>(
-    tx: &mut Transaction<'_, D>,
+async fn fill_holes(
+    tx: &mut Transaction<'_>,
     inode: &Inode,
     Range { start: first, end }: Range<u64>,
     mapped: &[Run],
@@ -229,7 +223,7 @@ fn whole_block(bytes: &[u8]) -> Bytes {
 }
 
 /// Prepares a file to grow without new data: its old last block must end in zeros. Returns the edges for the write of the inode.
-pub(super) async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode, size: u64) -> Result<Vec<After>> {
+pub(super) async fn grow(tx: &mut Transaction<'_>, inode: &mut Inode, size: u64) -> Result<Vec<After>> {
     if let Body::Inline(_) = &inode.body {
         if size <= BODY_LEN as u64 {
             return Ok(Vec::new());
@@ -250,7 +244,7 @@ pub(super) async fn grow<D: Disk>(tx: &mut Transaction<'_, D>, inode: &mut Inode
 
 /// Zeroes the bytes after the end `size` in its block. Does nothing if this is block `except` or a later one, which the caller
 /// writes anyway.
-pub(super) async fn zero_tail<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, size: u64, except: u64) -> Result<()> {
+pub(super) async fn zero_tail(tx: &mut Transaction<'_>, inode: &Inode, size: u64, except: u64) -> Result<()> {
     let at = size / BS;
     if !size.is_multiple_of(BS) && at < except {
         zero_within_block(tx, inode, size, (at + 1) * BS).await?;
@@ -259,7 +253,7 @@ pub(super) async fn zero_tail<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inod
 }
 
 /// Zeroes a range within one block, unless it is a hole.
-pub(super) async fn zero_within_block<D: Disk>(tx: &mut Transaction<'_, D>, inode: &Inode, from: u64, to: u64) -> Result<()> {
+pub(super) async fn zero_within_block(tx: &mut Transaction<'_>, inode: &Inode, from: u64, to: u64) -> Result<()> {
     if from >= to {
         return Ok(());
     }

@@ -6,28 +6,30 @@ use crate::store::extent::{self, written_blocks};
 use crate::store::inode::{Body, Inode};
 use crate::store::transaction::Source;
 use crate::{FileSystem, FsError, Ino, Result};
-use cluster::BlockNo;
-use sld::{Disk, Mode};
+use cluster::{BlockNo, BoxFuture};
+use sld::Mode;
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Reads up to `size` bytes. Returns fewer only at the end of the file.
     ///
     /// # Errors
     /// `IsDirectory`; `Invalid` if the inode is another kind of non-file; `Stale`, `Corrupt`, those of the disk.
-    pub async fn read(&self, ino: Ino, offset: u64, size: u32) -> Result<FileData> {
-        let (data, access) = self.again(|| self.read_data(ino, offset, size)).await?;
-        if let Some(access) = access {
-            self.accessed(access).await;
-        }
-        Ok(data)
+    pub fn read(&self, ino: Ino, offset: u64, size: u32) -> BoxFuture<'_, Result<FileData>> {
+        Box::pin(async move {
+            let (data, access) = self.again(|| self.read_data(ino, offset, size)).await?;
+            if let Some(access) = access {
+                self.accessed(access).await;
+            }
+            Ok(data)
+        })
     }
 
     /// Like `read`, but does not count as an access (`O_NOATIME`).
     ///
     /// # Errors
     /// Those of `read`.
-    pub async fn read_unnoticed(&self, ino: Ino, offset: u64, size: u32) -> Result<FileData> {
-        Ok(self.again(|| self.read_data(ino, offset, size)).await?.0)
+    pub fn read_unnoticed(&self, ino: Ino, offset: u64, size: u32) -> BoxFuture<'_, Result<FileData>> {
+        Box::pin(async move { Ok(self.again(|| self.read_data(ino, offset, size)).await?.0) })
     }
 
     /// Reads a file. Also returns the access that its access time must show, if any.
@@ -95,8 +97,8 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `NoAddress` if there is none before the end, and those of `read`.
-    pub async fn seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64> {
-        self.again(|| self.try_seek(ino, offset, what)).await
+    pub fn seek(&self, ino: Ino, offset: u64, what: Seek) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move { self.again(|| self.try_seek(ino, offset, what)).await })
     }
 
     async fn try_seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64> {

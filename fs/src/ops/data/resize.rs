@@ -10,32 +10,35 @@ use crate::store::inode::{APPEND_ONLY, Body, IMMUTABLE};
 use crate::store::transaction::Source;
 use crate::{Attributes, FileSystem, FsError, Ino, Result};
 use bytes::Bytes;
-use sld::{After, Disk, Mode};
+use cluster::BoxFuture;
+use sld::{After, Mode};
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Sets a file's size.
     ///
     /// # Errors
     /// `TooLarge`, and those of `write`.
-    pub async fn truncate(&self, ino: Ino, size: u64) -> Result<Attributes> {
-        self.truncate_with(ino, size, Terms::NONE).await
+    pub fn truncate(&self, ino: Ino, size: u64) -> BoxFuture<'_, Result<Attributes>> {
+        Box::pin(async move { self.truncate_with(ino, size, Terms::NONE).await })
     }
 
     /// Sets a file's size under the given terms.
     ///
     /// # Errors
     /// `Disk(Lost)` if the terms do not allow it, or no longer; and those of `truncate`.
-    pub async fn truncate_with(&self, ino: Ino, size: u64, terms: Terms<'_>) -> Result<Attributes> {
-        loop {
-            match self.again_if(terms.allowed, || self.try_truncate(ino, size, terms)).await? {
-                Step::Done((attributes, true)) => return Ok(attributes),
-                Step::Done((attributes, false)) => {
-                    self.free_tail(ino).await;
-                    return Ok(attributes);
+    pub fn truncate_with<'a>(&'a self, ino: Ino, size: u64, terms: Terms<'a>) -> BoxFuture<'a, Result<Attributes>> {
+        Box::pin(async move {
+            loop {
+                match self.again_if(terms.allowed, || self.try_truncate(ino, size, terms)).await? {
+                    Step::Done((attributes, true)) => return Ok(attributes),
+                    Step::Done((attributes, false)) => {
+                        self.free_tail(ino).await;
+                        return Ok(attributes);
+                    }
+                    Step::InTheWay(end) => self.again_if(terms.allowed, || self.hide(ino, end)).await?,
                 }
-                Step::InTheWay(end) => self.again_if(terms.allowed, || self.hide(ino, end)).await?,
             }
-        }
+        })
     }
 
     async fn try_truncate(&self, ino: Ino, size: u64, terms: Terms<'_>) -> Result<Step<(Attributes, bool)>> {
@@ -84,47 +87,49 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// Those of `write`; `Invalid` for an empty range.
-    pub async fn allocate(&self, ino: Ino, what: Allocate, offset: u64, len: u64, keep_size: bool) -> Result<()> {
-        self.allocate_with(ino, what, offset, len, keep_size, Terms::NONE).await
+    pub fn allocate(&self, ino: Ino, what: Allocate, offset: u64, len: u64, keep_size: bool) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.allocate_with(ino, what, offset, len, keep_size, Terms::NONE).await })
     }
 
     /// Reserves, zeroes or punches a range under the given terms.
     ///
     /// # Errors
     /// `Disk(Lost)` if the terms do not allow it, or no longer; and those of `allocate`.
-    pub async fn allocate_with(
-        &self,
+    pub fn allocate_with<'a>(
+        &'a self,
         ino: Ino,
         what: Allocate,
         offset: u64,
         len: u64,
         keep_size: bool,
-        terms: Terms<'_>,
-    ) -> Result<()> {
-        if len == 0 {
-            return Err(FsError::Invalid("an empty range"));
-        }
-        let end = offset.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX).ok_or(FsError::TooLarge)?;
-        let fill = match what {
-            Allocate::Reserve => Fill::Reserve,
-            Allocate::Zero => Fill::Zeros,
-            Allocate::Punch => return self.punch(ino, offset, end, terms).await,
-        };
-        if !self.again_if(terms.allowed, || self.may_fit(ino, offset, end)).await? {
-            return Err(FsError::NoSpace);
-        }
-        let mut at = offset;
-        while at < end {
-            let most = if what == Allocate::Reserve { RESERVE_CHUNK } else { CHUNK };
-            let to = end.min(at + (most - at % BS));
-            // The parts before this one may be lost, so a retry must not build on them.
-            let again = if at == offset { terms.allowed } else { &|| false };
-            match self.again_if(again, || self.try_allocate(ino, fill, at, to, keep_size, terms)).await? {
-                Step::Done(()) => at = to,
-                Step::InTheWay(end) => self.again_if(again, || self.hide(ino, end)).await?,
+        terms: Terms<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if len == 0 {
+                return Err(FsError::Invalid("an empty range"));
             }
-        }
-        Ok(())
+            let end = offset.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX).ok_or(FsError::TooLarge)?;
+            let fill = match what {
+                Allocate::Reserve => Fill::Reserve,
+                Allocate::Zero => Fill::Zeros,
+                Allocate::Punch => return self.punch(ino, offset, end, terms).await,
+            };
+            if !self.again_if(terms.allowed, || self.may_fit(ino, offset, end)).await? {
+                return Err(FsError::NoSpace);
+            }
+            let mut at = offset;
+            while at < end {
+                let most = if what == Allocate::Reserve { RESERVE_CHUNK } else { CHUNK };
+                let to = end.min(at + (most - at % BS));
+                // The parts before this one may be lost, so a retry must not build on them.
+                let again = if at == offset { terms.allowed } else { &|| false };
+                match self.again_if(again, || self.try_allocate(ino, fill, at, to, keep_size, terms)).await? {
+                    Step::Done(()) => at = to,
+                    Step::InTheWay(end) => self.again_if(again, || self.hide(ino, end)).await?,
+                }
+            }
+            Ok(())
+        })
     }
 
     async fn try_allocate(

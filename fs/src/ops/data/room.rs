@@ -2,12 +2,12 @@
 
 use super::{BS, blocks_of};
 use crate::{FileSystem, Ino, Result};
-use sld::{Disk, DiskError, FlushTarget};
+use sld::{DiskError, FlushTarget};
 
 /// Number of blocks up to which a reservation starts without this check: 64 MiB.
 const LARGE: u64 = 64 * 1024 * 1024 / BS;
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Whether there may be room for the bytes `from..to` of a file.
     pub(super) async fn may_fit(&self, ino: Ino, from: u64, to: u64) -> Result<bool> {
         let wanted = blocks_of(to) - from / BS;

@@ -9,15 +9,15 @@ use crate::store::extent;
 use crate::store::inode::Inode;
 use crate::store::transaction::Source;
 use cluster::BlockNo;
-use sld::{Disk, InWindow, RUN_MAX, RUN_MIN};
+use sld::{InWindow, RUN_MAX, RUN_MIN};
 
 /// A smaller file costs few seeks in any order.
 const SIZE_MIN: u64 = 4 << 20;
 const WINDOW: u64 = RUN_MAX as u64;
 
 /// The place for `count` new blocks from the file's block `at` on. Returns `None` if the usual place keeps the file in order.
-pub(super) async fn place<D: Disk>(
-    source: Source<'_, D>,
+pub(super) async fn place(
+    source: Source<'_>,
     inode: &Inode,
     at: u64,
     count: u32,

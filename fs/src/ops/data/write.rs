@@ -8,17 +8,20 @@ use crate::store::format::FILE_SIZE_MAX;
 use crate::store::inode::{APPEND_ONLY, IMMUTABLE};
 use crate::store::transaction::Source;
 use crate::{FileSystem, FsError, Ino, Result};
-use sld::{After, Disk, Mode, WriteClass};
+use cluster::BoxFuture;
+use sld::{After, Mode, WriteClass};
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Writes a whole payload, and returns the offset at which it was written. With `kill`, clears set-user-id and
     /// set-group-id as a write by a member of the file's group does.
     ///
     /// # Errors
     /// `NoSpace` and `TooLarge` (a part of the payload may be written), and those of `read`.
-    pub async fn write(&self, ino: Ino, at: At, payload: Payload, kill: bool) -> Result<u64> {
-        let written = self.write_parts(ino, at, &payload, Terms { kill, ..Terms::NONE }, &|| true).await;
-        written.rest.map_or(Ok(written.offset), Err)
+    pub fn write(&self, ino: Ino, at: At, payload: Payload, kill: bool) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move {
+            let written = self.write_parts(ino, at, &payload, Terms { kill, ..Terms::NONE }, &|| true).await;
+            written.rest.map_or(Ok(written.offset), Err)
+        })
     }
 
     /// Writes a payload as long as the terms allow it, and checks them before it commits each part. Returns the offset and
@@ -27,8 +30,8 @@ impl<D: Disk> FileSystem<D> {
     /// # Errors
     /// `Disk(Lost)` if the terms do not allow the write, or no longer. This holds even after a partial write, because the
     /// written part may be lost. Those of `write` if nothing was written.
-    pub async fn write_with(&self, ino: Ino, at: At, payload: Payload, terms: Terms<'_>) -> Result<(u64, u64)> {
-        self.write_parts(ino, at, &payload, terms, terms.allowed).await.some()
+    pub fn write_with<'a>(&'a self, ino: Ino, at: At, payload: Payload, terms: Terms<'a>) -> BoxFuture<'a, Result<(u64, u64)>> {
+        Box::pin(async move { self.write_parts(ino, at, &payload, terms, terms.allowed).await.some() })
     }
 
     /// Writes a payload part by part. If the node is cut off before anything is written, `again` decides whether the write

@@ -10,7 +10,6 @@ use super::Rights;
 use super::rights::Capability::{Chown, Fowner, Fsetid, LinuxImmutable, SysAdmin};
 use crate::{Attributes, FileKind, FileSystem, FsError, Ino, Result, SetAttributes};
 use nix::libc::{S_ISGID, S_ISUID};
-use sld::Disk;
 
 fn is_owner(caller: &Rights, found: &Attributes) -> bool {
     caller.is_user(found.uid) || caller.has_for(Fowner, found)
@@ -22,7 +21,7 @@ pub(crate) fn acts_as_group(caller: &Rights, gid: u32) -> bool {
 }
 
 /// The names of the extended attributes that the caller can see.
-pub(crate) async fn list_xattr<D: Disk>(caller: &Rights, fs: &FileSystem<D>, ino: Ino) -> Result<Vec<u8>> {
+pub(crate) async fn list_xattr(caller: &Rights, fs: &FileSystem, ino: Ino) -> Result<Vec<u8>> {
     let names = fs.list_xattr(ino, true).await?;
     let has_trusted = names.split(|byte| *byte == 0).any(|name| name.starts_with(b"trusted."));
     if has_trusted && !caller.has(SysAdmin) { fs.list_xattr(ino, false).await } else { Ok(names) }

@@ -112,7 +112,7 @@ impl Fence {
     }
 
     /// Forgets the changes that are durable, although later ones keep their inodes unsaved.
-    pub(super) fn confirm(&self, disk: &impl Disk) {
+    pub(super) fn confirm(&self, disk: &dyn Disk) {
         let inodes = self.pending.lock().inodes();
         for ino in inodes {
             let until = disk.saved_until(ino.object());
@@ -210,11 +210,11 @@ impl Fence {
     }
 
     /// Keeps the tables short. Never returns. `stuck`: how long this node has been unable to write.
-    pub(super) async fn tend(self: Arc<Self>, disk: impl Disk, stuck: Lifetime) {
+    pub(super) async fn tend(self: Arc<Self>, disk: Arc<dyn Disk>, stuck: Lifetime) {
         let mut search: Option<tokio::task::JoinHandle<()>> = None;
         loop {
             tokio::time::sleep(TEND).await;
-            self.confirm(&disk);
+            self.confirm(&*disk);
             if stuck().is_zero() {
                 self.calm_down();
             }

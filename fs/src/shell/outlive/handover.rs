@@ -16,7 +16,6 @@ use crate::shell::requests::context::Context;
 use crate::shell::requests::door::Door;
 use crate::shell::requests::peer::Peer;
 use serde::{Deserialize, Serialize};
-use sld::Disk;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
@@ -55,7 +54,7 @@ pub(in crate::shell) trait Pausable: Peer {
     fn save(&self) -> io::Result<Passed>;
 }
 
-impl<D: Disk> Pausable for Context<D> {
+impl Pausable for Context {
     fn door(&self) -> &Door {
         &self.door
     }

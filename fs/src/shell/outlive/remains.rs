@@ -14,9 +14,9 @@ use crate::shell::requests::context::Context;
 use crate::shell::requests::handles;
 use crate::shell::requests::peer::Peer;
 use crate::{FileSystem, Ino};
-use cluster::Epoch;
+use cluster::{BoxFuture, Epoch};
 use fuser::FileHandle;
-use sld::{Claim, Disk, ObjectId};
+use sld::{Claim, ObjectId};
 use std::collections::{BTreeSet, HashSet};
 use std::io;
 
@@ -81,16 +81,18 @@ impl Remains {
 
     /// The locks that this node should take again: those on files that still exist. Spoiled files keep theirs, because a
     /// program may never use its lock file again, and so get no error.
-    pub async fn claims<D: Disk>(&self, fs: &FileSystem<D>, ledger: &Ledger) -> Vec<Claim> {
-        let mut locked: BTreeSet<ObjectId> = self.locks().map(|claim| claim.target.object).collect();
-        let known: Vec<Known> =
-            ledger.known().map(|(_, inode)| inode).filter(|i| locked.contains(&Ino(i.node).object())).collect();
-        for Known { node, generation, .. } in known {
-            if !fs.attributes(Ino(node)).await.is_ok_and(|found| found.generation == generation) {
-                locked.remove(&Ino(node).object());
+    pub fn claims<'a>(&'a self, fs: &'a FileSystem, ledger: &'a Ledger) -> BoxFuture<'a, Vec<Claim>> {
+        Box::pin(async move {
+            let mut locked: BTreeSet<ObjectId> = self.locks().map(|claim| claim.target.object).collect();
+            let known: Vec<Known> =
+                ledger.known().map(|(_, inode)| inode).filter(|i| locked.contains(&Ino(i.node).object())).collect();
+            for Known { node, generation, .. } in known {
+                if !fs.attributes(Ino(node)).await.is_ok_and(|found| found.generation == generation) {
+                    locked.remove(&Ino(node).object());
+                }
             }
-        }
-        self.locks().filter(|claim| locked.contains(&claim.target.object)).collect()
+            self.locks().filter(|claim| locked.contains(&claim.target.object)).collect()
+        })
     }
 
     /// The open files whose descriptors return errors from now on, because they have lost data.
@@ -103,7 +105,7 @@ impl Remains {
     }
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Takes over the remains. This node must have taken again all locks that it can get.
     pub(crate) fn revive(&self, mut remains: Remains) -> Greeting {
         let has_crashed = remains.is_of_crash();

@@ -7,7 +7,6 @@ use crate::shell::fence::Source;
 use crate::shell::kernel::cached::Reach;
 use crate::{Attributes, FsError, SetAttributes};
 use fuser::{FileHandle, INodeNo};
-use sld::Disk;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// The effect of a change of the data on a file's set-id bits.
@@ -47,7 +46,7 @@ pub(crate) struct Change<'a> {
     pub(crate) sync: Option<bool>,
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Whether the kernel has checked a request against the owner that the inode has now.
     pub(crate) fn is_checked(&self, checked: Option<u32>, found: &Attributes) -> bool {
         checked == Some(self.cache.owner_hash((found.uid, found.gid)))
@@ -86,7 +85,7 @@ impl<D: Disk> Context<D> {
         let mut result = self.fs.set_attributes_with(node, change, terms, &permit).await;
         if is_empty && result == Err(FsError::NotPermitted) && !thread.chowns().await {
             // The kernel asks this before a write by any user. The write itself clears the bits.
-            result = Box::pin(self.fs.attributes(node)).await;
+            result = self.fs.attributes(node).await;
         }
         if let Some(mut changing) = changing.filter(|_| result.is_ok()) {
             changing.reach(Reach::default());

@@ -32,7 +32,7 @@ use crate::store::author::{self, MountId};
 use crate::{Attributes, DirEntry, FileSystem, FsError, Ino};
 use cluster::config::Cut;
 use fuser::{Errno, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags};
-use sld::{Disk, Locks, Notices};
+use sld::{Locks, Notices};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -44,9 +44,9 @@ const STUCK: Duration = Duration::from_secs(2);
 /// How often a close checks for that.
 const LOOK: Duration = Duration::from_millis(100);
 
-pub(crate) struct Context<D: Disk> {
+pub(crate) struct Context {
     pub(crate) id: MountId,
-    pub(crate) fs: Arc<FileSystem<D>>,
+    pub(crate) fs: Arc<FileSystem>,
     pub(crate) cache: Arc<KernelCache>,
     pub(crate) invalidator: Invalidator,
     pub(crate) notifier: Notifier,
@@ -88,7 +88,7 @@ pub(crate) struct Context<D: Disk> {
     pub(crate) stop: watch::Receiver<bool>,
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// The notifications that the kernel knows.
     pub(crate) fn abilities(&self) -> Abilities {
         self.abilities.get().copied().unwrap_or_default()

@@ -9,7 +9,6 @@
 use super::fuse::Fuse;
 use crate::shell::caller::Thread;
 use fuser::Request;
-use sld::Disk;
 use std::panic::AssertUnwindSafe;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -25,7 +24,7 @@ pub(super) enum OnKill {
     Continue,
 }
 
-impl<D: Disk> Fuse<D> {
+impl Fuse {
     /// Runs an operation: here if it can complete at once, otherwise on the runtime.
     pub(super) fn drive(
         &self,

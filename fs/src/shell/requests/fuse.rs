@@ -35,7 +35,6 @@ use fuser::{
     ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek,
     ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
-use sld::Disk;
 use sld::locks::{LockRange, LockSpace};
 use std::ffi::OsStr;
 use std::io;
@@ -60,7 +59,7 @@ const UNNOTICED: u64 = 2;
 const CRASHES: u32 = 2;
 
 /// The live file system, with the greeting of a session that another daemon has begun.
-pub(crate) struct Fuse<D: Disk>(pub(crate) Arc<Context<D>>, pub(crate) Option<Greeting>);
+pub(crate) struct Fuse(pub(crate) Arc<Context>, pub(crate) Option<Greeting>);
 
 fn maker(owner: Owner, pid: u32, umask: u32) -> Caller {
     Caller { uid: owner.uid, gid: owner.gid, pid, umask }
@@ -90,7 +89,7 @@ pub(super) fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXat
     }
 }
 
-impl<D: Disk> Fuse<D> {
+impl Fuse {
     /// The kernel sends no ids if it allows id-mapped mounts. It names the owner of each new inode instead.
     pub(super) fn rights(&self, request: &Request) -> Rights {
         Rights::new(Thread(request.pid()), request.uid().zip(request.gid()), self.0.invalidator.device_number())
@@ -112,7 +111,7 @@ impl<D: Disk> Fuse<D> {
     }
 }
 
-impl<D: Disk> fuser::Filesystem for Fuse<D> {
+impl fuser::Filesystem for Fuse {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let greeting = *self.0.greeting.get_or_init(|| self.1.unwrap_or_else(|| Greeting::of(config)));
         self.0.ledger.note(Fact::Greeted(greeting));
@@ -193,7 +192,7 @@ impl<D: Disk> fuser::Filesystem for Fuse<D> {
                 // A damaged inode can be removed or replaced only if the look-up succeeds. The kernel caches nothing of this
                 // reply, so that reading attributes and opening fail.
                 Err(error) if error.is_damage() => {
-                    let stand_in = Box::pin(cx.fs.lookup_damaged(dir, &name)).await.ok().flatten().ok_or(error);
+                    let stand_in = cx.fs.lookup_damaged(dir, &name).await.ok().flatten().ok_or(error);
                     Box::pin(cx.entry(Occasion::entry(start, 0, ReplyKind::Forced, None), stand_in, reply)).await;
                 }
                 Err(error) => reply.error(errno(&error)),

@@ -21,7 +21,6 @@ use crate::shell::kernel::invalidate::Device;
 use crate::shell::kernel::missing_names;
 use crate::shell::kernel::names::{Check, Event, Gate, LATE, LIFETIME_MAX, Name, OwnChange, Record, Target};
 use fuser::INodeNo;
-use sld::Disk;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +73,7 @@ async fn wait_for(thread: u32, mut check: Check) -> bool {
     true
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Returns when the thread can use no name in the directory that is wrong now.
     pub(crate) async fn pass_gate(self: &Arc<Self>, thread: u32, directory: INodeNo) {
         let arrival = self.cache.names().last();

@@ -10,7 +10,6 @@ use crate::shell::caller::Thread;
 use crate::shell::kernel::cached::{Moment, ReplyKind};
 use crate::{FileKind, FsError};
 use fuser::{Errno, FileAttr, FileHandle, INodeNo};
-use sld::Disk;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ pub(super) async fn does_without(thread: u32, is_root: bool) {
     tokio::time::sleep(UMOUNT_MAX).await;
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Returns an inode's attributes for a thread whose request began at `start`, and how long the kernel may cache them.
     /// Requests on behalf of a `read()` carry a handle.
     pub(crate) async fn current_attributes(

@@ -13,6 +13,7 @@ use super::translate::Identity;
 use crate::shell::outlive::Ledger;
 use crate::shell::outlive::ledger::Fact;
 use crate::{FileKind, Ino};
+use cluster::BoxFuture;
 use fuser::{Errno, FileAttr, Generation, INodeNo, ReplyAttr, ReplyEntry};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -48,8 +49,10 @@ impl HiddenRoot {
     }
 
     /// Returns when the mount is on its directory. That needs a daemon that takes requests.
-    pub async fn attached(&self) {
-        let _ = self.is_attached.subscribe().wait_for(|is| *is).await;
+    pub fn attached(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _ = self.is_attached.subscribe().wait_for(|is| *is).await;
+        })
     }
 
     /// Like `attached`, but also returns when the mount has ended. Returns whether the mount is on its directory.

@@ -14,7 +14,6 @@ use crate::shell::meters;
 use crate::store::author;
 use crate::{FsError, Ino, Result};
 use fuser::{Errno, FileHandle, INodeNo, ReplyIoctl, Request};
-use sld::Disk;
 
 /// The two layouts of the flags (include/uapi/linux/fs.h). Both begin with the flags in 32 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +73,7 @@ impl Command {
     }
 }
 
-impl<D: Disk> Fuse<D> {
+impl Fuse {
     pub(super) fn control(&self, request: &Request, (node, handle): (INodeNo, FileHandle), command: Command, reply: ReplyIoctl) {
         let caller = self.rights(request);
         operation!(self, request, IOCTL, |cx, start, thread| {
@@ -93,7 +92,7 @@ impl<D: Disk> Fuse<D> {
     }
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     async fn set_flags(&self, caller: &Rights, node: INodeNo, ino: Ino, flags: Flags) -> Result<()> {
         if self.fs.flags(ino).await? == flags {
             return Ok(());

@@ -11,7 +11,7 @@ use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyLock, RequestId};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
 use sld::calls::{Cause, waiting_for};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
-use sld::{Disk, Locks, ObjectId};
+use sld::{Locks, ObjectId};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
@@ -47,7 +47,7 @@ fn kind(typ: i32) -> Option<LockKind> {
     }
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     fn target(&self, node: INodeNo, space: LockSpace) -> LockTarget {
         LockTarget { object: ObjectId::Inode(self.identity.ino(node).0), space }
     }
@@ -116,7 +116,7 @@ impl<D: Disk> Context<D> {
             // On a local file system, no signal makes a call fail that gets its lock at once.
             tokio::time::sleep(PATIENCE).await;
         };
-        let asking = locks.lock(target, owner.0, range, kind, pid, wait, interrupted);
+        let asking = locks.lock(target, owner.0, range, kind, pid, wait, Box::pin(interrupted));
         let answer = match wait {
             Wait::No => asking.await,
             _ => self.door.wait_outside(waiting_for(Cause::Lock, std::pin::pin!(asking))).await,
@@ -172,7 +172,7 @@ impl<D: Disk> Context<D> {
     }
 
     /// Releases all locks of these owners on a file that was closed. Returns the work that is left, if any.
-    pub(crate) fn close_locks<O>(&self, node: INodeNo, owners: O) -> Option<impl Future<Output = ()> + use<D, O>>
+    pub(crate) fn close_locks<O>(&self, node: INodeNo, owners: O) -> Option<impl Future<Output = ()> + use<O>>
     where
         O: IntoIterator<Item = LockOwner>,
     {

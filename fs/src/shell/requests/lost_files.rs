@@ -21,7 +21,7 @@ use crate::shell::outlive::ledger::{Fact, Report};
 use crate::{FsError, Ino};
 use fuser::FileHandle;
 use parking_lot::Mutex;
-use sld::{Disk, DiskError, FlushTarget};
+use sld::{DiskError, FlushTarget};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
@@ -56,7 +56,7 @@ impl LostFiles {
     }
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Changes an entry of the table, and the ledger with it.
     fn set_report(&self, files: &mut HashMap<Ino, Report>, ino: Ino, report: Option<Report>) {
         let before = match report {

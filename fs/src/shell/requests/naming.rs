@@ -9,12 +9,11 @@ use crate::shell::kernel::cached::{Moment, ReplyKind};
 use crate::shell::kernel::found::Found;
 use crate::{Caller, FsError, NewNode, RenameFlags};
 use fuser::{INodeNo, ReplyEntry};
-use sld::Disk;
 
 /// A directory, and a name in it.
 type Place<'a> = (INodeNo, &'a [u8]);
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Hold this guard while a thread makes or removes a name.
     pub(crate) fn change_name(&self, directory: INodeNo, name: &[u8]) -> Renaming<'_> {
         self.cache.change_names((directory.0, name), (directory.0, name))

@@ -30,7 +30,6 @@ use fuser::{
 };
 use shelf::SHELF;
 use site::{Shown, Site};
-use sld::Disk;
 use std::ffi::OsStr;
 use std::io::IoSlice;
 use std::os::unix::ffi::OsStrExt;
@@ -44,7 +43,7 @@ type Opened = (INodeNo, FileHandle);
 /// Takes a listed entry, and returns whether it wants more.
 type Sink<'a> = &'a mut (dyn FnMut(&DirEntry, Shown) -> bool + Send);
 
-impl<D: Disk> Fuse<D> {
+impl Fuse {
     pub(super) fn lookup_past(&self, request: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
         operation!(self, request, LOOKUP, |cx, start, thread| {
@@ -229,7 +228,7 @@ impl<D: Disk> Fuse<D> {
     }
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     async fn find_past(&self, dir: INodeNo, name: &[u8]) -> Result<Shown> {
         let site = self.site(dir, None)?;
         if name == b".." && self.is_on_shelf(&site) {
@@ -254,7 +253,7 @@ impl<D: Disk> Context<D> {
     }
 
     /// Whether a site is a directory directly in `.snapshots`.
-    fn is_on_shelf(&self, site: &Site<D>) -> bool {
+    fn is_on_shelf(&self, site: &Site) -> bool {
         self.pinned.is_none() && site.ino == self.fs.root()
     }
 

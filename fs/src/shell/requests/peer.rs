@@ -4,7 +4,7 @@ use super::context::Context;
 use crate::store::author::MountId;
 use crate::{Attributes, Ino};
 use cluster::BoxFuture;
-use sld::{Disk, Mode};
+use sld::Mode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub(crate) trait Peer: Send + Sync {
     fn note_epoch(&self);
 }
 
-impl<D: Disk> Peer for Context<D> {
+impl Peer for Context {
     fn revoked(&self, ino: u64, keep: Option<Mode>) -> Duration {
         let node = self.identity.node(crate::Ino(ino));
         if keep.is_some() {
@@ -130,7 +130,7 @@ impl<D: Disk> Peer for Context<D> {
     }
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Returns how long the kernel may still use the attributes that this invalidates.
     fn revoke_all(&self, invalidates: bool) -> Duration {
         let (mut wait, mut pages) = (Duration::ZERO, Vec::new());

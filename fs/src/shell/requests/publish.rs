@@ -10,7 +10,6 @@ use crate::shell::kernel::found::Found;
 use crate::shell::kernel::names::{LIFETIME_MAX, Target};
 use crate::{Attributes, FileKind, FsError};
 use fuser::{Errno, FileAttr, Generation, INodeNo, OpenFlags, ReplyAttr, ReplyCreate, ReplyEntry};
-use sld::Disk;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,7 +54,7 @@ pub(crate) fn looks_empty(attributes: &Attributes) -> bool {
     attributes.kind == FileKind::File && attributes.size > 0 && attributes.blocks512 == 0
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// How long the kernel may cache what is sent now.
     pub(crate) fn lease(&self) -> Duration {
         (self.lifetime)().min(LIFETIME_MAX)

@@ -13,7 +13,6 @@ use crate::ops::Detail;
 use crate::shell::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::shell::kernel::found::Found;
 use fuser::{Generation, INodeNo, ReplyDirectoryPlus};
-use sld::Disk;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
@@ -25,7 +24,7 @@ fn generation_of(entry: &DirEntry) -> u64 {
     entry.attributes.as_ref().map_or(entry.generation, |attributes| attributes.generation)
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Replies with names and the attributes of their inodes. `unnoticed`: does not count as an access.
     pub(crate) async fn list_with_attributes(
         &self,

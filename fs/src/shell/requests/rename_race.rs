@@ -33,7 +33,6 @@ use crate::shell::kernel::found::Found;
 use crate::{Attributes, FileKind, FsError, Ino};
 use fuser::INodeNo;
 use parking_lot::Mutex;
-use sld::Disk;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -156,7 +155,7 @@ impl Renames {
     }
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Returns how to answer a thread that has looked up a name.
     pub(crate) async fn beside_renames(
         &self,

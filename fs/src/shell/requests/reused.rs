@@ -14,13 +14,12 @@
 use super::context::Context;
 use crate::{Attributes, FsError, Ino};
 use fuser::INodeNo;
-use sld::Disk;
 use std::time::Duration;
 
 /// The longest wait for the kernel. A rename can hold the old inode's lock while it waits for the caller's directory.
 const RETIRE_MAX: Duration = Duration::from_secs(3);
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// The generation that the kernel has for an inode's number, if it is another one.
     pub(crate) fn other_generation(&self, ino: Ino, generation: u64) -> Option<u64> {
         let node = Some(self.identity.node(ino)).filter(|node| !self.identity.is_root(INodeNo(*node)))?;

@@ -11,14 +11,13 @@ use fuser::{
     ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr,
     StatxMask, TimeOrNow, WriteFlags,
 };
-use sld::Disk;
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
 /// A mount as `fuser` sees it.
-pub(crate) struct Router<D: Disk>(pub(crate) Fuse<D>);
+pub(crate) struct Router(pub(crate) Fuse);
 
 /// Each row has a request, its inodes, and the answer if one of them belongs to a snapshot.
 macro_rules! route {
@@ -30,7 +29,7 @@ macro_rules! route {
     )*};
 }
 
-impl<D: Disk> Filesystem for Router<D> {
+impl Filesystem for Router {
     fn init(&mut self, request: &Request, config: &mut KernelConfig) -> io::Result<()> {
         self.0.init(request, config)
     }

@@ -13,7 +13,6 @@ use crate::shell::caller::Thread;
 use crate::shell::mount::device_number;
 use fuser::{OpenFlags, ReplyOpen};
 use nix::libc;
-use sld::Disk;
 
 /// `sync` opens for reading, and for writing if that fails. The kernel adds flags of its own, so this ignores unknown ones.
 fn are_flags_of_sync(flags: OpenFlags) -> bool {
@@ -32,7 +31,7 @@ fn asks_for_file_system(arguments: &[u8]) -> bool {
     })
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Makes everything durable if `sync -f` opens an inode. Returns the reply, unless the caller has got an error through it.
     pub(crate) async fn serve_sync_command(&self, thread: u32, flags: OpenFlags, reply: ReplyOpen) -> Option<ReplyOpen> {
         let is_asked = are_flags_of_sync(flags)

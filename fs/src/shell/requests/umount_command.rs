@@ -9,13 +9,12 @@
 
 use super::context::Context;
 use crate::shell::caller::Thread;
-use sld::Disk;
 use std::time::Duration;
 
 /// The longest wait for a cluster that seems able to write.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(60);
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Makes this node's changes durable if the thread belongs to `umount`.
     pub(crate) async fn serve_umount_command(&self, thread: u32) {
         if Thread(thread).is_umount() {

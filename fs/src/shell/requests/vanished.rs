@@ -15,7 +15,6 @@ use crate::shell::kernel::cached::ReplyKind;
 use crate::{Attributes, Caller, FileKind, FsError, Ino, NewNode, OpenFlags};
 use nix::libc;
 use parking_lot::Mutex;
-use sld::Disk;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -78,7 +77,7 @@ impl Vanished {
     }
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Runs the operation for which a thread has looked up names.
     pub(crate) async fn by_name<T>(
         &self,
@@ -137,7 +136,7 @@ impl<D: Disk> Context<D> {
                 return Err(FsError::Stale);
             }
             // The kernel has restarted the call already. It checks and truncates nothing of a file that it believes to be new.
-            if let Ok(found) = Box::pin(self.fs.lookup(dir, name)).await
+            if let Ok(found) = self.fs.lookup(dir, name).await
                 && (found.kind, found.uid, found.mode & 0o600) == (FileKind::File, caller.uid, 0o600)
                 && (flags.0 & libc::O_TRUNC == 0 || found.size == 0)
             {

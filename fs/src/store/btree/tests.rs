@@ -4,6 +4,7 @@ use crate::store::inode::Ino;
 use crate::store::inode::Inode;
 use cluster::MirrorId;
 use proptest::prelude::*;
+use sld::Disk;
 use sld::testing::MemoryDisk;
 use std::collections::BTreeMap;
 

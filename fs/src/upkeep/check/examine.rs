@@ -13,19 +13,19 @@ use crate::store::transaction::Source;
 use crate::store::{directory, parents};
 use crate::upkeep::sweep::{Sizes, TAGS_MAX};
 use cluster::BlockNo;
-use sld::{Disk, Extent, Mode, Tag, Want};
+use sld::{Extent, Mode, Tag, TokenSet, Want};
 use std::collections::BTreeSet;
 
-pub(super) struct Examiner<'a, D: Disk> {
-    fs: &'a FileSystem<D>,
-    source: Source<'a, D>,
+pub(super) struct Examiner<'a> {
+    fs: &'a FileSystem,
+    source: Source<'a>,
     sizes: Sizes,
     suspects: &'a Accounts,
     report: &'a mut Report,
 }
 
-impl<'a, D: Disk> Examiner<'a, D> {
-    pub(super) fn new(fs: &'a FileSystem<D>, suspects: &'a Accounts, report: &'a mut Report) -> Self {
+impl<'a> Examiner<'a> {
+    pub(super) fn new(fs: &'a FileSystem, suspects: &'a Accounts, report: &'a mut Report) -> Self {
         Examiner { fs, source: Source::disk(fs.disk()), sizes: Sizes::of(fs.disk()), suspects, report }
     }
 
@@ -34,7 +34,7 @@ impl<'a, D: Disk> Examiner<'a, D> {
         self.sizes.contain(start, len) || Sizes::of(self.fs.disk()).contain(start, len)
     }
 
-    async fn tokens(&self, inodes: &[Ino]) -> Result<D::Tokens> {
+    async fn tokens(&self, inodes: &[Ino]) -> Result<TokenSet> {
         let wants: Vec<Want> =
             inodes.iter().filter(|ino| self.exist(ino.block(), 1)).map(|ino| (ino.object(), Mode::Shared)).collect();
         self.fs.tokens(&wants).await

@@ -4,6 +4,7 @@
 //! `FS_DAMAGE_SEEDS=100..2100 cargo test --release random_damage` runs a different range of seeds.
 //! `FS_DAMAGE_FILES` sets the size of the image.
 
+use crate::ops::Detail;
 use crate::ops::data::{At, Payload};
 use crate::ops::tests::{ROOT, clock, fresh};
 use crate::ops::xattr::SetMode;
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::testing::{Image, MemoryDisk};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// Number of files in the image.
 fn files() -> usize {
@@ -48,16 +50,16 @@ async fn images() -> (Image, Image) {
             fs.link(file, dirs[i % dirs.len()], format!("link{i}").as_bytes()).await.unwrap();
         }
         if i == files() / 3 * 2 {
-            older = Some(fs.disk().image());
+            older = Some(fs.memory().image());
         }
     }
-    (fs.disk().image(), older.unwrap())
+    (fs.memory().image(), older.unwrap())
 }
 
 /// The readable files, by path, with their contents.
 type Files = BTreeMap<String, (crate::Ino, Bytes)>;
 
-async fn read_all(fs: &FileSystem<MemoryDisk>) -> Files {
+async fn read_all(fs: &FileSystem) -> Files {
     let (mut files, mut seen) = (Files::new(), BTreeSet::from([fs.root()]));
     let mut pending = vec![(fs.root(), String::new())];
     while let Some((dir, path)) = pending.pop() {
@@ -66,7 +68,7 @@ async fn read_all(fs: &FileSystem<MemoryDisk>) -> Files {
             entries.push(entry);
             entries.len() < 10_000
         };
-        let _ = fs.read_directory_unnoticed(dir, 2, &mut sink, true).await;
+        let _ = fs.read_directory_unnoticed(dir, 2, &mut sink, Detail::Attributes).await;
         for entry in entries {
             let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
             if entry.kind == FileKind::Directory {
@@ -125,7 +127,7 @@ async fn survive(seed: u64, image: &Image, older: &Image) -> bool {
     let mut random = Random::new(seed);
     let hit = damage(&disk, image, older, &mut random);
     let is_known = hit.is_empty();
-    let fs = FileSystem::open_damaged(disk.clone(), clock()).await;
+    let fs = FileSystem::open_damaged(Arc::new(disk.clone()), clock()).await;
     let before = read_all(&fs).await;
     let found = fs.report().await;
     let left = fs.repair_all().await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));

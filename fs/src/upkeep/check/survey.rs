@@ -9,7 +9,7 @@ use super::{Report, damage};
 use crate::error::Result;
 use crate::ops::FileSystem;
 use crate::store::inode::{FileKind, Ino, Inode, Parent};
-use crate::upkeep::frozen::{Frozen, Stored};
+use crate::upkeep::frozen::Frozen;
 use crate::upkeep::sweep::{Sizes, owners_in};
 use cluster::BlockNo;
 use lru::LruCache;
@@ -58,19 +58,19 @@ impl Accounts {
     }
 }
 
-pub(super) struct Survey<'a, D: Disk> {
-    fs: &'a FileSystem<D>,
-    disk: Frozen<Stored<D>>,
+pub(super) struct Survey<'a> {
+    fs: &'a FileSystem,
+    disk: Frozen,
     sizes: Sizes,
     accounts: Accounts,
     followed: LruCache<Ino, ()>,
 }
 
-impl<'a, D: Disk> Survey<'a, D> {
-    pub(super) fn new(fs: &'a FileSystem<D>) -> Self {
+impl<'a> Survey<'a> {
+    pub(super) fn new(fs: &'a FileSystem) -> Self {
         let sizes = Sizes::of(fs.disk());
         let accounts = Accounts::new(sizes.blocks());
-        Survey { fs, disk: Frozen::new(Stored(fs.disk().clone())), sizes, accounts, followed: LruCache::sparse(FOLLOWED_MAX) }
+        Survey { fs, disk: Frozen::of(fs.shared_disk()), sizes, accounts, followed: LruCache::sparse(FOLLOWED_MAX) }
     }
 
     /// Books a batch of tags, and the inodes among them. Calls `tell` while a large inode takes time.

@@ -14,10 +14,11 @@ use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, MirrorId};
 use sld::testing::MemoryDisk;
 use sld::{Kind, Tag};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 struct Planted {
-    fs: FileSystem<MemoryDisk>,
+    fs: FileSystem,
     file: Ino,
     dir: Ino,
 }
@@ -36,27 +37,27 @@ async fn planted() -> Planted {
     Planted { fs, file, dir }
 }
 
-async fn issues(fs: &FileSystem<MemoryDisk>) -> Vec<Issue> {
+async fn issues(fs: &FileSystem) -> Vec<Issue> {
     fs.report().await.issues
 }
 
 impl Planted {
     fn tag(&self, block: BlockNo) -> Tag {
-        self.fs.disk().image()[&block].0
+        self.fs.memory().image()[&block].0
     }
 
     fn damage(&self, block: BlockNo, change: impl FnOnce(&mut [u8])) {
-        let (tag, bytes) = self.fs.disk().image()[&block].clone();
+        let (tag, bytes) = self.fs.memory().image()[&block].clone();
         let mut bytes = bytes.to_vec();
         change(&mut bytes);
-        self.fs.disk().overwrite(block, tag, Bytes::from(bytes));
+        self.fs.memory().overwrite(block, tag, Bytes::from(bytes));
     }
 
     fn rewrite(&self, ino: Ino, change: impl FnOnce(&mut Inode)) {
-        let (tag, bytes) = self.fs.disk().image()[&ino.block()].clone();
+        let (tag, bytes) = self.fs.memory().image()[&ino.block()].clone();
         let mut inode = Inode::decode(&bytes, ino).unwrap();
         change(&mut inode);
-        self.fs.disk().overwrite(ino.block(), tag, inode.encode());
+        self.fs.memory().overwrite(ino.block(), tag, inode.encode());
     }
 
     async fn collect(&self, dry_run: bool) -> GcReport {
@@ -64,7 +65,7 @@ impl Planted {
     }
 
     fn block_of(&self, kind: Kind, owner: Ino) -> BlockNo {
-        let image = self.fs.disk().image();
+        let image = self.fs.memory().image();
         image.iter().find(|(_, (tag, _))| tag.kind == kind && tag.owner == owner.0).map(|(block, _)| *block).unwrap()
     }
 }
@@ -77,9 +78,9 @@ async fn leftovers_are_found_and_collected() {
     let block = |index| BlockNo::new(MirrorId(1), index);
     let zeros = Bytes::from(vec![0; BLOCK_SIZE]);
     let tag = |kind, owner| Tag { kind, owner, offset: 5, birth: 1 };
-    p.fs.disk().overwrite(block(2000), tag(Kind::Data, p.file.0), zeros.clone());
-    p.fs.disk().overwrite(block(2001), tag(Kind::Data, 777), zeros.clone());
-    p.fs.disk().overwrite(block(2002), tag(Kind::Directory, p.dir.0), zeros.clone());
+    p.fs.memory().overwrite(block(2000), tag(Kind::Data, p.file.0), zeros.clone());
+    p.fs.memory().overwrite(block(2001), tag(Kind::Data, 777), zeros.clone());
+    p.fs.memory().overwrite(block(2002), tag(Kind::Directory, p.dir.0), zeros.clone());
     let orphan = Ino(block(2003).pack());
     let mut inode = Inode::new(orphan, 1, 0o100_644, 0, 0, crate::store::format::Time::default());
     inode.parents.push(Parent { dir: p.dir.0, hash: 64, seq: 9 });
@@ -89,8 +90,8 @@ async fn leftovers_are_found_and_collected() {
     if let Body::Tree(root) = &mut inode.body {
         root.insert(0, &ExtentRecord { start: block(2004), len: 1, flags: 0 }.encode());
     }
-    p.fs.disk().overwrite(block(2003), inode.tag(Kind::Inode, 0), inode.encode());
-    p.fs.disk().overwrite(block(2004), Tag { offset: 0, ..tag(Kind::Data, orphan.0) }, zeros);
+    p.fs.memory().overwrite(block(2003), inode.tag(Kind::Inode, 0), inode.encode());
+    p.fs.memory().overwrite(block(2004), Tag { offset: 0, ..tag(Kind::Data, orphan.0) }, zeros);
     p.rewrite(p.file, |inode| {
         inode.parents.push(Parent { dir: p.dir.0, hash: 64, seq: 10 });
         inode.links += 1;
@@ -115,7 +116,7 @@ async fn leftovers_are_found_and_collected() {
 async fn the_collector_resumes_where_it_stopped() {
     let p = planted().await;
     let zeros = Bytes::from(vec![0; BLOCK_SIZE]);
-    p.fs.disk().overwrite(BlockNo::new(MirrorId(1), 4095), Tag { kind: Kind::Data, owner: 5, offset: 0, birth: 1 }, zeros);
+    p.fs.memory().overwrite(BlockNo::new(MirrorId(1), 4095), Tag { kind: Kind::Data, owner: 5, offset: 0, birth: 1 }, zeros);
     let whole = p.collect(true).await;
     assert_eq!((whole.leaked, whole.next), (1, None));
     let stopped = p.fs.collect(GcOptions::default(), &mut |_| false).await.unwrap();
@@ -150,7 +151,7 @@ async fn collector_saves_files_without_names() {
         }
     };
     fill(dir, 0..50).await;
-    let old = fs.disk().image();
+    let old = fs.memory().image();
     fill(dir, 50..80).await;
     // Create two nested directories with files in the inner one. Then restore the old leaves of `dir`, which have no entry
     // for the outer one.
@@ -158,7 +159,7 @@ async fn collector_saves_files_without_names() {
     fill(sub, 80..90).await;
     let leaves = old.iter().filter(|(_, (tag, _))| tag.kind == Kind::Directory && tag.owner == dir.0);
     for (leaf, (tag, bytes)) in leaves {
-        fs.disk().overwrite(*leaf, *tag, bytes.clone());
+        fs.memory().overwrite(*leaf, *tag, bytes.clone());
     }
     // Other users continue to work. Afterwards the directory's block looks as if they had removed the names.
     for number in 0..40 {
@@ -187,8 +188,8 @@ async fn collector_scans_large_directories_in_batches() {
     for number in 0..5000 {
         fs.make(&ROOT, dir, format!("{number:0>200}").as_bytes(), NewNode::File, 0o644).await.unwrap();
     }
-    let disk = CutOff::new(fs.disk().clone());
-    let fs = FileSystem::mount(disk.clone(), clock()).await.unwrap();
+    let disk = CutOff::new(fs.memory().clone());
+    let fs = FileSystem::mount(Arc::new(disk.clone()), clock()).await.unwrap();
     let report = fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
     assert_eq!((report.counts, report.skipped), (0, 0));
     let most = disk.reads.1.load(Ordering::Relaxed);
@@ -205,7 +206,7 @@ async fn collector_saves_files_of_damaged_directories() {
     let sub = make(dir, b"sub", NewNode::Directory).await;
     make(sub, b"below", NewNode::File).await;
     fs.write(file, At::Offset(0), Payload::new(0, b"whole"), false).await.unwrap();
-    fs.disk().damage(dir.block());
+    fs.memory().damage(dir.block());
     for rescued in [2, 0] {
         let done = fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
         assert_eq!((done.rescued, done.orphans, done.leaked), (rescued, 0, 0), "{done:?}");
@@ -229,11 +230,11 @@ async fn collector_adds_missing_names_to_inodes() {
         // Earlier versions of Pulsar wrote inodes without names.
         let mut inode = fs.inode(ino).await.unwrap();
         inode.names.clear();
-        fs.disk().overwrite(ino.block(), inode.tag(Kind::Inode, 0), inode.encode());
+        fs.memory().overwrite(ino.block(), inode.tag(Kind::Inode, 0), inode.encode());
     }
     fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
-    fs.disk().damage(dir.block());
-    fs.disk().damage(fs.root().block());
+    fs.memory().damage(dir.block());
+    fs.memory().damage(fs.root().block());
     for ino in files {
         let inode = fs.inode(ino).await.unwrap();
         assert_eq!(inode.name_of(inode.parents[0]).unwrap(), &b"file"[..]);
@@ -247,7 +248,7 @@ async fn rescued_files_keep_distinct_names() {
     for name in [b"a", b"b"] {
         let dir = fs.make(&ROOT, fs.root(), name, NewNode::Directory, 0o755).await.unwrap().ino;
         files.push(fs.make(&ROOT, dir, b"Makefile", NewNode::File, 0o644).await.unwrap().ino);
-        fs.disk().damage(dir.block());
+        fs.memory().damage(dir.block());
     }
     fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
     let home = fs.lookup(fs.root(), crate::ops::LOST_AND_FOUND).await.unwrap().ino;

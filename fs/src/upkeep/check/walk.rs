@@ -62,7 +62,7 @@ pub(super) struct Part {
 
 impl Part {
     /// Reads a part. The caller must hold the inode's token.
-    pub(super) async fn read<D: Disk>(source: Source<'_, D>, inode: &Inode, place: Place) -> Result<Part> {
+    pub(super) async fn read(source: Source<'_>, inode: &Inode, place: Place) -> Result<Part> {
         let mut part = Part { place, ..Part::default() };
         let problem = match place {
             Place::Fields => damage(part.read_fields(source, inode).await)?.map_err(Problem::Fields),
@@ -77,7 +77,7 @@ impl Part {
         self.pointers.extend(blocks.into_iter().map(|start| Pointer { blocks: Extent { start, len: 1 }, tag }));
     }
 
-    async fn read_fields<D: Disk>(&mut self, source: Source<'_, D>, inode: &Inode) -> Result<()> {
+    async fn read_fields(&mut self, source: Source<'_>, inode: &Inode) -> Result<()> {
         self.next = matches!(inode.body, Body::Tree(_)).then_some(0);
         self.problems.extend((inode.flags & MENDED != 0).then_some(Problem::Mended));
         self.problems.extend((inode.flags & RESIDUE != 0).then_some(Problem::Residue));
@@ -90,7 +90,7 @@ impl Part {
         require(possible_size(inode) == inode.size, "the size does not match the contents")
     }
 
-    async fn read_leaf<D: Disk>(&mut self, source: Source<'_, D>, inode: &Inode, from: u64) -> Result<()> {
+    async fn read_leaf(&mut self, source: Source<'_>, inode: &Inode, from: u64) -> Result<()> {
         // A program may have emptied the file since the last part.
         let Ok(root) = inode.root() else { return Ok(()) };
         let visit = btree::visit(source, inode, from).await;
@@ -113,7 +113,7 @@ impl Part {
         Ok(())
     }
 
-    async fn read_history<D: Disk>(&mut self, source: Source<'_, D>, inode: &Inode, from: u64) -> Result<()> {
+    async fn read_history(&mut self, source: Source<'_>, inode: &Inode, from: u64) -> Result<()> {
         let Some(history) = History::of(source, inode).await? else { return Ok(()) };
         let visit = btree::visit(source, &history, from).await;
         self.next = visit.next;
@@ -128,7 +128,7 @@ impl Part {
     }
 
     /// The key up to which an extent counts.
-    async fn key_after<D: Disk>(&self, source: Source<'_, D>, inode: &Inode, leaf: &Node, index: usize) -> Result<u64> {
+    async fn key_after(&self, source: Source<'_>, inode: &Inode, leaf: &Node, index: usize) -> Result<u64> {
         if index + 1 < leaf.len() {
             return Ok(leaf.key(index + 1));
         }
@@ -147,7 +147,7 @@ pub(crate) fn possible_size(inode: &Inode) -> u64 {
 }
 
 /// Reads an inode under its token.
-pub(super) async fn peek(disk: &impl Disk, ino: Ino) -> Result<Inode> {
+pub(super) async fn peek(disk: &dyn Disk, ino: Ino) -> Result<Inode> {
     let _tokens = disk.acquire(&[(ino.object(), Mode::Shared)]).await?;
     load_even_removed(Source::disk(disk), ino).await
 }
@@ -170,7 +170,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Reads the next part. Returns `None` at the end, or if the inode is gone.
-    pub(super) async fn next(&mut self, disk: &impl Disk) -> Result<Option<Part>> {
+    pub(super) async fn next(&mut self, disk: &dyn Disk) -> Result<Option<Part>> {
         let _tokens = disk.acquire(&[(self.inode.object(), Mode::Shared)]).await?;
         let now = damage(load_even_removed(Source::disk(disk), self.inode.ino).await)?.ok();
         self.is_inexact |= now.as_ref() != Some(self.inode);
@@ -214,7 +214,7 @@ impl<'a> Walk<'a> {
 
 /// Follows the parents of a directory up to the root, a loop, or a directory that `is_known`. Returns each directory with its
 /// record. A directory with several records ends the way, because only their entries say which one counts.
-pub(super) async fn way_up(disk: &impl Disk, dir: &Inode, mut is_known: impl FnMut(Ino) -> bool) -> Result<Vec<(Ino, Parent)>> {
+pub(super) async fn way_up(disk: &dyn Disk, dir: &Inode, mut is_known: impl FnMut(Ino) -> bool) -> Result<Vec<(Ino, Parent)>> {
     let (mut way, mut seen, mut at) = (Vec::new(), std::collections::BTreeSet::new(), dir.clone());
     while let [record] = at.parents[..]
         && at.is_directory()

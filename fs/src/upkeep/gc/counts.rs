@@ -10,7 +10,7 @@ use crate::store::format::Time;
 use crate::store::inode::{Body, FileKind, Ino, Inode};
 use crate::store::transaction::Source;
 use crate::store::{directory, extent};
-use sld::{Disk, Mode};
+use sld::Mode;
 
 /// Number of names, or of runs of a file's blocks, that are counted while the token is held.
 const PORTION: usize = 256;
@@ -41,7 +41,7 @@ struct Counted {
     next: Option<u64>,
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Counts the blocks and directories of an inode, and corrects its counts. Returns true if they were wrong.
     pub(super) async fn collect_counts(&self, ino: Ino, dry_run: bool) -> Result<bool> {
         let (mut began, mut counted) = (None, Counted::default());
@@ -85,7 +85,7 @@ impl<D: Disk> FileSystem<D> {
 }
 
 /// Whether an inode's counts are right. The caller must keep it from changing.
-pub(super) async fn are_right<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<bool> {
+pub(super) async fn are_right(source: Source<'_>, inode: &Inode) -> Result<bool> {
     let mut counted = count_own(source, inode).await?;
     while counted.next.is_some() {
         counted = count_more(source, inode, counted).await?;
@@ -94,7 +94,7 @@ pub(super) async fn are_right<D: Disk>(source: Source<'_, D>, inode: &Inode) -> 
 }
 
 /// Counts the blocks that an inode owns besides its own, without a file's data.
-async fn count_own<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Counted> {
+async fn count_own(source: Source<'_>, inode: &Inode) -> Result<Counted> {
     let blocks = structures(source, inode).await?.len() as u64;
     let is_tree = matches!(inode.body, Body::Tree(_));
     let has_more = is_tree && matches!(inode.kind(), FileKind::File | FileKind::Directory);
@@ -102,7 +102,7 @@ async fn count_own<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Coun
 }
 
 /// Counts the next batch of a file's data, or of a directory's names. The names must be settled already.
-async fn count_more<D: Disk>(source: Source<'_, D>, inode: &Inode, mut counted: Counted) -> Result<Counted> {
+async fn count_more(source: Source<'_>, inode: &Inode, mut counted: Counted) -> Result<Counted> {
     let mut at = counted.next.take().unwrap_or(0);
     if inode.is_directory() {
         let listed = directory::list(source, inode, at, PORTION).await?;

@@ -16,7 +16,7 @@ use crate::store::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
 use crate::store::transaction::{Duty, Source};
 use crate::store::{btree, extent};
 use cluster::BlockNo;
-use sld::{Disk, DiskError, Extent, FlushTarget, Kind, Mode, Tag};
+use sld::{DiskError, Extent, FlushTarget, Kind, Mode, Tag};
 use std::collections::BTreeMap;
 
 /// Maximum number of searches in an owner's tree while its token is held.
@@ -25,7 +25,7 @@ const PORTION: usize = 64;
 /// Blocks of one batch of a sweep, in order, with their tags.
 pub(super) type Tagged = Vec<(BlockNo, Tag)>;
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Makes this node's allocations and frees for an inode visible in the tags.
     pub(crate) async fn show_in_tags(&self, ino: Ino) -> Result<()> {
         match self.disk().flush_quietly(&[FlushTarget::Object(ino.object())]).await {
@@ -204,14 +204,14 @@ fn span(blocks: &[(BlockNo, Tag)]) -> Option<Extent> {
 }
 
 /// The blocks of an inode's attributes and further parent records.
-async fn attachments<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Vec<BlockNo>> {
+async fn attachments(source: Source<'_>, inode: &Inode) -> Result<Vec<BlockNo>> {
     let mut blocks = attribute_blocks(source, inode).await?;
     blocks.extend(inode.overflow.iter().copied().map(BlockNo::unpack));
     Ok(blocks)
 }
 
 /// The blocks that an inode owns, besides its own block and file data.
-pub(super) async fn structures<D: Disk>(source: Source<'_, D>, inode: &Inode) -> Result<Vec<BlockNo>> {
+pub(super) async fn structures(source: Source<'_>, inode: &Inode) -> Result<Vec<BlockNo>> {
     let mut blocks = attachments(source, inode).await?;
     if let Body::Tree(_) = inode.body {
         blocks.extend(btree::blocks(source, inode, usize::MAX).await?);
@@ -220,7 +220,7 @@ pub(super) async fn structures<D: Disk>(source: Source<'_, D>, inode: &Inode) ->
 }
 
 /// Counts the blocks at the start of a list that one search finds at the places in their tags.
-pub(super) async fn in_place<D: Disk>(source: Source<'_, D>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
+pub(super) async fn in_place(source: Source<'_>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
     let count = in_use(source, inode, blocks).await?;
     let (0, Some((block, tag)), Some(history)) = (count, blocks.first(), History::of(source, inode).await?) else {
         return Ok(count);
@@ -238,7 +238,7 @@ pub(super) async fn in_place<D: Disk>(source: Source<'_, D>, inode: &Inode, bloc
 }
 
 /// The same without the blocks that only snapshots need.
-async fn in_use<D: Disk>(source: Source<'_, D>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
+async fn in_use(source: Source<'_>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
     let Some((block, tag)) = blocks.first() else { return Ok(0) };
     Ok(match (tag.kind, &inode.body) {
         (Kind::Attribute, _) => attachments(source, inode).await?.contains(block).into(),

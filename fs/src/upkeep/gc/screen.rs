@@ -11,7 +11,7 @@ use crate::store::extent::RESIDUE;
 use crate::store::inode::{Ino, MENDED};
 use crate::store::parents;
 use crate::store::transaction::Source;
-use crate::upkeep::frozen::{Frozen, Stored};
+use crate::upkeep::frozen::Frozen;
 use crate::upkeep::sweep::{by_owner, inodes_in};
 use cluster::BlockNo;
 use sld::{Disk, Tag};
@@ -19,10 +19,10 @@ use sld::{Disk, Tag};
 /// The number of inodes in one request.
 const REQUEST_INODES: usize = 256;
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Returns the inodes of a batch that need a closer look, and the owners whose blocks do.
     pub(super) async fn suspects(&self, batch: &[(BlockNo, Tag)]) -> (Vec<Ino>, Vec<(u64, Tagged)>) {
-        let stored = Frozen::new(Stored(self.disk().clone()));
+        let stored = Frozen::of(self.shared_disk());
         let (source, mut inodes, mut owners) = (Source::disk(&stored), Vec::new(), Vec::new());
         for some in inodes_in(batch).chunks(REQUEST_INODES) {
             stored.preload(some).await;
@@ -39,7 +39,7 @@ impl<D: Disk> FileSystem<D> {
         (inodes, owners)
     }
 
-    async fn is_sound_file(&self, source: Source<'_, impl Disk>, ino: Ino) -> Result<bool> {
+    async fn is_sound_file(&self, source: Source<'_>, ino: Ino) -> Result<bool> {
         let inode = load(source, ino).await?;
         if inode.is_directory() || inode.is_orphan() || inode.lacks_names() || inode.flags & (MENDED | RESIDUE) != 0 {
             return Ok(false);
@@ -54,7 +54,7 @@ impl<D: Disk> FileSystem<D> {
     }
 }
 
-async fn uses_all(source: Source<'_, impl Disk>, owner: Ino, mut blocks: &[(BlockNo, Tag)]) -> Result<bool> {
+async fn uses_all(source: Source<'_>, owner: Ino, mut blocks: &[(BlockNo, Tag)]) -> Result<bool> {
     let inode = load_even_removed(source, owner).await?;
     while let count @ 1.. = in_place(source, &inode, blocks).await? {
         blocks = &blocks[count..];

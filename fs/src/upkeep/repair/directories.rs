@@ -19,8 +19,8 @@ use crate::store::{btree, parents};
 use crate::upkeep::check::Progress;
 use crate::upkeep::sweep::Sweep;
 use bytes::Bytes;
-use cluster::BlockNo;
-use sld::{After, Disk, DiskError, FlushTarget, Kind, Mode};
+use cluster::{BlockNo, BoxFuture};
+use sld::{After, DiskError, FlushTarget, Kind, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Added to the counter of sequence numbers, since the damaged blocks may have had a higher one than all others.
@@ -34,7 +34,7 @@ fn is_fatal(error: &FsError) -> bool {
     matches!(error, FsError::Disk(DiskError::Lost | DiskError::Shutdown))
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Collects the names that damaged directories have lost. Changes nothing, and skips damaged inodes.
     pub(super) async fn lost_names(&self, dirs: &BTreeSet<Ino>, progress: Progress<'_>) -> Result<LostNames> {
         let (mut missing, mut seen, mut sweep) = (Vec::new(), BTreeMap::new(), Sweep::new(self.disk()));
@@ -129,13 +129,17 @@ impl<D: Disk> FileSystem<D> {
     ///
     /// # Errors
     /// `Corrupt` if one was; those of the disk.
-    pub async fn check_complete(&self, dir: Ino) -> Result<()> {
-        let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;
-        match self.load(Source::disk(self.disk()), dir).await {
-            Ok(inode) if inode.flags & MENDED != 0 => Err(FsError::corrupt(dir.block(), "names are missing; run fsck --repair")),
-            Ok(_) | Err(FsError::Stale) => Ok(()),
-            Err(error) => Err(error),
-        }
+    pub fn check_complete(&self, dir: Ino) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;
+            match self.load(Source::disk(self.disk()), dir).await {
+                Ok(inode) if inode.flags & MENDED != 0 => {
+                    Err(FsError::corrupt(dir.block(), "names are missing; run fsck --repair"))
+                }
+                Ok(_) | Err(FsError::Stale) => Ok(()),
+                Err(error) => Err(error),
+            }
+        })
     }
 
     /// Restores the lost entries of mended directories. Returns the number of names. Names that were taken meanwhile stay with

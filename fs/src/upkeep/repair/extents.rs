@@ -16,7 +16,7 @@ use crate::store::{btree, extent};
 use crate::upkeep::check::{Progress, damage};
 use crate::upkeep::sweep::Sweep;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{Disk, Kind, Mode};
+use sld::{Kind, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of runs that one operation adds to a tree.
@@ -62,7 +62,7 @@ fn combine(records: &[Known], tagged: &[Run]) -> Vec<Run> {
     runs
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Reads what is left of a closed file's tree.
     async fn old_records(&self, inode: &Inode) -> Result<Vec<Known>> {
         let (mut records, mut next) = (Vec::new(), Some(0));
@@ -161,7 +161,7 @@ impl<D: Disk> FileSystem<D> {
     }
 
     /// Like `edit`, but fails if a program has removed the file, which frees its blocks.
-    async fn edit_again(&self, before: &Inode) -> Result<(Work<'_, D>, Inode)> {
+    async fn edit_again(&self, before: &Inode) -> Result<(Work<'_>, Inode)> {
         let (work, inode) = self.edit(before.ino).await?;
         if inode.generation != before.generation || inode.is_orphan() { Err(FsError::Stale) } else { Ok((work, inode)) }
     }

@@ -12,7 +12,7 @@ use crate::store::inode::{Age, FileKind, Ino, Inode};
 use crate::store::transaction::{Duty, Source, Transaction};
 use crate::upkeep::check::{Progress, claim, damage};
 use cluster::BlockNo;
-use sld::{After, Block, Disk, Kind, Mode, Tag};
+use sld::{After, Block, Kind, Mode, Tag};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history of a damaged inode. Of several, the greatest is the right one.
@@ -39,7 +39,7 @@ impl Past {
     }
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Finds the histories of damaged inodes by their tags.
     pub(super) async fn search_histories(&self, inodes: &BTreeSet<Ino>, progress: Progress<'_>) -> Result<BTreeMap<Ino, Past>> {
         let (mut found, mut all) = (BTreeMap::new(), Changed::after(self.disk(), 0));
@@ -90,7 +90,7 @@ impl<D: Disk> FileSystem<D> {
     /// Returns the key at which the repair continues.
     async fn mend_records(
         &self,
-        tx: &mut Transaction<'_, D>,
+        tx: &mut Transaction<'_>,
         inode: &Inode,
         mut history: History,
         from: u64,

@@ -12,7 +12,7 @@ use crate::upkeep::check::{Name, damage, possible_size};
 use crate::upkeep::sweep::Sweep;
 use bytes::Bytes;
 use cluster::BlockNo;
-use sld::{After, Disk, Kind, Mode, Tag};
+use sld::{After, Kind, Mode, Tag};
 
 /// A record that makes an inode its own parent, like the root. The collector moves other inodes with only this record to
 /// `lost+found`.
@@ -21,18 +21,18 @@ pub(super) fn own_parent(ino: Ino) -> Parent {
 }
 
 /// Writes an inode, and commits the work unless a copy has gone missing.
-pub(super) async fn store<D: Disk>(mut work: Work<'_, D>, inode: &Inode, is_whole: IsWhole<'_>) -> Result<()> {
+pub(super) async fn store(mut work: Work<'_>, inode: &Inode, is_whole: IsWhole<'_>) -> Result<()> {
     inode.write(&mut work.tx, &[]);
     commit(work, is_whole).await
 }
 
-async fn commit<D: Disk>(work: Work<'_, D>, is_whole: IsWhole<'_>) -> Result<()> {
+async fn commit(work: Work<'_>, is_whole: IsWhole<'_>) -> Result<()> {
     if is_whole() { work.commit().await.map(drop) } else { Err(FsError::Again) }
 }
 
-impl<D: Disk> FileSystem<D> {
+impl FileSystem {
     /// Begins a change of one inode.
-    pub(super) async fn edit(&self, ino: Ino) -> Result<(Work<'_, D>, Inode)> {
+    pub(super) async fn edit(&self, ino: Ino) -> Result<(Work<'_>, Inode)> {
         let work = self.begin_repair(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         let inode = self.load(work.tx.source(), ino).await?;
         Ok((work, inode))

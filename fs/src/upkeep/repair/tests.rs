@@ -9,7 +9,6 @@ use crate::upkeep::check::Report;
 use crate::upkeep::gc::GcOptions;
 use crate::{FileKind, FsError, Ino};
 use cluster::BlockNo;
-use sld::testing::MemoryDisk;
 use std::collections::{BTreeMap, BTreeSet};
 
 const NAMES: usize = 1500;
@@ -19,7 +18,7 @@ fn name(i: usize) -> Vec<u8> {
 }
 
 struct Damaged {
-    fs: FileSystem<MemoryDisk>,
+    fs: FileSystem,
     dir: Ino,
     /// All names in the directory, with their inodes.
     names: BTreeMap<Vec<u8>, Ino>,
@@ -73,7 +72,7 @@ async fn repair_restores_names_in_damaged_directories() {
     for every in [1, 2, 7, 1000] {
         let d = prepare().await;
         // The last blocks are the highest nodes.
-        d.blocks.iter().rev().step_by(every).for_each(|block| d.fs.disk().damage(*block));
+        d.blocks.iter().rev().step_by(every).for_each(|block| d.fs.memory().damage(*block));
         assert_eq!(d.fs.plan_repair(&d.issues().await).await, [(d.dir, Change::Names)]);
         let (replaced, restored) = d.repair().await;
         assert!(replaced > 0 && restored > 0, "{replaced} blocks, {restored} names");
@@ -85,7 +84,7 @@ async fn repair_restores_names_in_damaged_directories() {
 #[tokio::test]
 async fn interrupted_repairs_resume() {
     let d = prepare().await;
-    d.blocks.iter().for_each(|block| d.fs.disk().damage(*block));
+    d.blocks.iter().for_each(|block| d.fs.memory().damage(*block));
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();
     // The collector must not treat the inodes as lost.
     d.fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
@@ -103,10 +102,10 @@ async fn repair_restores_names_from_unreachable_leaves() {
     for ino in d.names.values() {
         let mut inode = d.fs.inode(*ino).await.unwrap();
         inode.names.clear();
-        d.fs.disk().overwrite(ino.block(), inode.tag(sld::Kind::Inode, 0), inode.encode());
+        d.fs.memory().overwrite(ino.block(), inode.tag(sld::Kind::Inode, 0), inode.encode());
     }
     let inner = d.blocks.last().unwrap();
-    d.fs.disk().damage(*inner);
+    d.fs.memory().damage(*inner);
     let (replaced, restored) = d.repair().await;
     assert!(replaced == 1 && restored > 0, "{restored} names");
     d.assert_whole().await;
@@ -115,7 +114,7 @@ async fn repair_restores_names_from_unreachable_leaves() {
 #[tokio::test]
 async fn repair_preserves_newly_created_names() {
     let d = prepare().await;
-    d.blocks.iter().for_each(|block| d.fs.disk().damage(*block));
+    d.blocks.iter().for_each(|block| d.fs.memory().damage(*block));
     let dirs = BTreeSet::from([d.dir]);
     let lost = d.fs.lost_names(&dirs, &mut |_, _, _| {}).await.unwrap();
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();
@@ -135,8 +134,8 @@ async fn repair_preserves_newly_created_names() {
 async fn names_survive_a_lost_superblock() {
     let fs = fresh(&[4096]).await;
     let file = fs.make(&ROOT, fs.root(), b"file", NewNode::File, 0o644).await.unwrap().ino;
-    fs.disk().damage(BlockNo::new(fs.root().block().mirror, 0));
-    let again = FileSystem::mount(fs.disk().clone(), crate::ops::tests::clock()).await.unwrap();
+    fs.memory().damage(BlockNo::new(fs.root().block().mirror, 0));
+    let again = FileSystem::mount(fs.shared_disk(), crate::ops::tests::clock()).await.unwrap();
     assert_eq!(again.lookup(again.root(), b"file").await.unwrap().ino, file);
     let report = again.report().await;
     assert!(!report.is_sound() && report.files == 1, "{report:?}");

@@ -8,7 +8,6 @@ use crate::{Ino, Result};
 use bytes::Bytes;
 use cluster::config::Cut;
 use parking_lot::Mutex;
-use sld::Disk;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,13 +34,13 @@ pub(crate) struct Ahead {
     pieces: Mutex<BTreeMap<Key, Piece>>,
 }
 
-async fn fetch<D: Disk>(site: &Site<D>, offset: u64, length: u64) -> Result<Bytes> {
+async fn fetch(site: &Site, offset: u64, length: u64) -> Result<Bytes> {
     Ok(site.view.read_unnoticed(site.ino, offset, length as u32).await?.contiguous())
 }
 
 impl Ahead {
     /// Reads up to `length` bytes of a file, in parts.
-    pub(super) async fn read<D: Disk>(self: &Arc<Self>, site: &Site<D>, offset: u64, length: u32) -> Result<Vec<Bytes>> {
+    pub(super) async fn read(self: &Arc<Self>, site: &Site, offset: u64, length: u32) -> Result<Vec<Bytes>> {
         let size = site.view.attributes(site.ino).await?.size;
         let end = offset.saturating_add(length.into()).min(size);
         if let Some((from, to)) = self.streams.advance(node_in(site.slot, site.ino).0, offset.min(end), end, size) {
@@ -66,7 +65,7 @@ impl Ahead {
     }
 
     /// Starts to fetch a piece of a file of this size, if there is room.
-    fn begin<D: Disk>(self: &Arc<Self>, site: &Site<D>, index: u64, size: u64) {
+    fn begin(self: &Arc<Self>, site: &Site, index: u64, size: u64) {
         let (key, offset, mut pieces) = ((site.number, site.ino, index), index * PIECE_BYTES, self.pieces.lock());
         if pieces.len() >= PIECES_MAX || pieces.contains_key(&key) {
             return;

@@ -14,7 +14,6 @@ use crate::{DirEntry, FileKind, FsError, Ino, Result};
 use bytes::Bytes;
 use cluster::config::{Cut, Snapshot};
 use fuser::{Errno, FileAttr, Generation, INodeNo, ReplyEntry};
-use sld::Disk;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// No snapshot has this slot.
@@ -24,7 +23,7 @@ const BRIEF: Duration = Duration::from_millis(10);
 /// The cookies of `.` and `..` come before those of the snapshots.
 const DOTS: u64 = 2;
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Whether the shelf would have this name.
     pub(crate) fn is_place_of_shelf(&self, dir: INodeNo, name: &[u8]) -> bool {
         name == DIRECTORY.as_bytes() && self.identity.is_root(dir)

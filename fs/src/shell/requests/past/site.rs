@@ -8,12 +8,10 @@
 use super::super::context::Context;
 use super::super::translate::errno;
 use crate::shell::kernel::cached::{Answer, Moment};
-use crate::snapshot::View;
-use crate::{Attributes, FileKind, FsError, Ino, Result};
+use crate::{Attributes, FileKind, FileSystem, FsError, Ino, Result};
 use cluster::config::{Cut, Snapshot, Snapshots};
 use fuser::{Errno, FileAttr, FileHandle, Generation, INodeNo};
 use nix::libc::{S_ISGID, S_ISUID, S_IXGRP};
-use sld::Disk;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,14 +30,14 @@ fn split(node: INodeNo) -> (u8, Ino) {
 
 /// An inode in a snapshot.
 #[derive(Clone)]
-pub(super) struct Site<D: Disk> {
-    pub(super) view: Arc<View<D>>,
+pub(super) struct Site {
+    pub(super) view: Arc<FileSystem>,
     pub(super) number: Cut,
     pub(super) slot: u8,
     pub(super) ino: Ino,
 }
 
-impl<D: Disk> Site<D> {
+impl Site {
     pub(super) fn handle(&self) -> FileHandle {
         FileHandle(self.number.0.into())
     }
@@ -62,7 +60,7 @@ pub(super) struct Shown {
     pub(super) generation: Generation,
 }
 
-impl<D: Disk> Context<D> {
+impl Context {
     /// Whether an inode is `.snapshots`, or belongs to a snapshot.
     pub(crate) fn is_past(&self, node: INodeNo) -> bool {
         if self.pinned.is_some() { self.identity.hidden(node).is_none() } else { split(node).0 != 0 }
@@ -77,12 +75,12 @@ impl<D: Disk> Context<D> {
         }
     }
 
-    pub(super) fn root_of(&self, snapshot: &Snapshot) -> Site<D> {
+    pub(super) fn root_of(&self, snapshot: &Snapshot) -> Site {
         Site { view: self.fs.as_of(snapshot), number: snapshot.number, slot: snapshot.slot, ino: self.fs.root() }
     }
 
     /// The inode that a request means. Fails with `Stale` if its snapshot is gone.
-    pub(super) fn site(&self, node: INodeNo, handle: Option<FileHandle>) -> Result<Site<D>> {
+    pub(super) fn site(&self, node: INodeNo, handle: Option<FileHandle>) -> Result<Site> {
         let root = self.root_of(self.snapshot_of(&self.fs.disk().snapshots(), node, handle).ok_or(FsError::Stale)?);
         Ok(if self.identity.is_root(node) { root } else { Site { ino: split(node).1, ..root } })
     }
@@ -97,15 +95,15 @@ impl<D: Disk> Context<D> {
     }
 
     /// The number that programs see for an inode in a site's snapshot.
-    pub(super) fn past_number(&self, site: &Site<D>, ino: Ino) -> INodeNo {
+    pub(super) fn past_number(&self, site: &Site, ino: Ino) -> INodeNo {
         if self.pinned.is_some() { self.identity.shown(ino) } else { node_in(site.slot, ino) }
     }
 
-    pub(super) fn past_attributes(&self, site: &Site<D>, found: &Attributes) -> FileAttr {
+    pub(super) fn past_attributes(&self, site: &Site, found: &Attributes) -> FileAttr {
         FileAttr { ino: self.past_number(site, found.ino), ..self.identity.attributes(found) }
     }
 
-    pub(super) fn show(&self, site: &Site<D>, found: &Attributes) -> Shown {
+    pub(super) fn show(&self, site: &Site, found: &Attributes) -> Shown {
         let (attributes, lifetime) = (self.past_attributes(site, found), self.lease());
         if self.pinned.is_some() && found.ino == self.fs.root() {
             let (attributes, lifetime) = self.identity.entry(attributes, found.ino, lifetime);

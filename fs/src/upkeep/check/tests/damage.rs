@@ -7,6 +7,7 @@ use crate::store::directory::Bucket;
 use crate::store::inode::{FileKind, HAS_CAPABILITY};
 use crate::testing::crash::Graph;
 use crate::testing::fixture::Random;
+use std::sync::Arc;
 
 const PIECES: u64 = 200;
 
@@ -42,7 +43,7 @@ impl Planted {
 
     /// Redirects the last pointer of the file.
     fn point_to(&self, start: BlockNo) {
-        let leaves = self.fs.disk().image().into_iter().filter(|(_, (tag, _))| tag.kind == Kind::Extents);
+        let leaves = self.fs.memory().image().into_iter().filter(|(_, (tag, _))| tag.kind == Kind::Extents);
         self.damage(leaves.max_by_key(|(_, (tag, _))| tag.offset).unwrap().0, |bytes| {
             let bytes = &mut bytes[crate::store::format::NODE_AT..];
             let mut leaf = crate::store::btree::Node::decode(Bytes::copy_from_slice(bytes)).unwrap();
@@ -56,14 +57,14 @@ impl Planted {
 type Case = (&'static str, &'static str, fn(&Planted));
 
 const CASES: [Case; 18] = [
-    ("NoRoot", "file", |p| p.fs.disk().damage(p.fs.root().block())),
-    ("Superblock", "file", |p| p.fs.disk().damage(BlockNo::new(MirrorId(1), 0))),
+    ("NoRoot", "file", |p| p.fs.memory().damage(p.fs.root().block())),
+    ("Superblock", "file", |p| p.fs.memory().damage(BlockNo::new(MirrorId(1), 0))),
     ("Tree", "file", |p| p.damage(p.block_of(Kind::Directory, p.dir), |bytes| bytes[4] ^= 1)),
-    ("Tree", "file", |p| p.fs.disk().damage(p.block_of(Kind::Extents, p.file))),
-    ("DamagedEntry", "file", |p| p.fs.disk().damage(p.dir.block())),
-    ("DamagedEntry", "lost+found/file", |p| p.fs.disk().damage(p.file.block())),
+    ("Tree", "file", |p| p.fs.memory().damage(p.block_of(Kind::Extents, p.file))),
+    ("DamagedEntry", "file", |p| p.fs.memory().damage(p.dir.block())),
+    ("DamagedEntry", "lost+found/file", |p| p.fs.memory().damage(p.file.block())),
     ("Inode", "lost+found/file", |p| p.damage(p.file.block(), |bytes| bytes.fill(0))),
-    ("Fields", "file", |p| p.fs.disk().damage(p.block_of(Kind::Attribute, p.file))),
+    ("Fields", "file", |p| p.fs.memory().damage(p.block_of(Kind::Attribute, p.file))),
     ("Fields", "file", |p| p.rewrite(p.file, |inode| inode.links = 0)),
     ("Fields", "file", |p| p.rewrite(p.file, |inode| inode.flags |= HAS_CAPABILITY)),
     ("SubdirsTooFew", "file", |p| p.rewrite(p.fs.root(), |inode| inode.subdirs = 0)),
@@ -87,16 +88,16 @@ async fn repairs_undo_planted_damage_across_crashes() {
         assert!(found.iter().any(|i| i.is_damage() && format!("{:?}", i.problem).starts_with(problem)), "{case}: {found:?}");
         let automatic = p.fs.collect(GcOptions { is_automatic: true, ..GcOptions::default() }, &mut |_| true).await.unwrap();
         assert_eq!((automatic.leaked, automatic.orphans, automatic.rescued), (0, 0, 0), "{case}");
-        let base = p.fs.disk().image();
+        let base = p.fs.memory().image();
         let damaged: Vec<_> = base.keys().filter(|block| p.fs.disk().try_read(p.file.object(), **block).is_none()).collect();
-        p.fs.disk().record();
+        p.fs.memory().record();
         p.fs.repair(p.fs.report().await, &|| true, &mut |_, _, _| {}).await.unwrap();
-        let graph = Graph::new(&p.fs.disk().recorded());
+        let graph = Graph::new(&p.fs.memory().recorded());
         for state in (0..6).map(|seed| graph.random_closed(seed * 7919)).chain([(0..graph.versions.len()).collect()]) {
             let disk = MemoryDisk::from_image(&[4096], graph.image(&base, &state));
             let is_rewritten = |block| state.iter().any(|version| graph.versions[*version].block == block);
             damaged.iter().filter(|block| !is_rewritten(***block)).for_each(|block| disk.damage(**block));
-            let p = Planted { fs: FileSystem::mount(disk, clock()).await.unwrap(), ..p };
+            let p = Planted { fs: FileSystem::mount(Arc::new(disk), clock()).await.unwrap(), ..p };
             assert!(p.contents().await.is_err() || p.contents().await == contents, "{case}: a crash shows wrong contents");
             let left = p.fs.repair_all().await.unwrap();
             assert!(left.is_clean() && p.contents().await == contents, "{case}: {:?}", left.issues);
@@ -114,7 +115,7 @@ async fn rescued_files_survive_a_second_repair() {
     p.scatter(0..PIECES).await;
     let contents = p.contents().await;
     for kind in [Kind::Inode, Kind::Extents] {
-        p.fs.disk().damage(p.block_of(kind, p.file));
+        p.fs.memory().damage(p.block_of(kind, p.file));
         assert!(p.fs.repair_all().await.unwrap().is_clean() && p.contents().await == contents);
     }
 }
@@ -125,7 +126,7 @@ async fn a_rebuilt_root_reads_its_leaves() {
     for i in 0..60 {
         p.fs.link(p.file, p.fs.root(), format!("{i:0>100}").as_bytes()).await.unwrap();
     }
-    p.fs.disk().damage(p.fs.root().block());
+    p.fs.memory().damage(p.fs.root().block());
     assert!(p.fs.repair_all().await.unwrap().is_clean());
     assert_eq!(p.fs.attributes(p.file).await.unwrap().nlink, 61);
 }
@@ -135,8 +136,8 @@ async fn intact_leaves_keep_their_holes() {
     let p = planted().await;
     p.scatter(0..PIECES).await;
     let (contents, leak) = (p.contents().await, Tag { offset: 2 * PIECES + 1, ..p.tag(p.block_of(Kind::Data, p.file)) });
-    p.fs.disk().overwrite(BlockNo::new(MirrorId(1), 4000), leak, vec![1; BLOCK_SIZE].into());
-    p.fs.disk().damage(p.block_of(Kind::Extents, p.file));
+    p.fs.memory().overwrite(BlockNo::new(MirrorId(1), 4000), leak, vec![1; BLOCK_SIZE].into());
+    p.fs.memory().damage(p.block_of(Kind::Extents, p.file));
     assert!(p.fs.repair_all().await.unwrap().is_clean() && p.contents().await == contents);
 }
 
@@ -146,18 +147,18 @@ async fn orphans_with_wrong_pointers_stay() {
     p.scatter(0..PIECES).await;
     p.point_to(p.dir.block());
     p.rewrite(p.file, |inode| inode.keep_records(&[]));
-    let before = p.fs.disk().image();
-    assert!(p.collect(false).await.skipped > 0 && p.fs.disk().image() == before);
+    let before = p.fs.memory().image();
+    assert!(p.collect(false).await.skipped > 0 && p.fs.memory().image() == before);
 }
 
 #[tokio::test]
 async fn ambiguous_tags_leave_the_file_unchanged() {
     let p = planted().await;
     p.scatter(0..PIECES).await;
-    p.fs.disk().overwrite(BlockNo::new(MirrorId(1), 4000), p.tag(p.block_of(Kind::Data, p.file)), sld::ZEROS);
-    p.fs.disk().damage(p.block_of(Kind::Extents, p.file));
-    let before = p.fs.disk().image();
-    assert!(!p.fs.repair_all().await.unwrap().is_sound() && p.fs.disk().image() == before);
+    p.fs.memory().overwrite(BlockNo::new(MirrorId(1), 4000), p.tag(p.block_of(Kind::Data, p.file)), sld::ZEROS);
+    p.fs.memory().damage(p.block_of(Kind::Extents, p.file));
+    let before = p.fs.memory().image();
+    assert!(!p.fs.repair_all().await.unwrap().is_sound() && p.fs.memory().image() == before);
 }
 
 #[tokio::test]
@@ -165,20 +166,20 @@ async fn outdated_copies_cost_no_file() {
     for case in 0..8 {
         let p = planted().await;
         p.scatter(0..PIECES / 2).await;
-        let old = p.fs.disk().image();
+        let old = p.fs.memory().image();
         let blocks = [p.file.block(), p.dir.block(), p.block_of(Kind::Extents, p.file), p.block_of(Kind::Directory, p.dir)];
         p.scatter(PIECES / 2..PIECES).await;
         p.fs.write(p.file, At::Offset(5 << 12), Payload::new(0, &[1; 5]), false).await.unwrap();
         for i in 60..200 {
             p.fs.make(&ROOT, p.dir, format!("{i:0>100}").as_bytes(), NewNode::File, 0o644).await.unwrap();
         }
-        let (current, block) = (p.fs.disk().image(), blocks[case / 2]);
-        p.fs.disk().set_back(block, old[&block].clone());
+        let (current, block) = (p.fs.memory().image(), blocks[case / 2]);
+        p.fs.memory().set_back(block, old[&block].clone());
         assert!(!p.fs.report().await.is_clean(), "{case}");
         if case % 2 == 0 {
             p.collect(false).await;
         }
-        assert!(p.fs.repair_all().await.unwrap().is_clean() && p.fs.disk().image() == current, "{case}");
+        assert!(p.fs.repair_all().await.unwrap().is_clean() && p.fs.memory().image() == current, "{case}");
     }
 }
 
@@ -199,7 +200,7 @@ async fn repair_opens_a_cycle_of_directories() {
 #[tokio::test(start_paused = true)]
 async fn a_busy_file_system_is_clean() {
     let p = planted().await;
-    let checker = FileSystem::mount(CutOff::new(p.fs.disk().clone()), clock()).await.unwrap();
+    let checker = FileSystem::mount(Arc::new(CutOff::new(p.fs.memory().clone())), clock()).await.unwrap();
     let (fs, mut random) = (&p.fs, Random::new(1));
     let work = async {
         loop {
