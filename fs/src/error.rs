@@ -1,5 +1,5 @@
 //! `FsError`: the ways in which a file operation can fail, classified as POSIX does. `errno` numbers appear only here and
-//! in the shell.
+//! in the crate `fuse`.
 
 use cluster::BlockNo;
 use nix::libc;

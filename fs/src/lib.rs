@@ -6,10 +6,10 @@
 
 pub mod acl;
 pub mod error;
+pub mod meters;
 pub mod ops;
 mod planted;
 pub mod quota;
-pub mod shell;
 pub mod snapshot;
 pub mod store;
 pub mod testing;
@@ -21,7 +21,6 @@ pub use ops::{
     AccessPolicy, AccessTimes, Caller, Clock, DirEntry, FileSystem, FormatParams, NewNode, OnRemoval, OpenFlags, RenameFlags,
     SetAttributes, SetTime, StatFs,
 };
-pub use shell::meters;
 pub use store::format::{ExtentRecord, Superblock, Time};
 pub use store::inode::{Attributes, Body, FileKind, Ino, Inode, Parent};
 pub use store::transaction::{Source, Transaction};

@@ -3,9 +3,10 @@
 //! - `changes` finds the names and bytes that differ, without a walk of the tree.
 //! - `send` orders them, so that a receiver needs no table of inodes. The same snapshots always give the same records.
 //! - `record` has the format.
-//! - `shell::receive` applies a stream.
+//! - `receive` applies a stream.
 
 mod changes;
+pub mod receive;
 pub mod record;
 mod send;
 

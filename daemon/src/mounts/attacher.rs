@@ -4,7 +4,7 @@
 //! daemon that is killed meanwhile would wait for its own reply forever.
 
 use super::table;
-use fs::shell::Detached;
+use fuse::Detached;
 use linux::Device;
 use node::failure::{Context, Failure, Outcome};
 use std::os::fd::AsFd;

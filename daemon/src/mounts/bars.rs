@@ -1,6 +1,6 @@
 //! Lets `pulsar losses` list and lift the bars of this daemon's mounts.
 
-use fs::shell::Server;
+use fuse::Server;
 use node::report::losses::{BarredProgram, Bars};
 use node::report::names::show_name;
 use parking_lot::Mutex;

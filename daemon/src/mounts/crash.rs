@@ -8,7 +8,7 @@ use super::restart::Handed;
 use super::serve::Session;
 use super::{Mounts, Remembered};
 use fs::FileSystem;
-use fs::shell::{Ledger, Remains};
+use fuse::{Ledger, Remains};
 use node::failure::{Context, Outcome};
 use node::losses::Inherited;
 use node::report::events::Kind;

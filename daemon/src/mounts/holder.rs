@@ -16,13 +16,13 @@
 //! - A holder that ends without a daemon leaves a note of the changes that the crash has lost.
 //! - A holder may be older than the daemon, so the messages between it and the next daemon never change.
 //!
-//! Excludes: the ledger, and which requests wait (`fs::shell`).
+//! Excludes: the ledger, and which requests wait (`fuse`).
 
 use super::loss_notes::Note;
 use crate::process::Process;
 use crate::settings::Settings;
 use cluster::shell::clock::{BootClock, Clock};
-use fs::shell::WaitingRoom;
+use fuse::WaitingRoom;
 use linux::socket::{self, short_path};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;

@@ -4,7 +4,7 @@
 
 use super::holder::{MountHolder, NAME, Parcel};
 use super::{Mounts, Remembered};
-use fs::shell::Ledger;
+use fuse::Ledger;
 use node::report::events::Kind;
 use std::collections::BTreeMap;
 use std::io;

@@ -53,7 +53,7 @@ impl Mounts {
             if let Err(e) = anchor.attach().await {
                 tracing::warn!("cannot restore the mounts inside {}: {e}", dir.display());
             }
-            tokio::task::block_in_place(|| fs::shell::remount(dir, &options.parsed)).context(|| "it stays read-only".into())?;
+            tokio::task::block_in_place(|| fuse::remount(dir, &options.parsed)).context(|| "it stays read-only".into())?;
         }
         for gone in before.difference(&table::inner(dir)?) {
             let text = format!("the mount on {gone:?} is gone, and programs see the directory below it; mount it again");

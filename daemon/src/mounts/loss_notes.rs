@@ -7,7 +7,7 @@ use super::Remembered;
 use super::holder::Parcel;
 use crate::host::wall_ns;
 use crate::settings::{Settings, write_atomically};
-use fs::shell::Ledger;
+use fuse::Ledger;
 use node::report::losses::{Cause, Loss, LostFile, Record};
 use node::{Node, RECORD_FILE};
 use serde::de::DeserializeOwned;

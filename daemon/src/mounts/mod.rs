@@ -32,7 +32,7 @@ pub use source::Source;
 
 use crate::settings::{LOCKS_PER_USER, Settings};
 use cluster::FsId;
-use fs::shell::Server;
+use fuse::Server;
 use holder::MountHolders;
 use node::Node;
 use node::report::events::EventLog;

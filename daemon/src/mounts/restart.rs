@@ -5,7 +5,7 @@
 //! - The next daemon gets the mounts only if everything that programs have written is durable.
 //! - The holders stay until the next daemon serves the mounts. So a start that fails acts like a crash that loses nothing.
 //!
-//! Excludes: pausing one mount (`fs::shell`), passing descriptors (`descriptors`).
+//! Excludes: pausing one mount (`fuse`), passing descriptors (`descriptors`).
 
 use super::descriptors::Named;
 use super::holder::MountHolder;
@@ -18,7 +18,7 @@ use crate::disks::labels::Labels;
 use crate::settings::Settings;
 use cluster::Layer;
 use fs::ops::Opens;
-use fs::shell::{Farewell, Ledger, OldTables, Passed, Paused, Remains};
+use fuse::{Farewell, Ledger, OldTables, Passed, Paused, Remains};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use node::Notice;
 use node::failure::{Context, Failure, Outcome};
@@ -96,7 +96,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
     for (_, fuse) in fds.iter().filter(|(name, _)| name.starts_with("mount-")) {
         // Whatever fails later, the holder then knows that no daemon has begun these requests. A mount that is gone still needs
         // its session, which releases its files and locks.
-        let _ = fs::shell::requeue(fuse);
+        let _ = fuse::requeue(fuse);
     }
     let mut take = |is_wanted: &dyn Fn(&str) -> bool| fds.iter().position(|(name, _)| is_wanted(name)).map(|at| fds.remove(at));
     let Some(mut file) = take(&|name| name == "state").map(|(_, fd)| File::from(fd)) else { return Ok(Inherited::default()) };

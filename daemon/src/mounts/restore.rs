@@ -10,7 +10,7 @@ use super::serve::Session;
 use super::{Held, Mounts, Record, Remembered, attacher, inner, table, utab};
 use cluster::{BoxFuture, Layer};
 use fs::ops::Opens;
-use fs::shell::Begun;
+use fuse::Begun;
 use linux::mounts::Mounted;
 use node::failure::{Context, Outcome};
 use node::report::events::Kind;

@@ -4,7 +4,7 @@ use super::holder::MountHolder;
 use super::{Mounts, Remembered, Source, crash, stop, table};
 use cluster::config::{Cut, Level};
 use fs::FileSystem;
-use fs::shell::{EnableFlags, HiddenRoot, Ledger, MountHandle, Remains, ServeOptions};
+use fuse::{EnableFlags, HiddenRoot, Ledger, MountHandle, Remains, ServeOptions};
 use linux::mounts::Mounted;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node::failure::{Context, Failure, Outcome};

@@ -2,7 +2,7 @@
 
 use super::Mounts;
 use cluster::config::Config;
-use fs::shell::Server;
+use fuse::Server;
 use node::failure::{Context, Outcome};
 use node::losses;
 use std::sync::Arc;

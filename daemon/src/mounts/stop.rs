@@ -1,7 +1,7 @@
 //! Stops serving the mounts, and leaves them in place.
 
 use super::{Mounts, Remembered, Served, table};
-use fs::shell::Unmount;
+use fuse::Unmount;
 use node::Node;
 use std::path::Path;
 use std::process::Stdio;

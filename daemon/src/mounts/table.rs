@@ -1,9 +1,9 @@
 //! Mounting: collects the options of `-o`, mounts in the caller's namespace, and lists what is mounted. It never touches a
 //! mount that may be dead.
 //!
-//! Excludes: the meaning of each option (`fs::shell::MountOptions`).
+//! Excludes: the meaning of each option (`fuse::MountOptions`).
 
-use fs::shell::{Begun, Unmount};
+use fuse::{Begun, Unmount};
 use linux::mounts::{self, Mounted};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MountOptions {
     /// The options for the kernel.
-    pub parsed: fs::shell::MountOptions,
+    pub parsed: fuse::MountOptions,
     /// The options as they were written, without unknown ones.
     pub kept: Vec<String>,
 }
@@ -26,14 +26,14 @@ impl MountOptions {
     /// If an option is not known.
     pub fn parse(lists: &[String], sloppy: bool) -> Outcome<MountOptions> {
         let mut kept = Vec::new();
-        for option in lists.iter().flat_map(|list| fs::shell::split_options(list)) {
-            match fs::shell::MountOptions::parse(option) {
+        for option in lists.iter().flat_map(|list| fuse::split_options(list)) {
+            match fuse::MountOptions::parse(option) {
                 Ok(_) => kept.push(option.to_string()),
                 Err(_) if sloppy => {}
                 Err(e) => return Err(Failure::new(e.to_string()).code(EXIT_USAGE)),
             }
         }
-        let parsed = fs::shell::MountOptions::parse(&kept.join(",")).map_err(|e| Failure::new(e.to_string()).code(EXIT_USAGE))?;
+        let parsed = fuse::MountOptions::parse(&kept.join(",")).map_err(|e| Failure::new(e.to_string()).code(EXIT_USAGE))?;
         Ok(MountOptions { parsed, kept })
     }
 }
@@ -68,7 +68,7 @@ pub fn check_possible() -> Outcome<()> {
 /// # Errors
 /// If the kernel refuses.
 pub fn mount_kernel(source: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
-    fs::shell::begin(source, dir, &options.parsed).map_err(|e| {
+    fuse::begin(source, dir, &options.parsed).map_err(|e| {
         let hint = match e.raw_os_error() {
             Some(nix::libc::ENOENT) => "; create the directory first",
             Some(nix::libc::ENOTDIR) => "; choose a directory",
@@ -85,7 +85,7 @@ pub fn mount_kernel(source: &str, dir: &Path, options: &MountOptions) -> Outcome
 /// # Errors
 /// If the kernel refuses.
 pub fn replace_dead(source: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
-    let replaced = fs::shell::replace(source, dir, &options.parsed, true);
+    let replaced = fuse::replace(source, dir, &options.parsed, true);
     replaced.context(|| format!("cannot replace the dead mount of {source} on {}", dir.display()))
 }
 
@@ -95,7 +95,7 @@ pub fn replace_dead(source: &str, dir: &Path, options: &MountOptions) -> Outcome
 /// If there is no mount, or this process may not unmount it.
 pub fn take_away(dir: &Path) -> Outcome<()> {
     // With `Lazy`, the kernel would send the daemon a last request and wait for the reply.
-    fs::shell::unmount(dir, Unmount::Abort).context(|| format!("cannot unmount {}", dir.display()))
+    fuse::unmount(dir, Unmount::Abort).context(|| format!("cannot unmount {}", dir.display()))
 }
 
 /// Runs `body` in another mount namespace, if one is given as a file like /proc/PID/ns/mnt.

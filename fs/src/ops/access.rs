@@ -1,7 +1,7 @@
 //! Access times, kept as `relatime` does. No reader waits for other nodes because of them.
 //!
 //! A read makes a new access time due if the current one is not later than the last change, or is a day old. The read sets it at
-//! once if this node can get the exclusive token without asking other nodes. Otherwise the node remembers the read, and the shell
+//! once if this node can get the exclusive token without asking other nodes. Otherwise the node remembers the read, and the crate `fuse`
 //! sets the time a moment later (`set_access_times`). A reader on another node may set it first, which this node detects under
 //! the shared token. So readers share a token, and each change of a file costs each reading node at most one exclusive token.
 //!

@@ -22,8 +22,7 @@ mod room;
 mod window;
 mod write;
 
-pub(crate) use super::payload::Twin;
-pub use super::payload::{FileData, Payload};
+pub use super::payload::{FileData, Payload, Twin};
 use super::time::next_timestamp;
 use crate::store::inode::{FileKind, Inode, MENDED};
 use crate::{FileSystem, FsError, Result};

@@ -7,7 +7,7 @@
 //! Invariant: an operation in a `scope` never reads or changes any generation of an inode but the one that its caller refers to.
 //! Inodes that the operation finds by name are not noted.
 //!
-//! Excludes: what the kernel has cached (`shell::kernel`).
+//! Excludes: what the kernel has cached (`fuse`).
 
 use crate::error::{FsError, Result};
 use crate::store::inode::Ino;

@@ -26,7 +26,7 @@ impl Flags {
     }
 
     /// Encodes the flags as these two bits.
-    pub(crate) fn as_bits(self, (immutable, append_only): (u32, u32)) -> u32 {
+    pub fn as_bits(self, (immutable, append_only): (u32, u32)) -> u32 {
         (if self.is_immutable { immutable } else { 0 }) | if self.is_append_only { append_only } else { 0 }
     }
 

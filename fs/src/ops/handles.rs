@@ -31,7 +31,7 @@ pub struct Opens {
 
 impl Opens {
     /// Counts opens, each with whether it is for writing. Any file that is open for writing may have been made without a name.
-    pub(crate) fn of(opens: impl Iterator<Item = (Ino, bool)>) -> Opens {
+    pub fn of(opens: impl Iterator<Item = (Ino, bool)>) -> Opens {
         let mut all = Opens::default();
         for (ino, writes) in opens {
             *all.counts.entry(ino.0).or_default() += 1;
@@ -168,12 +168,12 @@ impl FileSystem {
     }
 
     /// Whether this node has an inode open.
-    pub(crate) fn is_open(&self, ino: Ino) -> bool {
+    pub fn is_open(&self, ino: Ino) -> bool {
         self.opens.lock().counts.contains_key(&ino.0)
     }
 
     /// All inodes that this node has open.
-    pub(crate) fn open_inodes(&self) -> Vec<Ino> {
+    pub fn open_inodes(&self) -> Vec<Ino> {
         self.opens.lock().counts.keys().copied().map(Ino).collect()
     }
 
@@ -325,17 +325,20 @@ impl FileSystem {
     }
 
     /// Whether an inode has a name that may not be durable yet.
-    pub(crate) fn has_new_name(&self, ino: Ino) -> bool {
+    pub fn has_new_name(&self, ino: Ino) -> bool {
         self.names.lock().blocks.get(&ino.0).is_some_and(|blocks| !blocks.is_empty())
     }
 
     /// Makes an inode durable with its names. Leaves the report of any loss to the next `fsync`.
-    pub(crate) async fn secure_names(&self, ino: Ino) {
-        let names = self.name_blocks(ino);
-        let targets: Vec<_> = names.iter().copied().map(FlushTarget::Block).chain([FlushTarget::Object(ino.object())]).collect();
-        if self.disk.flush_quietly(&targets).await.is_ok() {
-            self.names_now().durable(&[(ino.0, names)]);
-        }
+    pub fn secure_names(&self, ino: Ino) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let names = self.name_blocks(ino);
+            let targets: Vec<_> =
+                names.iter().copied().map(FlushTarget::Block).chain([FlushTarget::Object(ino.object())]).collect();
+            if self.disk.flush_quietly(&targets).await.is_ok() {
+                self.names_now().durable(&[(ino.0, names)]);
+            }
+        })
     }
 
     /// Whether each of an inode's parent records has an entry. An entry in `lost+found` only replaces a lost one.

@@ -4,7 +4,7 @@
 //! or another replaces the name in between, that inode must still exist. Otherwise the open fails with `ESTALE`, which no program
 //! expects of a name that exists all the time. (After an unlink the name is gone, and the kernel finds that out by itself.)
 //!
-//! This needs a caller that releases the files in time (`let_go`), as the shell does. Without one, replaced files are freed at once.
+//! This needs a caller that releases the files in time (`let_go`), as the crate `fuse` does. Without one, replaced files are freed at once.
 
 use super::FileSystem;
 use crate::OpenFlags;

@@ -88,25 +88,27 @@ impl FileSystem {
     }
 
     /// The inode and the generation that a name leads to. Like a listing, this mostly needs no token of that inode.
-    pub(crate) async fn leads_to(&self, parent: Ino, name: &[u8]) -> Result<Option<(Ino, u64)>> {
-        {
-            let _tokens = self.tokens(&[(parent.object(), Mode::Shared)]).await?;
-            let source = Source::disk(self.disk());
-            let dir = self.load(source, parent).await?;
-            if !dir.is_directory() {
-                return Err(FsError::NotDirectory);
+    pub fn leads_to<'a>(&'a self, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Option<(Ino, u64)>>> {
+        Box::pin(async move {
+            {
+                let _tokens = self.tokens(&[(parent.object(), Mode::Shared)]).await?;
+                let source = Source::disk(self.disk());
+                let dir = self.load(source, parent).await?;
+                if !dir.is_directory() {
+                    return Err(FsError::NotDirectory);
+                }
+                let (bucket, _) = directory::bucket(source, &dir, self.hash.of(name)).await?;
+                match bucket.of(name).collect::<Vec<_>>()[..] {
+                    [] => return Ok(None),
+                    [entry] if !entry.flagged => return Ok(Some((entry.ino, entry.generation))),
+                    _ => {}
+                }
             }
-            let (bucket, _) = directory::bucket(source, &dir, self.hash.of(name)).await?;
-            match bucket.of(name).collect::<Vec<_>>()[..] {
-                [] => return Ok(None),
-                [entry] if !entry.flagged => return Ok(Some((entry.ino, entry.generation))),
-                _ => {}
+            match self.lookup(parent, name).await {
+                Err(FsError::NotFound) => Ok(None),
+                found => found.map(|found| Some((found.ino, found.generation))),
             }
-        }
-        match self.lookup(parent, name).await {
-            Err(FsError::NotFound) => Ok(None),
-            found => found.map(|found| Some((found.ino, found.generation))),
-        }
+        })
     }
 
     /// Stand-in attributes for a name whose inode is damaged, so that users can remove and replace the name. They contain

@@ -25,7 +25,7 @@
 //! 16. The collector settles names. It gives a name to an inode that has records but no entry, and drops records without an
 //!     entry. It frees an inode that has no record and is not open.
 //!
-//! Excludes: file data and extended attributes (`data`, `xattr`), the kernel (`shell`).
+//! Excludes: file data and extended attributes (`data`, `xattr`), the kernel (`fuse`).
 
 mod access;
 mod attributes;
@@ -61,7 +61,7 @@ pub use make::NewNode;
 pub(crate) use reclaim::{attribute_blocks, owned_blocks};
 pub use rename::RenameFlags;
 pub use rescue::LOST_AND_FOUND;
-pub(crate) use stream::Streams;
+pub use stream::Streams;
 pub(crate) use work::{Locks, Work};
 
 use crate::error::{FsError, Result};
@@ -313,7 +313,7 @@ impl FileSystem {
     }
 
     /// The object that stands for the file system as a whole in notices to other nodes. It is that of the superblock.
-    pub(crate) fn whole(&self) -> ObjectId {
+    pub fn whole(&self) -> ObjectId {
         self.whole
     }
 

@@ -27,19 +27,21 @@ pub struct Payload {
 
 /// Contents of a page when the kernel got it, or when it last wrote the page back.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Twin {
-    pub(crate) bytes: Bytes,
+pub struct Twin {
+    /// The page.
+    pub bytes: Bytes,
     /// From this offset on, the kernel may have zeroed the page since, because another node truncated the file there. So
     /// zeros from here on do not count as changes by a program.
-    pub(crate) cut: usize,
+    pub cut: usize,
     /// Earlier contents of the page, if a write-back of it was lost. Where the file has these bytes (again), the page is written
     /// even without a new change. A program that gets the error stores the same bytes once more, and those equal the twin.
-    pub(crate) lost: Option<Bytes>,
+    pub lost: Option<Bytes>,
 }
 
 impl Twin {
-    #[cfg(test)]
-    pub(crate) fn new(bytes: Bytes) -> Self {
+    /// The twin of a page that nothing has touched.
+    #[must_use]
+    pub fn new(bytes: Bytes) -> Self {
         Twin { bytes, cut: BLOCK_SIZE, lost: None }
     }
 
@@ -77,7 +79,7 @@ impl Payload {
     /// Adds the twins of the blocks. The payload must consist of whole blocks, except for the last one. Only bytes that
     /// differ from a block's twin will be written. A block without a twin is written as a whole.
     #[must_use]
-    pub(crate) fn with_twins(mut self, twins: Vec<Option<Twin>>) -> Self {
+    pub fn with_twins(mut self, twins: Vec<Option<Twin>>) -> Self {
         self.twins = twins;
         self
     }
@@ -124,7 +126,7 @@ impl Payload {
 
     /// Returns some of the bytes, without copying if they are one part, or a run within one. Bytes beyond the end are zeros.
     #[must_use]
-    pub(crate) fn piece(&self, at: u64, len: u64) -> Bytes {
+    pub fn piece(&self, at: u64, len: u64) -> Bytes {
         let mut index = self.begins.partition_point(|begin| *begin <= at).saturating_sub(1);
         if let (Some(begin), Some(part)) = (self.begins.get(index), self.parts.get(index))
             && (part.len() as u64 == len || len >= RUN_BYTES as u64)

@@ -3,7 +3,7 @@
 //! After a crash between two of these operations, a smaller orphan is left. The collector continues with it.
 //!
 //! A removal is complete when the name is gone. An inode that is too large to free in the same operation is freed later.
-//! The shell does that in the background (`free_in_background`, `free_removed`). Without a background task, the caller
+//! The crate `fuse` does that in the background (`free_in_background`, `free_removed`). Without a background task, the caller
 //! waits until the inode is freed. In both cases a failure does not fail the removal: it leaves an orphan.
 //!
 //! Invariants:

@@ -74,26 +74,28 @@ impl FileSystem {
     ///
     /// # Errors
     /// Those of `rename`.
-    pub(crate) async fn rename_returning(
-        &self,
-        caller: &Caller,
+    pub fn rename_returning<'a>(
+        &'a self,
+        caller: &'a Caller,
         parent: Ino,
-        name: &[u8],
+        name: &'a [u8],
         new_parent: Ino,
-        new_name: &[u8],
+        new_name: &'a [u8],
         flags: RenameFlags,
-    ) -> Result<Option<(Ino, Option<Ino>)>> {
-        check_name(name)?;
-        check_name(new_name)?;
-        if [name, new_name].iter().any(|n| *n == b"." || *n == b"..") {
-            return Err(FsError::Busy);
-        }
-        let (orphans, moved) = self.again(|| self.try_rename(caller, parent, name, new_parent, new_name, flags)).await?;
-        if self.lingers_too_much() {
-            self.let_go(false).await;
-        }
-        self.free_later(orphans).await;
-        Ok(moved)
+    ) -> BoxFuture<'a, Result<Option<(Ino, Option<Ino>)>>> {
+        Box::pin(async move {
+            check_name(name)?;
+            check_name(new_name)?;
+            if [name, new_name].iter().any(|n| *n == b"." || *n == b"..") {
+                return Err(FsError::Busy);
+            }
+            let (orphans, moved) = self.again(|| self.try_rename(caller, parent, name, new_parent, new_name, flags)).await?;
+            if self.lingers_too_much() {
+                self.let_go(false).await;
+            }
+            self.free_later(orphans).await;
+            Ok(moved)
+        })
     }
 
     /// Renames. Returns the inodes that the caller must free, and the result for `rename_returning`.

@@ -23,7 +23,7 @@ struct Stream {
 
 /// The readers of all watched files.
 #[derive(Debug)]
-pub(crate) struct Streams(Mutex<LruCache<u64, Stream>>);
+pub struct Streams(Mutex<LruCache<u64, Stream>>);
 
 impl Default for Streams {
     fn default() -> Self {
@@ -33,7 +33,7 @@ impl Default for Streams {
 
 impl Streams {
     /// Notes a read of `from..to` in a file of this size. Returns the range to fetch ahead, if any.
-    pub(crate) fn advance(&self, file: u64, from: u64, to: u64, size: u64) -> Option<(u64, u64)> {
+    pub fn advance(&self, file: u64, from: u64, to: u64, size: u64) -> Option<(u64, u64)> {
         if size <= AHEAD_MIN / 4 {
             return None;
         }

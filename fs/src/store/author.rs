@@ -3,7 +3,7 @@
 //! An operation can wait for long, and its program can lose the right to change anything meanwhile. So each commit asks the
 //! operation's [`Author`] first.
 //!
-//! Excludes: who the author is, and why it refuses (`shell::fence`).
+//! Excludes: who the author is, and why it refuses (`fuse`).
 
 use super::inode::Ino;
 use crate::error::{FsError, Result};
@@ -11,7 +11,7 @@ use sld::{CommitMark, ObjectId, Operation};
 use std::cell::OnceCell;
 
 /// Watches the commits of one call.
-pub(crate) trait Author: Send {
+pub trait Author: Send {
     /// The object whose durability makes the call durable: the file, or the directory that gets or loses the name.
     fn object(&self) -> ObjectId;
     /// Whether the call may still change its object.
@@ -28,20 +28,20 @@ tokio::task_local! {
 
 /// Tells the mounts of a file system on this node apart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct MountId(pub(crate) u64);
+pub struct MountId(pub u64);
 
 /// Runs an operation for a request to a mount. It can have an author.
-pub(crate) fn scope<F: Future>(mount: MountId, operation: F) -> impl Future<Output = F::Output> {
+pub fn scope<F: Future>(mount: MountId, operation: F) -> impl Future<Output = F::Output> {
     AUTHOR.scope((mount, OnceCell::new()), operation)
 }
 
 /// The mount whose request runs the current operation. `None` for upkeep.
-pub(crate) fn mount() -> Option<MountId> {
+pub fn mount() -> Option<MountId> {
     AUTHOR.try_with(|(mount, _)| *mount).ok()
 }
 
 /// Sets the author of the current operation.
-pub(crate) fn set(author: impl Author + 'static) {
+pub fn set(author: impl Author + 'static) {
     let _ = AUTHOR.try_with(|(_, cell)| cell.set(Box::new(author)));
 }
 
@@ -50,18 +50,18 @@ fn ask<T>(question: impl FnOnce(&dyn Author) -> T) -> Option<T> {
 }
 
 /// Fails if the author refuses a commit. Upkeep that an operation does for other objects always passes.
-pub(crate) fn check(operation: &Operation) -> Result<()> {
+pub fn check(operation: &Operation) -> Result<()> {
     let refuses = |author: &dyn Author| operation.writes.iter().any(|w| w.object == author.object()) && !author.may_commit();
     if ask(refuses) == Some(true) { Err(FsError::Refused) } else { Ok(()) }
 }
 
 /// Tells the author about a commit, if that has changed its object.
-pub(crate) fn committed(objects: &[ObjectId], mark: CommitMark) {
+pub fn committed(objects: &[ObjectId], mark: CommitMark) {
     ask(|author| objects.contains(&author.object()).then(|| author.committed(mark)));
 }
 
 /// Tells the author that the last commit has given an inode a name.
-pub(crate) fn named(ino: Ino) {
+pub fn named(ino: Ino) {
     ask(|author| author.named(ino));
 }
 

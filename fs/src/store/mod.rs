@@ -1,6 +1,6 @@
 //! The structures on the disk, and the transaction that changes them.
 
-pub(crate) mod author;
+pub mod author;
 pub mod btree;
 pub mod directory;
 pub mod extent;

@@ -9,7 +9,7 @@ use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::mounts::table::{MountOptions, check_possible, in_namespace, mount_kernel, mounted_at, take_away};
 use daemon::mounts::{Source, utab};
-use fs::shell::{Begun, Detached, kernel_lacks};
+use fuse::{Begun, Detached, kernel_lacks};
 use linux::mounts::SOURCE_PREFIX;
 use nix::sys::signal::{SigSet, Signal};
 use node::failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome};
@@ -320,7 +320,7 @@ impl Attempt {
 /// it shuts down.
 fn remount(place: &Place, dir: &Path, options: &MountOptions, namespace: Option<&Path>) -> Outcome<()> {
     let dir = in_namespace(namespace, || {
-        fs::shell::remount(dir, &options.parsed).context(|| format!("cannot remount {}", dir.display()))?;
+        fuse::remount(dir, &options.parsed).context(|| format!("cannot remount {}", dir.display()))?;
         mount_point(dir)
     })?;
     let Ok(client) = place.client() else { return Ok(()) };

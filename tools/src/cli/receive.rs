@@ -6,7 +6,7 @@ use crate::show::json;
 use clap::Args;
 use cluster::config::HAS_GAPS;
 use fs::ops::LOST_AND_FOUND;
-use fs::shell::receive::{ReceiveError, Target, TargetState};
+use fs::transfer::receive::{ReceiveError, Target, TargetState};
 use fs::transfer::record::{Decoder, Subject};
 use nix::poll::{PollFd, PollFlags, poll};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};

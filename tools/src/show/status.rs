@@ -185,7 +185,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         }
     }
     if !status.mounts.is_empty() {
-        lines.extend(fs::shell::kernel_lacks().iter().map(|lack| format!("  on this kernel, {lack}")));
+        lines.extend(fuse::kernel_lacks().iter().map(|lack| format!("  on this kernel, {lack}")));
     }
     lines.join("\n")
 }

@@ -1,7 +1,7 @@
 //! Directories in which changes are made and looked at. Only one thread at a time uses each.
 //!
 //! A node's kernel normally caches the names in a directory. After another node has changed it, the kernel caches none there for
-//! 2 s (`fs::shell`). Without cached names, nothing could be stale. So a changed directory rests until its names are cached again,
+//! 2 s (`fuse`). Without cached names, nothing could be stale. So a changed directory rests until its names are cached again,
 //! and there are as many directories as necessary.
 
 use crate::changes;

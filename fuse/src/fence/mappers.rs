@@ -1,0 +1,102 @@
+//! The processes that may store into the kernel's pages of a file.
+//!
+//! The write-back of a page does not name these processes. But the kernel reads the page in the name of the thread that first
+//! touches it.
+//!
+//! Invariants:
+//! - A process stays until it is gone, or until the handle of its mapping is released.
+//! - A file has at most `PER_FILE_MAX` entries.
+//! - The ledger mirrors the table.
+//!
+//! Excludes: processes that touch only pages that others have read in.
+
+use crate::caller::Thread;
+use crate::outlive::ledger::{Fact, Ledger};
+use lru::LruCache;
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+
+const PER_FILE_MAX: usize = 1024;
+/// Maximum number of threads whose next page faults need no look at `/proc`.
+const THREADS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+
+/// A process that has read pages through a handle that allows stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Mapper {
+    /// The kernel's number of the file.
+    pub(super) node: u64,
+    pub(super) handle: u64,
+    pub(super) process: u32,
+}
+
+impl Mapper {
+    pub(super) fn fact(self) -> Fact {
+        let Mapper { node, handle, process } = self;
+        Fact::Mapper { node, handle, process }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Mappers {
+    /// With each: how often this node had been declared dead when the process came.
+    all: BTreeMap<Mapper, u64>,
+    /// Handles and threads.
+    seen: LruCache<(u64, u32), ()>,
+    ledger: Arc<Ledger>,
+}
+
+impl Mappers {
+    pub(super) fn new(ledger: Arc<Ledger>) -> Mappers {
+        Mappers { all: BTreeMap::new(), seen: LruCache::new(THREADS_MAX), ledger }
+    }
+
+    /// Whether a thread reads pages through a handle for the first time.
+    pub(super) fn is_new(&mut self, handle: u64, thread: Thread) -> bool {
+        self.seen.put((handle, thread.0), ()).is_none()
+    }
+
+    pub(super) fn add(&mut self, mapper: Mapper, deaths: u64) {
+        if self.of(mapper.node).count() < PER_FILE_MAX {
+            self.all.entry(mapper).or_insert(deaths);
+            self.ledger.note(mapper.fact());
+        }
+    }
+
+    pub(super) fn remove(&mut self, mapper: Mapper) {
+        self.all.remove(&mapper);
+        self.ledger.erase(mapper.fact());
+    }
+
+    /// The mappers of a file, each with its number from `add`.
+    pub(super) fn of(&self, node: u64) -> impl Iterator<Item = (Mapper, u64)> {
+        let (first, last) = (Mapper { node, handle: 0, process: 0 }, Mapper { node, handle: u64::MAX, process: u32::MAX });
+        self.all.range(first..=last).map(|(mapper, deaths)| (*mapper, *deaths))
+    }
+
+    pub(super) fn all(&self) -> Vec<Mapper> {
+        self.all.keys().copied().collect()
+    }
+
+    pub(super) fn released(&mut self, node: u64, handle: u64) {
+        let ended: Vec<Mapper> = self.of(node).map(|(mapper, _)| mapper).filter(|mapper| mapper.handle == handle).collect();
+        ended.into_iter().for_each(|mapper| self.remove(mapper));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mappers_end_with_their_handle() {
+        let ledger = Arc::new(Ledger::create().unwrap());
+        let mut mappers = Mappers::new(ledger.clone());
+        let other = Mapper { node: 8, handle: 1, process: 1 };
+        (0..2 * PER_FILE_MAX as u32).for_each(|process| mappers.add(Mapper { node: 7, handle: 2, process }, 0));
+        [3, 4].into_iter().for_each(|deaths| mappers.add(other, deaths));
+        assert_eq!((mappers.of(7).count(), mappers.of(8).collect()), (PER_FILE_MAX, vec![(other, 3)]));
+        mappers.released(7, 2);
+        assert_eq!((mappers.all(), ledger.facts()), (vec![other], vec![other.fact()]));
+    }
+}

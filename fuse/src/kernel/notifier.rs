@@ -1,0 +1,82 @@
+//! Threads for the notifications that wait for a directory's lock.
+//!
+//! The holder of that lock may wait for any other thread of the daemon. So each job gets a thread of its own, with its own
+//! descriptors (`own_fds`).
+
+use super::invalidate::Device;
+use super::own_fds::use_own_fds;
+use crate::requests::door::Door;
+use parking_lot::Mutex;
+use std::io;
+use std::sync::{Arc, Weak, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+/// Further jobs wait for one of these threads.
+const THREADS_MAX: usize = 64;
+/// Further threads end with their jobs.
+const IDLE_MAX: usize = 4;
+
+type Idle = Mutex<Vec<mpsc::Sender<Job>>>;
+
+struct Job {
+    work: Box<dyn FnOnce(&Device) + Send>,
+    /// The way to the thread that runs this job. The thread ends when nobody has it any more.
+    thread: mpsc::Sender<Job>,
+    _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Debug)]
+pub(crate) struct Notifier {
+    device: Arc<Device>,
+    door: Arc<Door>,
+    idle: Arc<Idle>,
+    room: Arc<Semaphore>,
+}
+
+impl Notifier {
+    pub(crate) fn new(device: Arc<Device>, door: Arc<Door>) -> Notifier {
+        Notifier { device, door, idle: Arc::default(), room: Arc::new(Semaphore::new(THREADS_MAX)) }
+    }
+
+    /// Runs a job. It continues if the caller stops waiting, and must own no descriptor.
+    ///
+    /// # Errors
+    /// If no thread can start.
+    pub(crate) async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Device) -> T + Send + 'static) -> io::Result<T> {
+        let _permit = self.room.clone().acquire_owned().await.map_err(io::Error::other)?;
+        let idle = self.idle.lock().pop();
+        let thread = match idle {
+            Some(thread) => thread,
+            None => self.start().await?,
+        };
+        let (done, wait) = oneshot::channel();
+        let _ = thread.clone().send(Job { work: Box::new(move |device| _ = done.send(work(device))), thread, _permit });
+        wait.await.map_err(io::Error::other)
+    }
+
+    async fn start(&self) -> io::Result<mpsc::Sender<Job>> {
+        let ((thread, jobs), (ready, started)) = (mpsc::channel(), oneshot::channel());
+        let (fd, door, idle) = (self.device.number(), self.door.clone(), Arc::downgrade(&self.idle));
+        std::thread::Builder::new().name("pulsar-names".to_owned()).spawn(move || match use_own_fds(fd) {
+            Ok(own) => {
+                let _ = ready.send(Ok(()));
+                serve(&Device::new(own), &jobs, &door, &idle);
+            }
+            Err(error) => _ = ready.send(Err(error)),
+        })?;
+        started.await.map_err(io::Error::other)?.map(|()| thread)
+    }
+}
+
+fn serve(device: &Device, jobs: &mpsc::Receiver<Job>, door: &Door, idle: &Weak<Idle>) {
+    for Job { work, thread, _permit } in jobs {
+        let pass = door.enter_blocking();
+        work(device);
+        drop(pass);
+        if let Some(idle) = idle.upgrade() {
+            let mut idle = idle.lock();
+            let has_room = idle.len() < IDLE_MAX;
+            idle.extend(has_room.then_some(thread));
+        }
+    }
+}

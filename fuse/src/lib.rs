@@ -1,0 +1,25 @@
+//! `fuse`: serves a [`fs::FileSystem`] to the Linux kernel. `fs` decides what each operation does.
+//!
+//! - [`Server`] has the mounts of one file system, and `requests` answers the kernel.
+//! - `kernel` keeps the kernel's caches coherent, and `caller` reads what `/proc` says about a calling process.
+//! - `fence` bars the programs that have lost changes, and `outlive` lets a mount survive its daemon.
+//! - `mount` makes, replaces and removes the mounts.
+
+mod caller;
+mod fence;
+mod kernel;
+mod mount;
+mod outlive;
+mod requests;
+mod serve;
+
+pub use fence::BarredProgram;
+pub use kernel::Lifetime;
+pub use mount::{
+    Begun, Child, Detached, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, begin, kernel_lacks, mount, remount, replace,
+    split_options, unmount,
+};
+pub use outlive::handover::{Farewell, Passed, Paused, requeue};
+pub use outlive::{Ledger, OldTables, Remains, WaitingRoom};
+pub use requests::hidden_root::HiddenRoot;
+pub use serve::{Delay, EnableFlags, MountHandle, OnLoss, ServeOptions, Server, serve};

@@ -1,0 +1,119 @@
+//! Makes a mount that is on no directory, and later attaches the child of its hidden root (`requests::hidden_root`).
+//!
+//! Invariants:
+//! - No path leads to the hidden root at any moment.
+//! - A mount that is not attached yet ends with its descriptor. So a process that dies before that leaves nothing behind.
+//!
+//! Excludes: mounts without a hidden root (`mount`), and the removal of a dead mount (`replace`).
+
+use super::{MOUNT_TYPES, MountOptions, beside_link, data, device_number, open_fuse, split_options, with_number};
+use crate::requests::hidden_root::{ATTACHED, CHILD, OLD_CHILD};
+use nix::mount::MsFlags;
+use nix::sched::{CloneFlags, unshare};
+use rustix::fs::{CWD, Mode, OFlags, openat};
+use rustix::io::Errno;
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount,
+    fsopen, move_mount, open_tree,
+};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+/// Older kernels cache the access list of node 1, so they need no hidden root.
+const KERNEL_MIN: (u32, u32) = (6, 2);
+
+/// A mount that is on no directory yet, as the descriptor of its hidden root.
+#[derive(Debug)]
+pub struct Detached(pub OwnedFd);
+
+/// Creates a detached mount. Returns its descriptor of /dev/fuse as well.
+///
+/// # Errors
+/// If this mount needs no hidden root, or cannot have one.
+pub(super) fn create(source: &str, options: &MountOptions) -> io::Result<(OwnedFd, Detached)> {
+    // SELinux would give the label for the root to the hidden one.
+    let labels_root = options.labels.iter().any(|label| label.starts_with("rootcontext="));
+    if options.is_for_old_daemon || labels_root || linux::kernel_version() < Some(KERNEL_MIN) {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    let fuse = open_fuse()?;
+    let data = data(&fuse, options);
+    let numbered = with_number(source, |device| {
+        let data = format!("{data},blksize={}", device_number::BLOCK_BYTES);
+        beside_link(device, source, || configure(MOUNT_TYPES[0], source, &data, options))
+    });
+    let hidden = numbered.map_or_else(|| configure(MOUNT_TYPES[1], source, &data, options), Ok)?;
+    Ok((fuse, Detached(hidden)))
+}
+
+fn configure(kind: &str, source: &str, data: &str, options: &MountOptions) -> io::Result<OwnedFd> {
+    let (kind, subtype) = kind.split_once('.').unwrap_or((kind, ""));
+    let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&context, "source", source)?;
+    fsconfig_set_string(&context, "subtype", subtype)?;
+    for option in split_options(data).chain(options.superblock_flags()) {
+        match option.split_once('=') {
+            Some((key, value)) => fsconfig_set_string(&context, key, value.trim_matches('"'))?,
+            None => fsconfig_set_flag(&context, option)?,
+        }
+    }
+    fsconfig_create(&context)?;
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, options.attributes())?)
+}
+
+impl Detached {
+    /// Waits until a daemon serves the mount. Returns a mount of the file system's root, which is for `directory`.
+    ///
+    /// The daemon must not call this itself: if it were killed, the call would wait for the daemon forever.
+    ///
+    /// # Errors
+    /// `ENOTCONN` or `ECONNABORTED` if the daemon has refused the mount.
+    pub fn wait(self, directory: &Path) -> io::Result<Child> {
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+        let copy = || match open_tree(&self.0, CHILD, flags) {
+            Err(Errno::NOENT) => open_tree(&self.0, OLD_CHILD, flags),
+            copied => copied,
+        };
+        let mount = match copy() {
+            // Before Linux 6.15, the kernel copies only mounts of the caller's namespace. So a thread attaches the hidden root in a
+            // namespace of its own. That keeps all mounts of the machine alive, but the wait for the daemon is over by now.
+            Err(Errno::INVAL) => super::in_thread(|| {
+                unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)?;
+                nix::mount::mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)?;
+                put(&self.0, directory, MoveMountFlags::empty())?;
+                Ok(copy()?)
+            })?,
+            copied => copied?,
+        };
+        Ok(Child { hidden: self.0, mount })
+    }
+}
+
+/// A served mount of the file system's root, which is on no directory yet.
+#[derive(Debug)]
+pub struct Child {
+    hidden: OwnedFd,
+    pub(super) mount: OwnedFd,
+}
+
+impl Child {
+    /// Puts the mount on a directory, in the caller's mount namespace. Call [`Child::announce`] next.
+    ///
+    /// # Errors
+    /// Those of `move_mount(2)`.
+    pub fn attach(&self, directory: &Path) -> io::Result<()> {
+        put(&self.mount, directory, MoveMountFlags::empty())
+    }
+
+    /// Tells the daemon that the mount is on its directory. Waits if the daemon is frozen.
+    pub fn announce(self) {
+        let _ = openat(&self.hidden, ATTACHED, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+    }
+}
+
+/// Attaches a mount. Like `mount(2)`, it follows a symbolic link.
+pub(super) fn put(mount: &OwnedFd, directory: &Path, how: MoveMountFlags) -> io::Result<()> {
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS | how;
+    Ok(move_mount(mount, "", CWD, directory, flags)?)
+}

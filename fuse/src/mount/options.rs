@@ -1,0 +1,196 @@
+//! The options of a mount, as `mount -o` and fstab list them.
+
+use fs::{AccessPolicy, AccessTimes};
+use nix::mount::MsFlags;
+use rustix::mount::MountAttrFlags;
+
+/// Options of a mount, from `mount -o`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MountOptions {
+    /// Flags for `mount(2)`.
+    pub(super) flags: MsFlags,
+    /// SELinux labels, in the form that the kernel takes.
+    pub(super) labels: Vec<String>,
+    /// Whether the daemon knows no hidden root.
+    pub is_for_old_daemon: bool,
+    /// Whether `ro` lasts only until a remount. That would not reach the flags of the mount's copies in other namespaces.
+    pub is_read_only_at_first: bool,
+}
+
+/// An unknown mount option.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("pulsarfs does not know the mount option \"{option}\"; remove it from -o or from /etc/fstab")]
+pub struct UnknownOption {
+    /// The option as it was given.
+    pub option: String,
+}
+
+impl Default for MountOptions {
+    fn default() -> Self {
+        MountOptions {
+            flags: MsFlags::MS_NODEV | MsFlags::MS_NOSUID,
+            labels: Vec::new(),
+            is_for_old_daemon: false,
+            is_read_only_at_first: false,
+        }
+    }
+}
+
+/// `MS_NOSYMFOLLOW` (include/uapi/linux/mount.h).
+const NO_SYMFOLLOW: MsFlags = MsFlags::from_bits_retain(256);
+
+/// Splits a list of options at its commas, except for those in quotes: an SELinux label may contain commas.
+pub fn split_options(list: &str) -> impl Iterator<Item = &str> {
+    let mut quoted = false;
+    let split = move |c: char| {
+        quoted ^= c == '"';
+        c == ',' && !quoted
+    };
+    list.split(split).map(str::trim).filter(|option| !option.is_empty())
+}
+
+impl MountOptions {
+    /// Reads a list of options separated by commas. Several lists may be joined; later options win.
+    ///
+    /// Options only for `mount(8)`, systemd or fstab are ignored. Options that are always on are accepted.
+    ///
+    /// # Errors
+    /// The first option that is not understood.
+    pub fn parse(list: &str) -> Result<Self, UnknownOption> {
+        let (mut flags, mut labels) = (MsFlags::empty(), Vec::new());
+        for option in split_options(list) {
+            match option {
+                "ro" => flags.insert(MsFlags::MS_RDONLY),
+                "rw" => flags.remove(MsFlags::MS_RDONLY),
+                "nosuid" => flags.insert(MsFlags::MS_NOSUID),
+                "suid" => flags.remove(MsFlags::MS_NOSUID),
+                "nodev" => flags.insert(MsFlags::MS_NODEV),
+                "dev" => flags.remove(MsFlags::MS_NODEV),
+                "noexec" => flags.insert(MsFlags::MS_NOEXEC),
+                "exec" => flags.remove(MsFlags::MS_NOEXEC),
+                // No mount can make every change durable at once, so "sync" and "dirsync" are refused by name.
+                "async" => {}
+                "noatime" => flags.insert(MsFlags::MS_NOATIME),
+                "atime" => flags.remove(MsFlags::MS_NOATIME),
+                "nodiratime" => flags.insert(MsFlags::MS_NODIRATIME),
+                "diratime" => flags.remove(MsFlags::MS_NODIRATIME),
+                "relatime" => flags.insert(MsFlags::MS_RELATIME),
+                "norelatime" => flags.remove(MsFlags::MS_RELATIME),
+                "strictatime" => flags.insert(MsFlags::MS_STRICTATIME),
+                "nostrictatime" => flags.remove(MsFlags::MS_STRICTATIME),
+                "lazytime" => flags.insert(MsFlags::MS_LAZYTIME),
+                "nolazytime" => flags.remove(MsFlags::MS_LAZYTIME),
+                "nosymfollow" => flags.insert(NO_SYMFOLLOW),
+                "symfollow" => flags.remove(NO_SYMFOLLOW),
+                "remount" => flags.insert(MsFlags::MS_REMOUNT),
+                "user" | "users" | "owner" | "group" => {
+                    flags.insert(MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC);
+                }
+                "defaults"
+                | "auto"
+                | "noauto"
+                | "nofail"
+                | "nouser"
+                | "nousers"
+                | "noowner"
+                | "nogroup"
+                | "_netdev"
+                | "silent"
+                | "loud"
+                | "mand"
+                | "nomand"
+                | "iversion"
+                | "noiversion"
+                | "allow_other"
+                | "default_permissions" => {}
+                other if ["x-", "X-", "comment=", "user=", "uhelper=", "helper="].iter().any(|p| other.starts_with(p)) => {}
+                label if ["context=", "fscontext=", "defcontext=", "rootcontext="].iter().any(|p| label.starts_with(p)) => {
+                    labels.push(label.to_owned());
+                }
+                other => return Err(UnknownOption { option: other.to_owned() }),
+            }
+        }
+        Ok(MountOptions { flags, labels, is_for_old_daemon: false, is_read_only_at_first: false })
+    }
+
+    /// The flags for `fsconfig(2)`.
+    pub(super) fn superblock_flags(&self) -> impl Iterator<Item = &str> {
+        let flags = [(MsFlags::MS_RDONLY, "ro"), (MsFlags::MS_LAZYTIME, "lazytime")];
+        flags.into_iter().filter(|(flag, _)| self.flags.contains(*flag)).map(|(_, name)| name)
+    }
+
+    /// The flags for `fsmount(2)`.
+    pub(super) fn attributes(&self) -> MountAttrFlags {
+        // `mount(2)` lets `strictatime` win, and `fsmount(2)` refuses both together.
+        let overruled = if self.flags.contains(MsFlags::MS_STRICTATIME) { MsFlags::MS_NOATIME } else { MsFlags::empty() };
+        let all = [
+            (MsFlags::MS_RDONLY, MountAttrFlags::MOUNT_ATTR_RDONLY),
+            (MsFlags::MS_NOSUID, MountAttrFlags::MOUNT_ATTR_NOSUID),
+            (MsFlags::MS_NODEV, MountAttrFlags::MOUNT_ATTR_NODEV),
+            (MsFlags::MS_NOEXEC, MountAttrFlags::MOUNT_ATTR_NOEXEC),
+            (MsFlags::MS_NOATIME, MountAttrFlags::MOUNT_ATTR_NOATIME),
+            (MsFlags::MS_STRICTATIME, MountAttrFlags::MOUNT_ATTR_STRICTATIME),
+            (MsFlags::MS_NODIRATIME, MountAttrFlags::MOUNT_ATTR_NODIRATIME),
+            (NO_SYMFOLLOW, MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW),
+        ];
+        let passing = if self.is_read_only_at_first { MsFlags::MS_RDONLY } else { MsFlags::empty() };
+        let is_set = |flag| (self.flags - overruled - passing).contains(flag);
+        all.into_iter().filter(|(flag, _)| is_set(*flag)).map(|(_, attribute)| attribute).collect()
+    }
+
+    /// Whether the mount is read-only.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.flags.contains(MsFlags::MS_RDONLY)
+    }
+
+    /// When reads change access times.
+    #[must_use]
+    pub fn access_times(&self) -> AccessTimes {
+        let policy = if self.flags.intersects(MsFlags::MS_NOATIME | MsFlags::MS_RDONLY) {
+            AccessPolicy::Never
+        } else if self.flags.contains(MsFlags::MS_STRICTATIME) {
+            AccessPolicy::Always
+        } else {
+            AccessPolicy::Relative
+        };
+        AccessTimes { policy, not_directories: self.flags.contains(MsFlags::MS_NODIRATIME) }
+    }
+
+    /// Whether these options are for an existing mount (no descriptor is made then).
+    #[must_use]
+    pub fn is_remount(&self) -> bool {
+        self.flags.contains(MsFlags::MS_REMOUNT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_name_unknown_mount_options() {
+        let options = MountOptions::parse("_netdev,x-systemd.automount,nofail,noauto,ro,noexec,defaults").unwrap();
+        assert!(options.is_read_only());
+        assert_eq!(options.flags, MsFlags::MS_RDONLY | MsFlags::MS_NOEXEC);
+        assert!(!MountOptions::parse("ro,rw").unwrap().is_read_only());
+        for (options, policy, not_directories) in [
+            ("rw,relatime", AccessPolicy::Relative, false),
+            ("nodiratime", AccessPolicy::Relative, true),
+            ("noatime", AccessPolicy::Never, false),
+            ("ro", AccessPolicy::Never, false),
+            ("noatime,atime,strictatime,nodiratime", AccessPolicy::Always, true),
+        ] {
+            let times = AccessTimes { policy, not_directories };
+            assert_eq!(MountOptions::parse(options).unwrap().access_times(), times, "{options}");
+        }
+        let labelled = MountOptions::parse("ro,context=\"system_u:object_r:tmp_t:s0:c1,c2\",nosymfollow,nomand").unwrap();
+        assert_eq!(labelled.labels, ["context=\"system_u:object_r:tmp_t:s0:c1,c2\""]);
+        assert_eq!(labelled.flags, MsFlags::MS_RDONLY | NO_SYMFOLLOW);
+        for refused in ["sync", "dirsync"] {
+            assert_eq!(MountOptions::parse(refused).unwrap_err().option, refused);
+        }
+        let error = MountOptions::parse("rw,frobnicate=3").unwrap_err();
+        assert!(error.to_string().contains("frobnicate=3"));
+    }
+}

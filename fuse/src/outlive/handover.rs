@@ -1,0 +1,126 @@
+//! Passes a mount to another process, with its open files. Programs notice only a pause.
+//!
+//! 1. The old process stops its `readers` if it can, and shuts the mount's `door`. It invalidates cached attributes, makes all writes
+//!    durable, and adds a [`Farewell`] to the ledger.
+//! 2. The new process inherits the ledger and the descriptor of /dev/fuse, and calls [`requeue`].
+//! 3. It reads the mount's `remains` as after a crash, and serves the requests that have waited.
+//!
+//! Excludes: how descriptors and the farewell travel (the daemon), and the locks themselves (`sld::Bequest`).
+
+use super::ledger::Ledger;
+use crate::kernel::cached::saved::Removed;
+use crate::kernel::invalidate::Device;
+use crate::kernel::resume::Greeting;
+use crate::requests::context::Context;
+use crate::requests::door::Door;
+use crate::requests::peer::Peer;
+use fs::ops::data::Twin;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// The facts that would cost too much in the ledger, and that only a planned restart saves. If their encoding or the features of
+/// the session change, the daemon's hand-over needs a new version.
+#[derive(Serialize, Deserialize)]
+pub struct Farewell {
+    /// The number of the last handle.
+    pub(super) opened: u64,
+    pub(super) removed: Removed,
+    pub(super) twins: Vec<((u64, u64), Twin)>,
+    /// The locked files, if the ledger lacks their locks.
+    #[serde(skip)]
+    pub(super) locked: Vec<u64>,
+}
+
+/// A paused mount, for the next daemon.
+pub struct Passed {
+    /// The descriptor of /dev/fuse.
+    pub fuse: OwnedFd,
+    /// The descriptor of the ledger.
+    pub ledger: OwnedFd,
+    /// The facts that the ledger lacks.
+    pub farewell: Farewell,
+}
+
+/// A mount, whatever its type of disk.
+pub(crate) trait Pausable: Peer {
+    fn door(&self) -> &Door;
+    fn greeting(&self) -> Option<Greeting>;
+    /// A descriptor of /dev/fuse and the mount's device, if the mount is visible from here.
+    fn device(&self) -> Option<(OwnedFd, linux::Device)>;
+    fn save(&self) -> io::Result<Passed>;
+}
+
+impl Pausable for Context {
+    fn door(&self) -> &Door {
+        &self.door
+    }
+
+    fn greeting(&self) -> Option<Greeting> {
+        self.greeting.get().copied()
+    }
+
+    fn device(&self) -> Option<(OwnedFd, linux::Device)> {
+        self.invalidator.device().duplicate().ok().zip(self.invalidator.device_number())
+    }
+
+    fn save(&self) -> io::Result<Passed> {
+        self.settle_losses();
+        let ledger = self.ledger.share().ok_or_else(|| io::Error::other("the mount has no ledger"))?;
+        // The next daemon could not refuse an incomplete ledger without losing the mount.
+        Ledger::open(ledger.as_fd())?;
+        let (opened, removed, twins) = (self.handles.last_opened(), self.cache.all_removed(), self.twins.save());
+        let farewell = Farewell { opened, removed, twins, locked: Vec::new() };
+        Ok(Passed { fuse: self.invalidator.device().duplicate()?, ledger, farewell })
+    }
+}
+
+/// A mount whose requests wait. Dropping this lets them continue.
+pub struct Paused(Arc<dyn Pausable>);
+
+impl Paused {
+    pub(crate) async fn new(mount: Arc<dyn Pausable>, directory: Option<&Path>) -> io::Result<Paused> {
+        if !mount.greeting().is_some_and(Greeting::can_resend) {
+            return Err(io::Error::other("this needs Linux 6.9 or newer"));
+        }
+        let paused = Paused(mount);
+        let door = paused.0.door();
+        door.is_wanted_shut.store(true, SeqCst);
+        if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)
+            && door.shut_unread(|| door.readers.wake(fuse.as_raw_fd(), device, directory.to_owned())).await
+        {
+            tracing::info!("new requests to {} stay in the kernel's queue", directory.display());
+        } else {
+            door.shut().await;
+        }
+        // The next daemon starts without tokens, so nothing would protect what the kernel has cached.
+        tokio::time::sleep(paused.0.distrust()).await;
+        Ok(paused)
+    }
+
+    /// Everything that the next daemon needs. All writes must be durable.
+    ///
+    /// # Errors
+    /// If no descriptor is left, or the ledger has overflowed.
+    pub fn save(&self) -> io::Result<Passed> {
+        self.0.save()
+    }
+}
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        self.0.door().is_wanted_shut.store(false, SeqCst);
+        self.0.door().open();
+    }
+}
+
+/// Returns the requests that the previous process has held to the kernel's queue. Usually these are only waits for locks.
+///
+/// # Errors
+/// If the mount is gone.
+pub fn requeue(fuse: &OwnedFd) -> io::Result<()> {
+    Device::new(fuse.try_clone()?).resend()
+}

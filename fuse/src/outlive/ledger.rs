@@ -1,0 +1,404 @@
+//! The facts about a mount that the next daemon needs after a restart or a crash. Noting one costs no system call.
+//!
+//! Invariants:
+//! - The daemon notes a fact before it sends the reply that makes the kernel rely on the fact.
+//! - One process writes at a time: the daemon while it serves the mount, and otherwise the holder.
+//! - A holder may be older than the daemon. It skips the kinds of facts that it does not know, and the words that it does not
+//!   use. Any other change of the encoding needs a new `MAGIC`.
+//!
+//! Excludes: what the next daemon concludes from the facts (`remains`).
+
+mod names;
+
+pub(crate) use names::CachedName;
+
+use super::slots;
+use super::slots::{Slots, Words};
+use crate::kernel::resume::Greeting;
+use cluster::Epoch;
+use cluster::config::Cut;
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use sld::locks::{LockKind, LockRange, LockSpace, LockTarget};
+use sld::{Claim, ObjectId};
+use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
+use std::io;
+use std::num::NonZeroU32;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+const MAGIC: u64 = u64::from_le_bytes(*b"ledger 1");
+
+/// The words of slot 0.
+#[derive(Clone, Copy)]
+enum Head {
+    /// `MAGIC`, or 0 if a fact has found no room.
+    Magic,
+    /// The highest slot that was ever used.
+    Last,
+    /// An epoch in which this node held the noted locks.
+    Epoch,
+    /// The number of crashes that the mount has survived.
+    Crashes,
+    /// A number that names the daemon that serves the mount.
+    Signature,
+}
+
+/// Something that is true of a mount. `node` is the kernel's number of an inode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Fact {
+    /// The kernel has begun the session.
+    Greeted(Greeting),
+    /// A file is open.
+    Open { handle: u64, node: u64 },
+    /// An owner has taken locks through a handle.
+    Owner { handle: u64, owner: u64 },
+    /// A handle must report lost data.
+    Owes { handle: u64 },
+    /// A write through a handle has failed.
+    Failed { handle: u64 },
+    /// The handles of a file have lost their locks, up to the one with the number `last`.
+    LostLocks { node: u64, last: u64 },
+    /// A process holds a lock.
+    Lock(Claim),
+    /// An inode has changes that are not durable.
+    Unsaved { ino: u64 },
+    /// An inode has lost changes, and no `fsync` has reported that.
+    Unreported { ino: u64, report: Report },
+    /// A session has changed an inode, and the change is not durable. The session existed at the time `at`.
+    Author { ino: u64, session: u32, at: u64 },
+    /// The session that had this id at the time `at` may change nothing.
+    Barred { session: u32, at: u64 },
+    /// A process may store into the pages of a file.
+    Mapper { node: u64, handle: u64, process: u32 },
+    /// Node 1 is a hidden root, and the file system's root has its own number.
+    HiddenRoot,
+    /// The mount shows this snapshot. Its name may belong to another one by now.
+    Pinned(Cut),
+}
+
+/// A mount's record of a loss that no `fsync` has reported.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Report {
+    /// The generation that has lost the changes, if the mount is sure of it.
+    pub(crate) generation: Option<u64>,
+    /// A `close` has failed because of the loss.
+    pub(crate) at_close: bool,
+    /// A `rename` has failed because of the loss.
+    pub(crate) at_rename: bool,
+}
+
+/// An inode that the kernel knows. These are many and change often, so `KernelCache` remembers their slots itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Known {
+    pub(crate) node: u64,
+    pub(crate) generation: u64,
+    pub(crate) lookups: u32,
+    pub(crate) is_file: bool,
+    pub(crate) has_pages: bool,
+}
+
+/// The first word of a slot with a `Known`.
+const KNOWN: u64 = 9;
+
+impl Fact {
+    pub(crate) fn encode(self) -> Words {
+        match self {
+            // An older daemon does not know the second kind. So it replaces such a mount, whose requests it would misread.
+            Fact::Greeted(Greeting { version: (major, minor), flags, is_recent }) => {
+                [if is_recent { 14 } else { 1 }, major.into(), minor.into(), flags, 0]
+            }
+            Fact::Open { handle, node } => [2, handle, node, 0, 0],
+            Fact::Owner { handle, owner } => [3, handle, owner, 0, 0],
+            Fact::Owes { handle } => [4, handle, 0, 0, 0],
+            Fact::Failed { handle } => [5, handle, 0, 0, 0],
+            Fact::LostLocks { node, last } => [6, node, last, 0, 0],
+            Fact::Lock(Claim { target, owner, range, kind, pid }) => {
+                let ObjectId::Inode(ino) = target.object else { unreachable!("programs lock only files") };
+                let (is_flock, is_write) = (u64::from(target.space == LockSpace::Flock), u64::from(kind == LockKind::Write));
+                [7 | is_flock << 8 | is_write << 9 | u64::from(pid) << 32, ino, owner, range.start, range.end]
+            }
+            Fact::Unsaved { ino } => [8, ino, 0, 0, 0],
+            Fact::Unreported { ino, report: Report { generation, at_close, at_rename } } => {
+                let flags = u64::from(generation.is_some()) | u64::from(at_close) << 1 | u64::from(at_rename) << 2;
+                [10, ino, flags, generation.unwrap_or(0), 0]
+            }
+            Fact::Author { ino, session, at } => [11, ino, session.into(), at, 0],
+            Fact::Barred { session, at } => [12, session.into(), at, 0, 0],
+            Fact::Mapper { node, handle, process } => [13, node, handle, process.into(), 0],
+            Fact::HiddenRoot => [20, 0, 0, 0, 0],
+            Fact::Pinned(number) => [21, number.0.into(), 0, 0, 0],
+        }
+    }
+
+    pub(crate) fn decode([head, a, b, c, d]: Words) -> Option<Fact> {
+        Some(match head as u8 {
+            kind @ (1 | 14) => Fact::Greeted(Greeting { version: (a as u32, b as u32), flags: c, is_recent: kind == 14 }),
+            2 => Fact::Open { handle: a, node: b },
+            3 => Fact::Owner { handle: a, owner: b },
+            4 => Fact::Owes { handle: a },
+            5 => Fact::Failed { handle: a },
+            6 => Fact::LostLocks { node: a, last: b },
+            7 => {
+                let space = if head & 1 << 8 != 0 { LockSpace::Flock } else { LockSpace::Record };
+                let kind = if head & 1 << 9 != 0 { LockKind::Write } else { LockKind::Read };
+                let (target, range) = (LockTarget { object: ObjectId::Inode(a), space }, LockRange { start: c, end: d });
+                Fact::Lock(Claim { target, owner: b, range, kind, pid: (head >> 32) as u32 })
+            }
+            8 => Fact::Unsaved { ino: a },
+            10 => {
+                let report = Report { generation: (b & 1 != 0).then_some(c), at_close: b & 2 != 0, at_rename: b & 4 != 0 };
+                Fact::Unreported { ino: a, report }
+            }
+            11 => Fact::Author { ino: a, session: b as u32, at: c },
+            12 => Fact::Barred { session: a as u32, at: b },
+            13 => Fact::Mapper { node: a, handle: b, process: c as u32 },
+            20 => Fact::HiddenRoot,
+            21 => Fact::Pinned(Cut(a as u32)),
+            _ => return None,
+        })
+    }
+}
+
+/// The place of a fact in its ledger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Slot(NonZeroU32);
+
+/// The ledger of one mount. The default one notes nothing.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    slots: Option<Slots>,
+    facts: Mutex<HashMap<Fact, Slot>>,
+    free: Mutex<Vec<Slot>>,
+}
+
+fn head(slots: &Slots, word: Head) -> &AtomicU64 {
+    &slots.slot(0)[word as usize]
+}
+
+/// The slots that were ever used, with their words.
+fn used(slots: &Slots) -> impl Iterator<Item = (Slot, Words)> {
+    let last = head(slots, Head::Last).load(SeqCst).min((slots::COUNT - 1).into()) as u32;
+    (1..=last).filter_map(NonZeroU32::new).map(|number| (Slot(number), slots.read(number.get())))
+}
+
+impl Ledger {
+    /// Creates an empty ledger.
+    ///
+    /// # Errors
+    /// If no descriptor or address space is left.
+    pub fn create() -> io::Result<Ledger> {
+        let slots = Slots::create()?;
+        head(&slots, Head::Magic).store(MAGIC, SeqCst);
+        Ok(Ledger { slots: Some(slots), ..Ledger::default() })
+    }
+
+    /// Opens the ledger that another process has kept.
+    ///
+    /// # Errors
+    /// If the ledger is incomplete, or has another version.
+    pub fn open(fd: BorrowedFd<'_>) -> io::Result<Ledger> {
+        let slots = Slots::open(fd.try_clone_to_owned()?)?;
+        if head(&slots, Head::Magic).load(SeqCst) != MAGIC {
+            return Err(io::Error::other("the ledger has overflowed, or comes from a version that is too different"));
+        }
+        let facts: HashMap<Fact, Slot> = used(&slots).filter_map(|(slot, words)| Some((Fact::decode(words)?, slot))).collect();
+        let free: Vec<Slot> = used(&slots).filter(|(_, words)| words[0] == 0).map(|(slot, _)| slot).collect();
+        Ok(Ledger { slots: Some(slots), facts: facts.into(), free: free.into() })
+    }
+
+    /// A descriptor for the holder. `None` if the mount cannot survive a crash, as before Linux 6.9.
+    #[must_use]
+    pub fn share(&self) -> Option<OwnedFd> {
+        self.greeting().filter(|greeting| greeting.can_resend())?;
+        self.slots.as_ref()?.as_fd().try_clone_to_owned().ok()
+    }
+
+    pub(super) fn greeting(&self) -> Option<Greeting> {
+        self.facts.lock().keys().find_map(|fact| if let Fact::Greeted(greeting) = fact { Some(*greeting) } else { None })
+    }
+
+    /// Writes words into a slot that is not in use.
+    fn add(&self, words: Words) -> Option<Slot> {
+        let slots = self.slots.as_ref()?;
+        let unused = || {
+            let number = u32::try_from(head(slots, Head::Last).fetch_add(1, SeqCst) + 1).ok();
+            number.filter(|number| *number < slots::COUNT).and_then(NonZeroU32::new).map(Slot)
+        };
+        let slot = self.free.lock().pop().or_else(unused);
+        match slot {
+            Some(slot) => slots.write(slot.0.get(), words),
+            None => head(slots, Head::Magic).store(0, SeqCst),
+        }
+        slot
+    }
+
+    pub(crate) fn vacate(&self, slot: Option<Slot>) {
+        if let Some((slots, slot)) = self.slots.as_ref().zip(slot) {
+            slots.clear(slot.0.get());
+            self.free.lock().push(slot);
+        }
+    }
+
+    /// Notes a fact, unless the ledger has it.
+    pub(crate) fn note(&self, fact: Fact) {
+        if let Entry::Vacant(entry) = self.facts.lock().entry(fact)
+            && let Some(slot) = self.add(fact.encode())
+        {
+            entry.insert(slot);
+        }
+    }
+
+    pub(crate) fn erase(&self, fact: Fact) {
+        let mut facts = self.facts.lock();
+        self.vacate(facts.remove(&fact));
+    }
+
+    pub(super) fn has(&self, fact: Fact) -> bool {
+        self.facts.lock().contains_key(&fact)
+    }
+
+    pub(crate) fn facts(&self) -> Vec<Fact> {
+        self.facts.lock().keys().copied().collect()
+    }
+
+    /// Notes an inode in its slot. Gives it a slot if it has none.
+    pub(crate) fn know(&self, slot: &mut Option<Slot>, inode: Known) {
+        let flags = u64::from(inode.is_file) | u64::from(inode.has_pages) << 1;
+        let words = [KNOWN, inode.node, inode.generation, inode.lookups.into(), flags];
+        match self.slots.as_ref().zip(*slot) {
+            Some((slots, slot)) => slots.write(slot.0.get(), words),
+            None => *slot = self.add(words),
+        }
+    }
+
+    pub(crate) fn known(&self) -> impl Iterator<Item = (Slot, Known)> {
+        let inodes = self.slots.iter().flat_map(used).filter(|(_, words)| words[0] == KNOWN);
+        inodes.map(|(slot, [_, node, generation, lookups, flags])| {
+            (slot, Known { node, generation, lookups: lookups as u32, is_file: flags & 1 != 0, has_pages: flags & 2 != 0 })
+        })
+    }
+
+    fn get(&self, word: Head) -> u64 {
+        self.slots.as_ref().map_or(0, |slots| head(slots, word).load(SeqCst))
+    }
+
+    fn raise(&self, word: Head, value: u64) {
+        if let Some(slots) = &self.slots {
+            head(slots, word).fetch_max(value, SeqCst);
+        }
+    }
+
+    /// The inodes with changes that are not durable. Each has its generation, if the kernel knows the inode.
+    #[must_use]
+    pub fn unsaved(&self) -> BTreeMap<u64, Option<u64>> {
+        let unsaved = |fact| if let Fact::Unsaved { ino } = fact { Some((ino, None)) } else { None };
+        let mut inodes: BTreeMap<u64, Option<u64>> = self.facts().into_iter().filter_map(unsaved).collect();
+        for (_, known) in self.known() {
+            inodes.entry(known.node).and_modify(|generation| *generation = Some(known.generation));
+        }
+        inodes
+    }
+
+    /// An epoch in which this node held the noted locks.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        Epoch(self.get(Head::Epoch))
+    }
+
+    /// The snapshot that the mount shows, if it is not the live file system.
+    #[must_use]
+    pub fn pinned(&self) -> Option<Cut> {
+        self.facts().into_iter().find_map(|fact| if let Fact::Pinned(number) = fact { Some(number) } else { None })
+    }
+
+    /// Notes that this node still holds the noted locks in an epoch.
+    pub(crate) fn note_epoch(&self, epoch: Epoch) {
+        self.raise(Head::Epoch, epoch.0);
+    }
+
+    /// The number that names the last daemon that has served the mount. Older daemons leave 0.
+    #[must_use]
+    pub fn signature(&self) -> u64 {
+        self.get(Head::Signature)
+    }
+
+    /// Notes which daemon serves the mount from now on.
+    pub fn sign(&self, signature: u64) {
+        if let Some(slots) = &self.slots {
+            head(slots, Head::Signature).store(signature, SeqCst);
+        }
+    }
+
+    /// The number of crashes that the mount has survived.
+    pub(crate) fn crashes(&self) -> u64 {
+        self.get(Head::Crashes)
+    }
+
+    pub(crate) fn note_crashes(&self, crashes: u64) {
+        self.raise(Head::Crashes, crashes);
+    }
+}
+
+#[cfg(test)]
+impl Ledger {
+    /// The ledger as the next daemon finds it.
+    pub(crate) fn reopen(&self) -> io::Result<Ledger> {
+        Ledger::open(self.slots.as_ref().expect("it has memory").as_fd())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::HashSet;
+
+    #[test]
+    fn another_process_finds_the_same_facts() {
+        let lock = |space, kind| {
+            let target = LockTarget { object: ObjectId::Inode(u64::MAX), space };
+            Fact::Lock(Claim { target, owner: 3, range: LockRange { start: 4, end: u64::MAX }, kind, pid: u32::MAX })
+        };
+        let facts = [
+            Fact::Greeted(Greeting { version: (7, 45), flags: u64::MAX, is_recent: false }),
+            Fact::Greeted(Greeting { version: (7, 45), flags: 1, is_recent: true }),
+            Fact::Open { handle: 1, node: 2 },
+            Fact::Owner { handle: 1, owner: 2 },
+            Fact::Owes { handle: 1 },
+            Fact::Failed { handle: 1 },
+            Fact::LostLocks { node: 1, last: 2 },
+            lock(LockSpace::Flock, LockKind::Read),
+            lock(LockSpace::Record, LockKind::Write),
+            Fact::Unsaved { ino: 1 },
+            Fact::Unreported { ino: 1, report: Report { generation: Some(0), at_close: true, at_rename: false } },
+            Fact::Unreported { ino: 1, report: Report { generation: None, at_close: false, at_rename: true } },
+            Fact::Author { ino: 1, session: 2, at: 3 },
+            Fact::Barred { session: 1, at: 2 },
+            Fact::Mapper { node: 1, handle: 2, process: 3 },
+            Fact::HiddenRoot,
+            Fact::Pinned(Cut(7)),
+        ];
+        let (ledger, mut slot) = (Ledger::create().unwrap(), None);
+        facts.iter().chain(&facts).for_each(|fact| ledger.note(*fact));
+        let inode = Known { node: 5, generation: u64::MAX, lookups: 2, is_file: false, has_pages: true };
+        ledger.know(&mut slot, Known { lookups: 1, ..inode });
+        ledger.know(&mut slot, inode);
+        ledger.note(Fact::Unsaved { ino: 2 });
+        ledger.erase(Fact::Unsaved { ino: 2 });
+
+        let next = ledger.reopen().unwrap();
+        assert_eq!(HashSet::from_iter(next.facts()), HashSet::from(facts));
+        assert_eq!(next.known().collect::<Vec<_>>(), [(slot.unwrap(), inode)]);
+        next.note(Fact::Unsaved { ino: 3 });
+        assert_eq!(next.get(Head::Last), facts.len() as u64 + 2, "the new fact takes the slot of the erased one");
+    }
+
+    #[test]
+    fn an_overflowed_ledger_is_refused() {
+        let ledger = Ledger::create().unwrap();
+        ledger.raise(Head::Last, (slots::COUNT - 1).into());
+        ledger.note(Fact::Unsaved { ino: 1 });
+        assert!(ledger.reopen().is_err());
+    }
+}

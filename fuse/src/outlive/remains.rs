@@ -1,0 +1,158 @@
+//! Rebuilds a mount's tables from the ledger of the previous daemon, after a restart or a crash.
+//!
+//! In a crash, a file with unsaved changes has lost them. Its writers get `EIO` once, as on a node that was cut off. A program that
+//! also reads through its descriptor would get old data back, and a database would then damage its other files. So such a file is
+//! *spoiled*: its descriptors return `EIO` until programs close them, as after lost locks.
+//!
+//! Invariant: the ledger stays true after each step, because the new daemon can crash as well.
+
+use super::handover::Farewell;
+use super::ledger::{Fact, Known, Ledger};
+use crate::kernel::resume::Greeting;
+use crate::requests::context::Context;
+use crate::requests::handles;
+use crate::requests::peer::Peer;
+use cluster::{BoxFuture, Epoch};
+use fs::ops::Opens;
+use fs::{FileSystem, Ino};
+use fuser::FileHandle;
+use sld::{Claim, ObjectId};
+use std::collections::{BTreeSet, HashSet};
+use std::io;
+
+/// The state of a mount without its daemon.
+pub struct Remains {
+    /// `None` after a crash.
+    farewell: Option<Farewell>,
+    greeting: Greeting,
+    epoch: Epoch,
+    facts: Vec<Fact>,
+    unsaved: BTreeSet<u64>,
+    spoiled: BTreeSet<u64>,
+}
+
+fn files(facts: &[Fact]) -> impl Iterator<Item = (FileHandle, u64)> {
+    facts.iter().filter_map(|fact| if let Fact::Open { handle, node } = *fact { Some((FileHandle(handle), node)) } else { None })
+}
+
+impl Remains {
+    /// Reads a ledger.
+    ///
+    /// # Errors
+    /// If the kernel had not begun the session.
+    pub fn read(ledger: &Ledger) -> io::Result<Remains> {
+        let greeting = ledger.greeting().ok_or_else(|| io::Error::other("the mount had not started"))?;
+        let facts = ledger.facts();
+        let unsaved: BTreeSet<u64> =
+            facts.iter().filter_map(|fact| if let Fact::Unsaved { ino } = fact { Some(*ino) } else { None }).collect();
+        let is_spoiled = |(handle, node): &(FileHandle, u64)| handles::reads_and_writes(*handle) && unsaved.contains(node);
+        let spoiled = files(&facts).filter(is_spoiled).map(|(_, node)| node).collect();
+        Ok(Remains { farewell: None, greeting, epoch: ledger.epoch(), facts, unsaved, spoiled })
+    }
+
+    /// Reads the ledger of a daemon that has made the changes of all programs durable.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub fn after_restart(ledger: &Ledger, farewell: Farewell) -> io::Result<Remains> {
+        // Background work, such as setting access times, continues during the pause. No program relies on it.
+        let is_pending = |fact: &Fact| matches!(fact, Fact::Unsaved { .. } | Fact::Author { .. });
+        ledger.facts().into_iter().filter(is_pending).for_each(|fact| ledger.erase(fact));
+        Ok(Remains { farewell: Some(farewell), ..Remains::read(ledger)? })
+    }
+
+    /// Whether the previous daemon has crashed.
+    #[must_use]
+    pub fn is_of_crash(&self) -> bool {
+        self.farewell.is_none()
+    }
+
+    /// The files that programs have open.
+    #[must_use]
+    pub fn opens(&self) -> Opens {
+        Opens::of(files(&self.facts).map(|(handle, node)| (Ino(node), handles::is_direct(handle))))
+    }
+
+    /// An epoch in which this node held its locks.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
+    /// The locks that this node should take again: those on files that still exist. Spoiled files keep theirs, because a
+    /// program may never use its lock file again, and so get no error.
+    pub fn claims<'a>(&'a self, fs: &'a FileSystem, ledger: &'a Ledger) -> BoxFuture<'a, Vec<Claim>> {
+        Box::pin(async move {
+            let mut locked: BTreeSet<ObjectId> = self.locks().map(|claim| claim.target.object).collect();
+            let known: Vec<Known> =
+                ledger.known().map(|(_, inode)| inode).filter(|i| locked.contains(&Ino(i.node).object())).collect();
+            for Known { node, generation, .. } in known {
+                if !fs.attributes(Ino(node)).await.is_ok_and(|found| found.generation == generation) {
+                    locked.remove(&Ino(node).object());
+                }
+            }
+            self.locks().filter(|claim| locked.contains(&claim.target.object)).collect()
+        })
+    }
+
+    /// The open files whose descriptors return errors from now on, because they have lost data.
+    pub fn spoiled(&self) -> impl Iterator<Item = ObjectId> {
+        self.spoiled.iter().copied().map(ObjectId::Inode)
+    }
+
+    fn locks(&self) -> impl Iterator<Item = Claim> {
+        self.facts.iter().filter_map(|fact| if let Fact::Lock(claim) = fact { Some(*claim) } else { None })
+    }
+}
+
+impl Context {
+    /// Takes over the remains. This node must have taken again all locks that it can get.
+    pub(crate) fn revive(&self, mut remains: Remains) -> Greeting {
+        let has_crashed = remains.is_of_crash();
+        match remains.farewell.take() {
+            Some(Farewell { opened, removed, twins, locked }) => {
+                self.handles.restore(Some(opened), &remains.facts);
+                self.cache.revive(false, &removed);
+                self.twins.restore(twins);
+                remains.spoiled.extend(locked.into_iter().filter(|_| !self.has_inherited_locks()));
+            }
+            None => {
+                self.fs.restore_opens(remains.opens());
+                self.handles.restore(None, &remains.facts);
+                self.cache.revive(true, &[].into());
+            }
+        }
+        self.restore_losses(&remains.facts);
+        self.fence.restore(&remains.facts);
+        let was_dead = has_crashed || !self.has_inherited_locks();
+        if was_dead {
+            self.fence.declared_dead();
+        }
+
+        let is_lost = |claim: &Claim| self.locks.as_ref().is_none_or(|locks| locks.holds(claim.target, claim.owner).is_none());
+        let lost = remains.locks().filter(|claim| was_dead && is_lost(claim));
+        let locked = lost.filter_map(|claim| self.identity.node_of(claim.target.object));
+        self.handles.lose_locks(locked.chain(remains.spoiled.iter().copied()));
+        self.note_all_locks();
+        // A grant during the pause of a restart can have changed a lock that the ledger has.
+        let owners: BTreeSet<_> = remains.locks().map(|claim| (claim.target.object, claim.owner)).collect();
+        let held = self.locks.iter().flat_map(|locks| owners.iter().flat_map(|(object, owner)| locks.claims(*object, *owner)));
+        let held: HashSet<Claim> = held.collect();
+        remains.locks().filter(|claim| !held.contains(claim)).for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
+
+        self.fs.disk().inherit_losses(&remains.unsaved.iter().copied().map(ObjectId::Inode).collect::<Vec<_>>());
+        remains.unsaved.into_iter().for_each(|ino| self.ledger.erase(Fact::Unsaved { ino }));
+        if has_crashed {
+            // The kernel keeps access lists until it gets an invalidation, and the crashed daemon has sent none.
+            self.distrust();
+        }
+        // Other nodes may have changed anything meanwhile.
+        self.reset();
+        remains.greeting
+    }
+
+    /// Whether the cluster has waited for this node's restart.
+    fn has_inherited_locks(&self) -> bool {
+        self.locks.as_ref().is_some_and(|locks| locks.has_inherited())
+    }
+}

@@ -1,0 +1,212 @@
+//! Keeps the requests of a mount waiting while it has no daemon.
+//!
+//! The room answers only the requests that must not wait:
+//!
+//! | request | reason |
+//! |---|---|
+//! | a change that the crashed daemon had received | It may have taken effect. A repeated append would write twice. |
+//! | a request that was in flight in two crashes | It may be their cause. |
+//! | a request of a thread that is being killed | The thread could not end otherwise. It may belong to the crashed daemon. |
+//! | FLUSH | Each `exec` and `exit` closes descriptors, also in the shell that starts the next daemon. |
+//! | a request of `umount` | Users must be able to remove the mount. |
+//!
+//! All others return to the kernel's queue for the next daemon. The room drops FORGET, which costs that daemon one idle record.
+
+use super::ledger::{Fact, Ledger};
+use crate::caller::Thread;
+use crate::kernel::invalidate::Device;
+use crate::kernel::own_fds::clone_device;
+use crate::mount::TRANSFER_MAX;
+use crate::requests::handles;
+use fuser::FileHandle;
+use nix::errno::Errno;
+use nix::fcntl::OFlag;
+use sld::ObjectId;
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::time::Duration;
+
+/// The kernel sets this bit in the number of a request that it sends again.
+const RESENT: u64 = 1 << 63;
+/// The kernel refuses a buffer that has no room for the largest WRITE with its headers.
+const BUFFER_BYTES: usize = TRANSFER_MAX as usize + 8192;
+
+/// The kinds of requests that the room tells apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    /// A second execution has the effect of one.
+    Repeatable,
+    /// It is repeatable, and often in flight for hours.
+    LockWait,
+    /// It is repeatable, and no thread waits for it. Without it, the file and its locks would stay forever.
+    Release,
+    Flush {
+        handle: u64,
+        owner: u64,
+    },
+    Write {
+        handle: u64,
+    },
+    Change,
+    Destroy,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Request {
+    number: u64,
+    node: u64,
+    thread: u32,
+    kind: Kind,
+}
+
+impl Request {
+    /// Reads a `fuse_in_header` and its arguments (include/uapi/linux/fuse.h). `None` if the kernel expects no reply.
+    fn parse(bytes: &[u8]) -> Option<Request> {
+        let word = |at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
+        let long = |at: usize| Some(u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
+        let kind = match word(4)? {
+            // FORGET, INTERRUPT, BATCH_FORGET
+            2 | 36 | 42 => return None,
+            // LOOKUP, GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, ACCESS, IOCTL, POLL, LSEEK, STATX
+            1 | 3 | 5 | 15 | 17 | 22 | 23 | 34 | 39 | 40 | 46 | 52 => Kind::Repeatable,
+            // OPEN, FSYNC, OPENDIR, READDIR, RELEASEDIR, FSYNCDIR, GETLK, SETLK, READDIRPLUS, SYNCFS
+            14 | 20 | 27 | 28 | 29 | 30 | 31 | 32 | 44 | 50 => Kind::Repeatable,
+            // The kernel writes back a mapped page (`FUSE_WRITE_CACHE`).
+            16 if word(60)? & 1 != 0 => Kind::Repeatable,
+            16 => Kind::Write { handle: long(40)? },
+            18 => Kind::Release,
+            25 => Kind::Flush { handle: long(40)?, owner: long(56)? },
+            33 => Kind::LockWait,
+            38 => Kind::Destroy,
+            _ => Kind::Change,
+        };
+        Some(Request { number: long(8)?, node: long(16)?, thread: word(32)?, kind })
+    }
+
+    /// The number that stays the same when the kernel sends the request again.
+    fn identity(&self) -> u64 {
+        self.number & !RESENT
+    }
+}
+
+/// The requests of one mount, from a crash until the next daemon takes over.
+#[derive(Debug)]
+pub struct WaitingRoom {
+    device: Device,
+    ledger: Ledger,
+    /// The locks in the ledger, by file and owner.
+    locks: HashMap<(ObjectId, u64), Vec<Fact>>,
+    buffer: Vec<u8>,
+    /// The requests that the room may have to refuse.
+    waiting: Vec<Request>,
+    /// The requests that were in flight in the crash.
+    suspects: BTreeSet<u64>,
+}
+
+impl WaitingRoom {
+    /// Takes over from a daemon that has crashed. `suspects` come from [`WaitingRoom::close`] after the crash before.
+    ///
+    /// # Errors
+    /// If the mount is gone, or no daemon could use its ledger.
+    pub fn open(fuse: &OwnedFd, ledger: &OwnedFd, suspects: &BTreeSet<u64>) -> io::Result<WaitingRoom> {
+        let device = Device::new(clone_device(fuse.as_raw_fd(), OFlag::O_NONBLOCK)?);
+        let (ledger, mut locks) = (Ledger::open(ledger.as_fd())?, HashMap::<_, Vec<_>>::new());
+        for fact in ledger.facts() {
+            if let Fact::Lock(claim) = fact {
+                locks.entry((claim.target.object, claim.owner)).or_default().push(fact);
+            }
+        }
+        let buffer = vec![0; BUFFER_BYTES];
+        let mut room = WaitingRoom { device, ledger, locks, buffer, waiting: Vec::new(), suspects: BTreeSet::new() };
+        // The daemon never saw the requests in the kernel's queue. It had received all others that the kernel sends again.
+        let unseen: BTreeSet<u64> = room.receive()?.iter().map(Request::identity).collect();
+        room.device.resend()?;
+        for request in room.receive()? {
+            let was_received = request.number & RESENT != 0 && !unseen.contains(&request.identity());
+            let is_risky = match request.kind {
+                Kind::Write { .. } | Kind::Change => true,
+                Kind::Repeatable => suspects.contains(&request.identity()),
+                Kind::Flush { .. } | Kind::Release | Kind::LockWait | Kind::Destroy => false,
+            };
+            if was_received && is_risky {
+                room.refuse(request, Errno::EIO);
+            } else {
+                room.suspects.extend(was_received.then(|| request.identity()));
+                room.admit(request);
+            }
+        }
+        Ok(room)
+    }
+
+    fn receive(&mut self) -> io::Result<Vec<Request>> {
+        let mut requests = Vec::new();
+        loop {
+            match self.device.receive(&mut self.buffer) {
+                Ok(bytes) => requests.extend(Request::parse(bytes)),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(requests),
+                Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::NotFound) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    fn admit(&mut self, request: Request) {
+        match request.kind {
+            Kind::Flush { handle, owner } => {
+                let locks = self.locks.remove(&(ObjectId::Inode(request.node), owner)).unwrap_or_default();
+                locks.into_iter().chain([Fact::Owner { handle, owner }]).for_each(|fact| self.ledger.erase(fact));
+                let has_lost = self.ledger.has(Fact::Owes { handle }) || self.ledger.has(Fact::Unsaved { ino: request.node });
+                self.answer(request, (has_lost && handles::is_direct(FileHandle(handle))).then_some(Errno::EIO));
+            }
+            Kind::Release => {}
+            kind if kind == Kind::Destroy || Thread(request.thread).is_umount() => self.refuse(request, Errno::ENOTCONN),
+            _ => self.waiting.push(request),
+        }
+    }
+
+    fn answer(&self, request: Request, error: Option<Errno>) {
+        // This fails only if the mount is gone, which the next `receive` reports.
+        let _ = self.device.answer(request.number, error);
+    }
+
+    fn refuse(&self, request: Request, error: Errno) {
+        if let Kind::Write { handle } = request.kind {
+            self.ledger.note(Fact::Failed { handle });
+        }
+        self.answer(request, Some(error));
+    }
+
+    /// Waits for new requests, at most for this time, and takes them in.
+    ///
+    /// # Errors
+    /// If the mount is gone.
+    pub fn listen(&mut self, time: Duration) -> io::Result<()> {
+        self.device.has_requests_within(time);
+        self.receive().map(|arrived| arrived.into_iter().for_each(|request| self.admit(request)))
+    }
+
+    /// Lets the threads go that are being killed, or that wait for a lock and have got a signal. Call this regularly.
+    pub fn release_signalled(&mut self) {
+        let goes = |request: &mut Request| match request.kind {
+            Kind::LockWait => Thread(request.thread).is_interrupted(),
+            _ => Thread(request.thread).is_killed(),
+        };
+        let signalled: Vec<Request> = self.waiting.extract_if(.., goes).collect();
+        signalled.into_iter().for_each(|request| self.refuse(request, Errno::EINTR));
+    }
+
+    /// Fails all waiting requests. A thread of the crashed daemon may wait for a page that one of them has locked.
+    pub fn clear(&mut self) {
+        std::mem::take(&mut self.waiting).into_iter().for_each(|request| self.refuse(request, Errno::EIO));
+    }
+
+    /// Returns the requests to the kernel's queue, for the next daemon. The result is for the next [`WaitingRoom::open`].
+    ///
+    /// # Errors
+    /// If the mount is gone.
+    pub fn close(self) -> io::Result<BTreeSet<u64>> {
+        self.device.resend()?;
+        Ok(self.suspects)
+    }
+}

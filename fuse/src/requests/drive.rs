@@ -1,0 +1,111 @@
+//! Runs the operation of each request.
+//!
+//! Each request becomes a future, which is polled once on the FUSE thread. If the operation has its tokens and blocks at hand, it
+//! completes there without a thread switch. Otherwise it moves to the runtime and replies from there. The kernel bounds the
+//! number of requests: one per waiting thread, and `BACKGROUND_MAX` of its own.
+//!
+//! Invariant: a FUSE thread waits only for the next request, or during a hand-over (`readers`).
+
+use super::fuse::Fuse;
+use crate::caller::Thread;
+use fuser::Request;
+use std::panic::AssertUnwindSafe;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+/// The fate of an operation that waits while its caller is killed. One that stops does so between two steps: committed steps
+/// stay, and the rest never runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OnKill {
+    Stop,
+    /// The same for a request that may run in the background. The kernel interrupts no such request.
+    StopUnasked,
+    /// For a close, whose caller may be dying.
+    Continue,
+}
+
+impl Fuse {
+    /// Runs an operation: here if it can complete at once, otherwise on the runtime.
+    pub(super) fn drive(
+        &self,
+        name: &'static str,
+        request: &Request,
+        on_kill: OnKill,
+        mut operation: cluster::BoxFuture<'static, ()>,
+    ) {
+        let runtime = &self.0.runtime;
+        let polled = {
+            let _entered = runtime.enter();
+            std::panic::catch_unwind(AssertUnwindSafe(|| {
+                operation.as_mut().poll(&mut std::task::Context::from_waker(Waker::noop()))
+            }))
+        };
+        let is_answered = matches!(polled, Ok(Poll::Ready(())));
+        match polled {
+            Ok(Poll::Ready(())) => {}
+            Ok(Poll::Pending) => {
+                let (id, thread, waits) = (request.request_id(), Thread(request.pid()), self.0.waits.clone());
+                let (waiting, is_told) = (waits.add(id), self.0.is_recent());
+                let killed = async move {
+                    match on_kill {
+                        OnKill::Continue => std::future::pending().await,
+                        OnKill::Stop if is_told => waits.interrupted(id).await,
+                        OnKill::Stop | OnKill::StopUnasked => {}
+                    }
+                    thread.killed().await;
+                };
+                let operation: cluster::BoxFuture<'static, ()> = match self.0.fs.disk().calls() {
+                    Some(calls) => Box::pin(calls.watch(name, operation)),
+                    None => operation,
+                };
+                let mut stop = self.0.stop.clone();
+                runtime.spawn(async move {
+                    let _waiting = waiting;
+                    tokio::select! {
+                        biased;
+                        () = operation => {}
+                        () = killed => {}
+                        _ = stop.wait_for(|stopped| *stopped) => {}
+                    }
+                });
+            }
+            // Dropping the request has already sent EIO.
+            Err(_) => tracing::error!("a file operation failed with an internal error; its caller got EIO"),
+        }
+        self.0.door.readers.rest_if_asked();
+        if is_answered {
+            let device = self.0.invalidator.device();
+            self.0.linger.until(|| device.has_requests_within(Duration::ZERO));
+        }
+    }
+}
+
+/// Gives each request the shared state, the moment at which it began, and its thread. Measures it.
+macro_rules! operation {
+    ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $thread:ident| $body:block) => {
+        operation!($self, $request, $meter, OnKill::Stop, |$cx, $start, $thread| $body)
+    };
+    // A change passes the fence first. `$ino` is the file, or the directory that gets or loses the name.
+    ($self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident), |$cx:ident, $start:ident, $thread:ident| $body:block) => {
+        operation!($self, $request, $meter, |$cx, $start, $thread| {
+            if let Err(error) = $cx.fence.admit(Source::Thread(Thread($thread)), $cx.identity.ino($ino)).await {
+                return $reply.error(errno(&error));
+            }
+            $body
+        })
+    };
+    ($self:ident, $request:ident, $meter:ident, $on_kill:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
+        let _on_thread = $self.0.fs.disk().calls().map(|calls| calls.on_thread());
+        let ($cx, $thread) = ($self.0.clone(), $request.pid());
+        let $start = $cx.cache.begin();
+        let running = meters::$meter.begin();
+        let operation = expected_generation::scope(author::scope($cx.id, async move {
+            let _running = running;
+            let _pass = $cx.door.enter(|| $cx.invalidator.recognise($thread)).await;
+            let _ = &$start;
+            $body
+        }));
+        $self.drive(meters::$meter.name(), $request, $on_kill, Box::pin(operation));
+    }};
+}
+pub(super) use operation;

@@ -1,0 +1,926 @@
+//! The FUSE interface of a file system: takes requests and sends replies. Thin: `ops` decides what an operation does.
+//!
+//! Invariants:
+//! - Handles opened for writing bypass the page cache, except for some on older kernels (`Context::writes_pages`). The kernel never
+//!   owns a size, a time or unwritten data, except for pages written through a shared mapping.
+//! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this can be
+//!   invalidated.
+//!
+//! Excludes: where an operation runs (`drive`), error numbers (`translate`), what the kernel has cached (`kernel`), and snapshots
+//! (`past`).
+
+use super::change::{AttributeChange, Change, SetIds};
+use super::context::{Context, is_list};
+use super::drive::{OnKill, operation};
+use super::ioctl::Command;
+use super::locks::{self, LockCall};
+use super::peer::Peer;
+use super::publish::Occasion;
+use super::translate::errno;
+use super::{handles, translate};
+use crate::caller::{Rights, Thread, permissions};
+use crate::fence::Source;
+use crate::kernel::cached::{Reach, ReplyKind};
+use crate::kernel::resume::Greeting;
+use crate::mount::TRANSFER_MAX;
+use crate::outlive::ledger::Fact;
+use fs::meters;
+use fs::ops::data::{Allocate, At, Payload};
+use fs::ops::expected_generation;
+use fs::ops::xattr::SetMode;
+use fs::store::author;
+use fs::{Attributes, Caller, DirEntry, FsError, NewNode, SetAttributes};
+use fuser::{
+    Errno, FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek,
+    ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
+};
+use sld::locks::{LockRange, LockSpace};
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::SystemTime;
+
+/// Maximum number of requests that the kernel may have in flight in the background (read-ahead, write-back of mappings,
+/// asynchronous I/O).
+const BACKGROUND_MAX: u16 = 128;
+/// Maximum number of bytes that one `copy_file_range` copies before it replies.
+const COPY_MAX: u64 = 16 * 1024 * 1024;
+
+/// The handle of directories that the file system does not know to be open: `probe` has opened them, or they had been removed
+/// before.
+const ASIDE: FileHandle = FileHandle(1);
+/// The bit in the handles of directories whose reads do not count as accesses (O_NOATIME).
+const UNNOTICED: u64 = 2;
+/// The higher bits count the mount's crashes. The ledger omits directories, so a crash closes them for the file system.
+const CRASHES: u32 = 2;
+
+/// The live file system, with the greeting of a session that another daemon has begun.
+pub(crate) struct Fuse(pub(crate) Arc<Context>, pub(crate) Option<Greeting>);
+
+fn maker(owner: Owner, pid: u32, umask: u32) -> Caller {
+    Caller { uid: owner.uid, gid: owner.gid, pid, umask }
+}
+
+fn empty(result: Result<(), FsError>, reply: ReplyEmpty) {
+    match result {
+        Ok(()) => reply.ok(),
+        Err(error) => reply.error(errno(&error)),
+    }
+}
+
+fn written(result: Result<u64, FsError>, reply: ReplyWrite) {
+    match result {
+        Ok(count) => reply.written(u32::try_from(count).unwrap_or(u32::MAX)),
+        Err(error) => reply.error(errno(&error)),
+    }
+}
+
+/// Answers a request for bytes. The kernel first asks for their length, with a size of 0.
+pub(super) fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
+    match result {
+        Ok(bytes) if size == 0 => reply.size(u32::try_from(bytes.len()).unwrap_or(u32::MAX)),
+        Ok(bytes) if bytes.len() > size as usize => reply.error(Errno::ERANGE),
+        Ok(bytes) => reply.data(&bytes),
+        Err(error) => reply.error(errno(&error)),
+    }
+}
+
+impl Fuse {
+    /// The kernel sends no ids if it allows id-mapped mounts. It names the owner of each new inode instead.
+    pub(super) fn rights(&self, request: &Request) -> Rights {
+        Rights::new(Thread(request.pid()), request.uid().zip(request.gid()), self.0.invalidator.device_number())
+    }
+
+    fn lock(&self, request: &Request, file: (INodeNo, FileHandle), owner: LockOwner, call: LockCall, reply: ReplyEmpty) {
+        if call.typ != nix::libc::F_UNLCK && self.0.handles.has_lost_locks(file.0.0, file.1) {
+            return reply.error(Errno::EIO);
+        }
+        let (caller, id) = (self.rights(request), request.request_id());
+        // Runs to completion even if the caller is being killed. Only the master knows then which locks are held, and an open
+        // file's locks may belong to other processes as well. Any signal ends the wait itself.
+        operation!(self, request, LOCK, OnKill::Continue, |cx, start, thread| {
+            match cx.set_lock(&caller, id, file, owner, call).await {
+                Ok(()) => reply.ok(),
+                Err(error) => reply.error(error),
+            }
+        });
+    }
+}
+
+impl fuser::Filesystem for Fuse {
+    fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        let greeting = *self.0.greeting.get_or_init(|| self.1.unwrap_or_else(|| Greeting::of(config)));
+        self.0.ledger.note(Fact::Greeted(greeting));
+        // Not `FUSE_ATOMIC_O_TRUNC`: some time after the reply the kernel would set the size to 0 once more.
+        let required = InitFlags::FUSE_AUTO_INVAL_DATA
+            | InitFlags::FUSE_MAX_PAGES
+            // A directory's default access list replaces the umask, so the kernel must leave the umask to us.
+            | InitFlags::FUSE_DONT_MASK
+            | InitFlags::FUSE_POSIX_ACL;
+        config.add_capabilities(required).map_err(|missing| {
+            let text = format!("this kernel's FUSE lacks {missing:?}; Linux 6.1 or newer is needed");
+            io::Error::new(io::ErrorKind::Unsupported, text)
+        })?;
+        let maps_direct = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
+        self.0.maps_direct.store(maps_direct, Ordering::Relaxed);
+        for wished in [
+            InitFlags::FUSE_ASYNC_DIO,
+            InitFlags::FUSE_PARALLEL_DIROPS,
+            InitFlags::FUSE_DO_READDIRPLUS,
+            InitFlags::FUSE_READDIRPLUS_AUTO,
+            InitFlags::FUSE_CACHE_SYMLINKS,
+            // File handles (of NFS servers, `open_by_handle_at`) can lead to inodes that the kernel does not have.
+            InitFlags::FUSE_EXPORT_SUPPORT,
+        ] {
+            if config.add_capabilities(wished).is_err() {
+                tracing::info!(?wished, "this kernel does not support these features");
+            }
+        }
+        if greeting.is_recent {
+            let _ = config.add_capabilities(InitFlags::FUSE_HANDLE_KILLPRIV_V2);
+        }
+        // This takes the ids from all requests, so `/proc` must have them.
+        if greeting.is_recent && Thread::are_all_seen() {
+            let _ = config.add_capabilities(InitFlags::FUSE_ALLOW_IDMAP);
+        }
+        if self.0.locks.is_some() {
+            let locks = InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS;
+            config
+                .add_capabilities(locks)
+                .map_err(|_| io::Error::new(io::ErrorKind::Unsupported, "this kernel's FUSE does not pass on file locks"))?;
+        }
+        let _ = config.set_max_write(TRANSFER_MAX);
+        if let Err(most) = config.set_max_readahead(TRANSFER_MAX) {
+            let _ = config.set_max_readahead(most);
+        }
+        let _ = config.set_max_background(BACKGROUND_MAX);
+        let _ = config.set_congestion_threshold(BACKGROUND_MAX);
+        Ok(())
+    }
+
+    fn interrupt(&self, _request: &Request, id: RequestId) -> Result<(), Errno> {
+        // The library repeats the call for a request that is still on its FUSE thread.
+        if self.0.waits.interrupt(id) { Ok(()) } else { Err(Errno::EAGAIN) }
+    }
+
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        if let Some(hidden) = self.0.identity.hidden(parent) {
+            return hidden.lookup(&self.0.identity, name.as_bytes(), reply);
+        }
+        let name = name.as_bytes().to_vec();
+        operation!(self, request, LOOKUP, |cx, start, thread| {
+            let _asking = cx.cache.ask();
+            let (dir, nameless) = (cx.identity.ino(parent), Occasion::entry(start, thread, ReplyKind::Ordinary, None));
+            if name == b"." || name == b".." {
+                // `.` and `..` arrive only for file handles: the caller wants the inode itself, or its parent. The kernel caches
+                // no name for these.
+                return Box::pin(async { cx.entry(nameless, cx.fs.lookup(dir, &name).await, reply).await }).await;
+            }
+            let _looking = cx.cache.look_in(parent.0);
+            let result = cx.find(thread, dir, &name).await;
+            match cx.beside_renames(thread, parent, &name, result).await {
+                Ok(found) => {
+                    cx.make_way(&found, parent, &name).await;
+                    cx.entry(Occasion { place: Some((parent, &name)), ..nameless }, Ok(found), reply).await;
+                }
+                Err(FsError::NotFound) if cx.is_place_of_shelf(parent, &name) => Box::pin(cx.find_shelf(start, reply)).await,
+                Err(FsError::NotFound) => cx.missing(start, parent, &name, reply),
+                // A damaged inode can be removed or replaced only if the look-up succeeds. The kernel caches nothing of this
+                // reply, so that reading attributes and opening fail.
+                Err(error) if error.is_damage() => {
+                    let stand_in = cx.fs.lookup_damaged(dir, &name).await.ok().flatten().ok_or(error);
+                    Box::pin(cx.entry(Occasion::entry(start, 0, ReplyKind::Forced, None), stand_in, reply)).await;
+                }
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    fn forget(&self, _request: &Request, ino: INodeNo, lookups: u64) {
+        let _on_thread = self.0.fs.disk().calls().map(|calls| calls.on_thread());
+        if !self.0.identity.is_root(ino) {
+            self.0.cache.forget(ino.0, lookups);
+            if !self.0.cache.contains(ino.0) {
+                self.0.handles.forget(ino.0);
+            }
+        }
+    }
+
+    fn getattr(&self, request: &Request, ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
+        if let Some(hidden) = self.0.identity.hidden(ino) {
+            return hidden.getattr(&self.0.identity, reply);
+        }
+        if self.0.invalidator.is_retiring(request.pid(), ino.0) {
+            return reply.attr(&std::time::Duration::ZERO, &self.0.identity.impossible(ino));
+        }
+        operation!(self, request, STAT, |cx, start, thread| {
+            match cx.current_attributes(start, thread, ino, handle).await {
+                Ok((ttl, attributes)) => reply.attr(&ttl, &attributes),
+                Err(error) => reply.error(error),
+            }
+        });
+    }
+
+    fn statx(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: Option<FileHandle>,
+        _flags: u32,
+        _mask: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        operation!(self, request, STAT, |cx, start, thread| {
+            match cx.current_attributes(start, thread, ino, handle).await {
+                Ok((ttl, attributes)) => reply.statx(&ttl, &StatxAttr { btime: Some(attributes.crtime), ..attributes.into() }),
+                Err(error) => reply.error(error),
+            }
+        });
+    }
+
+    fn setattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        handle: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<fuser::BsdFileFlags>,
+        kill: bool,
+        reply: ReplyAttr,
+    ) {
+        // When an executable changes owner or is truncated, the kernel sends an older daemon's mount a mode without its set-id
+        // bits. The mode may have changed since, so only those bits are cleared.
+        let along = mode.is_some() && (size.is_some() || uid.is_some() || gid.is_some());
+        let exact = |time: Option<TimeOrNow>| matches!(time, Some(TimeOrNow::SpecificTime(_)));
+        let exact_times = exact(atime) || exact(mtime);
+        let change = SetAttributes {
+            mode: mode.filter(|_| !along),
+            kill: along || kill && size.is_some(),
+            uid,
+            gid,
+            size,
+            atime: atime.map(translate::set_time),
+            mtime: mtime.map(translate::set_time),
+            ..SetAttributes::default()
+        };
+        let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
+        operation!(self, request, SETATTR, changes(ino, reply), |cx, start, thread| {
+            let asked = AttributeChange { caller: &caller, ino, handle, change, exact_times, checked };
+            match cx.set_attributes(asked).await {
+                Some(result) => cx.attributes_set(start, thread, result.map_err(|error| cx.vanished.note(thread, error)), reply),
+                None => reply.error(Errno::EIO),
+            }
+        });
+    }
+
+    fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
+        operation!(self, request, READLINK, |cx, start, thread| {
+            let target = cx.fs.read_link(cx.identity.ino(ino)).await;
+            match target.map_err(|error| cx.vanished.error(thread, error)) {
+                Ok(target) => reply.data(&target),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    fn mknod(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let Some(node) = translate::new_node(mode, rdev) else { return reply.error(Errno::EINVAL) };
+        let name = name.as_bytes().to_vec();
+        operation!(self, request, MKNOD, changes(parent, reply), |cx, start, thread| {
+            cx.make(start, maker(owner, thread, umask), (parent, &name), node, mode & 0o7777, reply).await;
+        });
+    }
+
+    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, owner: Owner, reply: ReplyEntry) {
+        let name = name.as_bytes().to_vec();
+        operation!(self, request, MKDIR, changes(parent, reply), |cx, start, thread| {
+            cx.make(start, maker(owner, thread, umask), (parent, &name), NewNode::Directory, mode & 0o7777, reply).await;
+        });
+    }
+
+    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
+        let name = name.as_bytes().to_vec();
+        let target = target.as_os_str().as_bytes().to_vec();
+        operation!(self, request, SYMLINK, changes(parent, reply), |cx, start, thread| {
+            cx.make(start, maker(owner, thread, 0), (parent, &name), NewNode::Symlink(&target), 0o777, reply).await;
+        });
+    }
+
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let name = name.as_bytes().to_vec();
+        operation!(self, request, UNLINK, changes(parent, reply), |cx, start, thread| {
+            let _changing = cx.change_name(parent, &name);
+            let result = cx.by_name(thread, cx.fs.unlink(&Caller::default(), cx.identity.ino(parent), &name)).await;
+            cx.removed_name(thread, parent, &name, &result);
+            empty(result, reply);
+        });
+    }
+
+    fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let name = name.as_bytes().to_vec();
+        operation!(self, request, RMDIR, changes(parent, reply), |cx, start, thread| {
+            if let Err(error) = cx.spare_shelf(parent, &name).await {
+                return reply.error(errno(&error));
+            }
+            let _changing = cx.change_name(parent, &name);
+            let result = cx.by_name(thread, cx.fs.rmdir(&Caller::default(), cx.identity.ino(parent), &name)).await;
+            cx.removed_name(thread, parent, &name, &result);
+            empty(result, reply);
+        });
+    }
+
+    fn rename(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        new_parent: INodeNo,
+        new_name: &OsStr,
+        flags: RenameFlags,
+        owner: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        self.0.renames.end(request.pid());
+        let Some(flags) = translate::rename_flags(flags) else { return reply.error(Errno::EINVAL) };
+        let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
+        operation!(self, request, RENAME, |cx, start, thread| {
+            // Only a whiteout needs an owner.
+            let caller = maker(owner.unwrap_or(Owner { uid: 0, gid: 0 }), thread, 0);
+            empty(cx.rename(start, caller, [(parent, &name), (new_parent, &new_name)], flags).await, reply);
+        });
+    }
+
+    fn link(&self, request: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let name = name.as_bytes().to_vec();
+        operation!(self, request, LINK, changes(parent, reply), |cx, start, thread| {
+            let _changing = cx.change_name(parent, &name);
+            let result = cx.by_name(thread, cx.fs.link(cx.identity.ino(ino), cx.identity.ino(parent), &name)).await;
+            cx.entry(Occasion::entry(start, thread, ReplyKind::Forced, Some((parent, &name))), result, reply).await;
+        });
+    }
+
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _kill: bool, reply: ReplyOpen) {
+        operation!(self, request, OPEN, |cx, start, thread| {
+            let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else { return };
+            let result = cx.open_found(thread, cx.identity.ino(ino), translate::open_flags(flags)).await;
+            match result.map(|attributes| cx.opened(thread, &attributes, flags)) {
+                Ok((handle, flags)) => reply.opened(handle, flags),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    fn create(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let (name, flags) = (name.as_bytes().to_vec(), OpenFlags(flags));
+        operation!(self, request, CREATE, changes(parent, reply), |cx, start, thread| {
+            let _changing = cx.change_name(parent, &name);
+            let result = async {
+                let (made, how) =
+                    cx.make_file(&maker(owner, thread, umask), cx.identity.ino(parent), &name, mode & 0o7777, flags).await?;
+                let made = cx.introduce(thread, Ok(made)).await?;
+                Ok((cx.open_found(thread, made.ino, translate::open_flags(flags)).await?, how))
+            };
+            match result.await {
+                Ok((made, how)) => cx.created(Occasion::entry(start, thread, how, Some((parent, &name))), &made, flags, reply),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        operation!(self, request, TMPFILE, changes(parent, reply), |cx, start, thread| {
+            let made = cx.fs.make_nameless(&maker(owner, thread, umask), cx.identity.ino(parent), mode & 0o7777).await;
+            match cx.introduce(thread, made).await {
+                Ok(made) => cx.created(Occasion::entry(start, thread, ReplyKind::Forced, None), &made, OpenFlags(flags), reply),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    fn read(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        size: u32,
+        _flags: OpenFlags,
+        owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        // A read that bypasses the page cache has an owner (fs/fuse/file.c, `fuse_send_read`). A direct handle also fills pages
+        // if the file is mapped.
+        let fills_pages = owner.is_none();
+        operation!(self, request, READ, OnKill::StopUnasked, |cx, start, thread| {
+            let (node, size, began) = (cx.identity.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
+            let read = match handles::is_unnoticed(handle) {
+                true => cx.fs.read_unnoticed(node, offset, size).await,
+                false => cx.fs.read(node, offset, size).await,
+            };
+            match read {
+                Ok(_) if cx.handles.has_lost_locks(ino.0, handle) => reply.error(Errno::EIO),
+                Ok(data) => {
+                    if fills_pages {
+                        cx.cache.record_pages(ino.0, thread, data.version());
+                        if handles::reads_and_writes(handle) {
+                            cx.fence.mapped(ino.0, handle.0, Thread(thread));
+                        }
+                        if cx.handles.may_be_mapped(ino.0) {
+                            cx.twins.got(began, ino.0, offset, size.into(), data.clone());
+                        }
+                    }
+                    let data = data.contiguous();
+                    meters::READ.moved(data.len());
+                    reply.data(&data);
+                }
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    fn write(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        data: &[u8],
+        write_flags: WriteFlags,
+        flags: OpenFlags,
+        _owner: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let stored = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let at = if stored {
+            // Pages of a shared mapping. They never extend a file, so they cannot undo another node's truncation.
+            At::Within(offset)
+        } else if flags.0 & nix::libc::O_APPEND != 0 {
+            // The kernel's idea of the end is outdated if another node has appended.
+            At::End
+        } else {
+            At::Offset(offset)
+        };
+        let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        let synchronous = matches!(at, At::Offset(_) | At::End) && flags.0 & nix::libc::O_DSYNC != 0;
+        let data_only = flags.0 & nix::libc::O_SYNC != nix::libc::O_SYNC;
+        let length = data.len() as u64;
+        let payload = Payload::new(offset, data);
+        meters::WRITE.moved(data.len());
+        // No program gets the error of a mapped page. So `modify` decides when to give one up, and records that.
+        let (on_kill, caller) = (if stored { OnKill::Continue } else { OnKill::StopUnasked }, self.rights(request));
+        operation!(self, request, WRITE, on_kill, |cx, start, thread| {
+            let node = cx.identity.ino(ino);
+            let pages = stored.then(|| (cx.twins.begin(), payload.clone()));
+            let payload = if stored { payload.with_twins(cx.twins.of(ino.0, offset, length)) } else { payload };
+            let append = matches!(at, At::End).then(|| offset.saturating_add(length));
+            let writing = cx.handles.write(handle);
+            let change = Change {
+                caller: &caller,
+                target: (ino, handle),
+                source: None,
+                set_ids: if kill { SetIds::Clear } else { SetIds::Keep },
+                append,
+                stored,
+                sync: synchronous.then_some(data_only),
+            };
+            let result = cx.modify(change, async |terms| {
+                let result = cx.fs.write_with(node, at, payload, terms).await;
+                if !stored && cx.writes_pages(flags) {
+                    // The kernel has put the data into its pages, perhaps beside data that other nodes have changed. So these
+                    // pages count as old.
+                    cx.cache.record_pages(ino.0, thread, 0);
+                }
+                let (_, written) = result?;
+                if let Some((began, pages)) = pages.filter(|_| cx.handles.may_be_mapped(ino.0)) {
+                    cx.twins.written(began, ino.0, offset, written, &pages);
+                }
+                let end = if let At::Within(_) = at { 0 } else { offset.saturating_add(written) };
+                Ok((written, Reach { end, zeros: false }))
+            });
+            let result = match result.await {
+                // A short count would lose the rest. The kernel never retries a mapped page, and after an asynchronous write the
+                // kernel returns EIO and truncates the file.
+                Ok(written) if written < length && (stored || !Thread(thread).writes().await) => Err(FsError::NoSpace),
+                result => result,
+            };
+            // Record this before the reply, because the kernel acts on the reply.
+            match result {
+                Ok(_) => writing.done(),
+                Err(_) => drop(writing),
+            }
+            written(result, reply);
+        });
+    }
+
+    fn flush(&self, request: &Request, ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        operation!(self, request, CLOSE, OnKill::Continue, |cx, start, thread| {
+            cx.cache.processed(ino.0, thread);
+            cx.handles.flushed(handle, owner);
+            if super::handles::is_direct(handle) {
+                cx.fs.disk().hasten();
+            }
+            if let Some(unlocking) = cx.close_locks(ino, [owner]) {
+                cx.close_with(unlocking).await;
+            }
+            empty(cx.warn_at_close(cx.identity.ino(ino), handle), reply);
+        });
+    }
+
+    fn release(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        _flags: OpenFlags,
+        owner: Option<LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
+    ) {
+        operation!(self, request, RELEASE, OnKill::Continue, |cx, start, thread| {
+            let closing = cx.clone();
+            let closed = cx.close_with(async move {
+                if let Some(unlocking) = closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)) {
+                    unlocking.await;
+                }
+                closing.fence.released(ino.0, handle.0);
+                closing.twins.forget(ino.0, || closing.handles.may_be_mapped(ino.0));
+                if closing.handles.claim(handle) { closing.fs.close(closing.identity.ino(ino)).await } else { Ok(()) }
+            });
+            empty(closed.await.unwrap_or(Ok(())), reply);
+        });
+    }
+
+    fn fsync(&self, request: &Request, ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) {
+        operation!(self, request, FSYNC, |cx, start, thread| {
+            let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
+            empty(cx.sync(node, Some(handle), data_only).await, reply);
+        });
+    }
+
+    fn getlk(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        _pid: u32,
+        reply: ReplyLock,
+    ) {
+        if self.0.handles.has_lost_locks(ino.0, handle) {
+            return reply.error(Errno::EIO);
+        }
+        let (first, last) = (start, end);
+        operation!(self, request, LOCK, |cx, start, thread| { cx.get_lock(ino, owner, first, last, typ, reply).await });
+    }
+
+    fn setlk(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let call = LockCall { space: LockSpace::Record, range: locks::range(start, end), typ, pid, waits: sleep };
+        self.lock(request, (ino, handle), owner, call, reply);
+    }
+
+    fn flock(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let call = LockCall { space: LockSpace::Flock, range: LockRange::ALL, typ, pid, waits: sleep };
+        self.lock(request, (ino, handle), owner, call, reply);
+    }
+
+    fn opendir(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        operation!(self, request, OPENDIR, |cx, start, thread| {
+            if cx.invalidator.recognise(thread) {
+                return reply.opened(ASIDE, FopenFlags::empty());
+            }
+            let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else { return };
+            // After an open directory was removed, it still has attributes, and is empty.
+            match cx.fs.open(cx.identity.ino(ino), translate::open_flags(flags)).await {
+                Ok(_) => {
+                    let unnoticed = if flags.0 & nix::libc::O_NOATIME != 0 { UNNOTICED } else { 0 };
+                    reply.opened(FileHandle(cx.handles.crashes() << CRASHES | unnoticed), FopenFlags::empty());
+                }
+                // A working directory that was removed can be opened, but the kernel lets no program list it.
+                Err(FsError::Stale) if cx.cache.remains(ino.0).is_some() => reply.opened(ASIDE, FopenFlags::empty()),
+                Err(error) => reply.error(errno(&cx.vanished.note(thread, error))),
+            }
+        });
+    }
+
+    fn releasedir(&self, request: &Request, ino: INodeNo, handle: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+        if handle == ASIDE || handle.0 >> CRASHES != self.0.handles.crashes() {
+            return reply.ok();
+        }
+        operation!(self, request, RELEASE, OnKill::Continue, |cx, start, thread| {
+            let closing = cx.clone();
+            let closed = cx.close_with(async move { closing.fs.close(closing.identity.ino(ino)).await });
+            empty(closed.await.unwrap_or(Ok(())), reply);
+        });
+    }
+
+    fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+        operation!(self, request, READDIR, |cx, start, thread| {
+            let identity = &cx.identity;
+            let mut list = |entry: DirEntry| {
+                let node = identity.shown(entry.ino);
+                !reply.add(node, entry.next_cookie, translate::kind(entry.kind), OsStr::from_bytes(&entry.name))
+            };
+            match cx.list(ino, handle.0 & UNNOTICED != 0, offset, &mut list, fs::ops::Detail::Names).await {
+                Ok(()) => reply.ok(),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    fn readdirplus(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
+        operation!(self, request, READDIR, |cx, start, thread| {
+            cx.list_with_attributes(start, thread, ino, handle.0 & UNNOTICED != 0, offset, reply).await;
+        });
+    }
+
+    fn fsyncdir(&self, request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
+        operation!(self, request, FSYNC, |cx, start, thread| {
+            let node = cx.identity.ino(ino);
+            empty(cx.sync(node, None, false).await, reply);
+        });
+    }
+
+    fn syncfs(&self, request: &Request, _ino: INodeNo, reply: ReplyEmpty) {
+        operation!(self, request, SYNCFS, |cx, start, thread| {
+            empty(cx.sync_all(thread).await, reply);
+        });
+    }
+
+    fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        operation!(self, request, STATFS, |cx, start, thread| {
+            cx.serve_umount_command(thread).await;
+            match cx.fs.stat_fs_at(cx.identity.ino(ino)).await {
+                Ok(s) => {
+                    reply.statfs(s.blocks, s.free, s.available, s.files, s.files_free, s.block_size, s.name_max, s.block_size)
+                }
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    fn setxattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _position: u32,
+        reply: ReplyEmpty,
+    ) {
+        const BOTH: i32 = nix::libc::XATTR_CREATE | nix::libc::XATTR_REPLACE;
+        let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
+        let mode = match flags {
+            0 => SetMode::Any,
+            nix::libc::XATTR_CREATE => SetMode::Create,
+            nix::libc::XATTR_REPLACE => SetMode::Replace,
+            BOTH => SetMode::Both,
+            _ => return reply.error(Errno::EINVAL),
+        };
+        let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
+        operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, thread| {
+            let permit = |found: &Attributes| permissions::change_list(&caller, cx.is_checked(checked, found), found);
+            if name.starts_with(b"security.") {
+                cx.write_back(ino, thread).await;
+            }
+            let changing = cx.change_list(&name, ino, thread);
+            let node = cx.identity.ino(ino);
+            let result = cx.fs.set_xattr_with(node, &name, &value, mode, &permit).await;
+            cx.listed(ino, changing);
+            Peer::changed(&*cx, node.0);
+            empty(result, reply);
+        });
+    }
+
+    fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let name = name.as_bytes().to_vec();
+        let is_list = is_list(&name);
+        operation!(self, request, GETXATTR, |cx, start, thread| {
+            let mut began = start;
+            let value = loop {
+                let value = cx.fs.get_xattr(cx.identity.ino(ino), &name).await;
+                // The kernel caches access lists, and their absence, until it gets an invalidation.
+                if !is_list || cx.cache.record_list(began, thread, ino.0) {
+                    break value;
+                }
+                began = cx.cache.begin();
+            };
+            sized(value.map_err(|error| cx.vanished.note(thread, error)), size, reply);
+        });
+    }
+
+    fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let caller = self.rights(request);
+        operation!(self, request, GETXATTR, |cx, start, thread| {
+            sized(permissions::list_xattr(&caller, &cx.fs, cx.identity.ino(ino)).await, size, reply);
+        });
+    }
+
+    fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let name = name.as_bytes().to_vec();
+        let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
+        operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, thread| {
+            let permit = |found: &Attributes| permissions::change_list(&caller, cx.is_checked(checked, found), found);
+            let changing = cx.change_list(&name, ino, thread);
+            let node = cx.identity.ino(ino);
+            let result = cx.fs.remove_xattr_with(node, &name, &permit).await;
+            cx.listed(ino, changing);
+            Peer::changed(&*cx, node.0);
+            empty(result, reply);
+        });
+    }
+
+    fn access(&self, _request: &Request, _ino: INodeNo, _mask: fuser::AccessFlags, reply: ReplyEmpty) {
+        // The kernel checks permissions itself (`default_permissions`).
+        reply.ok();
+    }
+
+    fn ioctl(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        _flags: fuser::IoctlFlags,
+        command: u32,
+        data: &[u8],
+        _size: u32,
+        reply: ReplyIoctl,
+    ) {
+        if self.0.handles.has_lost_locks(ino.0, handle) {
+            return reply.error(Errno::EIO);
+        }
+        match Command::parse(command, data) {
+            Ok(command) => self.control(request, (ino, handle), command, reply),
+            Err(error) => reply.error(error),
+        }
+    }
+
+    fn fallocate(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        if self.0.handles.has_lost_locks(ino.0, handle) {
+            return reply.error(Errno::EIO);
+        }
+        let caller = self.rights(request);
+        operation!(self, request, FALLOCATE, |cx, start, thread| {
+            let Some((what, keep_size)) = translate::allocation(mode) else { return reply.error(Errno::EOPNOTSUPP) };
+            let sync = handles::is_synchronous(handle).then_some(false);
+            let change = Change {
+                caller: &caller,
+                target: (ino, handle),
+                source: None,
+                set_ids: SetIds::Depend,
+                append: None,
+                stored: false,
+                sync,
+            };
+            let result = cx.modify(change, async |terms| {
+                cx.fs.allocate_with(cx.identity.ino(ino), what, offset, length, keep_size, terms).await?;
+                let end = offset.saturating_add(length);
+                let zeros = what != Allocate::Reserve;
+                if zeros {
+                    cx.twins.zero(ino.0, offset, end);
+                }
+                Ok(((), Reach { end: if keep_size { 0 } else { end }, zeros }))
+            });
+            let result = result.await;
+            empty(result, reply);
+        });
+    }
+
+    fn lseek(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+        operation!(self, request, LSEEK, |cx, start, thread| {
+            let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
+            let (offset, seek) = match translate::seek(offset, whence) {
+                Ok(asked) => asked,
+                Err(error) => return reply.error(errno(&error)),
+            };
+            if cx.may_hide_stores(ino.0) {
+                // `cp` skips holes, and the extents lack the stores into mappings.
+                cx.write_back(ino, thread).await;
+            }
+            match cx.fs.seek(node, offset, seek).await {
+                Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    fn copy_file_range(
+        &self,
+        request: &Request,
+        from: INodeNo,
+        from_handle: FileHandle,
+        from_offset: u64,
+        to: INodeNo,
+        to_handle: FileHandle,
+        to_offset: u64,
+        length: u64,
+        _flags: fuser::CopyFileRangeFlags,
+        reply: ReplyWrite,
+    ) {
+        if self.0.handles.has_lost_locks(from.0, from_handle) || self.0.handles.has_lost_locks(to.0, to_handle) {
+            return reply.error(Errno::EIO);
+        }
+        let caller = self.rights(request);
+        operation!(self, request, COPY_FILE_RANGE, |cx, start, thread| {
+            let length = if cx.handles.may_be_mapped(to.0) { translate::whole_blocks(to_offset, length) } else { length };
+            if length == 0 {
+                // The kernel then copies by itself.
+                return reply.error(Errno::EXDEV);
+            }
+            let sync = handles::is_synchronous(to_handle).then_some(false);
+            let change = Change {
+                caller: &caller,
+                target: (to, to_handle),
+                source: Some((from, from_handle)),
+                set_ids: SetIds::Depend,
+                append: None,
+                stored: false,
+                sync,
+            };
+            let (source, target) = ((cx.identity.ino(from), from_offset), (cx.identity.ino(to), to_offset));
+            let result = cx.modify(change, async |terms| {
+                let copied = cx.fs.copy_range_with(source, target, length.min(COPY_MAX), terms).await?;
+                Ok((copied, Reach { end: to_offset.saturating_add(copied), zeros: false }))
+            });
+            written(result.await, reply);
+        });
+    }
+}

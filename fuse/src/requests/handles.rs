@@ -1,0 +1,415 @@
+//! The state of open files by their handles: lost locks, lost data, locks taken through them, and failed writes.
+//!
+//! **Lost locks.** A node that was cut off has lost its locks, and other nodes may hold them by now. A process that keeps writing
+//! would damage what its lock protects. The kernel does not say which lock a request relies on. So every handle of such a file
+//! that was open returns `EIO` until it is closed.
+//!
+//! **Reused numbers.** The same happens to the handles of a file that is gone, before its number leads to another file (`reused`).
+//!
+//! **Locks of an open file** (`F_OFD_SETLK`) end with it, but the kernel does not report that: a RELEASE names an owner only for
+//! flock. A FLUSH always reports that a process closes a file, which ends the record locks of that process. So releasing a handle
+//! ends the locks of all owners that locked through it and that no FLUSH has named.
+//!
+//! **Lost data.** Lost write-behind data was acknowledged to the programs that have the file open for writing. Each of them must
+//! get the error from its own `fsync`, exactly once (`lost_files`). Handles that only read owe no report.
+//!
+//! **Failed writes.** When an asynchronous write fails, the kernel truncates the file to the size that it has cached. That is the
+//! wrong size if other nodes have written. So after a failure a size is set through the handle only if the thread is in a system
+//! call that sets one (`syscall`).
+//!
+//! Invariants:
+//! - A loss does not affect handles that are opened later.
+//! - No two open files of a mount have the same handle.
+//! - The ledger mirrors these tables.
+//!
+//! Excludes: the locks themselves (`sld::Locks`).
+
+use crate::outlive::ledger::{Fact, Ledger};
+use foldhash::{HashMap, HashSet};
+use fuser::{FileHandle, LockOwner};
+use parking_lot::Mutex;
+use sld::Claim;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Bits of a handle. `DIRECT`: it was opened for writing. `SYNCHRONOUS`: changes through it are durable before they are
+/// acknowledged (O_SYNC, O_DSYNC). `UNNOTICED`: reads through it do not count as accesses (O_NOATIME). `MAPPABLE`: a mapping
+/// through it may be written to. The other bits number the handles of a mount.
+const DIRECT: u64 = 1;
+const SYNCHRONOUS: u64 = 2;
+const UNNOTICED: u64 = 4;
+const MAPPABLE: u64 = 8;
+const BITS: u32 = 4;
+/// The numbers of handles begin at a new multiple of this after each crash.
+const PER_CRASH: u64 = 1 << 40;
+
+/// Whether a handle was opened for writing. Such handles normally bypass the page cache.
+pub(crate) fn is_direct(handle: FileHandle) -> bool {
+    handle.0 & DIRECT != 0
+}
+
+/// Whether a handle was opened for reading and writing.
+pub(crate) fn reads_and_writes(handle: FileHandle) -> bool {
+    handle.0 & MAPPABLE != 0
+}
+
+/// Whether changes through a handle must be durable before they are acknowledged.
+pub(crate) fn is_synchronous(handle: FileHandle) -> bool {
+    handle.0 & SYNCHRONOUS != 0
+}
+
+/// Whether reads through a handle do not count as accesses.
+pub(crate) fn is_unnoticed(handle: FileHandle) -> bool {
+    handle.0 & UNNOTICED != 0
+}
+
+/// The open files of one mount.
+#[derive(Debug, Default)]
+pub(crate) struct Handles {
+    opened: AtomicU64,
+    /// By handle: the kernel's inode number, until the file is closed.
+    files: Mutex<HashMap<u64, u64>>,
+    /// The last handle that was opened before the newest loss of locks.
+    newest: AtomicU64,
+    /// By the kernel's inode number: the last handle that was opened before the inode's locks were lost. Only inodes that the
+    /// kernel has.
+    losses: Mutex<HashMap<u64, u64>>,
+    writers: Mutex<Writers>,
+    /// By handle: the owners that took locks through it.
+    owners: Mutex<HashMap<u64, BTreeSet<u64>>>,
+    /// Handles through which a write has failed.
+    failed: Mutex<BTreeSet<u64>>,
+    /// By the kernel's inode number and the owner: the locks that the ledger has.
+    noted_locks: Mutex<HashMap<(u64, u64), HashSet<Claim>>>,
+    ledger: Arc<Ledger>,
+}
+
+/// A write through a handle. It counts as failed unless `done` is called.
+#[derive(Debug)]
+pub(crate) struct Writing<'a> {
+    handles: &'a Handles,
+    handle: FileHandle,
+    done: bool,
+}
+
+impl Writing<'_> {
+    pub(crate) fn done(mut self) {
+        self.done = true;
+    }
+}
+
+impl Drop for Writing<'_> {
+    fn drop(&mut self) {
+        if !self.done {
+            self.handles.failed.lock().insert(self.handle.0);
+            self.handles.ledger.note(Fact::Failed { handle: self.handle.0 });
+        }
+    }
+}
+
+/// Handles that may write.
+#[derive(Debug, Default)]
+struct Writers {
+    /// By the kernel's inode number.
+    open: HashMap<u64, BTreeSet<u64>>,
+    /// Handles that still have to report a loss.
+    owed: BTreeSet<u64>,
+}
+
+impl Handles {
+    pub(crate) fn new(ledger: Arc<Ledger>) -> Handles {
+        Handles { ledger, ..Handles::default() }
+    }
+
+    /// The number of crashes that the mount has survived.
+    pub(crate) fn crashes(&self) -> u64 {
+        self.opened.load(Ordering::SeqCst) / PER_CRASH
+    }
+
+    /// Takes over the tables from the ledger's facts. Only a planned restart knows the number of the last handle.
+    pub(crate) fn restore(&self, last: Option<u64>, facts: &[Fact]) {
+        self.opened.store(last.unwrap_or_else(|| (self.ledger.crashes() + 1) * PER_CRASH), Ordering::SeqCst);
+        self.ledger.note_crashes(self.crashes());
+        for fact in facts {
+            match *fact {
+                Fact::Open { handle, node } => self.add(FileHandle(handle), node),
+                Fact::Owner { handle, owner } => self.locked(FileHandle(handle), LockOwner(owner)),
+                Fact::Owes { handle } => _ = self.writers.lock().owed.insert(handle),
+                Fact::Failed { handle } => _ = self.failed.lock().insert(handle),
+                Fact::LostLocks { node, last } => self.spoil([node].into_iter(), last),
+                _ => {}
+            }
+        }
+    }
+
+    /// Creates a handle for a file that is opened now, with these flags. `direct`: for writing.
+    pub(crate) fn open(&self, ino: u64, direct: bool, flags: i32) -> FileHandle {
+        let number = self.opened.fetch_add(1, Ordering::SeqCst) + 1;
+        let synchronous = if flags & nix::libc::O_DSYNC != 0 { SYNCHRONOUS } else { 0 };
+        let unnoticed = if flags & nix::libc::O_NOATIME != 0 { UNNOTICED } else { 0 };
+        let mappable = if flags & nix::libc::O_ACCMODE == nix::libc::O_RDWR { MAPPABLE } else { 0 };
+        let handle = FileHandle(number << BITS | synchronous | unnoticed | mappable | if direct { DIRECT } else { 0 });
+        self.add(handle, ino);
+        handle
+    }
+
+    fn add(&self, handle: FileHandle, ino: u64) {
+        self.files.lock().insert(handle.0, ino);
+        self.ledger.note(Fact::Open { handle: handle.0, node: ino });
+        if is_direct(handle) {
+            self.writers.lock().open.entry(ino).or_default().insert(handle.0);
+        }
+    }
+
+    /// Whether programs may write to an inode through a mapping.
+    pub(crate) fn may_be_mapped(&self, ino: u64) -> bool {
+        self.writers.lock().open.get(&ino).is_some_and(|open| open.iter().any(|handle| handle & MAPPABLE != 0))
+    }
+
+    /// Write-behind data of an inode is lost. Each handle that may write owes a report.
+    pub(crate) fn lose_data(&self, ino: u64) {
+        let writers = &mut *self.writers.lock();
+        for &handle in writers.open.get(&ino).into_iter().flatten() {
+            writers.owed.insert(handle);
+            self.ledger.note(Fact::Owes { handle });
+        }
+    }
+
+    /// Whether a handle still has to report a loss.
+    pub(crate) fn owes_report(&self, handle: FileHandle) -> bool {
+        self.writers.lock().owed.contains(&handle.0)
+    }
+
+    /// Like `owes_report`, for `fsync`. The caller must report the loss now.
+    pub(crate) fn report_loss(&self, handle: FileHandle) -> bool {
+        let owes = is_direct(handle) && self.writers.lock().owed.remove(&handle.0);
+        if owes {
+            self.ledger.erase(Fact::Owes { handle: handle.0 });
+        }
+        owes
+    }
+
+    /// Hold this guard while something is written through a handle.
+    pub(crate) fn write(&self, handle: FileHandle) -> Writing<'_> {
+        Writing { handles: self, handle, done: false }
+    }
+
+    /// Whether a write through a handle has failed.
+    pub(crate) fn has_failed(&self, handle: FileHandle) -> bool {
+        self.failed.lock().contains(&handle.0)
+    }
+
+    /// The number of the newest handle.
+    pub(crate) fn last_opened(&self) -> u64 {
+        self.opened.load(Ordering::SeqCst)
+    }
+
+    /// The handles of these inodes fail from now on, up to the one with the number `last`.
+    fn spoil(&self, inodes: impl Iterator<Item = u64>, last: u64) {
+        let mut losses = self.losses.lock();
+        self.newest.fetch_max(last, Ordering::SeqCst);
+        for node in inodes {
+            if losses.get(&node).is_none_or(|before| *before < last) {
+                self.ledger.note(Fact::LostLocks { node, last });
+                if let Some(last) = losses.insert(node, last) {
+                    self.ledger.erase(Fact::LostLocks { node, last });
+                }
+            }
+        }
+    }
+
+    /// An inode's handles up to the number `last` belong to a generation that is gone.
+    pub(crate) fn retire(&self, ino: u64, last: u64) {
+        if self.files.lock().iter().any(|(handle, node)| *node == ino && handle >> BITS <= last) {
+            self.spoil([ino].into_iter(), last);
+        }
+    }
+
+    /// This node has lost its locks on these inodes.
+    pub(crate) fn lose_locks(&self, inodes: impl Iterator<Item = u64>) {
+        let inodes: HashSet<u64> = inodes.collect();
+        self.spoil(inodes.iter().copied(), self.last_opened());
+        let mut noted = self.noted_locks.lock();
+        let lost = noted.extract_if(|(node, _), _| inodes.contains(node)).flat_map(|(_, claims)| claims);
+        lost.for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
+    }
+
+    /// Makes the ledger show the locks that an owner holds on a file now.
+    pub(crate) fn note_locks(&self, ino: u64, owner: LockOwner, held: impl FnOnce() -> Vec<Claim>) {
+        let mut noted = self.noted_locks.lock();
+        let (before, now) = (noted.remove(&(ino, owner.0)).unwrap_or_default(), HashSet::from_iter(held()));
+        now.difference(&before).for_each(|claim| self.ledger.note(Fact::Lock(*claim)));
+        before.difference(&now).for_each(|claim| self.ledger.erase(Fact::Lock(*claim)));
+        if !now.is_empty() {
+            noted.insert((ino, owner.0), now);
+        }
+    }
+
+    /// All owners that may hold locks, each with the kernel's number of the file.
+    pub(crate) fn lock_owners(&self) -> Vec<(u64, LockOwner)> {
+        let (files, owners) = (self.files.lock(), self.owners.lock());
+        let by_file = owners.iter().filter_map(|(handle, owners)| Some((*files.get(handle)?, owners)));
+        by_file.flat_map(|(ino, owners)| owners.iter().map(move |owner| (ino, LockOwner(*owner)))).collect()
+    }
+
+    /// Whether a handle was open when locks on its file were lost, or belongs to a retired generation.
+    pub(crate) fn has_lost_locks(&self, ino: u64, handle: FileHandle) -> bool {
+        let number = handle.0 >> BITS;
+        // Almost always no locks were lost since the handle was opened, and the map need not be read.
+        number <= self.newest.load(Ordering::SeqCst) && self.losses.lock().get(&ino).is_some_and(|last| number <= *last)
+    }
+
+    /// Whether an inode may have handles that have lost their locks.
+    pub(crate) fn have_lost_locks(&self, ino: u64) -> bool {
+        self.newest.load(Ordering::SeqCst) > 0 && self.losses.lock().contains_key(&ino)
+    }
+
+    /// The kernel has forgotten an inode, so no handle of it is open.
+    pub(crate) fn forget(&self, ino: u64) {
+        if self.newest.load(Ordering::SeqCst) > 0
+            && let Some(last) = self.losses.lock().remove(&ino)
+        {
+            self.ledger.erase(Fact::LostLocks { node: ino, last });
+        }
+    }
+
+    /// Records that an owner took a lock through a handle.
+    pub(crate) fn locked(&self, handle: FileHandle, owner: LockOwner) {
+        self.owners.lock().entry(handle.0).or_default().insert(owner.0);
+        self.ledger.note(Fact::Owner { handle: handle.0, owner: owner.0 });
+    }
+
+    /// A process closed a descriptor of the handle, which releases its locks on the file.
+    pub(crate) fn flushed(&self, handle: FileHandle, owner: LockOwner) {
+        if let Some(owners) = self.owners.lock().get_mut(&handle.0) {
+            owners.remove(&owner.0);
+            self.ledger.erase(Fact::Owner { handle: handle.0, owner: owner.0 });
+        }
+    }
+
+    /// Claims the duty to close a handle's file. Returns false if the end of the mount has claimed it.
+    pub(crate) fn claim(&self, handle: FileHandle) -> bool {
+        let node = self.files.lock().remove(&handle.0);
+        node.inspect(|&node| self.ledger.erase(Fact::Open { handle: handle.0, node })).is_some()
+    }
+
+    /// Claims all files that are still open, with the kernel's inode numbers.
+    pub(crate) fn claim_all(&self) -> Vec<(FileHandle, u64)> {
+        self.files.lock().drain().map(|(handle, ino)| (FileHandle(handle), ino)).collect()
+    }
+
+    /// Releases a handle. Returns the owners whose locks end with it.
+    pub(crate) fn released(&self, ino: u64, handle: FileHandle) -> impl Iterator<Item = LockOwner> + use<> {
+        if is_direct(handle) {
+            if self.failed.lock().remove(&handle.0) {
+                self.ledger.erase(Fact::Failed { handle: handle.0 });
+            }
+            let writers = &mut *self.writers.lock();
+            if writers.owed.remove(&handle.0) {
+                self.ledger.erase(Fact::Owes { handle: handle.0 });
+            }
+            if let Some(open) = writers.open.get_mut(&ino) {
+                open.remove(&handle.0);
+                if open.is_empty() {
+                    writers.open.remove(&ino);
+                }
+            }
+        }
+        let owners = self.owners.lock().remove(&handle.0).unwrap_or_default();
+        owners.iter().for_each(|&owner| self.ledger.erase(Fact::Owner { handle: handle.0, owner }));
+        owners.into_iter().map(LockOwner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_earlier_handles_report_a_loss() {
+        let handles = Handles::default();
+        let (before, other) = (handles.open(7, true, 0), handles.open(7, false, nix::libc::O_SYNC));
+        assert!(is_direct(before) && !is_direct(other) && !is_synchronous(before) && is_synchronous(other));
+        assert!(!is_unnoticed(other) && is_unnoticed(handles.open(7, false, nix::libc::O_NOATIME)));
+        assert!(!handles.has_lost_locks(7, before));
+        handles.lose_locks([7].into_iter());
+        let after = handles.open(7, true, 0);
+        assert!(handles.has_lost_locks(7, before) && handles.has_lost_locks(7, other));
+        assert!(handles.have_lost_locks(7) && !handles.have_lost_locks(8));
+        assert!(!handles.has_lost_locks(8, before) && !handles.has_lost_locks(7, after));
+        handles.lose_locks([7, 8].into_iter());
+        assert!(handles.has_lost_locks(7, after));
+        handles.forget(7);
+        assert!(!handles.has_lost_locks(7, before));
+    }
+
+    #[test]
+    fn handles_of_a_retired_generation_fail() {
+        let handles = Handles::default();
+        let (old, other) = (handles.open(7, true, 0), handles.open(8, true, 0));
+        let last = handles.last_opened();
+        let (new, alone) = (handles.open(7, true, 0), handles.open(9, true, 0));
+        [7, 9].into_iter().for_each(|ino| handles.retire(ino, last));
+        assert!(handles.has_lost_locks(7, old) && !handles.has_lost_locks(7, new) && !handles.has_lost_locks(8, other));
+        assert!(!handles.has_lost_locks(9, alone) && !handles.have_lost_locks(9));
+        handles.lose_locks([7].into_iter());
+        handles.retire(7, last);
+        assert!(handles.has_lost_locks(7, new), "a late retirement undoes no loss");
+    }
+
+    #[test]
+    fn read_write_handles_allow_shared_mappings() {
+        let handles = Handles::default();
+        let (writer, both) = (handles.open(7, true, nix::libc::O_WRONLY), handles.open(7, true, nix::libc::O_RDWR));
+        assert!(handles.may_be_mapped(7) && !handles.may_be_mapped(8));
+        drop(handles.released(7, both));
+        assert!(!handles.may_be_mapped(7));
+        drop(handles.released(7, writer));
+    }
+
+    #[test]
+    fn each_writer_gets_one_loss_report() {
+        let handles = Handles::default();
+        let (one, two, reader, other) =
+            (handles.open(7, true, 0), handles.open(7, true, 0), handles.open(7, false, 0), handles.open(8, true, 0));
+        (0..2).for_each(|_| handles.lose_data(7));
+        assert!(handles.owes_report(one) && !handles.owes_report(reader));
+        let later = handles.open(7, true, 0);
+        let sent = |handle| handles.report_loss(handle);
+        assert_eq!([reader, one, one, later, other, two, two].map(sent), [false, true, false, false, false, true, false]);
+        handles.lose_data(7);
+        drop(handles.released(7, one));
+        assert_eq!([one, two, later].map(sent), [false, true, true]);
+        [two, later, reader].into_iter().for_each(|handle| drop(handles.released(7, handle)));
+        handles.lose_data(7);
+        assert!(handles.writers.lock().open.len() == 1 && handles.writers.lock().owed.is_empty());
+    }
+
+    #[test]
+    fn failed_writes_mark_their_handle() {
+        let handles = Handles::default();
+        let (one, two) = (handles.open(7, true, 0), handles.open(7, true, 0));
+        handles.write(one).done();
+        assert!(!handles.has_failed(one));
+        drop(handles.write(one));
+        handles.write(one).done();
+        assert!(handles.has_failed(one) && !handles.has_failed(two));
+        drop(handles.released(7, one));
+        assert!(handles.failed.lock().is_empty());
+    }
+
+    #[test]
+    fn releasing_a_handle_returns_its_lock_owners() {
+        let handles = Handles::default();
+        let (one, two) = (handles.open(7, true, 0), handles.open(7, true, 0));
+        for (handle, owner) in [(one, 10), (one, 20), (two, 10), (two, 30)] {
+            handles.locked(handle, LockOwner(owner));
+        }
+        handles.flushed(one, LockOwner(10));
+        let gone = |handle| handles.released(7, handle).map(|owner| owner.0).collect::<Vec<_>>();
+        assert_eq!(gone(one), [20], "10 has closed it, and may have locked through another handle since");
+        assert!(gone(one).is_empty());
+        assert_eq!(gone(two), [10, 30]);
+    }
+}

@@ -1,0 +1,89 @@
+//! Serves the file system's root as the only child of a *hidden root*.
+//!
+//! The kernel creates node 1 before it learns that the daemon supports access lists, and never caches the list of that inode. So
+//! each path through node 1 would cost all users but its owner a request. The kernel does cache the list of a child.
+//!
+//! Invariants:
+//! - The hidden root needs no token, so its requests never wait for the cluster.
+//! - Once the child is on its directory, the hidden root acts like a removed inode. Only an old file handle can still lead to it.
+//!
+//! Excludes: the numbers of the root (`translate`), and how the child gets to its directory (`mount::detached`).
+
+use super::translate::Identity;
+use crate::outlive::Ledger;
+use crate::outlive::ledger::Fact;
+use cluster::BoxFuture;
+use fs::{FileKind, Ino};
+use fuser::{Errno, FileAttr, Generation, INodeNo, ReplyAttr, ReplyEntry};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// The name of the child. `findmnt` shows it behind the source.
+///
+/// No real name should begin with it. libmount would take that path for one that includes the child already, so each `mount -a`
+/// would bind it again.
+pub(crate) const CHILD: &str = ".pulsarfs-root";
+/// The name that an older daemon or mount helper uses. The two have different versions during an upgrade.
+pub(crate) const OLD_CHILD: &str = "root";
+/// The process that mounts looks this name up when the child is on its directory.
+pub(crate) const ATTACHED: &str = "attached";
+
+/// The hidden root of one mount.
+#[derive(Clone, Debug, Default)]
+pub struct HiddenRoot {
+    is_attached: watch::Sender<bool>,
+}
+
+impl HiddenRoot {
+    /// The hidden root that a mount has: a `new` one, or that of the previous daemon. Older daemons made mounts without one.
+    pub(crate) fn of(new: Option<HiddenRoot>, ledger: &Ledger) -> Option<HiddenRoot> {
+        if new.is_some() {
+            ledger.note(Fact::HiddenRoot);
+        }
+        new.or_else(|| ledger.facts().contains(&Fact::HiddenRoot).then(|| HiddenRoot { is_attached: watch::Sender::new(true) }))
+    }
+
+    /// Records that the mount is on its directory.
+    pub fn attach(&self) {
+        self.is_attached.send_replace(true);
+    }
+
+    /// Returns when the mount is on its directory. That needs a daemon that takes requests.
+    pub fn attached(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _ = self.is_attached.subscribe().wait_for(|is| *is).await;
+        })
+    }
+
+    /// Like `attached`, but also returns when the mount has ended. Returns whether the mount is on its directory.
+    pub(crate) async fn attached_before(&self, mut stop: watch::Receiver<bool>) -> bool {
+        tokio::select! {
+            biased;
+            () = self.attached() => true,
+            _ = stop.wait_for(|stopped| *stopped) => false,
+        }
+    }
+
+    pub(super) fn getattr(&self, identity: &Identity, reply: ReplyAttr) {
+        if *self.is_attached.borrow() {
+            return reply.error(Errno::ESTALE);
+        }
+        reply.attr(&Duration::ZERO, &directory(identity, INodeNo::ROOT));
+    }
+
+    pub(super) fn lookup(&self, identity: &Identity, name: &[u8], reply: ReplyEntry) {
+        if [CHILD, OLD_CHILD].map(str::as_bytes).contains(&name) && !*self.is_attached.borrow() {
+            // The kernel asks for the true attributes before it uses these. It would drop the child's mounts with an expired name.
+            let forever = Duration::from_secs(u32::MAX.into());
+            return reply.entry_with_ttls(&Duration::ZERO, &forever, &directory(identity, identity.root_node()), Generation(0));
+        }
+        if name == ATTACHED.as_bytes() {
+            self.attach();
+        }
+        reply.error(Errno::ENOENT);
+    }
+}
+
+fn directory(identity: &Identity, ino: INodeNo) -> FileAttr {
+    FileAttr { ino, perm: 0o500, nlink: 1, ..identity.unknown(Ino(ino.0), FileKind::Directory) }
+}

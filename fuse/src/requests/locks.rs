@@ -1,0 +1,198 @@
+//! File locks of processes on this node: from the kernel to the cluster-wide lock service.
+//!
+//! Record locks (`fcntl`) and flock are two separate spaces.
+//!
+//! Any signal ends a wait for a lock. The kernel restarts the call if the signal's handler has `SA_RESTART`.
+
+use super::context::Context;
+use crate::caller::{Rights, Thread};
+use fs::Ino;
+use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyLock, RequestId};
+use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
+use sld::calls::{Cause, waiting_for};
+use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
+use sld::{Locks, ObjectId};
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+/// The kernel's "to the end of the file" (the largest `loff_t`).
+const TO_END: u64 = i64::MAX as u64;
+/// Has the locks of the processes that the daemon cannot see.
+const NO_USER: u32 = u32::MAX;
+/// How long a call with a signal still waits for the master's answer.
+const PATIENCE: Duration = Duration::from_millis(20);
+
+/// A request to take or release a lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LockCall {
+    pub(crate) space: LockSpace,
+    pub(crate) range: LockRange,
+    /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
+    pub(crate) typ: i32,
+    pub(crate) pid: u32,
+    pub(crate) waits: bool,
+}
+
+pub(crate) fn range(start: u64, end: u64) -> LockRange {
+    LockRange { start, end: if end >= TO_END { u64::MAX } else { end } }
+}
+
+fn kind(typ: i32) -> Option<LockKind> {
+    match typ {
+        F_RDLCK => Some(LockKind::Read),
+        F_WRLCK => Some(LockKind::Write),
+        _ => None,
+    }
+}
+
+impl Context {
+    fn target(&self, node: INodeNo, space: LockSpace) -> LockTarget {
+        LockTarget { object: ObjectId::Inode(self.identity.ino(node).0), space }
+    }
+
+    fn lock_service(&self) -> Result<&Arc<Locks>, Errno> {
+        self.locks.as_ref().ok_or(Errno::ENOSYS)
+    }
+
+    /// `F_GETLK`, which reports record locks only.
+    pub(crate) async fn get_lock(&self, node: INodeNo, owner: LockOwner, start: u64, end: u64, typ: i32, reply: ReplyLock) {
+        let (locks, kind) = match (self.lock_service(), kind(typ)) {
+            (Ok(locks), Some(kind)) => (locks, kind),
+            (Err(e), _) => return reply.error(e),
+            (_, None) => return reply.error(Errno::EINVAL),
+        };
+        match locks.query(self.target(node, LockSpace::Record), owner.0, range(start, end), kind).await {
+            Ok(LockAnswer::Conflict(held)) => {
+                let typ = if held.kind == LockKind::Read { F_RDLCK } else { F_WRLCK };
+                // The id of a process on another node means nothing here.
+                let pid = if held.owner.node == self.node { held.pid } else { 0 };
+                reply.locked(held.range.start, held.range.end.min(TO_END), typ, pid);
+            }
+            Ok(_) => reply.locked(0, 0, F_UNLCK, 0),
+            Err(_) => reply.error(Errno::EIO),
+        }
+    }
+
+    /// `F_SETLK`, `F_SETLKW` and `flock`.
+    pub(crate) async fn set_lock(
+        &self,
+        caller: &Rights,
+        request: RequestId,
+        (node, handle): (INodeNo, FileHandle),
+        owner: LockOwner,
+        call: LockCall,
+    ) -> Result<(), Errno> {
+        let LockCall { space, range, typ, pid, waits } = call;
+        let (locks, target, kind, thread) = (self.lock_service()?, self.target(node, space), kind(typ), caller.thread);
+        let held = || {
+            let claims = locks.claims(ObjectId::Inode(node.0), owner.0).into_iter();
+            claims.filter(|claim| claim.target.space == space).map(|claim| (claim.range, claim.kind)).collect()
+        };
+        if !self.lock_limit.admits((node.0, owner.0), || caller.user().unwrap_or(NO_USER), (range, kind), held) {
+            return Err(Errno::ENOLCK);
+        }
+        // A shared flock is released before it becomes exclusive, even if the exclusive one is then refused. So two such upgrades at
+        // the same time do not wait for each other. See flock(2).
+        let upgrades =
+            space == LockSpace::Flock && kind == Some(LockKind::Write) && locks.holds(target, owner.0) == Some(LockKind::Read);
+        if kind.is_none() || upgrades {
+            locks.unlock(target, owner.0, range).await.map_err(|_| Errno::EIO)?;
+            self.note_locks(node, owner, Some(caller));
+        }
+        let Some(kind) = kind else { return Ok(()) };
+        let wait = match waits {
+            false => Wait::No,
+            // No deadlock check, as on other file systems: any process can release such a lock, so a cycle of waits may still resolve.
+            true if space == LockSpace::Flock || thread.locks_open_file().await => Wait::Forever,
+            true => Wait::UnlessDeadlock,
+        };
+        let interrupted = async {
+            if !self.is_recent() {
+                return thread.interrupted().await;
+            }
+            self.waits.interrupted(request).await;
+            // On a local file system, no signal makes a call fail that gets its lock at once.
+            tokio::time::sleep(PATIENCE).await;
+        };
+        let asking = locks.lock(target, owner.0, range, kind, pid, wait, Box::pin(interrupted));
+        let answer = match wait {
+            Wait::No => asking.await,
+            _ => self.door.wait_outside(waiting_for(Cause::Lock, std::pin::pin!(asking))).await,
+        };
+        match answer {
+            Ok(LockAnswer::Done) => {}
+            Ok(LockAnswer::Cancelled) => return Err(Errno::EINTR),
+            Ok(LockAnswer::Deadlock) => return Err(Errno::EDEADLK),
+            Ok(_) => return Err(Errno::EAGAIN),
+            Err(_) => return Err(Errno::EIO),
+        }
+        self.handles.locked(handle, owner);
+        self.note_locks(node, owner, Some(caller));
+        if self.fs.has_new_name(Ino(node.0)) {
+            // If a crash lost the new file, the next program would create another one and lock that.
+            let fs = self.fs.clone();
+            self.runtime.spawn(async move { fs.secure_names(Ino(node.0)).await });
+        }
+        self.refresh_mappings(thread.0, node).await;
+        Ok(())
+    }
+
+    /// Notes an owner's locks on a file in the ledger, and counts them. Without a caller, it asks their process.
+    fn note_locks(&self, node: INodeNo, owner: LockOwner, caller: Option<&Rights>) {
+        let Some(locks) = &self.locks else { return };
+        self.handles.note_locks(node.0, owner, || {
+            let claims = locks.claims(ObjectId::Inode(node.0), owner.0);
+            let of_process = || Rights::new(Thread(claims.first()?.pid), None, None).user();
+            let user = || caller.map_or_else(of_process, Rights::user).unwrap_or(NO_USER);
+            self.lock_limit.note((node.0, owner.0), claims.len(), user);
+            claims
+        });
+        self.ledger.note_epoch(locks.epoch());
+    }
+
+    /// Notes the locks that this daemon has taken over from the previous one.
+    pub(crate) fn note_all_locks(&self) {
+        self.handles.lock_owners().into_iter().for_each(|(node, owner)| self.note_locks(INodeNo(node), owner, None));
+    }
+
+    /// Drops outdated pages after a thread acquires a lock, because it will read the previous holder's writes. Loads from a
+    /// mapping send no request, so pages that another node has changed must go now.
+    async fn refresh_mappings(&self, thread: u32, node: INodeNo) {
+        if !self.cache.may_have_old_pages(node.0) {
+            return;
+        }
+        let attributes = self.fs.attributes(self.identity.ino(node)).await;
+        if let Some(sent) = attributes.ok().as_ref().and_then(Self::data)
+            && self.cache.doubt(node.0, thread, sent)
+        {
+            let _ = self.invalidator.renew(node.0, sent, false, true, thread).await;
+        }
+    }
+
+    /// Releases all locks of these owners on a file that was closed. Returns the work that is left, if any.
+    pub(crate) fn close_locks<O>(&self, node: INodeNo, owners: O) -> Option<impl Future<Output = ()> + use<O>>
+    where
+        O: IntoIterator<Item = LockOwner>,
+    {
+        let (locks, object) = (self.locks.as_ref()?, ObjectId::Inode(node.0));
+        let owners = owners.into_iter().inspect(|owner| {
+            self.handles.note_locks(node.0, *owner, Vec::new);
+            self.lock_limit.note((node.0, owner.0), 0, || NO_USER);
+        });
+        let owners: Vec<LockOwner> = owners.filter(|owner| locks.involves(object, owner.0)).collect();
+        let locks = (!owners.is_empty()).then(|| locks.clone())?;
+        Some(async move {
+            let targets = [LockSpace::Flock, LockSpace::Record].map(|space| LockTarget { object, space });
+            let each = |owner: LockOwner| targets.map(|target| Box::pin(locks.unlock(target, owner.0, LockRange::ALL)));
+            // Send all requests before waiting for the first reply: an owner's number may soon be reused, or take a new lock.
+            let mut asked: Vec<_> = owners.into_iter().flat_map(each).collect();
+            poll_fn(|context| {
+                asked.retain_mut(|unlocked| unlocked.as_mut().poll(context).is_pending());
+                if asked.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+        })
+    }
+}

@@ -1,0 +1,265 @@
+//! Answers the requests that read a snapshot, below `.snapshots` or through a mount of that snapshot.
+//!
+//! A snapshot never changes, so the kernel keeps its pages, and the daemon invalidates nothing. Names and attributes still expire,
+//! because that is how the kernel learns of a deletion. A handle is the number of its snapshot, so an open file needs no state.
+//!
+//! Excludes: the requests that would change a snapshot (`route`).
+
+mod ahead;
+mod shelf;
+mod site;
+
+pub(crate) use ahead::Ahead;
+
+use super::context::Context;
+use super::drive::{OnKill, operation};
+use super::fuse::{Fuse, sized};
+use super::getattr::does_without;
+use super::ioctl::Command;
+use super::translate::{self, errno};
+use crate::caller::permissions;
+use crate::kernel::cached::Moment;
+use crate::mount::TRANSFER_MAX;
+use fs::meters;
+use fs::ops::{Detail, Flags, expected_generation};
+use fs::store::author;
+use fs::{DirEntry, FsError, Result};
+use fuser::{
+    Errno, FileAttr, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyXattr, Request,
+};
+use shelf::SHELF;
+use site::{Shown, Site};
+use std::ffi::OsStr;
+use std::io::IoSlice;
+use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
+
+/// The flag of an open for `execve` (`__FMODE_EXEC` in include/linux/fs.h).
+const FOR_EXEC: i32 = 0x20;
+
+/// An open file or directory.
+type Opened = (INodeNo, FileHandle);
+/// Takes a listed entry, and returns whether it wants more.
+type Sink<'a> = &'a mut (dyn FnMut(&DirEntry, Shown) -> bool + Send);
+
+impl Fuse {
+    pub(super) fn lookup_past(&self, request: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let name = name.as_bytes().to_vec();
+        operation!(self, request, LOOKUP, |cx, start, thread| {
+            if dir == SHELF {
+                return cx.look_on_shelf(start, thread, &name, reply).await;
+            }
+            match cx.find_past(dir, &name).await {
+                Ok(found) => cx.enter(start, found, reply),
+                Err(error) => match cx.past_errno(dir, None, &error) {
+                    Errno::ENOENT => cx.reply_missing(cx.lease(), reply),
+                    error => reply.error(error),
+                },
+            }
+        });
+    }
+
+    pub(super) fn stat_past(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: Option<FileHandle>,
+        reply: impl FnOnce(std::result::Result<(Duration, FileAttr), Errno>) + Send + 'static,
+    ) {
+        operation!(self, request, STAT, |cx, start, thread| {
+            if node == SHELF {
+                let shelf = cx.shelf();
+                return reply(Ok((shelf.lifetime, shelf.attributes)));
+            }
+            let found = async {
+                let site = cx.site(node, handle)?;
+                Ok((cx.lease(), cx.past_attributes(&site, &site.view.attributes(site.ino).await?)))
+            };
+            reply(tokio::select! {
+                biased;
+                found = found => found.map_err(|error| cx.past_errno(node, handle, &error)),
+                () = does_without(thread, cx.identity.is_root(node)) => Err(Errno::EAGAIN),
+            });
+        });
+    }
+
+    pub(super) fn readlink_past(&self, request: &Request, node: INodeNo, reply: ReplyData) {
+        operation!(self, request, READLINK, |cx, start, thread| {
+            let target = async {
+                let site = cx.site(node, None)?;
+                site.view.read_link(site.ino).await
+            };
+            match target.await {
+                Ok(target) => reply.data(&target),
+                Err(error) => reply.error(cx.past_errno(node, None, &error)),
+            }
+        });
+    }
+
+    pub(super) fn open_past(&self, request: &Request, node: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        if flags.acc_mode() != OpenAccMode::O_RDONLY {
+            return reply.error(Errno::EROFS);
+        }
+        if node == SHELF {
+            return reply.opened(FileHandle(0), FopenFlags::empty());
+        }
+        operation!(self, request, OPEN, |cx, start, thread| {
+            let opened = async {
+                let site = cx.site(node, None)?;
+                // An upgrade must be able to take a vulnerable program away.
+                if flags.0 & FOR_EXEC != 0 && site.grants_privileges().await? {
+                    return Err(FsError::AccessDenied);
+                }
+                Ok(site.handle())
+            };
+            match opened.await {
+                Ok(handle) => reply.opened(handle, FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH),
+                Err(error) => reply.error(cx.past_errno(node, None, &error)),
+            }
+        });
+    }
+
+    pub(super) fn read_past(&self, request: &Request, (node, handle): Opened, offset: u64, size: u32, reply: ReplyData) {
+        operation!(self, request, READ, OnKill::StopUnasked, |cx, start, thread| {
+            match async { cx.ahead.read(&cx.site(node, Some(handle))?, offset, size.min(TRANSFER_MAX)).await }.await {
+                Ok(parts) => {
+                    meters::READ.moved(parts.iter().map(|part| part.len()).sum());
+                    reply.data_vectored(&Vec::from_iter(parts.iter().map(|part| IoSlice::new(part))));
+                }
+                Err(error) => reply.error(cx.past_errno(node, Some(handle), &error)),
+            }
+        });
+    }
+
+    pub(super) fn lseek_past(&self, request: &Request, (node, handle): Opened, offset: i64, whence: i32, reply: ReplyLseek) {
+        operation!(self, request, LSEEK, |cx, start, thread| {
+            let found = async {
+                let (site, (offset, what)) = (cx.site(node, Some(handle))?, translate::seek(offset, whence)?);
+                site.view.seek(site.ino, offset, what).await
+            };
+            match found.await {
+                Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
+                Err(error) => reply.error(cx.past_errno(node, Some(handle), &error)),
+            }
+        });
+    }
+
+    pub(super) fn readdir_past(&self, request: &Request, dir: Opened, offset: u64, mut reply: ReplyDirectory) {
+        operation!(self, request, READDIR, |cx, start, thread| {
+            let mut add = |entry: &DirEntry, shown: Shown| {
+                !reply.add(shown.attributes.ino, entry.next_cookie, translate::kind(entry.kind), OsStr::from_bytes(&entry.name))
+            };
+            match cx.list_past(dir, offset, Detail::Names, &mut add).await {
+                Ok(()) => reply.ok(),
+                Err(error) => reply.error(cx.past_errno(dir.0, Some(dir.1), &error)),
+            }
+        });
+    }
+
+    pub(super) fn readdirplus_past(&self, request: &Request, dir: Opened, offset: u64, mut reply: ReplyDirectoryPlus) {
+        operation!(self, request, READDIR, |cx, start, thread| {
+            let mut has_entries = false;
+            let mut add = |entry: &DirEntry, shown: Shown| {
+                let (Shown { attributes, lifetime, generation }, name) = (shown, OsStr::from_bytes(&entry.name));
+                let fits =
+                    !reply.add_with_ttls(attributes.ino, entry.next_cookie, name, &lifetime, &lifetime, &attributes, generation);
+                // The kernel takes only the names of `.` and `..`.
+                if fits && name != "." && name != ".." {
+                    cx.count_lookup(start, &shown);
+                }
+                has_entries |= fits;
+                fits
+            };
+            match cx.list_past(dir, offset, Detail::Attributes, &mut add).await {
+                // The kernel must get the entries that count as look-ups. Its next request meets the error again.
+                Err(error) if !has_entries => reply.error(cx.past_errno(dir.0, Some(dir.1), &error)),
+                _ => reply.ok(),
+            }
+        });
+    }
+
+    pub(super) fn getxattr_past(&self, request: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if node == SHELF {
+            return reply.error(errno(&FsError::NoData));
+        }
+        let name = name.as_bytes().to_vec();
+        operation!(self, request, GETXATTR, |cx, start, thread| {
+            let value = async {
+                let site = cx.site(node, None)?;
+                site.view.get_xattr(site.ino, &name).await
+            };
+            sized(value.await.map_err(|error| cx.past_error(node, None, &error)), size, reply);
+        });
+    }
+
+    pub(super) fn listxattr_past(&self, request: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
+        if node == SHELF {
+            return sized(Ok(Vec::new()), size, reply);
+        }
+        let caller = self.rights(request);
+        operation!(self, request, GETXATTR, |cx, start, thread| {
+            let names = async {
+                let site = cx.site(node, None)?;
+                permissions::list_xattr(&caller, &site.view, site.ino).await
+            };
+            sized(names.await.map_err(|error| cx.past_error(node, None, &error)), size, reply);
+        });
+    }
+
+    pub(super) fn ioctl_past(&self, request: &Request, (node, handle): Opened, command: u32, data: &[u8], reply: ReplyIoctl) {
+        let form = match Command::parse(command, data) {
+            Ok(Command::Generation) => return reply.ioctl(0, &(handle.0 as u32).to_ne_bytes()),
+            Ok(Command::Get(form)) if node == SHELF => return reply.ioctl(0, &form.encode(Flags::default())),
+            Ok(Command::Get(form)) => form,
+            Ok(Command::Set(_)) => return reply.error(Errno::EROFS),
+            Err(error) => return reply.error(error),
+        };
+        operation!(self, request, IOCTL, |cx, start, thread| {
+            let flags = async {
+                let site = cx.site(node, Some(handle))?;
+                site.view.flags(site.ino).await
+            };
+            match flags.await {
+                Ok(flags) => reply.ioctl(0, &form.encode(flags)),
+                Err(error) => reply.error(cx.past_errno(node, Some(handle), &error)),
+            }
+        });
+    }
+}
+
+impl Context {
+    async fn find_past(&self, dir: INodeNo, name: &[u8]) -> Result<Shown> {
+        let site = self.site(dir, None)?;
+        if name == b".." && self.is_on_shelf(&site) {
+            return Ok(self.shelf());
+        }
+        Ok(self.show(&site, &site.view.lookup(site.ino, name).await?))
+    }
+
+    async fn list_past(&self, (node, handle): Opened, offset: u64, detail: Detail, sink: Sink<'_>) -> Result<()> {
+        if node == SHELF {
+            self.list_shelf(offset, detail, sink).await;
+            return Ok(());
+        }
+        let site = self.site(node, Some(handle))?;
+        site.view.check_complete(site.ino).await?;
+        let mut pass_on = |entry: DirEntry| match &entry.attributes {
+            _ if entry.name == ".." && self.is_on_shelf(&site) => sink(&entry, self.shelf()),
+            Some(found) if entry.ino != self.fs.root() => sink(&entry, self.show(&site, found)),
+            _ => sink(&entry, self.stand_in(site.number, self.past_number(&site, entry.ino), entry.kind)),
+        };
+        site.view.read_directory_unnoticed(site.ino, offset, &mut pass_on, detail).await
+    }
+
+    /// Whether a site is a directory directly in `.snapshots`.
+    fn is_on_shelf(&self, site: &Site) -> bool {
+        self.pinned.is_none() && site.ino == self.fs.root()
+    }
+
+    /// Replies to a look-up with an inode.
+    fn enter(&self, start: Moment, shown: Shown, reply: ReplyEntry) {
+        self.count_lookup(start, &shown);
+        reply.entry(&shown.lifetime, &shown.attributes, shown.generation);
+    }
+}

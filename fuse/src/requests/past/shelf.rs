@@ -1,0 +1,114 @@
+//! The *shelf*: the directory `.snapshots` in the root, with one entry for each snapshot.
+//!
+//! It exists while there is a snapshot and the root has no real entry of that name. Listings of the root omit it.
+
+use super::super::context::Context;
+use super::super::publish::Occasion;
+use super::super::translate::errno;
+use super::Sink;
+use super::site::{Shown, node_in};
+use crate::kernel::cached::{Moment, ReplyKind};
+use bytes::Bytes;
+use cluster::config::{Cut, Snapshot};
+use fs::ops::Detail;
+use fs::snapshot::DIRECTORY;
+use fs::{DirEntry, FileKind, FsError, Ino, Result};
+use fuser::{Errno, FileAttr, Generation, INodeNo, ReplyEntry};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// No snapshot has this slot.
+pub(super) const SHELF: INodeNo = node_in(u8::MAX, Ino(1));
+/// The lifetime of the shelf and its names. Nothing invalidates them, and a script may soon give a name to another snapshot.
+const BRIEF: Duration = Duration::from_millis(10);
+/// The cookies of `.` and `..` come before those of the snapshots.
+const DOTS: u64 = 2;
+
+impl Context {
+    /// Whether the shelf would have this name.
+    pub(crate) fn is_place_of_shelf(&self, dir: INodeNo, name: &[u8]) -> bool {
+        name == DIRECTORY.as_bytes() && self.identity.is_root(dir)
+    }
+
+    /// Whether there is a snapshot. Another node may have told a program of one before this node has heard the end of its cut.
+    async fn has_snapshots(&self) -> bool {
+        self.fs.disk().until_cut().await;
+        self.fs.disk().snapshots().shown().next().is_some()
+    }
+
+    /// Answers a look-up at the shelf's place that has found no real entry.
+    pub(crate) async fn find_shelf(&self, start: Moment, reply: ReplyEntry) {
+        if self.has_snapshots().await { self.enter(start, self.shelf(), reply) } else { reply.error(Errno::ENOENT) }
+    }
+
+    /// Refuses to remove, move or replace the shelf, as if it were a mount point.
+    pub(crate) async fn spare_shelf(&self, dir: INodeNo, name: &[u8]) -> Result<()> {
+        // The box keeps the futures of all other calls small.
+        if self.is_place_of_shelf(dir, name) && Box::pin(self.has_shelf()).await { Err(FsError::Busy) } else { Ok(()) }
+    }
+
+    async fn has_shelf(&self) -> bool {
+        self.has_snapshots().await && self.fs.leads_to(self.fs.root(), DIRECTORY.as_bytes()).await == Ok(None)
+    }
+
+    pub(super) fn shelf(&self) -> Shown {
+        let all = self.fs.disk().snapshots();
+        let taken = all.shown().next_back().map_or(0, |newest| newest.title.taken);
+        let time = UNIX_EPOCH.checked_add(Duration::from_secs(taken)).unwrap_or(UNIX_EPOCH);
+        let nlink = 2 + all.shown().count() as u32;
+        let blank = self.identity.unknown(Ino(SHELF.0), FileKind::Directory);
+        let attributes = FileAttr { perm: 0o555, nlink, atime: time, mtime: time, ctime: time, ..blank };
+        Shown { attributes, lifetime: BRIEF, generation: Generation(0) }
+    }
+
+    pub(super) async fn look_on_shelf(&self, start: Moment, thread: u32, name: &[u8], reply: ReplyEntry) {
+        match name {
+            b"." => self.enter(start, self.shelf(), reply),
+            b".." => {
+                let nameless = Occasion::entry(start, thread, ReplyKind::Ordinary, None);
+                self.entry(nameless, self.fs.attributes(self.fs.root()).await, reply).await;
+            }
+            _ => match self.find_on_shelf(name).await {
+                Ok(found) => self.enter(start, found, reply),
+                Err(error) => reply.error(errno(&error)),
+            },
+        }
+    }
+
+    async fn find_on_shelf(&self, name: &[u8]) -> Result<Shown> {
+        let (disk, name) = (self.fs.disk(), str::from_utf8(name).map_err(|_| FsError::NotFound)?);
+        if disk.snapshots().named(name).is_none() {
+            disk.until_cut().await;
+        }
+        let all = disk.snapshots();
+        let snapshot = all.named(name).ok_or(FsError::NotFound)?;
+        let is_deleted = || disk.snapshots().first_in(snapshot.number..=snapshot.number).is_none();
+        self.show_root(snapshot).await.map_err(|error| if is_deleted() { FsError::NotFound } else { error })
+    }
+
+    async fn show_root(&self, snapshot: &Snapshot) -> Result<Shown> {
+        let root = self.root_of(snapshot);
+        Ok(Shown { lifetime: BRIEF, ..self.show(&root, &root.view.attributes(root.ino).await?) })
+    }
+
+    /// Lists the snapshots, oldest first. A damaged one does not hide the others.
+    pub(super) async fn list_shelf(&self, offset: u64, detail: Detail, sink: Sink<'_>) {
+        self.fs.disk().until_cut().await;
+        let (all, root, kind) = (self.fs.disk().snapshots(), self.fs.root(), FileKind::Directory);
+        let mut pass_on = |name: &str, next_cookie, shown| {
+            let name = Bytes::copy_from_slice(name.as_bytes());
+            next_cookie <= offset
+                || sink(&DirEntry { ino: root, name, generation: 0, kind, next_cookie, attributes: None }, shown)
+        };
+        if !pass_on(".", 1, self.shelf()) || !pass_on("..", DOTS, self.stand_in(Cut(0), self.identity.shown(root), kind)) {
+            return;
+        }
+        let cookie = |snapshot: &Snapshot| DOTS + u64::from(snapshot.number.0);
+        for snapshot in Vec::from_iter(all.shown().filter(|snapshot| cookie(snapshot) > offset)) {
+            let found = if detail == Detail::Names { None } else { self.show_root(snapshot).await.ok() };
+            let shown = found.unwrap_or_else(|| self.stand_in(snapshot.number, node_in(snapshot.slot, root), kind));
+            if !pass_on(&snapshot.title.name, cookie(snapshot), shown) {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Translates between the kernel's inodes and those of snapshots.
+//!
+//! Below `.snapshots`, the top byte of a number is the snapshot's slot. A later snapshot can get the same slot, so an inode's
+//! generation is the snapshot's number. A mount of one snapshot uses the true inode numbers.
+//!
+//! Invariant: a request reads the snapshot from which the kernel has got its inode, or fails.
+
+use super::super::context::Context;
+use super::super::translate::errno;
+use crate::kernel::cached::{Answer, Moment};
+use cluster::config::{Cut, Snapshot, Snapshots};
+use fs::{Attributes, FileKind, FileSystem, FsError, Ino, Result};
+use fuser::{Errno, FileAttr, FileHandle, Generation, INodeNo};
+use nix::libc::{S_ISGID, S_ISUID, S_IXGRP};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The number of bits below the slot.
+const INO_BITS: u32 = 56;
+
+/// The kernel's number of an inode in a slot.
+pub(super) const fn node_in(slot: u8, ino: Ino) -> INodeNo {
+    INodeNo((slot as u64) << INO_BITS | ino.0)
+}
+
+/// The inverse of `node_in`. The live file system has the slot 0.
+fn split(node: INodeNo) -> (u8, Ino) {
+    ((node.0 >> INO_BITS) as u8, Ino(node.0 & ((1 << INO_BITS) - 1)))
+}
+
+/// An inode in a snapshot.
+#[derive(Clone)]
+pub(super) struct Site {
+    pub(super) view: Arc<FileSystem>,
+    pub(super) number: Cut,
+    pub(super) slot: u8,
+    pub(super) ino: Ino,
+}
+
+impl Site {
+    pub(super) fn handle(&self) -> FileHandle {
+        FileHandle(self.number.0.into())
+    }
+
+    /// Whether the file would run with more rights than its caller has.
+    pub(super) async fn grants_privileges(&self) -> Result<bool> {
+        let mode = self.view.attributes(self.ino).await?.mode;
+        match self.view.get_xattr(self.ino, b"security.capability").await {
+            Err(FsError::NoData) => Ok(mode & S_ISUID != 0 || mode & (S_ISGID | S_IXGRP) == S_ISGID | S_IXGRP),
+            found => found.map(|_| true),
+        }
+    }
+}
+
+/// An inode as a look-up gives it to the kernel.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shown {
+    pub(super) attributes: FileAttr,
+    pub(super) lifetime: Duration,
+    pub(super) generation: Generation,
+}
+
+impl Context {
+    /// Whether an inode is `.snapshots`, or belongs to a snapshot.
+    pub(crate) fn is_past(&self, node: INodeNo) -> bool {
+        if self.pinned.is_some() { self.identity.hidden(node).is_none() } else { split(node).0 != 0 }
+    }
+
+    fn snapshot_of<'a>(&self, all: &'a Snapshots, node: INodeNo, handle: Option<FileHandle>) -> Option<&'a Snapshot> {
+        let known = || handle.map(|handle| handle.0).or_else(|| self.cache.generation(node.0)).map(|number| Cut(number as u32));
+        match self.pinned.or_else(known) {
+            Some(number) => all.first_in(number..=number),
+            // The number comes from a file handle. The kernel compares the generations itself.
+            None => all.shown().find(|snapshot| snapshot.slot == split(node).0),
+        }
+    }
+
+    pub(super) fn root_of(&self, snapshot: &Snapshot) -> Site {
+        Site { view: self.fs.as_of(snapshot), number: snapshot.number, slot: snapshot.slot, ino: self.fs.root() }
+    }
+
+    /// The inode that a request means. Fails with `Stale` if its snapshot is gone.
+    pub(super) fn site(&self, node: INodeNo, handle: Option<FileHandle>) -> Result<Site> {
+        let root = self.root_of(self.snapshot_of(&self.fs.disk().snapshots(), node, handle).ok_or(FsError::Stale)?);
+        Ok(if self.identity.is_root(node) { root } else { Site { ino: split(node).1, ..root } })
+    }
+
+    /// A deletion frees blocks under a running read, which then looks like damage.
+    pub(super) fn past_error(&self, node: INodeNo, handle: Option<FileHandle>, error: &FsError) -> FsError {
+        if self.snapshot_of(&self.fs.disk().snapshots(), node, handle).is_some() { error.clone() } else { FsError::Stale }
+    }
+
+    pub(super) fn past_errno(&self, node: INodeNo, handle: Option<FileHandle>, error: &FsError) -> Errno {
+        errno(&self.past_error(node, handle, error))
+    }
+
+    /// The number that programs see for an inode in a site's snapshot.
+    pub(super) fn past_number(&self, site: &Site, ino: Ino) -> INodeNo {
+        if self.pinned.is_some() { self.identity.shown(ino) } else { node_in(site.slot, ino) }
+    }
+
+    pub(super) fn past_attributes(&self, site: &Site, found: &Attributes) -> FileAttr {
+        FileAttr { ino: self.past_number(site, found.ino), ..self.identity.attributes(found) }
+    }
+
+    pub(super) fn show(&self, site: &Site, found: &Attributes) -> Shown {
+        let (attributes, lifetime) = (self.past_attributes(site, found), self.lease());
+        if self.pinned.is_some() && found.ino == self.fs.root() {
+            let (attributes, lifetime) = self.identity.entry(attributes, found.ino, lifetime);
+            return Shown { attributes, lifetime, generation: Generation(0) };
+        }
+        Shown { attributes, lifetime, generation: Generation(site.number.0.into()) }
+    }
+
+    /// Only the number and the type of a listed inode. The kernel asks for the rest before it uses the inode.
+    pub(super) fn stand_in(&self, snapshot: Cut, number: INodeNo, kind: FileKind) -> Shown {
+        let attributes = FileAttr { ino: number, ..self.identity.unknown(self.fs.root(), kind) };
+        Shown { attributes, lifetime: Duration::ZERO, generation: Generation(snapshot.0.into()) }
+    }
+
+    /// Remembers an inode's generation until the kernel forgets the inode. The ledger passes it to the next daemon.
+    pub(super) fn count_lookup(&self, start: Moment, shown: &Shown) {
+        if self.pinned.is_none() {
+            let answer = Answer { generation: shown.generation.0, looked_up: true, ..Answer::default() };
+            self.cache.record(start, shown.attributes.ino.0, answer, Duration::ZERO);
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The news that a mount gets from its disk, and from the file system's other mounts on this node.
+
+use super::context::Context;
+use cluster::BoxFuture;
+use fs::store::author::MountId;
+use fs::{Attributes, Ino};
+use sld::Mode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+/// One mount, as the upcalls see it.
+pub(crate) trait Peer: Send + Sync {
+    /// This node gives up an inode's token, or has changed the inode past this mount. `keep`: the mode that it keeps, if any.
+    /// Returns how long the kernel may still use what the token covered.
+    fn revoked(&self, ino: u64, keep: Option<Mode>) -> Duration;
+    /// Attributes of an inode changed on this node, and no reply carries them.
+    fn changed(&self, ino: u64);
+    /// Write-behind data of an inode is lost.
+    fn lost(&self, ino: u64);
+    /// An administrator has acknowledged all losses.
+    fn acknowledged(&self);
+    /// See [`MountHandle::fetch_stores`].
+    fn fetch_stores(&self) -> BoxFuture<'_, ()>;
+    /// From now on, the mount refuses the mapped pages that would have to wait.
+    fn refuse_stores(&self);
+    /// An inode has lost its last name.
+    fn removed(&self, attributes: &Attributes);
+    /// An inode has a new owner, group or special mode bits, or is about to get a flag of `chattr`. Fetches the stores into its
+    /// mappings, and refreshes the kernel's attributes if it may check permissions against them.
+    fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
+    /// All tokens are lost, and the node's lease has already expired.
+    fn reset(&self);
+    /// A restart or an accepted loss may change things without moving a token. Returns how long the kernel may still use what it
+    /// has cached.
+    fn distrust(&self) -> Duration;
+    fn id(&self) -> MountId;
+    /// Notes in the ledger that this node still holds its locks.
+    fn note_epoch(&self);
+}
+
+impl Peer for Context {
+    fn revoked(&self, ino: u64, keep: Option<Mode>) -> Duration {
+        let node = self.identity.node(fs::Ino(ino));
+        if keep.is_some() {
+            // Data that was read under the token stays valid while no other node may write.
+            return if self.cache.share(node) { self.forget_attributes(node) } else { Duration::ZERO };
+        }
+        self.twins.share(Some(node));
+        let forgotten = self.cache.revoke(node);
+        let wait = if forgotten.attributes { self.forget_attributes(node) } else { Duration::ZERO };
+        if forgotten.pages {
+            self.invalidator.refresh(node, forgotten.revocation);
+        }
+        wait
+    }
+
+    fn changed(&self, ino: u64) {
+        let node = self.identity.node(fs::Ino(ino));
+        let forgotten = self.cache.changed(node);
+        if forgotten.attributes {
+            self.forget_attributes(node);
+        }
+        if forgotten.pages {
+            self.invalidator.refresh(node, forgotten.revocation);
+        }
+    }
+
+    fn lost(&self, ino: u64) {
+        self.twins.lose(self.identity.node(fs::Ino(ino)));
+        self.note_loss(Ino(ino));
+    }
+
+    fn acknowledged(&self) {
+        self.lost_files.acknowledge();
+    }
+
+    fn fetch_stores(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.invalidator.launder(self.fs.open_inodes().into_iter().map(|ino| self.identity.node(ino)).collect()))
+    }
+
+    fn refuse_stores(&self) {
+        self.lost_files.refuses_stores.send_replace(true);
+    }
+
+    fn removed(&self, attributes: &Attributes) {
+        self.cache.removed(self.identity.node(attributes.ino), attributes);
+    }
+
+    fn given(&self, ino: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let node = self.identity.node(Ino(ino));
+            if self.may_hide_stores(node) {
+                self.invalidator.launder(vec![node]).await;
+            }
+            if self.cache.is_within_reach(node, self.fs.is_open(Ino(ino))) {
+                self.invalidator.look(node).await;
+            }
+        })
+    }
+
+    fn reset(&self) {
+        // All attributes have expired with the node's lease. Invalidating them now would make the kernel drop
+        // replies to requests that have waited for the cluster.
+        self.revoke_all(false);
+        // This node got no notices of new owners while it was cut off, so it checks all open inodes.
+        if let Some(notices) = self.notices.clone() {
+            let open = self.fs.open_inodes();
+            self.runtime.spawn(async move {
+                for ino in open {
+                    notices.heed(ino.object()).await;
+                }
+            });
+        }
+    }
+
+    fn distrust(&self) -> Duration {
+        self.revoke_all(true)
+    }
+
+    fn id(&self) -> MountId {
+        self.id
+    }
+
+    fn note_epoch(&self) {
+        // Until the session starts, the ledger may have locks that are lost.
+        if let Some(locks) = self.locks.as_ref().filter(|_| self.greeting.get().is_some()) {
+            self.ledger.note_epoch(locks.epoch());
+        }
+    }
+}
+
+impl Context {
+    /// Returns how long the kernel may still use the attributes that this invalidates.
+    fn revoke_all(&self, invalidates: bool) -> Duration {
+        let (mut wait, mut pages) = (Duration::ZERO, Vec::new());
+        self.twins.share(None);
+        self.cache.revoke_all(|ino, forgotten| {
+            if invalidates && forgotten.attributes {
+                wait = wait.max(self.forget_attributes(ino));
+            }
+            pages.extend(forgotten.pages.then_some((ino, forgotten.revocation)));
+        });
+        self.invalidator.refresh_all(pages);
+        wait
+    }
+}
+
+/// Counts a mount among those of its file system on this node, for as long as the mount exists.
+pub(crate) struct SiblingMounts(pub(crate) Arc<AtomicUsize>);
+impl SiblingMounts {
+    pub(crate) fn join(live: &Arc<AtomicUsize>) -> Self {
+        live.fetch_add(1, Ordering::SeqCst);
+        SiblingMounts(live.clone())
+    }
+
+    /// Whether there are other mounts of the file system on this node.
+    pub(crate) fn has_others(&self) -> bool {
+        self.0.load(Ordering::SeqCst) > 1
+    }
+}
+
+impl Drop for SiblingMounts {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}

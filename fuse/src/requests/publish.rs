@@ -1,0 +1,163 @@
+//! Gives inodes and names to the kernel, and decides for how long it may cache them.
+//!
+//! Invariant: before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this
+//! can be invalidated.
+
+use super::context::Context;
+use super::translate::errno;
+use crate::kernel::cached::{Answer, Moment, ReplyKind};
+use crate::kernel::found::Found;
+use crate::kernel::names::{LIFETIME_MAX, Target};
+use fs::{Attributes, FileKind, FsError};
+use fuser::{Errno, FileAttr, Generation, INodeNo, OpenFlags, ReplyAttr, ReplyCreate, ReplyEntry};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The lifetime of a directory's name, if a gate has to wait until it expires.
+const BRIEF: Duration = Duration::from_millis(60);
+
+/// A reply with an inode.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Occasion<'a> {
+    /// When the request began.
+    pub(crate) start: Moment,
+    pub(crate) thread: u32,
+    pub(crate) how: ReplyKind,
+    /// The kernel counts the reply as a look-up.
+    pub(crate) is_entry: bool,
+    /// The directory and the name by which the kernel gets the inode.
+    pub(crate) place: Option<(INodeNo, &'a [u8])>,
+    /// If false, the kernel may cache nothing of the reply.
+    pub(crate) may_cache: bool,
+}
+
+impl<'a> Occasion<'a> {
+    pub(crate) fn attributes(start: Moment, thread: u32, how: ReplyKind) -> Self {
+        Occasion { start, thread, how, is_entry: false, place: None, may_cache: true }
+    }
+
+    pub(crate) fn entry(start: Moment, thread: u32, how: ReplyKind, place: Option<(INodeNo, &'a [u8])>) -> Self {
+        Occasion { is_entry: true, place, ..Occasion::attributes(start, thread, how) }
+    }
+}
+
+/// The contents of such a reply.
+#[derive(Debug)]
+pub(crate) struct Published {
+    pub(crate) attributes: FileAttr,
+    pub(crate) lifetime: Duration,
+    pub(crate) name_lifetime: Duration,
+}
+
+/// Whether `tar --sparse` takes a file for one hole, without asking for its data.
+pub(crate) fn looks_empty(attributes: &Attributes) -> bool {
+    attributes.kind == FileKind::File && attributes.size > 0 && attributes.blocks512 == 0
+}
+
+impl Context {
+    /// How long the kernel may cache what is sent now.
+    pub(crate) fn lease(&self) -> Duration {
+        (self.lifetime)().min(LIFETIME_MAX)
+    }
+
+    /// Records a reply with an inode that is about to be sent.
+    pub(crate) fn publish(&self, occasion: Occasion<'_>, attributes: &Attributes) -> Published {
+        let Occasion { start, thread, how, is_entry, place, may_cache } = occasion;
+        let (node, mut shown) = (self.identity.node(attributes.ino), self.identity.attributes(attributes));
+        let (is_directory, generation, data) =
+            (attributes.kind == FileKind::Directory, attributes.generation, Self::data(attributes));
+        data.into_iter().for_each(|data| self.twins.cut(node, data));
+        let lease = if may_cache { self.lease() } else { Duration::ZERO };
+
+        // A store into a mapping fills a hole without any request.
+        let may_fill = looks_empty(attributes) && self.handles.may_be_mapped(node);
+        if may_fill && self.cache.has_pages(node) {
+            shown.blocks = 1;
+        }
+        // A reader whose handle has lost its locks must get an error. A rename that restarts must be seen.
+        let must_ask = may_fill || self.handles.have_lost_locks(node) || is_directory && self.renames.watch(node);
+        let answer = Answer {
+            thread,
+            generation,
+            owner: (attributes.uid, attributes.gid),
+            is_directory,
+            has_siblings: self.siblings.has_others(),
+            version: data.map(|data| data.version),
+            // The kernel keeps the root as long as the mount.
+            looked_up: is_entry && !self.identity.is_root(INodeNo(node)),
+            found: place.map(|(parent, name)| Found::new(parent.0, name)),
+            how,
+        };
+        let lifetime = self.cache.record(start, node, answer, if must_ask { Duration::ZERO } else { lease });
+
+        let for_name = if is_directory && !self.abilities().expires { lease.min(BRIEF) } else { lease };
+        let target = Target { node, generation, is_directory };
+        let name_lifetime = place.map(|(parent, name)| self.cache.record_name(start, (parent.0, name), target, for_name));
+        Published { attributes: shown, lifetime, name_lifetime: name_lifetime.unwrap_or_default() }
+    }
+
+    /// Like `publish`, for a name that a thread has just made. It replaces a missing one.
+    fn publish_made(&self, occasion: Occasion<'_>, attributes: &Attributes) -> Published {
+        occasion.place.into_iter().for_each(|(parent, name)| _ = self.cache.names().remove(parent.0, name));
+        let published = self.publish(occasion, attributes);
+        occasion.place.into_iter().for_each(|(parent, _)| self.overtake(parent, occasion.thread));
+        published
+    }
+
+    /// Replies with an inode that was looked up, made or linked.
+    pub(crate) async fn entry(&self, occasion: Occasion<'_>, result: Result<Attributes, FsError>, reply: ReplyEntry) {
+        let attributes = match self.introduce(occasion.thread, result).await {
+            Ok(attributes) => attributes,
+            Err(error) => return reply.error(errno(&error)),
+        };
+        let published = match occasion.how {
+            ReplyKind::New | ReplyKind::Forced => self.publish_made(occasion, &attributes),
+            ReplyKind::Ordinary | ReplyKind::Probe => self.publish(occasion, &attributes),
+        };
+        // The kernel has the root with generation 0.
+        let generation = Generation(if attributes.ino == self.fs.root() { 0 } else { attributes.generation });
+        let (shown, lifetime) = self.identity.entry(published.attributes, attributes.ino, published.lifetime);
+        reply.entry_with_ttls(&lifetime, &published.name_lifetime, &shown, generation);
+    }
+
+    /// Replies to a look-up that has found nothing.
+    pub(crate) fn missing(self: &Arc<Self>, start: Moment, parent: INodeNo, name: &[u8], reply: ReplyEntry) {
+        let lease = if self.caches_missing(start, parent, name) { self.lease() } else { Duration::ZERO };
+        self.reply_missing(self.cache.record_name(start, (parent.0, name), Target::MISSING, lease), reply);
+    }
+
+    /// Tells the kernel that a name is missing, and for how long it may assume that.
+    pub(crate) fn reply_missing(&self, lifetime: Duration, reply: ReplyEntry) {
+        match lifetime {
+            Duration::ZERO => reply.error(Errno::ENOENT),
+            lifetime => {
+                let nothing = FileAttr { ino: INodeNo(0), ..self.identity.unknown(self.fs.root(), FileKind::File) };
+                reply.entry_with_ttls(&Duration::ZERO, &lifetime, &nothing, Generation(0));
+            }
+        }
+    }
+
+    /// Answers SETATTR.
+    pub(crate) fn attributes_set(&self, start: Moment, thread: u32, result: Result<Attributes, FsError>, reply: ReplyAttr) {
+        match result.map(|attributes| self.publish(Occasion::attributes(start, thread, ReplyKind::Forced), &attributes)) {
+            Ok(published) => reply.attr(&published.lifetime, &published.attributes),
+            Err(error) => reply.error(errno(&error)),
+        }
+    }
+
+    /// Answers a request that has created a file and opened it.
+    pub(crate) fn created(&self, occasion: Occasion<'_>, attributes: &Attributes, flags: OpenFlags, reply: ReplyCreate) {
+        let Published { attributes: shown, lifetime, name_lifetime } = self.publish_made(occasion, attributes);
+        // Thread 0 stands for none. The caller has not processed this reply yet.
+        let (handle, flags) = self.opened(0, attributes, flags);
+        reply.created_with_ttls(&lifetime, &name_lifetime, &shown, Generation(attributes.generation), handle, flags);
+    }
+
+    /// Call this before the reply to the removal of a name.
+    pub(crate) fn removed_name<T>(&self, thread: u32, parent: INodeNo, name: &[u8], result: &Result<T, FsError>) {
+        self.overtake(parent, thread);
+        if result.is_ok() {
+            self.cache.names().remove(parent.0, name);
+        }
+    }
+}
