@@ -32,17 +32,20 @@ use super::requests::rename_race::Renames;
 use super::requests::route::Router;
 use super::requests::translate::Identity;
 use super::requests::vanished::Vanished;
+use crate::requests::context::Mount;
+use crate::requests::peer::Peers;
 use cluster::BoxFuture;
 use cluster::config::Cut;
-use fs::store::author::{self, MountId};
-use fs::{AccessTimes, FileSystem, Ino};
+use fs::MountId;
+use fs::{AccessTimes, Call, FileSystem, Ino};
 use fuser::{Config, Session, SessionACL};
 use parking_lot::Mutex;
 use sld::{CommitMark, Locks, Mode, Notices, ObjectId, Upcalls};
+use std::any::Any;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -189,12 +192,12 @@ impl Server {
         };
         let (cache, door) = (Arc::new(KernelCache::new(options.ledger.clone())), Arc::<Door>::default());
         let hidden = HiddenRoot::of(options.hidden_root, &options.ledger);
-        let identity = Identity::new(self.fs.root(), hidden.clone(), cache.clone());
+        let identity = Identity::new(self.fs.root(), hidden.clone());
         let root = identity.root_node();
         let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &door, options.directory.clone(), root, runtime.clone())?;
         let (stop, stopped) = watch::channel(false);
         let (state, states) = watch::channel(State::Starting);
-        let siblings = SiblingMounts::join(&mounts.live);
+        let siblings = SiblingMounts::join(&mounts.peers);
         let handles = Arc::new(Handles::new(options.ledger.clone()));
         if let Some((locks, _)) = &options.locks {
             *mounts.locks.lock() = Arc::downgrade(locks);
@@ -215,7 +218,7 @@ impl Server {
         mounts.add_ledger(&options.ledger);
         let fence = Arc::new(Fence::new(&options.ledger));
         mounts.fences.lock().push(Arc::downgrade(&fence));
-        let cx = Arc::new(Context {
+        let mount = Arc::new(Mount {
             id: MountId(mounts.made.fetch_add(1, Ordering::Relaxed)),
             notifier: Notifier::new(invalidator.device(), door.clone()),
             trials: Trials::default(),
@@ -232,7 +235,6 @@ impl Server {
             renames: Renames::default(),
             vanished: Vanished::default(),
             reports: mounts.reports.clone(),
-            fs: self.fs.clone(),
             siblings,
             cache: cache.clone(),
             invalidator,
@@ -250,9 +252,8 @@ impl Server {
             runtime: runtime.clone(),
             stop: stopped.clone(),
         });
-        let peer: Arc<dyn Peer> = cx.clone();
-        mounts.peers.lock().push(Arc::downgrade(&peer));
-        drop(peer);
+        let cx = Arc::new(Context { fs: FileSystem::clone(&self.fs), mount });
+        mounts.peers.add(Arc::<Context>::downgrade(&cx));
         let greeting = predecessor.map(|predecessor| {
             // The requests that have waited may need probes at once.
             options.directory.as_deref().and_then(mount::device).into_iter().for_each(|found| cx.invalidator.found(found));
@@ -519,10 +520,9 @@ impl Drop for MountHandle {
 /// Passes the disk's upcalls on to all mounts.
 #[derive(Default)]
 struct Mounts {
-    peers: Mutex<Vec<Weak<dyn Peer>>>,
+    peers: Arc<Peers>,
     ledgers: Mutex<Vec<Weak<Ledger>>>,
     fences: Mutex<Vec<Weak<Fence>>>,
-    live: Arc<AtomicUsize>,
     made: AtomicU64,
     locks: Mutex<Weak<Locks>>,
     losses: OnceLock<Box<OnLoss>>,
@@ -549,9 +549,7 @@ impl Mounts {
                     return;
                 }
                 let ObjectId::Inode(ino) = object else { return };
-                // The mount that has made the change gives its kernel the owner in the reply.
-                let own = author::mount();
-                for peer in mounts.peers().into_iter().filter(|peer| Some(peer.id()) != own) {
+                for peer in mounts.peers() {
                     peer.given(ino).await;
                 }
             }))
@@ -571,9 +569,7 @@ impl Mounts {
     }
 
     fn peers(&self) -> Vec<Arc<dyn Peer>> {
-        let mut peers = self.peers.lock();
-        peers.retain(|peer| peer.strong_count() > 0);
-        peers.iter().filter_map(Weak::upgrade).collect()
+        self.peers.except(None)
     }
 
     fn each(&self, mut call: impl FnMut(&dyn Peer)) {
@@ -614,13 +610,10 @@ impl Upcalls for Mounts {
         }
     }
 
-    fn committed(&self, objects: &[ObjectId], mark: CommitMark) {
-        author::committed(objects, mark);
-        let mount = author::mount();
-        if mount.is_some() && self.live.load(Ordering::SeqCst) <= 1 {
-            return;
-        }
-        for peer in self.peers().iter().filter(|peer| Some(peer.id()) != mount) {
+    fn committed(&self, objects: &[ObjectId], mark: CommitMark, call: Option<&dyn Any>) {
+        let call = call.and_then(<dyn Any>::downcast_ref::<Call>);
+        call.inspect(|call| call.committed(objects, mark));
+        for peer in self.peers.except(call.and_then(|call| call.mount)) {
             for object in objects {
                 if let ObjectId::Inode(ino) = object {
                     peer.revoked(*ino, None);

@@ -283,7 +283,7 @@ pub trait Upcalls: Send + Sync + 'static {
     fn unsaved(&self, _object: ObjectId, _is_unsaved: bool) {}
 
     /// A commit has changed these objects. The disk calls this from `commit`, and holds its lock.
-    fn committed(&self, _objects: &[ObjectId], _mark: CommitMark) {}
+    fn committed(&self, _objects: &[ObjectId], _mark: CommitMark, _call: Option<&dyn Any>) {}
 
     /// The disk drops the unsaved changes of these objects. It holds its lock, and calls `unsaved` and `lost` afterwards.
     fn undone(&self, _objects: &[ObjectId]) {}
@@ -404,7 +404,12 @@ pub trait Disk: Any + Send + Sync {
     ///
     /// The disks refuse file data and frees for blocks of another owner, and refused data counts as lost. If only this node's
     /// memory knows the other owner, the call fails with `Corrupt`. The caller must have read each structure that it overwrites.
-    fn commit(&self, operation: Operation) -> Result<(), DiskError>;
+    fn commit(&self, operation: Operation) -> Result<(), DiskError> {
+        self.commit_for(operation, None)
+    }
+
+    /// Like `commit`. The disk passes `call` on to [`Upcalls::committed`].
+    fn commit_for(&self, operation: Operation, call: Option<&dyn Any>) -> Result<(), DiskError>;
 
     /// The snapshots that a commit must respect.
     fn snapshots(&self) -> Arc<Snapshots> {

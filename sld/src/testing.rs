@@ -20,6 +20,7 @@ use cluster::config::{Life, Snapshots, Title};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId};
 use mirror::{BlockRead, REGION_BLOCKS, Tag, Version};
 use parking_lot::Mutex;
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
@@ -431,7 +432,7 @@ impl Disk for MemoryDisk {
         Box::pin(async move { Ok(()) })
     }
 
-    fn commit(&self, operation: Operation) -> Result<(), DiskError> {
+    fn commit_for(&self, operation: Operation, call: Option<&dyn Any>) -> Result<(), DiskError> {
         let mut state = self.shared.state.lock();
         if state.refused > 0 {
             state.refused -= 1;
@@ -484,7 +485,7 @@ impl Disk for MemoryDisk {
         }
         if let Some(upcalls) = &state.upcalls {
             let objects: BTreeSet<ObjectId> = operation.writes.iter().map(|write| write.object).collect();
-            upcalls.committed(&Vec::from_iter(objects), self.last_commit());
+            upcalls.committed(&Vec::from_iter(objects), self.last_commit(), call);
         }
         match &mut state.recorded {
             Some(recorded) => recorded.push(operation),

@@ -134,7 +134,7 @@ impl FileSystem {
         names.add(ino, entry_block);
         names.follow(losses);
         drop(names);
-        crate::store::author::named(ino);
+        self.call().inspect(|call| call.named(ino));
     }
 
     /// The remembered names, with the doubts that the losses until now have raised.

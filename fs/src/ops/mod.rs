@@ -30,7 +30,6 @@
 mod access;
 mod attributes;
 pub mod data;
-pub mod expected_generation;
 mod flags;
 mod handles;
 mod linger;
@@ -65,6 +64,7 @@ pub use stream::Streams;
 pub(crate) use work::{Locks, Work};
 
 use crate::error::{FsError, Result};
+use crate::store::call::{Call, MountId};
 use crate::store::directory::NameHash;
 use crate::store::format::{FEATURES_KNOWN, Superblock, Time};
 use crate::store::inode::{Attributes, Ino, Inode, Parent};
@@ -118,6 +118,7 @@ pub struct FormatParams {
 pub struct FileSystem {
     disk: Arc<dyn Disk>,
     state: Arc<State>,
+    call: Option<Arc<Call>>,
 }
 
 impl Deref for FileSystem {
@@ -291,7 +292,7 @@ impl FileSystem {
             views: Default::default(),
             on_removal: OnceLock::new(),
         };
-        FileSystem { disk, state: Arc::new(state) }
+        FileSystem { disk, state: Arc::new(state), call: None }
     }
 
     /// The same file system on another disk.
@@ -341,6 +342,18 @@ impl FileSystem {
         FileSystem { disk, ..self.clone() }
     }
 
+    /// The same file system for one request of a program. Its operations follow the rules of its [`Call`].
+    #[must_use]
+    pub fn for_call(&self, mount: Option<MountId>) -> FileSystem {
+        FileSystem { disk: self.disk.clone(), state: self.state.clone(), call: Some(Arc::new(Call::new(mount))) }
+    }
+
+    /// The request that this clone serves.
+    #[must_use]
+    pub fn call(&self) -> Option<&Call> {
+        self.call.as_deref()
+    }
+
     /// The time of day.
     #[must_use]
     pub fn now(&self) -> Time {
@@ -348,7 +361,7 @@ impl FileSystem {
     }
 
     pub(crate) fn transaction(&self) -> Transaction<'_> {
-        Transaction::new(self.disk()).with_features(self.superblock.features).with_shares(&self.shares)
+        Transaction::new(self.disk()).with_features(self.superblock.features).with_shares(&self.shares).with_call(self.call())
     }
 
     /// Takes tokens, without waiting if this node can have them at once. An operation that changes something must call
@@ -368,7 +381,9 @@ impl FileSystem {
     /// # Errors
     /// `Stale` if it is gone; `Corrupt`; those of the disk.
     pub(crate) async fn load(&self, source: Source<'_>, ino: Ino) -> Result<Inode> {
-        load(source, ino).await
+        let inode = load(source, ino).await?;
+        self.call().map_or(Ok(()), |call| call.check_generation(ino, inode.generation))?;
+        Ok(inode)
     }
 
     /// Reads an inode under its shared token, and releases the token at once.
@@ -404,7 +419,6 @@ pub(crate) async fn load(source: Source<'_>, ino: Ino) -> Result<Inode> {
     if inode.age.until.is_some() {
         return Err(FsError::Stale);
     }
-    expected_generation::check(ino, inode.generation)?;
     Ok(inode)
 }
 

@@ -1,7 +1,7 @@
 //! `Work`: the state of an operation (tokens, inodes, its transaction), and how it judges names.
 
+use super::FileSystem;
 use super::time::next_timestamp;
-use super::{FileSystem, load};
 use crate::error::{FsError, Result};
 use crate::store::directory::{Bucket, Entry};
 use crate::store::format::Time;
@@ -189,7 +189,7 @@ impl<'a> Work<'a> {
     /// Reads an inode into the work. The caller must hold its token.
     pub(crate) async fn load(&mut self, ino: Ino) -> Result<&mut Inode> {
         if !self.inodes.contains_key(&ino) {
-            let inode = load(self.tx.source(), ino).await?;
+            let inode = self.fs.load(self.tx.source(), ino).await?;
             self.inodes.insert(ino, inode);
         }
         self.inodes.get_mut(&ino).ok_or(FsError::Stale)

@@ -1,7 +1,7 @@
 //! The structures on the disk, and the transaction that changes them.
 
-pub mod author;
 pub mod btree;
+pub(crate) mod call;
 pub mod directory;
 pub mod extent;
 pub mod format;

@@ -7,7 +7,7 @@
 //!
 //! Excludes: tokens (the caller holds them), and the meaning of the blocks.
 
-use super::author;
+use super::call::Call;
 use crate::error::{FsError, Result};
 use crate::quota::{Shares, Transfer};
 use bytes::Bytes;
@@ -71,6 +71,7 @@ pub struct Transaction<'a> {
     has_fetched: AtomicBool,
     features: u64,
     shares: Option<&'a Shares>,
+    call: Option<&'a Call>,
     duty: Duty,
 }
 
@@ -98,6 +99,7 @@ impl<'a> Transaction<'a> {
             has_fetched: AtomicBool::new(false),
             features: 0,
             shares: None,
+            call: None,
             duty: Duty::Program,
         }
     }
@@ -112,6 +114,12 @@ impl<'a> Transaction<'a> {
     /// Lets the transaction charge the quotas.
     pub(crate) fn with_shares(mut self, shares: &'a Shares) -> Self {
         self.shares = Some(shares);
+        self
+    }
+
+    /// Lets the commit ask the author of a call.
+    pub(crate) fn with_call(mut self, call: Option<&'a Call>) -> Self {
+        self.call = call;
         self
     }
 
@@ -354,9 +362,9 @@ impl<'a> Transaction<'a> {
     }
 
     fn submit(&self, mut op: Operation, snapshots: &Snapshots, transfers: Vec<Transfer>) -> Result<()> {
-        author::check(&op)?;
+        self.call.map_or(Ok(()), |call| call.check_commit(&op))?;
         op.revision = snapshots.revision;
-        let commit = || Ok(self.disk.commit(op)?);
+        let commit = || Ok(self.disk.commit_for(op, self.call.map(|call| call as _))?);
         match self.shares.filter(|_| !transfers.is_empty() && self.duty != Duty::Repair) {
             Some(shares) => shares.spend(self.disk.life(), snapshots.counting(), transfers, self.duty == Duty::Program, commit),
             None => commit(),

@@ -5,6 +5,7 @@ use cluster::{BlockNo, BoxFuture, MirrorId};
 use parking_lot::Mutex;
 use sld::testing::{Image, MemoryDisk};
 use sld::{Block, Disk, DiskError, Extent, FlushTarget, ObjectId, Operation, Tag, TokenSet, Upcalls, Usage, Use, Want};
+use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -161,8 +162,8 @@ impl Disk for CutOff {
         Box::pin(self.disk.admit())
     }
 
-    fn commit(&self, operation: Operation) -> Result<(), DiskError> {
-        self.disk.commit(operation)
+    fn commit_for(&self, operation: Operation, call: Option<&dyn Any>) -> Result<(), DiskError> {
+        self.disk.commit_for(operation, call)
     }
 
     fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
@@ -216,7 +217,7 @@ impl Disk for CutOff {
 impl FileSystem {
     /// The disk of a file system in memory.
     pub(crate) fn memory(&self) -> &MemoryDisk {
-        (self.disk() as &dyn std::any::Any).downcast_ref().unwrap()
+        (self.disk() as &dyn Any).downcast_ref().unwrap()
     }
 
     pub(crate) async fn report(&self) -> crate::upkeep::check::Report {

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use sld::{
     Block, BlockRead, Disk, DiskError, Extent, FlushTarget, Kind, ObjectId, Operation, Tag, TokenSet, Upcalls, Usage, Use, Want,
 };
+use std::any::Any;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
@@ -170,7 +171,7 @@ impl Disk for Frozen {
         Box::pin(async move { Err(DiskError::NoSpace) })
     }
 
-    fn commit(&self, _operation: Operation) -> Result<(), DiskError> {
+    fn commit_for(&self, _operation: Operation, _call: Option<&dyn Any>) -> Result<(), DiskError> {
         Err(DiskError::NoSpace)
     }
 

@@ -2,11 +2,10 @@
 
 use super::Fence;
 use crate::caller::{Fate, SessionId, Thread, Ticks};
-use fs::store::author;
-use fs::store::author::Author;
+use fs::Author;
 use fs::{FsError, Ino};
+use parking_lot::Mutex;
 use sld::{CommitMark, ObjectId};
-use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ struct Call {
     at: Ticks,
     /// `Fence::calm_since` when the call arrived.
     calm: Option<u64>,
-    last: Cell<Option<CommitMark>>,
+    last: Mutex<Option<CommitMark>>,
 }
 
 impl Call {
@@ -68,23 +67,24 @@ impl Author for Call {
         if matches!(self.source, Source::Synchronous(_)) {
             return;
         }
-        self.last.set(Some(mark));
+        *self.last.lock() = Some(mark);
         self.sessions.iter().for_each(|session| self.fence.pending.lock().add(self.ino, *session, self.at, mark));
     }
 
     fn named(&self, ino: Ino) {
-        if let (Some(mark), [session]) = (self.last.take(), &self.sessions[..]) {
+        let last = self.last.lock().take();
+        if let (Some(mark), [session]) = (last, &self.sessions[..]) {
             self.fence.pending.lock().name(self.ino, *session, mark, ino);
         }
     }
 }
 
 impl Fence {
-    /// Lets the current operation change a file, or the names in a directory. Each of its commits is checked again.
+    /// Returns the author of a call that may change a file, or the names in a directory.
     ///
     /// # Errors
     /// `Refused` if the source may change nothing.
-    pub(crate) async fn admit(self: &Arc<Self>, source: Source, ino: Ino) -> Result<(), FsError> {
+    pub(crate) async fn admit(self: &Arc<Self>, source: Source, ino: Ino) -> Result<impl Author + use<>, FsError> {
         let calm = self.calm_since();
         let mut sessions: Vec<SessionId> = match source {
             Source::Thread(thread) | Source::Synchronous(thread) => thread.session().into_iter().collect(),
@@ -101,11 +101,7 @@ impl Fence {
             let fence = self.clone();
             let _ = tokio::time::timeout(LOOK_MAX, tokio::task::spawn_blocking(move || fence.has_leader(session))).await;
         }
-        let call = Call { fence: self.clone(), ino, source, sessions, at, calm, last: Cell::new(None) };
-        if !call.may_commit() {
-            return Err(FsError::Refused);
-        }
-        author::set(call);
-        Ok(())
+        let call = Call { fence: self.clone(), ino, source, sessions, at, calm, last: Mutex::new(None) };
+        if call.may_commit() { Ok(call) } else { Err(FsError::Refused) }
     }
 }

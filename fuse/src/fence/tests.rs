@@ -1,6 +1,6 @@
 use super::*;
+use fs::Author;
 use fs::FsError;
-use fs::store::author;
 use sld::{Content, Operation, Tag, Write, WriteClass};
 use std::process::{Child, Command};
 
@@ -35,16 +35,9 @@ impl Drop for Program {
 
 /// Runs a call that changes `FILE`. `meanwhile` happens while it waits.
 async fn change_after(fence: &Arc<Fence>, source: Source, meanwhile: impl FnOnce()) -> Result<(), FsError> {
-    let (block, object, class) = (FILE.block(), FILE.object(), WriteClass::Metadata);
-    let write = Write { block, len: 1, object, content: Content::Zeros, tag: Tag::default(), class, after: Vec::new() };
-    author::scope(author::MountId::default(), async {
-        fence.admit(source, FILE).await?;
-        meanwhile();
-        author::check(&Operation { revision: 0, writes: vec![write] })?;
-        author::committed(&[object], CommitMark(1));
-        Ok(())
-    })
-    .await
+    let author = fence.admit(source, FILE).await?;
+    meanwhile();
+    author.may_commit().then(|| author.committed(CommitMark(1))).ok_or(FsError::Refused)
 }
 
 async fn passes(fence: &Arc<Fence>, source: Source) -> bool {

@@ -55,7 +55,7 @@ impl Context {
     /// Changes attributes for a program. `None`: no program has asked for this size.
     pub(crate) async fn set_attributes(&self, asked: AttributeChange<'_>) -> Option<Result<Attributes, FsError>> {
         let AttributeChange { caller, ino, handle, change, exact_times, checked } = asked;
-        let (thread, node) = (caller.thread, self.identity.ino(ino));
+        let (thread, node) = (caller.thread, self.ino(ino));
         if change.size.is_some() && handle.is_some_and(|handle| self.handles.has_failed(handle)) && !thread.sets_size().await {
             // After a failed asynchronous write the kernel truncates the file, and would discard data that other nodes have written.
             return None;
@@ -121,13 +121,13 @@ impl Context {
         };
         let mut changing = self.change(ino.0, caller.thread.0, append);
         let result = async {
-            self.fence.admit(author, self.identity.ino(ino)).await?;
+            self.admit(author, self.ino(ino)).await?;
             let (value, reach) = body(terms).await?;
             if let Some(changing) = &mut changing {
                 changing.reach(reach);
             }
             if let Some(data_only) = sync {
-                self.sync(self.identity.ino(ino), Some(handle), data_only).await?;
+                self.sync(self.ino(ino), Some(handle), data_only).await?;
             }
             Ok(value)
         };
@@ -144,9 +144,9 @@ impl Context {
             () = is_stopping, if stored => Err(FsError::Refused),
         };
         match result {
-            Err(FsError::Refused) if stored => self.drop_stores(self.identity.ino(ino)),
+            Err(FsError::Refused) if stored => self.drop_stores(self.ino(ino)),
             // A flag of `chattr` forbids these stores. No acknowledged data is lost.
-            Err(FsError::NotPermitted) if stored => self.hide_stores(self.identity.ino(ino)),
+            Err(FsError::NotPermitted) if stored => self.hide_stores(self.ino(ino)),
             _ => {}
         }
         if let Some(changing) = changing {

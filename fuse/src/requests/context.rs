@@ -16,7 +16,7 @@ use super::translate::Identity;
 use super::vanished::Vanished;
 use super::waits::Waits;
 use crate::caller::loss_reports::Reports;
-use crate::fence::Fence;
+use crate::fence::{Fence, Source};
 use crate::kernel::Lifetime;
 use crate::kernel::cached::{Changing, Data, KernelCache};
 use crate::kernel::invalidate::Invalidator;
@@ -27,12 +27,13 @@ use crate::kernel::resume::{Abilities, Greeting};
 use crate::outlive::Ledger;
 use crate::serve::EnableFlags;
 use cluster::config::Cut;
+use fs::MountId;
 use fs::acl;
 use fs::ops::Detail;
-use fs::store::author::{self, MountId};
 use fs::{Attributes, DirEntry, FileSystem, FsError, Ino};
 use fuser::{Errno, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags};
 use sld::{Locks, Notices};
+use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -44,9 +45,24 @@ const STUCK: Duration = Duration::from_secs(2);
 /// How often a close checks for that.
 const LOOK: Duration = Duration::from_millis(100);
 
+/// A mount as one request sees it, or as its upkeep does.
 pub(crate) struct Context {
+    /// It carries the request's [`fs::Call`].
+    pub(crate) fs: FileSystem,
+    pub(crate) mount: Arc<Mount>,
+}
+
+impl Deref for Context {
+    type Target = Mount;
+
+    fn deref(&self) -> &Mount {
+        &self.mount
+    }
+}
+
+/// What all requests of a mount share.
+pub(crate) struct Mount {
     pub(crate) id: MountId,
-    pub(crate) fs: Arc<FileSystem>,
     pub(crate) cache: Arc<KernelCache>,
     pub(crate) invalidator: Invalidator,
     pub(crate) notifier: Notifier,
@@ -89,6 +105,31 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    pub(crate) fn for_request(&self) -> Arc<Context> {
+        Arc::new(Context { fs: self.fs.for_call(Some(self.id)), mount: self.mount.clone() })
+    }
+
+    /// Converts the kernel's inode number to the file system's. The request then accepts only the generation that the kernel has.
+    pub(crate) fn ino(&self, node: INodeNo) -> Ino {
+        if self.identity.is_root(node) {
+            return self.fs.root();
+        }
+        if let Some((call, generation)) = self.fs.call().and_then(|call| Some((call, self.cache.generation(node.0)?))) {
+            call.expect(Ino(node.0), generation);
+        }
+        Ino(node.0)
+    }
+
+    /// Lets the request change a file, or the names in a directory. The fence checks each of its commits again.
+    ///
+    /// # Errors
+    /// `Refused` if the source may change nothing.
+    pub(crate) async fn admit(&self, source: Source, ino: Ino) -> Result<(), FsError> {
+        let author = self.fence.admit(source, ino).await?;
+        self.fs.call().expect("only a request changes a mount for a program").set_author(author);
+        Ok(())
+    }
+
     /// The notifications that the kernel knows.
     pub(crate) fn abilities(&self) -> Abilities {
         self.abilities.get().copied().unwrap_or_default()
@@ -149,7 +190,7 @@ impl Context {
     pub(crate) fn close_abandoned(&self) {
         for (handle, node) in self.handles.claim_all() {
             let unlocked = self.close_locks(INodeNo(node), self.handles.released(node, handle));
-            let (fs, ino) = (self.fs.clone(), self.identity.ino(INodeNo(node)));
+            let (fs, ino) = (self.fs.clone(), self.ino(INodeNo(node)));
             self.runtime.spawn(async move {
                 if let Some(unlocked) = unlocked {
                     unlocked.await;
@@ -165,7 +206,7 @@ impl Context {
 
     /// The inode behind an open file. Checks the handle last, because a reuse of the number retires the handle first.
     pub(crate) fn file(&self, node: INodeNo, handle: FileHandle) -> Result<Ino, Errno> {
-        let ino = self.identity.ino(node);
+        let ino = self.ino(node);
         if self.handles.has_lost_locks(node.0, handle) { Err(Errno::EIO) } else { Ok(ino) }
     }
 
@@ -178,7 +219,7 @@ impl Context {
         sink: &mut (dyn FnMut(DirEntry) -> bool + Send),
         detail: Detail,
     ) -> Result<(), FsError> {
-        let ino = self.identity.ino(ino);
+        let ino = self.ino(ino);
         if offset == 0 {
             self.fs.check_complete(ino).await?;
         }
@@ -200,17 +241,19 @@ impl Context {
     /// refreshes them before the change returns.
     pub(crate) async fn announce(&self, ino: INodeNo) {
         let Some(notices) = self.notices.clone() else { return };
-        let (object, has_others) = (self.identity.ino(ino).object(), self.siblings.has_others());
-        if self.cache.is_private(ino.0) && !has_others {
+        let changed = self.ino(ino);
+        if self.cache.is_private(ino.0) && !self.siblings.has_others() {
             return;
         }
         // A separate task does this, because the change stands even if the caller is killed.
-        let sent = self.runtime.spawn(author::scope(self.id, async move {
-            if has_others {
-                notices.heed(object).await;
+        let siblings = self.siblings.others(self.id);
+        let sent = self.runtime.spawn(async move {
+            // This mount gives its kernel the owner in the reply.
+            for sibling in siblings {
+                sibling.given(changed.0).await;
             }
-            notices.tell(object).await;
-        }));
+            notices.tell(changed.object()).await;
+        });
         let _ = sent.await;
     }
 
@@ -241,7 +284,7 @@ impl Context {
         if !self.twins.has(ino.0) && !self.may_hide_stores(ino.0) {
             return;
         }
-        let attributes = self.fs.attributes(self.identity.ino(ino)).await;
+        let attributes = self.fs.attributes(self.ino(ino)).await;
         if let Some(sent) = attributes.ok().as_ref().and_then(Self::data) {
             self.cache.outdate_pages(ino.0);
             let _ = self.invalidator.renew(ino.0, sent, true, false, thread).await;

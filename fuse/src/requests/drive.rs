@@ -88,7 +88,7 @@ macro_rules! operation {
     // A change passes the fence first. `$ino` is the file, or the directory that gets or loses the name.
     ($self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident), |$cx:ident, $start:ident, $thread:ident| $body:block) => {
         operation!($self, $request, $meter, |$cx, $start, $thread| {
-            if let Err(error) = $cx.fence.admit(Source::Thread(Thread($thread)), $cx.identity.ino($ino)).await {
+            if let Err(error) = $cx.admit(Source::Thread(Thread($thread)), $cx.ino($ino)).await {
                 return $reply.error(errno(&error));
             }
             $body
@@ -96,15 +96,15 @@ macro_rules! operation {
     };
     ($self:ident, $request:ident, $meter:ident, $on_kill:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
         let _on_thread = $self.0.fs.disk().calls().map(|calls| calls.on_thread());
-        let ($cx, $thread) = ($self.0.clone(), $request.pid());
+        let ($cx, $thread) = ($self.0.for_request(), $request.pid());
         let $start = $cx.cache.begin();
         let running = meters::$meter.begin();
-        let operation = expected_generation::scope(author::scope($cx.id, async move {
+        let operation = async move {
             let _running = running;
             let _pass = $cx.door.enter(|| $cx.invalidator.recognise($thread)).await;
             let _ = &$start;
             $body
-        }));
+        };
         $self.drive(meters::$meter.name(), $request, $on_kill, Box::pin(operation));
     }};
 }

@@ -26,9 +26,7 @@ use crate::mount::TRANSFER_MAX;
 use crate::outlive::ledger::Fact;
 use fs::meters;
 use fs::ops::data::{Allocate, At, Payload};
-use fs::ops::expected_generation;
 use fs::ops::xattr::SetMode;
-use fs::store::author;
 use fs::{Attributes, Caller, DirEntry, FsError, NewNode, SetAttributes};
 use fuser::{
     Errno, FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
@@ -174,7 +172,7 @@ impl fuser::Filesystem for Fuse {
         let name = name.as_bytes().to_vec();
         operation!(self, request, LOOKUP, |cx, start, thread| {
             let _asking = cx.cache.ask();
-            let (dir, nameless) = (cx.identity.ino(parent), Occasion::entry(start, thread, ReplyKind::Ordinary, None));
+            let (dir, nameless) = (cx.ino(parent), Occasion::entry(start, thread, ReplyKind::Ordinary, None));
             if name == b"." || name == b".." {
                 // `.` and `..` arrive only for file handles: the caller wants the inode itself, or its parent. The kernel caches
                 // no name for these.
@@ -288,7 +286,7 @@ impl fuser::Filesystem for Fuse {
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
         operation!(self, request, READLINK, |cx, start, thread| {
-            let target = cx.fs.read_link(cx.identity.ino(ino)).await;
+            let target = cx.fs.read_link(cx.ino(ino)).await;
             match target.map_err(|error| cx.vanished.error(thread, error)) {
                 Ok(target) => reply.data(&target),
                 Err(error) => reply.error(errno(&error)),
@@ -333,7 +331,7 @@ impl fuser::Filesystem for Fuse {
         let name = name.as_bytes().to_vec();
         operation!(self, request, UNLINK, changes(parent, reply), |cx, start, thread| {
             let _changing = cx.change_name(parent, &name);
-            let result = cx.by_name(thread, cx.fs.unlink(&Caller::default(), cx.identity.ino(parent), &name)).await;
+            let result = cx.by_name(thread, cx.fs.unlink(&Caller::default(), cx.ino(parent), &name)).await;
             cx.removed_name(thread, parent, &name, &result);
             empty(result, reply);
         });
@@ -346,7 +344,7 @@ impl fuser::Filesystem for Fuse {
                 return reply.error(errno(&error));
             }
             let _changing = cx.change_name(parent, &name);
-            let result = cx.by_name(thread, cx.fs.rmdir(&Caller::default(), cx.identity.ino(parent), &name)).await;
+            let result = cx.by_name(thread, cx.fs.rmdir(&Caller::default(), cx.ino(parent), &name)).await;
             cx.removed_name(thread, parent, &name, &result);
             empty(result, reply);
         });
@@ -377,7 +375,7 @@ impl fuser::Filesystem for Fuse {
         let name = name.as_bytes().to_vec();
         operation!(self, request, LINK, changes(parent, reply), |cx, start, thread| {
             let _changing = cx.change_name(parent, &name);
-            let result = cx.by_name(thread, cx.fs.link(cx.identity.ino(ino), cx.identity.ino(parent), &name)).await;
+            let result = cx.by_name(thread, cx.fs.link(cx.ino(ino), cx.ino(parent), &name)).await;
             cx.entry(Occasion::entry(start, thread, ReplyKind::Forced, Some((parent, &name))), result, reply).await;
         });
     }
@@ -385,7 +383,7 @@ impl fuser::Filesystem for Fuse {
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _kill: bool, reply: ReplyOpen) {
         operation!(self, request, OPEN, |cx, start, thread| {
             let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else { return };
-            let result = cx.open_found(thread, cx.identity.ino(ino), translate::open_flags(flags)).await;
+            let result = cx.open_found(thread, cx.ino(ino), translate::open_flags(flags)).await;
             match result.map(|attributes| cx.opened(thread, &attributes, flags)) {
                 Ok((handle, flags)) => reply.opened(handle, flags),
                 Err(error) => reply.error(errno(&error)),
@@ -409,8 +407,7 @@ impl fuser::Filesystem for Fuse {
         operation!(self, request, CREATE, changes(parent, reply), |cx, start, thread| {
             let _changing = cx.change_name(parent, &name);
             let result = async {
-                let (made, how) =
-                    cx.make_file(&maker(owner, thread, umask), cx.identity.ino(parent), &name, mode & 0o7777, flags).await?;
+                let (made, how) = cx.make_file(&maker(owner, thread, umask), cx.ino(parent), &name, mode & 0o7777, flags).await?;
                 let made = cx.introduce(thread, Ok(made)).await?;
                 Ok((cx.open_found(thread, made.ino, translate::open_flags(flags)).await?, how))
             };
@@ -433,7 +430,7 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyCreate,
     ) {
         operation!(self, request, TMPFILE, changes(parent, reply), |cx, start, thread| {
-            let made = cx.fs.make_nameless(&maker(owner, thread, umask), cx.identity.ino(parent), mode & 0o7777).await;
+            let made = cx.fs.make_nameless(&maker(owner, thread, umask), cx.ino(parent), mode & 0o7777).await;
             match cx.introduce(thread, made).await {
                 Ok(made) => cx.created(Occasion::entry(start, thread, ReplyKind::Forced, None), &made, OpenFlags(flags), reply),
                 Err(error) => reply.error(errno(&error)),
@@ -456,7 +453,7 @@ impl fuser::Filesystem for Fuse {
         // if the file is mapped.
         let fills_pages = owner.is_none();
         operation!(self, request, READ, OnKill::StopUnasked, |cx, start, thread| {
-            let (node, size, began) = (cx.identity.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
+            let (node, size, began) = (cx.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
             let read = match handles::is_unnoticed(handle) {
                 true => cx.fs.read_unnoticed(node, offset, size).await,
                 false => cx.fs.read(node, offset, size).await,
@@ -513,7 +510,7 @@ impl fuser::Filesystem for Fuse {
         // No program gets the error of a mapped page. So `modify` decides when to give one up, and records that.
         let (on_kill, caller) = (if stored { OnKill::Continue } else { OnKill::StopUnasked }, self.rights(request));
         operation!(self, request, WRITE, on_kill, |cx, start, thread| {
-            let node = cx.identity.ino(ino);
+            let node = cx.ino(ino);
             let pages = stored.then(|| (cx.twins.begin(), payload.clone()));
             let payload = if stored { payload.with_twins(cx.twins.of(ino.0, offset, length)) } else { payload };
             let append = matches!(at, At::End).then(|| offset.saturating_add(length));
@@ -566,7 +563,7 @@ impl fuser::Filesystem for Fuse {
             if let Some(unlocking) = cx.close_locks(ino, [owner]) {
                 cx.close_with(unlocking).await;
             }
-            empty(cx.warn_at_close(cx.identity.ino(ino), handle), reply);
+            empty(cx.warn_at_close(cx.ino(ino), handle), reply);
         });
     }
 
@@ -588,7 +585,7 @@ impl fuser::Filesystem for Fuse {
                 }
                 closing.fence.released(ino.0, handle.0);
                 closing.twins.forget(ino.0, || closing.handles.may_be_mapped(ino.0));
-                if closing.handles.claim(handle) { closing.fs.close(closing.identity.ino(ino)).await } else { Ok(()) }
+                if closing.handles.claim(handle) { closing.fs.close(closing.ino(ino)).await } else { Ok(()) }
             });
             empty(closed.await.unwrap_or(Ok(())), reply);
         });
@@ -659,7 +656,7 @@ impl fuser::Filesystem for Fuse {
             }
             let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else { return };
             // After an open directory was removed, it still has attributes, and is empty.
-            match cx.fs.open(cx.identity.ino(ino), translate::open_flags(flags)).await {
+            match cx.fs.open(cx.ino(ino), translate::open_flags(flags)).await {
                 Ok(_) => {
                     let unnoticed = if flags.0 & nix::libc::O_NOATIME != 0 { UNNOTICED } else { 0 };
                     reply.opened(FileHandle(cx.handles.crashes() << CRASHES | unnoticed), FopenFlags::empty());
@@ -677,7 +674,7 @@ impl fuser::Filesystem for Fuse {
         }
         operation!(self, request, RELEASE, OnKill::Continue, |cx, start, thread| {
             let closing = cx.clone();
-            let closed = cx.close_with(async move { closing.fs.close(closing.identity.ino(ino)).await });
+            let closed = cx.close_with(async move { closing.fs.close(closing.ino(ino)).await });
             empty(closed.await.unwrap_or(Ok(())), reply);
         });
     }
@@ -704,7 +701,7 @@ impl fuser::Filesystem for Fuse {
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
         operation!(self, request, FSYNC, |cx, start, thread| {
-            let node = cx.identity.ino(ino);
+            let node = cx.ino(ino);
             empty(cx.sync(node, None, false).await, reply);
         });
     }
@@ -718,7 +715,7 @@ impl fuser::Filesystem for Fuse {
     fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
         operation!(self, request, STATFS, |cx, start, thread| {
             cx.serve_umount_command(thread).await;
-            match cx.fs.stat_fs_at(cx.identity.ino(ino)).await {
+            match cx.fs.stat_fs_at(cx.ino(ino)).await {
                 Ok(s) => {
                     reply.statfs(s.blocks, s.free, s.available, s.files, s.files_free, s.block_size, s.name_max, s.block_size)
                 }
@@ -753,7 +750,7 @@ impl fuser::Filesystem for Fuse {
                 cx.write_back(ino, thread).await;
             }
             let changing = cx.change_list(&name, ino, thread);
-            let node = cx.identity.ino(ino);
+            let node = cx.ino(ino);
             let result = cx.fs.set_xattr_with(node, &name, &value, mode, &permit).await;
             cx.listed(ino, changing);
             Peer::changed(&*cx, node.0);
@@ -767,7 +764,7 @@ impl fuser::Filesystem for Fuse {
         operation!(self, request, GETXATTR, |cx, start, thread| {
             let mut began = start;
             let value = loop {
-                let value = cx.fs.get_xattr(cx.identity.ino(ino), &name).await;
+                let value = cx.fs.get_xattr(cx.ino(ino), &name).await;
                 // The kernel caches access lists, and their absence, until it gets an invalidation.
                 if !is_list || cx.cache.record_list(began, thread, ino.0) {
                     break value;
@@ -781,7 +778,7 @@ impl fuser::Filesystem for Fuse {
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let caller = self.rights(request);
         operation!(self, request, GETXATTR, |cx, start, thread| {
-            sized(permissions::list_xattr(&caller, &cx.fs, cx.identity.ino(ino)).await, size, reply);
+            sized(permissions::list_xattr(&caller, &cx.fs, cx.ino(ino)).await, size, reply);
         });
     }
 
@@ -791,7 +788,7 @@ impl fuser::Filesystem for Fuse {
         operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, thread| {
             let permit = |found: &Attributes| permissions::change_list(&caller, cx.is_checked(checked, found), found);
             let changing = cx.change_list(&name, ino, thread);
-            let node = cx.identity.ino(ino);
+            let node = cx.ino(ino);
             let result = cx.fs.remove_xattr_with(node, &name, &permit).await;
             cx.listed(ino, changing);
             Peer::changed(&*cx, node.0);
@@ -851,7 +848,7 @@ impl fuser::Filesystem for Fuse {
                 sync,
             };
             let result = cx.modify(change, async |terms| {
-                cx.fs.allocate_with(cx.identity.ino(ino), what, offset, length, keep_size, terms).await?;
+                cx.fs.allocate_with(cx.ino(ino), what, offset, length, keep_size, terms).await?;
                 let end = offset.saturating_add(length);
                 let zeros = what != Allocate::Reserve;
                 if zeros {
@@ -915,7 +912,7 @@ impl fuser::Filesystem for Fuse {
                 stored: false,
                 sync,
             };
-            let (source, target) = ((cx.identity.ino(from), from_offset), (cx.identity.ino(to), to_offset));
+            let (source, target) = ((cx.ino(from), from_offset), (cx.ino(to), to_offset));
             let result = cx.modify(change, async |terms| {
                 let copied = cx.fs.copy_range_with(source, target, length.min(COPY_MAX), terms).await?;
                 Ok((copied, Reach { end: to_offset.saturating_add(copied), zeros: false }))

@@ -113,7 +113,7 @@ impl Context {
 
     /// Compares the suspects with the directory. A name that the directory cannot confirm counts as wrong.
     async fn judge(&self, directory: INodeNo, event: Event) -> Verdict {
-        let dir = self.identity.ino(directory);
+        let dir = self.ino(directory);
         // This waits for the change that has caused the revocation. All its names are suspects afterwards.
         let _ = self.fs.attributes(dir).await;
         let (suspects, own_change) = self.cache.names().suspects(Instant::now(), directory.0);

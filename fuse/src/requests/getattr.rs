@@ -38,7 +38,7 @@ impl Context {
         let _asking = self.cache.ask();
         let found = tokio::select! {
             biased;
-            found = self.fs.attributes(self.identity.ino(ino)) => found,
+            found = self.fs.attributes(self.ino(ino)) => found,
             () = does_without(thread, self.identity.is_root(ino)) => return Err(Errno::EAGAIN),
         };
         let mut attributes = match found {

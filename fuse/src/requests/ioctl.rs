@@ -10,8 +10,7 @@ use super::translate::errno;
 use crate::caller::{Rights, permissions};
 use crate::fence::Source;
 use fs::meters;
-use fs::ops::{Flags, expected_generation};
-use fs::store::author;
+use fs::ops::Flags;
 use fs::{FsError, Ino, Result};
 use fuser::{Errno, FileHandle, INodeNo, ReplyIoctl, Request};
 
@@ -107,7 +106,7 @@ impl Context {
             self.write_back(node, caller.thread.0).await;
             self.announce(node).await;
         }
-        self.fence.admit(Source::Thread(caller.thread), ino).await?;
+        self.admit(Source::Thread(caller.thread), ino).await?;
         self.fs.set_flags(ino, flags).await?;
         Peer::changed(self, ino.0);
         Ok(())

@@ -49,7 +49,7 @@ fn kind(typ: i32) -> Option<LockKind> {
 
 impl Context {
     fn target(&self, node: INodeNo, space: LockSpace) -> LockTarget {
-        LockTarget { object: ObjectId::Inode(self.identity.ino(node).0), space }
+        LockTarget { object: ObjectId::Inode(self.ino(node).0), space }
     }
 
     fn lock_service(&self) -> Result<&Arc<Locks>, Errno> {
@@ -163,7 +163,7 @@ impl Context {
         if !self.cache.may_have_old_pages(node.0) {
             return;
         }
-        let attributes = self.fs.attributes(self.identity.ino(node)).await;
+        let attributes = self.fs.attributes(self.ino(node)).await;
         if let Some(sent) = attributes.ok().as_ref().and_then(Self::data)
             && self.cache.doubt(node.0, thread, sent)
         {

@@ -30,7 +30,7 @@ impl Context {
         reply: ReplyEntry,
     ) {
         let _changing = self.change_name(place.0, place.1);
-        let result = self.by_name(caller.pid, self.fs.make(&caller, self.identity.ino(place.0), place.1, node, mode)).await;
+        let result = self.by_name(caller.pid, self.fs.make(&caller, self.ino(place.0), place.1, node, mode)).await;
         self.entry(Occasion::entry(start, caller.pid, ReplyKind::New, Some(place)), result, reply).await;
     }
 
@@ -44,8 +44,8 @@ impl Context {
         for (directory, name) in places {
             self.spare_shelf(directory, name).await?;
         }
-        let [(from, name), (to, new_name)] = places.map(|(directory, name)| (self.identity.ino(directory), name));
-        self.fence.admit(Source::Thread(Thread(caller.pid)), to).await?;
+        let [(from, name), (to, new_name)] = places.map(|(directory, name)| (self.ino(directory), name));
+        self.admit(Source::Thread(Thread(caller.pid)), to).await?;
         self.warn_at_rename(from, name).await?;
         let places = places.map(|(directory, name)| (directory.0, name));
         let _changing = self.cache.change_names(places[0], places[1]);

@@ -21,8 +21,7 @@ use crate::caller::permissions;
 use crate::kernel::cached::Moment;
 use crate::mount::TRANSFER_MAX;
 use fs::meters;
-use fs::ops::{Detail, Flags, expected_generation};
-use fs::store::author;
+use fs::ops::{Detail, Flags};
 use fs::{DirEntry, FsError, Result};
 use fuser::{
     Errno, FileAttr, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags, ReplyData, ReplyDirectory, ReplyDirectoryPlus,

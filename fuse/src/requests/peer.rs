@@ -2,11 +2,12 @@
 
 use super::context::Context;
 use cluster::BoxFuture;
-use fs::store::author::MountId;
+use fs::MountId;
 use fs::{Attributes, Ino};
+use parking_lot::Mutex;
 use sld::Mode;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// One mount, as the upcalls see it.
@@ -147,21 +148,51 @@ impl Context {
 }
 
 /// Counts a mount among those of its file system on this node, for as long as the mount exists.
-pub(crate) struct SiblingMounts(pub(crate) Arc<AtomicUsize>);
+pub(crate) struct SiblingMounts(Arc<Peers>);
+
+/// The mounts of a file system on this node.
+#[derive(Default)]
+pub(crate) struct Peers {
+    all: Mutex<Vec<Weak<dyn Peer>>>,
+    live: AtomicUsize,
+}
+
+impl Peers {
+    pub(crate) fn add(&self, peer: Weak<dyn Peer>) {
+        self.all.lock().push(peer);
+    }
+
+    /// All mounts but one.
+    pub(crate) fn except(&self, own: Option<MountId>) -> Vec<Arc<dyn Peer>> {
+        if own.is_some() && self.live.load(Ordering::SeqCst) <= 1 {
+            return Vec::new();
+        }
+        let mut all = self.all.lock();
+        all.retain(|peer| peer.strong_count() > 0);
+        let peers: Vec<_> = all.iter().filter_map(Weak::upgrade).collect();
+        drop(all);
+        peers.into_iter().filter(|peer| Some(peer.id()) != own).collect()
+    }
+}
+
 impl SiblingMounts {
-    pub(crate) fn join(live: &Arc<AtomicUsize>) -> Self {
-        live.fetch_add(1, Ordering::SeqCst);
-        SiblingMounts(live.clone())
+    pub(crate) fn join(peers: &Arc<Peers>) -> Self {
+        peers.live.fetch_add(1, Ordering::SeqCst);
+        SiblingMounts(peers.clone())
+    }
+
+    pub(crate) fn others(&self, own: MountId) -> Vec<Arc<dyn Peer>> {
+        self.0.except(Some(own))
     }
 
     /// Whether there are other mounts of the file system on this node.
     pub(crate) fn has_others(&self) -> bool {
-        self.0.load(Ordering::SeqCst) > 1
+        self.0.live.load(Ordering::SeqCst) > 1
     }
 }
 
 impl Drop for SiblingMounts {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::SeqCst);
+        self.0.live.fetch_sub(1, Ordering::SeqCst);
     }
 }

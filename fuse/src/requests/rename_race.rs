@@ -177,7 +177,7 @@ impl Context {
         match self.renames.looked_up(thread, found, node) {
             None if is_confused && Thread(thread).renames().await => {
                 self.renames.restart(thread, directory, found);
-                self.changed(self.identity.ino(directory).0);
+                self.changed(self.ino(directory).0);
                 Err(self.vanished.note(thread, FsError::Stale))
             }
             Some(Reply::Restart) => Err(FsError::Stale),
@@ -192,7 +192,7 @@ impl Context {
     async fn find_other(&self, directory: INodeNo, name: &[u8], ino: Ino) -> Result<Attributes, FsError> {
         for _ in 0..AGAIN_MAX {
             tokio::time::sleep(AGAIN).await;
-            let result = self.fs.lookup(self.identity.ino(directory), name).await;
+            let result = self.fs.lookup(self.ino(directory), name).await;
             if !result.as_ref().is_ok_and(|found| found.ino == ino) {
                 return result;
             }

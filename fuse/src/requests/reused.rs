@@ -9,7 +9,7 @@
 //!
 //! The number itself must stay: it is also `st_ino`, and part of the file handles that all nodes accept.
 //!
-//! Excludes: the check of the generation (`expected_generation`).
+//! Excludes: the check of the generation (`fs::Call`).
 
 use super::context::Context;
 use fs::{Attributes, FsError, Ino};

@@ -1,15 +1,12 @@
 //! Translates between the types of the file system and those of `fuser`.
 
 use super::hidden_root::HiddenRoot;
-use crate::kernel::cached::KernelCache;
 use cluster::BLOCK_SIZE;
 use fs::ops::data::{Allocate, Seek};
-use fs::ops::expected_generation;
 use fs::{Attributes, FileKind, FsError, Ino, NewNode, SetTime, Time};
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
 use nix::libc;
 use sld::ObjectId;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,12 +16,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub(crate) struct Identity {
     root: Ino,
     hidden: Option<HiddenRoot>,
-    cache: Arc<KernelCache>,
 }
 
 impl Identity {
-    pub(crate) fn new(root: Ino, hidden: Option<HiddenRoot>, cache: Arc<KernelCache>) -> Self {
-        Identity { root, hidden, cache }
+    pub(crate) fn new(root: Ino, hidden: Option<HiddenRoot>) -> Self {
+        Identity { root, hidden }
     }
 
     /// The kernel's number of the file system's root. The kernel has it with generation 0, and keeps it as long as the mount.
@@ -39,18 +35,6 @@ impl Identity {
     /// The hidden root, if the kernel means that by this number.
     pub(crate) fn hidden(&self, node: INodeNo) -> Option<&HiddenRoot> {
         self.hidden.as_ref().filter(|_| node == INodeNo::ROOT)
-    }
-
-    /// Converts the kernel's inode number to the file system's. The running operation then accepts only the generation that the
-    /// kernel has.
-    pub(crate) fn ino(&self, node: INodeNo) -> Ino {
-        if self.is_root(node) {
-            return self.root;
-        }
-        if let Some(generation) = self.cache.generation(node.0) {
-            expected_generation::note(Ino(node.0), generation);
-        }
-        Ino(node.0)
     }
 
     /// Converts the file system's inode number to the kernel's.

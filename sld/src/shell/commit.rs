@@ -6,6 +6,7 @@ use crate::blocks::allocator::Outcome;
 use crate::calls::{self, Cause, waiting_for};
 use cluster::{BlockNo, Instant};
 use smallvec::SmallVec;
+use std::any::Any;
 use std::sync::Arc;
 
 /// Minimum number of bytes that a commit asks to write when too many are dirty. Each batch costs the disks a flush.
@@ -65,7 +66,7 @@ impl DiskShared {
         }
     }
 
-    pub(super) fn commit(self: &Arc<Self>, mut operation: Operation) -> Result<(), DiskError> {
+    pub(super) fn commit(self: &Arc<Self>, mut operation: Operation, call: Option<&dyn Any>) -> Result<(), DiskError> {
         if self.node.is_stopped() {
             return Err(DiskError::Shutdown);
         }
@@ -105,7 +106,7 @@ impl DiskShared {
             let (allocator, before) = (&state.allocator, state.wb.dirty_bytes());
             let settled = state.wb.commit_vouched(now, operation, |b| allocator.is_pending(b), &vouched);
             if let Some(upcalls) = self.upcalls.get() {
-                upcalls.committed(&changed, CommitMark(state.wb.last_id().0));
+                upcalls.committed(&changed, CommitMark(state.wb.last_id().0), call);
             }
             self.tell_unsaved(state, &changed, true);
             self.tell_unsaved(state, &settled.saved, false);

@@ -27,6 +27,7 @@ use cluster::{BlockNo, BoxFuture, Config, FsId, MirrorId};
 use mirror::{BlockRead, Kind, MirrorError, Newer, Tag};
 use parking_lot::Mutex;
 use serde::Serialize;
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -712,8 +713,8 @@ impl Disk for PulsarDisk {
         Box::pin(async move { self.shared.admit(Some(object)).await })
     }
 
-    fn commit(&self, operation: Operation) -> Result<(), DiskError> {
-        self.shared.commit(operation)
+    fn commit_for(&self, operation: Operation, call: Option<&dyn Any>) -> Result<(), DiskError> {
+        self.shared.commit(operation, call)
     }
 
     fn hasten(&self) {

@@ -3,7 +3,6 @@
 
 use fs::ops::Detail;
 use fs::ops::data::{Allocate, At, Payload, Seek};
-use fs::ops::expected_generation;
 use fs::ops::xattr::SetMode;
 use fs::{
     Attributes, Caller, DirEntry, FileKind as NodeKind, FileSystem, FsError, Ino, NewNode, OpenFlags, RenameFlags, SetAttributes,
@@ -106,14 +105,14 @@ impl NodeDriver {
         Ok((dir.ino, name))
     }
 
-    fn slot(&self, node: usize, slot: u8) -> Result<(Ino, OpenHow), i32> {
+    fn slot(&self, fs: &FileSystem, node: usize, slot: u8) -> Result<(Ino, OpenHow), i32> {
         let (ino, generation, how) = *self.slots.get(&(node, slot)).ok_or(EBADF)?;
-        expected_generation::note(ino, generation);
+        fs.call().expect("each attempt is a call").expect(ino, generation);
         Ok((ino, how))
     }
 
-    fn writable(&self, node: usize, slot: u8, otherwise: i32) -> Result<(Ino, OpenHow), i32> {
-        let (ino, how) = self.slot(node, slot)?;
+    fn writable(&self, fs: &FileSystem, node: usize, slot: u8, otherwise: i32) -> Result<(Ino, OpenHow), i32> {
+        let (ino, how) = self.slot(fs, node, slot)?;
         if how.write { Ok((ino, how)) } else { Err(otherwise) }
     }
 
@@ -284,9 +283,9 @@ fn stat(a: &Attributes) -> Reply {
 
 impl Driver for NodeDriver {
     async fn run(&mut self, node: usize, op: &Op) -> Outcome {
-        match expected_generation::scope(self.attempt(node, op)).await {
+        match self.attempt(node, op).await {
             // The inode behind a name has disappeared meanwhile. The kernel walks the path again, but only once.
-            Err(ESTALE) if op.has_path() => expected_generation::scope(self.attempt(node, op)).await,
+            Err(ESTALE) if op.has_path() => self.attempt(node, op).await,
             outcome => outcome,
         }
     }
@@ -294,7 +293,7 @@ impl Driver for NodeDriver {
 
 impl NodeDriver {
     async fn attempt(&mut self, node: usize, op: &Op) -> Outcome {
-        let Some(fs) = self.nodes[node].clone() else { return Err(EIO) };
+        let Some(fs) = self.nodes[node].as_ref().map(|fs| fs.for_call(None)) else { return Err(EIO) };
         let done = |result: Result<(), FsError>| result.map(|()| Reply::Done).map_err(|e| err(&e));
         let caller = Self::caller();
         match op {
@@ -352,7 +351,7 @@ impl NodeDriver {
                 self.fill(&fs, (node, *slot), &made, OpenHow { read: true, write: true, ..OpenHow::default() }).await
             }
             Op::LinkOpen { slot, to } => {
-                let (ino, _) = self.slot(node, *slot)?;
+                let (ino, _) = self.slot(&fs, node, *slot)?;
                 let (dir, name) = Self::parent(&fs, to).await?;
                 Self::must_not_exist(&fs, dir, name).await?;
                 fs.link(ino, dir, name.as_bytes()).await.map(|_| Reply::Done).map_err(|e| err(&e))
@@ -362,7 +361,7 @@ impl NodeDriver {
                 done(fs.close(ino).await)
             }
             Op::Read { slot, offset, len } => {
-                let (ino, how) = self.slot(node, *slot)?;
+                let (ino, how) = self.slot(&fs, node, *slot)?;
                 if !how.read {
                     return Err(EBADF);
                 }
@@ -380,7 +379,7 @@ impl NodeDriver {
                 Ok(Reply::Bytes(bytes))
             }
             Op::Write { slot, offset, len, fill } => {
-                let (ino, how) = self.writable(node, *slot, EBADF)?;
+                let (ino, how) = self.writable(&fs, node, *slot, EBADF)?;
                 if *len == 0 {
                     return Ok(Reply::Written(0));
                 }
@@ -390,7 +389,7 @@ impl NodeDriver {
                 Ok(Reply::Written(u64::from(*len)))
             }
             Op::Truncate { slot, size } => {
-                let (ino, _) = self.writable(node, *slot, EINVAL)?;
+                let (ino, _) = self.writable(&fs, node, *slot, EINVAL)?;
                 let change = SetAttributes { size: Some(*size), ..SetAttributes::default() };
                 fs.set_attributes(&caller, ino, change).await.map(|_| Reply::Done).map_err(|e| err(&e))
             }
@@ -405,13 +404,13 @@ impl NodeDriver {
                 fs.set_attributes(&caller, found.ino, change).await.map(|_| Reply::Done).map_err(|e| err(&e))
             }
             Op::Seek { slot, offset, data } => {
-                let (ino, _) = self.slot(node, *slot)?;
+                let (ino, _) = self.slot(&fs, node, *slot)?;
                 let what = if *data { Seek::Data } else { Seek::Hole };
                 fs.seek(ino, *offset, what).await.map(Reply::At).map_err(|e| err(&e))
             }
             Op::Copy { from, from_offset, to, to_offset, len } => {
-                let (source, how) = self.slot(node, *from)?;
-                let (target, to_how) = self.slot(node, *to)?;
+                let (source, how) = self.slot(&fs, node, *from)?;
+                let (target, to_how) = self.slot(&fs, node, *to)?;
                 if !how.read || !to_how.write || to_how.append {
                     return Err(EBADF);
                 }
@@ -432,7 +431,7 @@ impl NodeDriver {
                 Ok(Reply::Written(done))
             }
             Op::Fallocate { slot, what, offset, len } => {
-                let (ino, _) = self.writable(node, *slot, EBADF)?;
+                let (ino, _) = self.writable(&fs, node, *slot, EBADF)?;
                 let (what, keep_size) = match what {
                     Fallocate::Allocate => (Allocate::Reserve, false),
                     Fallocate::KeepSize => (Allocate::Reserve, true),
@@ -442,11 +441,11 @@ impl NodeDriver {
                 done(fs.allocate(ino, what, *offset, *len, keep_size).await)
             }
             Op::Fsync { slot } => {
-                let (ino, _) = self.slot(node, *slot)?;
+                let (ino, _) = self.slot(&fs, node, *slot)?;
                 done(fs.fsync(ino, false).await)
             }
             Op::Fstat { slot } => {
-                let (ino, _) = self.slot(node, *slot)?;
+                let (ino, _) = self.slot(&fs, node, *slot)?;
                 fs.attributes(ino).await.map(|a| stat(&a)).map_err(|e| err(&e))
             }
             Op::Stat { path } => Self::walk(&fs, path, false).await.map(|a| stat(&a)),

@@ -1,0 +1,161 @@
+//! `Call`: the request of a program on whose behalf operations run, and the two rules that it adds to them.
+//!
+//! The kernel refers to inodes by number alone, even after another node has removed an inode and reused its number. So a caller
+//! that names an inode also says which generation it expects.
+//!
+//! An operation can wait for long, and its program can lose the right to change anything meanwhile. So each commit asks the
+//! call's [`Author`] first.
+//!
+//! Invariant: a call never reads or changes another generation of an inode than the one that it expects. It expects nothing of
+//! the inodes that it finds by name.
+//!
+//! Excludes: what the kernel has cached, who the author is, and why it refuses (all in `fuse`).
+
+use super::inode::Ino;
+use crate::error::{FsError, Result};
+use parking_lot::Mutex;
+use sld::{CommitMark, ObjectId, Operation};
+use smallvec::SmallVec;
+use std::sync::OnceLock;
+
+/// Watches the commits of one call.
+pub trait Author: Send + Sync {
+    /// The object whose durability makes the call durable: the file, or the directory that gets or loses the name.
+    fn object(&self) -> ObjectId;
+    /// Whether the call may still change its object.
+    fn may_commit(&self) -> bool;
+    /// The call has changed its object. The disk holds its lock.
+    fn committed(&self, mark: CommitMark);
+    /// The last commit has given an inode a name. So an `fsync` of that inode makes the commit durable.
+    fn named(&self, ino: Ino);
+}
+
+/// Tells the mounts of a file system on this node apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MountId(pub u64);
+
+/// One request of a program. Upkeep has none.
+#[derive(Default)]
+pub struct Call {
+    /// The mount that has got the request.
+    pub mount: Option<MountId>,
+    /// A request names at most three inodes.
+    expected: Mutex<SmallVec<[(Ino, u64); 3]>>,
+    author: OnceLock<Box<dyn Author>>,
+}
+
+impl Call {
+    pub(crate) fn new(mount: Option<MountId>) -> Call {
+        Call { mount, ..Call::default() }
+    }
+
+    /// From now on the call accepts only this generation of an inode.
+    pub fn expect(&self, ino: Ino, generation: u64) {
+        self.expected.lock().push((ino, generation));
+    }
+
+    /// Sets the author. The first one stays.
+    pub fn set_author(&self, author: impl Author + 'static) {
+        let _ = self.author.set(Box::new(author));
+    }
+
+    /// Fails if the call expects another generation of this inode.
+    pub(crate) fn check_generation(&self, ino: Ino, generation: u64) -> Result<()> {
+        let is_other = self.expected.lock().iter().any(|(named, expected)| *named == ino && *expected != generation);
+        if is_other { Err(FsError::Stale) } else { Ok(()) }
+    }
+
+    /// Fails if the author refuses a commit. Upkeep that an operation does for other objects always passes.
+    pub(crate) fn check_commit(&self, operation: &Operation) -> Result<()> {
+        match self.author.get() {
+            Some(author) if operation.writes.iter().any(|w| w.object == author.object()) && !author.may_commit() => {
+                Err(FsError::Refused)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Tells the author about a commit, if that has changed its object.
+    pub fn committed(&self, objects: &[ObjectId], mark: CommitMark) {
+        self.author.get().filter(|author| objects.contains(&author.object())).inspect(|author| author.committed(mark));
+    }
+
+    /// Tells the author that the last commit has given an inode a name.
+    pub(crate) fn named(&self, ino: Ino) {
+        self.author.get().inspect(|author| author.named(ino));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::fixture::fixture;
+    use crate::{Caller, NewNode};
+
+    struct Refuses(Ino);
+
+    impl Author for Refuses {
+        fn object(&self) -> ObjectId {
+            self.0.object()
+        }
+
+        fn may_commit(&self) -> bool {
+            false
+        }
+
+        fn committed(&self, _mark: CommitMark) {}
+
+        fn named(&self, _ino: Ino) {}
+    }
+
+    #[tokio::test]
+    async fn a_refused_commit_changes_nothing() {
+        let f = fixture(&[1000]).await;
+        let (root, caller) = (f.fs.root(), Caller::default());
+        let other = f.fs.make(&caller, root, b"other", NewNode::Directory, 0o755).await.unwrap().ino;
+        let fs = f.fs.for_call(None);
+        fs.call().unwrap().set_author(Refuses(root));
+        let make = async |dir| fs.make(&caller, dir, b"new", NewNode::File, 0o644).await.map(drop);
+        assert_eq!([make(root).await, make(other).await], [Err(FsError::Refused), Ok(())]);
+        assert_eq!(f.fs.lookup(root, b"new").await, Err(FsError::NotFound));
+    }
+
+    #[tokio::test]
+    async fn a_reused_inode_number_is_stale() {
+        let f = fixture(&[1000]).await;
+        let (root, caller) = (f.fs.root(), Caller::default());
+        // The root's own tree can take some of the blocks.
+        let mut removed = std::collections::BTreeMap::new();
+        for name in (0..20).map(|n| format!("old-{n}")) {
+            let old = f.fs.make(&caller, root, name.as_bytes(), NewNode::Directory, 0o755).await.expect("made");
+            removed.insert(old.ino, old);
+        }
+        for name in (0..20).map(|n| format!("old-{n}")) {
+            f.fs.rmdir(&caller, root, name.as_bytes()).await.expect("removed");
+        }
+        let mut names = 0..1000;
+        // Create directories until one of the blocks is used again.
+        let (old, new) = loop {
+            f.fs.disk().flush(&[sld::FlushTarget::All]).await.expect("flushed");
+            let name = format!("new-{}", names.next().expect("the block is free"));
+            let new = f.fs.make(&caller, root, name.as_bytes(), NewNode::Directory, 0o755).await.expect("made");
+            if let Some(old) = removed.get(&new.ino) {
+                break (old, new);
+            }
+        };
+        assert_ne!(new.generation, old.generation);
+        f.fs.rmdir(&caller, root, b"new-0").await.expect("there is room for a file again");
+        let on_behalf_of = async |generation| {
+            let fs = f.fs.for_call(None);
+            fs.call().unwrap().expect(new.ino, generation);
+            let looked = fs.attributes(new.ino).await.map(|a| a.generation);
+            (looked, fs.make(&caller, new.ino, b"in it", NewNode::File, 0o644).await.map(|a| a.nlink))
+        };
+        assert!(matches!(on_behalf_of(old.generation).await, (Err(FsError::Stale), Err(FsError::Stale))));
+        let now = on_behalf_of(new.generation).await;
+        assert!(matches!(now, (Ok(_), Ok(1))), "{now:?}");
+        // An operation that finds the inode by name accepts its current generation.
+        let found = f.fs.for_call(None).lookup(root, b"new-1").await.map(|a| a.nlink);
+        assert!(found.is_ok(), "{found:?}");
+    }
+}
