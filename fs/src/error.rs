@@ -46,7 +46,7 @@ pub enum FsError {
     OverQuota,
     /// This node must get shares of the quotas first, without tokens. `FileSystem::again` does that.
     #[error("the quotas are busy; try again")]
-    NeedsShare(Box<crate::quota::Demand>),
+    NeedsShare(Box<crate::charges::Demand>),
     /// EXDEV: the operation would move a directory or a hard link to another project.
     #[error("the names are under different quotas")]
     CrossesBorder,

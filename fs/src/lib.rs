@@ -3,8 +3,12 @@
 //! File operations are sequential `async fn`s over [`sld::Disk`]. Each one takes tokens, reads blocks, assembles an
 //! operation and commits it. There is no journal: the order of block writes makes every change of names atomic across
 //! crashes (`store::directory`, `ops`). This layer never talks to another node.
+//!
+//! Each folder imports only those before it: `store` has the structures on the disk and the commit, `ops` the file operations,
+//! and `upkeep` the check, the repair and the collector. `snapshot`, `quota` and `transfer` build on them.
 
 pub mod acl;
+mod charges;
 pub mod error;
 pub mod meters;
 pub mod ops;

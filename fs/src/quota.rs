@@ -14,9 +14,9 @@ mod ledger;
 mod projects;
 mod shares;
 
-pub use ledger::{Account, Amount, Limit, Project, Who};
-pub use shares::{Demand, Recall};
-pub(crate) use shares::{Shares, Transfer};
+pub use crate::charges::{Amount, Demand, Who};
+pub use crate::store::shares::Recall;
+pub use ledger::{Account, Limit, Project};
 
 use crate::error::Result;
 use crate::ops::{FileSystem, StatFs};

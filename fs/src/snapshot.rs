@@ -10,16 +10,14 @@ mod space;
 
 pub use space::Held;
 
-use crate::error::{FsError, Result};
+use crate::error::FsError;
 use crate::ops::{FileSystem, load_even_removed};
 use crate::store::history::History;
 use crate::store::inode::{Age, Ino};
-use crate::store::transaction::Source;
+use crate::store::transaction::{Source, read_each};
 use crate::upkeep::frozen::{BlockSource, Frozen};
-use crate::upkeep::sweep::Sizes;
 use cluster::config::{Cut, Snapshot};
 use cluster::{BlockNo, BoxFuture, MirrorId};
-use parking_lot::Mutex;
 use sld::{Block, BlockRead, Disk, DiskError, FlushTarget, Kind, Mode, ObjectId, Tag};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,15 +31,11 @@ const VIEWS_MAX: usize = 4;
 
 type Read<T> = std::result::Result<T, DiskError>;
 
-/// The views that were used last, the newest at the end.
-#[derive(Default)]
-pub(crate) struct Views(Mutex<Vec<(Cut, Arc<FileSystem>)>>);
-
 impl FileSystem {
     /// Opens a snapshot. After its deletion, reads fail or return its contents.
     #[must_use]
     pub fn as_of(&self, snapshot: &Snapshot) -> Arc<FileSystem> {
-        let mut views = self.views.0.lock();
+        let mut views = self.views.lock();
         let known = views.extract_if(.., |(number, _)| *number == snapshot.number).next();
         let open = || Arc::new(self.on(Frozen::new(Arc::new(AsOf::new(self.shared_disk(), snapshot)))));
         let view = known.map_or_else(open, |(_, view)| view);
@@ -51,23 +45,6 @@ impl FileSystem {
         views.push((snapshot.number, view.clone()));
         view
     }
-}
-
-/// Reads blocks as the disks store them. A damaged one fails by itself.
-pub(crate) async fn read_each(disk: &dyn Disk, blocks: &[BlockNo]) -> Read<Vec<Read<BlockRead>>> {
-    let is_local = |error: &DiskError| matches!(error, DiskError::Corrupt(_) | DiskError::NoSuchBlock(_));
-    match if blocks.is_empty() { Ok(Vec::new()) } else { disk.stored(blocks).await } {
-        Err(error) if is_local(&error) => {}
-        reads => return Ok(reads?.into_iter().map(Ok).collect()),
-    }
-    let mut reads = Vec::with_capacity(blocks.len());
-    for block in blocks {
-        match disk.stored(&[*block]).await {
-            Err(error) if !is_local(&error) => return Err(error),
-            read => reads.push(read.and_then(|mut read| read.pop().ok_or(DiskError::NoSuchBlock(*block)))),
-        }
-    }
-    Ok(reads)
 }
 
 /// Reads some inodes and the roots of their histories, in two requests.
@@ -82,34 +59,6 @@ pub(crate) async fn preloaded(disk: Arc<dyn Disk>, inodes: &[Ino]) -> Frozen {
     let stored = Frozen::of(disk);
     preload_roots(&stored, inodes).await;
     stored
-}
-
-/// Walks over the inodes and histories that have changed after a counter.
-pub(crate) struct Changed {
-    sizes: Sizes,
-    position: BlockNo,
-    counter: u64,
-    passed: u64,
-}
-
-impl Changed {
-    pub(crate) fn after(disk: &dyn Disk, counter: u64) -> Changed {
-        Changed { sizes: Sizes::of(disk), position: BlockNo::default(), counter, passed: 0 }
-    }
-
-    pub(crate) async fn next(&mut self, disk: &dyn Disk) -> Result<Option<Vec<(BlockNo, Tag)>>> {
-        tokio::task::yield_now().await;
-        let Some(rest) = self.sizes.next(self.position, u32::MAX) else { return Ok(None) };
-        let newer = disk.newer(rest.start, self.counter).await?;
-        self.position = BlockNo::new(rest.start.mirror, newer.next.clamp(rest.start.index + 1, rest.end().index));
-        self.passed += u64::from(self.position.index - rest.start.index);
-        Ok(Some(newer.blocks))
-    }
-
-    /// The blocks that the walk has passed, and all.
-    pub(crate) fn progress(&self) -> (u64, u64) {
-        (self.passed, self.sizes.blocks())
-    }
 }
 
 /// The blocks of a disk as one snapshot sees them.

@@ -70,6 +70,7 @@ use crate::store::format::{FEATURES_KNOWN, Superblock, Time};
 use crate::store::inode::{Attributes, Ino, Inode, Parent};
 use crate::store::transaction::{Source, Transaction};
 use bytes::Bytes;
+use cluster::config::Cut;
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use handles::Names;
 use parking_lot::Mutex;
@@ -151,9 +152,9 @@ pub struct State {
     /// Removed files whose blocks must still be freed.
     removed: reclaim::Removed,
     /// This node's shares of the quotas.
-    pub(crate) shares: crate::quota::Shares,
-    /// The snapshots that were read last.
-    pub(crate) views: crate::snapshot::Views,
+    pub(crate) shares: crate::store::shares::Shares,
+    /// The snapshots that were read last, the newest at the end.
+    pub(crate) views: Mutex<Vec<(Cut, Arc<FileSystem>)>>,
     /// Called when an inode has lost its last name.
     on_removal: OnceLock<Box<OnRemoval>>,
 }

@@ -317,7 +317,7 @@ impl FileSystem {
     }
 
     /// Prepares the next attempt of an operation that lacked shares of the quotas.
-    async fn get_shares(&self, demand: &crate::quota::Demand, lost: &mut u32, allowed: Allowed<'_>) -> Result<()> {
+    async fn get_shares(&self, demand: &crate::charges::Demand, lost: &mut u32, allowed: Allowed<'_>) -> Result<()> {
         match self.refill(demand).await {
             Err(FsError::Disk(DiskError::Lost)) if *lost < LOST_MAX && allowed() => *lost += 1,
             Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,

@@ -2,6 +2,7 @@
 //!
 //! The tree stores these types, so their fields never change.
 
+use crate::charges::{Amount, DEPTH_MAX, Who};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, Work};
 use crate::store::btree;
@@ -14,89 +15,11 @@ use cluster::{BoxFuture, Incarnation, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sld::{After, DiskError, FlushTarget, Mode};
-use std::ops::{Add, Neg, Sub};
 
-/// The maximum number of projects above an inode.
-pub(super) const DEPTH_MAX: usize = 32;
 /// The class of the keys of slots.
 const SLOTS: u64 = 3 << 32;
 /// The slot of this node calls for a count, although no daemon has died.
 const NOBODY: NodeId = NodeId(0);
-
-/// The owner of an account.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Who {
-    /// A directory with all below it. Project 0 is the root.
-    Project(u32),
-    /// A user.
-    User(u32),
-    /// A group.
-    Group(u32),
-}
-
-impl Who {
-    /// The id whose limit holds for all users or groups without one of their own. It spares root.
-    pub const EVERY: u32 = u32::MAX;
-
-    fn key(self) -> u64 {
-        match self {
-            Who::Project(id) => id.into(),
-            Who::User(id) => 1 << 32 | u64::from(id),
-            Who::Group(id) => 2 << 32 | u64::from(id),
-        }
-    }
-
-    fn of_key(key: u64) -> Option<Who> {
-        [Who::Project, Who::User, Who::Group].get((key >> 32) as usize).map(|who| who(key as u32))
-    }
-}
-
-/// A use, or a change of one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Amount {
-    /// The blocks, with those of the inodes themselves.
-    pub blocks: i64,
-    /// The inodes.
-    pub files: i64,
-}
-
-impl Amount {
-    pub(super) const ZERO: Amount = Amount { blocks: 0, files: 0 };
-
-    /// Combines the blocks of two amounts, and their files.
-    pub(super) fn zip(self, other: Amount, combine: impl Fn(i64, i64) -> i64) -> Amount {
-        Amount { blocks: combine(self.blocks, other.blocks), files: combine(self.files, other.files) }
-    }
-
-    /// Whether a change adds more than some room. A reduction always fits.
-    pub(super) fn exceeds(self, room: Amount) -> bool {
-        self.blocks > room.blocks.max(0) || self.files > room.files.max(0)
-    }
-}
-
-impl Add for Amount {
-    type Output = Amount;
-
-    fn add(self, other: Amount) -> Amount {
-        self.zip(other, i64::saturating_add)
-    }
-}
-
-impl Sub for Amount {
-    type Output = Amount;
-
-    fn sub(self, other: Amount) -> Amount {
-        self.zip(other, i64::saturating_sub)
-    }
-}
-
-impl Neg for Amount {
-    type Output = Amount;
-
-    fn neg(self) -> Amount {
-        Amount::ZERO - self
-    }
-}
 
 /// The limits of an account.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,8 @@
 //!
 //! A walk marks each directory before it lists it. So new inodes inherit the mark, and a rename can hide a name only for one pass.
 
-use super::ledger::{Account, DEPTH_MAX, Ledger, Project, Who};
+use super::ledger::{Account, Ledger, Project};
+use crate::charges::{DEPTH_MAX, Who};
 use crate::error::{FsError, Result};
 use crate::ops::{Detail, FileSystem, Locks};
 use crate::store::inode::{FileKind, Ino};

@@ -1,18 +1,18 @@
-//! This node's shares: it spends them, gets new ones, settles its changes, and returns the rest.
+//! Gets shares for this node from the ledger, settles its changes, and returns the rest.
 //!
-//! Invariant: for each account, the unsettled change and the room that is left never add up to more than the share in the ledger.
+//! Excludes: how a commit spends them (`store::shares`).
 
-use super::ledger::{Account, Amount, DEPTH_MAX, Ledger, Limit, Who};
+use super::ledger::{Account, Ledger, Limit};
+use crate::charges::{Amount, Demand, Transfer, Who};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::planted::{self, Bug};
-use crate::store::inode::Payer;
+use crate::store::shares::Recall;
+use crate::store::shares::{Unsettled, add_recent};
 use cluster::BoxFuture;
-use cluster::config::{Cut, Life};
-use parking_lot::Mutex;
+use cluster::config::Life;
 use sld::{DiskError, FlushTarget, Mode};
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,8 +22,6 @@ const SHARE_MAX: i64 = 1 << 18;
 const ENDLESS: i64 = i64::MAX / 2;
 /// The maximum number of shares of one account. More would not fit into its value.
 const SHARES_MAX: usize = 36;
-/// How long a refusal stays true.
-const REFUSAL: Duration = Duration::from_secs(1);
 /// How long a node frees its removed files before it returns its shares.
 const FREEING: Duration = Duration::from_millis(200);
 /// How often a node recalls the shares of others that keep taking new ones.
@@ -32,170 +30,6 @@ const RECALLS_MAX: u32 = 8;
 const IDLE: Duration = Duration::from_secs(30);
 /// The number of accounts that one operation settles.
 const PORTION: usize = 64;
-
-/// Makes all other nodes call [`FileSystem::return_shares`], and waits for them.
-pub type Recall = Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
-
-/// What a commit adds to the accounts of one payer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Transfer(Payer, Amount);
-
-impl Transfer {
-    /// Adds the difference between two versions of an inode, each with its blocks.
-    pub(crate) fn add(transfers: &mut Vec<Transfer>, old: Option<(Payer, u64)>, new: Option<(Payer, u64)>) {
-        let cost = |blocks: u64| Amount { blocks: blocks as i64, files: 1 };
-        if old != new {
-            transfers.extend(old.map(|(payer, blocks)| Transfer(payer, -cost(blocks))));
-            transfers.extend(new.map(|(payer, blocks)| Transfer(payer, cost(blocks))));
-        }
-    }
-}
-
-/// The transfers of a commit that has lacked a share.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Demand {
-    transfers: Vec<Transfer>,
-    is_limited: bool,
-}
-
-impl Demand {
-    /// The change of each account. `None` if the project around some project is unknown.
-    fn changes(&self, parent_of: impl Fn(u32) -> Option<u32>) -> Option<BTreeMap<Who, Amount>> {
-        let mut changes = BTreeMap::new();
-        for Transfer(payer, amount) in &self.transfers {
-            let mut add = |who| _ = changes.entry(who).and_modify(|sum| *sum = *sum + *amount).or_insert(*amount);
-            [Who::User(payer.uid), Who::Group(payer.gid), Who::Project(0)].into_iter().for_each(&mut add);
-            let mut project = payer.project;
-            for _ in 0..DEPTH_MAX {
-                if project != 0 {
-                    add(Who::Project(project));
-                    project = parent_of(project)?;
-                }
-            }
-        }
-        Some(changes)
-    }
-
-    fn only_reduces(&self) -> bool {
-        self.changes(|_| Some(0)).is_some_and(|changes| changes.values().all(|change| !change.exceeds(Amount::ZERO)))
-    }
-}
-
-/// The changes of an account that the ledger lacks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Unsettled {
-    all: Amount,
-    /// Those after the cut of a count.
-    recent: (Cut, Amount),
-}
-
-/// Adds a part to a sum that belongs to one count. That of an earlier count is void.
-fn add_recent(sum: &mut (Cut, Amount), (count, part): (Cut, Amount)) {
-    if count > sum.0 {
-        *sum = (count, Amount::ZERO);
-    }
-    if count == sum.0 {
-        sum.1 = sum.1 + part;
-    }
-}
-
-#[derive(Debug, Default)]
-struct Local {
-    unsettled: Unsettled,
-    /// The room that this node may still use, and the project around the account. `None` until the ledger has told both.
-    terms: Option<(Amount, u32)>,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    life: Life,
-    accounts: BTreeMap<Who, Local>,
-    /// The recent refusals. They outlive a recall, or two nodes at a limit would recall each other without a pause.
-    refused: BTreeMap<Who, Instant>,
-    /// The time of the last change, if the ledger may have a slot of this node.
-    slot: Option<Instant>,
-    /// Whether reductions pass without a share, because the ledger is damaged or cannot grow. A count must then follow.
-    is_lax: bool,
-}
-
-impl State {
-    /// Forgets all of an earlier incarnation. A count will find its changes.
-    fn follow(&mut self, life: Life) -> &mut State {
-        if self.life < life {
-            *self = State { life, is_lax: self.is_lax, ..State::default() };
-        }
-        self
-    }
-
-    /// The changes of a demand, if this node's shares cover them.
-    fn cover(&self, demand: &Demand) -> Result<Option<BTreeMap<Who, Amount>>> {
-        let terms = |who| self.accounts.get(&who).and_then(|local| local.terms);
-        let Some(changes) = demand.changes(|project| Some(terms(Who::Project(project))?.1)) else { return Ok(None) };
-        let mut is_covered = true;
-        for (who, change) in &changes {
-            let is_short = terms(*who).is_none_or(|(room, _)| demand.is_limited && change.exceeds(room));
-            if is_short && terms(*who).is_some() && self.has_refused(*who) {
-                return Err(FsError::OverQuota);
-            }
-            is_covered &= !is_short;
-        }
-        Ok(is_covered.then_some(changes))
-    }
-
-    fn has_refused(&self, who: Who) -> bool {
-        self.refused.get(&who).is_some_and(|at| at.elapsed() < REFUSAL)
-    }
-
-    fn refuse(&mut self, accounts: Vec<Who>) {
-        self.refused.retain(|_, at| at.elapsed() < REFUSAL);
-        accounts.into_iter().for_each(|who| _ = self.refused.entry(who).or_insert_with(Instant::now));
-    }
-
-    fn settled(&mut self, who: Who, part: Unsettled) {
-        let own = &mut self.accounts.entry(who).or_default().unsettled;
-        own.all = own.all - part.all;
-        add_recent(&mut own.recent, (part.recent.0, -part.recent.1));
-    }
-}
-
-/// This node's part of the quotas.
-#[derive(Default)]
-pub(crate) struct Shares {
-    state: Mutex<State>,
-    /// Held by the task that talks to the ledger. Never held during a recall, because two nodes may recall each other.
-    turn: tokio::sync::Mutex<()>,
-    recall: OnceLock<Recall>,
-}
-
-impl Shares {
-    /// Runs a commit if the shares cover its transfers, and charges them.
-    pub(crate) fn spend(
-        &self,
-        life: Life,
-        counting: Option<Cut>,
-        transfers: Vec<Transfer>,
-        is_limited: bool,
-        commit: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
-        let (mut state, demand) = (self.state.lock(), Demand { transfers, is_limited });
-        let Some(changes) = state.follow(life).cover(&demand)? else {
-            return if state.is_lax && demand.only_reduces() { commit() } else { Err(FsError::NeedsShare(demand.into())) };
-        };
-        commit()?;
-        state.slot = Some(Instant::now());
-        for (who, change) in changes {
-            let local = state.accounts.entry(who).or_default();
-            local.unsettled.all = local.unsettled.all + change;
-            counting.into_iter().for_each(|count| add_recent(&mut local.unsettled.recent, (count, change)));
-            local.terms = local.terms.map(|(room, parent)| (room - change, parent));
-        }
-        Ok(())
-    }
-
-    pub(super) fn unsettled(&self, who: Who) -> Amount {
-        self.state.lock().accounts.get(&who).map_or(Amount::ZERO, |local| local.unsettled.all)
-    }
-}
 
 impl Limit {
     fn as_amount(self) -> Amount {

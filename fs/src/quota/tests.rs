@@ -1,8 +1,8 @@
 use super::*;
+use crate::charges::Payer;
 use crate::ops::data::{At, Payload};
 use crate::ops::tests::{ROOT, fresh};
 use crate::planted::{self, Bug};
-use crate::store::inode::Payer;
 use crate::testing::workload::{Workload, seeds};
 use crate::{Caller, FsError, NewNode, RenameFlags, SetAttributes};
 use cluster::config::{Cut, Life, Origin, Title};

@@ -6,7 +6,7 @@
 //! - A removed inode is freed once no snapshot sees it, and its history is empty.
 //! - Orphans belong to the collector, unless space lacks. A program may wait for its daemon with such a file open.
 
-use super::{Changed, REQUEST_INODES, preloaded};
+use super::{REQUEST_INODES, preloaded};
 use crate::error::Result;
 use crate::ops::{FileSystem, Locks, load_even_removed, owned_blocks};
 use crate::planted::{self, Bug};
@@ -17,6 +17,7 @@ use crate::store::inode::{Age, FileKind, Ino, Inode};
 use crate::store::transaction::{Duty, Source, Transaction};
 use crate::upkeep::check::{Progress, damage};
 use crate::upkeep::gc::{GcReport, skip_in_doubt};
+use crate::upkeep::sweep::Changed;
 use cluster::config::Snapshots;
 use cluster::{BlockNo, BoxFuture};
 use sld::{After, FlushTarget, Kind, Mode, Tag};

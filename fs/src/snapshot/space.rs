@@ -1,13 +1,14 @@
 //! Sums the blocks that only snapshots hold. It reads without tokens, so running changes make the sums approximate.
 
 use super::expire::with_past;
-use super::{Changed, REQUEST_INODES, preloaded};
+use super::{REQUEST_INODES, preloaded};
 use crate::error::Result;
 use crate::ops::{FileSystem, load_even_removed, owned_blocks};
 use crate::store::history::{History, Record};
 use crate::store::inode::Ino;
 use crate::store::transaction::Source;
 use crate::upkeep::check::{Progress, damage};
+use crate::upkeep::sweep::Changed;
 use cluster::BoxFuture;
 use cluster::config::{Cut, Snapshots};
 use std::collections::{BTreeMap, BTreeSet};

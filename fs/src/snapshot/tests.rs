@@ -1,4 +1,5 @@
 use super::*;
+use crate::Result;
 use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::tests::{ROOT, fresh};
 use crate::planted::{self, Bug};

@@ -16,6 +16,7 @@ use super::format::{
     SPARE_LEN, TAIL_AT, TAIL_LEN, Time, check_header, get_u16, get_u32, get_u64, magic, put_header, put_u16, put_u32, put_u64,
 };
 use super::transaction::Transaction;
+use crate::charges::Payer;
 use crate::error::{FsError, Result};
 use bytes::Bytes;
 use cluster::config::Cut;
@@ -163,17 +164,6 @@ impl Age {
     pub(crate) fn kind(self) -> Kind {
         if self.until.is_some() { Kind::Removed } else { Kind::Inode }
     }
-}
-
-/// The accounts that pay for an inode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Payer {
-    /// The innermost project.
-    pub project: u32,
-    /// The owner.
-    pub uid: u32,
-    /// The group.
-    pub gid: u32,
 }
 
 impl Payer {

@@ -9,11 +9,12 @@
 
 use super::btree::Rooted;
 use super::history::{History, Place, Record};
-use super::inode::{Age, Ino, Inode, Payer, differs_beyond_atime};
-use super::transaction::{Source, Transaction};
+use super::inode::{Age, Ino, Inode, differs_beyond_atime};
+use super::transaction::{Source, Transaction, read_each};
+use crate::charges::Payer;
+use crate::charges::Transfer;
 use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
-use crate::quota::Transfer;
 use bytes::Bytes;
 use cluster::BlockNo;
 use cluster::config::{Cut, Snapshots};
@@ -171,7 +172,7 @@ impl Transaction<'_> {
     }
 
     async fn read_overwritten(&self, plan: &mut Plan, blocks: &[(usize, BlockNo)], snapshots: &Snapshots) -> Result<()> {
-        let reads = crate::snapshot::read_each(self.disk(), &Vec::from_iter(blocks.iter().map(|(_, block)| *block))).await?;
+        let reads = read_each(self.disk(), &Vec::from_iter(blocks.iter().map(|(_, block)| *block))).await?;
         let unknown = Tag { kind: Kind::Data, owner: plan.inode.ino.0, ..Tag::default() };
         for ((at, block), read) in blocks.iter().zip(reads) {
             let dated = read.as_ref().map_or((unknown, 0), |read| (read.tag, read.version.counter()));

@@ -9,4 +9,5 @@ pub(crate) mod history;
 pub mod inode;
 mod keep;
 pub mod parents;
+pub(crate) mod shares;
 pub mod transaction;

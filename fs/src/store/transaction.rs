@@ -8,13 +8,15 @@
 //! Excludes: tokens (the caller holds them), and the meaning of the blocks.
 
 use super::call::Call;
+use super::shares::Shares;
+use crate::charges::Transfer;
 use crate::error::{FsError, Result};
-use crate::quota::{Shares, Transfer};
 use bytes::Bytes;
 use cluster::BlockNo;
 use cluster::config::Snapshots;
 use sld::{
-    After, Block, Content, Disk, DiskError, Extent, InWindow, ObjectId, Operation, Tag, Use, Write, WriteClass, WriteId, ZEROS,
+    After, Block, BlockRead, Content, Disk, DiskError, Extent, InWindow, ObjectId, Operation, Tag, Use, Write, WriteClass,
+    WriteId, ZEROS,
 };
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -59,6 +61,26 @@ impl<'a> Source<'a> {
         }
         Ok(self.disk.read(object, block).await?)
     }
+}
+
+/// Reads blocks as the disks store them. A damaged one fails by itself.
+pub(crate) async fn read_each(
+    disk: &dyn Disk,
+    blocks: &[BlockNo],
+) -> std::result::Result<Vec<std::result::Result<BlockRead, DiskError>>, DiskError> {
+    let is_local = |error: &DiskError| matches!(error, DiskError::Corrupt(_) | DiskError::NoSuchBlock(_));
+    match if blocks.is_empty() { Ok(Vec::new()) } else { disk.stored(blocks).await } {
+        Err(error) if is_local(&error) => {}
+        reads => return Ok(reads?.into_iter().map(Ok).collect()),
+    }
+    let mut reads = Vec::with_capacity(blocks.len());
+    for block in blocks {
+        match disk.stored(&[*block]).await {
+            Err(error) if !is_local(&error) => return Err(error),
+            read => reads.push(read.and_then(|mut read| read.pop().ok_or(DiskError::NoSuchBlock(*block)))),
+        }
+    }
+    Ok(reads)
 }
 
 /// The changes of one file operation.

@@ -12,6 +12,34 @@ pub(crate) const TAGS_MAX: u32 = 4096;
 /// The same limit after a batch with many inodes, because each of them takes time and memory.
 const TAGS_AMONG_INODES: u32 = 512;
 
+/// Walks over the inodes and histories that have changed after a counter.
+pub(crate) struct Changed {
+    sizes: Sizes,
+    position: BlockNo,
+    counter: u64,
+    passed: u64,
+}
+
+impl Changed {
+    pub(crate) fn after(disk: &dyn Disk, counter: u64) -> Changed {
+        Changed { sizes: Sizes::of(disk), position: BlockNo::default(), counter, passed: 0 }
+    }
+
+    pub(crate) async fn next(&mut self, disk: &dyn Disk) -> Result<Option<Vec<(BlockNo, Tag)>>> {
+        tokio::task::yield_now().await;
+        let Some(rest) = self.sizes.next(self.position, u32::MAX) else { return Ok(None) };
+        let newer = disk.newer(rest.start, self.counter).await?;
+        self.position = BlockNo::new(rest.start.mirror, newer.next.clamp(rest.start.index + 1, rest.end().index));
+        self.passed += u64::from(self.position.index - rest.start.index);
+        Ok(Some(newer.blocks))
+    }
+
+    /// The blocks that the walk has passed, and all.
+    pub(crate) fn progress(&self) -> (u64, u64) {
+        (self.passed, self.sizes.blocks())
+    }
+}
+
 /// The size of each mirror in blocks.
 #[derive(Clone, Debug)]
 pub(crate) struct Sizes(BTreeMap<MirrorId, u32>);

@@ -4,13 +4,13 @@
 use super::IsWhole;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, load_even_removed};
-use crate::snapshot::{Changed, read_each};
 use crate::store::btree;
 use crate::store::format::Time;
 use crate::store::history::{History, PORTION, Record};
 use crate::store::inode::{Age, FileKind, Ino, Inode};
-use crate::store::transaction::{Duty, Source, Transaction};
+use crate::store::transaction::{Duty, Source, Transaction, read_each};
 use crate::upkeep::check::{Progress, claim, damage};
+use crate::upkeep::sweep::Changed;
 use cluster::BlockNo;
 use sld::{After, Block, Kind, Mode, Tag};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,137 @@
+//! Spends this node's shares of the quotas in memory. Each commit passes here.
+//!
+//! Invariant: for each account, the unsettled change and the room that is left never add up to more than the share in the ledger.
+//!
+//! Excludes: how the node gets and settles shares (`quota`).
+
+use crate::charges::{Amount, Demand, Transfer, Who};
+use crate::error::{FsError, Result};
+use cluster::BoxFuture;
+use cluster::config::{Cut, Life};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a refusal stays true.
+const REFUSAL: Duration = Duration::from_secs(1);
+
+/// Makes all other nodes call `FileSystem::return_shares`, and waits for them.
+pub type Recall = Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// The changes of an account that the ledger lacks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Unsettled {
+    pub(crate) all: Amount,
+    /// Those after the cut of a count.
+    pub(crate) recent: (Cut, Amount),
+}
+
+/// Adds a part to a sum that belongs to one count. That of an earlier count is void.
+pub(crate) fn add_recent(sum: &mut (Cut, Amount), (count, part): (Cut, Amount)) {
+    if count > sum.0 {
+        *sum = (count, Amount::ZERO);
+    }
+    if count == sum.0 {
+        sum.1 = sum.1 + part;
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Local {
+    pub(crate) unsettled: Unsettled,
+    /// The room that this node may still use, and the project around the account. `None` until the ledger has told both.
+    pub(crate) terms: Option<(Amount, u32)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    pub(crate) life: Life,
+    pub(crate) accounts: BTreeMap<Who, Local>,
+    /// The recent refusals. They outlive a recall, or two nodes at a limit would recall each other without a pause.
+    pub(crate) refused: BTreeMap<Who, Instant>,
+    /// The time of the last change, if the ledger may have a slot of this node.
+    pub(crate) slot: Option<Instant>,
+    /// Whether reductions pass without a share, because the ledger is damaged or cannot grow. A count must then follow.
+    pub(crate) is_lax: bool,
+}
+
+impl State {
+    /// Forgets all of an earlier incarnation. A count will find its changes.
+    pub(crate) fn follow(&mut self, life: Life) -> &mut State {
+        if self.life < life {
+            *self = State { life, is_lax: self.is_lax, ..State::default() };
+        }
+        self
+    }
+
+    /// The changes of a demand, if this node's shares cover them.
+    pub(crate) fn cover(&self, demand: &Demand) -> Result<Option<BTreeMap<Who, Amount>>> {
+        let terms = |who| self.accounts.get(&who).and_then(|local| local.terms);
+        let Some(changes) = demand.changes(|project| Some(terms(Who::Project(project))?.1)) else { return Ok(None) };
+        let mut is_covered = true;
+        for (who, change) in &changes {
+            let is_short = terms(*who).is_none_or(|(room, _)| demand.is_limited && change.exceeds(room));
+            if is_short && terms(*who).is_some() && self.has_refused(*who) {
+                return Err(FsError::OverQuota);
+            }
+            is_covered &= !is_short;
+        }
+        Ok(is_covered.then_some(changes))
+    }
+
+    pub(crate) fn has_refused(&self, who: Who) -> bool {
+        self.refused.get(&who).is_some_and(|at| at.elapsed() < REFUSAL)
+    }
+
+    pub(crate) fn refuse(&mut self, accounts: Vec<Who>) {
+        self.refused.retain(|_, at| at.elapsed() < REFUSAL);
+        accounts.into_iter().for_each(|who| _ = self.refused.entry(who).or_insert_with(Instant::now));
+    }
+
+    pub(crate) fn settled(&mut self, who: Who, part: Unsettled) {
+        let own = &mut self.accounts.entry(who).or_default().unsettled;
+        own.all = own.all - part.all;
+        add_recent(&mut own.recent, (part.recent.0, -part.recent.1));
+    }
+}
+
+/// This node's part of the quotas.
+#[derive(Default)]
+pub(crate) struct Shares {
+    pub(crate) state: Mutex<State>,
+    /// Held by the task that talks to the ledger. Never held during a recall, because two nodes may recall each other.
+    pub(crate) turn: tokio::sync::Mutex<()>,
+    pub(crate) recall: OnceLock<Recall>,
+}
+
+impl Shares {
+    /// Runs a commit if the shares cover its transfers, and charges them.
+    pub(crate) fn spend(
+        &self,
+        life: Life,
+        counting: Option<Cut>,
+        transfers: Vec<Transfer>,
+        is_limited: bool,
+        commit: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let (mut state, demand) = (self.state.lock(), Demand { transfers, is_limited });
+        let Some(changes) = state.follow(life).cover(&demand)? else {
+            return if state.is_lax && demand.only_reduces() { commit() } else { Err(FsError::NeedsShare(demand.into())) };
+        };
+        commit()?;
+        state.slot = Some(Instant::now());
+        for (who, change) in changes {
+            let local = state.accounts.entry(who).or_default();
+            local.unsettled.all = local.unsettled.all + change;
+            counting.into_iter().for_each(|count| add_recent(&mut local.unsettled.recent, (count, change)));
+            local.terms = local.terms.map(|(room, parent)| (room - change, parent));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn unsettled(&self, who: Who) -> Amount {
+        self.state.lock().accounts.get(&who).map_or(Amount::ZERO, |local| local.unsettled.all)
+    }
+}
