@@ -1,6 +1,7 @@
 //! Looking up names, and reading attributes, link targets and free space.
 
 use super::access::Access;
+use super::trees::Need;
 use super::{FileSystem, Locks};
 use crate::error::{FsError, Result};
 use crate::store::directory::check_name;
@@ -60,14 +61,14 @@ impl FileSystem {
             work.load_dir(parent).await?;
             // Rule 2: judge all candidates, flagged or not.
             let Some(resolved) = work.resolve(parent, name, Mode::Shared).await? else {
-                work.visits(parent, name).await;
+                work.missed(parent, name, Need::Attributes).await;
                 is_counted = true;
                 locks.need(work.needs);
                 continue;
             };
             let winner = resolved.winner().ok_or(FsError::NotFound)?.ino;
             if work.tx.has_fetched() && !is_counted {
-                work.visits(parent, name).await;
+                work.missed(parent, name, Need::Attributes).await;
             }
             return Ok(work.inode(winner)?.attributes());
         }

@@ -46,7 +46,6 @@ mod rescue;
 mod stream;
 mod time;
 mod trees;
-mod walk;
 mod work;
 pub mod xattr;
 
@@ -142,8 +141,7 @@ pub struct State {
     names: Mutex<Names>,
     /// Sequential readers, for read-ahead.
     streams: stream::Streams,
-    /// Programs that visit the entries of a directory, for prefetching.
-    walks: walk::Walks,
+    /// Programs that visit the entries of a directory or a tree, for prefetching.
     trees: trees::Trees,
     /// Replaced files that stay open for a moment.
     lingering: linger::Lingering,
@@ -284,7 +282,6 @@ impl FileSystem {
             opens: Mutex::default(),
             names: Mutex::default(),
             streams: stream::Streams::default(),
-            walks: walk::Walks::default(),
             trees: trees::Trees::default(),
             lingering: linger::Lingering::default(),
             accesses: access::Accesses::default(),

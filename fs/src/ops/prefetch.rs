@@ -6,12 +6,12 @@
 //!
 //! Excludes: the choice of the directories (`trees`).
 
-use super::FileSystem;
 use super::trees::{Fetched, HEAD_BLOCKS, Need, Place, Wave};
+use super::{FileSystem, Work};
 use crate::error::Result;
-use crate::store::directory::{self, Entry};
+use crate::store::directory::{self, Entry, SLOT_MAX};
 use crate::store::extent::{self, written_blocks};
-use crate::store::inode::{Body, FileKind, Ino};
+use crate::store::inode::{Body, FileKind, Ino, Inode};
 use crate::store::transaction::Source;
 use cluster::{BlockNo, BoxFuture};
 use sld::{Mode, ObjectId};
@@ -21,6 +21,50 @@ use std::time::Duration;
 const WAVE_TIME: Duration = Duration::from_secs(3);
 /// The prefetch stops if other nodes take back this many tokens during one wave.
 const CONTENTION_MAX: u64 = 4;
+/// The number of entries that one miss prefetches.
+const AHEAD: usize = 64;
+/// The rough number of names in a block of a directory.
+const NAMES_PER_BLOCK: u64 = 32;
+
+impl Work<'_> {
+    /// Call this when a look-up or a removal must wait for an inode or its token. If a program walks through the directory, this
+    /// prefetches the files that follow.
+    pub(super) async fn missed(&self, dir: Ino, name: &[u8], mut need: Need) {
+        let Some(inode) = self.inodes.get(&dir) else { return };
+        let (fs, hash) = (self.fs, self.fs.hash.of(name));
+        if need != Need::Removal {
+            let Ok((bucket, _)) = directory::bucket(self.tx.source(), inode, hash).await else { return };
+            // A program that wants only names still looks each directory up.
+            if bucket.of(name).all(|entry| entry.kind == FileKind::Directory) {
+                need = Need::Names;
+            }
+        }
+        if !fs.trees.missed_name(dir, need, hash, (inode.blocks + 1) * NAMES_PER_BLOCK, fs.now().as_nanos()) {
+            return;
+        }
+        let entries = self.following(inode, hash).await;
+        let mode = if need == Need::Removal { Mode::Exclusive } else { Mode::Shared };
+        fs.disk.ask_ahead(&Vec::from_iter(entries.iter().map(|(_, entry)| (entry.ino.object(), mode))));
+        match entries.last() {
+            Some((last, _)) if need == Need::Removal => fs.trees.asked_up_to(dir, *last),
+            _ => fs.disk.read_ahead(&Vec::from_iter(entries.iter().map(|(_, entry)| (entry.ino.object(), entry.ino.block())))),
+        }
+    }
+
+    /// The hashes and entries of the files after a name, in the order of the listing. Other nodes may be working in directories
+    /// among them, so it leaves these out.
+    async fn following(&self, dir: &Inode, hash: u64) -> Vec<(u64, Entry)> {
+        let listing = directory::list(self.tx.source(), dir, hash | u64::from(SLOT_MAX), AHEAD);
+        // Blocks that are not in memory keep loading, and serve a later call. Later operations report their errors.
+        let listed = tokio::select! {
+            biased;
+            listed = listing => listed.unwrap_or_default(),
+            () = std::future::ready(()) => Vec::new(),
+        };
+        let entries = listed.into_iter().flat_map(|name| name.candidates.into_iter().map(move |entry| (name.hash, entry)));
+        entries.filter(|(_, entry)| entry.kind != FileKind::Directory).collect()
+    }
+}
 
 impl FileSystem {
     /// Prefetches for all programs that walk through trees. Never returns.

@@ -1,6 +1,7 @@
 //! Removing names: unlink and rmdir.
 
 use super::time::next_timestamp;
+use super::trees::Need;
 use super::{Caller, FileSystem, Locks, Work};
 use cluster::BoxFuture;
 
@@ -54,7 +55,7 @@ impl FileSystem {
             let mut work = self.begin(&mut locks).await?;
             work.load_dir(parent).await?;
             let Some(resolved) = work.resolve_damaged(parent, name, Mode::Exclusive).await? else {
-                work.removes(parent, name).await;
+                work.missed(parent, name, Need::Removal).await;
                 locks.need(work.needs);
                 continue;
             };

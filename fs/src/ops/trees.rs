@@ -3,9 +3,11 @@
 //! A listing continues the walk that has listed the directory above it, or begins a new one. A walk earns *credit* with each name
 //! and block that its program uses, and the prefetch spends it. So a program that stops early has caused little waste.
 //!
+//! A program can also visit names that it has not listed here. It counts as walking once it has missed enough of one directory.
+//!
 //! Bounds: `WALKS_MAX` walks, each with `DIRECTORIES_MAX` directories. The prefetch leads by a few times `CREDIT_MAX` blocks.
 //!
-//! Excludes: the fetches (`prefetch`), names that a program visits without a listing (`walk`).
+//! Excludes: the fetches (`prefetch`), and the data of large files (`stream`).
 
 use crate::store::inode::Ino;
 use lru::LruCache;
@@ -18,6 +20,13 @@ const WALKS_MAX: usize = 8;
 const DIRECTORIES_MAX: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
 /// A pause after which a walk is over, in nanoseconds.
 const PAUSE: u64 = 3_000_000_000;
+/// The number of directories whose misses are counted.
+const WATCHED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+/// A pause after which the misses in a directory are forgotten, in nanoseconds.
+const MISS_PAUSE: u64 = 1_000_000_000;
+/// A program counts as walking after it has missed this many entries, and this fraction of the directory (1/16).
+const MISSES: u64 = 4;
+const PART: u64 = 16;
 /// The prefetch leaves a directory only after the program has gone down this often.
 const DESCENTS: u32 = 2;
 /// A program counts as a reader after it has had to wait for this many files.
@@ -52,6 +61,31 @@ struct Directory {
     is_listed: bool,
     /// Whether the directory is in `todo`, or was there since the need last rose.
     is_planned: bool,
+}
+
+/// The entries of one directory that programs have had to wait for.
+#[derive(Clone, Copy, Debug, Default)]
+struct Misses {
+    at: u64,
+    visits: u64,
+    removals: u64,
+    /// The hashes of the name that was removed last, and of the last name that was prefetched.
+    removed: u64,
+    asked: u64,
+}
+
+impl Misses {
+    /// A program that removes all entries follows the order of the listing. Other programs remove only some files, so this node
+    /// must not take the tokens of the rest.
+    fn removes_all(&mut self, names: u64, hash: u64) -> bool {
+        // Hashes are evenly distributed over the positive numbers.
+        let follows = |last: u64| hash > last && hash - last < i64::MAX as u64 / names.max(1) * 8;
+        if !(follows(self.removed) || follows(self.asked) || (self.removed < hash && hash <= self.asked)) {
+            (self.removals, self.asked) = (0, 0);
+        }
+        (self.removals, self.removed) = (self.removals + 1, hash);
+        self.removals >= MISSES
+    }
 }
 
 #[derive(Debug)]
@@ -149,10 +183,17 @@ pub(super) struct Fetched {
 }
 
 /// The walks on this node. The most recent one is the last.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Trees {
     walks: Mutex<Vec<Walk>>,
+    misses: Mutex<LruCache<u64, Misses>>,
     is_due: Notify,
+}
+
+impl Default for Trees {
+    fn default() -> Self {
+        Trees { walks: Mutex::default(), misses: Mutex::new(LruCache::sparse(WATCHED_MAX)), is_due: Notify::new() }
+    }
 }
 
 /// Counts the names of a listing.
@@ -220,7 +261,7 @@ impl Trees {
     }
 
     /// Whether a program has just listed a directory.
-    pub(super) fn has_listed(&self, dir: Ino, now: u64) -> bool {
+    fn has_listed(&self, dir: Ino, now: u64) -> bool {
         self.walks.lock().iter().any(|walk| walk.path.contains(&dir) && now.saturating_sub(walk.at) <= PAUSE)
     }
 
@@ -233,6 +274,27 @@ impl Trees {
         // A program that removes no directory takes single files, and other nodes may want the rest.
         let takes_all = |walk: &Walk| walk.has_removed && walk.path.len() > 1;
         self.step(dir, |walk| walk.missed(if need == Need::Removal && !takes_all(walk) { Need::Attributes } else { need }));
+    }
+
+    /// Like `missed`, for the name with this hash among roughly `names`. Returns whether the program will want those that follow.
+    pub(super) fn missed_name(&self, dir: Ino, need: Need, hash: u64, names: u64, now: u64) -> bool {
+        self.missed(dir, need);
+        if need == Need::Names {
+            return false;
+        }
+        let mut all = self.misses.lock();
+        let misses = all.get_or_insert_mut(dir.0, Misses::default);
+        *misses = Misses { at: now, ..if now.saturating_sub(misses.at) > MISS_PAUSE { Misses::default() } else { *misses } };
+        if need == Need::Removal {
+            return misses.removes_all(names, hash);
+        }
+        misses.visits += 1;
+        misses.visits >= MISSES.max(names / PART) || self.has_listed(dir, now)
+    }
+
+    /// Notes the last name that this node has prefetched for a removal. The next miss probably follows it.
+    pub(super) fn asked_up_to(&self, dir: Ino, hash: u64) {
+        self.misses.lock().get_mut(&dir.0).into_iter().for_each(|misses| misses.asked = hash);
     }
 
     /// Notes that a program begins to read a file of `blocks` blocks in `dir`.
@@ -299,6 +361,23 @@ mod tests {
         trees.opened(Ino(1), Ino(1), 0);
         dirs.iter().for_each(|dir| trees.opened(Ino(*dir), Ino(1), 0));
         trees
+    }
+
+    #[test]
+    fn only_directory_walks_trigger_prefetch() {
+        let trees = Trees::default();
+        let visit = |dir, names, now| trees.missed_name(Ino(dir), Need::Attributes, 0, names, now);
+        let visits = |dir, names| (0..8).filter(|step| visit(dir, names, MISS_PAUSE + step)).count();
+        assert_eq!((visits(1, 30), visits(2, 100), visits(3, 1_000_000)), (5, 3, 0));
+        assert!(!visit(1, 30, 3 * MISS_PAUSE), "the first one after a pause");
+        let gap = i64::MAX as u64 / 100;
+        let removals =
+            |dir, places: [u64; 5]| places.map(|at| trees.missed_name(Ino(dir), Need::Removal, at * gap, 100, MISS_PAUSE));
+        assert_eq!(removals(4, [10, 12, 13, 15, 16]), [false, false, false, true, true]);
+        trees.asked_up_to(Ino(4), 60 * gap);
+        assert_eq!(removals(4, [17, 40, 61, 62, 90]), [true, true, true, true, false]);
+        assert_eq!(removals(5, [10, 30, 50, 70, 90]), [false; 5], "a program takes some files");
+        assert_eq!(removals(6, [30, 20, 22, 23, 10]), [false; 5], "workers take single files");
     }
 
     #[test]
