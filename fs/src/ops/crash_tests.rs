@@ -16,6 +16,7 @@ use super::*;
 use crate::store::inode::FileKind;
 use crate::testing::crash::Graph;
 use crate::upkeep::gc::{GcOptions, GcReport};
+use cluster::prng::Prng;
 use sld::testing::{Image, MemoryDisk};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -259,21 +260,12 @@ fn explained(start: &Names, done: &[Done], dir2: Dir2, required: &BTreeSet<usize
     })
 }
 
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        ((self.0 >> 33) as usize) % bound.max(1)
-    }
-}
-
 struct Checker {
     states: usize,
     dirs: Vec<Ino>,
     /// Number of directories in which operations are tried: 2, or 3 if one comes and goes.
     count: usize,
-    rng: Rng,
+    rng: Prng,
     /// Number of states after which no crashed state is used for further operations.
     limit: usize,
     /// Number of incarnations of the node. Each one after the first starts from a crash state.
@@ -308,7 +300,7 @@ impl Checker {
         let graph = Graph::new(&operations);
         let states = match graph.all_closed(max_states) {
             Some(all) => all,
-            None => (0..max_states).map(|_| graph.random_closed(self.rng.below(usize::MAX) as u64)).collect(),
+            None => (0..max_states).map(|_| graph.random_closed(self.rng.next_u64())).collect(),
         };
         // Simulate an fsync of the inode under each name. The closure of what it flushes must contain all operations on that name.
         let mut synced = Vec::new();
@@ -356,7 +348,7 @@ impl Checker {
             if phase + 1 < self.phases && self.states < self.limit && self.rng.below(8) == 0 {
                 let ops = all_ops(self.count);
                 for _ in 0..3 {
-                    let op = ops[self.rng.below(ops.len())];
+                    let op = ops[self.rng.below(ops.len() as u64) as usize];
                     Box::pin(self.run(&image, dir2, &[op], 60, phase + 1)).await;
                 }
             }
@@ -406,7 +398,8 @@ async fn crashes_during_two_operations_are_legal() {
     for filler in FILLERS {
         for start in STARTS {
             let (image, dirs) = base(filler, start).await;
-            let mut checker = Checker { states: 0, dirs, count: 2, rng: Rng(filler.0 as u64 + 7), phases: 1, limit: budget(200) };
+            let mut checker =
+                Checker { states: 0, dirs, count: 2, rng: Prng::new(filler.0 as u64 + 7), phases: 1, limit: budget(200) };
             // This order lets a small budget sample evenly.
             for round in 0..ops.len() {
                 for (number, first) in ops.iter().enumerate() {
@@ -426,9 +419,9 @@ async fn random_sequences(count: usize, states: usize) {
     for (filler, seed) in FILLERS.into_iter().zip(1..) {
         for start in STARTS {
             let (image, dirs) = base(filler, start).await;
-            let mut checker = Checker { states: 0, dirs, count, rng: Rng(seed), phases: 3, limit: budget(states) };
+            let mut checker = Checker { states: 0, dirs, count, rng: Prng::new(seed), phases: 3, limit: budget(states) };
             while checker.states < checker.limit {
-                let length = 3 + checker.rng.below(2);
+                let length = 3 + checker.rng.below(2) as usize;
                 let mut sequence = Vec::new();
                 let (mut names, mut dir2) = (Names::new(), None);
                 let mut fresh = 100;
@@ -438,7 +431,7 @@ async fn random_sequences(count: usize, states: usize) {
                 }
                 // Choose the operations with a model that has no inodes.
                 while sequence.len() < length {
-                    let op = ops[checker.rng.below(ops.len())];
+                    let op = ops[checker.rng.below(ops.len() as u64) as usize];
                     if possible(&names, dir2, op) {
                         fresh += 1;
                         apply(&mut names, op, Some((Ino(0), fresh)));
@@ -481,7 +474,8 @@ async fn known_counterexamples_never_happen() {
     for filler in FILLERS {
         let (image, dirs) = base(filler, &[]).await;
         for case in cases {
-            let mut checker = Checker { states: 0, dirs: dirs.clone(), count: 2, rng: Rng(5), phases: 2, limit: budget(200) };
+            let mut checker =
+                Checker { states: 0, dirs: dirs.clone(), count: 2, rng: Prng::new(5), phases: 2, limit: budget(200) };
             assert!(checker.run(&image, None, case, 100, 0).await);
         }
     }

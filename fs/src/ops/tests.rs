@@ -277,11 +277,8 @@ async fn concurrent_operations_leave_no_damage() {
         .map(|task| {
             let (fs, dirs) = (fs.clone(), dirs.clone());
             tokio::spawn(async move {
-                let mut state = task * 7919 + 1;
-                let mut below = |bound: usize| {
-                    state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-                    ((state >> 33) as usize) % bound
-                };
+                let mut random = cluster::prng::Prng::new(task);
+                let mut below = |bound: u64| random.below(bound) as usize;
                 for _ in 0..600 {
                     let (from, to) = (dirs[below(4)], dirs[below(4)]);
                     let names: [&[u8]; 6] = [b"x", b"y", b"z", b"a", b"b", b"dir"];

@@ -83,13 +83,8 @@ impl Graph {
     /// A random closed set.
     #[must_use]
     pub fn random_closed(&self, seed: u64) -> BTreeSet<usize> {
-        let mut state = seed | 1;
-        let mut next = || {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state
-        };
+        let mut random = cluster::prng::Prng::new(seed);
+        let mut next = || random.next_u64();
         let count = self.versions.len() as u64;
         let wanted = next() % 4;
         let limit = if count == 0 { 0 } else { next() % (count + 1) };

@@ -1,6 +1,7 @@
-//! Shared by the tests of operations: a file system in memory, and random numbers from a seed.
+//! Shared by the tests of operations: a file system in memory.
 
 use crate::{Caller, FileSystem, FormatParams, Ino, NewNode, SetAttributes, Time};
+use cluster::prng::Prng;
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use parking_lot::Mutex;
 use sld::testing::{Image, MemoryDisk};
@@ -64,25 +65,10 @@ impl Fixture {
     }
 }
 
-/// Random numbers from a seed (xorshift).
-pub(crate) struct Random(u64);
-
-impl Random {
-    pub(crate) fn new(seed: u64) -> Self {
-        Random((seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    pub(crate) fn below(&mut self, limit: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) % limit.max(1)
-    }
-
-    pub(crate) fn bytes(&mut self, len: u64) -> Vec<u8> {
-        let start = self.below(250) as u8;
-        (0..len).map(|i| start.wrapping_add((i / 7) as u8) | 1).collect()
-    }
+/// Bytes that are never zero, and differ from call to call.
+pub(crate) fn some_bytes(random: &mut Prng, len: u64) -> Vec<u8> {
+    let start = random.below(250) as u8;
+    (0..len).map(|i| start.wrapping_add((i / 7) as u8) | 1).collect()
 }
 
 /// A disk in memory that records how it is used, and that can cut off the node. The next `times` requests for tokens then

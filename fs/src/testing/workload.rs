@@ -2,14 +2,15 @@
 //!
 //! Long names and scattered writes make the trees split early.
 
-use super::fixture::Random;
 use crate::ops::Detail;
 use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::xattr::SetMode;
+use crate::testing::fixture::some_bytes;
 use crate::{
     Attributes, Caller, FileKind, FileSystem, FsError, Ino, NewNode, OpenFlags, RenameFlags, Result, SetAttributes, Time,
 };
 use bytes::Bytes;
+use cluster::prng::Prng;
 use std::collections::BTreeMap;
 
 const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
@@ -53,7 +54,7 @@ impl Listing {
 
 /// The state of a random sequence of operations.
 pub(crate) struct Workload {
-    pub(crate) random: Random,
+    pub(crate) random: Prng,
     /// The directories that it uses. Some may be gone.
     pub(crate) dirs: Vec<Ino>,
     /// Its open files. `None` if it must open none, because a disk in memory hides them from other nodes.
@@ -66,7 +67,7 @@ fn name(number: u64) -> Vec<u8> {
 
 impl Workload {
     pub(crate) fn new(seed: u64, dirs: Vec<Ino>) -> Workload {
-        Workload { random: Random::new(seed), dirs, open: Some(Vec::new()) }
+        Workload { random: Prng::new(seed), dirs, open: Some(Vec::new()) }
     }
 
     /// Runs one step. Returns only the errors that no wrong name explains.
@@ -145,7 +146,7 @@ impl Workload {
         let write = async |at, bytes: Vec<u8>| fs.write(ino, at, Payload::new(0, &bytes), false).await.map(drop);
         let attribute = format!("user.{}", random.below(3));
         match (random.below(20), &mut self.open) {
-            (0, _) => write(At::End, random.bytes(len % (3 * BLOCK))).await,
+            (0, _) => write(At::End, some_bytes(random, len % (3 * BLOCK))).await,
             (1 | 2, _) => fs.truncate(ino, offset).await.map(drop),
             (3, _) => fs.allocate(ino, Allocate::Punch, offset, len, true).await,
             (4, _) => fs.allocate(ino, Allocate::Zero, offset, len, false).await,
@@ -154,11 +155,11 @@ impl Workload {
             (6, _) if len.is_multiple_of(3) => fs.allocate(ino, Allocate::Reserve, 0, 520 * BLOCK, true).await,
             (7, _) => {
                 for block in (offset % 2..random.below(260)).step_by(2) {
-                    write(At::Offset(block * BLOCK), random.bytes(9)).await?;
+                    write(At::Offset(block * BLOCK), some_bytes(random, 9)).await?;
                 }
                 Ok(())
             }
-            (8 | 9, _) => fs.set_xattr(ino, attribute.as_bytes(), &random.bytes(len % 9000), SetMode::Any).await,
+            (8 | 9, _) => fs.set_xattr(ino, attribute.as_bytes(), &some_bytes(random, len % 9000), SetMode::Any).await,
             (10, _) => fs.remove_xattr(ino, attribute.as_bytes()).await,
             (11, _) => {
                 let owner = SetAttributes { uid: Some(caller.uid), gid: Some(caller.gid), ..SetAttributes::default() };
@@ -174,7 +175,7 @@ impl Workload {
                 fs.make_nameless(&caller, dir, 0o600).await.map(|new| open.push(new.ino))
             }
             (13, Some(open)) => fs.open(ino, OpenFlags::default()).await.map(|_| open.push(ino)),
-            _ => write(At::Offset(offset), random.bytes(len)).await,
+            _ => write(At::Offset(offset), some_bytes(random, len)).await,
         }
     }
 }

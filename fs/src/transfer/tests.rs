@@ -4,9 +4,11 @@ use crate::ops::Detail;
 use crate::ops::Flags;
 use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::xattr::SetMode;
-use crate::testing::fixture::{Fixture, Random, fixture};
+use crate::testing::fixture::some_bytes;
+use crate::testing::fixture::{Fixture, fixture};
 use crate::{Caller, FileKind, FileSystem, FsError, Ino, NewNode, RenameFlags, SetAttributes, SetTime, Time};
 use cluster::config::{Snapshot, Title};
+use cluster::prng::Prng;
 use sld::Disk;
 
 pub(crate) fn path(text: &str) -> Path {
@@ -87,7 +89,7 @@ impl Fixture {
     }
 
     /// Tries random changes. `keeps` has the names that stay directories.
-    pub(crate) async fn churn(&self, random: &mut Random, steps: u32, rights: Rights, keeps: &[&str]) {
+    pub(crate) async fn churn(&self, random: &mut Prng, steps: u32, rights: Rights, keeps: &[&str]) {
         for _ in 0..steps {
             let all = walk(&self.fs, self.fs.root()).await;
             match Box::pin(self.change(random, &all, rights, keeps)).await {
@@ -98,7 +100,7 @@ impl Fixture {
         }
     }
 
-    async fn change(&self, random: &mut Random, all: &[Found], rights: Rights, keeps: &[&str]) -> crate::Result<()> {
+    async fn change(&self, random: &mut Prng, all: &[Found], rights: Rights, keeps: &[&str]) -> crate::Result<()> {
         let (fs, caller) = (&self.fs, &Caller::default());
         let mut pick = |is_fit: &dyn Fn(&Found) -> bool| {
             let fit = Vec::from_iter(all.iter().filter(|found| is_fit(found)));
@@ -111,7 +113,7 @@ impl Fixture {
         let (one, other) = (pick(&is_loose), pick(&is_loose));
         let last = |found: &Found| found.path.split().unwrap().1;
         let (name, scale) = ([b'a' + random.below(6) as u8], [50, 5000, 40_000][random.below(3) as usize]);
-        let round = |random: &mut Random| random.below(scale) & if random.below(3) == 0 { !4095 } else { !0 };
+        let round = |random: &mut Prng| random.below(scale) & if random.below(3) == 0 { !4095 } else { !0 };
         let (offset, len) = (round(random), round(random).max(1));
         let make = async |node| fs.make(caller, dir, &name, node, 0o777).await.map(drop);
         let set = async |ino, set| fs.set_attributes(caller, ino, set).await.map(drop);
@@ -122,7 +124,7 @@ impl Fixture {
                 make(NewNode::Special { kind: FileKind::CharDevice, rdev: offset as u32 }).await
             }
             (4, ..) => make(NewNode::Special { kind: FileKind::Fifo, rdev: 0 }).await,
-            (5..9, Some(file), _) => self.write_at(file, offset, &random.bytes(len)).await,
+            (5..9, Some(file), _) => self.write_at(file, offset, &some_bytes(random, len)).await,
             (9..11, Some(file), _) => fs.truncate(file, offset).await.map(drop),
             (11..13, Some(file), _) => {
                 let what = [Allocate::Punch, Allocate::Zero, Allocate::Reserve][random.below(3) as usize];
@@ -137,7 +139,8 @@ impl Fixture {
             }
             (20, ..) if len % 3 == 0 => fs.remove_xattr(plain.ino, b"user.a").await,
             (20, ..) => {
-                fs.set_xattr(plain.ino, [b"user.a", b"user.b"][len as usize % 2], &random.bytes(len % 1500), SetMode::Any).await
+                fs.set_xattr(plain.ino, [b"user.a", b"user.b"][len as usize % 2], &some_bytes(random, len % 1500), SetMode::Any)
+                    .await
             }
             (21, ..) => {
                 set(plain.ino, SetAttributes { mode: Some(0o500 | offset as u32 & 0o7777), ..SetAttributes::default() }).await

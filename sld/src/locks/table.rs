@@ -200,13 +200,8 @@ mod tests {
 
     #[test]
     fn the_table_matches_a_per_byte_model() {
-        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut next = |n: u64| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state % n
-        };
+        let mut random = cluster::prng::Prng::new(1);
+        let mut next = |n: u64| random.below(n);
         for _ in 0..200 {
             let mut table = LockTable::default();
             let mut model = Bytes::default();

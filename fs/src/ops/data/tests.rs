@@ -5,8 +5,10 @@ use crate::store::extent;
 use crate::store::extent::RESIDUE;
 use crate::store::format::FILE_SIZE_MAX;
 use crate::testing::crash::Graph;
-use crate::testing::fixture::{Fixture, Random, fixture};
+use crate::testing::fixture::some_bytes;
+use crate::testing::fixture::{Fixture, fixture};
 use crate::{Body, Ino, Source};
+use cluster::prng::Prng;
 use sld::testing::Image;
 use sld::{Content, Kind, ObjectId, Write};
 use std::collections::BTreeMap;
@@ -44,7 +46,7 @@ impl Model {
         self.bytes[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
-    async fn step(&mut self, f: &Fixture, random: &mut Random, span: u64) {
+    async fn step(&mut self, f: &Fixture, random: &mut Prng, span: u64) {
         let fs = &f.fs;
         let at = random.below(span);
         let len = match random.below(8) {
@@ -57,19 +59,19 @@ impl Model {
         let size = self.bytes.len() as u64;
         match random.below(12) {
             0..5 => {
-                let bytes = random.bytes(len);
+                let bytes = some_bytes(random, len);
                 fs.write(self.ino, At::Offset(at), Payload::new(at, &bytes), false).await.unwrap();
                 self.put(at as usize, &bytes);
             }
             5 => {
-                let bytes = random.bytes(len);
+                let bytes = some_bytes(random, len);
                 // Split the payload for the wrong offset, as the kernel does if its file size is stale.
                 let place = fs.write(self.ino, At::End, Payload::new(at, &bytes), false).await.unwrap();
                 assert_eq!(place, size);
                 self.put(size as usize, &bytes);
             }
             6 => {
-                let bytes = random.bytes(len);
+                let bytes = some_bytes(random, len);
                 fs.write(self.ino, At::Within(at), Payload::new(at, &bytes), false).await.unwrap();
                 let end = size.min(at + len);
                 if at < end {
@@ -159,7 +161,7 @@ fn run<F: Future<Output = ()>>(future: F) {
 fn random_operations_match_a_vector() {
     run(async {
         for seed in 0..8 {
-            let mut random = Random::new(seed);
+            let mut random = Prng::new(seed);
             let f = fixture(&[20_000, 20_000]).await;
             let free = f.disk_free().await;
             let mut files = Vec::new();
@@ -429,7 +431,7 @@ fn writing_clears_setuid_and_updates_times() {
 fn crashes_never_share_or_mix_up_blocks() {
     run(async {
         for seed in 0..6u64 {
-            let mut random = Random::new(seed + 1000);
+            let mut random = Prng::new(seed + 1000);
             let f = fixture(&[40_000]).await;
             if seed % 3 == 0 {
                 f.fs.free_in_background();
@@ -520,11 +522,11 @@ fn extended_attributes_match_a_map() {
         let ino = f.file(b"a").await;
         let fs = &f.fs;
         let mut model: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-        let mut random = Random::new(5);
+        let mut random = Prng::new(5);
         for _ in 0..400 {
             let name = format!("user.{}", random.below(12)).into_bytes();
             let len = [0, 3, 40, 200, 5000, 65_536][random.below(6) as usize];
-            let value = random.bytes(len);
+            let value = some_bytes(&mut random, len);
             let total: usize = model.values().map(Vec::len).sum();
             match random.below(4) {
                 0 => {

@@ -3,6 +3,7 @@ use crate::store::format::Time;
 use crate::store::inode::Ino;
 use crate::store::inode::Inode;
 use cluster::MirrorId;
+use cluster::prng::Prng;
 use proptest::prelude::*;
 use sld::Disk;
 use sld::testing::MemoryDisk;
@@ -146,21 +147,12 @@ fn a_tall_tree_grows_and_shrinks() {
     });
 }
 
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % bound
-    }
-}
-
 /// Makes a random change: inserts a key, or removes one that is there. Removals often take the lowest key of a range, so
 /// that leaves become empty.
 async fn change(
     disk: &MemoryDisk,
     inode: &mut Inode,
-    rng: &mut Rng,
+    rng: &mut Prng,
     model: &mut BTreeMap<u64, u8>,
     removing: bool,
     number: u8,
@@ -201,7 +193,7 @@ fn a_crash_keeps_durable_keys() {
     block_on(async {
         let sizes = [4096];
         for seed in 0..24 {
-            let mut rng = Rng(seed);
+            let mut rng = Prng::new(seed);
             let disk = MemoryDisk::new(&sizes);
             let mut inode = new_inode(&disk, 0o040_755).await;
             let mut model = BTreeMap::new();

@@ -1,11 +1,12 @@
 use super::*;
 use crate::ops::{Flags, xattr};
-use crate::testing::fixture::{Fixture, Random, fixture};
+use crate::testing::fixture::{Fixture, fixture};
 use crate::transfer::Scope;
 use crate::transfer::record::{Encoder, Facts, NewInode};
 use crate::transfer::tests::{Rights, path, records, walk};
 use crate::{FileKind, NewNode, RenameFlags, SetAttributes, Source, Time};
 use cluster::config::Snapshot;
+use cluster::prng::Prng;
 use rustix::fs::IFlags;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -145,7 +146,7 @@ async fn receive_in_parts(
     sides: (Option<&Snapshot>, &Snapshot),
     scope: &Scope,
     room: &Room,
-    random: &mut Random,
+    random: &mut Prng,
 ) -> Result<()> {
     let mut stream = f.try_stream(sides, scope, 0).await.unwrap();
     let all = records(&stream).unwrap();
@@ -166,7 +167,7 @@ async fn receive_in_parts(
 #[tokio::test]
 async fn random_trees_arrive_equal() {
     for seed in 0..std::env::var("FS_TRANSFER_SEEDS").map_or(8, |seeds| seeds.parse().unwrap()) {
-        let (f, room, mut random, case) = (fixture(&[6000]).await, Room::new(), Random::new(seed), format!("seed {seed}"));
+        let (f, room, mut random, case) = (fixture(&[6000]).await, Room::new(), Prng::new(seed), format!("seed {seed}"));
         let (scope, rights) = (Scope { dir: path(["", "sub"][seed as usize % 2]), only: None }, room.rights());
         for dir in ["sub", "sub/a", "sub/b"] {
             f.make_at(dir, NewNode::Directory).await;

@@ -9,9 +9,9 @@ use crate::ops::data::{At, Payload};
 use crate::ops::tests::{ROOT, clock, fresh};
 use crate::ops::xattr::SetMode;
 use crate::ops::{FileSystem, NewNode};
-use crate::testing::fixture::Random;
 use crate::{DirEntry, FileKind};
 use bytes::Bytes;
+use cluster::prng::Prng;
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::testing::{Image, MemoryDisk};
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,7 +86,7 @@ async fn read_all(fs: &FileSystem) -> Files {
 }
 
 /// Damages some blocks. Returns the owners of those that still have valid checksums.
-fn damage(disk: &MemoryDisk, image: &Image, older: &Image, random: &mut Random) -> Vec<u64> {
+fn damage(disk: &MemoryDisk, image: &Image, older: &Image, random: &mut Prng) -> Vec<u64> {
     let blocks: Vec<BlockNo> = image.keys().copied().collect();
     let mut hit = Vec::new();
     for _ in 0..=random.below(6) {
@@ -124,7 +124,7 @@ fn damage(disk: &MemoryDisk, image: &Image, older: &Image, random: &mut Random) 
 /// Returns whether the check has found damage.
 async fn survive(seed: u64, image: &Image, older: &Image) -> bool {
     let disk = MemoryDisk::from_image(&sizes(), image.clone());
-    let mut random = Random::new(seed);
+    let mut random = Prng::new(seed);
     let hit = damage(&disk, image, older, &mut random);
     let is_known = hit.is_empty();
     let fs = FileSystem::open_damaged(Arc::new(disk.clone()), clock()).await;

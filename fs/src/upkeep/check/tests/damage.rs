@@ -6,7 +6,7 @@ use crate::ops::{LOST_AND_FOUND, RenameFlags};
 use crate::store::directory::Bucket;
 use crate::store::inode::{FileKind, HAS_CAPABILITY};
 use crate::testing::crash::Graph;
-use crate::testing::fixture::Random;
+use cluster::prng::Prng;
 use std::sync::Arc;
 
 const PIECES: u64 = 200;
@@ -201,7 +201,7 @@ async fn repair_opens_a_cycle_of_directories() {
 async fn a_busy_file_system_is_clean() {
     let p = planted().await;
     let checker = FileSystem::mount(Arc::new(CutOff::new(p.fs.memory().clone())), clock()).await.unwrap();
-    let (fs, mut random) = (&p.fs, Random::new(1));
+    let (fs, mut random) = (&p.fs, Prng::new(1));
     let work = async {
         loop {
             let [a, b] = [(); 2].map(|()| format!("{:0>100}", random.below(90)).into_bytes());
