@@ -146,7 +146,7 @@ fn simulated_code_avoids_tokio_watch() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
         // The simulator runs neither the daemon nor the file system's interface to the kernel.
-        if ["tools/", "daemon/", "fs/src/shell/"].iter().any(|room| name.starts_with(room)) {
+        if ["tools/", "daemon/", "fuse/"].iter().any(|room| name.starts_with(room)) {
             continue;
         }
         for (at, line) in text.lines().enumerate() {
@@ -182,6 +182,7 @@ fn cores_are_pure() {
         // Each product of `services` has a shell in its own folder.
         let in_product = inside.split_once('/').filter(|_| name.starts_with("services/src/"));
         let is_shell = in_product.is_some_and(|(_, rest)| rest == "shell.rs" || rest.starts_with("shell/"));
+        let is_shell = is_shell || name.starts_with("fs/src/transfer/receive");
         if is_shell || ["shell", "testing"].iter().any(|room| inside.starts_with(room)) || inside.contains("tests") {
             continue;
         }
@@ -200,6 +201,73 @@ fn cores_are_pure() {
         }
     }
     check(problems);
+}
+
+/// Rust compiles the body of an `async fn` again in each crate that awaits it. A crate at level 0 would even run its own,
+/// unoptimised copy.
+#[test]
+fn futures_leave_optimised_crates_in_boxes() {
+    // These only poll the caller's future, or wait for a notification.
+    const SMALL: [&str; 2] = ["cluster/src/watch.rs", "sld/src/calls.rs"];
+    let mut problems = Vec::new();
+    for (name, text) in sources() {
+        let is_optimised =
+            ["cluster/src/", "mirror/src/", "sld/src/", "fs/src/", "fuse/src/"].iter().any(|c| name.starts_with(c));
+        if !is_optimised || name.contains("test") || SMALL.contains(&name.as_str()) {
+            continue;
+        }
+        let public = text.match_indices("pub fn ").chain(text.match_indices("pub async fn ")).map(|(at, _)| (at, false));
+        for (at, is_trait) in public.chain(text.match_indices("\npub trait ").map(|(at, _)| (at + 1, true))) {
+            let item = text[at..].split(if is_trait { "\n}" } else { " {" }).next().unwrap_or_default();
+            if item.contains("async fn ") || item.contains("-> impl Future") {
+                problems.push(format!("{name}:{}: return a BoxFuture", text[..at].lines().count() + 1));
+            }
+        }
+    }
+    check(problems);
+}
+
+/// An optimised crate would link the unoptimised generic functions of such a dependency, even `Vec::len`.
+#[test]
+fn optimised_crates_depend_on_optimised_ones() {
+    let manifest = fs::read_to_string(root().join("Cargo.toml")).expect("the manifest can be read");
+    let trial = manifest.split("[profile.trial.package]").nth(1).and_then(|rest| rest.split("\n[").next()).unwrap_or_default();
+    let plain: Vec<&str> = trial.lines().filter_map(|line| line.strip_suffix(".opt-level = 0")).collect();
+    let tree = "tree --offline --package pulsar-tools --edges normal,no-proc-macro --prefix depth".split(' ');
+    let tree = std::process::Command::new(env!("CARGO")).args(tree).current_dir(root()).output().expect("cargo runs");
+    let tree = String::from_utf8_lossy(&tree.stdout);
+    assert!(plain.contains(&"pulsar-tools") && tree.contains("pulsar-fs"), "the profile or the crates were not found");
+    let (mut path, mut problems) = (Vec::new(), Vec::new());
+    for line in tree.lines() {
+        let (depth, rest) = line.split_at(line.find(|c: char| !c.is_ascii_digit()).unwrap_or(0));
+        let name = rest.split(' ').next().unwrap_or_default();
+        path.truncate(depth.parse().expect("a line begins with its depth"));
+        if let Some(user) = path.last().filter(|user| plain.contains(&name) && !plain.contains(user)) {
+            problems.push(format!("Cargo.toml: {user} is optimised, and depends on {name} at level 0"));
+        }
+        path.push(name);
+    }
+    check(problems);
+}
+
+#[test]
+fn parts_of_fs_import_only_downwards() {
+    const ORDER: [&str; 8] = ["charges", "error", "store", "ops", "upkeep", "snapshot", "quota", "transfer"];
+    let mut problems = Vec::new();
+    for (name, text) in sources().filter(|(name, _)| !name.contains("test") && !name.contains("random_damage")) {
+        let Some(own) = ORDER.iter().position(|part| name.starts_with(&format!("fs/src/{part}"))) else { continue };
+        let code = text.split("#[cfg(test)]\nmod ").next().unwrap_or_default();
+        let above = ORDER[own + 1..].iter().filter(|part| code.contains(&format!("crate::{part}::")));
+        problems.extend(above.map(|part| format!("{name}: imports {part}, which builds on {}", ORDER[own])));
+    }
+    check(problems);
+}
+
+/// No signature shows a task-local value, and a `spawn` silently loses it. The one exception only says why a call waits.
+#[test]
+fn no_task_local_value_switches_rules() {
+    let found = sources().filter(|(name, text)| text.contains("task_local!") && name != "sld/src/calls.rs");
+    check(found.map(|(name, _)| format!("{name}: pass an argument instead of a task-local value")).collect());
 }
 
 #[test]
