@@ -245,7 +245,7 @@ mod tests {
                 match ino {
                     ino if ino == file => drop(f.fs.read(ino, 0, 10).await.unwrap()),
                     ino if ino == link => drop(f.fs.read_link(ino).await.unwrap()),
-                    ino => f.fs.read_directory(ino, 0, &mut |_| true, Detail::Names).await.unwrap(),
+                    ino => f.fs.read_directory(ino, 0, &mut |_| true, crate::ops::Detail::Names).await.unwrap(),
                 }
                 let after = f.fs.attributes(ino).await.unwrap();
                 assert_eq!(after.atime > before.atime, round == 0, "round {round}");
@@ -273,7 +273,7 @@ mod tests {
                     if ino == file {
                         drop(fs.read(ino, 0, 10).await.unwrap());
                     } else {
-                        fs.read_directory(ino, 0, &mut |_| true, Detail::Names).await.unwrap();
+                        fs.read_directory(ino, 0, &mut |_| true, crate::ops::Detail::Names).await.unwrap();
                     }
                     fs.set_access_times().await;
                     *seen = fs.attributes(ino).await.unwrap().atime != at(1);

@@ -158,11 +158,14 @@ pub struct FileData {
 }
 
 impl FileData {
-    pub(crate) fn new(version: u64) -> Self {
+    /// No bytes yet, of this version of a file.
+    #[must_use]
+    pub fn new(version: u64) -> Self {
         FileData { parts: Vec::new(), len: 0, version }
     }
 
-    pub(crate) fn push(&mut self, part: Bytes) {
+    /// Appends bytes.
+    pub fn push(&mut self, part: Bytes) {
         if !part.is_empty() {
             self.len += part.len() as u64;
             self.parts.push(part);

@@ -184,7 +184,7 @@ async fn a_listing_is_a_snapshot() {
         fs.rename(&ROOT, root, b"a", root, b"d", RenameFlags::Replace).await.unwrap();
         drop(held);
     };
-    let (result, ()) = tokio::join!(fs.read_directory(root, 2, &mut sink, true), rename);
+    let (result, ()) = tokio::join!(fs.read_directory(root, 2, &mut sink, Detail::Attributes), rename);
     result.unwrap();
     listed.sort();
     assert_eq!(listed, [b"b", b"d"]);
@@ -201,7 +201,7 @@ async fn the_operations_may_move_between_threads() {
     send(fs.lookup(root, b"a")).await.unwrap_err();
     send(fs.make(&ROOT, root, b"a", NewNode::File, 0)).await.unwrap();
     send(fs.rename(&ROOT, root, b"a", root, b"b", RenameFlags::Replace)).await.unwrap();
-    send(fs.read_directory(root, 0, &mut sink, true)).await.unwrap();
+    send(fs.read_directory(root, 0, &mut sink, Detail::Attributes)).await.unwrap();
     send(fs.set_attributes(&ROOT, root, SetAttributes::default())).await.unwrap();
     send(fs.unlink(&ROOT, root, b"b")).await.unwrap();
     send(fs.fsync(root, false)).await.unwrap();
@@ -232,7 +232,9 @@ async fn changing_directories_are_listed_completely() {
             got.push(entry);
             got.len() < 997
         };
-        fs.read_directory(dir, cookie, &mut sink, round % 16 == 0).await.unwrap();
+        fs.read_directory(dir, cookie, &mut sink, if round % 16 == 0 { Detail::Attributes } else { Detail::Names })
+            .await
+            .unwrap();
         // The sink refused the last entry, so the next listing returns it again.
         let full = got.len() == 997;
         if full {

@@ -1,7 +1,6 @@
 use super::*;
 use fs::Author;
 use fs::FsError;
-use sld::{Content, Operation, Tag, Write, WriteClass};
 use std::process::{Child, Command};
 
 const FILE: Ino = Ino(1 << 32 | 7);
