@@ -1,7 +1,7 @@
 //! Failure domains. Nodes have labels such as `rack=a`. A file system with `spread=rack` wants its copies on nodes whose labels
 //! differ.
 //!
-//! Excludes: where the copies go (`planner`), and which nodes vote (`membership`).
+//! Excludes: where the copies go (`planner`), and which nodes vote (`consensus`).
 
 use super::{Applied, Config, MirrorInfo, Move, check_name, refuse};
 use crate::ids::{FsId, MirrorId, NodeId};

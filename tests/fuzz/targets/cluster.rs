@@ -1,4 +1,4 @@
-//! Fuzzes the decoders of `cluster` and `tools`.
+//! Fuzzes the decoders of `cluster`, `consensus` and `daemon`.
 
 #![no_main]
 

@@ -5,7 +5,7 @@
 //!
 //! A probe is a request for the roll (see `members`) with padding behind it. Earlier releases answer it with their roll.
 //!
-//! Excludes: the reaction to a broken path (`membership`).
+//! Excludes: the reaction to a broken path (`consensus`).
 
 use super::{RETRY, Shared};
 use crate::ids::NodeId;

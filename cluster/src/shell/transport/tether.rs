@@ -10,7 +10,7 @@
 //! - If the other machine disappears silently, its tether ends after a few seconds on both sides ([`keep_alive`]).
 //! - A tether to an old incarnation ends when the node learns of a later one.
 //!
-//! Excludes: the reaction to a dead process (`membership`), and conclusions from silence (heartbeats).
+//! Excludes: the reaction to a dead process (`consensus`), and conclusions from silence (heartbeats).
 
 use super::probe::Path;
 use super::{Shared, bulk};
