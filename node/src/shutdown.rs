@@ -154,7 +154,7 @@ impl Written {
             }
         }
         for (fs, loss) in &losses {
-            sld::with_last_known(name_files(node, fs, loss, LAST_WORDS)).await;
+            name_files(node, &fs.for_purpose(sld::Purpose::LastKnown), loss, LAST_WORDS).await;
         }
         !losses.is_empty()
     }

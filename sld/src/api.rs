@@ -321,9 +321,26 @@ impl TokenSet {
     }
 }
 
+/// The kind of work that a handle of a disk serves. Some kinds are exempt from a rule that protects programs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Purpose {
+    /// All rules apply.
+    #[default]
+    Ordinary,
+    /// Allocations use the suspect mirrors last, and so never wait for the end of a repair.
+    Repair,
+    /// Reads continue without the node's lease, with the contents in memory. They may be outdated, so this is only for reports.
+    LastKnown,
+}
+
 /// The shared logical disk of one file system, seen from one node. Callers use it as a trait object, so that the compiler
 /// translates the file operations only once.
 pub trait Disk: Any + Send + Sync {
+    /// Another handle of the same disk. Returns `None` if this disk treats all purposes alike.
+    fn for_purpose(&self, _purpose: Purpose) -> Option<Arc<dyn Disk>> {
+        None
+    }
+
     /// Gets all of the tokens, or none. `wants` may be in any order, and of duplicates the stronger one counts. Tokens
     /// are taken in the order of `ObjectId`, so that there are no deadlocks.
     ///

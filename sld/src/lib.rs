@@ -12,12 +12,11 @@ pub mod testing;
 pub mod tokens;
 
 pub use api::{
-    After, Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, RUN_MAX,
-    RUN_MIN, TokenSet, Upcalls, Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
+    After, Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Purpose,
+    RUN_MAX, RUN_MIN, TokenSet, Upcalls, Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
 };
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;
 pub use shell::{
-    Bequest, Claim, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, ReleaseError, Sld, Status, as_repair,
-    with_last_known,
+    Bequest, Claim, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, ReleaseError, Sld, Status,
 };

@@ -334,10 +334,10 @@ impl FileSystem {
         self.disk.clone()
     }
 
-    /// The same file system with the same state, through another handle of its disk.
+    /// The same file system with the same state, for work to which the disk applies other rules.
     #[must_use]
-    pub fn through(&self, disk: Arc<dyn Disk>) -> FileSystem {
-        FileSystem { disk, ..self.clone() }
+    pub fn for_purpose(&self, purpose: sld::Purpose) -> FileSystem {
+        FileSystem { disk: self.disk.for_purpose(purpose).unwrap_or_else(|| self.shared_disk()), ..self.clone() }
     }
 
     /// The same file system for one request of a program. Its operations follow the rules of its [`Call`].

@@ -50,7 +50,8 @@ impl Node {
             }
             tokio::time::sleep(LOOK).await;
         };
-        match sld::as_repair(repair::repair(name, &fs, found, &|| self.config().epoch == epoch, &mut tell(answers))).await {
+        let fs = fs.for_purpose(sld::Purpose::Repair);
+        match repair::repair(name, &fs, found, &|| self.config().epoch == epoch, &mut tell(answers)).await {
             Ok(report) if report.found == 0 => self.confirm_repair(id, began).await.map(|()| report),
             Err(FsError::Again) => Err(Failure::new(format!("{}: the cluster has changed meanwhile; run it again", what()))),
             done => done.context(what),

@@ -60,7 +60,7 @@ impl Node {
                 if !awaited(config, *id).is_empty() || pauses.get(id).is_some_and(|(_, end)| Instant::now() < *end) {
                     continue;
                 }
-                if let Err(failure) = sld::as_repair(self.repair_once(config, *id, &info.name, pauses.contains_key(id))).await {
+                if let Err(failure) = self.repair_once(config, *id, &info.name, pauses.contains_key(id)).await {
                     let pause = pauses.get(id).map_or(PAUSES.0, |(last, _)| PAUSES.1.min(*last * 2));
                     pauses.insert(*id, (pause, Instant::now() + pause));
                     let text = format!("{failure}; the next attempt follows in {}", humantime::format_duration(pause));
@@ -72,7 +72,7 @@ impl Node {
 
     async fn repair_once(self: &Arc<Self>, config: &Config, id: FsId, name: &str, is_repeated: bool) -> Outcome<()> {
         let what = || format!("the automatic repair of {name} has failed");
-        let (_, fs) = self.filesystem(name).await?;
+        let fs = self.filesystem(name).await?.1.for_purpose(sld::Purpose::Repair);
         let _turn = Collector::turn(&fs, id, name).await?;
         if self.config().suspects(id).is_empty() {
             return Ok(());

@@ -11,12 +11,12 @@ use super::meters;
 use super::node::Node;
 use super::search::Wanted;
 use crate::api::{
-    Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, TokenSet, Upcalls,
-    Usage, Use, Want, ZEROS,
+    Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Purpose, TokenSet,
+    Upcalls, Usage, Use, Want, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
-use crate::blocks::search::Situation;
+use crate::blocks::search::{Goal, Situation};
 use crate::blocks::vetting::Vetting;
 use crate::blocks::writeback::{FlushId, Settled, Ticket, WriteBack};
 use crate::blocks::young::Young;
@@ -535,6 +535,7 @@ pub struct Status {
 #[derive(Clone)]
 pub struct PulsarDisk {
     pub(super) shared: Arc<DiskShared>,
+    pub(super) purpose: Purpose,
 }
 
 fn sorted(wants: &[Want]) -> Wants {
@@ -545,10 +546,6 @@ fn sorted(wants: &[Want]) -> Wants {
 }
 
 impl PulsarDisk {
-    pub(super) fn new(shared: Arc<DiskShared>) -> Self {
-        PulsarDisk { shared }
-    }
-
     /// The current state of the disk.
     #[must_use]
     pub fn status(&self) -> Status {
@@ -589,8 +586,13 @@ impl PulsarDisk {
         state.allocator.check_invariants();
     }
 
+    /// Whether this handle may use the tokens and blocks that the node has in memory.
+    fn trusts_memory(&self) -> bool {
+        if self.purpose == Purpose::LastKnown { !self.shared.node.is_stopped() } else { self.shared.node.serving() }
+    }
+
     fn try_tokens(&self, wants: &[Want]) -> Option<TokenSet> {
-        if !self.shared.node.serving() {
+        if !self.trusts_memory() {
             return None;
         }
         let generation = self.shared.node.look(|t| t.holder.try_acquire(wants).then(|| t.holder.generation()))?;
@@ -599,6 +601,10 @@ impl PulsarDisk {
 }
 
 impl Disk for PulsarDisk {
+    fn for_purpose(&self, purpose: Purpose) -> Option<Arc<dyn Disk>> {
+        Some(Arc::new(PulsarDisk { purpose, ..self.clone() }))
+    }
+
     fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>> {
         Box::pin(async move {
             let wants = sorted(wants);
@@ -668,11 +674,16 @@ impl Disk for PulsarDisk {
     }
 
     fn read(&self, object: ObjectId, block: BlockNo) -> BoxFuture<'_, Result<Block, DiskError>> {
-        Box::pin(self.shared.read(object, block))
+        Box::pin(async move {
+            if let Some(data) = self.try_read(object, block) {
+                return Ok(data);
+            }
+            self.shared.read_many(object, &[block]).await?.pop().ok_or(DiskError::NoSuchBlock(block))
+        })
     }
 
     fn try_read(&self, object: ObjectId, block: BlockNo) -> Option<Block> {
-        self.shared.cached(object, block)
+        self.trusts_memory().then(|| self.shared.state.lock().local(object, block)).flatten()
     }
 
     fn read_many<'a>(&'a self, object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
@@ -684,7 +695,8 @@ impl Disk for PulsarDisk {
     }
 
     fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
-        Box::pin(self.shared.search(super::suspects::goal(), Wanted::Blocks { use_, near, count }))
+        let goal = if self.purpose == Purpose::Repair { Goal::Repair } else { Goal::Blocks };
+        Box::pin(self.shared.search(goal, Wanted::Blocks { use_, near, count }))
     }
 
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
@@ -850,16 +862,6 @@ impl Disk for PulsarDisk {
         if self.shared.upcalls.set(upcalls).is_err() {
             tracing::warn!(fs = %self.shared.fs, "the upcalls were set twice; the first ones stay");
         }
-    }
-}
-
-impl DiskShared {
-    /// A block's newest contents, if they need no fetch.
-    pub(super) fn cached(&self, object: ObjectId, block: BlockNo) -> Option<Block> {
-        if !self.node.serving() {
-            return None;
-        }
-        self.state.lock().local(object, block)
     }
 }
 

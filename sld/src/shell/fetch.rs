@@ -111,14 +111,6 @@ impl DiskShared {
         reads
     }
 
-    pub(super) async fn read(self: &Arc<Self>, object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
-        if let Some(data) = self.cached(object, block) {
-            return Ok(data);
-        }
-        let mut blocks = self.read_many(object, &[block]).await?;
-        blocks.pop().ok_or(DiskError::NoSuchBlock(block))
-    }
-
     pub(super) async fn read_many(self: &Arc<Self>, object: ObjectId, blocks: &[BlockNo]) -> Result<Vec<Block>, DiskError> {
         if let Some(block) = blocks.iter().find(|block| !can_exist(**block)) {
             return Err(DiskError::NoSuchBlock(*block));

@@ -20,7 +20,6 @@ mod view;
 
 pub use disk::{PulsarDisk, Status};
 pub use locks::{Bequest, Claim, LockUse, Locks, LostLocks};
-pub use node::{Options, Sld, with_last_known};
+pub use node::{Options, Sld};
 pub use notices::{Heed, Notices};
 pub use release::{Promise, ReleaseError};
-pub use suspects::as_repair;

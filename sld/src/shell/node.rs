@@ -6,7 +6,7 @@
 use super::disk::{DiskShared, PulsarDisk};
 use super::handover::Revoked;
 use super::meters;
-use crate::api::{DiskError, Mode, ObjectId};
+use crate::api::{DiskError, Mode, ObjectId, Purpose};
 use crate::blocks::allocator::Question;
 use crate::calls::{Calls, Cause, waiting_for};
 use crate::tokens::holder::{Event, Holder, Out, WaiterId};
@@ -37,16 +37,6 @@ const TURN_FLUSHES: u32 = 8;
 const TURN_MAX: Duration = Duration::from_millis(100);
 /// Maximum time that a shutdown takes to release the tokens.
 const GOODBYE: Duration = Duration::from_secs(5);
-
-tokio::task_local! {
-    static LAST_KNOWN: ();
-}
-
-/// Lets a future that only reads continue without a lease, with the contents in memory. They may be outdated, so this is only
-/// for reports.
-pub async fn with_last_known<T>(reading: impl Future<Output = T>) -> T {
-    LAST_KNOWN.scope((), reading).await
-}
 
 /// Limits and times. Sizes in bytes apply to each file system.
 #[derive(Clone, Debug)]
@@ -326,7 +316,7 @@ impl Node {
 
     /// Whether tokens that are held may be used now.
     pub(super) fn serving(&self) -> bool {
-        (self.cluster.lease_valid() || LAST_KNOWN.try_with(|()| ()).is_ok()) && !self.is_stopped()
+        self.cluster.lease_valid() && !self.is_stopped()
     }
 
     /// Waits until tokens that are granted from now on may be used. Returns their generation.
@@ -446,7 +436,7 @@ impl Sld {
             let mut disks = self.node.disks.lock();
             disks.entry(fs).or_insert_with(|| DiskShared::start(&self.node, fs, generation)).clone()
         });
-        PulsarDisk::new(shared)
+        PulsarDisk { shared, purpose: Purpose::Ordinary }
     }
 
     /// Declares the objects that programs had open under the previous daemon, before their file systems can be opened.

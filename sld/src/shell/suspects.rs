@@ -5,22 +5,8 @@
 
 use super::disk::DiskShared;
 use super::lease::object;
-use crate::blocks::search::Goal;
 use cluster::{Config, MirrorId};
 use std::collections::BTreeSet;
-
-tokio::task_local! {
-    static REPAIR: ();
-}
-
-/// Runs a repair. Its allocations never wait for the end of a repair.
-pub async fn as_repair<T>(repair: impl Future<Output = T>) -> T {
-    REPAIR.scope((), repair).await
-}
-
-pub(super) fn goal() -> Goal {
-    REPAIR.try_with(|()| Goal::Repair).unwrap_or(Goal::Blocks)
-}
 
 impl DiskShared {
     /// Drops what this node knows of mirrors that have just reverted, because it is newer than the disks.

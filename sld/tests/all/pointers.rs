@@ -111,11 +111,12 @@ async fn only_repairs_allocate_in_suspect_mirrors() {
         }
     };
     assert_eq!(full, DiskError::OutOfReach, "programs wait for the repair");
+    let repair = disk.for_purpose(sld::Purpose::Repair).unwrap();
     world.store.hang_regions(true);
-    let late = timeout(LONG, sld::as_repair(disk.alloc(Use::Meta, None, 1))).await;
+    let late = timeout(LONG, repair.alloc(Use::Meta, None, 1)).await;
     assert!(late.is_err(), "a late answer is no lack of space: {late:?}");
     world.store.hang_regions(false);
-    assert_eq!(sld::as_repair(disk.alloc(Use::Meta, None, 1)).await.unwrap().start.mirror, suspect);
+    assert_eq!(repair.alloc(Use::Meta, None, 1).await.unwrap().start.mirror, suspect);
     assert_eq!(disk.alloc(Use::Meta, None, 1).await, Err(DiskError::OutOfReach));
     world.group.apply(&Command::Pool(PoolCommand::Repaired(FS, world.group.config().epoch)));
     tokio::time::sleep(Duration::from_millis(10)).await;

@@ -154,6 +154,11 @@ async fn cut_off_nodes_drop_their_cache() {
     let _task = disk.acquire(&[(ObjectId::Task(1, 1), Mode::Shared)]).await.unwrap();
     // The lease has expired. Nothing is served, although everything is still there.
     *cluster.lease.lock() = false;
+    let report = disk.for_purpose(sld::Purpose::LastKnown).unwrap();
+    let tokens = soon(report.acquire(&[(inode(a), Mode::Shared)])).await.unwrap();
+    assert_eq!(number(&soon(report.read(inode(a), a)).await.unwrap()), 11, "only a report gets the old contents");
+    assert_eq!(report.try_alloc(Use::Meta, None, 1), None);
+    drop(tokens);
     assert!(disk.try_acquire(&[(inode(a), Mode::Shared)]).is_none());
     assert!(disk.try_read(inode(a), a).is_none());
     let waiting = tokio::spawn({
