@@ -40,14 +40,14 @@ const TURN_TIME_MAX: Duration = Duration::from_secs(30);
 pub(crate) type Change = Box<dyn Fn(&World, &mut Catalog) -> Outcome<()> + Send + Sync>;
 
 /// Returns the catalog after a change.
-pub(crate) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
+pub(super) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
     let mut next = world.catalog.clone();
     (next.edition, next.retiring) = (Edition(next.edition.0 + 1), BTreeSet::new());
     change(world, &mut next).map(|()| next)
 }
 
 /// Descriptions that fit this cluster, each with the mount of its directory.
-pub(crate) struct Located {
+pub(super) struct Located {
     file: Option<String>,
     pub entries: Vec<(Entry, Option<Home>)>,
 }
@@ -59,7 +59,7 @@ fn refuse(file: Option<&str>, name: &Name, entry: Option<&Entry>, mistake: &Mist
 }
 
 impl Located {
-    pub(crate) fn put_into(&self, catalog: &mut Catalog) -> Outcome<()> {
+    pub(super) fn put_into(&self, catalog: &mut Catalog) -> Outcome<()> {
         let set = |(entry, home): &(Entry, Option<Home>)| {
             catalog.set(&entry.name, &entry.spec, home.as_ref()).map_err(|mistake| (entry.name.clone(), mistake))
         };
@@ -72,7 +72,7 @@ impl Located {
 
 impl Services {
     /// Checks descriptions against the cluster.
-    pub(crate) async fn locate(&self, file: Option<String>, entries: Vec<Entry>) -> Outcome<Located> {
+    pub(super) async fn locate(&self, file: Option<String>, entries: Vec<Entry>) -> Outcome<Located> {
         let (world, mounts, mut located) = (self.look().await?, self.node.mounts_everywhere().await, Vec::new());
         for mut entry in entries {
             match self.locate_one(&world, &mounts, &mut entry).await {

@@ -4,6 +4,7 @@
 //!   run a service, `place` chooses the owners, and [`handover`] keeps two of them apart.
 //! - `seat` runs one term under the seat's `lock`. `resident` does that for a seat without a keeper.
 //! - `edit` changes the catalog for a command, and `wait` watches the owners act on the change.
+//! - `command` and `report` have what the commands and the reports of all products share.
 
 pub(crate) mod catalog;
 mod command;

@@ -28,7 +28,7 @@ pub(crate) const SLACK: Duration = Duration::from_secs(20);
 const LINES: usize = 10;
 
 impl World {
-    pub(crate) fn seats_of(&self, node: NodeId) -> impl Iterator<Item = &Name> {
+    pub(super) fn seats_of(&self, node: NodeId) -> impl Iterator<Item = &Name> {
         self.holders.iter().filter(move |(_, (holder, _))| *holder == node).map(|(seat, _)| seat)
     }
 

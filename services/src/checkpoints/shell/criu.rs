@@ -20,7 +20,7 @@ const GHOST_LIMIT: &str = "--ghost-limit=512M";
 const ANY_MODE: &str = "--skip-file-rwx-check";
 
 /// Finds CRIU in the daemon's path, or in the usual places.
-pub(crate) fn find() -> Option<PathBuf> {
+pub(super) fn find() -> Option<PathBuf> {
     let own = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&own).chain(std::env::split_paths(PATH)).filter(|dir| dir.is_absolute());
     dirs.map(|dir| dir.join("criu")).find(|path| path.is_file())

@@ -5,7 +5,7 @@
 
 use crate::Name;
 use crate::programs::shell::launch::PATH;
-use crate::shell::failed;
+use crate::shell::{failed, printed_by};
 use nix::sys::socket::{self, AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, sockopt};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -31,9 +31,7 @@ pub(crate) struct Rules {
 fn run(program: &str, words: &str) -> io::Result<()> {
     let mut command = Command::new(program);
     let output = command.args(words.split(' ')).env("PATH", PATH).stdin(Stdio::null()).output();
-    let output = output.map_err(failed(format!("--hold needs the program {program}")))?;
-    let complaint = String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned();
-    if output.status.success() { Ok(()) } else { Err(io::Error::other(format!("{program} says: {complaint}"))) }
+    printed_by(program, output.map_err(failed(format!("--hold needs the program {program}")))?).map(drop)
 }
 
 impl Rules {

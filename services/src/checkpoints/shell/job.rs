@@ -67,7 +67,7 @@ impl Job {
     }
 
     /// Sends SIGTERM to the first process, and waits for its end.
-    pub(crate) fn ask_to_end(&self, time: Duration) {
+    pub(super) fn ask_to_end(&self, time: Duration) {
         let _ = kill(Pid::from_raw(self.pid), Signal::SIGTERM);
         wait_for([self.fd()], time);
     }

@@ -5,7 +5,7 @@
 
 use super::announce::{Interface, announce};
 use crate::reason::Reason;
-use crate::shell::failed;
+use crate::shell::{failed, printed_by};
 use crate::spec::Address;
 use cluster::Instant;
 use cluster::shell::clock::{BootClock, Clock};
@@ -60,13 +60,8 @@ fn run_ip(lines: &str) -> io::Result<Output> {
     child.wait_with_output()
 }
 
-fn require_success(output: Output) -> io::Result<Vec<u8>> {
-    let complaint = String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned();
-    if output.status.success() { Ok(output.stdout) } else { Err(io::Error::other(format!("'ip' says: {complaint}"))) }
-}
-
 fn ip(lines: &str) -> io::Result<Vec<u8>> {
-    require_success(run_ip(lines)?)
+    printed_by("'ip'", run_ip(lines)?)
 }
 
 /// Removes addresses, if the machine has them.
@@ -229,7 +224,7 @@ impl Addresses {
             }
             *renewals = renewals.wrapping_add(1);
         }
-        require_success(output).map(drop)
+        printed_by("'ip'", output).map(drop)
     }
 }
 

@@ -26,26 +26,26 @@ pub(crate) fn check() -> io::Result<()> {
 
 impl Cgroup {
     /// The group with this path in the hierarchy.
-    pub(crate) fn at(group: &str) -> io::Result<Cgroup> {
+    pub(super) fn at(group: &str) -> io::Result<Cgroup> {
         locate(&mounts::all()?, group).map(Cgroup).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
     }
 
     /// The group of this process.
-    pub(crate) fn own() -> io::Result<Cgroup> {
+    pub(super) fn own() -> io::Result<Cgroup> {
         let text = std::fs::read_to_string("/proc/self/cgroup")?;
         Cgroup::at(text.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/"))
     }
 
-    pub(crate) fn child(&self, name: &str) -> Cgroup {
+    pub(super) fn child(&self, name: &str) -> Cgroup {
         Cgroup(self.0.join(name))
     }
 
-    pub(crate) fn create(&self) -> io::Result<()> {
+    pub(super) fn create(&self) -> io::Result<()> {
         std::fs::create_dir_all(&self.0).map_err(failed(format!("cannot make the control group {}", self.0.display())))
     }
 
     /// Creates the group, and moves a process into it.
-    pub(crate) fn add(&self, pid: u32) -> io::Result<()> {
+    pub(super) fn add(&self, pid: u32) -> io::Result<()> {
         self.create()?;
         self.set("cgroup.procs", &pid.to_string()).map_err(failed(format!("cannot enter the control group {}", self.0.display())))
     }
@@ -59,7 +59,7 @@ impl Cgroup {
     }
 
     /// Kills all processes in this group and below it.
-    pub(crate) fn kill(&self) {
+    pub(super) fn kill(&self) {
         // Linux has this file since 5.14. Before that, the caller's next round finds the processes that have forked meanwhile.
         if self.set("cgroup.kill", "1").is_err() {
             self.signal(Signal::SIGKILL);
@@ -67,7 +67,7 @@ impl Cgroup {
     }
 
     /// Sends a signal to all processes in this group and below it.
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub(super) fn signal(&self, signal: Signal) {
         let text = std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
         // A process of another namespace shows as 0, which would mean this process's own group.
         for pid in text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0) {
@@ -81,7 +81,7 @@ impl Cgroup {
         entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| Cgroup(entry.path()))
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         match std::fs::read_to_string(self.0.join("cgroup.events")) {
             Ok(events) => events.lines().any(|line| line == "populated 0"),
             Err(error) => error.kind() == io::ErrorKind::NotFound,
@@ -89,7 +89,7 @@ impl Cgroup {
     }
 
     /// Removes this group and those below it, as far as they are empty.
-    pub(crate) fn remove(&self) {
+    pub(super) fn remove(&self) {
         self.children().for_each(|child| child.remove());
         let _ = std::fs::remove_dir(&self.0);
     }

@@ -18,7 +18,7 @@ pub(crate) fn path(logs: &Path, service: &Name) -> PathBuf {
 }
 
 /// Returns a pipe into a log. A thread copies from it until all its writers have closed it.
-pub(crate) fn open(path: PathBuf) -> io::Result<PipeWriter> {
+pub(super) fn open(path: PathBuf) -> io::Result<PipeWriter> {
     let (mut reader, writer) = io::pipe()?;
     std::thread::Builder::new().spawn(move || {
         let mut buffer = vec![0; 64 << 10];

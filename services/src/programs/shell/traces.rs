@@ -41,12 +41,12 @@ fn network() -> PathBuf {
 }
 
 impl Traces {
-    pub(crate) fn new(cgroup: Cgroup) -> Traces {
+    pub(super) fn new(cgroup: Cgroup) -> Traces {
         Traces { boot: linux::boot_id(), network: network(), cgroup, units: Vec::new(), addresses: Vec::new(), rules: Vec::new() }
     }
 
     /// The group of all programs and checks.
-    pub(crate) fn programs(&self) -> Cgroup {
+    pub(super) fn programs(&self) -> Cgroup {
         self.cgroup.child("programs")
     }
 

@@ -4,7 +4,7 @@
 //! as a file with a process id. So its control group stays frozen, and whatever systemd starts there is killed too.
 
 use super::cgroup::Cgroup;
-use crate::shell::{KEEPER, failed};
+use crate::shell::{KEEPER, failed, printed_by};
 use crate::{Name, UnitFault};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -27,10 +27,7 @@ pub(crate) fn is_shutting_down() -> bool {
 
 fn systemctl(args: &[&str]) -> io::Result<String> {
     let output = Command::new("systemctl").args(args).stdin(Stdio::null()).output().map_err(failed("cannot run systemctl"))?;
-    if !output.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned()));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy(&printed_by("systemctl", output)?).into_owned())
 }
 
 /// The properties that [`Properties::fault`] needs.
@@ -133,7 +130,7 @@ pub(super) enum Activity {
 
 impl Unit {
     /// Checks that Pulsar may run a unit.
-    pub(crate) fn find(name: &str) -> io::Result<Unit> {
+    pub(super) fn find(name: &str) -> io::Result<Unit> {
         let found = Properties::of(name, &format!("{FAULT_PROPERTIES},Slice,Type,RemainAfterExit"))?;
         if let Some(fault) = found.fault() {
             return Err(io::Error::other(format!("this node {}", fault.describe(name))));
@@ -149,7 +146,7 @@ impl Unit {
     }
 
     /// Adds Pulsar's settings. `keeper` is the keeper's own unit.
-    pub(crate) fn prepare(&self, keeper: Option<&str>, env: &BTreeMap<String, String>) -> io::Result<()> {
+    pub(super) fn prepare(&self, keeper: Option<&str>, env: &BTreeMap<String, String>) -> io::Result<()> {
         let path = self.drop_in_path();
         path.parent().map(std::fs::create_dir_all).transpose()?;
         std::fs::write(&path, drop_in(keeper, env))?;
@@ -189,7 +186,7 @@ impl Unit {
         let _ = systemctl(&["stop", "--no-block", "--", &self.name]);
     }
 
-    pub(crate) fn strike(&self) {
+    pub(super) fn strike(&self) {
         if !self.remains {
             let _ = self.cgroup.freeze(true);
             self.cgroup.kill();
@@ -197,7 +194,7 @@ impl Unit {
     }
 
     /// Returns whether the unit has ended, and then removes Pulsar's settings.
-    pub(crate) fn finish(&self) -> bool {
+    pub(super) fn finish(&self) -> bool {
         let is_idle =
             |found: Properties| matches!(found.get("ActiveState"), "inactive" | "failed") && found.get("Job").is_empty();
         if !self.cgroup.is_empty() || !Properties::of(&self.name, "ActiveState,Job").is_ok_and(is_idle) {
@@ -210,7 +207,7 @@ impl Unit {
     }
 
     /// Takes one step towards the unit's end by force. Returns whether it has ended.
-    pub(crate) fn clear(&self) -> bool {
+    pub(super) fn clear(&self) -> bool {
         self.strike();
         if self.finish() {
             return true;
