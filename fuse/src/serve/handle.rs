@@ -1,0 +1,136 @@
+//! The daemon's hold on a mount that it serves.
+//!
+//! Invariant: dropping the handle disconnects the kernel and ends every thread and task of the mount.
+
+use super::session::State;
+use crate::mount::{self, Unmount};
+use crate::outlive::handover::{Pausable, Paused};
+use cluster::BoxFuture;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Weak;
+use std::thread::JoinHandle;
+use tokio::sync::watch;
+
+/// A served mount. Dropping it disconnects the kernel.
+#[derive(Debug)]
+pub struct MountHandle {
+    pub(super) mount: Weak<dyn Pausable>,
+    pub(super) directory: Option<PathBuf>,
+    pub(super) states: watch::Receiver<State>,
+    pub(super) thread: Option<JoinHandle<io::Result<()>>>,
+}
+
+impl MountHandle {
+    /// Whether the kernel has started the mount, so that requests are answered.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        *self.states.borrow() == State::Ready
+    }
+
+    /// Waits until requests are answered.
+    ///
+    /// # Errors
+    /// The session ended instead.
+    pub fn ready(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let mut states = self.states.clone();
+            match states.wait_for(|s| *s != State::Starting).await.as_deref() {
+                Ok(State::Ended(reason)) => {
+                    Err(io::Error::other(reason.clone().unwrap_or_else(|| "the mount is gone".to_owned())))
+                }
+                Ok(_) => Ok(()),
+                Err(_) => Err(io::Error::other("the mount's thread is gone")),
+            }
+        })
+    }
+
+    /// Waits until the mount is gone. Returns the reason if it could not be served any more, and `None` if it was unmounted or
+    /// aborted.
+    pub fn ended(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move {
+            let mut states = self.states.clone();
+            match states.wait_for(|s| matches!(s, State::Ended(_))).await.as_deref() {
+                Ok(State::Ended(reason)) => reason.clone(),
+                Ok(_) => None,
+                Err(_) => Some("the mount's thread is gone".to_owned()),
+            }
+        })
+    }
+
+    /// Makes all requests wait, so that another process can take the mount over.
+    ///
+    /// # Errors
+    /// If the kernel is too old, or the mount is gone.
+    pub fn pause(&self) -> BoxFuture<'_, io::Result<Paused>> {
+        Box::pin(async move {
+            Paused::new(self.mount.upgrade().ok_or_else(|| io::Error::other("the mount is gone"))?, self.directory.as_deref())
+                .await
+        })
+    }
+
+    /// Fetches the stores into mappings, which only the kernel has. This needs no path into the mount.
+    pub fn fetch_stores(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(mount) = self.mount.upgrade() {
+                mount.fetch_stores().await;
+            }
+        })
+    }
+
+    /// Like `fetch_stores`, but those that would have to wait count as a loss from now on. Call this before a stop that cannot write
+    /// them, or nobody would hear of that loss.
+    pub fn give_up_stores(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.mount.upgrade().into_iter().for_each(|mount| mount.refuse_stores());
+            self.fetch_stores().await;
+        })
+    }
+
+    /// Whether an older version has made the mount, so that it lacks features until somebody mounts it again.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.mount.upgrade().and_then(|mount| mount.greeting()).is_some_and(|greeting| !greeting.is_recent)
+    }
+
+    /// Whether the mount is gone.
+    #[must_use]
+    pub fn is_ended(&self) -> bool {
+        matches!(*self.states.borrow(), State::Ended(_))
+    }
+
+    /// Unmounts, if the directory is known; see [`Unmount`] for how. [`MountHandle::ended`] returns when the mount is gone.
+    ///
+    /// # Errors
+    /// `EBUSY` if the mount is in use and `how` is [`Unmount::Idle`]; `Unsupported` without a directory.
+    pub fn unmount(&self, how: Unmount) -> io::Result<()> {
+        match &self.directory {
+            Some(_) if self.is_ended() => Ok(()),
+            Some(directory) => mount::unmount(directory, how),
+            None => Err(io::Error::new(io::ErrorKind::Unsupported, "mounted in another namespace: unmount it there")),
+        }
+    }
+
+    /// Waits for the session's thread; blocks until the mount is gone.
+    ///
+    /// # Errors
+    /// The one that ended the session.
+    pub fn join(mut self) -> io::Result<()> {
+        match self.thread.take().map(JoinHandle::join) {
+            Some(Ok(result)) => result,
+            Some(Err(_)) => Err(io::Error::other("the mount's thread panicked")),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Drop for MountHandle {
+    fn drop(&mut self) {
+        let Some(thread) = self.thread.take() else { return };
+        if !self.is_ended() && self.unmount(Unmount::Abort).is_err() {
+            // Only an unmount in the mount's own namespace ends the session. This process cannot do that.
+            return;
+        }
+        let _ = thread.join();
+    }
+}

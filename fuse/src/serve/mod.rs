@@ -1,0 +1,124 @@
+//! Serves a mount: from a descriptor of /dev/fuse to a running session, and back.
+//!
+//! Excludes: the answers to its requests (`requests`).
+
+mod handle;
+mod mounts;
+mod options;
+mod session;
+mod upcalls;
+mod upkeep;
+
+pub use handle::MountHandle;
+pub use options::{EnableFlags, ServeOptions};
+pub use session::Delay;
+
+use crate::fence::BarredProgram;
+use crate::mount;
+use crate::outlive::Remains;
+use crate::outlive::ledger::Fact;
+use fs::{AccessTimes, FileSystem, Ino};
+use mounts::Mounts;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// Called with the files whose write-behind data was lost. Must return at once.
+pub type OnLoss = dyn Fn(Vec<Ino>) + Send + Sync;
+
+/// All mounts of one file system on this node.
+pub struct Server {
+    fs: Arc<FileSystem>,
+    mounts: Arc<Mounts>,
+}
+
+impl Server {
+    /// A server without mounts. It takes over the disk's upcalls, so make only one per disk.
+    pub fn new(fs: Arc<FileSystem>) -> Self {
+        let mounts = Arc::new(Mounts::default());
+        fs.disk().set_upcalls(mounts.clone());
+        let sent = Arc::downgrade(&mounts);
+        fs.on_removal(Box::new(move |attributes| {
+            if let Some(mounts) = sent.upgrade() {
+                mounts.each(|peer| peer.removed(attributes));
+            }
+        }));
+        fs.keep_replaced();
+        fs.free_in_background();
+        Server { fs, mounts }
+    }
+
+    /// Sets the callback for lost data. The programs that wrote the data get `EIO` as well. Call this once per server.
+    pub fn on_loss(&self, report: Box<OnLoss>) {
+        if self.mounts.losses.set(report).is_err() {
+            tracing::warn!("the loss callback was set twice; keeping the first one");
+        }
+    }
+
+    /// The programs that may not change a mount, because a loss has undone a call of their session. Reads all of `/proc` if there
+    /// are any.
+    #[must_use]
+    pub fn barred(&self) -> Vec<BarredProgram> {
+        let mut all: Vec<BarredProgram> = self.mounts.fences().iter().flat_map(|fence| fence.barred()).collect();
+        all.sort();
+        all.dedup();
+        all
+    }
+
+    /// Lets all programs change the mounts again, and close their files. `fsync` still reports the losses.
+    pub fn lift_bars(&self) {
+        self.mounts.each(|peer| peer.acknowledged());
+        self.mounts.fences().iter().for_each(|fence| fence.lift_bars());
+    }
+
+    /// Sets when reads change access times, for all mounts.
+    pub fn keep_access_times(&self, times: AccessTimes) {
+        self.fs.keep_access_times(times);
+    }
+
+    /// Serves a mount, given its descriptor of /dev/fuse. Must be called within a tokio runtime. Returns at once; see
+    /// [`MountHandle::ready`].
+    ///
+    /// # Errors
+    /// No threads or descriptors are left, or this process cannot open /dev/fuse.
+    pub fn serve(&self, fuse: OwnedFd, options: ServeOptions) -> io::Result<MountHandle> {
+        self.resume(fuse, options, None).map(|(handle, _)| handle)
+    }
+
+    /// Like `serve`. With a predecessor, it continues a mount and its ledger. The mount becomes ready, but
+    /// takes no request until the caller drops the [`Delay`].
+    ///
+    /// # Errors
+    /// Those of `serve`.
+    pub fn resume(&self, fuse: OwnedFd, options: ServeOptions, predecessor: Option<Remains>) -> io::Result<(MountHandle, Delay)> {
+        // The mount of a snapshot has no share in the live files. So it hears of no change, and costs the other mounts nothing.
+        let (mounts, options) = match options.pinned {
+            Some(number) => {
+                options.ledger.note(Fact::Pinned(number));
+                (Arc::default(), ServeOptions { locks: None, notices: None, ..options })
+            }
+            None => {
+                self.keep_access_times(options.access_times);
+                (self.mounts.clone(), options)
+            }
+        };
+        let ((stop, stopped), directory, threads) = (watch::channel(false), options.directory.clone(), options.threads);
+        let cx = mounts.add(&self.fs, &fuse, options, stopped)?;
+        let greeting = predecessor.map(|predecessor| {
+            // The requests that have waited may need probes at once.
+            directory.as_deref().and_then(mount::device).into_iter().for_each(|found| cx.invalidator.found(found));
+            cx.revive(predecessor)
+        });
+        upkeep::start(&cx, &self.fs, &self.mounts);
+        session::start(cx, fuse, greeting, threads, directory, stop)
+    }
+}
+
+/// Serves one mount of a file system that has no other mount on this node.
+///
+/// # Errors
+/// Those of [`Server::serve`].
+pub fn serve(fs: Arc<FileSystem>, fuse: OwnedFd, options: ServeOptions) -> io::Result<MountHandle> {
+    Server::new(fs).serve(fuse, options)
+}

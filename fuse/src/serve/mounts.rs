@@ -1,0 +1,160 @@
+//! Makes the state of a new mount, and joins it to the other mounts of its file system.
+
+use super::{OnLoss, ServeOptions};
+use crate::caller::loss_reports::Reports;
+use crate::fence::Fence;
+use crate::kernel::cached::KernelCache;
+use crate::kernel::invalidate::Invalidator;
+use crate::kernel::notifier::Notifier;
+use crate::kernel::page_twins::Twins;
+use crate::requests::context::{Context, Mount};
+use crate::requests::door::Door;
+use crate::requests::handles::Handles;
+use crate::requests::lock_limit::LockLimit;
+use crate::requests::peer::{Peer, Peers, SiblingMounts};
+use crate::requests::translate::Identity;
+use crate::{HiddenRoot, Ledger};
+use fs::{FileSystem, MountId};
+use parking_lot::Mutex;
+use sld::{Locks, Notices, ObjectId};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+/// What the mounts of one file system share.
+#[derive(Default)]
+pub(super) struct Mounts {
+    pub(super) peers: Arc<Peers>,
+    pub(super) ledgers: Mutex<Vec<Weak<Ledger>>>,
+    fences: Mutex<Vec<Weak<Fence>>>,
+    made: AtomicU64,
+    pub(super) locks: Mutex<Weak<Locks>>,
+    pub(super) losses: OnceLock<Box<OnLoss>>,
+    pub(super) reports: Arc<Reports>,
+    handles_notices: AtomicBool,
+}
+
+impl Mounts {
+    /// Adds a mount. It hears of all changes from now on.
+    pub(super) fn add(
+        self: &Arc<Self>,
+        fs: &Arc<FileSystem>,
+        fuse: &OwnedFd,
+        options: ServeOptions,
+        stop: watch::Receiver<bool>,
+    ) -> io::Result<Arc<Context>> {
+        let (cache, door) = (Arc::new(KernelCache::new(options.ledger.clone())), Arc::<Door>::default());
+        let identity = Identity::new(fs.root(), HiddenRoot::of(options.hidden_root, &options.ledger));
+        let (root, runtime) = (identity.root_node(), Handle::current());
+        let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &door, options.directory, root, runtime.clone())?;
+        let siblings = SiblingMounts::join(&self.peers);
+        let handles = Arc::new(Handles::new(options.ledger.clone()));
+        if let Some((locks, _)) = &options.locks {
+            self.follow_locks(locks, &handles, identity.clone());
+        }
+        if let Some(notices) = &options.notices {
+            self.handle_notices(notices, fs);
+        }
+        self.add_ledger(&options.ledger);
+        let fence = Arc::new(Fence::new(&options.ledger));
+        self.fences.lock().push(Arc::downgrade(&fence));
+        let mount = Arc::new(Mount {
+            id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),
+            notifier: Notifier::new(invalidator.device(), door.clone()),
+            trials: Default::default(),
+            linger: Default::default(),
+            waits: Arc::default(),
+            abilities: OnceLock::new(),
+            ledger: options.ledger,
+            handles,
+            lost_files: Default::default(),
+            fence,
+            twins: Twins::new(),
+            maps_direct: AtomicBool::new(false),
+            notices: options.notices,
+            renames: Default::default(),
+            vanished: Default::default(),
+            reports: self.reports.clone(),
+            siblings,
+            cache,
+            invalidator,
+            door,
+            greeting: OnceLock::new(),
+            lifetime: options.lifetime,
+            stuck: options.stuck,
+            identity,
+            pinned: options.pinned,
+            ahead: Arc::default(),
+            enable_flags: options.enable_flags,
+            node: options.locks.as_ref().map_or(cluster::NodeId(0), |l| l.1),
+            locks: options.locks.map(|l| l.0),
+            lock_limit: Arc::new(LockLimit::new(options.locks_per_user)),
+            runtime,
+            stop,
+        });
+        let cx = Arc::new(Context { fs: FileSystem::clone(fs), mount });
+        self.peers.add(Arc::<Context>::downgrade(&cx));
+        Ok(cx)
+    }
+
+    /// From now on a mount's handles hear of the locks that this node loses.
+    fn follow_locks(&self, locks: &Arc<Locks>, handles: &Arc<Handles>, identity: Identity) {
+        *self.locks.lock() = Arc::downgrade(locks);
+        let handles = Arc::downgrade(handles);
+        locks.on_lost(Box::new(move |objects| {
+            let Some(handles) = handles.upgrade() else { return false };
+            if !objects.is_empty() {
+                handles.lose_locks(objects.iter().filter_map(|object| identity.node_of(*object)));
+            }
+            true
+        }));
+    }
+
+    /// From now on the mounts act on notices from other nodes.
+    fn handle_notices(self: &Arc<Self>, notices: &Notices, fs: &Arc<FileSystem>) {
+        if self.handles_notices.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let (mounts, fs) = (Arc::downgrade(self), Arc::downgrade(fs));
+        notices.on_notice(Box::new(move |object| {
+            let (mounts, fs) = (mounts.upgrade()?, fs.upgrade()?);
+            Some(Box::pin(async move {
+                if object == fs.whole() {
+                    // Another node wants everything on the disks. If something fails, the programs that wrote the data get the
+                    // error.
+                    if let Err(error) = fs.sync().await {
+                        tracing::warn!(%error, "cannot flush all data for another node");
+                    }
+                    return;
+                }
+                let ObjectId::Inode(ino) = object else { return };
+                for peer in mounts.peers() {
+                    peer.given(ino).await;
+                }
+            }))
+        }));
+    }
+
+    fn add_ledger(&self, ledger: &Arc<Ledger>) {
+        let mut ledgers = self.ledgers.lock();
+        ledgers.retain(|ledger| ledger.strong_count() > 0);
+        ledgers.push(Arc::downgrade(ledger));
+    }
+
+    pub(super) fn fences(&self) -> Vec<Arc<Fence>> {
+        let mut fences = self.fences.lock();
+        fences.retain(|fence| fence.strong_count() > 0);
+        fences.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    fn peers(&self) -> Vec<Arc<dyn Peer>> {
+        self.peers.except(None)
+    }
+
+    pub(super) fn each(&self, mut call: impl FnMut(&dyn Peer)) {
+        self.peers().iter().for_each(|peer| call(&**peer));
+    }
+}

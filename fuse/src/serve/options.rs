@@ -1,0 +1,64 @@
+//! What a mount needs from the node that serves it.
+
+use crate::{HiddenRoot, Ledger, Lifetime};
+use cluster::BoxFuture;
+use cluster::config::Cut;
+use fs::AccessTimes;
+use sld::{Locks, Notices};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the kernel may cache a reply by default.
+const LIFETIME: Duration = Duration::from_secs(1);
+
+/// Makes sure that all nodes enforce the flags of `chattr`. Returns false if one of them cannot.
+pub type EnableFlags = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+
+/// How a mount is served.
+#[derive(Clone)]
+pub struct ServeOptions {
+    /// Where it is mounted in this process's namespace, if it can be unmounted from here.
+    pub directory: Option<PathBuf>,
+    /// Threads that take requests. 0: as many as there are processors, within reason.
+    pub threads: usize,
+    /// Cluster-wide file locks, and the id of this node. Without them the kernel manages locks, for this node alone.
+    pub locks: Option<(Arc<Locks>, cluster::NodeId)>,
+    /// How many of these locks each user may hold through the mount.
+    pub locks_per_user: usize,
+    /// Notifies other nodes of changes that their kernels would not ask about. `None`: this is the only node.
+    pub notices: Option<Arc<Notices>>,
+    /// How long the kernel may cache a reply. Called for each one; must not outlive the node's lease.
+    pub lifetime: Lifetime,
+    /// How long this node has been unable to make anything durable, as happens without a majority.
+    pub stuck: Lifetime,
+    /// When reads change access times. The last mount decides for the whole file system on this node.
+    pub access_times: AccessTimes,
+    /// Keeps what the next daemon needs.
+    pub ledger: Arc<Ledger>,
+    /// For a new mount that is still [`Detached`](crate::Detached).
+    pub hidden_root: Option<HiddenRoot>,
+    /// The snapshot that the mount shows instead of the live file system. Such a mount ignores `locks` and `access_times`.
+    pub pinned: Option<Cut>,
+    /// The mount calls this before it sets a flag.
+    pub enable_flags: EnableFlags,
+}
+
+impl Default for ServeOptions {
+    fn default() -> Self {
+        ServeOptions {
+            directory: None,
+            threads: 0,
+            locks: None,
+            locks_per_user: usize::MAX,
+            notices: None,
+            lifetime: Arc::new(|| LIFETIME),
+            stuck: Arc::new(|| Duration::ZERO),
+            access_times: AccessTimes::default(),
+            ledger: Arc::default(),
+            hidden_root: None,
+            pinned: None,
+            enable_flags: Arc::new(|| Box::pin(std::future::ready(true))),
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Runs the FUSE session of a mount, in a thread of its own.
+
+use super::MountHandle;
+use crate::kernel::resume::Greeting;
+use crate::mount::{self, Unmount, device_number};
+use crate::requests::context::Context;
+use crate::requests::fuse::Fuse;
+use crate::requests::route::Router;
+use fuser::{Config, INodeNo, Session, SessionACL};
+use linux::Device;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use tokio::sync::watch;
+
+/// Maximum number of threads that take requests from the kernel. Each has its own buffer.
+const THREADS_MAX: usize = 8;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Starting,
+    Ready,
+    Ended(Option<String>),
+}
+
+/// Leaves a mount's requests in the kernel's queue until it is dropped.
+#[derive(Debug)]
+pub struct Delay {
+    _end: std::sync::mpsc::Sender<()>,
+}
+
+/// Starts the session, or continues the one that has got this `greeting`. Sets `stop` when the session has ended.
+pub(super) fn start(
+    cx: Arc<Context>,
+    fuse: OwnedFd,
+    greeting: Option<Greeting>,
+    threads: usize,
+    directory: Option<PathBuf>,
+    stop: watch::Sender<bool>,
+) -> io::Result<(MountHandle, Delay)> {
+    let (mount, mounted_on, config) = (Arc::downgrade(&cx), directory.clone(), config(threads));
+    cx.door.readers.set_count(config.n_threads.unwrap_or(1));
+    let ((state, states), (delay, delayed)) = (watch::channel(State::Starting), std::sync::mpsc::channel());
+    let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
+        let (router, device) = (Router(Fuse(cx.clone(), greeting)), Arc::new(OnceLock::new()));
+        let session = match greeting {
+            Some(greeting) => greeting.resume(router, fuse, config),
+            None => Session::from_fd(router, fuse, SessionACL::All, config),
+        };
+        let result = session.and_then(|session| {
+            cx.greeting.get().map(|greeting| cx.abilities.set(greeting.abilities(&cx.invalidator.device())));
+            state.send_replace(State::Ready);
+            if let Some(directory) = mounted_on.clone() {
+                let (device, cx) = (device.clone(), cx.clone());
+                // This runs in a separate thread, because it accesses the mount.
+                std::thread::Builder::new()
+                    .name("pulsar-tune".to_owned())
+                    .spawn(move || tune(&cx, &directory).map(|found| device.set(found)))?;
+            }
+            let _ = delayed.recv();
+            session.run()
+        });
+        if let Err(error) = &result {
+            tracing::warn!(%error, "the mount's session failed");
+            // The daemon will send no more replies, but the kernel does not know: threads that wait in it still have the
+            // mount's device open (`own_fds`).
+            if let Some(Err(error)) = mounted_on.map(|directory| mount::unmount(&directory, Unmount::Keep)) {
+                tracing::warn!(%error, "cannot abort the requests to a mount that pulsard no longer serves");
+            }
+        }
+        cx.close_abandoned();
+        drop(cx);
+        stop.send_replace(true);
+        state.send_replace(State::Ended(result.as_ref().err().map(ToString::to_string)));
+        if let Some(device) = device.get() {
+            device_number::remove_after_use(*device);
+        }
+        result
+    })?;
+    Ok((MountHandle { mount, directory, states, thread: Some(thread) }, Delay { _end: delay }))
+}
+
+fn config(threads: usize) -> Config {
+    let mut config = Config::default();
+    config.acl = SessionACL::All;
+    let processors = std::thread::available_parallelism().map_or(2, usize::from);
+    config.n_threads = Some(if threads == 0 { processors.clamp(2, THREADS_MAX) } else { threads });
+    // All threads read one descriptor. The kernel would fail the requests of a clone as soon as this process ends.
+    config.clone_fd = false;
+    config
+}
+
+/// Waits until the mount is on its directory, and raises its read-ahead. Returns its device.
+fn tune(cx: &Context, directory: &Path) -> Option<Device> {
+    if cx.identity.hidden(INodeNo::ROOT).is_some_and(|hidden| !cx.runtime.block_on(hidden.attached_before(cx.stop.clone()))) {
+        return None;
+    }
+    let found = mount::device(directory)?;
+    cx.invalidator.found(found);
+    mount::raise_read_ahead(found);
+    Some(found)
+}
