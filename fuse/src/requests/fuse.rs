@@ -6,14 +6,15 @@
 //! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this can be
 //!   invalidated.
 //!
-//! Excludes: where an operation runs (`drive`), error numbers (`translate`), what the kernel has cached (`kernel`), and snapshots
-//! (`past`).
+//! Excludes: where an operation runs (`drive`), error numbers (`translate`), what the kernel has cached (`kernel`), and what differs
+//! in snapshots (`past`).
 
 use super::change::{AttributeChange, Change, SetIds};
 use super::context::{Context, is_list};
 use super::drive::{OnKill, operation};
 use super::ioctl::Command;
 use super::locks::{self, LockCall};
+use super::past::SHELF;
 use super::peer::Peer;
 use super::publish::Occasion;
 use super::translate::errno;
@@ -27,6 +28,7 @@ use crate::outlive::ledger::Fact;
 use fs::meters;
 use fs::ops::data::{Allocate, At, Payload};
 use fs::ops::xattr::SetMode;
+use fs::ops::{Detail, Flags};
 use fs::{Attributes, Caller, DirEntry, FsError, NewNode, SetAttributes};
 use fuser::{
     Errno, FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
@@ -56,7 +58,7 @@ const UNNOTICED: u64 = 2;
 /// The higher bits count the mount's crashes. The ledger omits directories, so a crash closes them for the file system.
 const CRASHES: u32 = 2;
 
-/// The live file system, with the greeting of a session that another daemon has begun.
+/// A mount, with the greeting of a session that another daemon has begun.
 pub(crate) struct Fuse(pub(crate) Arc<Context>, pub(crate) Option<Greeting>);
 
 fn maker(owner: Owner, pid: u32, umask: u32) -> Caller {
@@ -78,7 +80,7 @@ fn written(result: Result<u64, FsError>, reply: ReplyWrite) {
 }
 
 /// Answers a request for bytes. The kernel first asks for their length, with a size of 0.
-pub(super) fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
+fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
     match result {
         Ok(bytes) if size == 0 => reply.size(u32::try_from(bytes.len()).unwrap_or(u32::MAX)),
         Ok(bytes) if bytes.len() > size as usize => reply.error(Errno::ERANGE),
@@ -286,8 +288,8 @@ impl fuser::Filesystem for Fuse {
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
         operation!(self, request, READLINK, |cx, start, thread| {
-            let target = cx.fs.read_link(cx.ino(ino)).await;
-            match target.map_err(|error| cx.vanished.error(thread, error)) {
+            let target = cx.reading(ino, None, async |fs, ino| fs.read_link(ino).await).await;
+            match target.map_err(|error| if cx.is_past(ino) { error } else { cx.vanished.error(thread, error) }) {
                 Ok(target) => reply.data(&target),
                 Err(error) => reply.error(errno(&error)),
             }
@@ -681,14 +683,18 @@ impl fuser::Filesystem for Fuse {
 
     fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         operation!(self, request, READDIR, |cx, start, thread| {
-            let identity = &cx.identity;
-            let mut list = |entry: DirEntry| {
-                let node = identity.shown(entry.ino);
+            let mut add = |node, entry: &DirEntry| {
                 !reply.add(node, entry.next_cookie, translate::kind(entry.kind), OsStr::from_bytes(&entry.name))
             };
-            match cx.list(ino, handle.0 & UNNOTICED != 0, offset, &mut list, fs::ops::Detail::Names).await {
+            let listed = if cx.is_past(ino) {
+                cx.list_past((ino, handle), offset, Detail::Names, &mut |entry, shown| add(shown.attributes.ino, entry)).await
+            } else {
+                let mut add = |entry: DirEntry| add(cx.identity.shown(entry.ino), &entry);
+                cx.list(ino, handle.0 & UNNOTICED != 0, offset, &mut add, Detail::Names).await
+            };
+            match listed {
                 Ok(()) => reply.ok(),
-                Err(error) => reply.error(errno(&error)),
+                Err(error) => reply.error(cx.past_errno(ino, Some(handle), &error)),
             }
         });
     }
@@ -759,26 +765,32 @@ impl fuser::Filesystem for Fuse {
     }
 
     fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let name = name.as_bytes().to_vec();
-        let is_list = is_list(&name);
+        if ino == SHELF {
+            return reply.error(errno(&FsError::NoData));
+        }
+        let (name, is_live) = (name.as_bytes().to_vec(), !self.0.is_past(ino));
+        let is_list = is_live && is_list(&name);
         operation!(self, request, GETXATTR, |cx, start, thread| {
             let mut began = start;
             let value = loop {
-                let value = cx.fs.get_xattr(cx.ino(ino), &name).await;
+                let value = cx.reading(ino, None, async |fs, ino| fs.get_xattr(ino, &name).await).await;
                 // The kernel caches access lists, and their absence, until it gets an invalidation.
                 if !is_list || cx.cache.record_list(began, thread, ino.0) {
                     break value;
                 }
                 began = cx.cache.begin();
             };
-            sized(value.map_err(|error| cx.vanished.note(thread, error)), size, reply);
+            sized(value.map_err(|error| if is_live { cx.vanished.note(thread, error) } else { error }), size, reply);
         });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        if ino == SHELF {
+            return sized(Ok(Vec::new()), size, reply);
+        }
         let caller = self.rights(request);
         operation!(self, request, GETXATTR, |cx, start, thread| {
-            sized(permissions::list_xattr(&caller, &cx.fs, cx.ino(ino)).await, size, reply);
+            sized(cx.reading(ino, None, async |fs, ino| permissions::list_xattr(&caller, fs, ino).await).await, size, reply);
         });
     }
 
@@ -816,6 +828,9 @@ impl fuser::Filesystem for Fuse {
             return reply.error(Errno::EIO);
         }
         match Command::parse(command, data) {
+            Ok(Command::Generation) if self.0.is_past(ino) => reply.ioctl(0, &(handle.0 as u32).to_ne_bytes()),
+            Ok(Command::Set(_)) if self.0.is_past(ino) => reply.error(Errno::EROFS),
+            Ok(Command::Get(form)) if ino == SHELF => reply.ioctl(0, &form.encode(Flags::default())),
             Ok(command) => self.control(request, (ino, handle), command, reply),
             Err(error) => reply.error(error),
         }
@@ -863,16 +878,18 @@ impl fuser::Filesystem for Fuse {
 
     fn lseek(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         operation!(self, request, LSEEK, |cx, start, thread| {
-            let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
-            let (offset, seek) = match translate::seek(offset, whence) {
-                Ok(asked) => asked,
-                Err(error) => return reply.error(errno(&error)),
-            };
-            if cx.may_hide_stores(ino.0) {
-                // `cp` skips holes, and the extents lack the stores into mappings.
-                cx.write_back(ino, thread).await;
+            if cx.handles.has_lost_locks(ino.0, handle) {
+                return reply.error(Errno::EIO);
             }
-            match cx.fs.seek(node, offset, seek).await {
+            let found = cx.reading(ino, Some(handle), async |fs, node| {
+                let (offset, seek) = translate::seek(offset, whence)?;
+                if cx.may_hide_stores(ino.0) {
+                    // `cp` skips holes, and the extents lack the stores into mappings.
+                    cx.write_back(ino, thread).await;
+                }
+                fs.seek(node, offset, seek).await
+            });
+            match found.await {
                 Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
                 Err(error) => reply.error(errno(&error)),
             }

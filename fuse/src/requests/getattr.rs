@@ -18,7 +18,7 @@ const UMOUNT_MAX: Duration = Duration::from_secs(2);
 
 /// Returns when the thread should get an error instead of waiting any longer. `umount` asks for the attributes of the mount, and
 /// works without them. If it waited for the cluster, a machine that has lost the other nodes could not shut down.
-pub(super) async fn does_without(thread: u32, is_root: bool) {
+async fn does_without(thread: u32, is_root: bool) {
     if !is_root || !Thread(thread).is_umount() {
         return std::future::pending().await;
     }
@@ -35,6 +35,13 @@ impl Context {
         ino: INodeNo,
         handle: Option<FileHandle>,
     ) -> Result<(Duration, FileAttr), Errno> {
+        if self.is_past(ino) {
+            return tokio::select! {
+                biased;
+                found = Box::pin(self.stat_past(ino, handle)) => found.map_err(|error| self.past_errno(ino, handle, &error)),
+                () = does_without(thread, self.identity.is_root(ino)) => Err(Errno::EAGAIN),
+            };
+        }
         let _asking = self.cache.ask();
         let found = tokio::select! {
             biased;

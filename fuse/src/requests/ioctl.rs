@@ -80,7 +80,7 @@ impl Fuse {
             let answer = match command {
                 // The reply is an `int`, although the command's number stands for a `long`.
                 Command::Generation => cx.fs.attributes(ino).await.map(|found| (found.generation as u32).to_ne_bytes().to_vec()),
-                Command::Get(form) => cx.fs.flags(ino).await.map(|flags| form.encode(flags)),
+                Command::Get(form) => cx.reading(node, Some(handle), async |fs, ino| Ok(form.encode(fs.flags(ino).await?))).await,
                 Command::Set(flags) => cx.set_flags(&caller, node, ino, flags).await.map(|()| Vec::new()),
             };
             match answer {

@@ -1,4 +1,5 @@
-//! Answers the requests that read a snapshot, below `.snapshots` or through a mount of that snapshot.
+//! Reads snapshots, below `.snapshots` or through a mount of one. It answers only the requests whose live form must track the
+//! kernel's cache. `fuse` answers the others for both, with [`Context::reading`].
 //!
 //! A snapshot never changes, so the kernel keeps its pages, and the daemon invalidates nothing. Names and attributes still expire,
 //! because that is how the kernel learns of a deletion. A handle is the number of its snapshot, so an open file needs no state.
@@ -10,24 +11,20 @@ mod shelf;
 mod site;
 
 pub(crate) use ahead::Ahead;
+pub(super) use shelf::SHELF;
 
 use super::context::Context;
 use super::drive::{OnKill, operation};
-use super::fuse::{Fuse, sized};
-use super::getattr::does_without;
-use super::ioctl::Command;
-use super::translate::{self, errno};
-use crate::caller::permissions;
+use super::fuse::Fuse;
 use crate::kernel::cached::Moment;
 use crate::mount::TRANSFER_MAX;
 use fs::meters;
-use fs::ops::{Detail, Flags};
-use fs::{DirEntry, FsError, Result};
+use fs::ops::Detail;
+use fs::{DirEntry, FileSystem, FsError, Ino, Result};
 use fuser::{
-    Errno, FileAttr, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyXattr, Request,
+    Errno, FileAttr, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags, ReplyData, ReplyDirectoryPlus, ReplyEntry,
+    ReplyOpen, Request,
 };
-use shelf::SHELF;
 use site::{Shown, Site};
 use std::ffi::OsStr;
 use std::io::IoSlice;
@@ -55,43 +52,6 @@ impl Fuse {
                     Errno::ENOENT => cx.reply_missing(cx.lease(), reply),
                     error => reply.error(error),
                 },
-            }
-        });
-    }
-
-    pub(super) fn stat_past(
-        &self,
-        request: &Request,
-        node: INodeNo,
-        handle: Option<FileHandle>,
-        reply: impl FnOnce(std::result::Result<(Duration, FileAttr), Errno>) + Send + 'static,
-    ) {
-        operation!(self, request, STAT, |cx, start, thread| {
-            if node == SHELF {
-                let shelf = cx.shelf();
-                return reply(Ok((shelf.lifetime, shelf.attributes)));
-            }
-            let found = async {
-                let site = cx.site(node, handle)?;
-                Ok((cx.lease(), cx.past_attributes(&site, &site.view.attributes(site.ino).await?)))
-            };
-            reply(tokio::select! {
-                biased;
-                found = found => found.map_err(|error| cx.past_errno(node, handle, &error)),
-                () = does_without(thread, cx.identity.is_root(node)) => Err(Errno::EAGAIN),
-            });
-        });
-    }
-
-    pub(super) fn readlink_past(&self, request: &Request, node: INodeNo, reply: ReplyData) {
-        operation!(self, request, READLINK, |cx, start, thread| {
-            let target = async {
-                let site = cx.site(node, None)?;
-                site.view.read_link(site.ino).await
-            };
-            match target.await {
-                Ok(target) => reply.data(&target),
-                Err(error) => reply.error(cx.past_errno(node, None, &error)),
             }
         });
     }
@@ -131,31 +91,6 @@ impl Fuse {
         });
     }
 
-    pub(super) fn lseek_past(&self, request: &Request, (node, handle): Opened, offset: i64, whence: i32, reply: ReplyLseek) {
-        operation!(self, request, LSEEK, |cx, start, thread| {
-            let found = async {
-                let (site, (offset, what)) = (cx.site(node, Some(handle))?, translate::seek(offset, whence)?);
-                site.view.seek(site.ino, offset, what).await
-            };
-            match found.await {
-                Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
-                Err(error) => reply.error(cx.past_errno(node, Some(handle), &error)),
-            }
-        });
-    }
-
-    pub(super) fn readdir_past(&self, request: &Request, dir: Opened, offset: u64, mut reply: ReplyDirectory) {
-        operation!(self, request, READDIR, |cx, start, thread| {
-            let mut add = |entry: &DirEntry, shown: Shown| {
-                !reply.add(shown.attributes.ino, entry.next_cookie, translate::kind(entry.kind), OsStr::from_bytes(&entry.name))
-            };
-            match cx.list_past(dir, offset, Detail::Names, &mut add).await {
-                Ok(()) => reply.ok(),
-                Err(error) => reply.error(cx.past_errno(dir.0, Some(dir.1), &error)),
-            }
-        });
-    }
-
     pub(super) fn readdirplus_past(&self, request: &Request, dir: Opened, offset: u64, mut reply: ReplyDirectoryPlus) {
         operation!(self, request, READDIR, |cx, start, thread| {
             let mut has_entries = false;
@@ -177,57 +112,31 @@ impl Fuse {
             }
         });
     }
-
-    pub(super) fn getxattr_past(&self, request: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        if node == SHELF {
-            return reply.error(errno(&FsError::NoData));
-        }
-        let name = name.as_bytes().to_vec();
-        operation!(self, request, GETXATTR, |cx, start, thread| {
-            let value = async {
-                let site = cx.site(node, None)?;
-                site.view.get_xattr(site.ino, &name).await
-            };
-            sized(value.await.map_err(|error| cx.past_error(node, None, &error)), size, reply);
-        });
-    }
-
-    pub(super) fn listxattr_past(&self, request: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
-        if node == SHELF {
-            return sized(Ok(Vec::new()), size, reply);
-        }
-        let caller = self.rights(request);
-        operation!(self, request, GETXATTR, |cx, start, thread| {
-            let names = async {
-                let site = cx.site(node, None)?;
-                permissions::list_xattr(&caller, &site.view, site.ino).await
-            };
-            sized(names.await.map_err(|error| cx.past_error(node, None, &error)), size, reply);
-        });
-    }
-
-    pub(super) fn ioctl_past(&self, request: &Request, (node, handle): Opened, command: u32, data: &[u8], reply: ReplyIoctl) {
-        let form = match Command::parse(command, data) {
-            Ok(Command::Generation) => return reply.ioctl(0, &(handle.0 as u32).to_ne_bytes()),
-            Ok(Command::Get(form)) if node == SHELF => return reply.ioctl(0, &form.encode(Flags::default())),
-            Ok(Command::Get(form)) => form,
-            Ok(Command::Set(_)) => return reply.error(Errno::EROFS),
-            Err(error) => return reply.error(error),
-        };
-        operation!(self, request, IOCTL, |cx, start, thread| {
-            let flags = async {
-                let site = cx.site(node, Some(handle))?;
-                site.view.flags(site.ino).await
-            };
-            match flags.await {
-                Ok(flags) => reply.ioctl(0, &form.encode(flags)),
-                Err(error) => reply.error(cx.past_errno(node, Some(handle), &error)),
-            }
-        });
-    }
 }
 
 impl Context {
+    /// Reads an inode in the file system that has it: the live one, or a snapshot.
+    pub(super) async fn reading<T>(
+        &self,
+        node: INodeNo,
+        handle: Option<FileHandle>,
+        read: impl AsyncFnOnce(&FileSystem, Ino) -> Result<T>,
+    ) -> Result<T> {
+        let site = self.is_past(node).then(|| self.site(node, handle)).transpose()?;
+        let (fs, ino) = site.as_ref().map_or_else(|| (&self.fs, self.ino(node)), |site| (&*site.view, site.ino));
+        read(fs, ino).await.map_err(|error| self.past_error(node, handle, &error))
+    }
+
+    /// The attributes of an inode, and their lifetime.
+    pub(super) async fn stat_past(&self, node: INodeNo, handle: Option<FileHandle>) -> Result<(Duration, FileAttr)> {
+        if node == SHELF {
+            let shelf = self.shelf();
+            return Ok((shelf.lifetime, shelf.attributes));
+        }
+        let (site, lifetime) = (self.site(node, handle)?, self.lease());
+        Ok((lifetime, self.past_attributes(&site, &site.view.attributes(site.ino).await?)))
+    }
+
     async fn find_past(&self, dir: INodeNo, name: &[u8]) -> Result<Shown> {
         let site = self.site(dir, None)?;
         if name == b".." && self.is_on_shelf(&site) {
@@ -236,7 +145,7 @@ impl Context {
         Ok(self.show(&site, &site.view.lookup(site.ino, name).await?))
     }
 
-    async fn list_past(&self, (node, handle): Opened, offset: u64, detail: Detail, sink: Sink<'_>) -> Result<()> {
+    pub(super) async fn list_past(&self, (node, handle): Opened, offset: u64, detail: Detail, sink: Sink<'_>) -> Result<()> {
         if node == SHELF {
             self.list_shelf(offset, detail, sink).await;
             return Ok(());

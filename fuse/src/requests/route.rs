@@ -8,8 +8,8 @@ use super::fuse::Fuse;
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags, KernelConfig, LockOwner,
     OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
-    ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr,
-    StatxMask, TimeOrNow, WriteFlags,
+    ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask,
+    TimeOrNow, WriteFlags,
 };
 use std::ffi::OsStr;
 use std::io;
@@ -19,12 +19,13 @@ use std::time::SystemTime;
 /// A mount as `fuser` sees it.
 pub(crate) struct Router(pub(crate) Fuse);
 
-/// Each row has a request, its inodes, and the answer if one of them belongs to a snapshot.
+/// Each row has a request. It may add its inodes, and the answer if one of them belongs to a snapshot.
 macro_rules! route {
-    ($fuse:ident, $request:ident: $($name:ident($($arg:ident: $type:ty),*) for $($node:ident),+ => $past:expr;)*) => {$(
+    ($fuse:ident, $request:ident: $($name:ident($($arg:ident: $type:ty),*) $(for $($node:ident),+ => $past:expr)?;)*) => {$(
         fn $name(&self, $request: &Request, $($arg: $type),*) {
             let $fuse = &self.0;
-            if $($fuse.0.is_past($node))||+ { $past } else { $fuse.$name($request, $($arg),*) }
+            $(if $($fuse.0.is_past($node))||+ { return $past; })?
+            $fuse.$name($request, $($arg),*)
         }
     )*};
 }
@@ -38,40 +39,29 @@ impl Filesystem for Router {
         self.0.interrupt(request, id)
     }
 
-    /// One record counts the look-ups of both kinds of inodes.
-    fn forget(&self, request: &Request, ino: INodeNo, lookups: u64) {
-        self.0.forget(request, ino, lookups);
+    // One handler reads both kinds of inodes.
+    route! { fuse, request:
+        getattr(ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr);
+        statx(ino: INodeNo, handle: Option<FileHandle>, flags: u32, mask: StatxMask, reply: ReplyStatx);
+        readlink(ino: INodeNo, reply: ReplyData);
+        lseek(ino: INodeNo, handle: FileHandle, at: i64, whence: i32, reply: ReplyLseek);
+        readdir(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectory);
+        getxattr(ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr);
+        listxattr(ino: INodeNo, size: u32, reply: ReplyXattr);
+        ioctl(ino: INodeNo, handle: FileHandle, flags: IoctlFlags, command: u32, data: &[u8], size: u32, reply: ReplyIoctl);
+        // One record counts the look-ups of both.
+        forget(ino: INodeNo, lookups: u64);
     }
 
-    // These requests read.
+    // These requests read too, but a snapshot needs no record of the kernel's cache.
     route! { fuse, request:
         lookup(dir: INodeNo, name: &OsStr, reply: ReplyEntry) for dir => fuse.lookup_past(request, dir, name, reply);
-        getattr(ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr)
-            for ino => fuse.stat_past(request, ino, handle, move |found| match found {
-                Ok((ttl, attributes)) => reply.attr(&ttl, &attributes),
-                Err(error) => reply.error(error),
-            });
-        statx(ino: INodeNo, handle: Option<FileHandle>, flags: u32, mask: StatxMask, reply: ReplyStatx)
-            for ino => fuse.stat_past(request, ino, handle, move |found| match found {
-                Ok((ttl, attributes)) => reply.statx(&ttl, &StatxAttr { btime: Some(attributes.crtime), ..attributes.into() }),
-                Err(error) => reply.error(error),
-            });
-        readlink(ino: INodeNo, reply: ReplyData) for ino => fuse.readlink_past(request, ino, reply);
         open(ino: INodeNo, flags: OpenFlags, kill: bool, reply: ReplyOpen) for ino => fuse.open_past(request, ino, flags, reply);
         opendir(ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) for ino => fuse.open_past(request, ino, flags, reply);
         read(ino: INodeNo, handle: FileHandle, at: u64, size: u32, flags: OpenFlags, owner: Option<LockOwner>, reply: ReplyData)
             for ino => fuse.read_past(request, (ino, handle), at, size, reply);
-        lseek(ino: INodeNo, handle: FileHandle, at: i64, whence: i32, reply: ReplyLseek)
-            for ino => fuse.lseek_past(request, (ino, handle), at, whence, reply);
-        readdir(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectory)
-            for ino => fuse.readdir_past(request, (ino, handle), at, reply);
         readdirplus(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectoryPlus)
             for ino => fuse.readdirplus_past(request, (ino, handle), at, reply);
-        getxattr(ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr)
-            for ino => fuse.getxattr_past(request, ino, name, size, reply);
-        listxattr(ino: INodeNo, size: u32, reply: ReplyXattr) for ino => fuse.listxattr_past(request, ino, size, reply);
-        ioctl(ino: INodeNo, handle: FileHandle, flags: IoctlFlags, command: u32, data: &[u8], size: u32, reply: ReplyIoctl)
-            for ino => fuse.ioctl_past(request, (ino, handle), command, data, reply);
         statfs(ino: INodeNo, reply: ReplyStatfs) for ino => fuse.statfs(request, fuse.0.identity.root_node(), reply);
     }
 

@@ -17,7 +17,7 @@ use fuser::{Errno, FileAttr, Generation, INodeNo, ReplyEntry};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// No snapshot has this slot.
-pub(super) const SHELF: INodeNo = node_in(u8::MAX, Ino(1));
+pub(crate) const SHELF: INodeNo = node_in(u8::MAX, Ino(1));
 /// The lifetime of the shelf and its names. Nothing invalidates them, and a script may soon give a name to another snapshot.
 const BRIEF: Duration = Duration::from_millis(10);
 /// The cookies of `.` and `..` come before those of the snapshots.

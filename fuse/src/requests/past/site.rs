@@ -54,8 +54,8 @@ impl Site {
 
 /// An inode as a look-up gives it to the kernel.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shown {
-    pub(super) attributes: FileAttr,
+pub(crate) struct Shown {
+    pub(crate) attributes: FileAttr,
     pub(super) lifetime: Duration,
     pub(super) generation: Generation,
 }
@@ -85,12 +85,13 @@ impl Context {
         Ok(if self.identity.is_root(node) { root } else { Site { ino: split(node).1, ..root } })
     }
 
-    /// A deletion frees blocks under a running read, which then looks like damage.
+    /// A deletion frees blocks under a running read, which then looks like damage. The errors of live inodes stay as they are.
     pub(super) fn past_error(&self, node: INodeNo, handle: Option<FileHandle>, error: &FsError) -> FsError {
-        if self.snapshot_of(&self.fs.disk().snapshots(), node, handle).is_some() { error.clone() } else { FsError::Stale }
+        let is_deleted = self.is_past(node) && self.snapshot_of(&self.fs.disk().snapshots(), node, handle).is_none();
+        if is_deleted { FsError::Stale } else { error.clone() }
     }
 
-    pub(super) fn past_errno(&self, node: INodeNo, handle: Option<FileHandle>, error: &FsError) -> Errno {
+    pub(crate) fn past_errno(&self, node: INodeNo, handle: Option<FileHandle>, error: &FsError) -> Errno {
         errno(&self.past_error(node, handle, error))
     }
 
