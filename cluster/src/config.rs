@@ -17,8 +17,8 @@
 //! Excludes: where copies go (`planner`), how nodes agree on commands, and that a node is down (`consensus`).
 
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
+use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 
 mod admission;
 mod command;
@@ -64,19 +64,19 @@ pub struct Config {
     /// The current epoch.
     pub epoch: Epoch,
     /// All members, up or not.
-    pub nodes: BTreeMap<NodeId, NodeInfo>,
+    pub nodes: VecMap<NodeId, NodeInfo>,
     /// All disks.
-    pub disks: BTreeMap<DiskId, DiskInfo>,
+    pub disks: VecMap<DiskId, DiskInfo>,
     /// All mirrors.
-    pub mirrors: BTreeMap<MirrorId, MirrorInfo>,
+    pub mirrors: VecMap<MirrorId, MirrorInfo>,
     /// All file systems, by id.
-    pub filesystems: BTreeMap<FsId, FsInfo>,
+    pub filesystems: VecMap<FsId, FsInfo>,
     /// Join tokens that may still be used, by blake3 of their secrets.
-    pub tokens: BTreeMap<[u8; 32], JoinTokenInfo>,
+    pub tokens: VecMap<[u8; 32], JoinTokenInfo>,
     /// The counters from which the cluster allocates ids.
     pub next: NextIds,
     /// Identities of disks that have left the cluster. Their old contents must never be mistaken for those of a new disk.
-    pub retired: BTreeSet<[u8; 16]>,
+    pub retired: VecSet<[u8; 16]>,
     /// The features that all nodes know. This field and those below are the *sections*. Their encoding follows the rest, so that
     /// older programs can read that.
     #[serde(skip)]
@@ -86,7 +86,7 @@ pub struct Config {
     pub pool: Pool,
     /// See [`Config::up_since`].
     #[serde(skip)]
-    pub returns: BTreeMap<NodeId, Epoch>,
+    pub returns: VecMap<NodeId, Epoch>,
     /// The nodes and disks that must hold no copies.
     #[serde(skip)]
     pub drains: Drains,
@@ -101,7 +101,7 @@ pub struct Config {
     pub revisions: Revisions,
     /// The snapshots of the file systems that have ever had one.
     #[serde(skip)]
-    pub snapshots: BTreeMap<FsId, Snapshots>,
+    pub snapshots: VecMap<FsId, Snapshots>,
 }
 
 /// The limits on the use of a join token.
@@ -281,7 +281,7 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<(), Applied> {
 impl Config {
     /// The nodes that count as alive in this epoch.
     #[must_use]
-    pub fn up(&self) -> BTreeSet<NodeId> {
+    pub fn up(&self) -> VecSet<NodeId> {
         self.nodes.iter().filter(|(_, n)| n.up).map(|(id, _)| *id).collect()
     }
 

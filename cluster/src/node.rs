@@ -1,13 +1,12 @@
 //! The cluster as the layers above see it: the view of the current epoch, the node lease, and changes of the configuration.
 
-use crate::BoxFuture;
 use crate::config::{Applied, Command, Config};
 use crate::ids::{Epoch, NodeId};
 use crate::time::Instant;
 use crate::transport::Transport;
 use crate::watch;
+use crate::{BoxFuture, VecSet};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The layers, in the order in which they recover at the start of an epoch.
@@ -52,11 +51,11 @@ impl View {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
     /// The peers that answer.
-    pub reached: BTreeSet<NodeId>,
+    pub reached: VecSet<NodeId>,
     /// The peers that do not answer.
-    pub lost: BTreeSet<NodeId>,
+    pub lost: VecSet<NodeId>,
     /// The peers that answer, but not over TCP.
-    pub without_tcp: BTreeSet<NodeId>,
+    pub without_tcp: VecSet<NodeId>,
 }
 
 /// A hash of a node's configuration. Two hashes with the same `format` and `index` must be equal.

@@ -7,10 +7,10 @@
 //! - A node's key never changes. The transport refuses every peer that uses its name with another key.
 //! - The cluster allocates each number once. A node has left if its number is below `next` and not listed.
 
+use crate::VecMap;
 use crate::config::Config;
 use crate::ids::{Epoch, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// A peer's address, incarnation and key, from the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub struct Roll {
     /// The epoch that this roll comes from; 0 if no configuration is known.
     pub epoch: Epoch,
     /// The address and key of each member.
-    pub nodes: BTreeMap<NodeId, PeerAddr>,
+    pub nodes: VecMap<NodeId, PeerAddr>,
     /// The next free node number.
     pub next: u32,
 }
@@ -54,11 +54,11 @@ impl From<&Config> for Roll {
     }
 }
 
-impl From<BTreeMap<NodeId, PeerAddr>> for Roll {
+impl From<VecMap<NodeId, PeerAddr>> for Roll {
     /// Builds the roll of a node without a configuration, from the members that it knows. If it knows their keys, the list was
     /// complete when it joined, so missing numbers belong to nodes that have left.
-    fn from(nodes: BTreeMap<NodeId, PeerAddr>) -> Roll {
-        let last = nodes.last_key_value().filter(|_| nodes.values().any(|peer| peer.key.is_some()));
+    fn from(nodes: VecMap<NodeId, PeerAddr>) -> Roll {
+        let last = nodes.iter().next_back().filter(|_| nodes.values().any(|peer| peer.key.is_some()));
         let next = last.map_or(0, |(node, _)| node.0.saturating_add(1));
         Roll { nodes, next, ..Roll::default() }
     }
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn joining_nodes_know_only_members() {
-        let known = Roll::from(BTreeMap::new());
+        let known = Roll::from(VecMap::new());
         assert_eq!((known.standing(NodeId(1)), known.next), (Standing::Unknown, 0));
         let known = Roll::from(roll(1, &[1, 3], 9).nodes);
         assert_eq!((known.standing(NodeId(2)), known.standing(NodeId(4))), (Standing::Left, Standing::Unknown));

@@ -9,10 +9,10 @@
 //!
 //! Excludes: the meaning of messages.
 
+use crate::VecMap;
 use crate::ids::{Incarnation, NodeId};
 use crate::roll::Roll;
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The protocol that a message belongs to. Each channel has its own ordered stream, so that no channel waits for another.
@@ -156,8 +156,8 @@ pub trait Transport: Send + Sync + 'static {
     }
 
     /// The peers whose paths have a fault now. A transport that does not probe its peers knows of none.
-    fn path_faults(&self) -> BTreeMap<NodeId, PathFault> {
-        BTreeMap::new()
+    fn path_faults(&self) -> VecMap<NodeId, PathFault> {
+        VecMap::new()
     }
 
     /// A number that grows while a slow network carries parts of messages to a peer. A fast network and a broken one leave it as

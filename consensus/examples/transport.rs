@@ -4,9 +4,8 @@
 
 use bytes::Bytes;
 use cluster::shell::transport::{QuicOptions, QuicTransport, key_of};
-use cluster::{Channel, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Roll, Transport};
+use cluster::{Channel, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Roll, Transport, VecMap};
 use consensus::testing::certificates::identity;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -66,7 +65,7 @@ async fn run(
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let time = Duration::from_secs(std::env::args().nth(1).map_or(Ok(3), |a| a.parse())?);
     let mut nodes = Vec::new();
-    let mut peers = BTreeMap::new();
+    let mut peers = VecMap::new();
     for n in [1, 2] {
         let identity = identity([7; 16], NodeId(n))?;
         let key = key_of(&identity.certificate);

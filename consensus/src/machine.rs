@@ -7,6 +7,7 @@
 //!
 //! Excludes: how nodes agree on the order of requests (`raft`).
 
+use cluster::VecMap;
 use cluster::config::stored::Config2;
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Incarnation, NodeId};
@@ -39,7 +40,7 @@ pub struct Request {
 pub struct Machine {
     /// The configuration after the last applied request.
     pub config: Config,
-    answers: BTreeMap<NodeId, Answers>,
+    answers: VecMap<NodeId, Answers>,
 }
 
 /// The stored replies to one node.
@@ -55,7 +56,7 @@ impl Machine {
     /// A machine with a configuration and no requests yet.
     #[must_use]
     pub fn new(config: Config) -> Self {
-        Machine { config, answers: BTreeMap::new() }
+        Machine { config, answers: VecMap::new() }
     }
 
     /// Decodes a state of version 2.

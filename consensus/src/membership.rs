@@ -36,16 +36,15 @@ pub use duties::{voters_among, voters_of};
 pub use paths::PathReport;
 
 use crate::raft::{Quorum, RaftStatus};
-use cluster::Timing;
 use cluster::config::{Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
 use cluster::node::{Layer, Reach};
 use cluster::time::Instant;
 use cluster::transport::PathFault;
+use cluster::{Timing, VecMap};
 use exclusion::Exclusion;
 use paths::Paths;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -150,7 +149,7 @@ pub enum Input {
         upto: Incarnation,
     },
     /// The transport's findings about the paths to the peers have changed.
-    Paths(BTreeMap<NodeId, PathFault>),
+    Paths(VecMap<NodeId, PathFault>),
     /// Another node announces that its daemon restarts at once.
     Restarting(NodeId),
     /// A layer of this node has recovered.
@@ -198,9 +197,9 @@ pub struct Membership {
     recovered: (Epoch, Layer),
     /// The newest epoch in any message from another node.
     newest: Epoch,
-    gone: BTreeMap<NodeId, Incarnation>,
+    gone: VecMap<NodeId, Incarnation>,
     /// Incarnations that have announced a restart, and until when the leader waits for their successors.
-    restarting: BTreeMap<NodeId, (Incarnation, Instant)>,
+    restarting: VecMap<NodeId, (Incarnation, Instant)>,
     paths: Paths,
     stamp: Option<(u64, Instant)>,
     support: Support,
@@ -243,13 +242,13 @@ struct Lead {
     elected: Instant,
     /// When this leader was elected, or resumed after a stall.
     since: Instant,
-    peers: BTreeMap<NodeId, Followed>,
+    peers: VecMap<NodeId, Followed>,
     /// Nodes that the leader is declaring dead, with the time of the last proposal.
-    declaring: BTreeMap<NodeId, (Incarnation, Instant)>,
+    declaring: VecMap<NodeId, (Incarnation, Instant)>,
     exclusion: Exclusion,
-    absent: BTreeMap<NodeId, Instant>,
+    absent: VecMap<NodeId, Instant>,
     /// Voters that are down, and when this leader noticed.
-    voters_down: BTreeMap<NodeId, Instant>,
+    voters_down: VecMap<NodeId, Instant>,
     /// The last time at which a majority supported this leader.
     quorum: Option<Instant>,
     next_duty: Instant,
@@ -311,8 +310,8 @@ impl Membership {
             finished: (Epoch(0), 0),
             recovered: (Epoch(0), Layer::None),
             newest: Epoch(0),
-            gone: BTreeMap::new(),
-            restarting: BTreeMap::new(),
+            gone: VecMap::new(),
+            restarting: VecMap::new(),
             paths: Paths::new(me, timing),
             stamp: None,
             support: Support::default(),
@@ -362,7 +361,7 @@ impl Membership {
 
     /// The last findings of the transport that the core was given.
     #[must_use]
-    pub fn path_faults(&self) -> &BTreeMap<NodeId, PathFault> {
+    pub fn path_faults(&self) -> &VecMap<NodeId, PathFault> {
         self.paths.faults()
     }
 
@@ -499,11 +498,11 @@ impl Membership {
             self.lead = Some(Lead {
                 elected: now,
                 since: now,
-                peers: BTreeMap::new(),
-                declaring: BTreeMap::new(),
+                peers: VecMap::new(),
+                declaring: VecMap::new(),
                 exclusion: Exclusion::default(),
-                absent: BTreeMap::new(),
-                voters_down: BTreeMap::new(),
+                absent: VecMap::new(),
+                voters_down: VecMap::new(),
                 quorum: None,
                 next_duty: now,
                 announced: (Epoch(0), Layer::None),

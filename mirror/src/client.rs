@@ -20,8 +20,8 @@ use crate::format::{Digest, TAG_BYTES, seal};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use crate::window::Size;
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId, VecMap, VecSet};
+use std::collections::VecDeque;
 
 /// Maximum number of bytes in flight per mirror. A single group may exceed it. A hard disk needs one full batch that waits while
 /// it writes another.
@@ -50,7 +50,7 @@ pub(crate) struct Facts {
     /// Whether the mirrors have recovered, so that writes may be sent.
     pub ready: bool,
     /// The copies of each mirror that take writes. Empty while the mirror cannot be used.
-    pub mirrors: BTreeMap<MirrorId, Vec<Target>>,
+    pub mirrors: VecMap<MirrorId, Vec<Target>>,
 }
 
 /// Instructions for the shell, which performs them in order.
@@ -83,7 +83,7 @@ struct Group {
     /// 0 if the group was not sent yet.
     counter: u64,
     /// Copies that have not acknowledged the group in this epoch.
-    waiting: BTreeMap<DiskId, Attempt>,
+    waiting: VecMap<DiskId, Attempt>,
 }
 
 fn bytes_of(group: &WriteGroup) -> usize {
@@ -134,7 +134,7 @@ struct Queue {
     /// The last complete group that the copies know of.
     announced: u64,
     /// Copies that have just lost a group. Nothing goes to them until the next `tick`.
-    broken: BTreeSet<DiskId>,
+    broken: VecSet<DiskId>,
 }
 
 impl Queue {
@@ -147,7 +147,7 @@ impl Queue {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClientCore {
     facts: Facts,
-    queues: BTreeMap<MirrorId, Queue>,
+    queues: VecMap<MirrorId, Queue>,
     /// The highest counter that this node has issued.
     last_counter: u64,
 }
@@ -169,7 +169,7 @@ impl ClientCore {
         let queue = self.queues.entry(mirror).or_default();
         queue.last_wseq += 1;
         let (wseq, bytes) = (queue.last_wseq, bytes_of(&writes));
-        queue.groups.push_back(Group { ticket, writes, digests, bytes, wseq, counter: 0, waiting: BTreeMap::new() });
+        queue.groups.push_back(Group { ticket, writes, digests, bytes, wseq, counter: 0, waiting: VecMap::new() });
     }
 
     /// Adds the digests that a group lacked. The caller must then call `pump`.
@@ -346,8 +346,8 @@ impl ClientCore {
     /// For each mirror with groups, the copies that its oldest group waits for. `None` if the mirror cannot be used.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = (MirrorId, Option<Vec<DiskId>>)> + '_ {
         let in_flight = self.queues.values().flat_map(|queue| queue.groups.iter().take(queue.sent));
-        let written: BTreeSet<DiskId> = in_flight.flat_map(|group| group.waiting.keys().copied()).collect();
-        let busy: BTreeSet<NodeId> =
+        let written: VecSet<DiskId> = in_flight.flat_map(|group| group.waiting.keys().copied()).collect();
+        let busy: VecSet<NodeId> =
             self.facts.mirrors.values().flatten().filter(|t| written.contains(&t.disk)).map(|t| t.node).collect();
         self.queues.iter().filter(|_| self.facts.ready).filter_map(move |(mirror, queue)| {
             let (oldest, me) = (queue.groups.front()?, self.facts.writer?.node);

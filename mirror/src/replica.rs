@@ -21,7 +21,7 @@ use crate::format::{Addr, Checksum, FEATURE_ONE_FLUSH, Geometry, Label, TAG_BYTE
 use crate::log::{LogSlot, LogState, Mark, Record, RecordKind, SKIPPED_MAX, Skipped};
 use crate::message::{Damage, Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, Epoch, MirrorId};
+use cluster::{BLOCK_SIZE, Epoch, MirrorId, VecMap, VecSet};
 use lru::LruCache;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -176,10 +176,10 @@ pub(crate) struct DiskCore {
     writing_home: BTreeSet<Addr>,
     /// Tag blocks that the planned batch will change.
     pinned: BTreeSet<u32>,
-    uncertain: BTreeMap<MirrorId, BTreeMap<(Writer, u64), Uncertain>>,
-    completed: BTreeMap<(MirrorId, Writer), u64>,
+    uncertain: VecMap<MirrorId, BTreeMap<(Writer, u64), Uncertain>>,
+    completed: VecMap<(MirrorId, Writer), u64>,
     /// An epoch, and the last group of each writer that was accepted in it.
-    pub accepted: (Epoch, BTreeMap<(MirrorId, Writer), u64>),
+    pub accepted: (Epoch, VecMap<(MirrorId, Writer), u64>),
     clock: u64,
     pub recency: crate::recency::Recency,
     /// Set on open if part of the log cannot be read. The disk may then lack acknowledged writes.
@@ -226,9 +226,9 @@ impl DiskCore {
             overlay: BTreeMap::new(),
             writing_home: BTreeSet::new(),
             pinned: BTreeSet::new(),
-            uncertain: BTreeMap::new(),
-            completed: BTreeMap::new(),
-            accepted: (Epoch(0), BTreeMap::new()),
+            uncertain: VecMap::new(),
+            completed: VecMap::new(),
+            accepted: (Epoch(0), VecMap::new()),
             clock: label.clock,
             recency: crate::recency::Recency::new(label.clock),
             label,
@@ -391,7 +391,7 @@ impl DiskCore {
         let (of, accepted) = &mut self.accepted;
         if *of != epoch {
             // Groups still queued from an older epoch are dropped, and their writers send them again.
-            (*of, *accepted) = (epoch, BTreeMap::new());
+            (*of, *accepted) = (epoch, VecMap::new());
         }
         let last = accepted.entry((head.mirror, head.writer)).or_default();
         let follows = head.wseq <= head.completed_upto.max(*last).saturating_add(1);
@@ -661,7 +661,7 @@ impl DiskCore {
     }
 
     /// Writers with uncertain groups in a mirror.
-    pub(crate) fn uncertain_writers(&self, mirror: MirrorId) -> BTreeSet<Writer> {
+    pub(crate) fn uncertain_writers(&self, mirror: MirrorId) -> VecSet<Writer> {
         self.uncertain.get(&mirror).into_iter().flat_map(|g| g.keys().map(|(w, _)| *w)).collect()
     }
 

@@ -11,8 +11,7 @@
 //!
 //! Excludes: the queue of replies (`shell::replies`), the order of a mirror's groups (`client`).
 
-use cluster::{MirrorId, NodeId};
-use std::collections::BTreeMap;
+use cluster::{MirrorId, NodeId, VecMap};
 
 /// The class of a message, which selects its share of the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,9 +47,9 @@ struct Share {
 /// The writes of this node that wait in its links.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    shares: BTreeMap<(NodeId, Size), Share>,
+    shares: VecMap<(NodeId, Size), Share>,
     /// The mirrors that wait for room, each with its place in the line.
-    line: BTreeMap<MirrorId, u64>,
+    line: VecMap<MirrorId, u64>,
     last_place: u64,
     turns: u64,
 }

@@ -14,7 +14,7 @@ use crate::report::events::Kind;
 use crate::report::losses::{Bars, Cause, Loss, LossReport, Marks, Record};
 use crate::report::status::SCHEMA_VERSION;
 use cluster::config::{Command, PoolCommand};
-use cluster::{BoxFuture, FsId, NodeId, watch};
+use cluster::{BoxFuture, FsId, NodeId, VecSet, watch};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io;
@@ -230,7 +230,7 @@ impl Node {
 
     /// The losses of all nodes.
     pub async fn all_losses(&self) -> LossReport {
-        let (me, current, mut up) = (self.cluster().local(), self.cluster().lease_valid(), BTreeSet::new());
+        let (me, current, mut up) = (self.cluster().local(), self.cluster().lease_valid(), VecSet::new());
         if current {
             self.share_losses().await;
             up = self.config().up();

@@ -16,7 +16,7 @@ use crate::report::status;
 use crate::report::status::MountInfo;
 use crate::stalls::Stalls;
 use cluster::config::{Applied, Command, Config};
-use cluster::{Cluster, DiskId, FsId, NodeId, ProposeError, watch};
+use cluster::{Cluster, DiskId, FsId, NodeId, ProposeError, VecMap, watch};
 use consensus::raft::Quorum;
 use fs::{FileSystem, Time};
 use mirror::{BlockDevice, Mirror};
@@ -52,7 +52,7 @@ pub struct Node {
     /// Whether this node is shutting down while programs may still write to its mounts.
     pub(crate) ending: watch::Sender<bool>,
     /// File systems that are open or being opened. Opening one waits until all blocks that it needs can be reached.
-    pub(crate) open: Mutex<BTreeMap<FsId, Arc<OnceCell<Arc<FileSystem>>>>>,
+    pub(crate) open: Mutex<VecMap<FsId, Arc<OnceCell<Arc<FileSystem>>>>>,
     pub(crate) collector: Arc<Collector>,
     pub(crate) lost_blocks: Arc<LostBlocks>,
     pub(crate) losses: LossRecord,
@@ -182,12 +182,12 @@ impl Node {
     }
 
     /// Asks some nodes. Omits those that do not reply.
-    pub(crate) async fn ask<R: Reply>(&self, nodes: &[NodeId], about: R::About) -> BTreeMap<NodeId, R> {
+    pub(crate) async fn ask<R: Reply>(&self, nodes: &[NodeId], about: R::About) -> VecMap<NodeId, R> {
         self.ask_within(nodes, about, NEWS_TIME_MAX).await
     }
 
-    pub(crate) async fn ask_within<R: Reply>(&self, nodes: &[NodeId], about: R::About, limit: Duration) -> BTreeMap<NodeId, R> {
-        let (Some(peers), question) = (self.peers.get(), R::question(about)) else { return BTreeMap::new() };
+    pub(crate) async fn ask_within<R: Reply>(&self, nodes: &[NodeId], about: R::About, limit: Duration) -> VecMap<NodeId, R> {
+        let (Some(peers), question) = (self.peers.get(), R::question(about)) else { return VecMap::new() };
         let envelopes = peers.ask(nodes, &question, limit).await.into_iter();
         envelopes.filter_map(|(node, fields)| Some((node, serde_json::from_value(fields.into()).ok()?))).collect()
     }

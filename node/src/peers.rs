@@ -7,10 +7,9 @@
 use crate::questions::{CutReply, CutStep, Envelope, Question, Reply, ServicesReply};
 use bytes::Bytes;
 use cluster::calls::Calls;
-use cluster::{BoxFuture, Channel, Cluster, Message, NodeId, Peer, Receiver, Transport};
+use cluster::{BoxFuture, Channel, Cluster, Message, NodeId, Peer, Receiver, Transport, VecMap};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -99,7 +98,7 @@ impl Peers {
     }
 
     /// Queries several nodes concurrently. Omits nodes that time out.
-    pub(crate) async fn ask(&self, nodes: &[NodeId], question: &Question, limit: Duration) -> BTreeMap<NodeId, Envelope> {
+    pub(crate) async fn ask(&self, nodes: &[NodeId], question: &Question, limit: Duration) -> VecMap<NodeId, Envelope> {
         let end = Instant::now() + limit;
         let mut answers = self.ask_once(nodes, question, end).await;
         if Instant::now() < end {
@@ -110,14 +109,14 @@ impl Peers {
         answers
     }
 
-    async fn ask_once(&self, nodes: &[NodeId], question: &Question, end: Instant) -> BTreeMap<NodeId, Envelope> {
+    async fn ask_once(&self, nodes: &[NodeId], question: &Question, end: Instant) -> VecMap<NodeId, Envelope> {
         let mut asked = Vec::new();
         for node in nodes.iter().take(WAITING_MAX.saturating_sub(self.calls.waiting())) {
             let call = self.calls.begin(*node);
             self.transport.send(*node, Channel::Admin, encode(&Wire::Question { id: call.number, question: question.clone() }));
             asked.push((*node, call));
         }
-        let mut answers = BTreeMap::new();
+        let mut answers = VecMap::new();
         for (node, call) in asked {
             // An answer that has arrived counts even after the end, so a silent node hides no other one.
             if let Ok(Some(facts)) = tokio::time::timeout_at(end, call).await {

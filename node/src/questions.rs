@@ -8,12 +8,11 @@ use crate::report::losses::{Loss, Marks};
 use crate::report::status::{Build, DiskFacts, MountInfo, Resync};
 use crate::stalls::Progress;
 use cluster::config::{Attempt, Level};
-use cluster::{FsId, MirrorId, NodeId};
+use cluster::{FsId, MirrorId, NodeId, VecSet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sld::locks::{LockKind, LockTarget};
-use std::collections::BTreeSet;
 
 /// A reply on its way: the fields of its type.
 pub(crate) type Envelope = Map<String, Value>;
@@ -219,7 +218,7 @@ pub(crate) struct Heard {}
 /// The mirrors in which a node has no unfinished work; `None` if it gives no promise.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PromiseReply {
-    pub idle: Option<BTreeSet<MirrorId>>,
+    pub idle: Option<VecSet<MirrorId>>,
 }
 
 /// The locks that a node has got after an epoch; `None` if it has forgotten some.

@@ -16,11 +16,10 @@ use crate::questions::{CutReply, CutStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
 use cluster::config::{Attempt, Command, Config, Cut, Level, MemberState, Origin, PoolCommand, Snapshot, SnapshotCommand, Title};
-use cluster::{BoxFuture, FsId, Layer, NodeId, View};
+use cluster::{BoxFuture, FsId, Layer, NodeId, VecSet, View};
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, Ino};
 use sld::{Mode, ObjectId, TokenSet};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -241,7 +240,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`Node::change_snapshots`].
-    pub async fn delete_snapshots(&self, fs: FsId, numbers: BTreeSet<Cut>) -> Outcome<()> {
+    pub async fn delete_snapshots(&self, fs: FsId, numbers: VecSet<Cut>) -> Outcome<()> {
         if numbers.is_empty() { Ok(()) } else { self.change_snapshots(fs, SnapshotCommand::Delete(numbers)).await }
     }
 

@@ -7,7 +7,7 @@ use crate::questions::{HoldersReply, NodeFacts};
 use crate::report::events::Kind;
 use crate::report::status::Problem;
 use crate::report::status::stalls::{Awaited, Motion, Names, STALL, Sample, Stall, Wait, Waiter, Watch};
-use cluster::{Channel, DiskId, Instant, Layer, NodeId, View};
+use cluster::{Channel, DiskId, Instant, Layer, NodeId, VecMap, View};
 use mirror::Backlog;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -48,7 +48,7 @@ struct Known {
     missed_tokens: Vec<ObjectId>,
     holders: Vec<(ObjectId, NodeId)>,
     /// The last answer of each node that is up, with its time.
-    others: BTreeMap<NodeId, (Instant, Progress)>,
+    others: VecMap<NodeId, (Instant, Progress)>,
 }
 
 impl Stalls {
@@ -72,7 +72,7 @@ pub(crate) async fn sample(node: Weak<Node>) {
 pub(crate) async fn ask_others(node: Weak<Node>) {
     while let Some(node) = node.upgrade() {
         let (up, missed) = (Vec::from_iter(node.config().up()), node.stalls.0.lock().missed_tokens.clone());
-        let holders = async { if missed.is_empty() { BTreeMap::new() } else { node.ask::<HoldersReply>(&up, missed).await } };
+        let holders = async { if missed.is_empty() { VecMap::new() } else { node.ask::<HoldersReply>(&up, missed).await } };
         let (facts, holders) = tokio::join!(node.ask::<NodeFacts>(&up, ()), holders);
         let now = node.cluster().now();
         {
@@ -139,8 +139,8 @@ impl Node {
     }
 
     /// Adds up the work of each disk for this node. `own` are the strides of this node's disks.
-    fn motions(&self, view: &View, backlog: &Backlog, own: &[(DiskId, NodeId, u64)]) -> BTreeMap<DiskId, Motion> {
-        let (transport, mut motions) = (self.cluster().transport(), BTreeMap::new());
+    fn motions(&self, view: &View, backlog: &Backlog, own: &[(DiskId, NodeId, u64)]) -> VecMap<DiskId, Motion> {
+        let (transport, mut motions) = (self.cluster().transport(), VecMap::new());
         for (id, disk) in &view.config.disks {
             let replies = backlog.written.get(id).copied().unwrap_or(0);
             motions.insert(*id, Motion { replies, strides: transport.strides(disk.node, Channel::Mirror) });

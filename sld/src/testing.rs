@@ -17,7 +17,7 @@ use crate::blocks::allocator::{Allocator, Outcome};
 use crate::tokens::holder::Forgotten;
 use bytes::Bytes;
 use cluster::config::{Life, Snapshots, Title};
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId, VecMap};
 use mirror::{BlockRead, REGION_BLOCKS, Tag, Version};
 use parking_lot::Mutex;
 use std::any::Any;
@@ -64,7 +64,7 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    mirrors: BTreeMap<MirrorId, Space>,
+    mirrors: VecMap<MirrorId, Space>,
     allocator: Allocator,
     /// Blocks that were freed by recorded operations. A crash could undo that, so they are not allocated before the
     /// recording ends.

@@ -1,8 +1,8 @@
 //! Disks come, fail and return. Their copies fall behind and catch up.
 
 use super::{Applied, Config, DiskHealth, DiskInfo, Member, MemberState, refuse};
+use crate::VecSet;
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId, REGION_BLOCKS};
-use std::collections::BTreeSet;
 
 impl Config {
     pub(super) fn disk_add(&mut self, node: NodeId, uuid: [u8; 16], blocks: u64) -> Result<Applied, Applied> {
@@ -67,7 +67,7 @@ impl Config {
     pub(super) fn disk_behind(&mut self, id: DiskId, epoch: Epoch) -> Result<Applied, Applied> {
         let serves = self.serves(id);
         let node = self.node_of(id).ok_or_else(|| refuse(format!("there is no disk {id}")))?;
-        let out: BTreeSet<DiskId> = self.disks.iter().filter(|(_, d)| d.is_out()).map(|(id, _)| *id).collect();
+        let out: VecSet<DiskId> = self.disks.iter().filter(|(_, d)| d.is_out()).map(|(id, _)| *id).collect();
         let mut changed = false;
         for mirror in self.mirrors.values_mut() {
             let better = mirror.members.iter().any(|m| m.disk != id && m.state == MemberState::InSync && !out.contains(&m.disk));
@@ -170,7 +170,7 @@ impl Config {
 
     /// Makes stale copies `Syncing` if their disks are in service.
     pub(super) fn wake_copies(&mut self) {
-        let serving: BTreeSet<DiskId> = self.disks.keys().copied().filter(|disk| self.serves(*disk)).collect();
+        let serving: VecSet<DiskId> = self.disks.keys().copied().filter(|disk| self.serves(*disk)).collect();
         for member in self.mirrors.values_mut().flat_map(|m| &mut m.members).filter(|m| serving.contains(&m.disk)) {
             if let MemberState::Stale { since } = member.state {
                 member.state = MemberState::Syncing { since };
@@ -217,7 +217,7 @@ impl Config {
             }
         }
         let mut changed = false;
-        let out: BTreeSet<DiskId> = self.disks.iter().filter(|(_, d)| d.is_out()).map(|(id, _)| *id).collect();
+        let out: VecSet<DiskId> = self.disks.iter().filter(|(_, d)| d.is_out()).map(|(id, _)| *id).collect();
         for (mirror, disk) in copies {
             let began = self.node_of(*disk).and_then(|n| self.nodes.get(&n)).map_or(Epoch(0), |n| n.changed);
             let Some(info) = self.mirrors.get_mut(mirror) else { continue };

@@ -1,8 +1,8 @@
 //! Checks the invariants of a configuration.
 
 use super::{Config, Drains, MemberState, TOKENS_MAX};
+use crate::VecSet;
 use crate::ids::{Incarnation, REGION_BLOCKS};
-use std::collections::BTreeSet;
 
 impl Config {
     /// Panics if an invariant of [`crate::config`] does not hold. For tests and the simulator.
@@ -20,9 +20,9 @@ impl Config {
             assert!(!in_sync.is_empty(), "{id}: no copy in sync");
             let is_out = in_sync.iter().any(|m| self.disks[&m.disk].is_out());
             assert!(!is_out || in_sync.len() == 1, "{id}: writes wait for a disk that is out");
-            let nodes: BTreeSet<_> = stay.clone().map(|m| self.node_of(m.disk)).collect();
+            let nodes: VecSet<_> = stay.clone().map(|m| self.node_of(m.disk)).collect();
             assert!(stay.count() <= nodes.len() + if self.can_shrink() { moving } else { 0 }, "{id}: two copies on one node");
-            let disks: BTreeSet<_> = mirror.members.iter().map(|m| m.disk).collect();
+            let disks: VecSet<_> = mirror.members.iter().map(|m| m.disk).collect();
             assert_eq!(disks.len(), mirror.members.len(), "{id}: two copies on one disk");
             for member in &mirror.members {
                 let able = self.serves(member.disk);
@@ -55,8 +55,8 @@ impl Config {
             assert!(id.0 > 0 && id.0 < self.next.fs && !fs.mirrors.is_empty(), "{id}");
             assert!(fs.mirrors.iter().all(|m| self.mirrors.get(m).is_some_and(|i| i.fs == *id)), "{id}: lists a foreign mirror");
         }
-        let names: BTreeSet<_> = self.nodes.values().map(|n| &n.name).collect();
-        let addrs: BTreeSet<_> = self.nodes.values().map(|n| &n.addr).collect();
+        let names: VecSet<_> = self.nodes.values().map(|n| &n.name).collect();
+        let addrs: VecSet<_> = self.nodes.values().map(|n| &n.addr).collect();
         assert!(names.len() == self.nodes.len() && addrs.len() == self.nodes.len(), "duplicate name or address");
         assert!(self.tokens.len() <= TOKENS_MAX);
         let Drains { nodes, disks } = &self.drains;

@@ -5,7 +5,7 @@
 
 use super::{Applied, Config, MirrorInfo, Move, check_name, refuse};
 use crate::ids::{FsId, MirrorId, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::{VecMap, VecSet};
 
 /// The maximum number of labels on one node.
 const LABELS_MAX: usize = 16;
@@ -14,11 +14,11 @@ const LABELS_MAX: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     /// The labels of each node, by their keys.
-    pub labels: BTreeMap<NodeId, BTreeMap<String, String>>,
+    pub labels: VecMap<NodeId, VecMap<String, String>>,
     /// The key of the labels by which a file system spreads its copies.
-    pub spreads: BTreeMap<FsId, String>,
+    pub spreads: VecMap<FsId, String>,
     /// The moves in progress.
-    pub moves: BTreeMap<MirrorId, Move>,
+    pub moves: VecMap<MirrorId, Move>,
 }
 
 impl Config {
@@ -45,7 +45,7 @@ impl Config {
     #[must_use]
     pub fn is_spread(&self, mirror: &MirrorInfo) -> bool {
         let nodes = mirror.members.iter().filter(|copy| self.stays(copy.disk)).filter_map(|copy| self.node_of(copy.disk));
-        nodes.filter_map(|node| self.domain_of(mirror.fs, node)).collect::<BTreeSet<_>>().len() >= self.wanted(mirror)
+        nodes.filter_map(|node| self.domain_of(mirror.fs, node)).collect::<VecSet<_>>().len() >= self.wanted(mirror)
     }
 
     /// The key by which the voters spread: that of the oldest file system with one.

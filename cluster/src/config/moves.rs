@@ -4,8 +4,8 @@
 
 use super::replay::layout;
 use super::{Applied, Config, DiskHealth, Member, MemberState, MirrorInfo, Waste, refuse};
+use crate::VecSet;
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
-use std::collections::BTreeSet;
 
 impl Config {
     /// Whether copies may stay on a disk: neither the disk nor its node is leaving or drained.
@@ -49,7 +49,7 @@ impl Config {
         if !self.can_shrink() {
             return copies.count();
         }
-        copies.map(|copy| self.node_of(copy.disk)).collect::<BTreeSet<_>>().len()
+        copies.map(|copy| self.node_of(copy.disk)).collect::<VecSet<_>>().len()
     }
 
     /// Adds an empty copy. The caller must start `epoch`.
@@ -79,7 +79,7 @@ impl Config {
 
     /// Removes the leaving disks that hold no copy.
     pub(super) fn retire_empty(&mut self) {
-        let used: BTreeSet<DiskId> = self.mirrors.values().flat_map(|m| &m.members).map(|m| m.disk).collect();
+        let used: VecSet<DiskId> = self.mirrors.values().flat_map(|m| &m.members).map(|m| m.disk).collect();
         let gone: Vec<DiskId> = self.disks.iter().filter(|(id, d)| d.leaving && !used.contains(id)).map(|(id, _)| *id).collect();
         gone.into_iter().for_each(|disk| self.retire(disk));
     }
@@ -118,7 +118,7 @@ impl Config {
             return Err(refuse(format!("{} is the only voter", node.name)));
         }
         let name = node.name.clone();
-        let disks: BTreeSet<DiskId> = self.disks.iter().filter(|(_, d)| d.node == id).map(|(disk, _)| *disk).collect();
+        let disks: VecSet<DiskId> = self.disks.iter().filter(|(_, d)| d.node == id).map(|(disk, _)| *disk).collect();
         let mut promoted = Vec::new();
         for (mirror, fs) in self.only_on(|disk| disks.contains(&disk)) {
             let members = self.mirrors.get(&mirror).map_or(&[][..], |m| &m.members);
@@ -189,7 +189,7 @@ impl Config {
         }
         let was = std::mem::replace(&mut node.leaving, leave);
         let name = node.name.clone();
-        let on: BTreeSet<DiskId> = self.disks.iter().filter(|(_, d)| d.node == id).map(|(disk, _)| *disk).collect();
+        let on: VecSet<DiskId> = self.disks.iter().filter(|(_, d)| d.node == id).map(|(disk, _)| *disk).collect();
         let moved = self.move_off(&on, leave);
         if let Err(why) = moved {
             if let Some(node) = self.nodes.get_mut(&id) {
@@ -203,7 +203,7 @@ impl Config {
     pub(super) fn disk_leave(&mut self, id: DiskId, leave: bool) -> Result<Applied, Applied> {
         let disk = self.disks.get_mut(&id).ok_or_else(|| refuse(format!("there is no disk {id}")))?;
         let was = std::mem::replace(&mut disk.leaving, leave);
-        let moved = self.move_off(&BTreeSet::from([id]), leave);
+        let moved = self.move_off(&VecSet::from([id]), leave);
         if let Err(why) = moved {
             if let Some(disk) = self.disks.get_mut(&id) {
                 disk.leaving = was;

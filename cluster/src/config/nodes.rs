@@ -1,8 +1,8 @@
 //! Nodes join, come up, go down and vote.
 
 use super::{Applied, Config, DiskInfo, NodeInfo, check_name, refuse};
+use crate::VecSet;
 use crate::ids::{Epoch, Incarnation, NodeId};
-use std::collections::BTreeSet;
 
 impl Config {
     pub(super) fn node_join(&mut self, name: &str, addr: &str) -> Result<Applied, Applied> {
@@ -53,7 +53,7 @@ impl Config {
     }
 
     pub(super) fn nodes_down(&mut self, nodes: &[(NodeId, Incarnation)]) -> Result<Applied, Applied> {
-        let down: BTreeSet<NodeId> = nodes
+        let down: VecSet<NodeId> = nodes
             .iter()
             .filter(|(id, incarnation)| self.nodes.get(id).is_some_and(|n| n.incarnation <= *incarnation))
             .map(|(id, _)| *id)

@@ -9,9 +9,9 @@
 use super::replay::layout;
 use super::{Applied, Config, DiskHealth, Drainee, FsInfo, Level, SnapshotCommand, Step, refuse};
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS, Revision};
+use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of blocks in a region.
 pub(crate) const REGION: u64 = REGION_BLOCKS as u64;
@@ -20,28 +20,28 @@ pub(crate) const REGION: u64 = REGION_BLOCKS as u64;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
     /// The pooled file systems, with their limits in blocks. For all others, both the reserve and the limit equal the size.
-    pub limits: BTreeMap<FsId, Option<u64>>,
+    pub limits: VecMap<FsId, Option<u64>>,
     /// Whether an administrator has stopped the balancing.
     pub is_stopped: bool,
     /// The number of blocks that a pooled file system keeps. It has a section of its own.
     #[serde(skip)]
-    pub reserves: BTreeMap<FsId, u64>,
+    pub reserves: VecMap<FsId, u64>,
 }
 
 /// The nodes and disks that stay in the cluster, but must hold no copies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drains {
     /// A drained node uses none of its disks, not even those that it gets later.
-    pub nodes: BTreeSet<NodeId>,
+    pub nodes: VecSet<NodeId>,
     /// The disks that an administrator has drained one by one.
-    pub disks: BTreeSet<DiskId>,
+    pub disks: VecSet<DiskId>,
 }
 
 /// See [`super::Command::Pool`]. Add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PoolCommand {
     /// These nodes know the pool. It exists from now on, unless the cluster has other nodes.
-    Enable(BTreeSet<NodeId>),
+    Enable(VecSet<NodeId>),
     /// Creates a pooled file system.
     Create {
         /// Its name, which must not be in use.
@@ -66,24 +66,24 @@ pub enum PoolCommand {
     /// Stops the balancing after the current move, or continues it.
     StopBalance(bool),
     /// These nodes know this command and those below. The cluster accepts them from now on, unless it has other nodes.
-    EnableShrinking(BTreeSet<NodeId>),
+    EnableShrinking(VecSet<NodeId>),
     /// Gives empty mirrors back to the pool. Begins a new revision even without mirrors, which ends the nodes' promises.
     Release {
         /// The revision for which all nodes have promised not to use the mirrors. Any other one ignores the command.
         revision: Revision,
         /// The mirrors. The command skips those that are not [`Config::releasable`].
-        mirrors: BTreeSet<MirrorId>,
+        mirrors: VecSet<MirrorId>,
     },
     /// Moves all copies off a node or a disk, which stays in the cluster. `false` lets it take copies again.
     Drain(Drainee, bool),
     /// These nodes know this command and those below. See [`Config::has_safeguards`]. Refused if the cluster has other nodes.
-    EnableSafeguards(BTreeSet<NodeId>),
+    EnableSafeguards(VecSet<NodeId>),
     /// A repair that began in this epoch has ended. The mirrors that had reverted by then are no longer suspect.
     Repaired(FsId, Epoch),
     /// An administrator has acknowledged that mirrors have reverted, up to this epoch.
     Acknowledge(Epoch),
     /// These nodes know a level from [`Level::PLANNER`] on. The cluster has it from now on, unless it has other nodes.
-    Raise(Level, BTreeSet<NodeId>),
+    Raise(Level, VecSet<NodeId>),
     /// Takes all the steps of a plan in one new revision, or none. Refused unless the planner saw this revision.
     Steps(Revision, Vec<Step>),
     /// Gives a node a label with this key, or removes it.
@@ -97,7 +97,7 @@ pub enum PoolCommand {
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
-pub(crate) fn capacity(room: &BTreeMap<NodeId, u64>, copies: usize) -> u64 {
+pub(crate) fn capacity(room: &VecMap<NodeId, u64>, copies: usize) -> u64 {
     let mut room: Vec<u64> = room.values().copied().collect();
     room.sort_unstable_by_key(|regions| Reverse(*regions));
     // Each of the largest nodes holds at most one copy, so the others must hold the rest.

@@ -7,13 +7,13 @@
 //! Excludes: the proof that a mirror is empty (`sld`), and the time of a release (`node`).
 
 use super::{Config, MemberState};
+use crate::VecSet;
 use crate::ids::{FsId, MirrorId, Revision};
-use std::collections::BTreeSet;
 
 impl Config {
     /// The mirrors that a file system can give back if they are empty. Every copy must be able to confirm that.
     #[must_use]
-    pub fn releasable(&self, fs: FsId) -> BTreeSet<MirrorId> {
+    pub fn releasable(&self, fs: FsId) -> VecSet<MirrorId> {
         let info = self.filesystems.get(&fs).filter(|info| info.formatted);
         let surplus = self.size_of(fs).saturating_sub(self.reserve_of(fs));
         let is_settled = |id: &MirrorId| {
@@ -26,7 +26,7 @@ impl Config {
 
     /// Selects the newest of these mirrors that a file system can give back together.
     #[must_use]
-    pub fn releasable_of(&self, fs: FsId, mirrors: &BTreeSet<MirrorId>) -> BTreeSet<MirrorId> {
+    pub fn releasable_of(&self, fs: FsId, mirrors: &VecSet<MirrorId>) -> VecSet<MirrorId> {
         let mut surplus = self.size_of(fs).saturating_sub(self.reserve_of(fs));
         let fits = |id: &MirrorId| surplus.checked_sub(self.blocks_in(&[*id].into())).map(|left| surplus = left).is_some();
         (&self.releasable(fs) & mirrors).into_iter().rev().filter(fits).collect()
@@ -40,7 +40,7 @@ impl Config {
 
     /// The number of blocks in these mirrors.
     #[must_use]
-    pub fn blocks_in(&self, mirrors: &BTreeSet<MirrorId>) -> u64 {
+    pub fn blocks_in(&self, mirrors: &VecSet<MirrorId>) -> u64 {
         mirrors.iter().filter_map(|id| self.mirrors.get(id)).map(|mirror| u64::from(mirror.blocks)).sum()
     }
 
@@ -58,7 +58,7 @@ impl Config {
         }
     }
 
-    pub(super) fn release(&mut self, revision: Revision, mirrors: &BTreeSet<MirrorId>) {
+    pub(super) fn release(&mut self, revision: Revision, mirrors: &VecSet<MirrorId>) {
         if revision != self.revision() {
             return;
         }

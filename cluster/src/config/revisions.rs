@@ -6,9 +6,9 @@
 //! - An image of a disk reveals its age. The configuration and the disk's label both count the cleared areas.
 
 use super::{Config, Level};
+use crate::VecMap;
 use crate::ids::{DiskId, Revision};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// The changes that have begun no epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub struct Revisions {
     /// The number of growths and trims.
     pub count: u64,
     /// The number of areas that the nodes have cleared on each disk.
-    pub cleared: BTreeMap<DiskId, u64>,
+    pub cleared: VecMap<DiskId, u64>,
 }
 
 impl Config {

@@ -9,16 +9,16 @@
 
 use super::Config;
 use crate::ids::{DiskId, Epoch, FsId, MirrorId};
+use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// The reverted mirrors, each with the epoch that began when it last reverted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Safeguards {
     /// The mirrors that wait for a repair.
-    pub suspect: BTreeMap<MirrorId, Epoch>,
+    pub suspect: VecMap<MirrorId, Epoch>,
     /// The mirrors whose loss no administrator has acknowledged.
-    pub unacknowledged: BTreeMap<MirrorId, Epoch>,
+    pub unacknowledged: VecMap<MirrorId, Epoch>,
 }
 
 impl Config {
@@ -30,7 +30,7 @@ impl Config {
 
     /// The mirrors of a file system in which programs must allocate nothing.
     #[must_use]
-    pub fn suspects(&self, fs: FsId) -> BTreeSet<MirrorId> {
+    pub fn suspects(&self, fs: FsId) -> VecSet<MirrorId> {
         self.safeguards.suspect.keys().copied().filter(|id| self.belongs_to(*id, fs)).collect()
     }
 

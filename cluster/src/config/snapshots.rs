@@ -9,8 +9,8 @@
 
 use super::{Applied, Config, Level, NAME_BYTES_MAX, refuse};
 use crate::ids::{Epoch, FsId, Incarnation, NodeId};
+use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 /// The maximum number of snapshots that users see. The other slots serve passing ones.
@@ -194,7 +194,7 @@ pub struct Snapshots {
     /// The schedule, if there is one.
     pub schedule: Option<Schedule>,
     /// The copies at other sites, by their targets.
-    pub replicas: BTreeMap<String, Replica>,
+    pub replicas: VecMap<String, Replica>,
     /// The inode with the accounts of the quotas, once there are any.
     pub ledger: Option<u64>,
 }
@@ -216,7 +216,7 @@ pub enum SnapshotCommand {
     /// Ends an attempt without a snapshot.
     Abandon(Attempt),
     /// Deletes snapshots.
-    Delete(BTreeSet<Cut>),
+    Delete(VecSet<Cut>),
     /// A sweep has freed the blocks of all deletions up to this revision.
     Swept(u64),
     /// Sets or removes the schedule.
@@ -299,7 +299,7 @@ impl Snapshots {
     }
 
     /// Deletes those of these snapshots that exist.
-    pub fn delete(&mut self, numbers: &BTreeSet<Cut>) {
+    pub fn delete(&mut self, numbers: &VecSet<Cut>) {
         let counters = self.all.extract_if(.., |snapshot| numbers.contains(&snapshot.number)).map(|snapshot| snapshot.counter);
         if let Some(lowest) = counters.min() {
             self.revision += 1;
@@ -478,7 +478,7 @@ mod tests {
                 all.delete(&[all.all[1].number].into());
             }
             all.add(n, title);
-            let slots = BTreeSet::from_iter(all.all.iter().map(|snapshot| snapshot.slot));
+            let slots = VecSet::from_iter(all.all.iter().map(|snapshot| snapshot.slot));
             assert!(slots.len() == all.all.len() && slots.iter().all(|slot| SLOTS.contains(slot)));
         }
         assert_eq!(all.all.len(), SNAPSHOTS_MAX);

@@ -6,9 +6,9 @@
 
 use super::replay::layout::Planned;
 use super::{Applied, Config, FsInfo, Member, MemberState, MirrorInfo, REGION, Waste, refuse};
+use crate::VecSet;
 use crate::ids::{DiskId, FsId, MirrorId, REGION_BLOCKS, Revision};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// A copy that moves. Its source goes once its target is in sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,7 +108,7 @@ impl Config {
             }),
             Step::DropCopy(mirror, disk) => self.mirrors.get(mirror).is_some_and(|mirror| self.can_spare(mirror, *disk)),
             Step::AddMirror { fs, blocks, areas } => {
-                let nodes: BTreeSet<_> = areas.iter().map(|(disk, _)| self.node_of(*disk)).collect();
+                let nodes: VecSet<_> = areas.iter().map(|(disk, _)| self.node_of(*disk)).collect();
                 let is_allowed =
                     self.allowed_regions(*fs).is_none_or(|allowed| u64::from(*blocks) <= allowed.saturating_mul(REGION));
                 self.filesystems.contains_key(fs)

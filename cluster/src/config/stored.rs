@@ -2,10 +2,10 @@
 //! each disk.
 
 use super::{Config, DiskHealth, DiskInfo, FsInfo, JoinTokenInfo, Level, MirrorInfo, NextIds, NodeInfo};
+use crate::VecMap;
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
 
 /// The tags of the sections from [`Level::PLANNER`] on. A reader skips those that it does not know.
 const LABELS: u32 = 1;
@@ -38,7 +38,7 @@ impl Config {
             bytes = postcard::to_extend(&self.safeguards, bytes)?;
         }
         if self.level >= Level::PLANNER {
-            let mut tagged = BTreeMap::from([
+            let mut tagged = VecMap::from([
                 (LABELS, postcard::to_allocvec(&self.placement.labels)?),
                 (SPREADS, postcard::to_allocvec(&self.placement.spreads)?),
                 (MOVES, postcard::to_allocvec(&self.placement.moves)?),
@@ -71,7 +71,7 @@ impl Config {
             (self.safeguards, self.level) = (next(rest)?, Level::SAFEGUARDS);
         }
         if !rest.is_empty() {
-            let (level, tagged): (Level, BTreeMap<u32, Vec<u8>>) = next(rest)?;
+            let (level, tagged): (Level, VecMap<u32, Vec<u8>>) = next(rest)?;
             self.level = level.max(Level::PLANNER);
             for (tag, section) in tagged {
                 match tag {
@@ -95,11 +95,11 @@ pub struct Config2 {
     cluster: [u8; 16],
     name: String,
     epoch: Epoch,
-    nodes: BTreeMap<NodeId, Node2>,
-    disks: BTreeMap<DiskId, Disk2>,
-    mirrors: BTreeMap<MirrorId, MirrorInfo>,
-    filesystems: BTreeMap<FsId, FsInfo>,
-    tokens: BTreeMap<[u8; 32], u64>,
+    nodes: VecMap<NodeId, Node2>,
+    disks: VecMap<DiskId, Disk2>,
+    mirrors: VecMap<MirrorId, MirrorInfo>,
+    filesystems: VecMap<FsId, FsInfo>,
+    tokens: VecMap<[u8; 32], u64>,
     next: NextIds,
 }
 
@@ -151,9 +151,9 @@ impl From<Config2> for Config {
 /// Encodes a configuration as version 2 did, without the fields that were added later.
 pub fn encode_2(c: &Config) -> Vec<u8> {
     let node = |n: &NodeInfo| (n.name.clone(), n.addr.clone(), n.up, n.incarnation, n.voter, n.changed, n.recovered);
-    let nodes: BTreeMap<_, _> = c.nodes.iter().map(|(id, n)| (id, node(n))).collect();
-    let disks: BTreeMap<_, _> = c.disks.iter().map(|(id, d)| (id, (d.node, d.uuid, d.blocks, d.health))).collect();
-    let tokens: BTreeMap<_, _> = c.tokens.iter().map(|(hash, token)| (hash, token.expires_unix)).collect();
+    let nodes: VecMap<_, _> = c.nodes.iter().map(|(id, n)| (id, node(n))).collect();
+    let disks: VecMap<_, _> = c.disks.iter().map(|(id, d)| (id, (d.node, d.uuid, d.blocks, d.health))).collect();
+    let tokens: VecMap<_, _> = c.tokens.iter().map(|(hash, token)| (hash, token.expires_unix)).collect();
     let old = (c.cluster, &c.name, c.epoch, nodes, disks, &c.mirrors, &c.filesystems, tokens, &c.next);
     postcard::to_allocvec(&old).unwrap_or_default()
 }

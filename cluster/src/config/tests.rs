@@ -1,6 +1,7 @@
 //! Tests of the configuration: what each command does, and the invariants under random commands.
 
 use super::*;
+use crate::VecMap;
 use crate::prng::Prng;
 
 const REGION: u32 = crate::ids::REGION_BLOCKS;
@@ -116,8 +117,8 @@ fn two_copies_balance_across_three_nodes() {
     let info = &config.filesystems[&fs];
     assert!((6..=12).contains(&info.mirrors.len()), "{} mirrors", info.mirrors.len());
     assert_eq!(info.mirrors[0], MirrorId(1));
-    let mut pairs: BTreeMap<Vec<u32>, usize> = BTreeMap::new();
-    let mut first: BTreeMap<DiskId, usize> = BTreeMap::new();
+    let mut pairs: VecMap<Vec<u32>, usize> = VecMap::new();
+    let mut first: VecMap<DiskId, usize> = VecMap::new();
     let mut used = 0;
     for id in &info.mirrors {
         let mirror = &config.mirrors[id];

@@ -7,9 +7,9 @@
 
 use super::draft::{Draft, Place, regions_of};
 use super::space::FULL;
+use crate::VecMap;
 use crate::ids::{DiskId, FsId, MirrorId, NodeId};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 /// A gap between nodes below this part of an average disk is worth a move only if that makes space usable.
 const NODE_GAP_PARTS: u64 = 8;
@@ -39,7 +39,7 @@ impl Draft {
         let (node_of, most) = (|disk| self.space.0[&disk].node, room.values().max()?);
         copies.retain(|(_, disk, size)| room[&node_of(*disk)] + size < *most);
         copies.sort_by_key(|(_, disk, size)| (room[&node_of(*disk)], Reverse(*size)));
-        let mut verdicts = BTreeMap::new();
+        let mut verdicts = VecMap::new();
         copies.into_iter().find_map(|copy @ (id, disk, size)| {
             let (fs, from) = (self.config.mirrors[&id].fs, node_of(disk));
             let pays = |to: &NodeId| {

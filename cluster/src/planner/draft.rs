@@ -1,10 +1,10 @@
 //! A plan under construction, and the choice of a place for one copy.
 
 use super::space::Space;
+use crate::VecSet;
 use crate::config::{Command, Config, MirrorInfo, PoolCommand, REGION, Step};
 use crate::ids::{DiskId, MirrorId, NodeId};
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
 /// The steps so far, with the configuration and the free space after them.
 pub(super) struct Draft {
@@ -47,12 +47,12 @@ impl Draft {
         self.push(Step::AddCopy { mirror, disk, base: start * REGION, from });
     }
 
-    pub(super) fn nodes_of(&self, disks: &[DiskId]) -> BTreeSet<NodeId> {
+    pub(super) fn nodes_of(&self, disks: &[DiskId]) -> VecSet<NodeId> {
         disks.iter().filter_map(|disk| self.config.node_of(*disk)).collect()
     }
 
     /// The failure domains of some copies of a mirror.
-    pub(super) fn domains_of(&self, mirror: &MirrorInfo, disks: &[DiskId]) -> BTreeSet<NodeId> {
+    pub(super) fn domains_of(&self, mirror: &MirrorInfo, disks: &[DiskId]) -> VecSet<NodeId> {
         self.nodes_of(disks).into_iter().filter_map(|node| self.config.domain_of(mirror.fs, node)).collect()
     }
 

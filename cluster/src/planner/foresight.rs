@@ -1,10 +1,10 @@
 //! Runs the planner ahead on a copy of the configuration. Commands and reports use that to say what will happen.
 
 use super::{next_change, next_repair};
+use crate::VecSet;
 use crate::config::{Applied, Command, Config, Drainee, Member, MemberState, PoolCommand};
 use crate::ids::{DiskId, Epoch, Incarnation, MirrorId, NodeId};
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
 
 /// No plan needs more rounds than this for each mirror.
 const ROUNDS_PER_MIRROR: usize = 32;
@@ -49,7 +49,7 @@ pub fn balanced(config: &Config) -> Config {
 /// copies it has are gone with it.
 pub(super) fn without(config: &Config, node: NodeId) -> Config {
     let lost = config.only_on(|disk| config.node_of(disk) == Some(node));
-    let lost: BTreeSet<_> = lost.into_iter().map(|(mirror, _)| config.mirrors[&mirror].fs).collect();
+    let lost: VecSet<_> = lost.into_iter().map(|(mirror, _)| config.mirrors[&mirror].fs).collect();
     let mut config = config.clone();
     lost.into_iter().for_each(|fs| drop(config.apply(&Command::FsDelete { fs })));
     config.nodes.values_mut().for_each(|node| (node.voter, node.recovered) = (false, node.changed));
@@ -75,7 +75,7 @@ pub struct Preview {
     /// The configuration after the command. It has all the copies that the planner will add, as empty ones.
     pub after: Config,
     /// The mirrors whose copies change.
-    pub mirrors: BTreeSet<MirrorId>,
+    pub mirrors: VecSet<MirrorId>,
 }
 
 /// Tries a command.
@@ -89,7 +89,7 @@ pub fn preview(before: &Config, command: &Command) -> Result<Preview, String> {
     }
     let end = mended(&after);
     require_room(before, &after, &end, command)?;
-    let (disks, mut mirrors) = (|members: &[Member]| BTreeSet::from_iter(members.iter().map(|copy| copy.disk)), BTreeSet::new());
+    let (disks, mut mirrors) = (|members: &[Member]| VecSet::from_iter(members.iter().map(|copy| copy.disk)), VecSet::new());
     for (id, mirror) in &mut after.mirrors {
         let (had, has, last) = (before.mirrors.get(id), disks(&mirror.members), &end.mirrors[id].members);
         mirrors.extend(had.is_some_and(|had| disks(&had.members) != disks(last)).then_some(*id));
@@ -131,7 +131,7 @@ fn require_room(before: &Config, after: &Config, end: &Config, command: &Command
     };
     let is_stuck = |copy: &Member| end.covers(drainee, copy.disk) && !end.disks[&copy.disk].is_out();
     // The wish can also take the place on which an earlier drain counts.
-    let lacked = LazyCell::new(|| BTreeSet::from_iter(mended(before).lacking()));
+    let lacked = LazyCell::new(|| VecSet::from_iter(mended(before).lacking()));
     let stuck = end.lacking().filter(|id| end.mirrors[id].members.iter().any(is_stuck) || !lacked.contains(id));
     let stuck = stuck.map(|id| &end.mirrors[&id]);
     match stuck.map(|mirror| u64::from(mirror.blocks) / 256).sum::<u64>() {

@@ -10,8 +10,8 @@ use super::draft::{Draft, Place, regions_of};
 use super::space::{Rooms, power_below};
 use crate::config::{AREA_REGIONS_MAX, Applied, Command, Config, PoolCommand, REGION, Sizing, Step, check_name};
 use crate::ids::{FsId, NodeId};
+use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 /// A new mirror has about this part of an average disk at least. Smaller ones would make the configuration large.
 const PARTS_MAX: u64 = 256;
@@ -21,7 +21,7 @@ const PARTS_MIN: u64 = 16;
 const REGIONS_MIN: u64 = 2;
 
 /// The regions that each pair of nodes has in common mirrors.
-type Pairs = BTreeMap<(NodeId, NodeId), u64>;
+type Pairs = VecMap<(NodeId, NodeId), u64>;
 
 /// A file system to create.
 #[derive(Clone, Debug)]
@@ -227,7 +227,7 @@ impl Draft {
             offers.push((Offer { domain, node, serves, room, place: (*disk, start) }, shelf.fill()));
         }
         offers.sort_by_key(|(offer, fill)| (Reverse((offer.serves, offer.room, nodes[&offer.node])), *fill));
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = VecSet::new();
         offers.into_iter().map(|(offer, _)| offer).filter(|offer| seen.insert(offer.domain)).collect()
     }
 }

@@ -1,10 +1,10 @@
 //! Creates the copies that mirrors lack, and parts copies that share a failure domain.
 
 use super::draft::Draft;
+use crate::VecMap;
 use crate::config::MirrorInfo;
 use crate::ids::{DiskId, MirrorId};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 impl Draft {
     /// Heals first, and then drains. Large mirrors come first, because small ones fit the gaps that they leave. Returns the mirrors
@@ -24,7 +24,7 @@ impl Draft {
         });
         let mut homeless = Vec::new();
         for id in lacking {
-            let (mut kept, mirror) = (self.kept(id, &BTreeMap::new()), &self.config.mirrors[&id]);
+            let (mut kept, mirror) = (self.kept(id, &VecMap::new()), &self.config.mirrors[&id]);
             let (wanted, before) = (self.config.wanted(mirror), kept.len());
             if mirror.members.iter().any(|copy| self.config.is_current(copy)) {
                 kept.retain(|disk| !mirror.members.iter().any(|copy| copy.disk == *disk && self.is_void(copy)));

@@ -3,8 +3,8 @@
 use super::draft::{Draft, regions_of};
 use crate::config::{Member, MemberState, MirrorInfo, Step};
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId};
+use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// The last epoch of which a copy has all writes.
 fn age(copy: &Member) -> Epoch {
@@ -22,7 +22,7 @@ impl Draft {
 
     /// The disks of the copies that a mirror keeps. They stay, and are on different nodes, and in different domains where possible.
     /// Among equal copies, those on the nodes with the most `room` stay.
-    pub(super) fn kept(&self, id: MirrorId, room: &BTreeMap<NodeId, u64>) -> Vec<DiskId> {
+    pub(super) fn kept(&self, id: MirrorId, room: &VecMap<NodeId, u64>) -> Vec<DiskId> {
         let (config, mirror) = (&self.config, &self.config.mirrors[&id]);
         let source = config.placement.moves.get(&id).map(|going| going.from);
         let mut staying: Vec<&Member> = mirror.members.iter().filter(|copy| config.stays(copy.disk)).collect();
@@ -31,7 +31,7 @@ impl Draft {
             let is_useful = !disk.is_out() || copy.state == MemberState::InSync;
             Reverse((is_useful, Some(copy.disk) != source, age(copy), config.serves(copy.disk), room.get(&disk.node)))
         });
-        let (mut kept, mut nodes, mut domains) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let (mut kept, mut nodes, mut domains) = (Vec::new(), VecSet::new(), VecSet::new());
         for (needs_domain, takes_void) in [(true, false), (false, false), (false, true)] {
             let copies = staying.iter().filter(|copy| takes_void || !self.is_void(copy));
             for (disk, node) in copies.map(|copy| (copy.disk, config.disks[&copy.disk].node)) {

@@ -8,7 +8,7 @@
 use super::draft::{Draft, regions_of};
 use crate::config::{REGION, Step};
 use crate::ids::{DiskId, MirrorId};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::{VecMap, VecSet};
 use std::ops::Range;
 
 /// The maximum number of windows that one round empties.
@@ -37,7 +37,7 @@ impl Draft {
         if homeless.is_empty() || is_moving || config.is_clearing() {
             return;
         }
-        let (mut areas, mut hopeless, mut emptied) = (self.areas(), BTreeSet::new(), 0);
+        let (mut areas, mut hopeless, mut emptied) = (self.areas(), VecSet::new(), 0);
         for (id, kept) in homeless {
             let need = (regions_of(&self.config.mirrors[id]), self.nodes_of(kept));
             if emptied == WINDOWS_MAX || hopeless.contains(&need) {
@@ -53,8 +53,8 @@ impl Draft {
         }
     }
 
-    fn areas(&self) -> BTreeMap<DiskId, Vec<Area>> {
-        let mut areas = BTreeMap::<DiskId, Vec<Area>>::new();
+    fn areas(&self) -> VecMap<DiskId, Vec<Area>> {
+        let mut areas = VecMap::<DiskId, Vec<Area>>::new();
         for (id, mirror) in &self.config.mirrors {
             for copy in &mirror.members {
                 let can_move = self.is_settled(mirror) && self.place_move(&self.space, *id, copy.disk, |_| true).is_some();
@@ -66,13 +66,13 @@ impl Draft {
     }
 
     /// The windows that would give a mirror a place, the cheapest first.
-    fn windows(&self, id: MirrorId, kept: &[DiskId], areas: &BTreeMap<DiskId, Vec<Area>>) -> Vec<Window> {
+    fn windows(&self, id: MirrorId, kept: &[DiskId], areas: &VecMap<DiskId, Vec<Area>>) -> Vec<Window> {
         let (size, nodes, mut windows) = (regions_of(&self.config.mirrors[&id]), self.nodes_of(kept), Vec::new());
         for (disk, shelf) in
             self.space.0.iter().filter(|(disk, shelf)| !nodes.contains(&shelf.node) && self.config.can_take(**disk, id))
         {
             let Some(areas) = areas.get(disk) else { continue };
-            let starts: BTreeSet<u64> = areas.iter().flat_map(|(area, _)| [area.start, area.end]).chain([0]).collect();
+            let starts: VecSet<u64> = areas.iter().flat_map(|(area, _)| [area.start, area.end]).chain([0]).collect();
             for regions in starts.into_iter().map(|start| start..start + size).filter(|regions| regions.end <= shelf.size) {
                 let inside = || areas.iter().filter(|(area, _)| area.start < regions.end && regions.start < area.end);
                 let cost = inside().map(|(area, _)| area.end - area.start).sum();

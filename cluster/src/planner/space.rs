@@ -2,8 +2,8 @@
 
 use crate::config::{Config, REGION, capacity, free_space_on};
 use crate::ids::{DiskId, FsId, NodeId};
+use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// The share of a full disk.
@@ -60,20 +60,20 @@ impl Shelf {
 
 /// The disks that may take copies, now or when they are back.
 #[derive(Clone, Debug)]
-pub(super) struct Space(pub BTreeMap<DiskId, Shelf>);
+pub(super) struct Space(pub VecMap<DiskId, Shelf>);
 
 /// The free regions of each failure domain.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rooms {
     /// The domain of each node that takes new mirrors.
-    pub domains: BTreeMap<NodeId, NodeId>,
-    pub all: BTreeMap<NodeId, u64>,
-    pub serving: BTreeMap<NodeId, u64>,
+    pub domains: VecMap<NodeId, NodeId>,
+    pub all: VecMap<NodeId, u64>,
+    pub serving: VecMap<NodeId, u64>,
 }
 
 impl Space {
     pub(super) fn of(config: &Config) -> Space {
-        let mut shelves = BTreeMap::new();
+        let mut shelves = VecMap::new();
         for gap in free_space_on(config, |disk| config.is_pooled(disk)) {
             let (serves, size) = (config.serves(gap.disk), config.disks[&gap.disk].blocks / REGION);
             let shelf = shelves.entry(gap.disk).or_insert(Shelf { node: gap.node, serves, size, free: 0, gaps: Vec::new() });
@@ -88,8 +88,8 @@ impl Space {
     }
 
     /// The free regions of each node.
-    pub(super) fn by_node(&self) -> BTreeMap<NodeId, u64> {
-        let mut room = BTreeMap::new();
+    pub(super) fn by_node(&self) -> VecMap<NodeId, u64> {
+        let mut room = VecMap::new();
         self.0.values().for_each(|shelf| *room.entry(shelf.node).or_default() += shelf.free);
         room
     }
@@ -98,8 +98,8 @@ impl Space {
     /// because the number of copies matters more than their spread.
     pub(super) fn rooms(&self, config: &Config, fs: FsId) -> Rooms {
         let nodes = || self.0.values().map(|shelf| shelf.node);
-        let mut domains: BTreeMap<_, _> = nodes().filter_map(|node| Some((node, config.domain_of(fs, node)?))).collect();
-        if config.filesystems.get(&fs).is_some_and(|fs| BTreeSet::from_iter(domains.values()).len() < fs.copies.into()) {
+        let mut domains: VecMap<_, _> = nodes().filter_map(|node| Some((node, config.domain_of(fs, node)?))).collect();
+        if config.filesystems.get(&fs).is_some_and(|fs| VecSet::from_iter(domains.values()).len() < fs.copies.into()) {
             domains = nodes().map(|node| (node, node)).collect();
         }
         let mut rooms = Rooms { domains, ..Rooms::default() };
@@ -118,7 +118,7 @@ impl Rooms {
     pub(super) fn deliverable(&self, copies: usize) -> u64 {
         let copies = copies.min(self.all.len());
         let mut serving = self.serving.clone();
-        let mut absent: BTreeMap<NodeId, u64> = self.all.iter().map(|(domain, all)| (*domain, all - serving[domain])).collect();
+        let mut absent: VecMap<NodeId, u64> = self.all.iter().map(|(domain, all)| (*domain, all - serving[domain])).collect();
         let mut sum = 0;
         for running in (1..=copies).rev() {
             let partners = if running == copies { u64::MAX } else { capacity(&absent, copies - running) };
@@ -139,7 +139,7 @@ impl Rooms {
 }
 
 /// Takes the room for some copies of some regions. Each domain gives at most one copy, the largest ones first.
-fn spend(rooms: &mut BTreeMap<NodeId, u64>, regions: u64, copies: usize) {
+fn spend(rooms: &mut VecMap<NodeId, u64>, regions: u64, copies: usize) {
     let mut order: Vec<&mut u64> = rooms.values_mut().collect();
     order.sort_by_key(|room| Reverse(**room));
     let mut left = regions * copies as u64;

@@ -1,8 +1,8 @@
 use super::*;
+use crate::VecSet;
 use crate::config::{Applied, Drainee, Level, MemberState, REGION, Sizing, Step};
 use crate::ids::{DiskId, FsId, Incarnation, MirrorId, NodeId};
 use crate::testing::Rng;
-use std::collections::BTreeSet;
 
 const FS: FsId = FsId(1);
 /// 4,000 GiB.
@@ -250,8 +250,8 @@ fn growth_leaves_emptied_windows_alone() {
 fn rebuilds_read_from_all_nodes() {
     let mut config = pooled(&[1000, 1001, 1002, 1003, 1004, 1005]);
     fill(&mut config);
-    let nodes = |mirror: &crate::config::MirrorInfo| BTreeSet::from_iter(mirror.members.iter().map(|copy| copy.disk));
-    assert_eq!(config.mirrors.values().map(nodes).collect::<BTreeSet<_>>().len(), 15, "every pair shares a mirror");
+    let nodes = |mirror: &crate::config::MirrorInfo| VecSet::from_iter(mirror.members.iter().map(|copy| copy.disk));
+    assert_eq!(config.mirrors.values().map(nodes).collect::<VecSet<_>>().len(), 15, "every pair shares a mirror");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Decides how many empty mirrors a file system keeps, and when its growth should wait for cleared space.
 
+use crate::VecSet;
 use crate::config::{Applied, Config, REGION};
 use crate::ids::{FsId, MirrorId};
-use std::collections::BTreeSet;
 
 /// With room for this many extensions, the next one can choose its places freely.
 const AMPLE: u64 = 2;
@@ -44,7 +44,7 @@ impl Config {
     /// It keeps as much as its next extension would bring, so that it does not shrink and grow in turn. It keeps nothing while
     /// others need the space.
     #[must_use]
-    pub fn dispensable(&self, fs: FsId, mut empty: BTreeSet<MirrorId>) -> BTreeSet<MirrorId> {
+    pub fn dispensable(&self, fs: FsId, mut empty: VecSet<MirrorId>) -> VecSet<MirrorId> {
         let is_needed = self.lacking().next().is_some() || self.filesystems.keys().any(|id| *id != fs && self.runs_short(*id));
         let (mirrors, regions) = self.extension(self.size_of(fs).saturating_sub(self.blocks_in(&empty)));
         let mut reserve = if is_needed { 0 } else { mirrors * regions * REGION };

@@ -1,15 +1,15 @@
 //! A scripted cluster, which replaces membership in tests of the layers above it.
 
 use super::{Rng, SimClock, SimEndpoint, SimNet};
-use crate::BoxFuture;
 use crate::config::{Applied, Command, Config, DiskInfo, FsInfo, Member, MemberState, MirrorInfo, NodeInfo};
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use crate::node::{Cluster, Layer, ProposeError, View};
 use crate::time::Instant;
 use crate::transport::Transport;
 use crate::watch;
+use crate::{BoxFuture, VecMap};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,7 +75,7 @@ struct GroupState {
     /// The maximum time until a node adopts a new epoch, in milliseconds.
     adopt_ms: u64,
     lagging: Option<NodeId>,
-    members: BTreeMap<NodeId, MemberNode>,
+    members: VecMap<NodeId, MemberNode>,
     recovered: Layer,
 }
 
@@ -98,7 +98,7 @@ impl FixedGroup {
             auto: BTreeSet::new(),
             adopt_ms: 0,
             lagging: None,
-            members: BTreeMap::new(),
+            members: VecMap::new(),
             recovered: Layer::None,
         };
         FixedGroup { net: net.clone(), state: Arc::new(Mutex::new(state)) }

@@ -4,6 +4,7 @@ use super::{Gate, Rng};
 use crate::ids::{Incarnation, NodeId};
 use crate::roll::Roll;
 use crate::transport::{Channel, MESSAGE_BYTES_MAX, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport};
+use crate::{VecMap, VecSet};
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -79,18 +80,18 @@ struct NetShared {
 struct NetState {
     rng: Rng,
     options: NetOptions,
-    nodes: BTreeMap<NodeId, NodeState>,
+    nodes: VecMap<NodeId, NodeState>,
     /// Machines that do not respond at all, unlike those where only the process has died.
-    silent: BTreeSet<NodeId>,
-    pairs: BTreeMap<(NodeId, NodeId), Pair>,
-    cuts: BTreeSet<(NodeId, NodeId)>,
-    held: BTreeMap<(NodeId, NodeId), Vec<Flight>>,
-    queued: BTreeMap<(NodeId, NodeId), usize>,
+    silent: VecSet<NodeId>,
+    pairs: VecMap<(NodeId, NodeId), Pair>,
+    cuts: VecSet<(NodeId, NodeId)>,
+    held: VecMap<(NodeId, NodeId), Vec<Flight>>,
+    queued: VecMap<(NodeId, NodeId), usize>,
     last: BTreeMap<(NodeId, NodeId, Channel), u64>,
     events: BinaryHeap<Reverse<Event>>,
     sequence: u64,
     next_session: u64,
-    counts: BTreeMap<Channel, Count>,
+    counts: VecMap<Channel, Count>,
     /// A running hash of all deliveries, to compare two runs of a seed.
     trace: u64,
 }
@@ -100,11 +101,11 @@ struct NodeState {
     process: u64,
     incarnation: Incarnation,
     watcher: Option<Arc<dyn PeerWatcher>>,
-    receivers: BTreeMap<Channel, Arc<dyn Receiver>>,
+    receivers: VecMap<Channel, Arc<dyn Receiver>>,
     /// Messages for channels that have not started yet.
     early: Vec<Flight>,
     /// The node's peers, and until when each one's last answer counts.
-    answers: BTreeMap<NodeId, u64>,
+    answers: VecMap<NodeId, u64>,
 }
 
 /// The connection of two nodes: the live session, and the session that each side knows.
@@ -200,17 +201,17 @@ impl SimNet {
             state: Mutex::new(NetState {
                 rng: Rng::new(seed),
                 options,
-                nodes: BTreeMap::new(),
-                silent: BTreeSet::new(),
-                pairs: BTreeMap::new(),
-                cuts: BTreeSet::new(),
-                held: BTreeMap::new(),
-                queued: BTreeMap::new(),
+                nodes: VecMap::new(),
+                silent: VecSet::new(),
+                pairs: VecMap::new(),
+                cuts: VecSet::new(),
+                held: VecMap::new(),
+                queued: VecMap::new(),
                 last: BTreeMap::new(),
                 events: BinaryHeap::new(),
                 sequence: 0,
                 next_session: 1,
-                counts: BTreeMap::new(),
+                counts: VecMap::new(),
                 trace: 0xcbf2_9ce4_8422_2325,
             }),
             wake: Arc::new(Notify::new()),
@@ -255,9 +256,9 @@ impl SimNet {
                 process,
                 incarnation,
                 watcher: None,
-                receivers: BTreeMap::new(),
+                receivers: VecMap::new(),
                 early: Vec::new(),
-                answers: BTreeMap::new(),
+                answers: VecMap::new(),
             };
             let old = state.nodes.insert(node, new);
             state.break_all(node, now, false);
@@ -693,10 +694,10 @@ impl Transport for SimEndpoint {
         self.net.wake.notify_one();
     }
 
-    fn path_faults(&self) -> BTreeMap<NodeId, PathFault> {
+    fn path_faults(&self) -> VecMap<NodeId, PathFault> {
         let mut state = self.net.state.lock();
         let (now, me) = (self.net.now(), self.node);
-        let Some(mut answers) = self.own(&mut state).map(|own| std::mem::take(&mut own.answers)) else { return BTreeMap::new() };
+        let Some(mut answers) = self.own(&mut state).map(|own| std::mem::take(&mut own.answers)) else { return VecMap::new() };
         for (peer, until) in &mut answers {
             if state.nodes.contains_key(peer) && !state.cuts.contains(&(me, *peer)) && !state.cuts.contains(&(*peer, me)) {
                 *until = now + ANSWER_NS;

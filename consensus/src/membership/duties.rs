@@ -1,12 +1,12 @@
 //! The leader's periodic work on the configuration: voters, absent nodes, and nodes that have left.
 
 use super::{Membership, Output};
+use cluster::VecMap;
 use cluster::config::{Command, Config, MemberState, NodeInfo};
 use cluster::ids::{Incarnation, NodeId};
 use cluster::node::Layer;
 use cluster::time::Instant;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 /// A voter that has been down for this many times `absent` is replaced by a node that is up, if there is one.
 const VOTER_ABSENT_FACTOR: u32 = 6;
@@ -54,8 +54,8 @@ impl Membership {
 }
 
 /// Nodes that are down and hold an in-sync copy that its mirror waits for, although another node that is up has one.
-fn blocking(config: &Config) -> BTreeMap<NodeId, Incarnation> {
-    let mut nodes = BTreeMap::new();
+fn blocking(config: &Config) -> VecMap<NodeId, Incarnation> {
+    let mut nodes = VecMap::new();
     for mirror in config.mirrors.values() {
         let in_sync = mirror.members.iter().filter(|m| m.state == MemberState::InSync);
         let of = |m: &cluster::config::Member| {
@@ -84,7 +84,7 @@ pub fn voters_among(nodes: usize) -> usize {
 #[must_use]
 pub fn voters_of(config: &Config, nodes: usize) -> usize {
     let Some(key) = config.voters_spread() else { return voters_among(nodes) };
-    let mut sizes = BTreeMap::<NodeId, usize>::new();
+    let mut sizes = VecMap::<NodeId, usize>::new();
     config.nodes.keys().filter_map(|node| config.domain_by(key, *node)).for_each(|domain| *sizes.entry(domain).or_default() += 1);
     let seats: usize = sizes.values().map(|size| 2.min(*size)).sum();
     if sizes.len() >= 3 && seats < 5 { voters_among(nodes).min(3) } else { voters_among(nodes) }
@@ -101,10 +101,10 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
     let voters = staying().filter(|(_, n)| n.voter).count();
     let domain = |id: &NodeId| config.voters_spread().map_or(Some(*id), |key| config.domain_by(key, *id));
     let wanted = voters_of(config, up.max(voters));
-    let mut seats = BTreeMap::<Option<NodeId>, usize>::new();
+    let mut seats = VecMap::<Option<NodeId>, usize>::new();
     staying().filter(|(_, n)| n.voter).for_each(|(id, _)| *seats.entry(domain(id)).or_default() += 1);
     let mut spare: Vec<NodeId> = staying().filter(|(_, n)| n.up && !n.voter).map(|(id, _)| *id).collect();
-    let mut add_one = |seats: &mut BTreeMap<Option<NodeId>, usize>| {
+    let mut add_one = |seats: &mut VecMap<Option<NodeId>, usize>| {
         let at = (0..spare.len()).min_by_key(|at| (domain(&spare[*at]).is_none(), seats.get(&domain(&spare[*at])).copied()))?;
         *seats.entry(domain(&spare[at])).or_default() += 1;
         Some(spare.remove(at))

@@ -15,21 +15,21 @@ use super::{Lead, Membership, Output, PathReport};
 use cluster::config::{Command, Config, MemberState, MirrorInfo};
 use cluster::ids::NodeId;
 use cluster::time::Instant;
+use cluster::{VecMap, VecSet};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of choices that one search compares. The first ones are those that a greedy search would find.
 const CHOICES_MAX: usize = 128;
 
-type Nodes = BTreeSet<NodeId>;
+type Nodes = VecSet<NodeId>;
 /// Pairs of nodes that cannot reach each other, with the lower id first.
-type Pairs = BTreeSet<(NodeId, NodeId)>;
+type Pairs = VecSet<(NodeId, NodeId)>;
 
 /// The leader's present decision.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Exclusion {
     /// The nodes that must leave, and since when they have got no lease.
-    pub(super) barred: BTreeMap<NodeId, Instant>,
+    pub(super) barred: VecMap<NodeId, Instant>,
     /// The nodes that the next leader will reach. This one must not declare them dead for their silence.
     pub(super) spared: Nodes,
     /// The nodes that this leader has barred and that have not returned.
@@ -46,7 +46,7 @@ struct Survey {
     /// The members that show signs of life, and the leader.
     alive: Nodes,
     /// The members whose heartbeats arrive, and whether those have reports. Earlier releases send none.
-    heard: BTreeMap<NodeId, bool>,
+    heard: VecMap<NodeId, bool>,
     broken: Pairs,
     unreached: Nodes,
 }
@@ -117,8 +117,8 @@ impl Membership {
 
     fn survey(&self, now: Instant, lead: &Lead) -> Survey {
         let (me, timing, own) = (self.me, self.timing, self.paths.report(now, &self.config));
-        let mut reports: BTreeMap<NodeId, &PathReport> = [(me, &own)].into();
-        let (mut members, mut heard, mut broken) = (Nodes::new(), BTreeMap::new(), Pairs::new());
+        let mut reports: VecMap<NodeId, &PathReport> = [(me, &own)].into();
+        let (mut members, mut heard, mut broken) = (Nodes::new(), VecMap::new(), Pairs::new());
         for (id, info) in self.config.nodes.iter().filter(|(id, info)| info.up && **id != me) {
             let peer = lead.peers.get(id);
             let has_ended = self.gone.contains_key(id) || peer.is_some_and(|peer| peer.incarnation > info.incarnation);
@@ -147,7 +147,7 @@ impl Membership {
         Survey { alive, heard, broken, unreached }
     }
 
-    fn price(&self, nodes: &Nodes, survey: &Survey, holders: &BTreeMap<Nodes, usize>, old: &Exclusion) -> Price {
+    fn price(&self, nodes: &Nodes, survey: &Survey, holders: &VecMap<Nodes, usize>, old: &Exclusion) -> Price {
         let count = |holds: &dyn Fn(&Nodes) -> bool| holders.iter().filter(|(of, _)| holds(of)).map(|(_, count)| count).sum();
         // The copies of a node that has not recovered yet cannot replace those of its partners.
         let has_recovered = |node: &NodeId| self.config.nodes.get(node).is_some_and(|info| info.recovered >= info.changed);
@@ -180,12 +180,12 @@ fn partners(broken: &Pairs, node: NodeId) -> Nodes {
 }
 
 /// Counts the mirrors by the set of living nodes that serve a current copy.
-fn holders(config: &Config, alive: &Nodes) -> BTreeMap<Nodes, usize> {
+fn holders(config: &Config, alive: &Nodes) -> VecMap<Nodes, usize> {
     let of = |mirror: &MirrorInfo| -> Nodes {
         let current = mirror.members.iter().filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
         current.filter_map(|copy| config.node_of(copy.disk)).filter(|node| alive.contains(node)).collect()
     };
-    let mut counts = BTreeMap::new();
+    let mut counts = VecMap::new();
     config.mirrors.values().for_each(|mirror| *counts.entry(of(mirror)).or_default() += 1);
     counts
 }
@@ -195,7 +195,7 @@ fn choices(broken: &Pairs, first: Nodes) -> Vec<Nodes> {
     let (mut found, mut begun) = (Vec::new(), vec![first]);
     while let Some(out) = begun.pop().filter(|_| found.len() < CHOICES_MAX) {
         let open: Pairs = broken.iter().filter(|(a, b)| !out.contains(a) && !out.contains(b)).copied().collect();
-        let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let mut counts: VecMap<NodeId, usize> = VecMap::new();
         open.iter().flat_map(|(a, b)| [*a, *b]).for_each(|node| *counts.entry(node).or_default() += 1);
         match counts.into_iter().max_by_key(|(_, count)| *count) {
             None => found.push(out),

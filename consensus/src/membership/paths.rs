@@ -13,8 +13,8 @@ use cluster::ids::{Incarnation, NodeId};
 use cluster::node::Reach;
 use cluster::time::Instant;
 use cluster::transport::PathFault;
+use cluster::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// How often the wait before a node's return can double. It starts at `dead`.
 const DOUBLINGS_MAX: u32 = 3;
@@ -25,9 +25,9 @@ const FORGET_FACTOR: u32 = 40;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathReport {
     /// The peers that do not answer at the moment.
-    pub silent: BTreeSet<NodeId>,
+    pub silent: VecSet<NodeId>,
     /// The peers that have not answered for so long that the path counts as lost.
-    pub lost: BTreeMap<NodeId, Incarnation>,
+    pub lost: VecMap<NodeId, Incarnation>,
 }
 
 /// The paths of one node.
@@ -35,9 +35,9 @@ pub struct PathReport {
 pub(super) struct Paths {
     me: NodeId,
     timing: Timing,
-    faults: BTreeMap<NodeId, PathFault>,
+    faults: VecMap<NodeId, PathFault>,
     /// When the state of each path last changed, or its peer came up.
-    changed: BTreeMap<NodeId, Instant>,
+    changed: VecMap<NodeId, Instant>,
     /// When this node came up, or resumed after a stall.
     awake: Instant,
     /// When this node last reached only a part of the cluster, and how often that has recurred.
@@ -46,15 +46,15 @@ pub(super) struct Paths {
 
 impl Paths {
     pub(super) fn new(me: NodeId, timing: Timing) -> Self {
-        Paths { me, timing, faults: BTreeMap::new(), changed: BTreeMap::new(), awake: Instant(0), parted: None }
+        Paths { me, timing, faults: VecMap::new(), changed: VecMap::new(), awake: Instant(0), parted: None }
     }
 
-    pub(super) fn faults(&self) -> &BTreeMap<NodeId, PathFault> {
+    pub(super) fn faults(&self) -> &VecMap<NodeId, PathFault> {
         &self.faults
     }
 
     /// Takes the transport's newest findings.
-    pub(super) fn on_faults(&mut self, now: Instant, faults: BTreeMap<NodeId, PathFault>) {
+    pub(super) fn on_faults(&mut self, now: Instant, faults: VecMap<NodeId, PathFault>) {
         let differs = |node: &&NodeId| self.faults.get(node) != faults.get(node);
         self.changed.extend(self.faults.keys().chain(faults.keys()).filter(differs).map(|node| (*node, now)));
         self.faults = faults;

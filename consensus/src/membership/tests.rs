@@ -5,6 +5,7 @@ use crate::raft::Quorum;
 use cluster::FsId;
 use cluster::config::{Applied, Level, PoolCommand};
 use cluster::testing::test_config;
+use std::collections::BTreeMap;
 
 fn ms(ms: u64) -> Instant {
     Instant(1_000_000_000_000) + Duration::from_millis(ms)

@@ -6,6 +6,7 @@
 //! - The voters follow the configuration, as long as the leader can reach a majority of the new set. The leader keeps its vote
 //!   until another node leads.
 
+use cluster::VecSet;
 use cluster::config::Config;
 use cluster::ids::NodeId;
 use raft::eraftpb::{ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
@@ -15,7 +16,7 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Quorum {
     /// The nodes that can vote.
-    pub nodes: BTreeSet<NodeId>,
+    pub nodes: VecSet<NodeId>,
     /// Voters that still count towards the majority but never vote again, because their nodes have lost their Raft state.
     pub lost: usize,
 }

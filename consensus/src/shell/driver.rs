@@ -16,7 +16,6 @@ use crate::machine::{Machine, REQUESTS_MAX, Request};
 use crate::membership::{Input, Membership, Output, Wire, voters_wanted};
 use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work, digest};
 use crate::store::{Batch, Store, StoreError};
-use cluster::BoxFuture;
 use cluster::Timing;
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
@@ -26,6 +25,7 @@ use cluster::shell::clock::Clock;
 use cluster::time::Instant;
 use cluster::transport::{Channel, Message, Peer, PeerWatcher, Receiver, Transport};
 use cluster::watch;
+use cluster::{BoxFuture, VecMap};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -50,7 +50,7 @@ pub struct Options {
     /// The address at which the node listens, if it may differ from the one in the configuration.
     pub addr: Option<String>,
     /// The members that this node knows while it has no configuration, because it has just joined.
-    pub peers: BTreeMap<NodeId, PeerAddr>,
+    pub peers: VecMap<NodeId, PeerAddr>,
     /// The store that holds the node's Raft state.
     pub store: Arc<dyn Store>,
     /// The transport for messages to other nodes.
@@ -90,7 +90,7 @@ struct Shared {
     timing: Timing,
     clock: Arc<dyn Clock>,
     transport: Arc<dyn Transport>,
-    peers: BTreeMap<NodeId, PeerAddr>,
+    peers: VecMap<NodeId, PeerAddr>,
     membership: Mutex<Membership>,
     view: watch::Sender<Arc<View>>,
     /// The index of the last applied entry, with the configuration after it.

@@ -8,10 +8,10 @@
 //!
 //! Excludes: which peers a node accepts (`transport`), the join protocol (`join`).
 
-use cluster::Timing;
 use cluster::ids::{NodeId, hex};
 use cluster::roll::PeerAddr;
 use cluster::shell::transport::{TlsIdentity, key_of, node_name};
+use cluster::{Timing, VecMap};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
     PublicKeyData,
@@ -19,7 +19,6 @@ use rcgen::{
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fmt;
 
 /// Why an operation on keys or tokens failed.
@@ -115,7 +114,7 @@ pub struct Identity {
     /// All members when it joined, with their keys. Until the node has a configuration, it accepts messages from these only.
     /// The state directory stores them after the other fields, because earlier programs did not know them.
     #[serde(skip)]
-    pub members: BTreeMap<NodeId, PeerAddr>,
+    pub members: VecMap<NodeId, PeerAddr>,
 }
 
 impl fmt::Debug for Identity {

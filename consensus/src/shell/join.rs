@@ -13,7 +13,6 @@
 use super::driver::ClusterNode;
 use super::identity::{Contact, Identity, IdentityError, JoinToken, NodeKey, Proof};
 use super::state::{NewState, StateError};
-use cluster::BoxFuture;
 use cluster::Timing;
 use cluster::config::{Applied, Command, Config, Level};
 use cluster::ids::NodeId;
@@ -21,8 +20,8 @@ use cluster::node::{Cluster, ProposeError};
 use cluster::roll::{PeerAddr, Roll};
 use cluster::shell::clock::unix_seconds;
 use cluster::shell::transport::{ALPN_JOIN, JoinHandler, certificate_of, guest_config, key_of, node_name};
+use cluster::{BoxFuture, VecMap};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -87,7 +86,7 @@ pub(crate) struct Welcome {
     node: NodeId,
     cluster_name: String,
     timing: Timing,
-    members: BTreeMap<NodeId, PeerAddr>,
+    members: VecMap<NodeId, PeerAddr>,
 }
 
 /// Admits new nodes, on a member.

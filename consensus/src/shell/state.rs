@@ -18,12 +18,11 @@ use super::redb_store::RedbStore;
 use crate::raft::bootstrap;
 use crate::raft::refound::{is_outdated, newest, others_vote};
 use crate::store::{Batch, Store, StoreError};
-use cluster::Timing;
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
 use cluster::roll::{PeerAddr, Roll};
+use cluster::{Timing, VecMap};
 use nix::fcntl::{Flock, FlockArg};
-use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -114,7 +113,7 @@ pub struct StateDir {
     /// The node's saved Raft state.
     pub store: RedbStore,
     /// The members, for use while the store has no configuration.
-    pub peers: BTreeMap<NodeId, PeerAddr>,
+    pub peers: VecMap<NodeId, PeerAddr>,
     /// Keeps other daemons out.
     pub lock: StateLock,
 }
@@ -359,7 +358,7 @@ pub fn init(dir: &Path, name: &str, addr: &str, cluster_name: &str, timing: Timi
         authority_key: Vec::new(),
         certificate: key.certify(me, &cluster)?.to_vec(),
         key: key.private(),
-        members: BTreeMap::new(),
+        members: VecMap::new(),
     })?;
     Ok(token)
 }

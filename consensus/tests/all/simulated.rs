@@ -5,7 +5,7 @@ use cluster::Timing;
 use cluster::config::{Applied, Command};
 use cluster::node::{Cluster, Layer, ProposeError, View};
 use cluster::testing::{Rng, SimClock, SimNet};
-use cluster::{Channel, Config, Epoch, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Transport, watch};
+use cluster::{Channel, Config, Epoch, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Transport, VecMap, VecSet, watch};
 use consensus::raft::bootstrap;
 use consensus::shell::driver::{ClusterNode, Options, start};
 use consensus::store::{Batch, MemoryStore, Store};
@@ -545,7 +545,7 @@ impl World {
     /// Checks that exactly this node leaves within 10 s, stays outside, and returns when the network heals. Returns how long its
     /// return took.
     async fn loses_only(&self, victim: u32) -> Duration {
-        let others: BTreeSet<NodeId> = self.nodes.keys().filter(|node| **node != victim).map(|node| NodeId(*node)).collect();
+        let others: VecSet<NodeId> = self.nodes.keys().filter(|node| **node != victim).map(|node| NodeId(*node)).collect();
         let lives = || others.iter().map(|node| self.nodes[&node.0].incarnation()).collect::<Vec<_>>();
         let serves = |node: &NodeId| {
             let view = self.view(node.0).unwrap();
@@ -701,7 +701,7 @@ async fn a_failing_store_stops_the_node() {
     let node = start(Options {
         me: NodeId(1),
         addr: None,
-        peers: BTreeMap::new(),
+        peers: VecMap::new(),
         store: Arc::new(store),
         transport: net.endpoint(NodeId(1), Incarnation(1)),
         clock: Arc::new(SimClock::new(Duration::from_secs(5), 0)),

@@ -5,9 +5,8 @@ use bytes::Bytes;
 use cluster::Timing;
 use cluster::shell::transport::{QuicOptions, QuicTransport, TlsIdentity, key_of};
 use cluster::transport::{PathFault, PeerWatcher};
-use cluster::{Channel, Epoch, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Roll, Transport};
+use cluster::{Channel, Epoch, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Roll, Transport, VecMap};
 use consensus::testing::certificates::{self, Authority};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -88,7 +87,7 @@ async fn all_of<const N: usize>(node: &mut Node, wanted: [Event; N]) {
 }
 
 fn introduce(nodes: &[&Node]) {
-    let peers: BTreeMap<NodeId, PeerAddr> = nodes.iter().map(|n| (n.transport.local(), n.addr.clone())).collect();
+    let peers: VecMap<NodeId, PeerAddr> = nodes.iter().map(|n| (n.transport.local(), n.addr.clone())).collect();
     for n in nodes {
         n.transport.configure(Incarnation(1), &peers.clone().into());
     }
@@ -166,7 +165,7 @@ async fn a_restart_ends_old_sessions() {
     introduce(&[&a, &b]);
     a.transport.send(NodeId(2), Channel::Token, Message::new("first life"));
     assert!(matches!(next(&mut b).await, Event::Message(NodeId(1), Incarnation(1), _)));
-    a.transport.configure(Incarnation(2), &BTreeMap::new().into());
+    a.transport.configure(Incarnation(2), &VecMap::new().into());
     assert_eq!(next(&mut a).await, Event::Ended(NodeId(2)));
     a.transport.send(NodeId(2), Channel::Token, Message::new("second life"));
     let message = Event::Message(NodeId(1), Incarnation(2), Message::new("second life"));
@@ -185,7 +184,7 @@ async fn an_address_is_free_when_shutdown_returns() {
     let addr = a.transport.local_addr().unwrap();
     a.transport.shutdown().await;
     // The test still holds the transport and calls it. Neither may keep the address in use.
-    a.transport.configure(Incarnation(2), &BTreeMap::from([(NodeId(3), b.addr.clone())]).into());
+    a.transport.configure(Incarnation(2), &VecMap::from([(NodeId(3), b.addr.clone())]).into());
     a.transport.send(NodeId(2), Channel::Token, Message::new("late"));
     std::net::UdpSocket::bind(addr).expect("UDP");
     // Bind TCP like the daemon does. Connections that have ended do not block the address.
@@ -249,15 +248,15 @@ async fn channels_learn_of_ended_sessions() {
 async fn both_sides_learn_of_early_losses() {
     let mut a = start(1).await;
     let mut b = start(2).await;
-    b.transport.configure(Incarnation(1), &BTreeMap::from([(NodeId(1), a.addr.clone())]).into());
+    b.transport.configure(Incarnation(1), &VecMap::from([(NodeId(1), a.addr.clone())]).into());
     // No node listens at this address.
     let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let elsewhere = PeerAddr { addr: nobody.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key: None };
-    a.transport.configure(Incarnation(1), &BTreeMap::from([(NodeId(2), elsewhere)]).into());
+    a.transport.configure(Incarnation(1), &VecMap::from([(NodeId(2), elsewhere)]).into());
     a.transport.send(NodeId(2), Channel::Mirror, Message::new("an answer that somebody waits for"));
     assert_eq!(next(&mut a).await, Event::Ended(NodeId(2)));
     // `a` sends nothing more, but now it can reach the peer.
-    a.transport.configure(Incarnation(1), &BTreeMap::from([(NodeId(2), b.addr.clone())]).into());
+    a.transport.configure(Incarnation(1), &VecMap::from([(NodeId(2), b.addr.clone())]).into());
     assert_eq!(next(&mut b).await, Event::Ended(NodeId(1)));
     a.transport.send(NodeId(2), Channel::Mirror, Message::new("the next"));
     assert_eq!(next(&mut b).await, Event::Message(NodeId(1), Incarnation(1), Message::new("the next")));
@@ -299,7 +298,7 @@ async fn a_new_incarnation_gets_its_own_tether() {
     let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = peer.local_addr().unwrap().to_string();
     let accept = async |life| {
-        let peers = BTreeMap::from([(NodeId(2), PeerAddr { addr: addr.clone(), incarnation: Incarnation(life), key: None })]);
+        let peers = VecMap::from([(NodeId(2), PeerAddr { addr: addr.clone(), incarnation: Incarnation(life), key: None })]);
         a.transport.configure(Incarnation(1), &peers.clone().into());
         tokio::time::timeout(Duration::from_secs(20), peer.accept()).await.expect("no tether arrived").unwrap()
     };
@@ -312,7 +311,7 @@ async fn a_refusing_peer_is_retried_slowly() {
     let a = start(1).await;
     let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = PeerAddr { addr: peer.local_addr().unwrap().to_string(), incarnation: Incarnation(1), key: None };
-    a.transport.configure(Incarnation(1), &BTreeMap::from([(NodeId(2), addr)]).into());
+    a.transport.configure(Incarnation(1), &VecMap::from([(NodeId(2), addr)]).into());
     let mut tethers = 0;
     let _ = tokio::time::timeout(Duration::from_secs(2), async {
         loop {

@@ -31,7 +31,7 @@ pub use record::{are_left, take_away};
 pub use source::Source;
 
 use crate::settings::{LOCKS_PER_USER, Settings};
-use cluster::FsId;
+use cluster::{FsId, VecMap};
 use fuse::Server;
 use holder::MountHolders;
 use node::Node;
@@ -54,7 +54,7 @@ pub struct Mounts {
     writing: Mutex<()>,
     state: Mutex<State>,
     holds: Arc<tokio::sync::Mutex<BTreeMap<u64, holds::Hold>>>,
-    servers: tokio::sync::Mutex<BTreeMap<FsId, Arc<Server>>>,
+    servers: tokio::sync::Mutex<VecMap<FsId, Arc<Server>>>,
     bars: Arc<bars::MountBars>,
     detached: Mutex<writable::Detached>,
 }

@@ -8,8 +8,8 @@ use crate::store::format::Time;
 use crate::store::inode::{FileKind, Ino, Inode, MENDED, Parent};
 use crate::store::transaction::{Duty, Transaction};
 use crate::store::{directory, parents};
+use cluster::VecMap;
 use sld::{After, Mode, ObjectId, TokenSet, Want, WriteClass, WriteId};
-use std::collections::BTreeMap;
 
 /// Number of attempts after which an operation lets others run before it tries again.
 const ATTEMPTS_BEFORE_YIELD: u32 = 4;
@@ -21,13 +21,13 @@ const ATTEMPTS_MAX: u32 = 10_000;
 /// The tokens that an operation asks for: those known from the start, and those that an attempt found to be missing.
 pub(crate) struct Locks {
     base: Vec<Want>,
-    extra: BTreeMap<ObjectId, Mode>,
+    extra: VecMap<ObjectId, Mode>,
     attempts: u32,
 }
 
 impl Locks {
     pub(crate) fn new(base: impl Into<Vec<Want>>) -> Self {
-        Locks { base: base.into(), extra: BTreeMap::new(), attempts: 0 }
+        Locks { base: base.into(), extra: VecMap::new(), attempts: 0 }
     }
 
     pub(crate) fn need(&mut self, wants: impl IntoIterator<Item = Want>) {
@@ -50,7 +50,7 @@ impl Locks {
 /// Tokens that an operation holds.
 pub(crate) struct Held {
     tokens: Vec<TokenSet>,
-    modes: BTreeMap<ObjectId, Mode>,
+    modes: VecMap<ObjectId, Mode>,
 }
 
 impl Held {
@@ -119,7 +119,7 @@ pub(crate) struct Work<'a> {
     pub(crate) fs: &'a FileSystem,
     pub(crate) held: Held,
     pub(crate) tx: Transaction<'a>,
-    pub(crate) inodes: BTreeMap<Ino, Inode>,
+    pub(crate) inodes: VecMap<Ino, Inode>,
     /// Missing tokens, for the next attempt.
     pub(crate) needs: Vec<Want>,
     /// Whether the transaction changes an entry of a directory.
@@ -159,7 +159,7 @@ impl FileSystem {
         }
         let wants = locks.wants();
         let tokens = self.tokens(&wants).await?;
-        let mut modes = BTreeMap::new();
+        let mut modes = VecMap::new();
         for (object, mode) in wants {
             let entry = modes.entry(object).or_insert(mode);
             if mode == Mode::Exclusive {
@@ -167,7 +167,7 @@ impl FileSystem {
             }
         }
         let held = Held { tokens: vec![tokens], modes };
-        Ok(Work { fs: self, held, tx: self.transaction(), inodes: BTreeMap::new(), needs: Vec::new(), changes_names: false })
+        Ok(Work { fs: self, held, tx: self.transaction(), inodes: VecMap::new(), needs: Vec::new(), changes_names: false })
     }
 }
 

@@ -20,10 +20,9 @@ use crate::store::inode::{APPEND_ONLY, FileKind, HAS_ACCESS_ACL, HAS_CAPABILITY,
 use crate::store::transaction::{Source, Transaction};
 use crate::{FileSystem, FsError, Ino, Result};
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, VecMap};
 use nix::libc;
 use sld::{After, Kind, Mode};
-use std::collections::BTreeMap;
 
 /// Maximum length of a value.
 pub const VALUE_MAX: usize = 64 * 1024;
@@ -49,7 +48,7 @@ pub enum SetMode {
     Both,
 }
 
-type Attributes = BTreeMap<Vec<u8>, Bytes>;
+type Attributes = VecMap<Vec<u8>, Bytes>;
 
 /// Decides whether an inode's access control lists can be changed, and whether the change clears set-group-id. It gets the
 /// inode's attributes while the token is held.

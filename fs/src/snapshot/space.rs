@@ -9,8 +9,8 @@ use crate::store::inode::Ino;
 use crate::store::transaction::Source;
 use crate::upkeep::check::{Progress, damage};
 use crate::upkeep::sweep::Changed;
-use cluster::BoxFuture;
 use cluster::config::{Cut, Snapshots};
+use cluster::{BoxFuture, VecSet};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The numbers of blocks that ranges of snapshots hold.
@@ -24,7 +24,7 @@ impl Held {
 
     /// The number of blocks that the deletion of some snapshots would free.
     #[must_use]
-    pub fn freed_by(&self, deleted: &BTreeSet<Cut>, snapshots: &Snapshots) -> u64 {
+    pub fn freed_by(&self, deleted: &VecSet<Cut>, snapshots: &Snapshots) -> u64 {
         let is_freed = |(first, last): (Cut, Cut)| {
             let mut holders = snapshots.shown().map(|held| held.number).filter(|held| (first..=last).contains(held)).peekable();
             holders.peek().is_some() && holders.all(|holder| deleted.contains(&holder))

@@ -7,6 +7,7 @@ use crate::testing::crash::Graph;
 use crate::testing::workload::{Listing, Workload, seeds};
 use crate::upkeep::gc::GcOptions;
 use crate::{AccessPolicy, FileKind, NewNode};
+use cluster::VecSet;
 use cluster::config::Title;
 use sld::testing::{Image, MemoryDisk, Timeline};
 use std::collections::BTreeSet;
@@ -34,12 +35,12 @@ impl Scene {
         number
     }
 
-    pub(crate) fn delete(&mut self, numbers: &BTreeSet<Cut>) {
+    pub(crate) fn delete(&mut self, numbers: &VecSet<Cut>) {
         self.expected.retain(|number, _| !numbers.contains(number));
         self.fs.memory().change_snapshots(|all| all.delete(numbers));
     }
 
-    pub(crate) fn all(&self) -> BTreeSet<Cut> {
+    pub(crate) fn all(&self) -> VecSet<Cut> {
         self.expected.keys().copied().collect()
     }
 
@@ -66,7 +67,7 @@ impl Scene {
         usage.blocks - usage.free
     }
 
-    async fn freed_by(&self, numbers: &BTreeSet<Cut>) -> u64 {
+    async fn freed_by(&self, numbers: &VecSet<Cut>) -> u64 {
         self.fs.held(&mut |_, _, _| {}).await.unwrap().freed_by(numbers, &self.fs.disk().snapshots())
     }
 
@@ -297,7 +298,7 @@ async fn deletions_free_what_was_promised() {
         scene.fs.unlink(&ROOT, scene.fs.root(), b"gone").await.unwrap();
         scene.cut().await;
         scene.fs.truncate(kept, 8 * BLOCK).await.unwrap();
-        let numbers = BTreeSet::from_iter((1..=3).filter(|number| deleted >> (number - 1) & 1 == 1).map(Cut));
+        let numbers = VecSet::from_iter((1..=3).filter(|number| deleted >> (number - 1) & 1 == 1).map(Cut));
         let (used, promised) = (scene.used().await, scene.freed_by(&numbers).await);
         scene.delete(&numbers);
         scene.expire().await;

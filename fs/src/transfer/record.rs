@@ -6,8 +6,8 @@ use crate::ops::Flags;
 use crate::store::directory::check_name;
 use crate::{FileKind, Time};
 use bytes::Bytes;
+use cluster::VecMap;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::io::{self, Read};
 
 const MAGIC: &[u8; 8] = b"PLSRSEND";
@@ -107,7 +107,7 @@ pub struct Facts {
     /// The flags of `chattr`.
     pub flags: Flags,
     /// The extended attributes, with the access lists.
-    pub xattrs: BTreeMap<Vec<u8>, Bytes>,
+    pub xattrs: VecMap<Vec<u8>, Bytes>,
 }
 
 /// One step. The receiver may repeat all steps since the last barrier. Numbers are those of the source's inodes.

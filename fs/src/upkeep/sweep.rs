@@ -3,9 +3,8 @@
 //! Excludes: regions that the bitmaps of all copies call empty. A read or a scrub mends a bitmap that is wrong.
 
 use crate::error::Result;
-use cluster::{BlockNo, MirrorId};
+use cluster::{BlockNo, MirrorId, VecMap};
 use sld::{Disk, DiskError, Extent, Kind, Tag};
-use std::collections::BTreeMap;
 
 /// Maximum number of tags that are read together.
 pub(crate) const TAGS_MAX: u32 = 4096;
@@ -42,7 +41,7 @@ impl Changed {
 
 /// The size of each mirror in blocks.
 #[derive(Clone, Debug)]
-pub(crate) struct Sizes(BTreeMap<MirrorId, u32>);
+pub(crate) struct Sizes(VecMap<MirrorId, u32>);
 
 impl Sizes {
     pub(crate) fn of(disk: &dyn Disk) -> Sizes {
@@ -109,8 +108,8 @@ impl Sweep {
 }
 
 /// Sorts the blocks of a batch by their owners, without the inodes themselves.
-pub(crate) fn by_owner(batch: &[(BlockNo, Tag)]) -> BTreeMap<u64, Vec<(BlockNo, Tag)>> {
-    let mut owned: BTreeMap<_, Vec<_>> = BTreeMap::new();
+pub(crate) fn by_owner(batch: &[(BlockNo, Tag)]) -> VecMap<u64, Vec<(BlockNo, Tag)>> {
+    let mut owned: VecMap<_, Vec<_>> = VecMap::new();
     for (block, tag) in batch.iter().filter(|(_, tag)| !matches!(tag.kind, Kind::Inode | Kind::Removed | Kind::Super)) {
         owned.entry(tag.owner).or_default().push((*block, *tag));
     }

@@ -18,7 +18,7 @@ use crate::shell::tasks::{Tasks, parallel};
 use crate::window::Window;
 use bytes::Bytes;
 use cluster::config::{Level, MemberState};
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Layer, MirrorId, NodeId, View, watch};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Layer, MirrorId, NodeId, VecMap, View, watch};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -619,7 +619,7 @@ impl Mirrors for Client {
     fn free_counts(&self, mirrors: Vec<MirrorId>) -> BoxFuture<'_, Option<Vec<(MirrorId, u64)>>> {
         Box::pin(async move {
             let view = self.ready().await.ok().filter(|view| view.config.level >= Level::SHORTCUTS)?;
-            let mut by_node: BTreeMap<NodeId, Vec<(MirrorId, DiskId)>> = BTreeMap::new();
+            let mut by_node: VecMap<NodeId, Vec<(MirrorId, DiskId)>> = VecMap::new();
             for mirror in mirrors {
                 let source = *self.sources(&view, mirror, 0).first()?;
                 by_node.entry(source.node).or_default().push((mirror, source.disk));

@@ -24,9 +24,9 @@ use crate::shell::patient::{Condition, PatientDevice};
 use crate::shell::tasks::{Tasks, parallel};
 use bytes::Bytes;
 use cluster::unflushed::is_no_room;
-use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId, NodeId, watch};
+use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId, NodeId, VecMap, VecSet, watch};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -88,7 +88,7 @@ struct Queue {
     /// The writers of the batch that the committer works on.
     committing: Vec<NodeId>,
     /// See [`Disk::strides`].
-    strides: BTreeMap<NodeId, u64>,
+    strides: VecMap<NodeId, u64>,
 }
 
 /// An event of a disk, for the disk's owner.
@@ -296,7 +296,7 @@ impl Disk {
     }
 
     /// For each writer, a number that grows from call to call while its groups wait here, and the device works.
-    pub(crate) fn strides(&self) -> BTreeMap<NodeId, u64> {
+    pub(crate) fn strides(&self) -> VecMap<NodeId, u64> {
         let (changes, Queue { work, committing, strides, .. }) = (self.device.changes(), &mut *self.queue.lock());
         let queued =
             work.iter().filter_map(|work| if let Work::Log(group, _) = work { Some(group.head.writer.node) } else { None });
@@ -667,7 +667,7 @@ impl Disk {
             let lack: Vec<usize> = (0..head.slots.len()).filter(|i| head.slots[*i].has_data && data[*i].is_none()).collect();
             let addrs: Vec<Addr> = lack.iter().map(|i| head.slots[*i].addr(base)).collect();
             let got = if addrs.is_empty() { Vec::new() } else { self.read(&addrs).await? };
-            let mut unreadable = BTreeSet::new();
+            let mut unreadable = VecSet::new();
             for (i, got) in lack.iter().zip(got) {
                 match got {
                     Got::Block(entry, contents) => {

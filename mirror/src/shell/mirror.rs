@@ -19,9 +19,8 @@ use crate::shell::tasks::Tasks;
 use crate::shell::{clear, full, recovery, resync, scrub};
 use cluster::config::{Level, MemberState};
 use cluster::ids::hex;
-use cluster::{BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, NodeId, Peer, Receiver, View};
+use cluster::{BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, NodeId, Peer, Receiver, VecMap, View};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -106,7 +105,7 @@ pub struct Mirror {
     /// Disks that could not be opened because they are damaged.
     broken: Mutex<Vec<DiskId>>,
     /// Tasks of the disks. They outlive the other tasks, so that a shutdown can write everything home.
-    disk_tasks: Mutex<BTreeMap<DiskId, Tasks>>,
+    disk_tasks: Mutex<VecMap<DiskId, Tasks>>,
     tasks: Arc<Tasks>,
 }
 

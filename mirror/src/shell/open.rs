@@ -11,8 +11,7 @@ use crate::replica::DiskCore;
 use crate::shell::tasks::parallel;
 use bytes::{Bytes, BytesMut};
 use cluster::ids::hex;
-use cluster::{BLOCK_SIZE, BoxFuture};
-use std::collections::BTreeSet;
+use cluster::{BLOCK_SIZE, BoxFuture, VecSet};
 use std::io;
 
 /// Maximum number of blocks per read.
@@ -32,7 +31,7 @@ struct LogReader<'a> {
     /// The last chunk: (position, contents).
     chunk: (u64, Bytes),
     /// Positions that could not be read.
-    unreadable: BTreeSet<u64>,
+    unreadable: VecSet<u64>,
 }
 
 /// A record that was read: (record, its chain field, its checksum, its payload).
@@ -40,7 +39,7 @@ type Read = (Record, [u8; 16], [u8; 16], Bytes);
 
 impl<'a> LogReader<'a> {
     fn new(device: &'a dyn BlockDevice, g: &Geometry) -> Self {
-        LogReader { device, start: g.log_start, blocks: g.log_blocks, chunk: (0, Bytes::new()), unreadable: BTreeSet::new() }
+        LogReader { device, start: g.log_start, blocks: g.log_blocks, chunk: (0, Bytes::new()), unreadable: VecSet::new() }
     }
 
     /// Returns a block of the log. If the block cannot be read, it counts as empty: no record begins there, and contents
@@ -266,12 +265,12 @@ async fn bitmap_from_tags(device: &dyn BlockDevice, g: &Geometry, block: u32) ->
     bits
 }
 
-fn tag_blocks(record: &Record) -> BTreeSet<u32> {
+fn tag_blocks(record: &Record) -> VecSet<u32> {
     record.slots.iter().filter(|s| s.applied).flat_map(|s| s.slot.tag_blocks(record.base)).collect()
 }
 
 /// Loads tag blocks into a core that nobody else uses. If a tag block cannot be read, all its tags count as damaged.
-pub(crate) async fn load_tags(device: &dyn BlockDevice, core: &mut DiskCore, blocks: BTreeSet<u32>) {
+pub(crate) async fn load_tags(device: &dyn BlockDevice, core: &mut DiskCore, blocks: VecSet<u32>) {
     let (start, generation) = (core.geometry.tags_start, core.generation());
     let missing: Vec<u32> = blocks.into_iter().filter(|block| !core.has_tags(*block)).collect();
     for (block, read) in read_scattered(device, start, &missing, |at| device.read(at, 1)).await {

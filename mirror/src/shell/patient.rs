@@ -13,9 +13,8 @@ use crate::api::BlockDevice;
 use crate::events::DiskErrors;
 use bytes::Bytes;
 use cluster::unflushed::{Unflushed, is_no_room};
-use cluster::{BoxFuture, watch};
+use cluster::{BoxFuture, VecSet, watch};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -44,7 +43,7 @@ pub(crate) struct Condition {
 #[derive(Default)]
 struct Calls {
     last: u64,
-    under_way: BTreeSet<u64>,
+    under_way: VecSet<u64>,
     /// The number of writes and flushes that have succeeded.
     changes: u64,
 }

@@ -11,9 +11,8 @@
 
 use crate::events::ResyncProgress;
 use cluster::config::{Config, MemberState};
-use cluster::{DiskId, Epoch, Incarnation, Layer, MirrorId, View};
+use cluster::{DiskId, Epoch, Incarnation, Layer, MirrorId, VecMap, VecSet, View};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// One resync. If any of the fields changes, the copy may have missed further writes.
@@ -42,7 +41,7 @@ fn incarnation_at(config: &Config, disk: DiskId) -> Option<Incarnation> {
 }
 
 /// The copies of a mirror that are in sync and in service, each with the incarnation of its node.
-fn sources(config: &Config, mirror: MirrorId) -> BTreeSet<(DiskId, Incarnation)> {
+fn sources(config: &Config, mirror: MirrorId) -> VecSet<(DiskId, Incarnation)> {
     let copies = config.mirrors.get(&mirror).into_iter().flat_map(|info| &info.members);
     let serving = copies.filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
     serving.filter_map(|copy| Some((copy.disk, incarnation_at(config, copy.disk)?))).collect()
@@ -61,7 +60,7 @@ pub(crate) struct Place {
 struct Run {
     place: Place,
     /// The sources that have served without a break since the last recovery.
-    witnesses: BTreeSet<(DiskId, Incarnation)>,
+    witnesses: VecSet<(DiskId, Incarnation)>,
     copied: u64,
     /// The part of `copied` that `Attempt::finish` has returned.
     announced: u64,
@@ -73,7 +72,7 @@ struct Run {
 #[derive(Default)]
 struct Runs {
     epoch: Epoch,
-    all: BTreeMap<Job, Run>,
+    all: VecMap<Job, Run>,
 }
 
 #[derive(Default)]

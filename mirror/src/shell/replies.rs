@@ -10,9 +10,8 @@
 use crate::message::{Reply, Request, UNCERTAIN_BYTES, Wire};
 use crate::shell::server::Server;
 use crate::window::Size;
-use cluster::{BLOCK_SIZE, Channel, Cluster, DiskId, Epoch, NodeId, Transport};
+use cluster::{BLOCK_SIZE, Channel, Cluster, DiskId, Epoch, NodeId, Transport, VecMap};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -24,7 +23,7 @@ const TINY_BYTES: usize = 8 * BLOCK_SIZE;
 const ENTRY_BYTES: usize = 64;
 
 /// Budgets of bytes. Each exists only while it is in use.
-struct Budgets<K>(Mutex<BTreeMap<K, Weak<Semaphore>>>);
+struct Budgets<K>(Mutex<VecMap<K, Weak<Semaphore>>>);
 
 impl<K: Ord> Budgets<K> {
     /// Waits for `bytes` of a budget of `total` bytes. A larger demand takes the whole budget.

@@ -20,9 +20,8 @@ use crate::shell::patient::Condition;
 use crate::shell::progress::Progress;
 use bytes::Bytes;
 use cluster::config::{Config, DiskHealth, MemberState, Waste};
-use cluster::{Cluster, Command, DiskId, Epoch, Incarnation, Layer, MirrorId, View};
+use cluster::{Cluster, Command, DiskId, Epoch, Incarnation, Layer, MirrorId, VecMap, View};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Notify, broadcast, oneshot};
@@ -39,8 +38,8 @@ struct Syncing {
 
 struct State {
     view: Arc<View>,
-    disks: BTreeMap<DiskId, Arc<Disk>>,
-    syncing: BTreeMap<(MirrorId, DiskId), Syncing>,
+    disks: VecMap<DiskId, Arc<Disk>>,
+    syncing: VecMap<(MirrorId, DiskId), Syncing>,
 }
 
 pub(crate) struct Server {
@@ -111,7 +110,7 @@ impl Server {
         let view = cluster.view().borrow().clone();
         // Nothing is adopted before the first call of `adopt`, so that the first view is treated like any other.
         let none = View { me: view.me, config: Arc::new(Config::default()), recovered: Layer::None, member: false };
-        let state = State { view: Arc::new(none), disks: BTreeMap::new(), syncing: BTreeMap::new() };
+        let state = State { view: Arc::new(none), disks: VecMap::new(), syncing: VecMap::new() };
         Server {
             cluster,
             state: Mutex::new(state),

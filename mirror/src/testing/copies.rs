@@ -9,7 +9,7 @@ use crate::message::{WriteHead, Writer as Origin};
 use crate::replica::{DiskCore, Incoming};
 use crate::shell::recovery::renew;
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, Incarnation, MirrorId, NodeId};
+use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, Incarnation, MirrorId, NodeId, VecMap};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
@@ -50,7 +50,7 @@ impl Writer {
     /// Begins an epoch that has recovered. Like all steps, it returns what the writer sends.
     pub fn begin(&mut self, epoch: Epoch, copies: u32) -> Vec<Message> {
         let targets = (1..=copies).map(|n| Target { disk: DiskId(n), node: NodeId(n) }).collect();
-        let facts = Facts { epoch, writer: Some(ORIGIN), ready: true, mirrors: BTreeMap::from([(M, targets)]) };
+        let facts = Facts { epoch, writer: Some(ORIGIN), ready: true, mirrors: VecMap::from([(M, targets)]) };
         self.step(|core, out| core.view(facts, out))
     }
 

@@ -11,7 +11,7 @@ use crate::report::losses::Cause;
 use crate::report::status::MountInfo;
 use cluster::config::{Command, Config, Drainee, MemberState, NodeInfo};
 use cluster::planner::{self, Preview};
-use cluster::{DiskId, MirrorId, NodeId};
+use cluster::{DiskId, MirrorId, NodeId, VecSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub fn find_node<'a>(config: &'a Config, name: &str) -> Outcome<(NodeId, &'a Nod
 }
 
 /// The copies of some mirrors that are in sync.
-fn current(config: &Config, mirrors: &BTreeSet<MirrorId>) -> BTreeSet<Copy> {
+fn current(config: &Config, mirrors: &VecSet<MirrorId>) -> BTreeSet<Copy> {
     let copies =
         mirrors.iter().flat_map(|id| config.mirrors.get(id).into_iter().flat_map(|m| &m.members).map(|copy| (*id, copy)));
     copies.filter(|(_, copy)| copy.state == MemberState::InSync).map(|(id, copy)| (id, copy.disk)).collect()
@@ -62,7 +62,7 @@ impl Node {
         command: Command,
         how: How,
         answers: &mpsc::Sender<Answer>,
-    ) -> Outcome<Option<BTreeSet<MirrorId>>> {
+    ) -> Outcome<Option<VecSet<MirrorId>>> {
         let before = self.config();
         let Preview { after, mirrors } = planner::preview(&before, &command).map_err(Failure::new)?;
         for text in consequences(&before, &after) {
@@ -126,7 +126,7 @@ impl Node {
 
     /// Reports the progress until the planner can do nothing more for these mirrors, and `is_done` holds. If the client
     /// disconnects, the cluster continues.
-    pub async fn follow(&self, mirrors: &BTreeSet<MirrorId>, answers: &mpsc::Sender<Answer>, is_done: impl Fn(&Config) -> bool) {
+    pub async fn follow(&self, mirrors: &VecSet<MirrorId>, answers: &mpsc::Sender<Answer>, is_done: impl Fn(&Config) -> bool) {
         let (mut views, mut known) = (self.cluster.view(), None::<(Arc<Config>, Config)>);
         let (mut all, mut done) = (BTreeMap::<Copy, u64>::new(), 0);
         while !answers.is_closed() {

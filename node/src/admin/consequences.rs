@@ -3,7 +3,7 @@
 use crate::report::size::human;
 use crate::report::status::node_name;
 use cluster::config::{Config, MemberState, MirrorInfo};
-use cluster::{BLOCK_SIZE, DiskId, MirrorId, NodeId};
+use cluster::{BLOCK_SIZE, DiskId, MirrorId, NodeId, VecMap, VecSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -38,9 +38,9 @@ pub(crate) fn reverted(before: &Config, after: &Config) -> BTreeMap<String, u64>
 pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
     let mut lines = Vec::new();
     let had = copies(before);
-    let mut made: BTreeMap<NodeId, u64> = BTreeMap::new();
+    let mut made: VecMap<NodeId, u64> = VecMap::new();
     let mut lacking = BTreeMap::<&str, u64>::new();
-    let mut single: BTreeMap<NodeId, u64> = BTreeMap::new();
+    let mut single: VecMap<NodeId, u64> = VecMap::new();
     for (id, mirror) in &after.mirrors {
         let Some(fs) = after.filesystems.get(&mirror.fs) else { continue };
         for copy in mirror.members.iter().filter(|copy| !had.contains(&(*id, copy.disk))) {
@@ -51,12 +51,12 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
         }
         let current: Vec<DiskId> =
             mirror.members.iter().filter(|copy| copy.state == MemberState::InSync).map(|copy| copy.disk).collect();
-        let holders: BTreeSet<NodeId> = current.iter().filter_map(|disk| after.node_of(*disk)).collect();
+        let holders: VecSet<NodeId> = current.iter().filter_map(|disk| after.node_of(*disk)).collect();
         if holders.len() == 1 && fs.copies > 1 {
             holders.into_iter().for_each(|node| *single.entry(node).or_default() += size(mirror));
         }
     }
-    let each = |sizes: &BTreeMap<NodeId, u64>| {
+    let each = |sizes: &VecMap<NodeId, u64>| {
         sizes
             .iter()
             .map(|(node, size)| format!("{} ({} of space)", node_name(after, *node), human(*size)))

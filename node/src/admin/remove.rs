@@ -5,8 +5,7 @@ use crate::failure::{Failure, Outcome};
 use crate::node::Node;
 use crate::report::answer::Answer;
 use cluster::config::{Command, Config, Drainee};
-use cluster::{DiskId, MirrorId};
-use std::collections::BTreeSet;
+use cluster::{DiskId, MirrorId, VecSet};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -20,7 +19,7 @@ impl Node {
         disk: DiskId,
         uuid: [u8; 16],
         answers: &mpsc::Sender<Answer>,
-    ) -> Outcome<BTreeSet<MirrorId>> {
+    ) -> Outcome<VecSet<MirrorId>> {
         self.expect_disk(uuid);
         let adopted = self.change(Command::DiskAdopt { disk, node: self.cluster.local() }, How::default(), answers).await;
         adopted.map(Option::unwrap_or_default).inspect_err(|_| self.disown(&uuid))

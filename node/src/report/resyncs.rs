@@ -5,9 +5,8 @@ use super::events::{Kind, News};
 use super::size::human;
 use super::status::Resync;
 use cluster::config::{Config, MemberState};
-use cluster::{BLOCK_SIZE, DiskId, Instant, MirrorId};
+use cluster::{BLOCK_SIZE, DiskId, Instant, MirrorId, VecMap, VecSet};
 use mirror::{MirrorEvent, ResyncProgress};
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The interval between events about the progress of one disk.
@@ -15,10 +14,10 @@ const TELL_EVERY: Duration = Duration::from_secs(300);
 
 /// The disks of this node that are catching up.
 #[derive(Default)]
-pub(crate) struct Resyncs(BTreeMap<DiskId, Run>);
+pub(crate) struct Resyncs(VecMap<DiskId, Run>);
 
 struct Run {
-    left: BTreeSet<MirrorId>,
+    left: VecSet<MirrorId>,
     copied: u64,
     told: Instant,
 }
@@ -55,7 +54,7 @@ impl Resyncs {
     }
 
     fn run(&mut self, disk: DiskId, now: Instant) -> &mut Run {
-        self.0.entry(disk).or_insert(Run { left: BTreeSet::new(), copied: 0, told: now })
+        self.0.entry(disk).or_insert(Run { left: VecSet::new(), copied: 0, told: now })
     }
 }
 

@@ -1,8 +1,8 @@
 //! The orders and the reports of `pulsar snapshot`.
 
+use cluster::VecSet;
 use cluster::config::{Cut, Schedule, Snapshots};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// An order for the snapshots of one file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,9 +57,9 @@ pub struct SnapshotStatus {
 }
 
 /// Finds the snapshots that names and ranges mean. A range includes its ends, and may lack one of them.
-pub(crate) fn select(snapshots: &Snapshots, names: &[String]) -> Result<BTreeSet<Cut>, String> {
+pub(crate) fn select(snapshots: &Snapshots, names: &[String]) -> Result<VecSet<Cut>, String> {
     let find = |name: &str| snapshots.named(name).map(|found| found.number).ok_or_else(|| format!("has no snapshot {name:?}"));
-    let mut selected = BTreeSet::new();
+    let mut selected = VecSet::new();
     for name in names {
         let (first, last) = match name.rsplit_once("..").filter(|ends| *ends != ("", "")) {
             None => find(name).map(|only| (only, only))?,

@@ -22,7 +22,7 @@ pub use snapshots::{ReplicaLag, SnapshotSummary};
 
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Config, Member, MemberState, MirrorInfo};
-use cluster::{Layer, MirrorId, NodeId, View};
+use cluster::{Layer, MirrorId, NodeId, VecMap, VecSet, View};
 use consensus::raft::Quorum;
 use lists::{disks, filesystems, mirrors, nodes};
 use mirror::DiskErrors;
@@ -71,9 +71,9 @@ pub struct Facts {
     /// The length of this node's longest stall.
     pub stalled_s: u64,
     /// Each node's findings about its paths and its configuration.
-    pub findings: BTreeMap<NodeId, cluster::node::Findings>,
+    pub findings: VecMap<NodeId, cluster::node::Findings>,
     /// The program of each node that has answered.
-    pub builds: BTreeMap<NodeId, Build>,
+    pub builds: VecMap<NodeId, Build>,
     /// The nodes after whose loss the cluster could not make all copies again, if this node knows them.
     pub unhealable: Option<Vec<NodeId>>,
     /// Seconds since the daemon started.
@@ -220,7 +220,7 @@ pub struct NodeStatus {
     pub drain: Option<String>,
     /// Its labels, by their keys.
     #[serde(default)]
-    pub labels: BTreeMap<String, String>,
+    pub labels: VecMap<String, String>,
     /// Whether `pulsar node standby` keeps the services off it.
     #[serde(default)]
     pub standby: bool,
@@ -425,7 +425,7 @@ fn reachable(config: &Config, member: &Member) -> bool {
 }
 
 /// Nodes with a reachable in-sync copy of a mirror.
-fn good_nodes(config: &Config, mirror: &MirrorInfo) -> BTreeSet<NodeId> {
+fn good_nodes(config: &Config, mirror: &MirrorInfo) -> VecSet<NodeId> {
     mirror
         .members
         .iter()
@@ -448,7 +448,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     let config = &*view.config;
     let current = view.member && facts.lease_valid;
     let up = config.up();
-    let voters: BTreeSet<NodeId> = config.nodes.iter().filter(|(_, n)| n.voter).map(|(id, _)| *id).collect();
+    let voters: VecSet<NodeId> = config.nodes.iter().filter(|(_, n)| n.voter).map(|(id, _)| *id).collect();
     let lost: Vec<MirrorId> =
         config.mirrors.iter().filter(|(_, m)| good_nodes(config, m).is_empty()).map(|(id, _)| *id).collect();
     let thin: Vec<MirrorId> = config

@@ -3,7 +3,7 @@
 //! Invariant: it counts only periods that have a snapshot. So a long pause or a wrong clock deletes no more than usual.
 
 use cluster::config::{Cut, Origin, Schedule, Snapshot, Snapshots};
-use std::collections::{BTreeMap, BTreeSet};
+use cluster::{VecMap, VecSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 const HOUR: u64 = 3600;
@@ -78,14 +78,14 @@ pub(crate) fn lateness(snapshots: &Snapshots, now: u64) -> Option<u64> {
 }
 
 /// The snapshots that the schedule no longer keeps. It keeps the first one of each period.
-pub(crate) fn expired(snapshots: &Snapshots) -> BTreeSet<Cut> {
-    let Some(schedule) = snapshots.schedule else { return BTreeSet::new() };
-    let mut expired = BTreeSet::from_iter(own(snapshots).rev().skip(1).map(|own| own.number));
+pub(crate) fn expired(snapshots: &Snapshots) -> VecSet<Cut> {
+    let Some(schedule) = snapshots.schedule else { return VecSet::new() };
+    let mut expired = VecSet::from_iter(own(snapshots).rev().skip(1).map(|own| own.number));
     for (period, kept) in Period::of(schedule) {
-        let mut firsts = BTreeMap::new();
+        let mut firsts = VecMap::new();
         own(snapshots).for_each(|own| _ = firsts.entry(period.number(own.title.taken)).or_insert(own.number));
         // The order of the cuts counts, because a clock may have been far ahead.
-        BTreeSet::from_iter(firsts.into_values()).iter().rev().take(kept.into()).for_each(|first| _ = expired.remove(first));
+        VecSet::from_iter(firsts.into_values()).iter().rev().take(kept.into()).for_each(|first| _ = expired.remove(first));
     }
     expired
 }

@@ -6,7 +6,7 @@ use crate::report::events::{EventLog, Kind, News, room_text};
 use crate::report::names::show_path;
 use crate::report::resyncs::Resyncs;
 use cluster::config::Config;
-use cluster::{BlockNo, DiskId, FsId};
+use cluster::{BlockNo, DiskId, FsId, VecMap};
 use fs::Ino;
 use mirror::MirrorEvent;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ const PATHS_TIME_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Burst {
     /// For each disk: how many blocks were repaired there, and the first of them.
-    repaired: BTreeMap<DiskId, (u64, BlockNo, String)>,
+    repaired: VecMap<DiskId, (u64, BlockNo, String)>,
     /// Blocks without a good copy, by the inode that owns them; 0 if the owner is unknown.
     lost: BTreeMap<Ino, Vec<BlockNo>>,
 }

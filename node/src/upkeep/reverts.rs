@@ -17,9 +17,9 @@ use crate::report::events::Kind;
 use crate::report::losses::Cause;
 use crate::report::status::reverted::awaited;
 use cluster::config::{Command, Config, PoolCommand};
-use cluster::{Epoch, FsId, Incarnation, Layer, NodeId};
+use cluster::{Epoch, FsId, Incarnation, Layer, NodeId, VecMap};
 use fs::upkeep::check::{Problem, Report, cause};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -47,7 +47,7 @@ fn may_dangle(found: &Report) -> bool {
 impl Node {
     /// Repairs reverted file systems until the node stops.
     pub(crate) async fn repair_reverted(self: Arc<Self>) {
-        let (mut pauses, mut known) = (BTreeMap::<FsId, (Duration, Instant)>::new(), Vec::new());
+        let (mut pauses, mut known) = (VecMap::<FsId, (Duration, Instant)>::new(), Vec::new());
         loop {
             sleep(LOOK).await;
             let view = self.cluster().view().borrow().clone();

@@ -8,9 +8,8 @@ use crate::node::Node;
 use crate::report::events::Kind;
 use crate::report::status::SpaceUse;
 use crate::snapshots::{Task, schedule};
-use cluster::FsId;
 use cluster::config::{Config, Cut, Level, Origin, Snapshots};
-use std::collections::{BTreeMap, BTreeSet};
+use cluster::{FsId, VecMap, VecSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -34,7 +33,7 @@ enum Job {
 }
 
 /// The passing snapshots whose daemons have ended.
-fn abandoned(config: &Config, snapshots: &Snapshots) -> BTreeSet<Cut> {
+fn abandoned(config: &Config, snapshots: &Snapshots) -> VecSet<Cut> {
     let abandoned = snapshots.all.iter().filter(|snapshot| snapshot.passing_for().is_some_and(|life| config.has_ended(life)));
     abandoned.map(|snapshot| snapshot.number).collect()
 }
@@ -132,7 +131,7 @@ impl Node {
         if self.cluster.view().wait_for(|view| view.config.level >= Level::SNAPSHOTS).await.is_err() {
             return;
         }
-        let (mut tasks, mut running, mut failing) = (JoinSet::new(), BTreeSet::new(), BTreeMap::new());
+        let (mut tasks, mut running, mut failing) = (JoinSet::new(), VecSet::new(), VecMap::new());
         loop {
             let config = self.config();
             for (id, info) in config.filesystems.iter().filter(|_| self.cluster.lease_valid()) {

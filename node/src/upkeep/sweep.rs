@@ -14,11 +14,10 @@ use crate::node::Node;
 use crate::report::events::Kind;
 use cluster::config::{Config, MemberState};
 use cluster::shell::pace::{Pace, Share};
-use cluster::{BlockNo, FsId, Incarnation, NodeId};
+use cluster::{BlockNo, FsId, Incarnation, NodeId, VecMap};
 use fs::upkeep::gc::{GcOptions, GcReport};
 use serde::{Deserialize, Serialize};
 use sld::{Mode, ObjectId};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -32,7 +31,7 @@ const SAVE_EVERY: Duration = Duration::from_secs(60);
 const SKIPPED_MAX: u64 = 1000;
 
 /// The incarnations of the nodes that are up.
-type Lives = BTreeMap<NodeId, Incarnation>;
+type Lives = VecMap<NodeId, Incarnation>;
 
 /// The latest sweep of a file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,7 +126,7 @@ async fn advance(node: &Node, name: &str, sweep: &mut Sweep, from: Option<BlockN
     sweep.position.is_none()
 }
 
-async fn save(node: &Node, sweeps: &BTreeMap<FsId, Sweep>) {
+async fn save(node: &Node, sweeps: &VecMap<FsId, Sweep>) {
     if let Err(error) = node.host.write(FILE, serde_json::to_vec(sweeps).unwrap_or_default()).await {
         tracing::warn!("cannot write {FILE} in the state directory, so the collector may repeat some work: {error}");
     }
@@ -135,7 +134,7 @@ async fn save(node: &Node, sweeps: &BTreeMap<FsId, Sweep>) {
 
 /// Sweeps until the node stops. It works only after no node has come or gone for `quiet`.
 pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
-    let mut sweeps: BTreeMap<FsId, Sweep> = serde_json::from_slice(&node.host.read(FILE).unwrap_or_default()).unwrap_or_default();
+    let mut sweeps: VecMap<FsId, Sweep> = serde_json::from_slice(&node.host.read(FILE).unwrap_or_default()).unwrap_or_default();
     let (mut lives, mut changed, mut saved) = (Lives::new(), Instant::now(), Instant::now());
     loop {
         let config = node.config();

@@ -9,9 +9,9 @@ use crate::report::events::Kind;
 use crate::report::size::human;
 use cluster::config::{Config, Level};
 use cluster::ids::REGION_BLOCKS;
-use cluster::{BLOCK_SIZE, FsId, MirrorId, NodeId};
+use cluster::{BLOCK_SIZE, FsId, MirrorId, NodeId, VecMap, VecSet};
 use sld::{Promise, ReleaseError};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const LOOK: Duration = Duration::from_secs(10);
 /// How often a command starts again after another change has ended the revision.
 const TRIES: u32 = 5;
 
-type Mirrors = BTreeSet<MirrorId>;
+type Mirrors = VecSet<MirrorId>;
 
 fn shown(blocks: u64) -> String {
     human(blocks * BLOCK_SIZE as u64)
@@ -31,7 +31,7 @@ fn name_of(config: &Config, fs: FsId) -> &str {
 }
 
 impl Node {
-    async fn collect_promises(&self, promise: Promise) -> BTreeMap<NodeId, Mirrors> {
+    async fn collect_promises(&self, promise: Promise) -> VecMap<NodeId, Mirrors> {
         let config = self.config();
         let mut answers: BTreeMap<String, _> = self.ask_all::<PromiseReply>(promise).await.into_iter().collect();
         config.nodes.iter().filter_map(|(id, node)| Some((*id, answers.remove(&node.name)??.idle?))).collect()

@@ -2,10 +2,9 @@
 
 use super::{Calls, Note};
 use bytes::{Bytes, BytesMut};
-use cluster::{Channel, Message, NodeId, Peer, Receiver, Transport};
+use cluster::{Channel, Message, NodeId, Peer, Receiver, Transport, VecMap};
 use node::Node;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use tokio::sync::{Notify, Semaphore};
 
@@ -24,7 +23,7 @@ struct Outbox {
 }
 
 #[derive(Default)]
-pub(super) struct Post(Mutex<BTreeMap<NodeId, Arc<Outbox>>>);
+pub(super) struct Post(Mutex<VecMap<NodeId, Arc<Outbox>>>);
 
 impl Post {
     pub(super) fn send(&self, node: &Node, to: NodeId, note: Note) {
@@ -64,7 +63,7 @@ impl Outbox {
 struct Inbox {
     calls: Weak<Calls>,
     /// The pieces so far, by their sender and its session.
-    pieces: Mutex<BTreeMap<NodeId, (u64, BytesMut)>>,
+    pieces: Mutex<VecMap<NodeId, (u64, BytesMut)>>,
 }
 
 pub(super) fn listen(calls: &Arc<Calls>) {

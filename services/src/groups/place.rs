@@ -8,7 +8,7 @@ use super::world::World;
 use crate::messages::{Gate, Member, Orders, Progress};
 use crate::reason::Reason;
 use crate::{Means, Name};
-use cluster::NodeId;
+use cluster::{NodeId, VecMap};
 use node::report::status::node_name;
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -31,7 +31,7 @@ impl World {
     }
 
     /// The nodes that can take a seat, the best one first. `loads` has the number of seats on each.
-    pub(crate) fn candidates(&self, seat: &Name, loads: &BTreeMap<NodeId, usize>) -> Vec<NodeId> {
+    pub(crate) fn candidates(&self, seat: &Name, loads: &VecMap<NodeId, usize>) -> Vec<NodeId> {
         let Some(first) = self.catalog.active(seat).next() else { return Vec::new() };
         let (record, failed) = (self.records.get(seat), self.history(seat).nodes);
         let order = self.catalog.moves.get(seat).filter(|order| record.is_some_and(|record| record.term == order.term));
@@ -54,7 +54,7 @@ impl World {
 
     /// The free seats that a node can take, each with how long the node must leave it to others.
     pub(crate) fn place(&self, node: NodeId) -> BTreeMap<Name, Duration> {
-        let mut loads = BTreeMap::new();
+        let mut loads = VecMap::new();
         self.holders.values().for_each(|(holder, _)| *loads.entry(*holder).or_default() += 1);
         let mut waits = BTreeMap::new();
         // The members of a troupe keep apart, so each choice must see the earlier ones. A node that returns gets its own member back.
@@ -172,7 +172,7 @@ pub(crate) mod tests {
 
     /// Lets the best candidate take the seat `a`, and give up.
     fn fail_once(world: &mut World) -> u32 {
-        let best = world.candidates(&a(), &BTreeMap::new())[0];
+        let best = world.candidates(&a(), &VecMap::new())[0];
         let mut record: Record =
             world.records.remove(&a()).unwrap_or_default().succeed((best, Incarnation(1)), &world.catalog, &a());
         record.progress.has_given_up = true;

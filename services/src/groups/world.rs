@@ -7,7 +7,7 @@ use crate::checkpoints::report::Inside;
 use crate::messages::{Failures, Progress, ServiceState};
 use crate::store::Store;
 use crate::{Means, Name, store};
-use cluster::{Config, Incarnation, NodeId};
+use cluster::{Config, Incarnation, NodeId, VecMap};
 use node::Node;
 use node::failure::Outcome;
 use serde::{Deserialize, Serialize};
@@ -133,7 +133,7 @@ pub(crate) struct World {
     pub config: Arc<Config>,
     pub catalog: Catalog,
     /// The offers that are still valid.
-    pub offers: BTreeMap<NodeId, Offer>,
+    pub offers: VecMap<NodeId, Offer>,
     /// One for each seat of the catalog.
     pub records: BTreeMap<Name, Record>,
     /// The seats whose locks are taken.

@@ -27,7 +27,7 @@ mod wishes;
 
 use crate::api::{Extent, Mode, Use};
 use crate::tokens::holder::Forgotten;
-use cluster::{BlockNo, MirrorId, Revision};
+use cluster::{BlockNo, MirrorId, Revision, VecSet};
 use mirror::{REGION_BLOCKS, Space};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -199,11 +199,11 @@ pub struct Allocator {
     shared: bool,
     is_compact: bool,
     /// Mirrors that cannot be written to now. The allocator skips their blocks.
-    away: BTreeSet<MirrorId>,
+    away: VecSet<MirrorId>,
     /// The newest revision that the allocator has entered.
     revision: Revision,
     /// Mirrors that may go back to the pool at the end of this revision. The allocator skips their blocks.
-    withheld: BTreeSet<MirrorId>,
+    withheld: VecSet<MirrorId>,
     /// Mirrors with a copy on this node, or all if there is none. New directories and large files rotate between the first
     /// ones (`HOMES_MAX`).
     homes: Vec<MirrorId>,
@@ -278,7 +278,7 @@ impl Allocator {
     }
 
     /// Like `alloc`, but may use any leased region of these mirrors, although `set_mirrors` has excluded them.
-    pub fn alloc_despite(&mut self, mirrors: &BTreeSet<MirrorId>, use_: Use, count: u32) -> Option<Extent> {
+    pub fn alloc_despite(&mut self, mirrors: &VecSet<MirrorId>, use_: Use, count: u32) -> Option<Extent> {
         let before = (self.away.clone(), self.shared);
         (self.away, self.shared) = (&self.away - mirrors, true);
         let extent = self.alloc(use_, None, count);
@@ -376,7 +376,7 @@ impl Allocator {
     }
 
     /// Sets the mirrors that cannot be written to now, and those that directories and large files rotate between.
-    pub fn set_mirrors(&mut self, away: BTreeSet<MirrorId>, homes: &[MirrorId]) {
+    pub fn set_mirrors(&mut self, away: VecSet<MirrorId>, homes: &[MirrorId]) {
         self.away = away;
         self.homes.retain(|home| homes.contains(home));
         let new: Vec<MirrorId> = homes.iter().copied().filter(|home| !self.homes.contains(home)).collect();
@@ -442,7 +442,7 @@ impl Allocator {
     }
 
     /// Promises to allocate nothing in these mirrors until a revision ends. Returns false if the allocator is in another one.
-    pub fn withhold(&mut self, revision: Revision, mirrors: &BTreeSet<MirrorId>) -> bool {
+    pub fn withhold(&mut self, revision: Revision, mirrors: &VecSet<MirrorId>) -> bool {
         if revision == self.revision {
             self.withheld.extend(mirrors);
         }

@@ -16,8 +16,7 @@
 
 use super::allocator::RegionId;
 use crate::calls::Cause;
-use cluster::Revision;
-use std::collections::BTreeMap;
+use cluster::{Revision, VecMap};
 
 /// For windows, a file system takes mirrors from the pool until it has this many free blocks: 8 GiB.
 const SPARE_MAX: u64 = 2 << 20;
@@ -134,7 +133,7 @@ pub struct Search {
     /// What has held up the search last. It stays the cause during the next round, which only checks whether it is gone.
     obstacle: Option<Cause>,
     /// The regions that this node has leased in vain, each with the number of free blocks that its mirror had reported.
-    spent: BTreeMap<RegionId, u32>,
+    spent: VecMap<RegionId, u32>,
 }
 
 impl Search {

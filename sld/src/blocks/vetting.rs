@@ -9,15 +9,15 @@
 //! Excludes: which blocks need a confirmation (`writeback`), and the question (`mirror`).
 
 use super::writeback::{Submission, Ticket};
-use cluster::{BlockNo, MirrorId};
+use cluster::{BlockNo, MirrorId, VecMap};
 use mirror::BlockWrite;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 /// The groups between the write-behind and the mirrors.
 #[derive(Debug, Default)]
 pub struct Vetting {
     /// A group waits while it has claims.
-    queues: BTreeMap<MirrorId, VecDeque<Submission>>,
+    queues: VecMap<MirrorId, VecDeque<Submission>>,
 }
 
 impl Vetting {

@@ -31,7 +31,7 @@ mod owners;
 mod runs;
 
 use crate::api::{After, Block, Content, Extent, FlushTarget, ObjectId, Operation, WriteClass};
-use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId};
+use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId, VecMap, VecSet};
 use mirror::{Kind, Ownership, Tag, WriteGroup};
 use runs::Runs;
 use smallvec::SmallVec;
@@ -135,9 +135,9 @@ struct Object {
     /// The number of versions that are not expendable.
     essentials: usize,
     bytes: usize,
-    data: BTreeMap<MirrorId, BTreeSet<VersionId>>,
+    data: VecMap<MirrorId, BTreeSet<VersionId>>,
     /// An upper bound on the levels of the data in each mirror.
-    data_level: BTreeMap<MirrorId, u64>,
+    data_level: VecMap<MirrorId, u64>,
     /// The weight of the data that is not wanted yet.
     data_unwanted: usize,
     /// Versions that come after this object's data.
@@ -204,15 +204,15 @@ pub struct WriteBack {
     /// Weight of the dirty (not submitted) versions for each mirror and level, without fresh data.
     batches: BTreeMap<(MirrorId, u64), usize>,
     /// Versions that are wanted and not submitted, without fresh data.
-    queue: BTreeMap<MirrorId, BTreeMap<u64, BTreeSet<VersionId>>>,
+    queue: VecMap<MirrorId, BTreeMap<u64, BTreeSet<VersionId>>>,
     /// Fresh data that is wanted and not submitted.
     fresh: BTreeMap<BlockNo, VersionId>,
     tickets: BTreeMap<Ticket, Vec<VersionId>>,
     /// Groups that are acknowledged but not settled, because an earlier group of the same mirror is still in flight.
-    acked_early: BTreeSet<Ticket>,
+    acked_early: VecSet<Ticket>,
     /// The number of blocks that remain of each version that the disks have refused in part or whole.
     refused: BTreeMap<VersionId, u32>,
-    flushes: BTreeMap<FlushId, usize>,
+    flushes: VecMap<FlushId, usize>,
     next: u64,
     bytes: usize,
     unwanted_bytes: usize,
@@ -220,7 +220,7 @@ pub struct WriteBack {
     /// All versions up to this one are wanted, or gone.
     swept: VersionId,
     /// Mirrors that cannot be written to now.
-    away: BTreeSet<MirrorId>,
+    away: VecSet<MirrorId>,
     /// Whether the disks let fresh data bypass the log in a group with structures.
     can_mix: bool,
     planted: Planted,
@@ -325,7 +325,7 @@ impl WriteBack {
 
     /// Mirrors with writes that are not durable yet.
     #[must_use]
-    pub fn dirty_mirrors(&self) -> BTreeSet<MirrorId> {
+    pub fn dirty_mirrors(&self) -> VecSet<MirrorId> {
         self.versions.values().map(|version| version.block.mirror).collect()
     }
 
@@ -707,7 +707,7 @@ impl WriteBack {
     }
 
     /// Sets the mirrors that cannot be written to now.
-    pub fn set_away(&mut self, away: BTreeSet<MirrorId>) {
+    pub fn set_away(&mut self, away: VecSet<MirrorId>) {
         if self.away == away {
             return;
         }

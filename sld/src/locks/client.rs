@@ -13,7 +13,7 @@ mod loans;
 use super::message::{Chase, LockAnswer, LockMessage, LockOwner, LockRequest, LockTarget, Wait};
 use super::table::{HeldLock, LockKind, LockRange, LockTable};
 use crate::api::ObjectId;
-use cluster::{Epoch, Incarnation, NodeId};
+use cluster::{Epoch, Incarnation, NodeId, VecMap};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of searches to remember for each waiting request. Forgotten ones only cost messages.
@@ -58,7 +58,7 @@ pub struct LockClient {
     held: BTreeMap<LockTarget, LockTable<LockOwner>>,
     pending: BTreeMap<u64, Pending>,
     /// Tickets whose answers have arrived, by master. The next request reports them.
-    answered: BTreeMap<NodeId, Vec<u64>>,
+    answered: VecMap<NodeId, Vec<u64>>,
     next_ticket: u64,
     /// Number of the last round of searches that began here.
     round: u64,

@@ -9,8 +9,7 @@
 
 use super::master::{Early, LockMaster, LockSends};
 use super::message::LockMessage;
-use cluster::{Epoch, NodeId};
-use std::collections::BTreeMap;
+use cluster::{Epoch, NodeId, VecMap};
 
 /// The waiting messages.
 #[derive(Debug)]
@@ -19,14 +18,14 @@ pub struct Deferred {
     /// Maximum number of requests among them.
     max: usize,
     /// Nodes whose requests were dropped, with the latest epoch of these requests, and whether the node was asked to resend them.
-    dropped: BTreeMap<NodeId, (Epoch, bool)>,
+    dropped: VecMap<NodeId, (Epoch, bool)>,
 }
 
 impl Deferred {
     /// Creates a queue with room for `max` requests.
     #[must_use]
     pub fn new(max: usize) -> Self {
-        Deferred { messages: Vec::new(), max, dropped: BTreeMap::new() }
+        Deferred { messages: Vec::new(), max, dropped: VecMap::new() }
     }
 
     /// Passes a message to the master, behind earlier ones that came too early. Returns whether some had to be dropped.

@@ -10,7 +10,7 @@
 
 use super::message::{Chase, Loan, LockAnswer, LockMessage, LockOwner, LockRequest, LockTarget, Wait};
 use super::table::{HeldLock, LockKind, LockRange, LockTable};
-use cluster::{Epoch, Incarnation, NodeId};
+use cluster::{Epoch, Incarnation, NodeId, VecMap, VecSet};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of requests that may wait in one master. Further ones are refused at once as conflicts.
@@ -50,9 +50,9 @@ pub type Early = (NodeId, LockMessage);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LockMaster {
     epoch: Epoch,
-    members: BTreeMap<NodeId, Incarnation>,
+    members: VecMap<NodeId, Incarnation>,
     /// Members that have not re-asserted everything yet.
-    missing: BTreeSet<NodeId>,
+    missing: VecSet<NodeId>,
     targets: BTreeMap<LockTarget, Locked>,
     /// Answers that may not have arrived. A repeated request gets the same answer. If a repeated unlock were carried out
     /// after a later lock, it would remove that lock.
@@ -66,7 +66,7 @@ pub type LockSends = Vec<(NodeId, LockMessage)>;
 
 impl LockMaster {
     /// Begins a new epoch. Forgets everything, because the members re-assert it.
-    pub fn begin_epoch(&mut self, epoch: Epoch, members: BTreeMap<NodeId, Incarnation>) {
+    pub fn begin_epoch(&mut self, epoch: Epoch, members: VecMap<NodeId, Incarnation>) {
         self.epoch = epoch;
         self.missing = members.keys().copied().collect();
         self.members = members;
@@ -187,7 +187,7 @@ impl LockMaster {
             out.push((owner.node, LockMessage::Circle { epoch, ticket }));
             return;
         }
-        let mut nodes: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
+        let mut nodes: VecMap<NodeId, Vec<u64>> = VecMap::new();
         for owner in owners {
             nodes.entry(owner.node).or_default().push(owner.id);
         }

@@ -26,6 +26,7 @@ pub use table::{HeldLock, LockKind, LockRange, LockTable};
 mod tests {
     use super::*;
     use crate::api::ObjectId;
+    use cluster::VecMap;
     use cluster::{Epoch, Incarnation, NodeId};
     use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -33,15 +34,15 @@ mod tests {
     struct World {
         random: u64,
         epoch: u64,
-        up: BTreeMap<NodeId, Incarnation>,
+        up: VecMap<NodeId, Incarnation>,
         /// The epoch and the members that each node has adopted. They may be outdated.
-        adopted: BTreeMap<NodeId, (u64, BTreeMap<NodeId, Incarnation>)>,
-        clients: BTreeMap<NodeId, LockClient>,
-        masters: BTreeMap<NodeId, LockMaster>,
-        deferred: BTreeMap<NodeId, Deferred>,
+        adopted: VecMap<NodeId, (u64, VecMap<NodeId, Incarnation>)>,
+        clients: VecMap<NodeId, LockClient>,
+        masters: VecMap<NodeId, LockMaster>,
+        deferred: VecMap<NodeId, Deferred>,
         /// Number of times that a master had no room for early messages.
         dropped: u64,
-        wire: BTreeMap<(NodeId, NodeId), VecDeque<LockMessage>>,
+        wire: VecMap<(NodeId, NodeId), VecDeque<LockMessage>>,
         /// Requests without an answer: (node, ticket), and the owner.
         open: BTreeMap<(NodeId, u64), u64>,
         granted: u64,
@@ -55,7 +56,7 @@ mod tests {
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-    fn master_of(up: &BTreeMap<NodeId, Incarnation>, object: ObjectId) -> NodeId {
+    fn master_of(up: &VecMap<NodeId, Incarnation>, object: ObjectId) -> NodeId {
         let ObjectId::Inode(n) = object else { unreachable!() };
         let members: Vec<NodeId> = up.keys().copied().collect();
         members[usize::try_from(n).unwrap() % members.len()]
@@ -71,13 +72,13 @@ mod tests {
             let mut w = World {
                 random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
                 epoch: 0,
-                up: BTreeMap::new(),
-                adopted: NODES.iter().map(|n| (*n, (0, BTreeMap::new()))).collect(),
+                up: VecMap::new(),
+                adopted: NODES.iter().map(|n| (*n, (0, VecMap::new()))).collect(),
                 clients: NODES.iter().map(|n| (*n, LockClient::new(*n))).collect(),
                 masters: NODES.iter().map(|n| (*n, LockMaster::default())).collect(),
                 deferred: NODES.iter().map(|n| (*n, Deferred::new(room))).collect(),
                 dropped: 0,
-                wire: BTreeMap::new(),
+                wire: VecMap::new(),
                 open: BTreeMap::new(),
                 granted: 0,
                 deadlocks: 0,
@@ -113,7 +114,7 @@ mod tests {
 
         /// Starts a new epoch. Nodes that are no longer members learn this at once, because they are removed only after
         /// their lease has ended. The others learn it when the schedule says so.
-        fn change(&mut self, up: BTreeMap<NodeId, Incarnation>) {
+        fn change(&mut self, up: VecMap<NodeId, Incarnation>) {
             self.epoch += 1;
             self.up = up;
             for node in NODES {
@@ -251,7 +252,7 @@ mod tests {
             owner: u64,
             range: LockRange,
             request: LockRequest,
-            up: &BTreeMap<NodeId, Incarnation>,
+            up: &VecMap<NodeId, Incarnation>,
         ) {
             let mut out = Vec::new();
             let ticket = self.clients.get_mut(&node).unwrap().ask(target, owner, range, request, &|o| master_of(up, o), &mut out);

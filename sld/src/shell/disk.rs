@@ -23,12 +23,12 @@ use crate::blocks::young::Young;
 use crate::calls::{self, Calls, Cause, waiting_for};
 use crate::tokens::holder::Forgotten;
 use cluster::config::{Life, Snapshots};
-use cluster::{BlockNo, BoxFuture, Config, FsId, MirrorId};
+use cluster::{BlockNo, BoxFuture, Config, FsId, MirrorId, VecMap, VecSet};
 use mirror::{BlockRead, Kind, MirrorError, Newer, Tag};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -57,14 +57,14 @@ pub(super) struct State {
     pub(super) wb: WriteBack,
     vetting: Vetting,
     /// The mirrors that wait for a repair, each with the epoch of its revert.
-    pub(super) reverts: BTreeSet<(MirrorId, cluster::Epoch)>,
+    pub(super) reverts: VecSet<(MirrorId, cluster::Epoch)>,
     pub(super) cache: Cache<Fetched>,
     pub(super) allocator: Allocator,
     /// Generation of the tokens. It changes when everything is lost.
     pub(super) generation: u64,
-    pub(super) flushes: BTreeMap<FlushId, oneshot::Sender<()>>,
+    pub(super) flushes: VecMap<FlushId, oneshot::Sender<()>>,
     /// Callers that wait for the lease of a region.
-    pub(super) leases: BTreeMap<RegionId, super::lease::Applicant>,
+    pub(super) leases: VecMap<RegionId, super::lease::Applicant>,
     /// The region that was leased last. It stays until this closes.
     pub(super) grace: Option<(ObjectId, oneshot::Receiver<()>)>,
     /// The use of the next region that is leased.
@@ -78,7 +78,7 @@ pub(super) struct State {
     /// The time at which `usage` expires.
     pub(super) usage_until: cluster::Instant,
     /// Free blocks of each mirror, according to its last reply.
-    pub(super) last_free: BTreeMap<MirrorId, u64>,
+    pub(super) last_free: VecMap<MirrorId, u64>,
     /// When something was last written, here or to the disks.
     pub(super) moved: cluster::Instant,
     /// The time of the last call of `hasten`.
@@ -116,12 +116,12 @@ impl DiskShared {
             state: Mutex::new(State {
                 wb: WriteBack::default(),
                 vetting: Vetting::default(),
-                reverts: BTreeSet::new(),
+                reverts: VecSet::new(),
                 cache: Cache::new(node.options.cache_bytes),
                 allocator: Allocator::default(),
                 generation,
-                flushes: BTreeMap::new(),
-                leases: BTreeMap::new(),
+                flushes: VecMap::new(),
+                leases: VecMap::new(),
                 grace: None,
                 lease_for: Use::Data,
                 losses: Losses::default(),
@@ -129,7 +129,7 @@ impl DiskShared {
                 broken: Vec::new(),
                 usage: Usage::default(),
                 usage_until: cluster::Instant(0),
-                last_free: BTreeMap::new(),
+                last_free: VecMap::new(),
                 moved: node.cluster.now(),
                 hastened: cluster::Instant(0),
                 syncs_until: cluster::Instant(0),

@@ -14,7 +14,7 @@ use crate::locks::{
 };
 use crate::tokens::message::Membership;
 use cluster::config::Level;
-use cluster::{BoxFuture, Channel, Cluster, Epoch, Instant, Layer, Message, NodeId, Peer, Receiver, Transport, View};
+use cluster::{BoxFuture, Channel, Cluster, Epoch, Instant, Layer, Message, NodeId, Peer, Receiver, Transport, VecMap, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -470,7 +470,7 @@ impl Node {
                 return;
             }
             let membership = Membership::of(&view.config);
-            let members: BTreeMap<_, _> =
+            let members: VecMap<_, _> =
                 view.config.nodes.iter().filter(|(_, n)| n.up).map(|(id, n)| (*id, n.incarnation)).collect();
             let Some(life) = members.get(&view.me).copied() else { return };
             if let Some(bequest) = s.inherited.take().filter(|bequest| view.config.up_since(view.me) <= bequest.epoch.next()) {

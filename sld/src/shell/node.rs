@@ -12,7 +12,7 @@ use crate::calls::{Calls, Cause, waiting_for};
 use crate::tokens::holder::{Event, Holder, Out, WaiterId};
 use crate::tokens::message::{Envelope, fs_of};
 use crate::tokens::{Step, Tokens};
-use cluster::{BoxFuture, Channel, Cluster, FsId, Layer, Message, NodeId, Peer, Receiver, Transport, watch};
+use cluster::{BoxFuture, Channel, Cluster, FsId, Layer, Message, NodeId, Peer, Receiver, Transport, VecMap, watch};
 use mirror::Mirrors;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -82,7 +82,7 @@ pub(super) struct Node {
     transport: Arc<dyn Transport>,
     handle: Handle,
     tokens: Mutex<TokenState>,
-    disks: Mutex<BTreeMap<FsId, Arc<DiskShared>>>,
+    disks: Mutex<VecMap<FsId, Arc<DiskShared>>>,
     tasks: Mutex<Option<JoinSet<()>>>,
     stopped: watch::Sender<bool>,
 }
@@ -416,7 +416,7 @@ impl Sld {
             options,
             calls: Arc::default(),
             handle: Handle::current(),
-            disks: Mutex::new(BTreeMap::new()),
+            disks: Mutex::new(VecMap::new()),
             tasks: Mutex::new(Some(JoinSet::new())),
             stopped: watch::Sender::new(false),
         });

@@ -15,10 +15,10 @@
 use crate::api::ObjectId;
 use crate::calls::{Cause, waiting_for};
 use cluster::calls::Calls;
-use cluster::{BoxFuture, Channel, Cluster, Incarnation, Message, NodeId, Peer, Receiver, Transport, View};
+use cluster::{BoxFuture, Channel, Cluster, Incarnation, Message, NodeId, Peer, Receiver, Transport, VecMap, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -114,7 +114,7 @@ impl Notices {
 }
 
 /// The other members that are up. `None` if this node is not a member.
-fn others(view: &View) -> Option<BTreeMap<NodeId, Incarnation>> {
+fn others(view: &View) -> Option<VecMap<NodeId, Incarnation>> {
     let up = view.config.nodes.iter().filter(|(id, node)| node.up && **id != view.me);
     view.member.then(|| up.map(|(id, node)| (*id, node.incarnation)).collect())
 }

@@ -11,10 +11,9 @@ use super::disk::{DiskShared, PulsarDisk};
 use super::lease::object;
 use crate::api::{DiskError, ObjectId};
 use cluster::config::PoolCommand;
-use cluster::{BlockNo, BoxFuture, Command, Config, FsId, Layer, MirrorId, NodeId, Revision};
+use cluster::{BlockNo, BoxFuture, Command, Config, FsId, Layer, MirrorId, NodeId, Revision, VecMap, VecSet};
 use mirror::{Kind, REGION_BLOCKS};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The time after which a node ends its promise. Its writers may be waiting for that.
@@ -31,7 +30,7 @@ pub struct Promise {
     #[serde(rename = "epoch")]
     pub revision: Revision,
     /// The mirrors that may go back to the pool.
-    pub mirrors: BTreeSet<MirrorId>,
+    pub mirrors: VecSet<MirrorId>,
 }
 
 /// Why no mirror went back to the pool.
@@ -46,14 +45,14 @@ pub enum ReleaseError {
 }
 
 /// The idle mirrors that each node has promised.
-type Promised = BTreeMap<NodeId, BTreeSet<MirrorId>>;
+type Promised = VecMap<NodeId, VecSet<MirrorId>>;
 
 impl PulsarDisk {
     /// The mirrors that the file system could give back, as far as one copy of each knows.
     ///
     /// # Errors
     /// If the node stops.
-    pub fn empty_mirrors(&self) -> BoxFuture<'_, Result<BTreeSet<MirrorId>, DiskError>> {
+    pub fn empty_mirrors(&self) -> BoxFuture<'_, Result<VecSet<MirrorId>, DiskError>> {
         Box::pin(async move {
             let config = self.shared.config();
             let spaces = self.shared.spaces(&config).await?;
@@ -65,7 +64,7 @@ impl PulsarDisk {
     /// Gives a promise. Returns those of its mirrors in which this node has no unfinished allocation, write or free.
     /// Returns `None` unless this node has recovered in the promise's revision.
     #[must_use]
-    pub fn promise(&self, promise: &Promise) -> Option<BTreeSet<MirrorId>> {
+    pub fn promise(&self, promise: &Promise) -> Option<VecSet<MirrorId>> {
         let (shared, revision) = (&self.shared, promise.revision);
         let view = shared.node.cluster.view().borrow().clone();
         let is_ready =
@@ -82,7 +81,7 @@ impl PulsarDisk {
             let disk = shared.clone();
             shared.node.spawn(async move {
                 let _ = tokio::time::timeout(PROMISE_MAX, disk.end_of(revision)).await;
-                disk.end_revision(revision, BTreeSet::new()).await;
+                disk.end_revision(revision, VecSet::new()).await;
             });
         }
         Some(idle)
@@ -96,9 +95,9 @@ impl PulsarDisk {
     /// If the cluster cannot decide now. The caller can try again.
     pub fn release<'a>(
         &'a self,
-        mirrors: &'a BTreeSet<MirrorId>,
+        mirrors: &'a VecSet<MirrorId>,
         ask: &'a (dyn Fn(Promise) -> BoxFuture<'a, Promised> + Sync),
-    ) -> BoxFuture<'a, Result<BTreeSet<MirrorId>, ReleaseError>> {
+    ) -> BoxFuture<'a, Result<VecSet<MirrorId>, ReleaseError>> {
         Box::pin(async move {
             let shared = &self.shared;
             let mirrors = shared.without_tagged(mirrors).await;
@@ -113,7 +112,7 @@ impl PulsarDisk {
             if mirrors.is_empty() {
                 return Ok(mirrors);
             }
-            let idle_everywhere = |mirrors: BTreeSet<MirrorId>| {
+            let idle_everywhere = |mirrors: VecSet<MirrorId>| {
                 let answers = ask(Promise { fs: shared.fs, revision, mirrors: mirrors.clone() });
                 async move {
                     let answers = answers.await;
@@ -166,7 +165,7 @@ impl DiskShared {
     }
 
     /// Leaves out mirrors with a single copy whose tags show blocks in use. No second bitmap would reveal a damaged one there.
-    async fn without_tagged(&self, mirrors: &BTreeSet<MirrorId>) -> BTreeSet<MirrorId> {
+    async fn without_tagged(&self, mirrors: &VecSet<MirrorId>) -> VecSet<MirrorId> {
         let (config, mut untagged) = (self.config(), mirrors.clone());
         for (id, mirror) in config.mirrors.iter().filter(|(id, mirror)| mirrors.contains(id) && mirror.members.len() == 1) {
             for first in (0..mirror.blocks).step_by(REGION_BLOCKS as usize) {
@@ -180,8 +179,8 @@ impl DiskShared {
         untagged
     }
 
-    async fn empty_on_all_copies(&self, config: &Config, mirrors: BTreeSet<MirrorId>) -> BTreeSet<MirrorId> {
-        let mut empty = BTreeSet::new();
+    async fn empty_on_all_copies(&self, config: &Config, mirrors: VecSet<MirrorId>) -> VecSet<MirrorId> {
+        let mut empty = VecSet::new();
         for (id, mirror) in config.mirrors.iter().filter(|(id, _)| mirrors.contains(id)) {
             if self.node.mirrors.skip_empty(BlockNo::new(*id, 0)).await.index == mirror.blocks {
                 empty.insert(*id);
@@ -196,7 +195,7 @@ impl DiskShared {
     }
 
     /// Proposes a release until the revision has ended, for whatever reason.
-    async fn end_revision(&self, revision: Revision, mirrors: BTreeSet<MirrorId>) {
+    async fn end_revision(&self, revision: Revision, mirrors: VecSet<MirrorId>) {
         let release = Command::Pool(PoolCommand::Release { revision, mirrors });
         tokio::select! {
             biased;

@@ -5,16 +5,15 @@
 
 use super::disk::DiskShared;
 use super::lease::object;
-use cluster::{Config, MirrorId};
-use std::collections::BTreeSet;
+use cluster::{Config, MirrorId, VecSet};
 
 impl DiskShared {
     /// Drops what this node knows of mirrors that have just reverted, because it is newer than the disks.
     pub(super) fn forget_reverted(&self, config: &Config) {
         // A mirror can revert again before its repair has ended.
-        let reverts: BTreeSet<_> = config.suspects(self.fs).into_iter().map(|id| (id, config.safeguards.suspect[&id])).collect();
+        let reverts: VecSet<_> = config.suspects(self.fs).into_iter().map(|id| (id, config.safeguards.suspect[&id])).collect();
         let mut state = self.state.lock();
-        let new: BTreeSet<MirrorId> = reverts.difference(&state.reverts).map(|(mirror, _)| *mirror).collect();
+        let new: VecSet<MirrorId> = reverts.difference(&state.reverts).map(|(mirror, _)| *mirror).collect();
         state.reverts = reverts;
         if new.is_empty() {
             return;

@@ -2,8 +2,7 @@
 
 use super::disk::DiskShared;
 use cluster::config::{Level, MemberState};
-use cluster::{Config, MirrorId};
-use std::collections::BTreeSet;
+use cluster::{Config, MirrorId, VecSet};
 use std::sync::Arc;
 
 /// Whether an in-sync copy of a mirror can be reached.
@@ -31,7 +30,7 @@ impl DiskShared {
         self.forget_released(config);
         self.follow_cuts(config);
         let mirrors = config.filesystems.get(&self.fs).into_iter().flat_map(|fs| &fs.mirrors);
-        let away: BTreeSet<MirrorId> = mirrors.clone().copied().filter(|mirror| !is_within_reach(config, *mirror)).collect();
+        let away: VecSet<MirrorId> = mirrors.clone().copied().filter(|mirror| !is_within_reach(config, *mirror)).collect();
         let me = self.node.cluster.local();
         let is_here = |mirror: &MirrorId| {
             config.mirrors.get(mirror).is_some_and(|info| info.members.iter().any(|m| config.node_of(m.disk) == Some(me)))

@@ -29,7 +29,7 @@ mod recovery;
 use crate::api::{Mode, ObjectId};
 use crate::blocks::packed::Packed;
 use crate::tokens::message::{Asserted, History, Membership, Msg, region_of};
-use cluster::{BlockNo, NodeId};
+use cluster::{BlockNo, NodeId, VecSet};
 use lru::LruCache;
 use mirror::REGION_BLOCKS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -219,7 +219,7 @@ pub struct Holder {
     /// Its number then becomes free a little later, which is harmless.
     opens: BTreeSet<ObjectId>,
     /// Masters that do not know yet what all members have open, because a node has joined or come back.
-    doubts: BTreeSet<NodeId>,
+    doubts: VecSet<NodeId>,
     /// Blocks that were handed over as reserved, with their region.
     reserved: BTreeSet<BlockNo>,
     idle: LruCache<ObjectId, ()>,
@@ -256,7 +256,7 @@ impl Holder {
         Holder {
             objects: BTreeMap::new(),
             opens: BTreeSet::new(),
-            doubts: BTreeSet::new(),
+            doubts: VecSet::new(),
             reserved: BTreeSet::new(),
             idle: LruCache::unbounded(),
             idle_max,

@@ -18,7 +18,7 @@
 use crate::api::{Mode, ObjectId};
 use crate::blocks::packed::Packed;
 use crate::tokens::message::{Asserted, History, Membership, Msg, by_region, region_of};
-use cluster::{BlockNo, NodeId};
+use cluster::{BlockNo, NodeId, VecMap, VecSet};
 use mirror::REGION_BLOCKS;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -85,7 +85,7 @@ struct Entry {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Wanted {
     queue: VecDeque<Waiting>,
-    opens: BTreeSet<NodeId>,
+    opens: VecSet<NodeId>,
 }
 
 impl Entry {
@@ -145,12 +145,12 @@ pub struct Master {
     history: History,
     mirrors_recovered: bool,
     /// Members whose assertions of this epoch are not complete yet.
-    awaiting: BTreeSet<NodeId>,
-    parts: BTreeMap<NodeId, Parts>,
+    awaiting: VecSet<NodeId>,
+    parts: VecMap<NodeId, Parts>,
     /// How often a node (the first) had to wait until another one gave up a token.
-    waits: BTreeMap<(NodeId, NodeId), u64>,
+    waits: VecMap<(NodeId, NodeId), u64>,
     /// Number of the last grant when a node was asked to assert everything. The node's reply may not include later grants.
-    asked_at: BTreeMap<NodeId, u64>,
+    asked_at: VecMap<NodeId, u64>,
     /// The last message, if it was `Carried`: its sender, object, number and inode.
     carried: Option<((NodeId, ObjectId, u64), Packed)>,
 }
@@ -360,7 +360,7 @@ impl Master {
         if full {
             let asked_at = self.asked_at.remove(&from).unwrap_or(self.seq);
             let named: BTreeSet<ObjectId> = parts.tokens.iter().map(|a| a.object).collect();
-            let opens: BTreeSet<ObjectId> = parts.opens.iter().copied().collect();
+            let opens: VecSet<ObjectId> = parts.opens.iter().copied().collect();
             for (object, e) in &mut self.objects {
                 if !named.contains(object) && e.holders.get(from).is_some_and(|h| h.seq <= asked_at) {
                     e.holders.remove(from);
@@ -464,7 +464,7 @@ impl Master {
 
     /// How often a node (the first) had to wait until another one gave up a token of this master.
     #[must_use]
-    pub fn waits(&self) -> &BTreeMap<(NodeId, NodeId), u64> {
+    pub fn waits(&self) -> &VecMap<(NodeId, NodeId), u64> {
         &self.waits
     }
 
@@ -494,7 +494,7 @@ impl Master {
                 assert_eq!(e.holders.0.len(), 1, "{object:?}: exclusive token has other holders: {e:?}");
             }
             assert!(e.holders.0.is_sorted_by_key(|(n, _)| *n), "{object:?}: {e:?}");
-            let nodes: BTreeSet<NodeId> = e.queue().map(|w| w.node).collect();
+            let nodes: VecSet<NodeId> = e.queue().map(|w| w.node).collect();
             assert_eq!(nodes.len(), e.queue().count(), "{object:?}: a node waits twice");
             assert_eq!(self.membership.master(*object).map(|m| m.0), Some(self.me), "{object:?} is not this master's");
         }

@@ -10,10 +10,9 @@
 use crate::api::{Mode, ObjectId};
 use crate::blocks::packed::Packed;
 use cluster::link::Weighed;
-use cluster::{BlockNo, Config, Epoch, Incarnation, MirrorId, NodeId};
+use cluster::{BlockNo, Config, Epoch, Incarnation, MirrorId, NodeId, VecMap};
 use mirror::REGION_BLOCKS;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// A token that a holder reports to a master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -209,7 +208,7 @@ pub struct Membership {
     /// The epoch that this membership describes.
     pub epoch: Epoch,
     /// The nodes that are up.
-    pub up: BTreeMap<NodeId, Incarnation>,
+    pub up: VecMap<NodeId, Incarnation>,
 }
 
 fn mix(mut x: u64) -> u64 {
@@ -338,7 +337,7 @@ mod tests {
     #[test]
     fn an_inode_and_region_share_a_master() {
         let m = members(1, &[(1, 1), (2, 1), (3, 1)]);
-        let mut count = BTreeMap::<NodeId, u32>::new();
+        let mut count = VecMap::<NodeId, u32>::new();
         for region in 0..300 {
             let object = ObjectId::Region(1, region);
             let inode = ObjectId::Inode(BlockNo::new(MirrorId(1), region * REGION_BLOCKS + 77).pack());

@@ -11,11 +11,11 @@
 //! Excludes: the handling of events (the shell), clocks (the shell witnesses an envelope's clock before `receive`).
 
 use cluster::link::Link;
-use cluster::{Epoch, Incarnation, Instant, Layer, NodeId, View};
+use cluster::{Epoch, Incarnation, Instant, Layer, NodeId, VecMap, View};
 use holder::{Event, Holder, Out};
 use master::Master;
 use message::{Envelope, History, Membership, Msg};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 pub mod holder;
 pub mod master;
@@ -53,8 +53,8 @@ pub struct Tokens {
     /// Tokens in use on this node.
     pub holder: Holder,
     master: Master,
-    links: BTreeMap<NodeId, Link<Msg>>,
-    early: BTreeMap<NodeId, VecDeque<Envelope>>,
+    links: VecMap<NodeId, Link<Msg>>,
+    early: VecMap<NodeId, VecDeque<Envelope>>,
     /// Messages of this node to itself.
     local: VecDeque<Msg>,
 }
@@ -75,8 +75,8 @@ impl Tokens {
             history: History::default(),
             holder: Holder::new(idle_max),
             master: Master::default(),
-            links: BTreeMap::new(),
-            early: BTreeMap::new(),
+            links: VecMap::new(),
+            early: VecMap::new(),
             local: VecDeque::new(),
         }
     }
@@ -290,7 +290,7 @@ impl Tokens {
 
     /// See [`Master::waits`](master::Master::waits).
     #[must_use]
-    pub fn waits(&self) -> &BTreeMap<(NodeId, NodeId), u64> {
+    pub fn waits(&self) -> &VecMap<(NodeId, NodeId), u64> {
         self.master.waits()
     }
 

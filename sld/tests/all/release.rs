@@ -2,10 +2,9 @@
 
 use crate::world::{REGION, World, inode, number, one, write};
 use cluster::config::{Applied, Command, PoolCommand};
-use cluster::{BlockNo, FsId, MirrorId, Revision};
+use cluster::{BlockNo, FsId, MirrorId, Revision, VecSet};
 use sld::calls::Cause;
 use sld::{Disk, Extent, FlushTarget, Mode, Promise, Use};
-use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
@@ -41,7 +40,7 @@ async fn promises_leave_out_unfinished_work() {
     let (disk, promise) = (world.disk(1), promise_of_all(&world));
     assert_eq!(disk.promise(&Promise { revision: Revision(promise.revision.0 + 1), ..promise.clone() }), None);
     let block = disk.alloc(Use::Meta, None, 1).await.unwrap().start;
-    let others = &promise.mirrors - &BTreeSet::from([block.mirror]);
+    let others = &promise.mirrors - &VecSet::from([block.mirror]);
     let _tokens = disk.adopt(inode(block));
     for fill in [1, 2] {
         disk.commit(one(write(inode(block), block, fill, vec![]))).unwrap();

@@ -10,7 +10,7 @@
 //! At the end, every operation that waited was served.
 
 use cluster::testing::{Rng, test_config};
-use cluster::{BlockNo, Config, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId, View};
+use cluster::{BlockNo, Config, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId, VecMap, View};
 use sld::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use sld::tokens::holder::{Event, WaiterId};
 use sld::tokens::message::Envelope;
@@ -69,10 +69,10 @@ struct World {
     now: u64,
     config: Config,
     recovered: Layer,
-    nodes: BTreeMap<NodeId, Node>,
-    adopted: BTreeMap<NodeId, Epoch>,
-    finished: BTreeMap<NodeId, Epoch>,
-    wires: BTreeMap<(NodeId, NodeId), VecDeque<Envelope>>,
+    nodes: VecMap<NodeId, Node>,
+    adopted: VecMap<NodeId, Epoch>,
+    finished: VecMap<NodeId, Epoch>,
+    wires: VecMap<(NodeId, NodeId), VecDeque<Envelope>>,
     disk: BTreeMap<BlockNo, u64>,
     truth: BTreeMap<BlockNo, u64>,
     values: u64,
@@ -98,10 +98,10 @@ impl World {
             now: 1,
             config,
             recovered: Layer::None,
-            nodes: BTreeMap::new(),
-            adopted: BTreeMap::new(),
-            finished: BTreeMap::new(),
-            wires: BTreeMap::new(),
+            nodes: VecMap::new(),
+            adopted: VecMap::new(),
+            finished: VecMap::new(),
+            wires: VecMap::new(),
             disk: BTreeMap::new(),
             truth: BTreeMap::new(),
             values: 0,

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use cluster::testing::Rng;
-use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId};
+use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId, VecMap, VecSet};
 use sld::blocks::writeback::{FlushId, Planted, Settled, Ticket, WriteBack};
 use sld::{After, Content, FlushTarget, ObjectId, Operation, Tag, Write, WriteClass, WriteId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,10 +40,10 @@ struct Model {
     free: Vec<BlockNo>,
     /// Allocated blocks of which nothing is durable.
     pending: BTreeSet<BlockNo>,
-    groups: BTreeMap<MirrorId, Vec<Group>>,
+    groups: VecMap<MirrorId, Vec<Group>>,
     flushes: BTreeMap<FlushId, Vec<usize>>,
     /// Mirrors that do not reply for now.
-    away: BTreeSet<MirrorId>,
+    away: VecSet<MirrorId>,
     now: Instant,
     states: u64,
     cancels: u64,
@@ -67,7 +67,7 @@ impl Model {
             pending: BTreeSet::new(),
             groups: (1..=mirrors).map(|m| (MirrorId(m), Vec::new())).collect(),
             flushes: BTreeMap::new(),
-            away: BTreeSet::new(),
+            away: VecSet::new(),
             now: Instant(0),
             states: 0,
             cancels: 0,
@@ -524,7 +524,7 @@ fn lost_mirrors_delay_no_other_mirror() {
     let mut wb = WriteBack::default();
     change(&mut wb, 1, away);
     change(&mut wb, 2, there);
-    wb.set_away(BTreeSet::from([away]));
+    wb.set_away(VecSet::from([away]));
     change(&mut wb, 3, away);
     change(&mut wb, 4, there);
     wb.check_invariants();

@@ -237,7 +237,7 @@ fn optimised_crates_depend_on_optimised_ones() {
     let tree = std::process::Command::new(env!("CARGO")).args(tree).current_dir(root()).output().expect("cargo runs");
     let tree = String::from_utf8_lossy(&tree.stdout);
     assert!(plain.contains(&"pulsar-tools") && tree.contains("pulsar-fs"), "the profile or the crates were not found");
-    let (mut path, mut problems) = (Vec::new(), Vec::new());
+    let (mut path, mut problems) = (Vec::<&str>::new(), Vec::new());
     for line in tree.lines() {
         let (depth, rest) = line.split_at(line.find(|c: char| !c.is_ascii_digit()).unwrap_or(0));
         let name = rest.split(' ').next().unwrap_or_default();

@@ -11,13 +11,13 @@ use super::Planted;
 use super::world::{PATIENCE, POOL_FACTOR, World, WorldOptions};
 use cluster::config::{Command, Config, Drainee, MirrorInfo, PoolCommand};
 use cluster::testing::Rng;
-use cluster::{DiskId, MirrorId};
+use cluster::{DiskId, MirrorId, VecMap};
 use fs::ops::data::{Allocate, At, Payload};
 use fs::{Caller, FileSystem, FsError, NewNode};
 use mirror::testing::Fault as DiskFault;
 use node::report::status::Level;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -258,7 +258,7 @@ async fn watch(world: &World, fault: Fault, diaries: &[(usize, Arc<Mutex<Diary>>
 }
 
 /// How far the resync of each copy has come.
-type Resyncs = BTreeMap<(DiskId, MirrorId), u64>;
+type Resyncs = VecMap<(DiskId, MirrorId), u64>;
 
 /// Begins an epoch that changes nothing, and checks that no resync loses its place.
 async fn check_places(world: &World) -> Result<(), String> {

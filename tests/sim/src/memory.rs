@@ -9,7 +9,7 @@ use sld::testing::MemoryDisk;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-async fn fresh() -> NodeDriver<MemoryDisk> {
+async fn fresh() -> NodeDriver {
     let disk = MemoryDisk::new(&[16_384 * 2, 16_384]);
     let params = FormatParams {
         uuid: [1; 16],

@@ -5,10 +5,9 @@ use super::Planted;
 use super::bay::{Bay, Device};
 use super::world::{Machine, PATIENCE, World};
 use cluster::config::{Applied, Command, Config, Drainee, PoolCommand};
-use cluster::{NodeId, ProposeError, planner};
+use cluster::{NodeId, ProposeError, VecSet, planner};
 use mirror::format::Geometry;
 use mirror::testing::SimDisk;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,8 +42,7 @@ impl World {
     /// voters, and have a current copy of everything.
     #[must_use]
     pub fn is_spare(&self, node: usize, away: Option<usize>) -> bool {
-        let rest: BTreeSet<NodeId> =
-            self.up().into_iter().filter(|n| *n != node && Some(*n) != away).map(|n| self.id(n)).collect();
+        let rest: VecSet<NodeId> = self.up().into_iter().filter(|n| *n != node && Some(*n) != away).map(|n| self.id(n)).collect();
         let (Some(config), Some(quorums)) = (self.config(), self.quorums()) else { return false };
         let is_there = |copy: &cluster::config::Member| {
             let node = config.node_of(copy.disk).filter(|_| config.serves(copy.disk));
@@ -57,7 +55,7 @@ impl World {
 
     /// Whether the running nodes can decide.
     fn has_majority(&self) -> bool {
-        let up: BTreeSet<NodeId> = self.up().into_iter().map(|node| self.id(node)).collect();
+        let up: VecSet<NodeId> = self.up().into_iter().map(|node| self.id(node)).collect();
         self.quorums().is_some_and(|quorums| quorums.iter().all(|quorum| quorum.decides(|node| up.contains(&node))))
     }
 

@@ -5,10 +5,10 @@ use cluster::config::{Applied, Command, Config, MemberState, PoolCommand, Step};
 use cluster::transport::{PathFault, Receipt};
 use cluster::{
     BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Incarnation, Instant, Layer, Message, MirrorId, NodeId, PeerWatcher,
-    ProposeError, Receiver, Roll, Transport, View, watch,
+    ProposeError, Receiver, Roll, Transport, VecMap, View, watch,
 };
 use mirror::{BlockRead, MirrorError, Mirrors, RegionFree, Space, Tag, Version, WriteGroup};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,8 +61,8 @@ impl Transport for Wire {
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {
         self.inner.watch(watcher);
     }
-    fn path_faults(&self) -> BTreeMap<NodeId, PathFault> {
-        if self.bug == Planted::BlindPaths { BTreeMap::new() } else { self.inner.path_faults() }
+    fn path_faults(&self) -> VecMap<NodeId, PathFault> {
+        if self.bug == Planted::BlindPaths { VecMap::new() } else { self.inner.path_faults() }
     }
     fn strides(&self, to: NodeId, channel: Channel) -> u64 {
         self.inner.strides(to, channel)

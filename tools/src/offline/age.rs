@@ -4,9 +4,8 @@
 //! print the epochs, and a *doubt* is a reason that the disks themselves give.
 
 use cluster::config::{Config, FsInfo, Member, MemberState};
-use cluster::{DiskId, Epoch, NodeId};
+use cluster::{DiskId, Epoch, NodeId, VecMap, VecSet};
 use node::report::status::node_name;
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 /// The facts that a given disk states about itself.
@@ -20,7 +19,7 @@ pub(super) struct Given {
 }
 
 /// Names the epoch of the configuration and of each disk, and the disks that were not given.
-pub(super) fn describe(config: &Config, given: &BTreeMap<DiskId, Given>) -> Vec<String> {
+pub(super) fn describe(config: &Config, given: &VecMap<DiskId, Given>) -> Vec<String> {
     let disks = config.disks.keys().map(|id| {
         let state = match given.get(id) {
             None => "not given".into(),
@@ -37,8 +36,8 @@ pub(super) fn describe(config: &Config, given: &BTreeMap<DiskId, Given>) -> Vec<
 }
 
 /// The reasons why a file system may have acknowledged writes that the given disks lack.
-pub(super) fn doubts(config: &Config, given: &BTreeMap<DiskId, Given>, fs: &FsInfo) -> Vec<String> {
-    let (mut doubts, mut absent) = (BTreeSet::new(), BTreeSet::new());
+pub(super) fn doubts(config: &Config, given: &VecMap<DiskId, Given>, fs: &FsInfo) -> Vec<String> {
+    let (mut doubts, mut absent) = (VecSet::new(), VecSet::new());
     for mirror in fs.mirrors.iter().filter_map(|id| config.mirrors.get(id)) {
         let current = mirror.members.iter().filter(|copy| copy.state == MemberState::InSync);
         let (here, elsewhere): (Vec<&Member>, Vec<&Member>) = current.partition(|copy| given.contains_key(&copy.disk));
@@ -71,10 +70,10 @@ fn flaw(config: &Config, disk: DiskId, given: &Given) -> Option<String> {
 }
 
 /// Whether the cluster could begin an epoch that leaves no trace on the given disks.
-fn others_have_majority(config: &Config, given: &BTreeMap<DiskId, Given>) -> bool {
+fn others_have_majority(config: &Config, given: &VecMap<DiskId, Given>) -> bool {
     // A node keeps voting after its disk has left the service.
     let in_service = given.keys().filter_map(|id| config.disks.get(id)).filter(|disk| !disk.is_out());
-    let witnesses: BTreeSet<NodeId> = in_service.map(|disk| disk.node).collect();
+    let witnesses: VecSet<NodeId> = in_service.map(|disk| disk.node).collect();
     let voters = config.nodes.iter().filter(|(_, node)| node.voter).map(|(id, _)| id);
     2 * voters.clone().filter(|id| !witnesses.contains(id)).count() > voters.count()
 }
@@ -90,12 +89,12 @@ mod tests {
     use cluster::config::DiskHealth;
     use node::testing::three;
 
-    fn given(disks: &[u32]) -> BTreeMap<DiskId, Given> {
+    fn given(disks: &[u32]) -> VecMap<DiskId, Given> {
         let disk = Given { path: "/dev/sdb".into(), epoch: Some(Epoch(7)), has_damaged_log: false };
         disks.iter().map(|id| (DiskId(*id), disk.clone())).collect()
     }
 
-    fn said(config: &Config, given: &BTreeMap<DiskId, Given>) -> String {
+    fn said(config: &Config, given: &VecMap<DiskId, Given>) -> String {
         doubts(config, given, &config.filesystems[&FsId(1)]).join("\n")
     }
 

@@ -16,7 +16,7 @@ mod solo;
 use crate::setup::small_runtime;
 use bytes::Bytes;
 use cluster::config::{Config, FsInfo, MemberState};
-use cluster::{BlockNo, BoxFuture, DiskId, MirrorId};
+use cluster::{BlockNo, BoxFuture, DiskId, MirrorId, VecMap};
 use fs::upkeep::frozen::BlockSource;
 use mirror::{DiskReader, OfflineBlock, Tag, Version};
 use node::failure::{Context, Failure, Outcome};
@@ -34,8 +34,8 @@ const REPAIRABLE_MAX: usize = 1_000_000;
 /// The given disks, by their ids in the configuration.
 struct Disks {
     config: Config,
-    readers: BTreeMap<DiskId, Mutex<DiskReader>>,
-    given: BTreeMap<DiskId, age::Given>,
+    readers: VecMap<DiskId, Mutex<DiskReader>>,
+    given: VecMap<DiskId, age::Given>,
     /// The fault of each disk that is unusable, wholly or in part.
     unusable: Vec<String>,
     /// Why the cluster may have had a later configuration.

@@ -7,12 +7,11 @@ use super::age::Given;
 use super::{Disks, failed};
 use bytes::Bytes;
 use cluster::config::Config;
-use cluster::{BoxFuture, Epoch};
+use cluster::{BoxFuture, Epoch, VecMap};
 use mirror::format::{OpenError, read_label};
 use mirror::{BlockDevice, DiskReader, FileDevice, config_copy};
 use nix::fcntl::{Flock, FlockArg};
 use node::failure::Outcome;
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
@@ -101,7 +100,7 @@ fn assemble(Carried { config, is_certain }: Carried, mut opened: Vec<(PathBuf, D
     };
     // Of two images of one disk, the later one counts.
     opened.sort_by_key(|(_, reader)| std::cmp::Reverse(reader.label().generation));
-    let (mut readers, mut given) = (BTreeMap::new(), BTreeMap::new());
+    let (mut readers, mut given) = (VecMap::new(), VecMap::new());
     for (path, reader) in opened {
         match config.disks.iter().find(|(_, disk)| disk.uuid == reader.label().uuid) {
             Some((id, _)) if given.contains_key(id) => eprintln!("{} is disk {id} again, and no newer; skipped", path.display()),

@@ -8,7 +8,7 @@ use super::Disks;
 use super::age::Given;
 use super::solo::Solo;
 use cluster::config::{Config, DiskHealth, MemberState};
-use cluster::{BlockNo, DiskId, Epoch, FsId, Incarnation};
+use cluster::{BlockNo, DiskId, Epoch, FsId, Incarnation, VecMap, VecSet};
 use daemon::disks::prepare;
 use daemon::host::wall_ns;
 use fs::FileSystem;
@@ -20,7 +20,7 @@ use node::report::check::report_of;
 use node::report::status::node_name;
 use node::time;
 use sld::Sld;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub(super) enum Depth {
 }
 
 /// Refuses unless disks whose labels have these epochs allow a repair.
-fn require_all(config: &Config, fs: FsId, given: &BTreeMap<DiskId, Epoch>) -> Outcome<()> {
+fn require_all(config: &Config, fs: FsId, given: &VecMap<DiskId, Epoch>) -> Outcome<()> {
     let refuse = |why: String| Err(Failure::new(why));
     for copy in config.mirrors.values().filter(|mirror| mirror.fs == fs).flat_map(|mirror| &mirror.members) {
         let node = config.node_of(copy.disk).unwrap_or_default();
@@ -53,8 +53,7 @@ fn require_all(config: &Config, fs: FsId, given: &BTreeMap<DiskId, Epoch>) -> Ou
             return refuse(format!("{disk} is older or newer than the configuration on the disks"));
         }
     }
-    let stopped: BTreeSet<_> =
-        given.keys().filter(|disk| config.serves(**disk)).filter_map(|disk| config.node_of(*disk)).collect();
+    let stopped: VecSet<_> = given.keys().filter(|disk| config.serves(**disk)).filter_map(|disk| config.node_of(*disk)).collect();
     match config.up().difference(&stopped).next() {
         Some(node) => refuse(format!("node {} may still run, since none of these disks is its own", node_name(config, *node))),
         None => Ok(()),
@@ -72,7 +71,7 @@ pub(super) struct Workshop {
 impl Workshop {
     /// Opens the disks. After an error, the file system is unchanged.
     pub(super) async fn open(disks: &Disks, id: FsId, name: &str) -> Outcome<Workshop> {
-        let (config, mut epochs) = (&disks.config, BTreeMap::new());
+        let (config, mut epochs) = (&disks.config, VecMap::new());
         for (disk, reader) in &disks.readers {
             let reader = reader.lock().await;
             if reader.is_doubtful() || reader.label().epoch == Epoch(0) {

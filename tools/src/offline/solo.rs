@@ -9,10 +9,9 @@ use cluster::config::{Applied, Command, Config, DiskHealth, MemberState, NodeInf
 use cluster::shell::clock::{BootClock, Clock};
 use cluster::{
     BoxFuture, Channel, Cluster, Epoch, FsId, Incarnation, Instant, Layer, Message, NodeId, Peer, ProposeError, Receiver,
-    Transport, View, watch,
+    Transport, VecMap, View, watch,
 };
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -125,7 +124,7 @@ impl Cluster for Solo {
 
 struct Loopback {
     from: Peer,
-    queues: Mutex<BTreeMap<Channel, mpsc::UnboundedSender<Message>>>,
+    queues: Mutex<VecMap<Channel, mpsc::UnboundedSender<Message>>>,
 }
 
 impl Transport for Loopback {

@@ -1,4 +1,5 @@
 use super::*;
+use crate::VecSet;
 use crate::config::{Command, MemberState};
 use crate::ids::Incarnation;
 use crate::testing::Rng;
@@ -56,7 +57,7 @@ fn shrinkable(disks: &[u64]) -> Config {
     config
 }
 
-fn release(config: &mut Config, mirrors: BTreeSet<MirrorId>) -> bool {
+fn release(config: &mut Config, mirrors: VecSet<MirrorId>) -> bool {
     run(config, Command::Pool(PoolCommand::Release { revision: config.revision(), mirrors }))
 }
 
@@ -191,6 +192,6 @@ fn dropping_copies_needs_no_moves() {
 fn shrinking_needs_all_nodes() {
     let mut config = pooled(&[20; 3], None);
     assert!(!run(&mut config, Command::Pool(PoolCommand::EnableShrinking([NodeId(1), NodeId(2)].into()))));
-    assert!(!release(&mut config, BTreeSet::new()));
+    assert!(!release(&mut config, VecSet::new()));
     assert!(!config.can_shrink() && shrinkable(&[20; 3]).can_shrink());
 }

@@ -8,10 +8,10 @@
 
 use super::heal::Wanted;
 use super::layout;
+use crate::VecMap;
 use crate::config::{Config, Member, MemberState, REGION};
 use crate::ids::{DiskId, MirrorId};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 /// The share of a full disk. Shares are integers, because all nodes must compute the same.
 const FULL: u128 = 1 << 64;
@@ -19,7 +19,7 @@ const FULL: u128 = 1 << 64;
 const GAP: u128 = FULL / 16;
 
 /// For each disk: the blocks that its copies take, and its size.
-pub(in crate::config) struct Fills(BTreeMap<DiskId, (u64, u64)>);
+pub(in crate::config) struct Fills(VecMap<DiskId, (u64, u64)>);
 
 impl Fills {
     /// The share of a disk that its copies take.
@@ -34,7 +34,7 @@ impl Fills {
 
 impl Config {
     pub(in crate::config) fn fills(&self) -> Fills {
-        let mut fills: BTreeMap<DiskId, (u64, u64)> = self.disks.iter().map(|(id, disk)| (*id, (0, disk.blocks))).collect();
+        let mut fills: VecMap<DiskId, (u64, u64)> = self.disks.iter().map(|(id, disk)| (*id, (0, disk.blocks))).collect();
         for mirror in self.mirrors.values() {
             for copy in &mirror.members {
                 fills.entry(copy.disk).and_modify(|(used, _)| *used += u64::from(mirror.blocks));

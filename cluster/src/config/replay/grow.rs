@@ -3,8 +3,8 @@
 use super::layout::{self, Free, Planned};
 use crate::config::{Applied, Config, FsInfo, REGION, capacity, refuse};
 use crate::ids::{FsId, NodeId, REGION_BLOCKS};
+use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// A new mirror has at least this part of an average disk. Smaller ones would make the configuration large.
 const PARTS_MAX: u64 = 256;
@@ -13,8 +13,8 @@ const PARTS_MIN: u64 = 16;
 
 impl Config {
     /// The free regions of each node that has disks.
-    pub(in crate::config) fn room_of_nodes(&self) -> BTreeMap<NodeId, u64> {
-        let mut room = BTreeMap::new();
+    pub(in crate::config) fn room_of_nodes(&self) -> VecMap<NodeId, u64> {
+        let mut room = VecMap::new();
         for free in layout::free_space_on(self, |disk| self.is_pooled(disk)) {
             *room.entry(free.node).or_default() += free.regions;
         }
@@ -54,7 +54,7 @@ impl Config {
 
     /// Places a mirror of up to `regions` on the nodes with the most room, running ones first.
     pub(in crate::config) fn plan_mirror(&self, copies: usize, regions: u64) -> Option<Planned> {
-        let (room, mut nodes) = (self.room_of_nodes(), BTreeSet::new());
+        let (room, mut nodes) = (self.room_of_nodes(), VecSet::new());
         let mut free: Vec<Free> = layout::free_space_on(self, |disk| self.is_pooled(disk));
         let fills = self.fills();
         // A copy on the emptiest disk of its node does not have to move later.

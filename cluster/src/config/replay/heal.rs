@@ -3,8 +3,8 @@
 use super::layout::{self};
 use crate::config::{Applied, Config, Member, MemberState, Waste};
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
+use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// A copy to create.
 pub(in crate::config) struct Wanted {
@@ -23,7 +23,7 @@ impl Config {
     /// Chooses the place for another copy of a mirror, on the node with the most free space.
     pub(in crate::config) fn place(&self, id: MirrorId) -> Option<Wanted> {
         let mirror = self.mirrors.get(&id)?;
-        let taken: BTreeSet<NodeId> =
+        let taken: VecSet<NodeId> =
             mirror.members.iter().filter(|m| self.stays(m.disk)).filter_map(|m| self.node_of(m.disk)).collect();
         let is_left = |disk| self.disks.get(&disk).is_some_and(|d| d.waste.iter().any(|area| area.mirror == id));
         let has_copy = |disk| mirror.members.iter().any(|m| m.disk == disk) || is_left(disk);
@@ -77,7 +77,7 @@ impl Config {
     }
 
     /// Creates copies elsewhere for all copies on leaving disks, or cancels that. Changes nothing if there is no room.
-    pub(in crate::config) fn move_off(&mut self, on: &BTreeSet<DiskId>, leave: bool) -> Result<(), String> {
+    pub(in crate::config) fn move_off(&mut self, on: &VecSet<DiskId>, leave: bool) -> Result<(), String> {
         let before = self.clone();
         let next = self.epoch.next();
         if leave {
@@ -87,7 +87,7 @@ impl Config {
             }
             self.heal(next);
             let works = |disk: DiskId| before.disks.get(&disk).is_some_and(|d| !d.is_out());
-            let lacking: BTreeSet<MirrorId> = self.lacking().collect();
+            let lacking: VecSet<MirrorId> = self.lacking().collect();
             let stuck: Vec<_> = before
                 .copies_on(|disk| on.contains(&disk))
                 .into_iter()
@@ -129,7 +129,7 @@ impl Config {
                 MemberState::InSync => (0, Reverse(self.epoch)),
                 MemberState::Stale { since } | MemberState::Syncing { since } => (1, Reverse(since)),
             });
-            let (mut nodes, mut surplus) = (BTreeSet::new(), BTreeSet::new());
+            let (mut nodes, mut surplus) = (VecSet::new(), VecSet::new());
             for member in staying {
                 if nodes.len() >= wanted || !nodes.insert(self.node_of(member.disk)) {
                     surplus.insert(member.disk);
@@ -150,9 +150,9 @@ impl Config {
         if self.is_planned() {
             return self.retire_empty();
         }
-        let staying: BTreeSet<DiskId> = self.disks.keys().copied().filter(|disk| self.stays(*disk)).collect();
-        let out: BTreeSet<DiskId> = self.disks.iter().filter(|(_, d)| d.is_out()).map(|(id, _)| *id).collect();
-        let wanted: BTreeMap<FsId, usize> = self.filesystems.iter().map(|(id, fs)| (*id, usize::from(fs.copies))).collect();
+        let staying: VecSet<DiskId> = self.disks.keys().copied().filter(|disk| self.stays(*disk)).collect();
+        let out: VecSet<DiskId> = self.disks.iter().filter(|(_, d)| d.is_out()).map(|(id, _)| *id).collect();
+        let wanted: VecMap<FsId, usize> = self.filesystems.iter().map(|(id, fs)| (*id, usize::from(fs.copies))).collect();
         let is_good = |m: &Member| m.state == MemberState::InSync && staying.contains(&m.disk);
         let good: Vec<usize> = self.mirrors.values().map(|mirror| self.count_copies(mirror, is_good)).collect();
         let mut left: Vec<(DiskId, Waste)> = Vec::new();

@@ -8,7 +8,7 @@
 
 use crate::config::Config;
 use crate::ids::{DiskId, NodeId, REGION_BLOCKS};
-use std::collections::BTreeMap;
+use crate::{VecMap, VecSet};
 
 /// The maximum number of slots per disk, where that is possible. Enough to spread the load of a lost node over all others,
 /// and few enough to keep the configuration small.
@@ -43,7 +43,7 @@ pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<V
         return Err("a file system needs at least one copy of every block".into());
     }
     let all = free_space(config);
-    let with_disks: std::collections::BTreeSet<NodeId> = all.iter().map(|f| f.node).collect();
+    let with_disks: VecSet<NodeId> = all.iter().map(|f| f.node).collect();
     if with_disks.len() < copies {
         return Err(format!(
             "{copies} copies need working disks on {copies} nodes that are up, there are {}: add disks with `pulsar disk add`",
@@ -97,7 +97,7 @@ pub(crate) fn free_space(config: &Config) -> Vec<Free> {
 
 /// Like `free_space`, for the selected disks.
 pub(crate) fn free_space_on(config: &Config, on: impl Fn(DiskId) -> bool) -> Vec<Free> {
-    let mut taken: BTreeMap<DiskId, Vec<(u64, u64)>> = BTreeMap::new();
+    let mut taken: VecMap<DiskId, Vec<(u64, u64)>> = VecMap::new();
     for mirror in config.mirrors.values() {
         for member in &mirror.members {
             taken.entry(member.disk).or_default().push((member.base, member.base + u64::from(mirror.blocks)));
@@ -143,12 +143,12 @@ fn candidates(free: &[Free], copies: usize, wanted: Option<u64>) -> Vec<u64> {
 /// equals, it prefers nodes that share the fewest mirrors. Returns indices into `free`.
 fn join(free: &[Free], copies: usize, slot: u64, limit: u64) -> Vec<Vec<usize>> {
     let mut left: Vec<u64> = free.iter().map(|f| f.regions / slot).collect();
-    let mut together: BTreeMap<(NodeId, NodeId), u64> = BTreeMap::new();
-    let mut first: BTreeMap<NodeId, u64> = BTreeMap::new();
+    let mut together: VecMap<(NodeId, NodeId), u64> = VecMap::new();
+    let mut first: VecMap<NodeId, u64> = VecMap::new();
     let mut mirrors: Vec<Vec<usize>> = Vec::new();
     while (mirrors.len() as u64) < limit {
         // Count by node first: a node with many small disks must not crowd out the others.
-        let mut of_node: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut of_node: VecMap<NodeId, u64> = VecMap::new();
         free.iter().zip(&left).for_each(|(f, slots)| *of_node.entry(f.node).or_default() += slots);
         let mut chosen: Vec<usize> = Vec::new();
         while chosen.len() < copies {

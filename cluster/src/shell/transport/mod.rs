@@ -25,12 +25,12 @@ mod tls;
 
 pub use tls::{ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_of, key_of, node_name};
 
-use crate::BoxFuture;
 use crate::ids::{Incarnation, NodeId};
 use crate::roll::{PeerAddr, Roll};
 use crate::timing::Timing;
 use crate::transport::{Channel, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport};
 use crate::watch;
+use crate::{BoxFuture, VecMap};
 use frame::Hello;
 use link::{Link, Links};
 use parking_lot::{Mutex, RwLock};
@@ -38,7 +38,6 @@ use quinn::Runtime;
 use rustls_pki_types::CertificateDer;
 use sessions::{Begun, Sessions};
 use socket::Socket;
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -125,7 +124,7 @@ pub(crate) struct Shared {
     client: quinn::ClientConfig,
     /// Connects to peers for bulk data.
     connector: TlsConnector,
-    peers: RwLock<BTreeMap<NodeId, PeerState>>,
+    peers: RwLock<VecMap<NodeId, PeerState>>,
     /// The members, as far as this node knows.
     roll: RwLock<Roll>,
     /// Whether this node knows the members.
@@ -286,7 +285,7 @@ impl Transport for QuicTransport {
         *self.shared.watcher.write() = Some(watcher);
     }
 
-    fn path_faults(&self) -> BTreeMap<NodeId, PathFault> {
+    fn path_faults(&self) -> VecMap<NodeId, PathFault> {
         self.shared.peers.read().iter().filter_map(|(node, peer)| Some((*node, peer.path.fault()?))).collect()
     }
 

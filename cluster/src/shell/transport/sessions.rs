@@ -12,10 +12,10 @@
 //! Excludes: the contents of a session (`frame`), and who can open one (the parent module).
 
 use super::frame::Hello;
+use crate::VecMap;
 use crate::ids::{Incarnation, NodeId};
 use crate::transport::Channel;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug)]
 struct Newest {
@@ -26,7 +26,7 @@ struct Newest {
 
 /// The newest session of each peer and channel.
 #[derive(Debug, Default)]
-pub(super) struct Sessions(Mutex<BTreeMap<(NodeId, Channel), Newest>>);
+pub(super) struct Sessions(Mutex<VecMap<(NodeId, Channel), Newest>>);
 
 /// The result of starting a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

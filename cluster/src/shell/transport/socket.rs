@@ -10,10 +10,10 @@
 //!
 //! Excludes: binding and buffers (the parent module), and the system calls (`quinn`'s own socket).
 
+use crate::VecMap;
 use parking_lot::{Mutex, RwLock};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -24,7 +24,7 @@ use std::task::{Context, Poll};
 #[derive(Debug, Default)]
 struct Pollers {
     last: u64,
-    pollers: BTreeMap<u64, Pin<Box<dyn UdpPoller>>>,
+    pollers: VecMap<u64, Pin<Box<dyn UdpPoller>>>,
 }
 
 #[derive(Debug)]

@@ -10,9 +10,9 @@
 //! - The bounds drop details, but never the alarm.
 
 use super::Loss;
-use cluster::NodeId;
+use cluster::{NodeId, VecMap};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 /// The maximum number of a node's own losses in its record.
 const LOSSES_MAX: usize = 64;
@@ -39,7 +39,7 @@ impl Mark {
 
 /// The marks of the nodes that have ever lost data. They name no file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Marks(BTreeMap<NodeId, Mark>);
+pub struct Marks(VecMap<NodeId, Mark>);
 
 impl Marks {
     /// Whether no node has ever lost data.

@@ -2,8 +2,7 @@
 
 use super::{Facts, Level, Problem, Status, list, node_name};
 use cluster::node::Findings;
-use cluster::{Config, NodeId, View};
-use std::collections::{BTreeMap, BTreeSet};
+use cluster::{Config, NodeId, VecMap, VecSet, View};
 
 /// Adds these problems to a report.
 pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
@@ -24,7 +23,7 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
     }
     status.problems.extend(broken.iter().map(|pair| path_broken(config, *pair)));
     let without_tcp = facts.findings.iter().flat_map(|(from, found)| found.reach.without_tcp.iter().map(move |to| (*to, *from)));
-    let mut callers: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
+    let mut callers: VecMap<NodeId, Vec<String>> = VecMap::new();
     without_tcp.for_each(|(to, from)| callers.entry(to).or_default().push(node_name(config, from)));
     status.problems.extend(callers.into_iter().map(|(to, from)| Problem {
         code: "tcp_blocked".into(),
@@ -44,7 +43,7 @@ fn is_up(config: &Config, node: NodeId) -> bool {
 }
 
 /// The pairs of running nodes that cannot reach each other. A node that no other one reaches is simply down.
-fn broken_pairs(me: NodeId, current: bool, config: &Config, findings: &BTreeMap<NodeId, Findings>) -> BTreeSet<(NodeId, NodeId)> {
+fn broken_pairs(me: NodeId, current: bool, config: &Config, findings: &VecMap<NodeId, Findings>) -> VecSet<(NodeId, NodeId)> {
     // A node outside the majority asks no others. If it reaches any node, it must trust the configuration about the rest.
     let trusts = !current && findings.get(&me).is_some_and(|own| !own.reach.reached.is_empty());
     let runs =
@@ -65,8 +64,8 @@ fn path_broken(config: &Config, (a, b): (NodeId, NodeId)) -> Problem {
 }
 
 /// Compares the nodes that have applied the same number of changes.
-fn config_differs(config: &Config, findings: &BTreeMap<NodeId, Findings>) -> Option<Problem> {
-    let mut states: BTreeMap<_, BTreeMap<_, Vec<String>>> = BTreeMap::new();
+fn config_differs(config: &Config, findings: &VecMap<NodeId, Findings>) -> Option<Problem> {
+    let mut states: VecMap<_, VecMap<_, Vec<String>>> = VecMap::new();
     for (node, digest) in findings.iter().filter_map(|(node, found)| Some((node, found.digest?))) {
         states.entry((digest.format, digest.index)).or_default().entry(digest.hash).or_default().push(node_name(config, *node));
     }

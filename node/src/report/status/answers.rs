@@ -2,9 +2,9 @@
 
 use super::{Answer, Facts, Level, answer, good_nodes, layer_name, list, node_name};
 use cluster::config::{Config, MemberState};
-use cluster::{Layer, MirrorId, NodeId, View};
+use cluster::{Layer, MirrorId, NodeId, VecMap, VecSet, View};
 use consensus::raft::Quorum;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -> Answer {
     if config.mirrors.is_empty() {
@@ -43,9 +43,9 @@ pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -
 
 pub(super) fn can_lose_node(
     config: &Config,
-    up: &BTreeSet<NodeId>,
+    up: &VecSet<NodeId>,
     quorums: &[Quorum],
-    voters: &BTreeSet<NodeId>,
+    voters: &VecSet<NodeId>,
     lost: &[MirrorId],
 ) -> Answer {
     if !lost.is_empty() {
@@ -55,7 +55,7 @@ pub(super) fn can_lose_node(
         return answer(Level::Warning, "in a moment: the cluster is changing its voters");
     }
     let planned: Quorum = voters.iter().copied().collect();
-    let mut must_stay: BTreeMap<NodeId, Vec<&str>> = BTreeMap::new();
+    let mut must_stay: VecMap<NodeId, Vec<&str>> = VecMap::new();
     for node in up {
         let continues = |quorum: &Quorum| quorum.decides(|voter| voter != *node && up.contains(&voter));
         if !quorums.iter().chain([&planned]).all(continues) {

@@ -5,8 +5,7 @@ use super::{
 };
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
 use cluster::ids::hex;
-use cluster::{DiskId, MirrorId, NodeId};
-use std::collections::BTreeMap;
+use cluster::{DiskId, MirrorId, NodeId, VecMap};
 
 fn drain_state(config: &Config, drainee: Drainee) -> String {
     if config.is_vacant(drainee) { "drained" } else { "draining" }.into()
@@ -31,7 +30,7 @@ pub(super) fn nodes(config: &Config, facts: &Facts) -> Vec<NodeStatus> {
 }
 
 pub(super) fn disks(config: &Config, facts: &Facts) -> Vec<DiskStatus> {
-    let mut used: BTreeMap<DiskId, u64> = BTreeMap::new();
+    let mut used: VecMap<DiskId, u64> = VecMap::new();
     for mirror in config.mirrors.values() {
         for member in &mirror.members {
             *used.entry(member.disk).or_default() += u64::from(mirror.blocks) * BLOCK;

@@ -2,7 +2,7 @@
 
 use super::{BLOCK, Facts, Level, Problem, list, node_name, wanted_copies};
 use cluster::config::{Config, DiskHealth, Drainee, MemberState};
-use cluster::{DiskId, MirrorId, NodeId, View};
+use cluster::{DiskId, MirrorId, NodeId, VecSet, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Adds a problem: its code, its level, what it is, and what to do.
@@ -250,8 +250,8 @@ fn of_voters(config: &Config, add: Add<'_>) {
 }
 
 /// The file systems that lack copies because there is no room for them, each with the nodes on which room would help.
-fn lacking(config: &Config) -> BTreeMap<String, BTreeSet<NodeId>> {
-    let mut lacking = BTreeMap::<String, BTreeSet<NodeId>>::new();
+fn lacking(config: &Config) -> BTreeMap<String, VecSet<NodeId>> {
+    let mut lacking = BTreeMap::<String, VecSet<NodeId>>::new();
     let Some(end) = config.lacking().next().map(|_| cluster::planner::mended(config)) else { return lacking };
     for mirror in end.lacking().map(|id| &end.mirrors[&id]) {
         let has_copy = |node| mirror.members.iter().any(|copy| end.stays(copy.disk) && end.node_of(copy.disk) == Some(node));

@@ -2,11 +2,10 @@
 
 use super::{Level, Problem, list, node_name};
 use cluster::config::{Config, Member, MemberState};
-use cluster::{Epoch, FsId, NodeId};
-use std::collections::BTreeSet;
+use cluster::{Epoch, FsId, NodeId, VecSet};
 
 /// The nodes whose copies an automatic repair waits for, because these may have what is damaged elsewhere.
-pub(crate) fn awaited(config: &Config, fs: FsId) -> BTreeSet<NodeId> {
+pub(crate) fn awaited(config: &Config, fs: FsId) -> VecSet<NodeId> {
     let is_awaited = |copy: &&Member| match copy.state {
         MemberState::InSync => !config.serves(copy.disk),
         // A disk that is out may never return, and a copy without an epoch is made anew.

@@ -13,7 +13,7 @@
 
 use super::{Level, Problem, Status, answer, layer_name, list, node_name};
 use cluster::config::{Config, MemberState};
-use cluster::{DiskId, Instant, Layer, MirrorId, NodeId};
+use cluster::{DiskId, Instant, Layer, MirrorId, NodeId, VecMap, VecSet};
 use sld::ObjectId;
 use sld::calls::Cause;
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,7 +94,7 @@ pub struct Sample {
     /// When the oldest write or fetch began that has ended since the last sample.
     pub oldest_done: Option<Instant>,
     /// The disks of the cluster.
-    pub disks: BTreeMap<DiskId, Motion>,
+    pub disks: VecMap<DiskId, Motion>,
     /// Grows while any node clears vacated areas.
     pub cleared: u64,
 }
@@ -128,7 +128,7 @@ pub struct Watch {
     /// For each recent sample with slow work: its time, and the start of the oldest such work.
     slow: Vec<(Instant, Instant)>,
     /// The last sample of each disk, with the time of its last reply.
-    disks: BTreeMap<DiskId, (Motion, Instant)>,
+    disks: VecMap<DiskId, (Motion, Instant)>,
     cleared: u64,
     /// When `cleared` last grew. A call leaves its wait for the pool to search again, so a sample may miss that wait.
     cleared_at: Option<Instant>,
@@ -182,8 +182,8 @@ impl Watch {
     }
 
     /// Returns the disks that have crept since the last sample.
-    fn creeping(&mut self, now: Instant, disks: BTreeMap<DiskId, Motion>) -> BTreeSet<DiskId> {
-        let (before, mut creeping) = (std::mem::take(&mut self.disks), BTreeSet::new());
+    fn creeping(&mut self, now: Instant, disks: VecMap<DiskId, Motion>) -> VecSet<DiskId> {
+        let (before, mut creeping) = (std::mem::take(&mut self.disks), VecSet::new());
         for (disk, motion) in disks {
             let (last, replied) =
                 before.get(&disk).copied().filter(|(last, _)| last.replies == motion.replies).unwrap_or((motion, now));

@@ -1,6 +1,7 @@
 //! Tests of the allocator.
 
 use super::*;
+use cluster::VecSet;
 
 const REGION: RegionId = (MirrorId(1), 0);
 
@@ -121,17 +122,17 @@ fn allocation_skips_unreachable_mirrors() {
     let other = (MirrorId(2), 0);
     let load = allocator.leased(other, Use::Meta, &[]);
     assert!(allocator.loaded(other, load, REGION_BLOCKS, &[!0; WORDS]));
-    allocator.set_mirrors(BTreeSet::from([MirrorId(1)]), &[]);
+    allocator.set_mirrors(VecSet::from([MirrorId(1)]), &[]);
     assert_eq!(allocator.alloc(Use::Meta, Some(near), 1).unwrap().start.mirror, MirrorId(2));
     assert_eq!(allocator.alloc(Use::Data, Some(near), 1), None);
     assert_eq!(allocator.short(None), Some((Use::Data, None)));
-    allocator.set_mirrors(BTreeSet::new(), &[]);
+    allocator.set_mirrors(VecSet::new(), &[]);
     assert_eq!(allocator.alloc(Use::Meta, Some(near), 1).unwrap().start.mirror, MirrorId(1));
 }
 
 #[test]
 fn promises_last_until_the_next_epoch() {
-    let (mut allocator, mirrors) = (lease_both(), BTreeSet::from([MirrorId(1)]));
+    let (mut allocator, mirrors) = (lease_both(), VecSet::from([MirrorId(1)]));
     allocator.enter(Revision(5), |_| true);
     assert!(!allocator.withhold(Revision(4), &mirrors) && !allocator.withhold(Revision(6), &mirrors));
     let near = allocator.alloc(Use::Meta, None, 1).unwrap().start;
@@ -155,7 +156,7 @@ fn released_mirrors_lose_their_leases() {
 fn large_files_rotate_between_homes() {
     let mut allocator = lease_both();
     let homes = [MirrorId(1), MirrorId(2)];
-    allocator.set_mirrors(BTreeSet::new(), &homes);
+    allocator.set_mirrors(VecSet::new(), &homes);
     assert_eq!(allocator.short(None), Some((Use::Data, Some(MirrorId(2)))));
     let load = allocator.leased((MirrorId(2), 0), Use::Data, &[]);
     assert_eq!(allocator.short(None), None, "it is being leased");
@@ -167,8 +168,8 @@ fn large_files_rotate_between_homes() {
         assert_eq!(second.start, after(first), "the file grows contiguously");
         first.start.mirror
     };
-    let large: BTreeSet<MirrorId> = [begin(256), begin(256)].into();
-    assert_eq!(large, BTreeSet::from(homes));
+    let large: VecSet<MirrorId> = [begin(256), begin(256)].into();
+    assert_eq!(large, VecSet::from(homes));
     assert_eq!([begin(4), begin(4)], [MirrorId(1); 2], "small files stay with their inode");
 }
 
@@ -176,7 +177,7 @@ fn large_files_rotate_between_homes() {
 fn directories_rotate_between_homes() {
     let mut allocator = lease_both();
     let homes = [MirrorId(1), MirrorId(2)];
-    allocator.set_mirrors(BTreeSet::new(), &homes);
+    allocator.set_mirrors(VecSet::new(), &homes);
     let load = allocator.leased((MirrorId(2), 0), Use::Data, &[]);
     assert!(allocator.loaded((MirrorId(2), 0), load, REGION_BLOCKS, &[!0; WORDS]));
     assert_eq!(allocator.short(None), None);
@@ -189,7 +190,7 @@ fn directories_rotate_between_homes() {
     allocator.tried(Use::Meta, Some(MirrorId(2)));
     assert_eq!(allocator.short(None), None);
     let dirs = [make(&mut allocator), make(&mut allocator)];
-    assert_eq!(BTreeSet::from(dirs.map(|dir| dir.mirror)), BTreeSet::from(homes));
+    assert_eq!(VecSet::from(dirs.map(|dir| dir.mirror)), VecSet::from(homes));
     for dir in dirs {
         assert_eq!(allocator.alloc(Use::Meta, Some(dir), 1).unwrap().start.mirror, dir.mirror, "files stay with their directory");
     }
@@ -237,7 +238,7 @@ fn directories_stay_in_few_mirrors() {
     allocator.set_compact(true);
     (1..=4).for_each(|mirror| lease_empty(&mut allocator, mirror, Use::Meta));
     lease_empty(&mut allocator, 9, Use::Data);
-    allocator.set_mirrors(BTreeSet::new(), &[MirrorId(9)]);
-    let used: BTreeSet<u32> = (0..20).map(|_| allocator.alloc(Use::Meta, None, 1).unwrap().start.mirror.0).collect();
+    allocator.set_mirrors(VecSet::new(), &[MirrorId(9)]);
+    let used: VecSet<u32> = (0..20).map(|_| allocator.alloc(Use::Meta, None, 1).unwrap().start.mirror.0).collect();
     assert_eq!((used, allocator.short(None)), ((1..=4).collect(), None));
 }

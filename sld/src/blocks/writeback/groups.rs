@@ -2,9 +2,8 @@
 
 use super::{Planted, Settled, Submission, Ticket, Version, VersionId, WriteBack};
 use crate::api::{Content, ObjectId, RUN_MAX};
-use cluster::{BLOCK_SIZE, Instant, MirrorId};
+use cluster::{BLOCK_SIZE, Instant, MirrorId, VecMap};
 use mirror::{BlockWrite, Tag, WriteGroup};
-use std::collections::BTreeMap;
 
 /// Up to this many blocks of fresh data are logged like other contents. The disk writes them twice, but saves a seek.
 const FRESH_LOGGED: usize = 16;
@@ -26,7 +25,7 @@ impl WriteBack {
     pub fn pump(&mut self) -> Vec<Submission> {
         let mut out = Vec::new();
         // The last run of fresh data for each mirror.
-        let mut runs: BTreeMap<MirrorId, Fresh> = BTreeMap::new();
+        let mut runs: VecMap<MirrorId, Fresh> = VecMap::new();
         for (block, id) in std::mem::take(&mut self.fresh) {
             let (run, blocks) = (runs.entry(block.mirror).or_default(), self.versions.get(&id).map_or(0, |v| v.weight()));
             if run.blocks + blocks > RUN_MAX as usize {

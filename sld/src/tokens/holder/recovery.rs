@@ -3,8 +3,7 @@
 use super::{Holder, Out, is_for_operations};
 use crate::api::ObjectId;
 use crate::tokens::message::{Asserted, History, Membership, Msg, by_region, region_of};
-use cluster::{BlockNo, NodeId};
-use std::collections::BTreeMap;
+use cluster::{BlockNo, NodeId, VecMap};
 
 impl Holder {
     /// Begins a new epoch in which this node keeps what it holds.
@@ -63,7 +62,7 @@ impl Holder {
         let membership = &self.membership;
         let concerned = |o| membership.master(o).map(|m| m.0).filter(|m| masters.contains(m) && (full || history.moved(o)));
         let mut concerned = by_region(concerned);
-        let mut all: BTreeMap<NodeId, Parts> = masters.iter().map(|master| (*master, Parts::default())).collect();
+        let mut all: VecMap<NodeId, Parts> = masters.iter().map(|master| (*master, Parts::default())).collect();
         for (object, e) in &mut self.objects {
             if let Some(mode) = e.held
                 && let Some(parts) = concerned(*object).and_then(|master| all.get_mut(&master))

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use cluster::testing::Rng;
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId, NodeId};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId, NodeId, VecMap};
 use mirror::{BlockRead, MirrorError, Mirrors, Ownership, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,10 +26,10 @@ struct Stored {
 
 struct Store {
     blocks: BTreeMap<BlockNo, Stored>,
-    sizes: BTreeMap<MirrorId, u32>,
+    sizes: VecMap<MirrorId, u32>,
     queues: BTreeMap<(NodeId, u64, MirrorId), VecDeque<(u64, WriteGroup)>>,
-    clocks: BTreeMap<NodeId, u64>,
-    lives: BTreeMap<NodeId, u64>,
+    clocks: VecMap<NodeId, u64>,
+    lives: VecMap<NodeId, u64>,
     next: u64,
     rng: Rng,
     delay_us: u64,
@@ -55,8 +55,8 @@ impl FakeStore {
             blocks: BTreeMap::new(),
             sizes: (1..=mirrors).map(|m| (MirrorId(m), blocks)).collect(),
             queues: BTreeMap::new(),
-            clocks: BTreeMap::new(),
-            lives: BTreeMap::new(),
+            clocks: VecMap::new(),
+            lives: VecMap::new(),
             next: 0,
             rng: Rng::new(seed),
             delay_us,

@@ -6,11 +6,10 @@
 
 use cluster::Timing;
 use cluster::testing::test_config;
-use cluster::{Command, Config, Instant, NodeId};
+use cluster::{Command, Config, Instant, NodeId, VecMap};
 use consensus::membership::{Input, Membership, Output, Wire};
 use consensus::raft::{Quorum, RaftStatus};
 use stateright::{Model, Property};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,9 +53,9 @@ struct Committed {
 #[derive(Clone, Debug)]
 struct State {
     step: u32,
-    nodes: BTreeMap<NodeId, Node>,
+    nodes: VecMap<NodeId, Node>,
     /// Messages in flight. They arrive within a step, in the order of their nodes.
-    wires: BTreeMap<(NodeId, NodeId), Wire>,
+    wires: VecMap<(NodeId, NodeId), Wire>,
     committed: Vec<Committed>,
     /// Declarations that are not committed, with the terms of the leaders that make them.
     declared: Vec<(u64, Command)>,
@@ -163,7 +162,7 @@ impl Model for LeaseModel {
         let mut state = State {
             step: 0,
             nodes: (1..=NODES).map(NodeId).map(|id| (id, node(id))).collect(),
-            wires: BTreeMap::new(),
+            wires: VecMap::new(),
             committed: vec![Committed { term: 1, config: Arc::new(config.clone()) }],
             declared: Vec::new(),
             elections: self.elections,

@@ -9,13 +9,13 @@
 
 use super::hash_text;
 use cluster::testing::test_config;
-use cluster::{Config, Epoch, Instant, Layer, NodeId, View};
+use cluster::{Config, Epoch, Instant, Layer, NodeId, VecMap, VecSet, View};
 use sld::tokens::holder::{Event, WaiterId};
 use sld::tokens::message::Envelope;
 use sld::tokens::{Step, Tokens};
 use sld::{Mode, ObjectId};
 use stateright::{Model, Property};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
@@ -54,13 +54,13 @@ struct Node {
 /// The state of all nodes and of the messages in flight.
 #[derive(Clone, Debug)]
 struct State {
-    nodes: BTreeMap<NodeId, Node>,
-    wires: BTreeMap<(NodeId, NodeId), VecDeque<Envelope>>,
+    nodes: VecMap<NodeId, Node>,
+    wires: VecMap<(NodeId, NodeId), VecDeque<Envelope>>,
     /// Broken sessions, for each side that has not sent again yet.
-    broken: BTreeSet<(NodeId, NodeId)>,
+    broken: VecSet<(NodeId, NodeId)>,
     config: Arc<Config>,
     recovered: Layer,
-    finished: BTreeSet<NodeId>,
+    finished: VecSet<NodeId>,
     breaks: u8,
     deaths: u8,
     granted: u8,
@@ -173,11 +173,11 @@ impl Model for TokenModel {
         });
         let mut state = State {
             nodes: nodes.collect(),
-            wires: BTreeMap::new(),
-            broken: BTreeSet::new(),
+            wires: VecMap::new(),
+            broken: VecSet::new(),
             config: config.clone(),
             recovered: Layer::Cluster,
-            finished: BTreeSet::new(),
+            finished: VecSet::new(),
             breaks: self.breaks,
             deaths: self.deaths,
             granted: 0,

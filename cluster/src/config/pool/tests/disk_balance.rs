@@ -1,16 +1,17 @@
 //! Moves between the disks of one node.
 
 use super::*;
+use crate::{VecMap, VecSet};
 
 fn percent(config: &Config, disk: DiskId) -> u128 {
     (config.fills().of(disk) * 100) >> 64
 }
 
 /// The number of nodes with a current copy, for each mirror, up to the number that it needs.
-fn holders(config: &Config) -> BTreeMap<MirrorId, usize> {
+fn holders(config: &Config) -> VecMap<MirrorId, usize> {
     let count = |mirror: &crate::config::MirrorInfo| {
         let current = mirror.members.iter().filter(|copy| copy.state == MemberState::InSync);
-        current.map(|copy| config.node_of(copy.disk)).collect::<BTreeSet<_>>().len().min(config.wanted(mirror))
+        current.map(|copy| config.node_of(copy.disk)).collect::<VecSet<_>>().len().min(config.wanted(mirror))
     };
     config.mirrors.iter().map(|(id, mirror)| (*id, count(mirror))).collect()
 }

@@ -1,10 +1,11 @@
 //! Mirrors that go back to the pool.
 
 use super::*;
+use crate::VecSet;
 
 const OTHER: FsId = FsId(2);
 
-fn all(config: &Config) -> BTreeSet<MirrorId> {
+fn all(config: &Config) -> VecSet<MirrorId> {
     config.mirrors.keys().copied().collect()
 }
 
@@ -47,7 +48,7 @@ fn releases_count_only_in_their_epoch() {
     let mut config = shrinkable(&[100; 3]);
     let late = Command::Pool(PoolCommand::Release { revision: config.revision(), mirrors: all(&config) });
     let before = config.clone();
-    release(&mut config, BTreeSet::new());
+    release(&mut config, VecSet::new());
     run(&mut config, late);
     assert_eq!(config, Config { epoch: before.epoch.next(), ..before });
 }
@@ -72,7 +73,7 @@ fn fresh_extensions_are_kept() {
     let mut config = shrinkable(&[4000; 3]);
     let mut before = all(&config);
     while extend(&mut config) {
-        assert_eq!(config.dispensable(FS, &all(&config) - &before), BTreeSet::new());
+        assert_eq!(config.dispensable(FS, &all(&config) - &before), VecSet::new());
         before = all(&config);
     }
     let mirrors = config.dispensable(FS, config.releasable(FS));
@@ -86,7 +87,7 @@ fn needy_file_systems_get_the_reserve() {
         let mut config = shrinkable(&[100; 3]);
         create_other(&mut config, limit);
         fill(&mut config);
-        let empty: BTreeSet<MirrorId> = config.releasable(FS).into_iter().take(1).collect();
+        let empty: VecSet<MirrorId> = config.releasable(FS).into_iter().take(1).collect();
         assert_eq!(config.dispensable(FS, empty.clone()) == empty, is_needy);
     }
 }

@@ -48,7 +48,7 @@ fn reverted_mirrors_await_repair_and_acknowledgement() {
             assert!(config.keeps_remains(FS) && config.releasable(FS).is_disjoint(&suspects));
             run(&mut config, Command::Pool(commands[step].clone()));
         }
-        assert!(!config.keeps_remains(FS) && config.releasable(FS).is_superset(&suspects));
+        assert!(!config.keeps_remains(FS) && suspects.is_subset(&config.releasable(FS)));
     }
     run(&mut config, Command::FsDelete { fs: FS });
     assert_eq!(config.safeguards, Default::default());
