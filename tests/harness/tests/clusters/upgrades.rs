@@ -8,6 +8,8 @@ use tempfile::TempDir;
 
 const VERSION_0_1: &str = "03c99a0aa330d55d6d9697f8bae0876fdf88233c";
 const VERSION_0_2: &str = "0b7413b37f1bcb85f2173c956f9fbd32b6a2eff3";
+/// The last release that shows each source as `pulsar:NAME[/root]`.
+const WITH_PREFIX: &str = "661ac2ecad61f37126675c1d65257e794bcfedd5";
 
 /// The path of a release's program. `None` if this checkout lacks the history.
 fn release(commit: &str) -> Option<String> {
@@ -83,6 +85,31 @@ fn helpers_and_daemons_of_both_versions_agree() {
         works(end);
     }
     assert_eq!(sh(dir, "findmnt -vno SOURCE --mountpoint n1"), "dev\n", "the old helper's source stays");
+}
+
+/// The two releases have different names for the child of the hidden root.
+#[test]
+#[ignore = "long: builds an old release"]
+fn an_upgrade_keeps_a_mounts_source() {
+    let Some(previous) = release(WITH_PREFIX) else { return };
+    let (installed, cluster) = running(&previous);
+    let (dir, new) = (cluster.dir(), cluster.program().display().to_string());
+    let shown = |node| sh(dir, &format!("ls n{node} >&2; findmnt -no SOURCE --mountpoint n{node} | tail -n 1"));
+    let mount = |helper: &str| {
+        sh(dir, &format!("umount n2; ln -sf '{helper}' mount.pulsarfs; ./mount.pulsarfs --config state/n2/pulsar.toml dev n2"));
+        shown(2)
+    };
+    assert_eq!(mount(&new), "dev[/root]\n");
+    sh(installed.path(), &format!("rm pulsar; cp '{new}' pulsar"));
+    for node in [1, 2] {
+        pulsar(&cluster, node, &["restart"]);
+        cluster.wait_healthy();
+    }
+    assert_eq!([shown(1), shown(2)], ["pulsar:dev[/root]\n", "dev[/root]\n"]);
+    assert_eq!([mount(&previous), mount(&new)], ["pulsar:dev[/root]\n", "dev[/.pulsarfs-root]\n"]);
+    cluster.stop(&[1]);
+    cluster.start(&[1]);
+    assert_eq!(shown(1), "pulsar:dev[/.pulsarfs-root]\n");
 }
 
 /// The old daemon would write to a snapshot's blocks, past a quota, and into an immutable file.
