@@ -1,6 +1,6 @@
 //! The commands that the replicated log holds, and the entry to their effects.
 
-use super::{Config, DiskHealth, JoinTokenInfo, NextIds, PoolCommand, Waste, check_name, refuse};
+use super::{Config, DiskHealth, JoinTokenInfo, NextIds, NodeInfo, PoolCommand, Waste, check_name, refuse};
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -232,6 +232,20 @@ pub enum Command {
     HealNeediestFirst,
     /// A command that version 0.1 does not know. A daemon of that version stops when it meets one.
     Pool(PoolCommand),
+    /// What [`Command::NodesDown`] meant to the first release: the other in-sync copy need not have taken part in a recovery. The
+    /// upgrade of a store puts this into its log, and no node proposes it.
+    FirstNodesDown {
+        /// See `NodesDown`.
+        nodes: Vec<(NodeId, Incarnation)>,
+    },
+}
+
+impl Command {
+    /// Whether the command declares nodes dead. Only the leader knows which leases have expired, and safety depends on that.
+    #[must_use]
+    pub fn declares_dead(&self) -> bool {
+        matches!(self, Command::NodesDown { .. } | Command::FirstNodesDown { .. })
+    }
 }
 
 /// The result of applying a command.
@@ -273,7 +287,8 @@ impl Config {
             _ if self.cluster == [0; 16] => Err(refuse("there is no cluster yet: it has not been initialized")),
             Command::NodeJoin { name, addr } => self.node_join(name, addr),
             Command::NodeUp { node, incarnation, addr } => self.node_up(*node, *incarnation, addr),
-            Command::NodesDown { nodes } => self.nodes_down(nodes),
+            Command::NodesDown { nodes } => self.nodes_down(nodes, NodeInfo::has_recovered),
+            Command::FirstNodesDown { nodes } => self.nodes_down(nodes, |_| true),
             Command::Recovered { epoch } => {
                 if *epoch == self.epoch {
                     self.nodes.values_mut().filter(|n| n.up).for_each(|n| n.recovered = *epoch);

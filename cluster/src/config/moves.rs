@@ -174,7 +174,7 @@ impl Config {
     /// Makes this node the only voter and marks all others as down. Used when a majority of the voters is lost for good.
     pub fn go_on_with(&mut self, me: NodeId) {
         let others: Vec<_> = self.nodes.iter().filter(|(id, n)| **id != me && n.up).map(|(id, n)| (*id, n.incarnation)).collect();
-        let _ = self.nodes_down(&others);
+        let _ = self.nodes_down(&others, super::NodeInfo::has_recovered);
         for (id, node) in &mut self.nodes {
             node.voter = *id == me;
             node.leaving &= *id != me;

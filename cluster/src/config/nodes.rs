@@ -4,6 +4,13 @@ use super::{Applied, Config, DiskInfo, NodeInfo, check_name, refuse};
 use crate::VecSet;
 use crate::ids::{Epoch, Incarnation, NodeId};
 
+impl NodeInfo {
+    /// A node that has just come up has not yet reported whether its disks were rolled back (`DiskBehind`).
+    pub(super) fn has_recovered(&self) -> bool {
+        self.recovered >= self.changed
+    }
+}
+
 impl Config {
     pub(super) fn node_join(&mut self, name: &str, addr: &str) -> Result<Applied, Applied> {
         check_name("node", name)?;
@@ -52,7 +59,12 @@ impl Config {
         Ok(Applied::Ok)
     }
 
-    pub(super) fn nodes_down(&mut self, nodes: &[(NodeId, Incarnation)]) -> Result<Applied, Applied> {
+    /// Only the copies on nodes that are up and `trusted` let others become stale.
+    pub(super) fn nodes_down(
+        &mut self,
+        nodes: &[(NodeId, Incarnation)],
+        trusted: fn(&NodeInfo) -> bool,
+    ) -> Result<Applied, Applied> {
         let down: VecSet<NodeId> = nodes
             .iter()
             .filter(|(id, incarnation)| self.nodes.get(id).is_some_and(|n| n.incarnation <= *incarnation))
@@ -66,9 +78,7 @@ impl Config {
                 node.changed = next;
             }
         }
-        // A node that has just come up has not yet reported whether its disks were rolled back (`DiskBehind`).
-        let is_good =
-            |config: &Config, disk: &DiskInfo| config.nodes.get(&disk.node).is_some_and(|n| n.up && n.recovered >= n.changed);
+        let is_good = |config: &Config, disk: &DiskInfo| config.nodes.get(&disk.node).is_some_and(|n| n.up && trusted(n));
         let dropped = self.demote(|_, disk| down.contains(&disk.node), is_good);
         if dropped || !newly.is_empty() {
             self.epoch = next;

@@ -418,8 +418,7 @@ impl Shared {
     }
 
     async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
-        if matches!(command, Command::NodesDown { .. }) {
-            // Only the leader knows which leases have expired, and safety depends on that.
+        if command.declares_dead() {
             return Err(ProposeError::Refused("only the leader declares nodes dead, when their leases have run out".into()));
         }
         let deadline = tokio::time::Instant::now() + self.timing.propose;
@@ -652,9 +651,8 @@ impl RaftTask {
             ToRaft::Message(from, RaftWire::Request(request)) => {
                 // A node may only send its own requests, and only the leader's own membership may declare nodes dead.
                 let may_ask = match &request.command {
-                    Command::NodesDown { .. } => false,
                     Command::MemoryLost { node, .. } | Command::NodeKey { node, .. } => *node == from,
-                    _ => true,
+                    other => !other.declares_dead(),
                 };
                 if request.origin == from
                     && may_ask
@@ -665,7 +663,7 @@ impl RaftTask {
                 }
             }
             ToRaft::Message(_, RaftWire::Forwarded(request)) => {
-                if !matches!(request.command, Command::NodesDown { .. }) {
+                if !request.command.declares_dead() {
                     self.core.propose(&request);
                 }
             }

@@ -6,11 +6,13 @@
 //! Excludes: the search for damage (`integrity`).
 
 use super::room::{PatientFile, Room};
-use crate::store::{Batch, Hard, LogEntry, Saved, SnapshotData, Store, StoreError};
+use crate::machine::Request;
+use crate::store::{Batch, EntryKind, Hard, LogEntry, Saved, SnapshotData, Store, StoreError};
 use cluster::BoxFuture;
+use cluster::Command;
 use cluster::ids::Incarnation;
 use cluster::watch;
-use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use redb::{Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, WriteTransaction};
 use serde::{Serialize, de::DeserializeOwned};
 use std::path::Path;
 use std::sync::Arc;
@@ -62,24 +64,19 @@ impl RedbStore {
         database.check_integrity().map_err(at)?;
         let write = begin(&database)?;
         {
-            write.open_table(LOG).map_err(failed)?;
+            let mut log = write.open_table(LOG).map_err(failed)?;
             let mut meta = write.open_table(META).map_err(failed)?;
             let version = meta.get("version").map_err(failed)?.map(|v| decode::<u32>(v.value())).transpose()?;
             match version {
-                None => {
-                    meta.insert("version", encode(&VERSION)?.as_slice()).map_err(failed)?;
-                }
-                Some(VERSION) => {}
-                // The tables are the same. But an older program would not know newer commands in the log, so the new version
-                // keeps it out.
-                Some(1..VERSION) => {
-                    meta.insert("version", encode(&VERSION)?.as_slice()).map_err(failed)?;
-                }
+                Some(1) => upgrade_first(&mut log)?,
+                None | Some(2..=VERSION) => {}
                 Some(other) => {
                     let text = format!("{} is of version {other}, this program reads versions 1 to {VERSION}", path.display());
                     return Err(StoreError(text));
                 }
             }
+            // The tables are the same. But an older program would not know newer commands in the log, so this keeps it out.
+            meta.insert("version", encode(&VERSION)?.as_slice()).map_err(failed)?;
         }
         write.commit().map_err(failed)?;
         Ok(RedbStore { database: Arc::new(database), room })
@@ -98,6 +95,23 @@ impl RedbStore {
     pub fn save_blocking(&self, batch: Batch) -> Result<(), StoreError> {
         save(&self.database, batch)
     }
+}
+
+/// Keeps the meaning of the commands in a log of version 1. The entries carry it themselves, because Raft copies them to other nodes.
+/// A later version of the store says that its program has applied the whole log with today's meaning.
+fn upgrade_first(log: &mut Table<'_, u64, &[u8]>) -> Result<(), StoreError> {
+    let mut changed = Vec::new();
+    for item in log.iter().map_err(failed)? {
+        let entry: LogEntry = decode(item.map_err(failed)?.1.value())?;
+        if entry.kind == EntryKind::Normal
+            && let Ok(mut request) = decode::<Request>(&entry.data)
+            && let Command::NodesDown { nodes } = request.command
+        {
+            request.command = Command::FirstNodesDown { nodes };
+            changed.push(LogEntry { data: encode(&request)?, ..entry });
+        }
+    }
+    changed.iter().try_for_each(|entry| log.insert(entry.index, encode(entry)?.as_slice()).map(drop).map_err(failed))
 }
 
 /// Begins a transaction that commits in two phases. After a crash, `redb` would otherwise take a damaged commit for an unfinished
@@ -178,7 +192,44 @@ impl Store for RedbStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::EntryKind;
+    use crate::raft::decode_machine;
+    use crate::raft::refound::newest;
+
+    /// Logs of random commands that a release has applied (`tests/formats/logs.sh`). `version` is that of its store.
+    #[track_caller]
+    fn reach_their_writers_state(commit: &str, version: u32) {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/formats/{commit}.logs"));
+        let logs: Vec<(Vec<u8>, Vec<Vec<u8>>, Vec<u8>)> = decode(&std::fs::read(file).unwrap()).unwrap();
+        assert!(!logs.is_empty());
+        for (number, (machine, entries, last)) in logs.into_iter().enumerate() {
+            let dir = tempfile::tempdir().unwrap();
+            let open = || RedbStore::open(&dir.path().join("raft.redb")).unwrap();
+            let entries = (2..).zip(entries).map(|(index, data)| LogEntry { index, term: 1, kind: EntryKind::Normal, data });
+            let snapshot = Some(SnapshotData { index: 1, term: 1, machine, ..SnapshotData::default() });
+            let store = open();
+            store.save_blocking(Batch { snapshot, entries: entries.collect(), ..Batch::default() }).unwrap();
+            let write = begin(&store.database).unwrap();
+            write.open_table(META).unwrap().insert("version", encode(&version).unwrap().as_slice()).unwrap();
+            write.commit().unwrap();
+            drop(store);
+            for start in 1..=2 {
+                let replayed = newest(&open().load().unwrap()).unwrap();
+                assert_eq!(replayed, decode_machine(&last).unwrap().config, "log {number} of {commit}, start {start}");
+            }
+        }
+    }
+
+    #[test]
+    fn logs_of_format_1_keep_their_meaning() {
+        reach_their_writers_state("f4a07df", 1);
+    }
+
+    #[test]
+    fn logs_of_later_releases_keep_their_meaning() {
+        for commit in ["03c99a0", "0b7413b", "661ac2e"] {
+            reach_their_writers_state(commit, 4);
+        }
+    }
     use cluster::prng::Prng;
 
     #[test]
