@@ -76,6 +76,34 @@ pub struct Findings {
     pub reach: Reach,
     /// The digest of its configuration, if it has one.
     pub digest: Option<Digest>,
+    /// Why the cluster does not continue by itself, if nodes have lost their Raft state. Only the node itself reports that.
+    #[serde(skip)]
+    pub lost_state: Option<LostState>,
+}
+
+/// Nodes have lost their Raft state, and no majority readmits them. It names the nodes, because they have no [`View`] of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LostState {
+    /// The nodes that have lost it.
+    pub lost: Vec<String>,
+    /// Why the cluster does not continue from its disks.
+    pub obstacle: Obstacle,
+    /// The node with the newest configuration, among those that answer.
+    pub newest: String,
+}
+
+/// Why a cluster does not continue from its disks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Obstacle {
+    /// This node cannot tell, because it has no disk with a configuration.
+    #[default]
+    Unknown,
+    /// These members do not answer.
+    Silent(Vec<String>),
+    /// These members still have their Raft state.
+    Stores(Vec<String>),
+    /// A disk is missing, or knows another configuration than the rest.
+    DisksDiffer,
 }
 
 /// Why a configuration change did not happen.

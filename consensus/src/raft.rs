@@ -15,6 +15,7 @@
 //! Excludes: which nodes are alive (`membership`).
 
 mod log;
+pub mod lost;
 pub mod refound;
 pub(crate) mod shape;
 mod voters;
@@ -22,11 +23,13 @@ mod voters;
 use crate::machine::{Machine, Request};
 use crate::store::{Batch, Hard, Saved, SnapshotData, Voters};
 use bytes::Bytes;
+use cluster::VecMap;
 use cluster::config::{Applied, Command, Config, Level};
 use cluster::ids::{Incarnation, NodeId};
 use cluster::node::Digest;
 use cluster::prng::Prng;
-use log::{Log, from_conf_state, from_entry, from_snapshot, hard};
+use log::{Log, from_conf_state, from_entry, from_snapshot, hard, to_snapshot};
+use lost::{OnDisks, Report};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
@@ -53,6 +56,11 @@ pub enum RaftWire {
     Request(Request),
     /// A `Request` that was forwarded once. It is not forwarded again.
     Forwarded(Request),
+    /// What the sender knows of the configuration. Nodes send this while one of them has lost its Raft state. Programs before
+    /// version 0.3.0 drop this message and the next.
+    Report(Report),
+    /// Asks for a `Report`.
+    Inquiry,
 }
 
 /// The state of Raft that the rest of the node needs.
@@ -209,6 +217,27 @@ impl RaftCore {
         let is_first = id == voter(node(id), 0);
         (!is_first && !is_current(id, &self.machine.config))
             .then(|| Command::MemoryLost { node: node(id), memory: (id >> 32) as u32 })
+    }
+
+    /// What this node knows of the configuration.
+    #[must_use]
+    pub fn report(&self, disks: &OnDisks) -> Report {
+        let memory = (self.raw.raft.id >> 32) as u32;
+        let has_store = memory == 0 || self.raw.raft.raft_log.last_index() > 0;
+        Report::new(memory, has_store.then_some(&self.machine.config), disks)
+    }
+
+    /// Begins a new log with a configuration from the disks, as [`lost::judge`] has decided. The others get it after an election.
+    pub fn refound(&mut self, config: Config, reports: &VecMap<NodeId, Report>) {
+        let Some(snapshot) = refound::with_all(config, node(self.raw.raft.id), reports) else { return };
+        // The core adopts and saves it like a snapshot from a leader, which needs no reply.
+        let mut message = Message { to: self.raw.raft.id, term: snapshot.term, ..Message::default() };
+        message.set_msg_type(MessageType::MsgSnapshot);
+        message.set_snapshot(to_snapshot(&snapshot));
+        if let Err(e) = self.raw.step(message) {
+            tracing::error!("cannot begin a new log: {e}");
+        }
+        self.raw.raft.msgs.clear();
     }
 
     /// The current status.

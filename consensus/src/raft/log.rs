@@ -38,7 +38,7 @@ pub(super) fn from_snapshot(snapshot: &Snapshot) -> SnapshotData {
     SnapshotData { index: meta.index, term: meta.term, voters, machine: snapshot.data.to_vec() }
 }
 
-fn to_snapshot(data: &SnapshotData) -> Snapshot {
+pub(super) fn to_snapshot(data: &SnapshotData) -> Snapshot {
     let mut snapshot = Snapshot { data: data.machine.clone().into(), ..Snapshot::default() };
     let meta = snapshot.mut_metadata();
     meta.index = data.index;

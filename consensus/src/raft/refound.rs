@@ -1,18 +1,20 @@
-//! Restores the cluster from one node, after a majority of the voters was lost for good.
+//! Restores the cluster from one node, after a majority of the voters was lost for good, or has lost its Raft state.
 //!
 //! Invariants:
 //! - This node keeps every entry of its log, because the lost majority may have committed it.
 //! - The new state is newer, by term and by index, than the log of any other survivor. So every survivor adopts it.
 
+use super::lost::Report;
 use super::{RaftError, decode_machine, encode_machine, voter};
 use crate::machine::{Machine, Request};
 use crate::store::{Batch, EntryKind, Hard, Saved, SnapshotData, Voters};
+use cluster::VecMap;
 use cluster::config::Config;
 use cluster::ids::{Epoch, NodeId};
 
 /// More terms and entries than the lost majority can have added on its own.
 const LEAP: u64 = 1 << 20;
-/// More terms and entries than there ever were, for a node that has lost its log.
+/// More terms and entries than there ever were in a log that was never lost.
 const FAR: u64 = 1 << 40;
 /// More epochs than the lost majority can have begun. Block versions have only 24 bits for the epoch.
 const EPOCHS: u64 = 1 << 14;
@@ -29,10 +31,38 @@ pub fn newest(saved: &Saved) -> Result<Config, RaftError> {
 
 /// Builds the saved state of a node that has lost its log, from a configuration found elsewhere.
 pub(crate) fn with_config(saved: &Saved, config: Config) -> Option<Saved> {
+    let end = beyond(&config);
     let machine = encode_machine(&Machine::new(config))?;
-    let snapshot = SnapshotData { index: FAR, term: FAR, voters: Voters::default(), machine };
-    let hard = Hard { term: FAR, ..Hard::default() };
+    let snapshot = SnapshotData { index: end, term: end, voters: Voters::default(), machine };
+    let hard = Hard { term: end, ..Hard::default() };
     Some(Saved { snapshot, hard, ..saved.clone() })
+}
+
+/// A term and an index beyond the lost log of this configuration. That log may follow an earlier loss, which was many epochs ago.
+fn beyond(config: &Config) -> u64 {
+    FAR + config.epoch.0.min(FAR) * LEAP
+}
+
+/// Skips the epochs and the ids that the lost log may have used.
+fn skip_numbers(config: &mut Config) {
+    config.epoch = Epoch(config.epoch.0 + EPOCHS);
+    let next = &mut config.next;
+    for number in [&mut next.node, &mut next.disk, &mut next.mirror, &mut next.fs] {
+        *number += NUMBERS;
+    }
+}
+
+/// Builds the beginning of a new log for all members, with the Raft states that they have reported. Its author needs a vote.
+pub(super) fn with_all(mut config: Config, me: NodeId, reports: &VecMap<NodeId, Report>) -> Option<SnapshotData> {
+    let (end, mut voters) = (beyond(&config), Voters::default());
+    for (id, node) in &mut config.nodes {
+        node.memory = reports.get(id)?.memory;
+        node.voter |= *id == me;
+        let set = if node.voter { &mut voters.voters } else { &mut voters.learners };
+        set.push(voter(*id, node.memory));
+    }
+    skip_numbers(&mut config);
+    Some(SnapshotData { index: end, term: end, voters, machine: encode_machine(&Machine::new(config))? })
 }
 
 fn machine(saved: &Saved) -> Result<Machine, RaftError> {
@@ -60,11 +90,7 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
     }
     config.go_on_with(me);
     config.nodes.entry(me).and_modify(|node| node.memory = saved.memory);
-    config.epoch = Epoch(config.epoch.0 + EPOCHS);
-    let next = &mut config.next;
-    for number in [&mut next.node, &mut next.disk, &mut next.mirror, &mut next.fs] {
-        *number += NUMBERS;
-    }
+    skip_numbers(config);
     let last = saved.entries.last().map_or(0, |entry| entry.index).max(saved.snapshot.index);
     let (index, term) = (last + LEAP, saved.hard.term + LEAP);
     let machine = encode_machine(&machine).ok_or_else(|| RaftError("it cannot be written".into()))?;

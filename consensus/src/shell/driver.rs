@@ -14,18 +14,19 @@
 
 use crate::machine::{Machine, REQUESTS_MAX, Request};
 use crate::membership::{Input, Membership, Output, Wire, voters_wanted};
+use crate::raft::lost::{OnDisks, Report, Verdict, judge};
 use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work, digest};
 use crate::store::{Batch, Store, StoreError};
 use cluster::Timing;
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
-use cluster::node::{Cluster, Findings, Layer, ProposeError, View};
+use cluster::node::{Cluster, Findings, Layer, LostState, ProposeError, View};
 use cluster::roll::{PeerAddr, Roll};
 use cluster::shell::clock::Clock;
 use cluster::time::Instant;
 use cluster::transport::{Channel, Message, Peer, PeerWatcher, Receiver, Transport};
 use cluster::watch;
-use cluster::{BoxFuture, VecMap};
+use cluster::{BoxFuture, VecMap, VecSet};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -42,6 +43,8 @@ const RAFT_QUEUE_MAX: usize = 1024;
 const RAFT_BATCH_MAX: usize = 64;
 /// Ticks of the membership core per heartbeat.
 const TICKS_PER_HEARTBEAT: u32 = 4;
+/// A node counts as silent when it has missed this many reports.
+const REPORTS_MISSED: u32 = 5;
 
 /// The parts and settings of a node.
 pub struct Options {
@@ -53,6 +56,8 @@ pub struct Options {
     pub peers: VecMap<NodeId, PeerAddr>,
     /// The store that holds the node's Raft state.
     pub store: Arc<dyn Store>,
+    /// What the node's disks know, in case the store has lost its state.
+    pub disks: OnDisks,
     /// The transport for messages to other nodes.
     pub transport: Arc<dyn Transport>,
     /// The clock that times leases and heartbeats.
@@ -95,6 +100,7 @@ struct Shared {
     view: watch::Sender<Arc<View>>,
     /// The index of the last applied entry, with the configuration after it.
     applied: Mutex<Option<(u64, Arc<Config>)>>,
+    lost_state: Mutex<Option<LostState>>,
     leader: watch::Sender<Option<NodeId>>,
     failed: watch::Sender<Option<String>>,
     lease_until: AtomicU64,
@@ -128,7 +134,7 @@ enum ToRaft {
 /// # Errors
 /// If its saved state cannot be read.
 pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
-    let Options { me, addr, peers, store, transport, clock, seed, timing } = options;
+    let Options { me, addr, peers, store, disks, transport, clock, seed, timing } = options;
     timing.check().map_err(StartError::Timing)?;
     let saved = store.load()?;
     let life = Incarnation(saved.incarnation.0 + 1);
@@ -149,6 +155,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         membership: Mutex::new(membership),
         view: watch::Sender::new(Arc::new(view)),
         applied: Mutex::new(None),
+        lost_state: Mutex::new(None),
         leader: watch::Sender::new(None),
         failed: watch::Sender::new(None),
         lease_until: AtomicU64::new(0),
@@ -173,6 +180,8 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         saving_since: Instant(0),
         last_epoch: Epoch(0),
         next_reintroduction: Instant(0),
+        disks,
+        reports: VecMap::new(),
     };
     node.tasks.lock().push(tokio::spawn(task.run(life)));
     Ok(node)
@@ -258,7 +267,8 @@ impl Cluster for ClusterNode {
     fn findings(&self) -> Findings {
         let reach = self.shared.membership.lock().reach(self.now());
         let applied = self.shared.applied.lock().clone();
-        Findings { reach, digest: applied.and_then(|(index, config)| digest(&config, index)) }
+        let lost_state = self.shared.lost_state.lock().clone();
+        Findings { reach, digest: applied.and_then(|(index, config)| digest(&config, index)), lost_state }
     }
 
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>> {
@@ -533,6 +543,9 @@ struct RaftTask {
     last_epoch: Epoch,
     /// When this node next asks to become a voter again, if it has lost its Raft state.
     next_reintroduction: Instant,
+    disks: OnDisks,
+    /// The last report of each other node, and when it came.
+    reports: VecMap<NodeId, (Report, Instant)>,
 }
 
 /// The purpose of a batch.
@@ -620,12 +633,47 @@ impl RaftTask {
     /// Asks the cluster to admit this node as a new voter, if the node has lost its Raft state.
     fn reintroduce(&mut self) {
         let now = self.shared.clock.now();
-        if now >= self.next_reintroduction
-            && let Some(command) = self.core.reintroduction()
-        {
-            self.next_reintroduction = now + self.shared.timing.retry;
+        if now < self.next_reintroduction {
+            return;
+        }
+        self.next_reintroduction = now + self.shared.timing.retry;
+        self.reports.retain(|_, (_, came)| now.since(*came) < self.shared.timing.retry * REPORTS_MISSED);
+        let lost_state = self.compare_reports();
+        *self.shared.lost_state.lock() = lost_state;
+        if let Some(command) = self.core.reintroduction() {
             self.shared.propose_unanswered(command);
         }
+    }
+
+    /// While any node has lost its Raft state, sends this node's report and judges all reports.
+    fn compare_reports(&mut self) -> Option<LostState> {
+        let (me, own) = (self.shared.me, self.core.report(&self.disks));
+        let others = self.reports.iter().map(|(node, (report, _))| (*node, report.clone()));
+        let reports: VecMap<NodeId, Report> = others.chain([(me, own.clone())]).collect();
+        if !reports.values().any(Report::is_lost) {
+            return None;
+        }
+        let stored = &self.core.machine().config;
+        let first_known = self.shared.peers.keys().filter(|_| stored.nodes.is_empty());
+        let known: VecSet<NodeId> = stored.nodes.keys().chain(first_known).chain(reports.keys()).copied().collect();
+        self.send(known.into_iter().filter(|node| *node != me).map(|node| (node, RaftWire::Report(own.clone()))).collect());
+        let config = if stored.nodes.is_empty() { self.disks.config.as_ref() } else { Some(stored) };
+        match judge(config, &reports) {
+            Verdict::Wait(lost_state) => return Some(lost_state),
+            Verdict::Refound(first) if first == me => {
+                tracing::warn!("no node has a usable raft.redb, and all disks agree: the cluster continues from the disks");
+                self.core.refound(self.disks.config.clone()?, &reports);
+            }
+            Verdict::Refound(_) | Verdict::Readmit => {}
+        }
+        None
+    }
+
+    /// Whether a request must wait. A node whose disks know more than this store would forget that if this store readmitted it.
+    fn holds_back(&self, command: &Command) -> bool {
+        let knows_more = |(report, _): &(Report, Instant)| report.revision() > Some(self.core.machine().config.revision());
+        matches!(command, Command::MemoryLost { node, .. } if self.reports.get(node).is_some_and(knows_more))
+            || self.shared.membership.lock().holds_back(command)
     }
 
     fn saved(&mut self, what: Saved) {
@@ -646,7 +694,7 @@ impl RaftTask {
     fn take(&mut self, input: ToRaft) {
         match input {
             ToRaft::Message(_, RaftWire::Request(request) | RaftWire::Forwarded(request))
-                if self.shared.membership.lock().holds_back(&request.command) => {}
+                if self.holds_back(&request.command) => {}
             ToRaft::Message(from, RaftWire::Raft(bytes)) => self.core.step(from, &bytes),
             ToRaft::Message(from, RaftWire::Request(request)) => {
                 // A node may only send its own requests, and only the leader's own membership may declare nodes dead.
@@ -667,6 +715,8 @@ impl RaftTask {
                     self.core.propose(&request);
                 }
             }
+            ToRaft::Message(from, RaftWire::Report(report)) => drop(self.reports.insert(from, (report, self.shared.clock.now()))),
+            ToRaft::Message(from, RaftWire::Inquiry) => self.send(vec![(from, RaftWire::Report(self.core.report(&self.disks)))]),
             ToRaft::Propose(request) => {
                 self.core.propose(&request);
             }

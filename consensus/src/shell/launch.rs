@@ -53,7 +53,7 @@ pub enum LaunchError {
 /// # Errors
 /// If the sockets cannot be bound or the state cannot be used.
 pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -> Result<Running, LaunchError> {
-    let StateDir { identity, store, peers, lock } = state;
+    let StateDir { identity, store, peers, disks, lock } = state;
     let life = store.load().map_err(StartError::from)?.incarnation;
     let lacks_room = store.wait_for_room();
     let join = JoinServer::new(identity.timing);
@@ -74,6 +74,7 @@ pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -
         addr: Some(addr.unwrap_or_else(|| identity.addr.clone())),
         peers,
         store: Arc::new(store),
+        disks,
         transport: transport.clone(),
         clock: Arc::new(BootClock::default()),
         seed: u64::from_le_bytes(random()?),

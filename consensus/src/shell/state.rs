@@ -16,10 +16,11 @@ use super::identity::{Contact, Identity, IdentityError, JoinToken, NodeKey, rand
 use super::integrity;
 use super::redb_store::RedbStore;
 use crate::raft::bootstrap;
+use crate::raft::lost::OnDisks;
 use crate::raft::refound::{is_outdated, newest, others_vote};
 use crate::store::{Batch, Store, StoreError};
 use cluster::config::{Applied, Command, Config};
-use cluster::ids::{Epoch, Incarnation, NodeId};
+use cluster::ids::{Incarnation, NodeId};
 use cluster::roll::{PeerAddr, Roll};
 use cluster::{Timing, VecMap};
 use nix::fcntl::{Flock, FlockArg};
@@ -114,6 +115,8 @@ pub struct StateDir {
     pub store: RedbStore,
     /// The members, for use while the store has no configuration.
     pub peers: VecMap<NodeId, PeerAddr>,
+    /// What the disks know, after [`StateDir::check_memory`].
+    pub disks: OnDisks,
     /// Keeps other daemons out.
     pub lock: StateLock,
 }
@@ -187,7 +190,7 @@ pub fn open(dir: &Path) -> Result<StateDir, StateError> {
     }
     let store = if file.exists() { RedbStore::open(&file)? } else { begin_memory(dir)? };
     let peers = identity.members.clone();
-    Ok(StateDir { identity, store, peers, lock })
+    Ok(StateDir { identity, store, peers, disks: OnDisks::default(), lock })
 }
 
 /// Creates an empty store, with which the node becomes a new voter. Keeps an existing store beside it, as `raft.redb.old`.
@@ -210,12 +213,11 @@ impl StateDir {
     /// Checks whether the store is the newest one that this node had. A voter with an old store would break promises that the
     /// store does not record. So the node begins with an empty store, as a new voter.
     ///
-    /// `seen` is the newest epoch on the node's disks, which take part in an epoch only when the store has recorded it. `kept`
-    /// is the configuration that they carry.
-    ///
     /// # Errors
     /// If no other node could let this one back in, or the store cannot be read or made.
-    pub fn check_memory(mut self, dir: &Path, seen: Epoch, kept: Option<&Config>) -> Result<StateDir, StateError> {
+    pub fn check_memory(mut self, dir: &Path, disks: OnDisks) -> Result<StateDir, StateError> {
+        self.disks = disks;
+        let (seen, kept) = (self.disks.epoch, self.disks.config.as_ref());
         let saved = self.store.load()?;
         let me = self.identity.node;
         let known = newest(&saved).ok();
@@ -395,6 +397,12 @@ mod tests {
         (saved, [crashed, std::fs::read(dir.join("raft.redb")).unwrap()])
     }
 
+    fn carrying(config: &Config) -> OnDisks {
+        let mut disks = OnDisks::default();
+        disks.config = Some(config.clone());
+        disks
+    }
+
     /// Opens a store with these bytes. Returns its contents, or `None` if it was put aside.
     fn reopen(dir: &Path, bytes: &[u8]) -> Option<Saved> {
         std::fs::write(dir.join("raft.redb"), bytes).unwrap();
@@ -420,7 +428,7 @@ mod tests {
                 assert_eq!(reopen(dir.path(), &good[..length]), None, "cut to {length} bytes");
             }
         }
-        let lost = open(dir.path()).unwrap().check_memory(dir.path(), Epoch(0), newest(&saved).ok().as_ref());
+        let lost = open(dir.path()).unwrap().check_memory(dir.path(), carrying(&newest(&saved).unwrap()));
         assert!(matches!(lost, Err(StateError::Forgotten(_))), "no other node can let the only voter back in");
     }
 
@@ -429,7 +437,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let own = newest(&store_with_a_vote(dir.path()).0).unwrap();
         let later = Config { epoch: own.epoch.next(), ..own.clone() };
-        let start = |kept: &Config| open(dir.path()).unwrap().check_memory(dir.path(), Epoch(0), Some(kept)).map(drop);
+        let start = |kept: &Config| open(dir.path()).unwrap().check_memory(dir.path(), carrying(kept)).map(drop);
         assert!(start(&own).is_ok() && matches!(start(&later), Err(StateError::Outdated(_))));
         let survivor = crate::shell::survivor::Survivor::find(dir.path(), Some(later.clone())).unwrap();
         assert!(survivor.has_forgotten && survivor.config == later);

@@ -5,12 +5,40 @@
 //! - The previous state is kept beside the new one.
 
 use super::state::{StateDir, StateError, io, open};
+use crate::raft::RaftWire;
+use crate::raft::lost::Report;
 use crate::raft::refound::{newest, refound, with_config};
 use crate::store::{Saved, Store};
 use cluster::config::Config;
 use cluster::ids::NodeId;
+use cluster::shell::transport::{QuicOptions, QuicTransport};
+use cluster::{BoxFuture, Channel, Message, Peer, Receiver, Roll, Transport, VecMap};
+use parking_lot::Mutex;
 use std::fs::File;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often a silent node is asked for its report.
+const INQUIRIES: u32 = 12;
+const INQUIRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// The reports of the nodes that have answered.
+pub type Reports = VecMap<NodeId, Report>;
+
+#[derive(Default)]
+struct Heard(Mutex<Reports>);
+
+impl Receiver for Heard {
+    fn receive(&self, from: Peer, message: Message) {
+        if let Ok(RaftWire::Report(report)) = postcard::from_bytes(&message.head) {
+            self.0.lock().insert(from.node, report);
+        }
+    }
+
+    fn session_ended(&self, _: NodeId) {}
+}
 
 /// A stopped node that can continue the cluster.
 pub struct Survivor {
@@ -45,6 +73,32 @@ impl Survivor {
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.state.identity.node
+    }
+
+    /// Asks running nodes what they know of the configuration. Programs before version 0.3.0 do not answer.
+    ///
+    /// # Errors
+    /// If the node's own address `listen` cannot be bound.
+    pub fn inquire<'a>(&'a self, listen: SocketAddr, nodes: &'a [NodeId]) -> BoxFuture<'a, std::io::Result<Reports>> {
+        Box::pin(async move {
+            // A higher incarnation would be that of the next daemon, and the others would see it end.
+            let (me, incarnation, identity) = (self.node(), self.saved.incarnation, &self.state.identity);
+            let options = QuicOptions { me, incarnation, listen, identity: identity.tls(), join: None, timing: identity.timing };
+            let (transport, heard) = (QuicTransport::start(options).await?, Arc::new(Heard::default()));
+            transport.register(Channel::Raft, heard.clone());
+            transport.configure(incarnation, &Roll::from(&self.config));
+            let inquiry = Message::new(postcard::to_allocvec(&RaftWire::Inquiry).map_err(std::io::Error::other)?);
+            for _ in 0..INQUIRIES {
+                let silent: Vec<&NodeId> = nodes.iter().filter(|node| !heard.0.lock().contains_key(node)).collect();
+                if silent.is_empty() {
+                    break;
+                }
+                silent.into_iter().for_each(|node| transport.send(*node, Channel::Raft, inquiry.clone()));
+                tokio::time::sleep(INQUIRY_PAUSE).await;
+            }
+            transport.shutdown().await;
+            Ok(heard.0.lock().clone())
+        })
     }
 
     /// Makes the node the only voter. Returns the path of its previous state.

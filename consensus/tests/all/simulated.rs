@@ -3,10 +3,13 @@
 use bytes::Bytes;
 use cluster::Timing;
 use cluster::config::{Applied, Command};
-use cluster::node::{Cluster, Layer, ProposeError, View};
+use cluster::node::{Cluster, Layer, Obstacle, ProposeError, View};
 use cluster::testing::{Rng, SimClock, SimNet};
-use cluster::{Channel, Config, Epoch, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Transport, VecMap, VecSet, watch};
+use cluster::{
+    Channel, Config, Epoch, Incarnation, Message, MirrorId, NodeId, Peer, PeerAddr, Receiver, Transport, VecMap, VecSet, watch,
+};
 use consensus::raft::bootstrap;
+use consensus::raft::lost::OnDisks;
 use consensus::shell::driver::{ClusterNode, Options, start};
 use consensus::store::{Batch, MemoryStore, Store};
 use parking_lot::Mutex;
@@ -65,6 +68,7 @@ struct World {
     full: BTreeMap<u32, watch::Sender<bool>>,
     net: SimNet,
     stores: BTreeMap<u32, Arc<MemoryStore>>,
+    disks: BTreeMap<u32, OnDisks>,
     nodes: BTreeMap<u32, Arc<ClusterNode>>,
     clocks: BTreeMap<u32, SimClock>,
     lives: BTreeMap<u32, u64>,
@@ -86,6 +90,7 @@ impl World {
             full: BTreeMap::new(),
             net: SimNet::new(seed),
             stores: BTreeMap::from([(1, store)]),
+            disks: BTreeMap::new(),
             nodes: BTreeMap::new(),
             clocks: BTreeMap::new(),
             lives: BTreeMap::new(),
@@ -131,6 +136,7 @@ impl World {
         let node = start(Options {
             me: NodeId(id),
             addr: None,
+            disks: self.disks.get(&id).cloned().unwrap_or_default(),
             peers: self.stores.keys().map(|id| (NodeId(*id), peer(*id))).collect(),
             store: if self.slow {
                 Arc::new(SlowStore { inner: Arc::clone(&self.stores[&id]), rng: Mutex::new(Rng::new(u64::from(id))) })
@@ -195,6 +201,41 @@ impl World {
         let memory = Batch { memory: Some(*life as u32), incarnation: Some(Incarnation(*life)), ..Batch::default() };
         store.save(memory).await.unwrap();
         self.stores.insert(id, store);
+    }
+
+    /// Kills all nodes. Those in `with_disks` lose their stores, and have the last configuration on one disk each.
+    async fn keep_only_disks(&mut self, with_disks: &[u32]) -> Arc<Config> {
+        for id in with_disks {
+            let disk = Command::DiskAdd { node: NodeId(*id), uuid: [*id as u8; 16], blocks: 1 << 20 };
+            self.nodes[&1].propose(disk).await.unwrap();
+        }
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let config = self.view(1).unwrap().config.clone();
+        Vec::from_iter(self.nodes.keys().copied()).into_iter().for_each(|id| self.kill(id, true));
+        for id in with_disks {
+            self.forget(*id).await;
+            self.disks.insert(*id, OnDisks::default());
+            self.disks.get_mut(id).unwrap().add([*id as u8; 16], config.epoch, MirrorId(0), Some(Config::clone(&config)));
+        }
+        config
+    }
+
+    /// Lets the running nodes try for a while. None may enter. Returns the obstacle that a node reports.
+    async fn waits(&self, id: u32) -> Obstacle {
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        assert!(self.view(id).unwrap().config.nodes.is_empty(), "{}", self.dump());
+        self.nodes[&id].findings().lost_state.unwrap().obstacle
+    }
+
+    /// Copies the store of a node, and then begins two epochs.
+    async fn backup(&mut self, id: u32) -> Arc<MemoryStore> {
+        let backup = Arc::new(MemoryStore::with(self.stores[&id].load().unwrap()));
+        let other = id % 3 + 1;
+        self.kill(other, true);
+        self.settled(self.nodes.len()).await;
+        self.start(other);
+        self.settled(self.nodes.len()).await;
+        backup
     }
 
     fn view(&self, id: u32) -> Option<Arc<View>> {
@@ -289,6 +330,53 @@ async fn nodes_without_raft_state_rejoin() {
         world.settled(3).await;
         world.until("it votes again", |w| w.nodes.values().all(|node| node.quorums() == [(1..=3).map(NodeId).collect()])).await;
     }
+}
+
+/// n1 is a witness with an old store. The second round meets a store from after the first loss.
+#[tokio::test(start_paused = true)]
+async fn the_disks_continue_once_all_answer() {
+    let mut world = World::of(19, 4).await;
+    for _ in 0..2 {
+        let backup = world.backup(1).await;
+        let before = world.keep_only_disks(&[2, 3, 4]).await;
+        world.stores.insert(1, backup);
+        (2..=4).for_each(|id| world.start(id));
+        assert_eq!(world.waits(2).await, Obstacle::Silent(vec!["n1".into()]));
+        world.start(1);
+        world.until("n1 follows", |w| w.view(1).unwrap().epoch() > before.epoch).await;
+        world.settled(4).await;
+        assert!(world.nodes.values().all(|node| node.view().borrow().config.disks == before.disks));
+        world.until("no node reports it", |w| w.nodes.values().all(|node| node.findings().lost_state.is_none())).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn crashes_do_not_stop_a_new_log() {
+    for crash_ms in (0..2500).step_by(125) {
+        let mut world = World::of(crash_ms, 3).await;
+        let before = world.keep_only_disks(&[1, 2, 3]).await;
+        (1..=3).for_each(|id| world.start(id));
+        tokio::time::sleep(Duration::from_millis(crash_ms)).await;
+        let victims = if crash_ms % 250 == 0 { 1..=1 } else { 1..=3 };
+        victims.clone().for_each(|id| world.kill(id, true));
+        victims.for_each(|id| world.start(id));
+        world.settled(3).await;
+        assert!(world.nodes.values().all(|node| node.view().borrow().config.disks == before.disks));
+    }
+}
+
+/// The two witnesses elect a leader, whose configuration lacks what the disk has seen since.
+#[tokio::test(start_paused = true)]
+async fn old_stores_readmit_no_newer_disk() {
+    let mut world = World::of(20, 3).await;
+    let backups = [(2, Arc::new(MemoryStore::with(world.stores[&2].load().unwrap()))), (3, world.backup(3).await)];
+    for _ in 0..4 {
+        world.backup(1).await;
+    }
+    world.keep_only_disks(&[1]).await;
+    world.stores.extend(backups);
+    (1..=3).for_each(|id| world.start(id));
+    assert_eq!(world.waits(1).await, Obstacle::Stores(vec!["n2".into(), "n3".into()]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -701,6 +789,7 @@ async fn a_failing_store_stops_the_node() {
     let node = start(Options {
         me: NodeId(1),
         addr: None,
+        disks: OnDisks::default(),
         peers: VecMap::new(),
         store: Arc::new(store),
         transport: net.endpoint(NodeId(1), Incarnation(1)),

@@ -4,6 +4,7 @@ use super::labels;
 use super::labels::Labels;
 use crate::settings::Settings;
 use cluster::config::Config;
+use consensus::raft::lost::OnDisks;
 use mirror::format::read_label;
 use mirror::{BlockDevice, FileDevice, MirrorOptions, OpenDisk, config_copy};
 use node::Device;
@@ -41,8 +42,8 @@ pub(crate) struct Opened {
     pub moved: Vec<String>,
     /// Messages about disks that work, but not as they should.
     pub warnings: Vec<String>,
-    /// The newest configuration that the disks carry.
-    pub config: Option<Config>,
+    /// What the disks know of the configuration.
+    pub on_disks: OnDisks,
 }
 
 /// Opens the disks. A disk that is not opened here is missing until the next start. So this waits a while: when the machine
@@ -87,8 +88,8 @@ pub(crate) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wa
     for (name, replay) in replays {
         match replay.await.unwrap_or_else(|e| Err(e.to_string())) {
             Ok((device, config)) => {
+                opened.on_disks.add(device.uuid, device.disk.epoch(), device.disk.newest_mirror(), config);
                 opened.devices.push(device);
-                opened.config = opened.config.into_iter().chain(config).max_by_key(Config::revision);
             }
             Err(why) => opened.unusable.push((name, why)),
         }

@@ -120,10 +120,8 @@ async fn wait_for_address(listen: SocketAddr, has_holders: bool) -> Outcome<()> 
 
 /// This comes after the disks are open and their logs replayed, so that no node waits for this node's copies before it has them.
 async fn join_cluster(state: StateDir, settings: &Settings, listen: SocketAddr, opened: &Opened) -> Outcome<Arc<Running>> {
-    let seen = opened.devices.iter().map(|device| device.disk.epoch()).max().unwrap_or_default();
-    let state = state
-        .check_memory(&settings.state_dir, seen, opened.config.as_ref())
-        .context(|| "cannot use the state directory".into())?;
+    let state =
+        state.check_memory(&settings.state_dir, opened.on_disks.clone()).context(|| "cannot use the state directory".into())?;
     Ok(Arc::new(launch::launch(state, listen, Some(listen.to_string())).await.context(|| "cannot start".into())?))
 }
 

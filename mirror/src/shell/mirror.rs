@@ -19,7 +19,9 @@ use crate::shell::tasks::Tasks;
 use crate::shell::{clear, full, recovery, resync, scrub};
 use cluster::config::{Level, MemberState};
 use cluster::ids::hex;
-use cluster::{BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, NodeId, Peer, Receiver, VecMap, View};
+use cluster::{
+    BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, MirrorId, NodeId, Peer, Receiver, VecMap, View,
+};
 use parking_lot::Mutex;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -71,6 +73,12 @@ impl OpenDisk {
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.core.as_ref().map_or(Epoch(0), |core| core.label().epoch)
+    }
+
+    /// The newest mirror that may have blocks on the disk; 0 if that is unknown.
+    #[must_use]
+    pub fn newest_mirror(&self) -> MirrorId {
+        self.core.as_ref().map_or(MirrorId(0), |core| core.label().newest)
     }
 
     /// Opens a disk of a cluster. Damage is not an error here: the mirror layer reports it when it gets the disk.

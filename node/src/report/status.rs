@@ -512,7 +512,8 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         status.problems.push(Problem { code: "blocks_lost".into(), level: Level::Bad, what, action });
     }
     if !current {
-        outside::describe(&mut status, facts.is_starting);
+        let lost_state = facts.findings.get(&view.me).and_then(|own| own.lost_state.as_ref());
+        outside::describe(&mut status, facts.is_starting, lost_state);
     }
     agreement::describe(&mut status, view, facts);
     problems(view, facts, &lost, &mut status.problems);

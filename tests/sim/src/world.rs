@@ -17,6 +17,7 @@ use cluster::roll::Roll;
 use cluster::testing::{Gate, NetOptions, Rng, SimNet};
 use cluster::{Cluster, Config, DiskId, Epoch, FsId, Incarnation, Layer, NodeId, ProposeError};
 use consensus::membership::voters_of;
+use consensus::raft::lost::OnDisks;
 use consensus::raft::refound::{is_outdated, newest};
 use consensus::raft::{Quorum, bootstrap};
 use consensus::shell::driver::{self, ClusterNode};
@@ -216,6 +217,7 @@ impl World {
             addr: None,
             peers: n.roll.nodes.clone(),
             store: Arc::clone(&n.store) as Arc<dyn Store>,
+            disks: OnDisks::default(),
             transport: super::planted::transport(self.planted, self.net.endpoint(n.id, Incarnation(n.lives))),
             clock: Arc::new(n.clock.clone()),
             seed,

@@ -1,11 +1,12 @@
-//! `pulsar recover`: continues the cluster from one node, when a majority of its voters is lost for good.
+//! `pulsar recover`: continues the cluster from one node, when a majority of its voters is lost for good or has lost its state.
 
 use super::Place;
 use crate::setup::small_runtime;
 use clap::Args;
 use cluster::config::{Config, MemberState, MirrorInfo};
 use cluster::{BLOCK_SIZE, NodeId};
-use consensus::shell::survivor::Survivor;
+use consensus::raft::lost::Report;
+use consensus::shell::survivor::{Reports, Survivor};
 use daemon::mounts::loss_notes::Note;
 use daemon::settings::Settings;
 use mirror::{FileDevice, config_copy};
@@ -27,14 +28,21 @@ pub(super) struct RecoverArgs {
     accept_loss: bool,
 }
 
-/// Other voters whose daemons accept a connection.
+/// Other nodes whose daemons accept a connection.
 fn alive(config: &Config, me: NodeId) -> Vec<NodeId> {
     let answers = |addr: &str| {
         let found = addr.to_socket_addrs().into_iter().flatten().next();
         found.is_some_and(|addr| TcpStream::connect_timeout(&addr, ANSWER_MAX).is_ok())
     };
-    let others = config.nodes.iter().filter(|(id, node)| **id != me && node.voter);
+    let others = config.nodes.iter().filter(|(id, _)| **id != me);
     others.filter(|(_, node)| answers(&node.addr)).map(|(id, _)| *id).collect()
+}
+
+/// The running nodes with a Raft state that could continue the cluster. A node that gives no report counts.
+fn voting(alive: &[NodeId], reports: &Reports, me: &Survivor) -> Vec<NodeId> {
+    let stored: Vec<NodeId> = alive.iter().copied().filter(|id| !reports.get(id).is_some_and(Report::is_lost)).collect();
+    let is_old = |id| reports.get(id).is_some_and(|report| report.revision() < Some(me.config.revision()));
+    if me.has_forgotten && stored.iter().all(is_old) { Vec::new() } else { stored }
 }
 
 /// Describes how much of each file system has no current copy on this node.
@@ -80,17 +88,30 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     if node.has_forgotten {
         say!("Its file raft.redb is lost or old, so this state comes from its disks.");
     }
-    let names: Vec<String> = alive.iter().map(|id| node_name(&config, *id)).collect();
+    let reports = if alive.is_empty() {
+        Reports::new()
+    } else {
+        // Without its address this node hears nothing, and counts every running voter.
+        small_runtime()?.block_on(node.inquire(settings.address()?, &alive)).unwrap_or_default()
+    };
+    let names = |nodes: &[NodeId]| Vec::from_iter(nodes.iter().map(|id| node_name(&config, *id))).join(", ");
+    let mut voting = voting(&alive, &reports, &node);
+    voting.retain(|id| config.nodes[id].voter);
     let votes_here = usize::from(!node.has_forgotten && config.nodes.get(&me).is_some_and(|node| node.voter));
     if voters == 1 && votes_here == 1 {
         return Err(Failure::new("this node is already the only voter and needs no recovery: run 'pulsar start'"));
     }
-    if alive.len() + votes_here > voters / 2 {
-        let text = format!("with {} and this node, the cluster has its majority: run 'pulsar start' here", names.join(", "));
+    if voting.len() + votes_here > voters / 2 {
+        let text = format!("with {} and this node, the cluster has its majority: run 'pulsar start' here", names(&voting));
         return Err(Failure::new(text));
     }
-    if !names.is_empty() {
-        say!("Also running: {}. Recover on the node that knows the newest epoch; the others then follow it.", names.join(", "));
+    let newest = reports.iter().max_by_key(|(_, report)| report.revision());
+    if let Some((id, _)) = newest.filter(|(_, report)| node.has_forgotten && report.revision() > Some(config.revision())) {
+        let name = node_name(&config, *id);
+        return Err(Failure::new(format!("{name} knows a later state: run 'pulsar stop' and 'pulsar recover' there")));
+    }
+    if !alive.is_empty() {
+        say!("Also running: {}. Recover on the node that knows the newest epoch; the others then follow it.", names(&alive));
     }
     let missing = missing(&config, me);
     if missing.is_empty() {
@@ -111,7 +132,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     let kept = node.go_on_alone().context(|| "cannot continue with this node alone; nothing was changed".into())?;
     say!("This node is now the only voter. Its previous state is in {}.", kept.display());
     say!(
-        "Next: 'pulsar start', then 'pulsar node remove NAME --accept-loss' for each lost node, then 'pulsar token' for new ones."
+        "Next: 'pulsar start'. Running nodes then rejoin. Run 'pulsar node remove NAME --accept-loss' for each lost node, then 'pulsar token' for new ones."
     );
     if !missing.is_empty() {
         say!(

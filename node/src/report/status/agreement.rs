@@ -96,7 +96,7 @@ mod tests {
 
     fn reach(reached: &[u32], lost: &[u32]) -> Findings {
         let set = |nodes: &[u32]| nodes.iter().copied().map(NodeId).collect();
-        Findings { reach: Reach { reached: set(reached), lost: set(lost), ..Reach::default() }, digest: None }
+        Findings { reach: Reach { reached: set(reached), lost: set(lost), ..Reach::default() }, ..Findings::default() }
     }
 
     fn problem(view: &View, findings: impl IntoIterator<Item = Findings>, code: &str) -> Option<Problem> {

@@ -1,6 +1,7 @@
-//! The report of a node outside the majority: it is either starting, or cut off.
+//! The report of a node outside the majority: it is starting or cut off, or too many nodes have lost their Raft state.
 
 use super::{Level, Problem, Status, answer, list};
+use cluster::node::{LostState, Obstacle};
 
 impl Status {
     /// Why the report is not `current`, as the end of a sentence about the node.
@@ -11,8 +12,12 @@ impl Status {
 }
 
 /// Replaces the three answers, which this node cannot know, and adds the reason as a problem.
-pub(super) fn describe(status: &mut Status, is_starting: bool) {
-    let (state, writes, problem) = if is_starting {
+pub(super) fn describe(status: &mut Status, is_starting: bool, lost: Option<&LostState>) {
+    // The other obstacles also occur for a moment while the nodes start.
+    let lost = lost.filter(|lost| !is_starting || lost.obstacle == Obstacle::DisksDiffer);
+    let (state, writes, problem) = if let Some(lost) = lost {
+        ("outside a majority", "no: reads and writes wait until the cluster has a configuration again", state_lost(lost))
+    } else if is_starting {
         ("starting", "not yet on this node: reads and writes wait until it has entered the cluster", starting(status))
     } else {
         let writes = "not on this node: reads and writes wait until it rejoins the cluster, and then continue without a remount";
@@ -34,6 +39,28 @@ fn starting(status: &Status) -> Problem {
     }
 }
 
+fn state_lost(LostState { lost, obstacle, newest }: &LostState) -> Problem {
+    let cause = format!("raft.redb on {} was lost, damaged or older than the disks", list(lost));
+    let recover =
+        format!("on {newest}, run 'pulsar stop', 'pulsar recover --accept-loss' and 'pulsar start'; the others then rejoin");
+    let (what, action) = match obstacle {
+        Obstacle::Unknown => (
+            "this node has lost its raft.redb, and no majority has readmitted it".into(),
+            "run 'pulsar status' on a node with disks; if all is well there, check the network between the nodes".into(),
+        ),
+        Obstacle::Silent(nodes) => (
+            format!("{cause}, and there is no answer from {}", list(nodes)),
+            format!(
+                "start pulsard 0.3.0 or later on {}, and check the network; only if that is impossible and no majority runs elsewhere: {recover}",
+                list(nodes)
+            ),
+        ),
+        Obstacle::Stores(nodes) => (format!("{cause}, and the cluster cannot continue with that of {}", list(nodes)), recover),
+        Obstacle::DisksDiffer => (format!("{cause}, and the disks do not all carry the same configuration"), recover),
+    };
+    Problem { code: "state_lost".into(), level: Level::Bad, what, action }
+}
+
 fn cut_off(status: &Status) -> Problem {
     let voters: Vec<&str> = status.nodes.iter().filter(|node| node.voter).map(|node| &*node.name).collect();
     Problem {
@@ -48,6 +75,25 @@ fn cut_off(status: &Status) -> Problem {
 mod tests {
     use crate::report::status::{Facts, assess};
     use crate::testing::{three, view};
+    use cluster::node::{Findings, LostState, Obstacle};
+
+    #[test]
+    fn status_names_the_node_for_recover() {
+        let problems = |obstacle, is_starting| {
+            let lost = LostState { lost: vec!["a".into(), "b".into()], obstacle, newest: "b".into() };
+            let findings = [(cluster::NodeId(1), Findings { lost_state: Some(lost), ..Findings::default() })].into();
+            assess(&view(cluster::Config::default()), &Facts { findings, is_starting, ..Facts::default() }).problems
+        };
+        let silent = || Obstacle::Silent(vec!["c".into()]);
+        assert_eq!(problems(silent(), true)[0].code, "daemon_starting");
+        for (found, cause) in
+            [(problems(silent(), false), "no answer from c"), (problems(Obstacle::DisksDiffer, true), "the same")]
+        {
+            assert_eq!(Vec::from_iter(found.iter().map(|problem| &*problem.code)), ["state_lost"]);
+            assert!(found[0].what.starts_with("raft.redb on a, b") && found[0].what.contains(cause), "{found:?}");
+            assert!(found[0].action.contains("on b, run 'pulsar stop', 'pulsar recover"), "{found:?}");
+        }
+    }
 
     #[test]
     fn a_starting_node_is_not_cut_off() {

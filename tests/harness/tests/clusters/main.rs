@@ -38,6 +38,7 @@ mod quotas;
 mod reach;
 mod requests;
 mod restarts;
+mod restored;
 mod rounds;
 mod salvage;
 mod second_site;

@@ -56,6 +56,19 @@ fn interrupted_mount_leaves_no_mount() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn status_shows_the_build_of_each_node() {
+    let cluster = RealCluster::up(&Options::default());
+    let own = on_first(&cluster, "\"$P\" --version");
+    let build = own.trim().strip_prefix("pulsar ").expect("the program's name");
+    let named = |node: &serde_json::Value| Some(format!("{} (commit {})", node["version"].as_str()?, node["commit"].as_str()?));
+    cluster.wait_status(1, build, crate::common::SOON, |status| {
+        (0..3).all(|n| named(&status["nodes"][n]).as_deref() == Some(build))
+    });
+    assert!(on_first(&cluster, "\"$P\" status").contains(&format!(", version {build}\n")));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn status_tells_starting_from_cut_off() {
     let cluster = RealCluster::up(&Options::default());
     cluster.kill(&[1, 2, 3]);

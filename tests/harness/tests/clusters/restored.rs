@@ -1,0 +1,88 @@
+//! Clusters whose nodes have all got their state directories from an old backup, while their disks stayed current.
+
+use crate::common::*;
+use harness::cluster::{Options, RealCluster, sh};
+use mirror::{FileDevice, config_copy};
+
+/// A cluster with a backup of its state directories, and a file that is newer than that.
+fn backed_up() -> RealCluster {
+    let cluster = RealCluster::up(&Options::default());
+    cluster.stop(&[1, 2, 3]);
+    sh(cluster.dir(), "tar -cf backup.tar state/n?/data/identity state/n?/data/raft.redb");
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_healthy();
+    write_synced(&cluster.mount(1).join("file"), b"after the backup");
+    cluster
+}
+
+/// Whether the disks of the stopped cluster all carry the configuration under which they have last worked.
+fn disks_agree(cluster: &RealCluster) -> bool {
+    let read = async |node| {
+        let device = FileDevice::open_read_only(cluster.disk(node)).expect("a disk");
+        let (_, config) = config_copy::read(&device).await.expect("a read").expect("a configuration");
+        let label = mirror::format::read_label(&device).await.expect("a label");
+        (label.epoch == config.epoch && label.newest.0 < config.next.mirror).then_some(config)
+    };
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let [first, rest @ ..] = [1, 2, 3].map(|node| runtime.block_on(read(node)));
+    first.is_some() && rest.iter().all(|config| *config == first)
+}
+
+/// Waits until a node reports the lost state with this cause. Returns its advice.
+fn advice(cluster: &RealCluster, node: usize, cause: &str) -> String {
+    let problem = |status: &serde_json::Value| {
+        let has_cause = |problem: &&serde_json::Value| problem["what"].as_str().is_some_and(|what| what.contains(cause));
+        status["problems"].as_array()?.iter().filter(|problem| problem["code"] == "state_lost").find(has_cause).cloned()
+    };
+    cluster.wait_status(node, cause, SOON, |status| problem(status).is_some());
+    cluster.status(node).as_ref().and_then(problem).expect("the problem stays")["action"].to_string()
+}
+
+fn is_whole(cluster: &RealCluster, file: &str, contents: &str) {
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_healthy();
+    wait_whole(cluster, 1, 3);
+    for mount in cluster.mounts() {
+        assert_eq!(sh(&mount, &format!("cat {file}; echo more >> new; sync new")), contents);
+    }
+    cluster.fsck(2);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn agreeing_disks_continue_with_all_members() {
+    let cluster = backed_up();
+    // The copies on the disks follow a change after a moment.
+    soon("the disks agree", || {
+        cluster.start(&[1, 2, 3]);
+        cluster.wait_healthy();
+        cluster.fsck(1);
+        cluster.kill(&[1, 2, 3]);
+        disks_agree(&cluster)
+    });
+    sh(cluster.dir(), "tar -xf backup.tar");
+    [1, 2].iter().for_each(|node| drop(pulsar(&cluster, *node, &["start"])));
+    assert!(advice(&cluster, 1, "no answer from n3").contains("pulsar recover"));
+    is_whole(&cluster, "file", "after the backup");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn differing_disks_continue_after_recover() {
+    let cluster = backed_up();
+    cluster.stop(&[1]);
+    write_synced(&cluster.mount(2).join("late"), b"without n1");
+    cluster.stop(&[2, 3]);
+    sh(cluster.dir(), "tar -xf backup.tar");
+    [1, 2, 3].iter().for_each(|node| drop(pulsar(&cluster, *node, &["start"])));
+    let advice = advice(&cluster, 1, "the disks do not all carry the same");
+    let newest = [2, 3].into_iter().find(|node| advice.contains(&format!("on n{node}, run 'pulsar stop'"))).expect(&advice);
+
+    pulsar(&cluster, 1, &["stop"]);
+    refused(&cluster, 1, &["recover", "--accept-loss"], "knows a later state");
+    pulsar(&cluster, 1, &["start"]);
+    for command in [&["stop"][..], &["recover", "--accept-loss"], &["start"]] {
+        pulsar(&cluster, newest, command);
+    }
+    is_whole(&cluster, "late", "without n1");
+}
