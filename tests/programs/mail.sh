@@ -23,7 +23,7 @@ for node in 1 2 3; do
             'service lmtp {' 'inet_listener {' 'port = 24' '}' '}'
     } >"$scratch/$node.conf"
     # Dovecot tells its machines apart by their names. The namespace of processes ends all its children with it.
-    "$PULSAR" dev --dir "$cluster" exec $node -- unshare --uts --pid --mount --kill-child sh -c \
+    "$PULSAR" dev --dir "$cluster" exec $node -- unshare --uts --pid --mount --propagation slave --kill-child sh -c \
         "hostname n$node; exec dovecot -F -c $scratch/$node.conf" &
     servers+=($!)
     disown

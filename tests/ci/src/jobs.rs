@@ -1,44 +1,56 @@
-//! Runs checks side by side, each as a process with a time limit and a log.
+//! Runs checks side by side, the longest first. Each has a supervisor, a time limit and a log.
 //!
-//! Tests of real clusters mostly wait, so several run at once. Checks that only compute use the time that these leave.
+//! Tests of real clusters mostly wait, so several run at once. Compilers and checks that only compute use the time that these leave.
 
+use crate::budget::{Cost, Times};
+use crate::steps::Depth;
+use crate::supervisor::begin_session;
 use harness::cluster::clock;
-use parking_lot::Mutex;
-use std::collections::VecDeque;
 use std::fmt;
 use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// The number of real clusters that run at once.
-const CLUSTERS: usize = 3;
+/// The number of real clusters that run at once, for each core.
+const CLUSTERS_PER_CORE: usize = 3;
+/// Each cluster writes 200 MB when it starts, and all share one disk.
+const CLUSTERS_MAX: usize = 8;
+/// The share of the cores that real clusters may expect to use. Their daemons must answer in time, also at their peaks.
+const CLUSTERS_SHARE: f64 = 0.75;
+/// The guess for a cluster test that the budget lacks.
+const NEW_CLUSTER: Cost = Cost { processor_s: 2.8, wall_s: 10.0 };
 /// The number of lines that a failure prints from the end of its log.
 const LINES_SHOWN: usize = 60;
-/// The start of the name of a job's directory. It is short, because the paths of sockets are limited.
-const SCRATCH: &str = "job.";
 
 /// Decides which other checks may run beside one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
+    /// It holds cargo's lock.
+    Cargo,
     /// It only computes.
     Compute,
     /// It starts real clusters.
     Cluster,
-    /// It starts a cluster in namespaces. These keep all mounts of the machine alive, which only tests of this lane can bear.
-    Apart,
     /// It starts real clusters, and must meet no others. A plain `sync`, for example, waits for every frozen mount.
     Alone,
+}
+
+impl Lane {
+    fn has_clusters(self) -> bool {
+        matches!(self, Lane::Cluster | Lane::Alone)
+    }
 }
 
 pub(crate) struct Job {
     pub(crate) step: &'static str,
     pub(crate) name: String,
     pub(crate) lane: Lane,
+    /// The shortest run that has it.
+    pub(crate) depth: Depth,
     pub(crate) limit: Duration,
-    pub(crate) command: Box<dyn Fn() -> Command + Send + Sync>,
+    pub(crate) command: Command,
     /// Whether a failure is only a finding, because the check differs with each commit.
     pub(crate) explores: bool,
 }
@@ -53,12 +65,9 @@ pub(crate) enum Verdict {
 }
 
 pub(crate) struct Outcome {
-    pub(crate) step: &'static str,
-    name: String,
+    pub(crate) job: Job,
     pub(crate) verdict: Verdict,
-    pub(crate) took: Duration,
-    /// The processor time of the check's own processes. Daemons leave their parents, so theirs is missing.
-    pub(crate) worked: Duration,
+    pub(crate) cost: Cost,
 }
 
 impl fmt::Display for Outcome {
@@ -69,69 +78,102 @@ impl fmt::Display for Outcome {
             Verdict::Finding => "FINDING",
             Verdict::Failed => "FAILED",
         };
-        write!(f, "{verdict:7} {:6.1} s  {:8} {}", self.took.as_secs_f64(), self.step, self.name)
+        let Cost { processor_s, wall_s } = self.cost;
+        write!(f, "{verdict:7} {wall_s:6.1} s {processor_s:6.1} processor s  {:8} {}", self.job.step, self.job.name)
     }
 }
 
-/// Runs all jobs, and prints a line for each. Only the jobs that did not pass leave their logs in `logs`.
-pub(crate) fn run(jobs: Vec<Job>, logs: &Path) -> Result<Vec<Outcome>, String> {
-    let _ = fs::remove_dir_all(logs);
-    fs::create_dir_all(logs).map_err(|error| format!("cannot create {}: {error}", logs.display()))?;
-    let queue = |lane| Mutex::new(jobs.iter().filter(|job| job.lane == lane).collect::<VecDeque<_>>());
-    let [compute, clusters, apart, alone] = [Lane::Compute, Lane::Cluster, Lane::Apart, Lane::Alone].map(queue);
-    let done = Mutex::new(Vec::new());
-    let next = |queue: &Mutex<VecDeque<_>>| queue.lock().pop_front();
-    let work = |queue| {
-        while let Some(job) = next(queue) {
-            let outcome = attempt(job, &logs.join(file_name(job)));
-            done.lock().push((job, outcome));
+/// The lane of a job, and the cores that it is expected to use.
+type Demand = (Lane, f64);
+
+fn may_start((lane, load): Demand, running: &[Demand], cores: usize) -> bool {
+    let count = |wanted| running.iter().filter(|(lane, _)| *lane == wanted).count();
+    match lane {
+        Lane::Cargo => count(Lane::Cargo) == 0,
+        Lane::Compute => count(Lane::Compute) < cores,
+        Lane::Alone => count(Lane::Alone) + count(Lane::Cluster) == 0,
+        Lane::Cluster => {
+            let used: f64 = running.iter().filter(|(lane, _)| *lane == Lane::Cluster).map(|(_, load)| load).sum();
+            let fits = count(Lane::Cluster) < CLUSTERS_MAX.min(CLUSTERS_PER_CORE * cores)
+                && used + load <= CLUSTERS_SHARE * cores as f64;
+            count(Lane::Alone) == 0 && (fits || count(Lane::Cluster) == 0)
         }
+    }
+}
+
+/// Runs all jobs, and prints a line for each. Only the jobs that did not pass leave their logs in `logs`. When the step `build`
+/// has passed, `built` lists the jobs that needed it.
+pub(crate) fn run(
+    mut jobs: Vec<Job>,
+    built: impl Fn() -> Result<Vec<Job>, String>,
+    known: &Times,
+    logs: &Path,
+) -> Result<Vec<Outcome>, String> {
+    let cores = std::thread::available_parallelism().map_or(2, usize::from);
+    let queued = |job: Job| {
+        let guess = if job.lane.has_clusters() { NEW_CLUSTER } else { Cost::default() };
+        let cost = known.get(job.step, &job.name).unwrap_or(guess);
+        // At the start, a test that runs alone waits for no other one.
+        let length_s = match job.lane {
+            Lane::Alone => f64::INFINITY,
+            Lane::Cluster => cost.wall_s,
+            Lane::Cargo | Lane::Compute => cost.processor_s,
+        };
+        (length_s, (job.lane, cost.processor_s / cost.wall_s.max(1.0)), job)
     };
+    let (mut waiting, mut running, mut done) = (Vec::new(), Vec::new(), Vec::new());
+    let (sender, ends) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(2, usize::from) {
-            scope.spawn(|| work(&compute));
+        loop {
+            if !jobs.is_empty() {
+                waiting.extend(jobs.drain(..).map(queued));
+                waiting.sort_by(|a, b| b.0.total_cmp(&a.0));
+            }
+            while let Some(at) = waiting.iter().position(|(_, demand, _)| may_start(*demand, &running, cores)) {
+                let ((_, demand, job), sender) = (waiting.remove(at), sender.clone());
+                running.push(demand);
+                scope.spawn(move || _ = sender.send((demand, attempt(job, logs, ""))));
+            }
+            if running.is_empty() {
+                return Ok(done);
+            }
+            let (demand, outcome) = ends.recv().map_err(|error| error.to_string())?;
+            running.iter().position(|other| *other == demand).map(|at| running.remove(at));
+            match (outcome.job.step, outcome.verdict) {
+                ("build", Verdict::Passed) => jobs = built()?,
+                ("build", _) => waiting.clear(),
+                _ => {}
+            }
+            done.push(outcome);
         }
-        for lane in [&clusters, &apart] {
-            std::thread::scope(|scope| (0..CLUSTERS).for_each(|_| drop(scope.spawn(|| work(lane)))));
-        }
-        work(&alone);
-    });
-    let repeat = |(job, outcome): (&Job, Outcome)| {
-        let may_be_rare = outcome.verdict == Verdict::Failed && job.lane != Lane::Compute;
-        let is_flaky = may_be_rare && attempt(job, &logs.join(file_name(job) + ".again")).verdict == Verdict::Passed;
-        if is_flaky { Outcome { verdict: Verdict::Flaky, ..outcome } } else { outcome }
-    };
-    Ok(done.into_inner().into_iter().map(repeat).collect())
+    })
 }
 
-/// Ends what the jobs of an interrupted run have left in `$PULSAR_TEST_DIR`.
-pub(crate) fn clean_up() {
-    let Some(dir) = std::env::var_os("PULSAR_TEST_DIR") else { return };
-    let is_scratch = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with(SCRATCH);
-    for scratch in fs::read_dir(dir).into_iter().flatten().flatten().filter(is_scratch) {
-        harness::leftovers::end_all_in(&scratch.path(), &scratch.path());
+/// Repeats a failed test of real clusters.
+pub(crate) fn repeat(outcome: Outcome, logs: &Path) -> Outcome {
+    if outcome.verdict != Verdict::Failed || !outcome.job.lane.has_clusters() {
+        return outcome;
     }
+    let again = attempt(outcome.job, logs, ".again");
+    Outcome { verdict: if again.verdict == Verdict::Passed { Verdict::Flaky } else { Verdict::Failed }, ..again }
 }
 
-fn file_name(job: &Job) -> String {
-    format!("{}-{}", job.step, job.name).replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-")
-}
-
-fn attempt(job: &Job, logs: &Path) -> Outcome {
-    let (begun, output) = (clock(), logs.join("output"));
-    let ended = execute(job, logs, &output);
+fn attempt(job: Job, logs: &Path, suffix: &str) -> Outcome {
+    let name = format!("{}-{}", job.step, job.name).replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+    let (begun, logs) = (clock(), logs.join(name + suffix));
+    let ended = execute(&job, &logs);
     let verdict = match (&ended, job.explores) {
         (Ok((true, _)), _) => Verdict::Passed,
         (_, true) => Verdict::Finding,
         (_, false) => Verdict::Failed,
     };
-    let worked = ended.as_ref().map_or(Duration::ZERO, |(_, worked)| *worked);
-    let outcome = Outcome { step: job.step, name: job.name.clone(), verdict, took: clock().saturating_sub(begun), worked };
+    let processor_s = ended.as_ref().map_or(0.0, |(_, processor_s)| *processor_s);
+    let outcome = Outcome { job, verdict, cost: Cost { processor_s, wall_s: clock().saturating_sub(begun).as_secs_f64() } };
     if verdict == Verdict::Passed {
         let _ = fs::remove_dir_all(logs);
         println!("{outcome}");
     } else {
-        let text = fs::read(&output).unwrap_or_default();
+        let text = fs::read(logs.join("output")).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<&str> = text.lines().collect();
         let why = ended.err().map(|error| format!("{error}; ")).unwrap_or_default();
@@ -141,61 +183,42 @@ fn attempt(job: &Job, logs: &Path) -> Outcome {
     outcome
 }
 
-/// Returns whether the job passed, and its processor time.
-fn execute(job: &Job, logs: &Path, output: &Path) -> std::io::Result<(bool, Duration)> {
+/// Returns whether the job passed, and its processor seconds.
+fn execute(job: &Job, logs: &Path) -> std::io::Result<(bool, f64)> {
     fs::create_dir_all(logs)?;
-    let (mut command, output) = ((job.command)(), File::create(output)?);
+    // A build may replace this program's file meanwhile.
+    let (mut command, output) = (Command::new("/proc/self/exe"), File::create(logs.join("output"))?);
+    command.arg0("ci").arg("--supervise").arg(job.limit.as_secs().to_string());
+    command.arg(job.command.get_program()).args(job.command.get_args()).env("PULSAR_TEST_LOGS", logs);
+    command.envs(job.command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    command.current_dir(job.command.get_current_dir().unwrap_or(Path::new(".")));
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-    let scratch = (job.lane != Lane::Compute).then(scratch).transpose()?;
-    if let Some(scratch) = &scratch {
-        command.env("PULSAR_TEST_DIR", scratch).env("PULSAR_TEST_LOGS", logs);
-    }
-    let yields = job.lane == Lane::Compute;
+    let yields = !job.lane.has_clusters();
     // SAFETY: the closure makes only system calls, and allocates nothing.
     unsafe { command.pre_exec(move || begin_session(yields)) };
-    let ended = wait(command.spawn()?.id().cast_signed(), job.limit);
-    if let Some(scratch) = scratch {
-        harness::leftovers::end_all_in(&scratch, logs);
+    let pid = command.spawn()?.id().cast_signed();
+    // SAFETY: `rusage` consists of numbers, for which zeros are valid.
+    let (mut status, mut usage) = (0, unsafe { std::mem::zeroed::<nix::libc::rusage>() });
+    // SAFETY: both pointers lead to local variables.
+    nix::errno::Errno::result(unsafe { nix::libc::wait4(pid, &mut status, 0, &mut usage) })?;
+    let seconds = |time: nix::libc::timeval| time.tv_sec as f64 + time.tv_usec as f64 / 1e6;
+    Ok((status == 0, seconds(usage.ru_utime) + seconds(usage.ru_stime)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_clusters_leave_room_for_more() {
+        let admitted = |load| (0..).take_while(|n| may_start((Lane::Cluster, load), &vec![(Lane::Cluster, load); *n], 2)).count();
+        assert_eq!([0.05, 0.35, 0.7, 1.9].map(admitted), [6, 4, 2, 1]);
     }
-    ended
-}
 
-/// A directory for the clusters of one test. Some programs run as users of their own, so all may enter it.
-fn scratch() -> std::io::Result<PathBuf> {
-    let mode = fs::Permissions::from_mode(0o755);
-    Ok(tempfile::Builder::new().prefix(SCRATCH).rand_bytes(4).permissions(mode).tempdir_in(harness::cluster::base())?.keep())
-}
-
-/// Gives a job a session of its own, as a user's program has. Linux shares the processors between sessions, so a job that
-/// `yields` lowers the priority of its session too.
-fn begin_session(yields: bool) -> std::io::Result<()> {
-    nix::unistd::setsid()?;
-    nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
-    if yields {
-        let _ = rustix::process::nice(19);
-        if let Ok(group) = rustix::fs::open(c"/proc/self/autogroup", rustix::fs::OFlags::WRONLY, rustix::fs::Mode::empty()) {
-            let _ = rustix::io::write(group, b"19");
-        }
-    }
-    Ok(())
-}
-
-/// Waits for a child, and kills its process group at the limit.
-fn wait(pid: i32, limit: Duration) -> std::io::Result<(bool, Duration)> {
-    let end = clock() + limit;
-    loop {
-        // SAFETY: `rusage` consists of numbers, for which zeros are valid.
-        let (mut status, mut usage) = (0, unsafe { std::mem::zeroed::<nix::libc::rusage>() });
-        // SAFETY: both pointers lead to local variables.
-        if nix::errno::Errno::result(unsafe { nix::libc::wait4(pid, &mut status, nix::libc::WNOHANG, &mut usage) })? == pid {
-            let time = |time: nix::libc::timeval| Duration::from_micros((time.tv_sec * 1_000_000 + time.tv_usec).unsigned_abs());
-            return Ok((status == 0, time(usage.ru_utime) + time(usage.ru_stime)));
-        }
-        if clock() > end {
-            // A process that waits for a hung mount may not die, so nothing waits for it.
-            let _ = nix::sys::signal::killpg(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
-            return Err(std::io::Error::other(format!("it took longer than {} s", limit.as_secs())));
-        }
-        std::thread::sleep(Duration::from_millis(10));
+    #[test]
+    fn a_lonely_test_meets_no_cluster() {
+        let [alone, cluster, cargo] = [Lane::Alone, Lane::Cluster, Lane::Cargo].map(|lane| (lane, 0.0));
+        assert!(!may_start(alone, &[cluster], 2) && !may_start(cluster, &[alone], 2) && !may_start(alone, &[alone], 2));
+        assert!(may_start(alone, &[cargo], 2) && may_start(cargo, &[alone], 2));
     }
 }

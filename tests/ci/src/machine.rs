@@ -25,7 +25,7 @@ pub(crate) fn check(plan: &Plan) -> Result<(), String> {
 
 /// Lists what is skipped: scripts whose programs are not installed, and checks that the machine's settings forbid.
 pub(crate) fn left_out(plan: &Plan) -> Vec<String> {
-    if !plan.has_clusters() || plan.depth == Depth::Quick {
+    if !plan.has_clusters() || plan.depth == Depth::Quick || !plan.only.is_empty() {
         return Vec::new();
     }
     let mut scripts: Vec<PathBuf> =
@@ -53,14 +53,4 @@ pub(crate) fn left_out(plan: &Plan) -> Vec<String> {
         .chain(deny)
         .chain(syncfs)
         .collect()
-}
-
-/// Looks for programs in target/tools/bin first, where the script `ci` installs those that only the tests need.
-pub(crate) fn extend_path(root: &Path) {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let places = std::iter::once(root.join("target/tools/bin")).chain(std::env::split_paths(&path));
-    if let Ok(path) = std::env::join_paths(places) {
-        // SAFETY: no other thread has started yet.
-        unsafe { std::env::set_var("PATH", path) };
-    }
 }

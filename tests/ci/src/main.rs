@@ -1,26 +1,34 @@
-//! Runs the checks of the project. The script `ci` at the top of the checkout installs what they need, and starts this program.
+//! Runs the checks of the project. The script `ci` at the top of the checkout installs what they need, builds what real clusters
+//! need, and starts this program. It passes its options for cargo after `--`.
 //!
 //! The last line is `N passed, N failed`. The program fails if any check did. It installs nothing. Before it runs anything,
 //! it reports what is missing. With PULSAR_TEST_ALL set, a program that is not installed is a failure.
 
+mod budget;
 mod jobs;
 mod machine;
 mod seeds;
 mod steps;
+mod supervisor;
 
-use harness::cluster::clock;
+use budget::{GROWTH_MAX, Times};
+use harness::cluster::{clock, logs};
 use jobs::{Outcome, Verdict};
+use std::fs;
 use std::path::Path;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use steps::{Depth, Plan, STEPS};
 
+const BUDGET: &str = "tests/ci/budget.txt";
 const USAGE: &str = "\
-usage: ci [quick | long] [STEP…] [--only TEXT]
+usage: ci [quick | long] [STEP…] [--only TEXT]…
 
-  ci           all checks that a change must pass
-  ci quick     formatting, lints, unit tests, a few seeds and a few real clusters
-  ci long      all of 'ci', and the checks that take long and rarely find anything
-  --only TEXT  only the checks whose names contain the text
+  ci            all checks that a change must pass
+  ci test TEXT  the tests of real clusters whose names contain the text, after an incremental build
+  ci quick      formatting, lints, unit tests, a few seeds and a few real clusters, after an incremental build
+  ci long       all of 'ci', and the checks that take long and rarely find anything
+  ci renew      all of 'ci' with a new build, whose times become the budget
+  --only TEXT   only the checks whose names contain one of the texts
 
 The steps:";
 
@@ -30,12 +38,18 @@ fn usage() -> String {
 
 fn parse(mut args: impl Iterator<Item = String>) -> Result<Plan, String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap_or(Path::new(".")).to_owned();
-    let mut plan = Plan { root, depth: Depth::Full, steps: Vec::new(), only: String::new() };
+    let mut plan = Plan { root, depth: Depth::Full, steps: Vec::new(), only: Vec::new(), repeats: true, cargo: Vec::new() };
     while let Some(arg) = args.next() {
         match &*arg {
             "quick" => plan.depth = Depth::Quick,
             "long" => plan.depth = Depth::Long,
-            "--only" => plan.only = args.next().ok_or("--only needs a part of a name")?,
+            "test" | "--only" => {
+                plan.only.push(args.next().filter(|text| text != "--").ok_or(format!("{arg} needs a part of a name"))?);
+                if arg == "test" {
+                    plan = Plan { depth: Depth::Long, steps: vec!["cluster".into(), "programs".into()], repeats: false, ..plan };
+                }
+            }
+            "--" => plan.cargo.extend(&mut args),
             step if STEPS.iter().any(|(name, _)| *name == step) => plan.steps.push(arg),
             _ => return Err(format!("there is no step {arg}")),
         }
@@ -44,57 +58,97 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Plan, String> {
 }
 
 fn main() -> ExitCode {
-    if std::env::args().any(|arg| ["--list", "--help", "-h"].contains(&&*arg)) {
+    let args = Vec::from_iter(std::env::args().skip(1));
+    if let [verb, limit_s, program, rest @ ..] = &args[..]
+        && verb == "--supervise"
+        && let Ok(limit_s) = limit_s.parse()
+    {
+        let mut check = Command::new(program);
+        check.args(rest);
+        let has_passed = supervisor::supervise(limit_s, check).inspect_err(|error| println!("ci: {error}")).unwrap_or(false);
+        return ExitCode::from(u8::from(!has_passed));
+    }
+    if args.iter().any(|arg| ["--list", "--help", "-h"].contains(&&**arg)) {
         println!("{}", usage());
         return ExitCode::SUCCESS;
     }
-    if std::env::args().any(|arg| arg == "--clean-up") {
-        jobs::clean_up();
-        return ExitCode::SUCCESS;
-    }
-    let plan = match parse(std::env::args().skip(1)) {
-        Ok(plan) => plan,
+    match parse(args.into_iter()).map(|plan| check(&plan)) {
+        Ok(Ok(has_passed)) => ExitCode::from(u8::from(!has_passed)),
+        Ok(Err(why)) => {
+            println!("ci: {why}\n0 passed, 1 failed");
+            ExitCode::FAILURE
+        }
         Err(why) => {
             eprintln!("ci: {why}\n{}", usage());
-            return ExitCode::from(2);
-        }
-    };
-    machine::extend_path(&plan.root);
-    let begun = clock();
-    let left_out = machine::left_out(&plan);
-    left_out.iter().for_each(|what| println!("NOT RUN: {what}"));
-    let outcomes = machine::check(&plan).and_then(|()| jobs::run(plan.jobs()?, &plan.logs()));
-    let outcomes = outcomes.unwrap_or_else(|why| {
-        println!("ci: {why}\n0 passed, 1 failed");
-        std::process::exit(1);
-    });
-    summarise(&outcomes);
-    left_out.iter().for_each(|what| println!("NOT RUN: {what}"));
-    println!("logs: {}; {} s in all", plan.logs().display(), clock().saturating_sub(begun).as_secs());
-    // A test that fails now and then is a bug. It must not block other work, but it must not stay either.
-    let is_failure = |outcome: &&Outcome| match outcome.verdict {
-        Verdict::Passed | Verdict::Finding => false,
-        Verdict::Flaky => plan.depth == Depth::Long,
-        Verdict::Failed => true,
-    };
-    let failed = outcomes.iter().filter(is_failure).count();
-    println!("{} passed, {failed} failed", outcomes.len() - failed);
-    let only_builds = plan.steps == ["build"];
-    if failed == 0 && (only_builds || !outcomes.is_empty()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-fn summarise(outcomes: &[Outcome]) {
-    println!("\nThe slowest checks:");
-    let mut slowest: Vec<&Outcome> = outcomes.iter().collect();
-    slowest.sort_by_key(|outcome| std::cmp::Reverse(outcome.took));
-    slowest.iter().take(10).for_each(|outcome| println!("{outcome}"));
-    println!("\n{:10} {:>6} {:>8} {:>12}", "step", "checks", "seconds", "processor s");
-    for (step, _) in STEPS {
-        let own: Vec<&Outcome> = outcomes.iter().filter(|outcome| outcome.step == step).collect();
-        let (took, worked) = own.iter().fold((0.0, 0.0), |sum, o| (sum.0 + o.took.as_secs_f64(), sum.1 + o.worked.as_secs_f64()));
-        if !own.is_empty() {
-            println!("{step:10} {:6} {took:8.0} {worked:12.0}", own.len());
+            ExitCode::from(2)
         }
     }
+}
+
+/// Runs the checks, and returns whether all have passed.
+fn check(plan: &Plan) -> Result<bool, String> {
+    let (begun, logs, left_out) = (clock(), logs(), machine::left_out(plan));
+    left_out.iter().for_each(|what| println!("NOT RUN: {what}"));
+    machine::check(plan)?;
+    let _ = fs::remove_dir_all(&logs);
+    fs::create_dir_all(&logs).map_err(|error| format!("cannot create {}: {error}", logs.display()))?;
+    let budget = Times::parse(&fs::read_to_string(plan.root.join(BUDGET)).unwrap_or_default());
+    let mut outcomes = jobs::run(plan.first_jobs()?, || plan.later_jobs(), &budget, &logs)?;
+    if plan.repeats {
+        outcomes = outcomes.into_iter().map(|outcome| jobs::repeat(outcome, &logs)).collect();
+    }
+    if outcomes.iter().all(|outcome| outcome.job.step == "build" && outcome.verdict == Verdict::Passed) && plan.steps != ["build"]
+    {
+        return Err(format!("no check has '{}' in its name", plan.only.join("' or '")));
+    }
+    let compilers = std::env::var_os("PULSAR_TIMES").and_then(|log| fs::read_to_string(log).ok()).unwrap_or_default();
+    let times = |depth| {
+        let checks = outcomes.iter().filter(|outcome| outcome.job.depth <= depth);
+        Times::of_run(checks.map(|outcome| (outcome.job.step, &*outcome.job.name, outcome.cost)), &compilers)
+    };
+    summarise(&outcomes, &times(Depth::Long));
+    let mut has_grown = false;
+    if plan.is_whole() {
+        let (times, file) = (times(Depth::Full), logs.join("times.txt"));
+        fs::write(&file, times.to_string()).map_err(|error| format!("cannot write {}: {error}", file.display()))?;
+        has_grown = !keeps_budget(&times, &budget);
+    }
     outcomes.iter().filter(|outcome| outcome.verdict != Verdict::Passed).for_each(|outcome| println!("{outcome}"));
+    left_out.iter().for_each(|what| println!("NOT RUN: {what}"));
+    println!("logs: {}; the checks took {} s", logs.display(), clock().saturating_sub(begun).as_secs());
+    // A test that fails now and then is a bug, and so is a broken budget. Neither must block other work, but neither must stay.
+    let is_strict = plan.depth == Depth::Long;
+    let count = |verdict| outcomes.iter().filter(|outcome| outcome.verdict == verdict).count();
+    let failed = count(Verdict::Failed) + if is_strict { count(Verdict::Flaky) } else { 0 };
+    let (passed, failed) = (outcomes.len() - failed, failed + usize::from(is_strict && has_grown));
+    println!("{passed} passed, {failed} failed");
+    Ok(failed == 0)
+}
+
+fn summarise(outcomes: &[Outcome], times: &Times) {
+    println!("\nThe dearest, in processor seconds:");
+    let mut dearest = Vec::from_iter(times.rows());
+    dearest.sort_by(|a, b| b.2.total_cmp(&a.2));
+    dearest.iter().take(10).for_each(|(step, name, seconds)| println!("{seconds:7.1}  {step:8} {name}"));
+    println!("\n{:10} {:>6} {:>8} {:>12}", "step", "checks", "seconds", "processor s");
+    for (step, _) in STEPS.iter().filter(|(step, _)| times.rows().any(|row| row.0 == *step)) {
+        let own = Vec::from_iter(outcomes.iter().filter(|outcome| outcome.job.step == *step));
+        let took = own.iter().fold(0.0, |sum, outcome| sum + outcome.cost.wall_s);
+        let worked: f64 = times.rows().filter(|row| row.0 == *step).map(|row| row.2).sum();
+        println!("{step:10} {:6} {took:8.0} {worked:12.0}", own.len());
+    }
+    println!("{:10} {:6} {:8} {:12.0}\n", "all", outcomes.len(), "", times.sum());
+}
+
+fn keeps_budget(times: &Times, budget: &Times) -> bool {
+    let Some(growth) = times.growth(budget) else {
+        println!("WARNING: {BUDGET} lacks the times of these checks; './ci renew' records them");
+        return false;
+    };
+    println!("The processor time differs from the budget by {:+.0} %, apart from this machine's speed.", 100.0 * growth.share);
+    if growth.share > GROWTH_MAX {
+        println!("WARNING: that is too much. Make checks cheaper, move some to 'ci long', or accept the cost with './ci renew'.");
+        growth.rows.iter().take(10).for_each(|(seconds, name)| println!("{seconds:+7.1}  {name}"));
+    }
+    growth.share <= GROWTH_MAX
 }

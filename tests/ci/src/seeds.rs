@@ -55,17 +55,37 @@ const FRESH: [(&str, u64, [u64; 3]); 2] = [("--steps 150", 0, [0, 4, 30]), ("--n
 
 const LONG: [&str; 2] = ["--sweep 19", "--costs --nodes 100"];
 
-/// The arguments of each run, and whether it explores new seeds.
-pub(crate) fn runs(root: &Path, depth: Depth) -> Vec<(String, bool)> {
-    let range = |base: u64, explores| {
-        move |(options, first, counts): &(&str, u64, [u64; 3])| {
-            let (first, count) = (base + first, counts[depth as usize]);
-            (count > 0).then(|| (format!("--seeds {first}..{} {options}", first + count), explores))
+/// A run of the simulator.
+pub(crate) struct Run {
+    /// It is the same for each commit.
+    pub(crate) name: String,
+    pub(crate) args: String,
+    /// The shortest run of `ci` that has it.
+    pub(crate) depth: Depth,
+    /// Whether its seeds depend on the commit.
+    pub(crate) explores: bool,
+}
+
+/// `ci long` has the very runs of `ci` beside its own, so that it can compare their cost with the budget.
+pub(crate) fn runs(root: &Path, depth: Depth) -> Vec<Run> {
+    let fixed = |args: String, depth| Run { name: format!("sim {}", args.trim_end()), args, depth, explores: false };
+    let mut runs = Vec::from_iter(REGRESSIONS.map(|args| fixed(args.into(), Depth::Full)));
+    runs.extend(LONG.map(|args| fixed(args.into(), Depth::Long)));
+    for (table, commit) in [(&FIXED[..], None), (&FRESH[..], Some(seed_of_commit(root)))] {
+        for &(options, first, [quick, full, long]) in table {
+            let usual = if depth == Depth::Quick { (Depth::Quick, 0..quick) } else { (Depth::Full, 0..full) };
+            for (depth, seeds) in [usual, (Depth::Long, full..long)].into_iter().filter(|(_, seeds)| !seeds.is_empty()) {
+                let args = |base| format!("--seeds {}..{} {options}", base + first + seeds.start, base + first + seeds.end);
+                runs.push(match commit {
+                    None => fixed(args(0), depth),
+                    Some(base) => {
+                        Run { name: format!("sim {} (from the commit's seed)", args(0)), args: args(base), depth, explores: true }
+                    }
+                });
+            }
         }
-    };
-    let named = REGRESSIONS.iter().filter(|_| depth >= Depth::Full).chain(LONG.iter().filter(|_| depth == Depth::Long));
-    let fresh = FRESH.iter().filter_map(range(seed_of_commit(root), true));
-    FIXED.iter().filter_map(range(0, false)).chain(named.map(|args| ((*args).into(), false))).chain(fresh).collect()
+    }
+    runs
 }
 
 fn seed_of_commit(root: &Path) -> u64 {

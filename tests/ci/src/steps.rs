@@ -1,8 +1,8 @@
 //! The steps, and the jobs that each of them consists of.
 //!
 //! The reason of an ignored test says when it runs. It begins with "needs" or "takes" for `ci`, with "quick:" for `ci quick`
-//! too, and with "long:" for `ci long` alone. A reason that contains "alone" keeps all other clusters away, and "apart" those
-//! without that word. Tests with other reasons run only by hand.
+//! too, and with "long:" for `ci long` alone. A reason that contains "alone" keeps all other clusters away. Tests with other
+//! reasons run only by hand.
 
 use crate::jobs::{Job, Lane};
 use crate::seeds;
@@ -15,7 +15,7 @@ pub(crate) const STEPS: [(&str, &str); 11] = [
     ("build", "the programs and the tests"),
     ("fmt", "formatting"),
     ("clippy", "lints"),
-    ("doc", "documentation"),
+    ("doc", "documentation, and its examples"),
     ("deny", "licences and sources of the dependencies"),
     ("unit", "unit tests, tidiness"),
     ("sim", "simulated clusters"),
@@ -25,6 +25,8 @@ pub(crate) const STEPS: [(&str, &str); 11] = [
     ("programs", "real programs"),
 ];
 
+/// The program with the tests of real clusters. The script `ci` has built it.
+const CLUSTERS: &str = "clusters";
 /// Real clusters have limits of their own. This one ends a test that cannot even fail.
 const CLUSTER_LIMIT: Duration = Duration::from_secs(420);
 /// Checks that compute get only the time that the clusters leave.
@@ -43,7 +45,12 @@ pub(crate) struct Plan {
     pub(crate) depth: Depth,
     /// Empty for all steps.
     pub(crate) steps: Vec<String>,
-    pub(crate) only: String,
+    /// Parts of the names of checks. Empty for all checks.
+    pub(crate) only: Vec<String>,
+    /// Whether a failed test of real clusters runs again.
+    pub(crate) repeats: bool,
+    /// The options of each build. Other options, or a choice of packages, would compile the libraries again.
+    pub(crate) cargo: Vec<String>,
 }
 
 /// A program with tests.
@@ -63,113 +70,117 @@ impl Plan {
         self.wants("cluster") || self.wants("programs")
     }
 
-    pub(crate) fn logs(&self) -> PathBuf {
-        std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| self.root.join("target"), PathBuf::from).join("ci-logs")
+    /// Whether it has all checks of `ci`.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.depth >= Depth::Full && self.steps.is_empty() && self.only.is_empty()
     }
 
-    /// The script `ci` has built this profile.
-    fn profile(&self) -> &'static str {
-        if self.depth == Depth::Quick { "quick" } else { "ci" }
+    /// The targets that the script has not built, as options of cargo.
+    fn targets(&self) -> String {
+        let wants = |steps: [&str; 3]| steps.iter().any(|step| self.wants(step));
+        let sim = if wants(["build", "sim", "planted"]) { " --bin sim" } else { "" };
+        format!("{sim}{}", if wants(["build", "unit", "model"]) { " --tests" } else { "" })
     }
 
-    /// Builds everything, and lists the jobs.
-    pub(crate) fn jobs(&self) -> Result<Vec<Job>, String> {
-        let (suites, sim) = self.build()?;
-        let cargo = |step, args: &str| {
-            let (root, args) = (self.root.clone(), args.to_owned());
-            job(step, format!("cargo {args}"), move || cargo(&root, &args))
-        };
-        let simulate = |step, args: String| {
-            let sim = sim.clone();
-            job(step, format!("sim {args}"), move || command(&sim, &args))
-        };
-        let mut jobs = vec![
-            cargo("fmt", "fmt --all --check"),
-            cargo("clippy", &format!("clippy -q --profile {} --workspace --all-targets -- -D warnings", self.profile())),
-        ];
-        jobs.extend(
-            seeds::runs(&self.root, self.depth).into_iter().map(|(args, explores)| Job { explores, ..simulate("sim", args) }),
-        );
-        for suite in &suites {
-            jobs.extend(self.tests_of(suite)?);
-        }
-        if self.depth >= Depth::Full {
-            jobs.push(cargo("doc", "doc -q --profile ci --workspace --no-deps"));
-            jobs.push(cargo("unit", "test -q --profile ci --workspace --doc"));
-            jobs.extend(is_installed("cargo-deny").then(|| cargo("deny", "deny --locked check bans licenses sources")));
-        }
-        if self.depth == Depth::Long {
-            // The workspace unites the features of all crates, but `cargo install` does not.
-            jobs.push(cargo("clippy", "check -q --profile ci --package pulsar-tools"));
-        }
-        if self.depth == Depth::Long || self.steps.iter().any(|step| step == "planted") {
-            jobs.push(simulate("planted", "--planted".into()));
-        }
-        jobs.retain(|job| self.wants(job.step) && job.name.contains(&self.only));
-        Ok(jobs)
-    }
-
-    /// Returns the programs with tests, and the simulator.
-    fn build(&self) -> Result<(Vec<Suite>, PathBuf), String> {
-        let mut build = cargo(&self.root, "build --workspace --bins --tests --message-format json-render-diagnostics");
-        build.args(["--profile", self.profile()]);
-        let output = build.stderr(Stdio::inherit()).output().map_err(|error| format!("cannot start cargo: {error}"))?;
-        if !output.status.success() {
-            return Err("the build failed".into());
-        }
-        let (mut suites, mut sim) = (Vec::new(), None);
-        for message in output.stdout.split(|byte| *byte == b'\n').flat_map(serde_json::from_slice::<serde_json::Value>) {
-            let texts = [&message["executable"], &message["target"]["name"], &message["manifest_path"]].map(|text| text.as_str());
-            let [Some(program), Some(name), Some(manifest)] = texts else { continue };
-            if message["profile"]["test"] == true {
-                suites.push(Suite { name: name.into(), program: program.into(), dir: Path::new(manifest).with_file_name("") });
-            } else if name == "sim" {
-                sim = Some(program.into());
+    /// The jobs that can begin at once. One of them builds the others.
+    pub(crate) fn first_jobs(&self) -> Result<Vec<Job>, String> {
+        let tool = |step, depth, args| job(step, depth, format!("cargo {args}"), command("cargo", args, &self.root));
+        let mut jobs = vec![tool("fmt", Depth::Quick, "fmt --all --check")];
+        jobs.extend(is_installed("cargo-deny").then(|| tool("deny", Depth::Full, "deny --locked check bans licenses sources")));
+        if self.has_clusters() {
+            for suite in self.suites(&format!("--test {CLUSTERS}"))? {
+                jobs.extend(suite.jobs()?);
             }
         }
-        suites.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok((suites, sim.ok_or("cargo has not built the simulator")?))
-    }
-
-    fn tests_of(&self, suite: &Suite) -> Result<Vec<Job>, String> {
-        let mut jobs = Vec::new();
-        for (test, reason) in suite.tests()? {
-            let depth = match reason.as_deref().map(|reason| reason.split([' ', ':']).next()) {
-                None | Some(Some("quick")) => Depth::Quick,
-                Some(Some("needs" | "takes")) => Depth::Full,
-                Some(Some("long")) => Depth::Long,
-                Some(_) => continue,
-            };
-            let (step, lane) = match &reason {
-                Some(reason) if suite.name == "clusters" => (
-                    if test.starts_with("programs::") { "programs" } else { "cluster" },
-                    match reason {
-                        _ if reason.contains("alone") => Lane::Alone,
-                        _ if reason.contains("apart") => Lane::Apart,
-                        _ => Lane::Cluster,
-                    },
-                ),
-                _ => (if test.starts_with("model::") { "model" } else { "unit" }, Lane::Compute),
-            };
-            let name = if lane == Lane::Compute { format!("{} {test}", suite.name) } else { test.clone() };
-            let limit = if lane == Lane::Compute || depth == Depth::Long { LIMIT } else { CLUSTER_LIMIT };
-            let (program, dir) = (suite.program.clone(), suite.dir.clone());
-            let run = move || {
-                let mut command = command(&program, &format!("--include-ignored --nocapture --exact {test}"));
-                command.current_dir(&dir);
-                command
-            };
-            jobs.extend((depth <= self.depth).then(|| Job { lane, limit, ..job(step, name, run) }));
+        let mut jobs = self.chosen(jobs);
+        match &*self.targets() {
+            "" => jobs.extend(self.later_jobs()?),
+            targets => jobs.push(self.cargo("build", Depth::Quick, &format!("build --workspace{targets}"))),
         }
         Ok(jobs)
+    }
+
+    /// The jobs that wait for the build.
+    pub(crate) fn later_jobs(&self) -> Result<Vec<Job>, String> {
+        // `ci doc` and `ci planted` run these steps, although `ci` does not.
+        let rare = |step: &str| if self.steps.iter().any(|wanted| wanted == step) { Depth::Quick } else { Depth::Long };
+        let sim = PathBuf::from(std::env::var_os("PULSAR_PROGRAMS").ok_or("start this program with './ci'")?).join("sim");
+        let mut jobs = vec![
+            self.cargo("clippy", Depth::Quick, "clippy -q --workspace --all-targets -- -D warnings"),
+            // The workspace unites the features of all crates, but `cargo install` does not.
+            self.cargo("clippy", Depth::Long, "check -q --package pulsar-tools"),
+            self.cargo("doc", rare("doc"), "doc -q --workspace --no-deps"),
+            self.cargo("doc", rare("doc"), "test -q --workspace --doc"),
+            job("planted", rare("planted"), "sim --planted".into(), command(&sim, "--planted", &self.root)),
+        ];
+        for run in seeds::runs(&self.root, self.depth) {
+            jobs.push(Job { explores: run.explores, ..job("sim", run.depth, run.name, command(&sim, &run.args, &self.root)) });
+        }
+        if self.wants("unit") || self.wants("model") {
+            for suite in self.suites("--tests")?.iter().filter(|suite| suite.name != CLUSTERS) {
+                jobs.extend(suite.jobs()?);
+            }
+        }
+        Ok(self.chosen(jobs))
+    }
+
+    fn chosen(&self, mut jobs: Vec<Job>) -> Vec<Job> {
+        let is_named = |job: &Job| self.only.is_empty() || self.only.iter().any(|text| job.name.contains(text));
+        jobs.retain(|job| job.depth <= self.depth && self.wants(job.step) && is_named(job));
+        jobs
+    }
+
+    fn cargo(&self, step: &'static str, depth: Depth, args: &str) -> Job {
+        let (verb, rest) = args.split_once(' ').unwrap_or((args, ""));
+        let mut cargo = command("cargo", verb, &self.root);
+        cargo.args(&self.cargo).args(rest.split_whitespace()).env("RUSTDOCFLAGS", "-D warnings").env("PULSAR_STEP", step);
+        if depth == Depth::Long || step == "doc" {
+            cargo.env("PULSAR_TIMES", "/dev/null");
+        }
+        Job { lane: Lane::Cargo, ..job(step, depth, format!("cargo {args}"), cargo) }
+    }
+
+    /// Asks cargo for the programs with tests among these targets, which are built already.
+    fn suites(&self, targets: &str) -> Result<Vec<Suite>, String> {
+        let args = format!("build -q --workspace {targets} --message-format json-render-diagnostics");
+        let output = self.cargo("build", Depth::Long, &args).command.stderr(Stdio::inherit()).output();
+        let output = output.ok().filter(|output| output.status.success()).ok_or("the build failed")?;
+        let suite = |message: serde_json::Value| {
+            let texts = [&message["executable"], &message["target"]["name"], &message["manifest_path"]].map(|text| text.as_str());
+            let [Some(program), Some(name), Some(manifest)] = texts else { return None };
+            let dir = Path::new(manifest).with_file_name("");
+            (message["profile"]["test"] == true).then(|| Suite { name: name.into(), program: program.into(), dir })
+        };
+        Ok(output.stdout.split(|byte| *byte == b'\n').flat_map(serde_json::from_slice).filter_map(suite).collect())
     }
 }
 
 impl Suite {
+    fn jobs(&self) -> Result<Vec<Job>, String> {
+        let job = |(test, reason): (String, Option<String>)| {
+            let depth = match reason.as_deref().map(|reason| reason.split([' ', ':']).next()) {
+                None | Some(Some("quick")) => Depth::Quick,
+                Some(Some("needs" | "takes")) => Depth::Full,
+                Some(Some("long")) => Depth::Long,
+                Some(_) => return None,
+            };
+            let command = command(&self.program, &format!("--include-ignored --nocapture --exact {test}"), &self.dir);
+            if self.name != CLUSTERS {
+                let step = if test.starts_with("model::") { "model" } else { "unit" };
+                return Some(job(step, depth, format!("{} {test}", self.name), command));
+            }
+            let step = if test.starts_with("programs::") { "programs" } else { "cluster" };
+            let lane = if reason.is_some_and(|reason| reason.contains("alone")) { Lane::Alone } else { Lane::Cluster };
+            let limit = if depth == Depth::Long { LIMIT } else { CLUSTER_LIMIT };
+            Some(Job { lane, limit, ..job(step, depth, test, command) })
+        };
+        Ok(self.tests()?.into_iter().filter_map(job).collect())
+    }
+
     /// The name of each test, with the reason why it is ignored.
     fn tests(&self) -> Result<Vec<(String, Option<String>)>, String> {
         let ask = |args: &str| {
-            let output = command(&self.program, args).output().ok().filter(|output| output.status.success());
+            let output = command(&self.program, args, &self.dir).output().ok().filter(|output| output.status.success());
             output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).ok_or(format!("cannot list {}", self.name))
         };
         let names =
@@ -185,24 +196,12 @@ impl Suite {
     }
 }
 
-fn job(step: &'static str, name: String, command: impl Fn() -> Command + Send + Sync + 'static) -> Job {
-    Job { step, name, lane: Lane::Compute, limit: LIMIT, command: Box::new(command), explores: false }
+fn job(step: &'static str, depth: Depth, name: String, command: Command) -> Job {
+    Job { step, name, lane: Lane::Compute, depth, limit: LIMIT, command, explores: false }
 }
 
-fn command(program: &Path, args: &str) -> Command {
-    let mut command = Command::new(program);
-    command.args(args.split_whitespace());
-    // `cargo run` has set these. A build script watches them, and would cause a second build.
-    for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
-            command.env_remove(name);
-        }
-    }
-    command
-}
-
-fn cargo(root: &Path, args: &str) -> Command {
-    let mut command = command(Path::new("cargo"), args);
-    command.current_dir(root).env("RUSTDOCFLAGS", "-D warnings");
+fn command(program: impl AsRef<Path>, args: &str, dir: &Path) -> Command {
+    let mut command = Command::new(program.as_ref());
+    command.args(args.split_whitespace()).current_dir(dir);
     command
 }

@@ -395,8 +395,7 @@ impl RealCluster {
 impl Drop for RealCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let logs = std::env::var_os("PULSAR_TEST_LOGS").map_or_else(|| base().join("pulsar-logs"), PathBuf::from);
-            println!("the logs of the cluster are in {}", crate::leftovers::keep_logs(&self.dir, &logs).display());
+            println!("the logs of the cluster are in {}", keep_logs(&self.dir).display());
         }
         let daemons = self.daemons();
         let mut command = Command::new(&self.pulsar);
@@ -430,14 +429,33 @@ pub fn base() -> PathBuf {
     std::env::var_os("PULSAR_TEST_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
 }
 
+/// The directory in which failed tests leave their logs.
+#[must_use]
+pub fn logs() -> PathBuf {
+    std::env::var_os("PULSAR_TEST_LOGS").map_or_else(|| base().join("pulsar-logs"), PathBuf::from)
+}
+
+/// Copies the log of each node of a cluster into a directory below [`logs`], and returns that directory. The logs include the events.
+pub fn keep_logs(cluster: &Path) -> PathBuf {
+    let kept = logs().join(cluster.file_name().unwrap_or_default());
+    let _ = fs::create_dir_all(&kept);
+    for node in fs::read_dir(cluster.join("state")).into_iter().flatten().flatten() {
+        let _ = fs::copy(node.path().join("data/pulsard.log"), kept.join(node.file_name()).with_extension("log"));
+    }
+    kept
+}
+
 /// The path of the `pulsar` program under test.
 #[must_use]
 pub fn pulsar() -> PathBuf {
     std::env::var_os("PULSAR_BIN").map_or_else(|| program("pulsar"), PathBuf::from)
 }
 
-/// The path of a program that was built together with this one.
+/// The path of a program in `$PULSAR_PROGRAMS`, or of one that was built together with this one.
 pub(crate) fn program(name: &str) -> PathBuf {
+    if let Some(programs) = std::env::var_os("PULSAR_PROGRAMS") {
+        return Path::new(&programs).join(name);
+    }
     let exe = std::env::current_exe().expect("this program's path");
     let found = exe.ancestors().skip(1).take(2).map(|d| d.join(name)).find(|p| p.exists());
     found.unwrap_or_else(|| panic!("the program '{name}' is not built: cargo build --release --bin {name}"))

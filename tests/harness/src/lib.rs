@@ -5,7 +5,6 @@
 pub mod baddisk;
 pub mod cluster;
 pub mod driver;
-pub mod leftovers;
 pub mod load;
 pub mod locker;
 pub mod sys;

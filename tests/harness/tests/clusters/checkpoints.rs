@@ -90,7 +90,7 @@ fn survive_kills(count: usize) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_killed_job_leaves_the_same_files() {
     if has_criu() {
         survive_kills(2);
@@ -98,7 +98,7 @@ fn a_killed_job_leaves_the_same_files() {
 }
 
 #[test]
-#[ignore = "long: twenty kills; alone, because its namespaces keep all mounts alive"]
+#[ignore = "long: twenty kills"]
 fn a_job_survives_twenty_kills() {
     if has_criu() {
         survive_kills(20);
@@ -106,7 +106,7 @@ fn a_job_survives_twenty_kills() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn moves_and_restarts_lose_no_step() {
     if !has_criu() {
         return;
@@ -130,7 +130,7 @@ fn moves_and_restarts_lose_no_step() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn obstacles_are_named() {
     if !has_criu() {
         return;
@@ -160,7 +160,7 @@ fn obstacles_are_named() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn first_mistakes_and_late_obstacles_lose_nothing() {
     if !has_criu() {
         return;
@@ -218,7 +218,7 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn sqlite_and_a_growing_input_continue() {
     if !has_criu() {
         return;
@@ -243,7 +243,7 @@ fn sqlite_and_a_growing_input_continue() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn an_oversized_checkpoint_frees_its_space() {
     if !has_criu() {
         return;
@@ -318,7 +318,7 @@ fn count_through(faults: &[&str]) -> Duration {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_connection_outlives_its_node() {
     if has_criu() {
         count_through(&["kill", "move"]);
@@ -326,7 +326,7 @@ fn a_connection_outlives_its_node() {
 }
 
 #[test]
-#[ignore = "long: ten deaths; alone, because its namespaces keep all mounts alive"]
+#[ignore = "long: ten deaths"]
 fn a_connection_survives_ten_deaths() {
     if has_criu() {
         println!("the longest wait took {:?}", count_through(&["kill", "cut"].repeat(5)));

@@ -223,12 +223,12 @@ fn device_numbers_are_the_same_everywhere() {
 /// The kernel removes the mounts of a namespace when its last process ends. It must not wait for a reply of that process
 /// then.
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn killed_daemons_exit_in_their_own_namespace() {
     let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
     cluster.stop(&[1]);
     let (program, config) = (cluster.program().display(), cluster.config(1));
-    sh(cluster.dir(), &format!("unshare --mount {program} --config {} start", config.display()));
+    sh(cluster.dir(), &format!("unshare --mount --propagation slave {program} --config {} start", config.display()));
     cluster.wait_status(1, "mounted", Duration::from_secs(30), |s| s["mounts"].as_array().is_some_and(|m| !m.is_empty()));
     // This fails if the process does not end.
     cluster.kill(&[1]);

@@ -40,7 +40,7 @@ fn the_link_for_users_replaces_nothing() {
 }
 
 #[test]
-#[ignore = "needs root; alone, because its namespace keeps all mounts alive"]
+#[ignore = "needs root"]
 fn package_scripts_obey_the_policy() {
     let dir = tempfile::tempdir().expect("a directory");
     let scripts = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/debian");
@@ -55,7 +55,7 @@ fn package_scripts_obey_the_policy() {
              export DPKG_ROOT=; sh postinst configure 0.1.0-1 >&2; sh prerm remove >&2; cat calls"
         );
         std::fs::write(dir.path().join("machine"), machine).expect("a script");
-        sh(dir.path(), "unshare -m sh -e machine")
+        sh(dir.path(), "unshare -m --propagation slave sh -e machine")
     };
     assert_eq!(calls(0), "status --json\nrestart\nuninstall --package\n");
     assert_eq!(calls(101), "status --json\nuninstall --package --no-stop\n");

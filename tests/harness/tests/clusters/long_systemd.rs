@@ -19,13 +19,13 @@ fn script(name: &str, needs: &[&str]) {
 }
 
 #[test]
-#[ignore = "long: needs systemd; alone, because its namespace keeps all mounts alive"]
+#[ignore = "long: needs systemd; alone, because its private namespace keeps all mounts alive"]
 fn programs_outlive_what_systemd_does() {
     script("long_systemd.sh", &[SYSTEMD]);
 }
 
 #[test]
-#[ignore = "long: needs systemd and PostgreSQL; alone, because its namespace keeps all mounts alive"]
+#[ignore = "long: needs systemd and PostgreSQL; alone, because its private namespace keeps all mounts alive"]
 fn a_unit_outlives_its_machines() {
     script("long_machines.sh", &[SYSTEMD, "/usr/bin/pg_createcluster"]);
 }

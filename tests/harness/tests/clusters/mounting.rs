@@ -149,7 +149,7 @@ fn the_roots_access_list_stays_coherent() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn system_tools_see_a_remote_mount() {
     let cluster = single();
     let script = format!(
@@ -166,7 +166,7 @@ fn system_tools_see_a_remote_mount() {
         cluster.program().display()
     );
     fs::write(cluster.dir().join("script"), script).expect("a script");
-    assert_eq!(sh(cluster.dir(), "unshare --mount sh -eux script"), "pulsar:dev\nnoexec\n_netdev\nremote\n");
+    assert_eq!(sh(cluster.dir(), "unshare --mount --propagation slave sh -eux script"), "pulsar:dev\nnoexec\n_netdev\nremote\n");
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn mount_all_stacks_no_bind_mount() {
 
 /// A namespace that receives the new mount by itself is no reason for a warning.
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn stop_names_the_containers_that_suffer() {
     let cluster = single();
     let _tree = Tree(cluster.dir().join("shared"));
@@ -237,7 +237,8 @@ fn stop_names_the_containers_that_suffer() {
         r#"on() {{ '{}' --config state/n1/pulsar.toml "$@"; }}
         box=$(printf 'box\033[2J'); mkdir shared "$box" n1/volume; umount n1
         mount -t tmpfs none shared; mount --make-shared shared; mkdir shared/m; on mount dev shared/m >&2
-        unshare -m sh -c 'mount --bind shared/m/volume "$0"; umount -i shared/m; touch 1; exec sleep 60' "$box" >&2 & container=$!
+        unshare -m --propagation slave sh -c 'mount --make-rprivate shared; mount --bind shared/m/volume "$0"
+            umount -i shared/m; touch 1; exec sleep 60' "$box" >&2 & container=$!
         unshare -m --propagation slave sh -c 'touch 2; exec sleep 60' >&2 & service=$!
         trap 'kill $container $service' EXIT
         until [ -e 1 ] && [ -e 2 ]; do sleep 0.05; done
@@ -253,7 +254,7 @@ fn stop_names_the_containers_that_suffer() {
 
 /// The new mount is read-only until its inner mounts are back. Its copies must not stay so.
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn followers_can_write_after_a_start() {
     let cluster = single();
     let _tree = Tree(cluster.dir().join("shared"));

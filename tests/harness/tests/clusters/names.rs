@@ -99,7 +99,7 @@ fn changes_leave_paths_and_inner_mounts_alone() {
         stat ../x ../open ../over >/dev/null; chmod 700 $top/n2/cwd $top/n2/over $top/n2/open; rm $top/n2/x
         [ ! -e ../x ]; [ -e ../over/mark ]; readlink /proc/self/cwd /proc/self/fd/7
         mv $top/n2/cwd $top/n2/moved; [ -e $top/n1/open ]; readlink /proc/self/cwd";
-    let (seen, top) = (sh(cluster.dir(), &format!("unshare -m sh -ec '{line}'")), cluster.mount(1));
+    let (seen, top) = (sh(cluster.dir(), &format!("unshare -m --propagation slave sh -ec '{line}'")), cluster.mount(1));
     assert_eq!(seen.lines().map(PathBuf::from).collect::<Vec<_>>(), ["cwd", "open", "cwd"].map(|name| top.join(name)));
 }
 

@@ -91,7 +91,7 @@ fn many_mappings_show_the_reverted_contents() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn failed_empty_disks_show_and_return() {
-    let dir = tempfile::tempdir_in("/var/tmp").expect("a directory");
+    let dir = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
     let image = dir.path().join("image");
     File::create(&image).and_then(|file| file.set_len(200 << 20)).expect("an image");
     let bad = BadDisk::serve(&image);

@@ -125,14 +125,14 @@ fn check(user: u32) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because each job must end within a lifetime"]
 fn root_sends_few_requests() {
     check(0);
 }
 
 /// The kernel checks the access lists of directories that the caller does not own, such as the root of the mount.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because each job must end within a lifetime"]
 fn an_ordinary_user_sends_few_requests() {
     check(1001);
 }

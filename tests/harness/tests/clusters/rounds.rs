@@ -16,7 +16,7 @@ fn acknowledged_data_survives_all_faults() {
 }
 
 #[test]
-#[ignore = "long: takes two minutes alone"]
+#[ignore = "long: takes two minutes; alone, because it needs all processors"]
 fn heavy_loads_survive_slow_and_partial_networks() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_rounds"));
     command.args(["--load", "small,scatter,pool", "--mib", "32", "--faults", "slow,restart,crash,pair", "--rounds", "4"]);

@@ -156,7 +156,7 @@ fn repairs_refuse_a_configuration_without_growth() {
 }
 
 #[test]
-#[ignore = "needs root; alone, because its namespace keeps all mounts alive"]
+#[ignore = "needs root"]
 fn protected_and_damaged_disks_are_read() {
     let cluster = RealCluster::up(&Options { nodes: 1, disk_size: "256M", ..Options::default() });
     let (disk, mount) = (cluster.disk(1), cluster.mount(1));
@@ -172,7 +172,7 @@ fn protected_and_damaged_disks_are_read() {
     // The target stores no attributes. The mounts vanish with their namespace.
     let script = r#"mkdir ram; mount -t ramfs none ram; mount --bind -o ro state state
         "$0" salvage state/n1/disk.img --to ram || echo "exit code $?"; cat ram/dev/f"#;
-    let said = sh(cluster.dir(), &format!("unshare -m sh -ec '{script}' '{}'", cluster.program().display()));
+    let said = sh(cluster.dir(), &format!("unshare -m --propagation slave sh -ec '{script}' '{}'", cluster.program().display()));
     assert!(said.ends_with("exit code 4\nin the log\n") && said.contains(r"attribute user.\u{1b}[2J\n could"), "{said}");
     assert!(said.contains("the newest change in these files was made at 2"), "{said}");
 

@@ -128,7 +128,7 @@ fn addresses_follow_their_service() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn an_old_owner_changes_no_file() {
     let cluster = with_network();
     add(&cluster, &format!("writer --dir {}", cluster.mount(1).display()), "python3", WRITER);
@@ -152,7 +152,7 @@ fn an_old_owner_changes_no_file() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn services_start_beside_a_frozen_mount() {
     let cluster = RealCluster::up(&Options::default());
     add(&cluster, &format!("locker --on n1,n2 --dir {}", cluster.mount(1).display()), "python3", LOCKER);
@@ -163,7 +163,7 @@ fn services_start_beside_a_frozen_mount() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn restarts_of_daemons_disturb_no_service() {
     let cluster = with_network();
     add(&cluster, &format!("echo --on n2,n3 --ip 10.77.0.80 --dir {}", cluster.mount(1).display()), "python3", ECHO);
@@ -214,7 +214,7 @@ fn nodes_run_only_what_they_allow() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn failures_restart_a_service_then_move_it() {
     let cluster = RealCluster::up(&Options::default());
     let hooks = cluster.config(1).with_file_name("hooks.d");
@@ -257,7 +257,7 @@ fn failures_restart_a_service_then_move_it() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn services_leave_a_node_that_decays() {
     let cluster = with_network();
     for node in 1..=3 {
@@ -279,7 +279,7 @@ fn services_leave_a_node_that_decays() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_link_may_replace_the_mount_point() {
     let cluster = RealCluster::up(&Options::default());
     let place = cluster.dir().join("state/place");
@@ -293,7 +293,7 @@ fn a_link_may_replace_the_mount_point() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn services_end_in_order_with_their_cluster() {
     let cluster = RealCluster::up(&Options::default());
     let slow = "trap 'sleep 6; echo ended >last; sync last; exit' TERM; sleep 999 & wait";
@@ -305,7 +305,7 @@ fn services_end_in_order_with_their_cluster() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn apply_changes_only_what_differs() {
     let cluster = RealCluster::up(&Options::default());
     let (dir, file) = (cluster.mount(1), cluster.dir().join("state/services.toml"));

@@ -63,7 +63,7 @@ pub(crate) fn refusal(cluster: &RealCluster, line: &str) -> String {
 
 /// The owners n2 and n3 crash, freeze and restart. The clients of n1 keep their connections.
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn histories_are_linearizable_through_deaths() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --partitions 2 --on n2,n3");
@@ -106,7 +106,7 @@ fn histories_are_linearizable_through_deaths() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn sessions_outlive_a_restart() {
     let cluster = with_network();
     fs::write(cluster.dir().join("state/password"), "secret\r\n").unwrap();
@@ -124,7 +124,7 @@ fn sessions_outlive_a_restart() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn scripts_run_as_nobody_within_limits() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --on n1");
@@ -142,7 +142,7 @@ fn scripts_run_as_nobody_within_limits() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn slow_reads_and_large_replies_harm_nobody() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --on n1");
@@ -171,7 +171,7 @@ fn slow_reads_and_large_replies_harm_nobody() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_store_lives_from_add_to_remove() {
     let cluster = with_network();
     assert!(refusal(&cluster, "kv add s --listen 0.0.0.0:6379").contains("needs a password"));
@@ -206,7 +206,7 @@ fn a_store_lives_from_add_to_remove() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_full_pool_refuses_only_growth() {
     let cluster = RealCluster::up(&Options { netns: true, disk_size: "300M", ..Options::default() });
     on(&cluster, 1, "kv add s --listen 6379");
@@ -230,7 +230,7 @@ fn a_full_pool_refuses_only_growth() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn status_names_a_port_in_use() {
     let cluster = with_network();
     on(&cluster, 1, "ha add other --on n2 -- python3 -m http.server -b 127.0.0.1 6379");

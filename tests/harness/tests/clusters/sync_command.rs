@@ -15,13 +15,13 @@ fn beside_plain_mount(cluster: &RealCluster, lines: &str) {
         cluster.program().display()
     );
     std::fs::write(cluster.dir().join("script"), script).expect("a script");
-    sh(cluster.dir(), "unshare --mount sh -eux script");
+    sh(cluster.dir(), "unshare --mount --propagation slave sh -eux script");
 }
 
 /// semantics.md: "`sync -f PATH` of GNU coreutils works, because the daemon recognizes the program when it opens a file or
 /// directory."
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn sync_command_needs_no_syncfs() {
     let cluster = RealCluster::up(&Options::default());
     for (dir, arguments) in [("a", "-f plain"), ("b", "plain/b/1 --file-system")] {
@@ -34,7 +34,7 @@ fn sync_command_needs_no_syncfs() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn sync_command_reports_a_loss() {
     let cluster = RealCluster::up(&Options::default());
     cluster.wait_healthy();

@@ -54,7 +54,7 @@ fn until_whole(cluster: &RealCluster) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn sums_survive_deaths_lies_and_repetitions() {
     let cluster = with_network();
     add(&cluster, "a --listen 7000");
@@ -89,7 +89,7 @@ fn sums_survive_deaths_lies_and_repetitions() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_nested_call_happens_once() {
     let cluster = with_network();
     ["a", "b --replicas 1"].iter().for_each(|options| add(&cluster, options));
@@ -100,7 +100,7 @@ fn a_nested_call_happens_once() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_restart_stops_at_another_reply() {
     let cluster = with_network();
     add(&cluster, "a");
@@ -131,7 +131,7 @@ fn a_restart_stops_at_another_reply() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; apart, because its namespaces keep all mounts alive"]
+#[ignore = "needs root and /dev/fuse"]
 fn random_members_stay_one() {
     if !has_criu() {
         return;
