@@ -473,3 +473,9 @@ pub fn pattern(fill: u32, start: u64, len: usize) -> Vec<u8> {
 pub fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3))
 }
+
+/// The number of zero bytes. [`pattern`] has none. The harness is not optimised, so its loops over bytes are here.
+#[must_use]
+pub fn zeros(bytes: &[u8]) -> usize {
+    bytes.iter().filter(|byte| **byte == 0).count()
+}

@@ -165,7 +165,8 @@ fn expect(what: &str, got: &[u8], right: &[u8]) -> Result<(), Wrong> {
     if got.len() != right.len() {
         return Err(Wrong::Difference(format!("{what} returned {} bytes; expected {}", got.len(), right.len())));
     }
-    match got.iter().zip(right).position(|(a, b)| a != b) {
+    // This program is not optimised, so only a difference is worth a look at each byte.
+    match (got != right).then(|| got.iter().zip(right).position(|(a, b)| a != b)).flatten() {
         None => Ok(()),
         Some(at) => {
             let wrong = got.iter().zip(right).filter(|(a, b)| a != b).count();
@@ -191,9 +192,7 @@ fn read_fully(file: &File, at: usize, len: usize) -> io::Result<Vec<u8>> {
 
 /// Extends the model to at least `end` bytes.
 fn grow(model: &mut Vec<u8>, end: usize) {
-    if model.len() < end {
-        model.resize(end, 0);
-    }
+    model.append(&mut vec![0; end.saturating_sub(model.len())]);
 }
 
 fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> Result<(), Wrong> {
@@ -237,7 +236,8 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
         }
         Op::Truncate(size) => {
             node.plain.set_len(size as u64)?;
-            model.resize(size, 0);
+            grow(model, size);
+            model.truncate(size);
             Ok(())
         }
         Op::TruncateByOpening => {

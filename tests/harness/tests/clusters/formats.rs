@@ -11,7 +11,7 @@ fn stored() -> PathBuf {
 
 /// Opens a stored cluster, and checks its whole contents on every node. Restarts it, and checks them again on one node.
 #[track_caller]
-fn opens(name: &str) {
+fn opens(name: &str, manifest_options: &str) {
     let stored = stored();
     let cluster = RealCluster::stored(3, |dir| {
         sh(dir, &format!("tar -xzf '{}'", stored.join(format!("{name}.tar.gz")).display()));
@@ -22,7 +22,7 @@ fn opens(name: &str) {
     assert!(expected.lines().count() > 500, "the manifest of {name} is there");
     let compare = |when: &str, mounts: &[PathBuf]| {
         for mount in mounts {
-            let found = sh(&stored, &format!("./manifest.sh '{}'", mount.display()));
+            let found = sh(&stored, &format!("./manifest.sh '{}' {manifest_options}", mount.display()));
             let differs = expected.lines().zip(found.lines()).find(|(expected, found)| expected != found);
             assert!(differs.is_none(), "{name}, {when}, in {}: {differs:?}", mount.display());
             assert_eq!(found.len(), expected.len(), "{name}, {when}, in {}", mount.display());
@@ -43,13 +43,14 @@ fn opens(name: &str) {
 }
 
 #[test]
-#[ignore = "long: reads gigabytes of holes, as the test after a crash does"]
-fn format_1_opens_after_a_stop() {
-    opens("format1-stopped");
+#[ignore = "long: reads gigabytes of holes"]
+fn the_holes_of_format_1_are_zeros() {
+    opens("format1-stopped", "");
+    opens("format1-killed", "");
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn format_1_opens_after_a_crash() {
-    opens("format1-killed");
+    opens("format1-killed", "--skip-holes");
 }

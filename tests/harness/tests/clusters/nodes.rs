@@ -136,11 +136,22 @@ fn renames_fail_for_moved_directories_in_use() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn concurrent_calls_have_one_order() {
+    check_order(["2", "4", "4"]);
+}
+
+#[test]
+#[ignore = "long: keeps all processors busy for half a minute"]
+fn many_concurrent_calls_have_one_order() {
+    check_order(["6", "12", "12"]);
+}
+
+/// Runs clients on one, two and three nodes for these numbers of seconds.
+fn check_order([one, two, three]: [&str; 3]) {
     let cluster = RealCluster::up(&Options::default());
     let linear = env!("CARGO_BIN_EXE_linear");
     // Even on a busy machine, four clients with ten calls each, or three with fifteen, can be put in order. Six clients
     // cannot.
-    for (nodes, seconds, clients, calls) in [(1, "6", "2", "15"), (2, "12", "2", "10"), (3, "12", "1", "15")] {
+    for (nodes, seconds, clients, calls) in [(1, one, "2", "15"), (2, two, "2", "10"), (3, three, "1", "15")] {
         let seed = nodes.to_string();
         let args = ["--seconds", seconds, "--clients", clients, "--calls", calls, "--seed", &seed];
         good(&cluster, linear, &cluster.mounts()[..nodes], &args);

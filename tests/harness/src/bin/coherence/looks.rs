@@ -119,8 +119,7 @@ fn say<T>(result: io::Result<T>, found: impl Fn(T) -> Found) -> Found {
 }
 
 fn bytes(b: Vec<u8>) -> Found {
-    let zeros = b.iter().filter(|x| **x == 0).count();
-    format!("{} bytes, {zeros} zeros, {:016x}", b.len(), oracle::op::hash(&b))
+    format!("{} bytes, {} zeros, {:016x}", b.len(), oracle::op::zeros(&b), oracle::op::hash(&b))
 }
 
 fn read(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
