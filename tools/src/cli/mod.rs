@@ -468,13 +468,7 @@ fn other_programs() -> [clap::Command; 4] {
 #[must_use]
 pub fn main_by_name() -> ExitCode {
     let name = std::env::args_os().next().unwrap_or_default();
-    let name = Path::new(&name).file_name().and_then(|n| n.to_str()).unwrap_or_default().to_string();
-    main_as(&name)
-}
-
-/// Runs the program as if it were invoked under the given name.
-#[must_use]
-pub fn main_as(name: &str) -> ExitCode {
+    let name = Path::new(&name).file_name().and_then(|n| n.to_str()).unwrap_or_default();
     let args: Vec<OsString> = std::env::args_os().collect();
     if let Some(code) = services::shell::main_of(&args) {
         return code;
