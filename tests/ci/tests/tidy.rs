@@ -343,3 +343,19 @@ fn manual_explains_every_problem_code() {
     let unused = explained.iter().filter(|code| !parts.contains(code)).map(|code| format!("no problem has the code {code}"));
     check(missing.chain(unused).collect());
 }
+
+/// Cargo adds the features of `[dev-dependencies]` only when it builds tests. `./ci` would then compile these libraries again, and
+/// all that depends on them.
+#[test]
+fn tests_add_no_feature_to_a_library() {
+    let libraries = |edges: &str| {
+        let line = format!("cargo tree --frozen --workspace --prefix none --edges {edges} --format '{{p}} {{f}}'");
+        let tree = harness::cluster::sh(&root(), &line);
+        std::collections::BTreeSet::from_iter(tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()))
+    };
+    let (plain, for_tests) = (libraries("normal,build"), libraries("normal,build,dev"));
+    assert!(plain.len() > 100, "only {plain:?} found");
+    check(
+        plain.difference(&for_tests).map(|line| format!("{line}: tests add a feature; add it in tests/sim/Cargo.toml")).collect(),
+    );
+}

@@ -170,7 +170,7 @@ fn system_tools_see_a_remote_mount() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because its namespace keeps all mounts alive"]
+#[ignore = "needs root and /dev/fuse; alone, because other tests have mounts of that name"]
 fn scripts_find_a_mount_by_name() {
     let cluster = single();
     let script = format!(
