@@ -22,6 +22,12 @@ pub fn clock() -> Duration {
     nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
 }
 
+/// Sleeps before the next look at a condition. A look often starts `pulsar`, which takes 20 ms of a processor. So the looks become
+/// rarer as the wait that has `begun` at this [`clock`] grows.
+pub fn pause(begun: Duration) {
+    std::thread::sleep((clock().saturating_sub(begun) / 6).clamp(Duration::from_millis(50), Duration::from_millis(300)));
+}
+
 /// The result of a command.
 #[derive(Debug)]
 pub struct Output {
@@ -262,17 +268,17 @@ impl RealCluster {
     /// If that takes too long. The message shows the last status.
     #[track_caller]
     pub fn wait_status(&self, node: usize, what: &str, time: Duration, good: impl Fn(&serde_json::Value) -> bool) {
-        let end = clock() + time;
+        let begun = clock();
         loop {
             let status = self.status(node);
             if status.as_ref().is_some_and(&good) {
                 return;
             }
-            if clock() > end {
+            if clock() > begun + time {
                 let shown = status.map(|s| format!("{s:#}")).unwrap_or_else(|| "no answer".into());
                 panic!("n{node} does not report '{what}' within {time:?}; its status:\n{shown}\n{}", self.logs());
             }
-            std::thread::sleep(Duration::from_millis(100));
+            pause(begun);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Commands, further nodes and a load, for tests that change a cluster.
 
-use harness::cluster::{Output, RealCluster, clock, run, sh, within};
+use harness::cluster::{Output, RealCluster, clock, pause, run, sh, within};
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
@@ -16,10 +16,10 @@ pub(crate) const SOON: Duration = Duration::from_secs(90);
 /// Waits until a condition holds.
 #[track_caller]
 pub(crate) fn soon(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = clock() + SOON;
+    let begun = clock();
     while !holds() {
-        assert!(clock() < end, "never: {what}");
-        std::thread::sleep(Duration::from_millis(50));
+        assert!(clock() < begun + SOON, "never: {what}");
+        pause(begun);
     }
 }
 
@@ -218,13 +218,13 @@ pub(crate) fn events_with(cluster: &RealCluster, word: &str) -> Vec<String> {
 /// Like `events_with`, but waits until there are some, because nodes collect reports of damage for a moment.
 #[track_caller]
 pub(crate) fn wait_events(cluster: &RealCluster, word: &str) -> Vec<String> {
-    let end = clock() + LONG;
+    let begun = clock();
     loop {
         let events = events_with(cluster, word);
         if !events.is_empty() {
             return events;
         }
-        assert!(clock() < end, "no event says '{word}'\n{}", cluster.logs());
-        std::thread::sleep(Duration::from_millis(100));
+        assert!(clock() < begun + LONG, "no event says '{word}'\n{}", cluster.logs());
+        pause(begun);
     }
 }

@@ -61,9 +61,16 @@ fn nothing_is_stale_on_another_node() {
 fn three_mounts_change_one_file_coherently() {
     let cluster = RealCluster::up(&Options::default());
     let fsx = env!("CARGO_BIN_EXE_fsx2");
-    good(&cluster, fsx, &cluster.mounts()[..2], &["--seed", "1", "--ops", "4000"]);
     good(&cluster, fsx, &cluster.mounts(), &["--seed", "2", "--ops", "4000"]);
     finds(&cluster, fsx, &cluster.mounts()[..2], &["--seed", "1", "--ops", "4000", "--forget"]);
+    cluster.fsck(3);
+}
+
+#[test]
+#[ignore = "long: repeats the test of three mounts"]
+fn two_mounts_change_one_file_coherently() {
+    let cluster = RealCluster::up(&Options::default());
+    good(&cluster, env!("CARGO_BIN_EXE_fsx2"), &cluster.mounts()[..2], &["--seed", "1", "--ops", "4000"]);
     cluster.fsck(3);
 }
 
