@@ -349,8 +349,9 @@ fn manual_explains_every_problem_code() {
 #[test]
 fn tests_add_no_feature_to_a_library() {
     let libraries = |edges: &str| {
-        let line = format!("cargo tree --frozen --workspace --prefix none --edges {edges} --format '{{p}} {{f}}'");
-        let tree = harness::cluster::sh(&root(), &line);
+        let tree = ["tree", "--frozen", "--workspace", "--prefix", "none", "--edges", edges, "--format", "{p} {f}"];
+        let tree = std::process::Command::new(env!("CARGO")).args(tree).current_dir(root()).output().expect("cargo runs");
+        let tree = String::from_utf8_lossy(&tree.stdout);
         std::collections::BTreeSet::from_iter(tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()))
     };
     let (plain, for_tests) = (libraries("normal,build"), libraries("normal,build,dev"));
