@@ -4,8 +4,7 @@ use crate::config::{Applied, Command, Config};
 use crate::ids::{Epoch, NodeId};
 use crate::time::Instant;
 use crate::transport::Transport;
-use crate::watch;
-use crate::{BoxFuture, VecSet};
+use crate::{BoxFuture, VecSet, watch};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

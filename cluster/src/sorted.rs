@@ -7,10 +7,9 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::borrow::Borrow;
-use std::fmt;
 use std::iter::Map;
 use std::ops::{BitAnd, BitOr, Deref, Index, RangeFrom, Sub};
-use std::slice;
+use std::{fmt, slice};
 
 /// A map whose entries lie in the order of their keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

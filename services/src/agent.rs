@@ -9,15 +9,13 @@
 
 use crate::calls::Calls;
 use crate::groups::catalog::Term;
-use crate::groups::lock;
-use crate::groups::lock::Lock;
+use crate::groups::lock::{self, Lock};
 use crate::groups::world::{Offer, World};
 use crate::report::Overview;
 use crate::spec::{ROOT, Spec};
 use crate::store::Store;
 use crate::{Door, Machine, Means, Name, Part, Survey, Trial, store};
-use cluster::Timing;
-use cluster::{Instant, Layer, View, watch};
+use cluster::{Instant, Layer, Timing, View, watch};
 use node::Node;
 use node::failure::{Failure, Outcome};
 use parking_lot::Mutex;

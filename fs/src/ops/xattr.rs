@@ -10,7 +10,6 @@
 //! Excludes: permission to set attributes (the kernel checks it).
 
 use super::time::next_timestamp;
-use crate::acl;
 use crate::acl::Acl;
 use crate::store::format::{
     ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_AT, ATTRIBUTES_NEXT_AT, NAME_MAX, check_header, get_u32, get_u64, magic, put_header,
@@ -18,7 +17,7 @@ use crate::store::format::{
 };
 use crate::store::inode::{APPEND_ONLY, FileKind, HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IMMUTABLE, Inode};
 use crate::store::transaction::{Source, Transaction};
-use crate::{FileSystem, FsError, Ino, Result};
+use crate::{FileSystem, FsError, Ino, Result, acl};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, VecMap};
 use nix::libc;

@@ -3,16 +3,14 @@
 //! The nodes keep their changes after the cut apart. So each account is the count plus these changes, and a repeated count is harmless.
 
 use super::ledger::{Account, Ledger};
-use crate::charges::Payer;
-use crate::charges::{Amount, Who};
+use crate::charges::{Amount, Payer, Who};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::planted::{self, Bug};
 use crate::snapshot::{AsOf, REQUEST_INODES};
 use crate::upkeep::check::Progress;
 use crate::upkeep::frozen::BlockSource;
-use crate::upkeep::sweep::Changed;
-use crate::upkeep::sweep::owners_in;
+use crate::upkeep::sweep::{Changed, owners_in};
 use cluster::BoxFuture;
 use cluster::config::{Life, Snapshot};
 use sld::{Mode, ObjectId};

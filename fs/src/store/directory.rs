@@ -20,8 +20,7 @@
 //!
 //! Excludes: validating candidates, which needs their inodes (`ops::work`).
 
-use super::btree;
-use super::btree::Leaf;
+use super::btree::{self, Leaf};
 use super::format::{NAME_MAX, get_u64};
 use super::inode::{FileKind, Ino, Inode, Parent};
 use super::transaction::{Source, Transaction};

@@ -2,8 +2,7 @@
 
 use super::Fence;
 use crate::caller::{Fate, SessionId, Thread, Ticks};
-use fs::Author;
-use fs::{FsError, Ino};
+use fs::{Author, FsError, Ino};
 use parking_lot::Mutex;
 use sld::{CommitMark, ObjectId};
 use std::sync::Arc;

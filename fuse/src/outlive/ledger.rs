@@ -12,8 +12,7 @@ mod names;
 
 pub(crate) use names::CachedName;
 
-use super::slots;
-use super::slots::{Slots, Words};
+use super::slots::{self, Slots, Words};
 use crate::kernel::resume::Greeting;
 use cluster::Epoch;
 use cluster::config::Cut;

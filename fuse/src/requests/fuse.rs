@@ -25,11 +25,10 @@ use crate::kernel::cached::{Reach, ReplyKind};
 use crate::kernel::resume::Greeting;
 use crate::mount::TRANSFER_MAX;
 use crate::outlive::ledger::Fact;
-use fs::meters;
 use fs::ops::data::{Allocate, At, Payload};
 use fs::ops::xattr::SetMode;
 use fs::ops::{Detail, Flags};
-use fs::{Attributes, Caller, DirEntry, FsError, NewNode, SetAttributes};
+use fs::{Attributes, Caller, DirEntry, FsError, NewNode, SetAttributes, meters};
 use fuser::{
     Errno, FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
     ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek,

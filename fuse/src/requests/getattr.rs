@@ -4,8 +4,7 @@
 
 use super::context::Context;
 use super::publish::Occasion;
-use super::translate;
-use super::translate::errno;
+use super::translate::{self, errno};
 use crate::caller::Thread;
 use crate::kernel::cached::{Moment, ReplyKind};
 use fs::{FileKind, FsError};

@@ -9,9 +9,8 @@ use super::peer::Peer;
 use super::translate::errno;
 use crate::caller::{Rights, permissions};
 use crate::fence::Source;
-use fs::meters;
 use fs::ops::Flags;
-use fs::{FsError, Ino, Result};
+use fs::{FsError, Ino, Result, meters};
 use fuser::{Errno, FileHandle, INodeNo, ReplyIoctl, Request};
 
 /// The two layouts of the flags (include/uapi/linux/fs.h). Both begin with the flags in 32 bits.

@@ -18,9 +18,8 @@ use super::drive::{OnKill, operation};
 use super::fuse::Fuse;
 use crate::kernel::cached::Moment;
 use crate::mount::TRANSFER_MAX;
-use fs::meters;
 use fs::ops::Detail;
-use fs::{DirEntry, FileSystem, FsError, Ino, Result};
+use fs::{DirEntry, FileSystem, FsError, Ino, Result, meters};
 use fuser::{
     Errno, FileAttr, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags, ReplyData, ReplyDirectoryPlus, ReplyEntry,
     ReplyOpen, Request,

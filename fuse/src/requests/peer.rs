@@ -2,8 +2,7 @@
 
 use super::context::Context;
 use cluster::BoxFuture;
-use fs::MountId;
-use fs::{Attributes, Ino};
+use fs::{Attributes, Ino, MountId};
 use parking_lot::Mutex;
 use sld::Mode;
 use std::sync::atomic::{AtomicUsize, Ordering};

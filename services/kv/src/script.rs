@@ -7,12 +7,11 @@ mod lua;
 
 pub use lua::serve;
 
-use crate::Command;
 use crate::commands::{Access, Call, is, unknown_subcommand};
 use crate::partition::REPLY_BYTES_MAX;
 use crate::reply::{OK, Outcome, Reply};
 use crate::table::Effect;
-use crate::{numbers, parser};
+use crate::{Command, numbers, parser};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::pin::Pin;

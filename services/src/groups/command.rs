@@ -1,8 +1,7 @@
 //! The commands that all products have: `add`, `remove`, `pulsar apply` and `pulsar node standby`.
 
 use super::catalog::Service;
-use super::edit;
-use super::edit::Change;
+use super::edit::{self, Change};
 use crate::admin::{Answers, find_as, note};
 use crate::language::Entry;
 use crate::spec::{Kind, Spec};

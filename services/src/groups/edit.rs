@@ -5,8 +5,7 @@
 //! - A service ends before another seat gets its name, its address or its unit.
 
 use super::catalog::{Catalog, Edition, Home, Service, Term};
-use super::lock;
-use super::lock::Lock;
+use super::lock::{self, Lock};
 use super::world::{CATALOG, World};
 use crate::admin::{Answers, note};
 use crate::agent::Question;

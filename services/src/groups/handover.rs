@@ -12,8 +12,7 @@
 //! Excludes: the fence for files, which needs no clock (`seat`).
 
 use crate::messages::Permit;
-use cluster::Instant;
-use cluster::Timing;
+use cluster::{Instant, Timing};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

@@ -8,8 +8,7 @@
 
 use super::catalog::{Service, Term};
 use super::handover::{Mark, Marking, Tenure};
-use super::lock;
-use super::lock::Lock;
+use super::lock::{self, Lock};
 use super::resident::Residence;
 use super::world::Record;
 use crate::agent::{Services, Stage, is_recovered};

@@ -10,8 +10,7 @@
 //! Excludes: the rest of the last block (`zero_tail`).
 
 use super::{BS, FREE_MAX, blocks_of};
-use crate::store::extent;
-use crate::store::extent::{RESIDUE, Removed, Run};
+use crate::store::extent::{self, RESIDUE, Removed, Run};
 use crate::store::inode::{Body, Inode, MENDED};
 use crate::store::transaction::{Source, Transaction};
 use crate::{FileSystem, Ino, Result};

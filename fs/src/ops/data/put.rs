@@ -2,8 +2,7 @@
 
 use super::{BS, Fill, blocks_of, window};
 use crate::Result;
-use crate::store::extent;
-use crate::store::extent::Run;
+use crate::store::extent::{self, Run};
 use crate::store::format::BODY_LEN;
 use crate::store::inode::{Body, Inode};
 use crate::store::transaction::Transaction;

@@ -3,8 +3,7 @@
 use super::beyond::is_in_the_way;
 use super::put::{grow, put, zero_within_block};
 use super::{Allocate, BS, CHUNK, FREE_MAX, Fill, RESERVE_CHUNK, Step, Terms, blocks_of, check_file};
-use crate::store::extent;
-use crate::store::extent::RESIDUE;
+use crate::store::extent::{self, RESIDUE};
 use crate::store::format::FILE_SIZE_MAX;
 use crate::store::inode::{APPEND_ONLY, Body, IMMUTABLE};
 use crate::store::transaction::Source;

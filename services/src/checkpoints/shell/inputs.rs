@@ -4,11 +4,10 @@
 
 use linux::Device;
 use serde::{Deserialize, Serialize};
-use std::fs;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 /// The list of the inputs lies among CRIU's images, under this name.
 const LIST: &str = "pulsar-inputs";

@@ -1,8 +1,7 @@
 //! The program of a cell, with all its children.
 
 use super::{command, wait_for};
-use crate::programs::shell::launch;
-use crate::programs::shell::launch::Plan;
+use crate::programs::shell::launch::{self, Plan};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;

@@ -5,8 +5,7 @@
 //! - The keeper lists a control group, a unit or an address before it uses it.
 //! - A keeper outlives upgrades, so the file only gains fields.
 
-use super::addresses;
-use super::addresses::Placed;
+use super::addresses::{self, Placed};
 use super::cgroup::Cgroup;
 use super::unit::Unit;
 use crate::Name;
