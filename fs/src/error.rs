@@ -149,6 +149,14 @@ impl FsError {
     }
 }
 
+/// Turns `Stale` into `None`, for a caller that expects that an inode may be gone.
+pub(crate) fn present<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(FsError::Stale) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 impl From<DiskError> for FsError {
     fn from(error: DiskError) -> Self {
         match error {

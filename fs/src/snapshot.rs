@@ -168,15 +168,15 @@ impl BlockSource for AsOf {
     }
 
     fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Read<Vec<BlockRead>>> {
-        Box::pin(self.disk.stored(blocks))
+        self.disk.stored(blocks)
     }
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Read<Vec<Tag>>> {
-        Box::pin(self.disk.tags(first, count))
+        self.disk.tags(first, count)
     }
 
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
-        Box::pin(self.disk.skip_empty(first))
+        self.disk.skip_empty(first)
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {

@@ -128,7 +128,8 @@ impl FileSystem {
     }
 
     /// Sets the access time after a read, now or later. The caller must hold no token of the inode.
-    pub(crate) async fn accessed(&self, access: Access) {
+    pub(crate) async fn accessed(&self, access: Option<Access>) {
+        let Some(access) = access else { return };
         if let Some(pending) = self.accesses.pending.lock().get_mut(&access.ino) {
             // The inode may have changed since the earlier read.
             if pending.due < access.due {

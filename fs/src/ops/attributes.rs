@@ -79,7 +79,7 @@ impl FileSystem {
     /// `IsDirectory` or `Invalid` if a size is given and the inode is not a regular file; `TooLarge`, `NoSpace`, `Stale`,
     /// those of the disk.
     pub fn set_attributes<'a>(&'a self, _caller: &'a Caller, ino: Ino, set: SetAttributes) -> BoxFuture<'a, Result<Attributes>> {
-        Box::pin(async move { self.set_attributes_with(ino, set, Terms::NONE, &|_, set| Ok(set)).await })
+        self.set_attributes_with(ino, set, Terms::NONE, &|_, set| Ok(set))
     }
 
     /// Changes attributes under the given terms, as far as `permit` allows. The kernel has checked permissions as well, but
@@ -159,7 +159,7 @@ impl FileSystem {
         inode.ctime = set.ctime.unwrap_or(time);
         let attributes = inode.attributes();
         let after: Vec<After> = changed.iter().flat_map(|changed| changed.after.iter().copied()).collect();
-        let written = After::Write(inode.write(&mut work.tx, &after));
+        let written = inode.write(&mut work.tx, &after);
         for changed in changed {
             changed.free(&mut work.tx, inode, written);
         }

@@ -1,7 +1,7 @@
 //! Open files, fsync, and the entry blocks of names that this node has changed.
 
 use super::FileSystem;
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, present};
 use crate::store::extent::RESIDUE;
 use crate::store::inode::{APPEND_ONLY, Attributes, IMMUTABLE, Ino, Parent};
 use crate::store::parents;
@@ -204,8 +204,7 @@ impl FileSystem {
     }
 
     async fn try_open(&self, ino: Ino, flags: OpenFlags) -> Result<Attributes> {
-        let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
-        let inode = self.load(Source::disk(self.disk()), ino).await?;
+        let (_tokens, inode) = self.load_to_read(ino).await?;
         if flags.write {
             inode.refuse_if(if flags.append { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
         }
@@ -265,19 +264,12 @@ impl FileSystem {
                     None => return Ok(()),
                 }
             }
-            match self.inode(ino).await {
-                Ok(inode) if inode.is_orphan() => {
-                    self.free_later(vec![ino]).await;
-                    Ok(())
-                }
-                Ok(_) | Err(FsError::Stale) => Ok(()),
-                Err(error) => Err(error),
+            if present(self.inode(ino).await)?.is_some_and(|inode| inode.is_orphan()) {
+                self.free_later(vec![ino]).await;
             }
+            Ok(())
         })
     }
-
-    /// Called when the kernel forgets an inode. Nothing is kept for it, so there is nothing to do.
-    pub fn forget(&self, _ino: Ino, _lookups: u64) {}
 
     /// Makes a file durable: its data and attributes, and the entries of its names (rule 13 in `ops/mod.rs`). With `data_only`,
     /// it skips an inode that has only new times.
@@ -343,10 +335,7 @@ impl FileSystem {
 
     /// Whether each of an inode's parent records has an entry. An entry in `lost+found` only replaces a lost one.
     async fn has_its_names(&self, ino: Ino) -> Result<bool> {
-        let records = match self.records(ino).await {
-            Err(FsError::Stale) => return Ok(false),
-            records => records?,
-        };
+        let Some(records) = present(self.records(ino).await)? else { return Ok(false) };
         for record in records {
             if self.is_lost_and_found(Ino(record.dir)).await? {
                 return Ok(false);
@@ -371,7 +360,7 @@ impl FileSystem {
     /// # Errors
     /// Those of [`FileSystem::fsync`].
     pub fn fsync_directory(&self, ino: Ino) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.fsync(ino, false))
+        self.fsync(ino, false)
     }
 
     /// Makes everything durable that this node has written. Does not report lost data, since the caller may not have

@@ -13,8 +13,6 @@ use crate::store::inode::Ino;
 use cluster::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -58,6 +56,7 @@ impl FileSystem {
     }
 
     /// Releases files that were kept long enough, or all of them. If that fails, the collector frees the file.
+    /// The future must stay boxed, because closing a file can lead back here.
     pub fn let_go(&self, all: bool) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             loop {
@@ -75,11 +74,6 @@ impl FileSystem {
                 }
             }
         })
-    }
-
-    /// Releases all files, because their space is needed. The future is boxed because closing a file can lead back here.
-    pub(crate) fn let_all_go(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        Box::pin(self.let_go(true))
     }
 
     /// Whether any files are kept.

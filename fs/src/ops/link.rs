@@ -7,7 +7,6 @@ use crate::error::{FsError, Result};
 use crate::store::directory::{Entry, check_name};
 use crate::store::inode::{APPEND_ONLY, Attributes, FileKind, IMMUTABLE, Ino, Parent};
 use crate::store::parents;
-use bytes::Bytes;
 use cluster::BoxFuture;
 use sld::{After, Mode, WriteId};
 
@@ -77,15 +76,13 @@ impl Work<'_> {
     /// Gives a loaded inode another name, which must be free. Returns its attributes, and the write that makes the entry durable.
     pub(crate) async fn attach(&mut self, ino: Ino, resolved: &Resolved) -> Result<(Attributes, WriteId)> {
         let (parent, now, seq) = (resolved.dir, self.fs.now(), resolved.counter + 1);
-        let inode = self.inode(ino)?;
-        let (kind, generation) = (inode.kind(), inode.generation);
+        let flagged = Entry::new(self.inode(ino)?, seq, true, &resolved.name);
         // Rule 4: write a flagged entry. The same write drops losing candidates (rule 7).
-        let mut before = self.before_entry(parent, now, kind == FileKind::Directory)?;
+        let mut before = self.before_entry(parent, now, flagged.kind == FileKind::Directory)?;
         before.extend(resolved.judged().chain(self.name_of_dir(parent)));
         let mut bucket = resolved.bucket.clone();
         resolved.settle(&mut bucket);
-        let name = Bytes::copy_from_slice(&resolved.name);
-        bucket.add(Entry { ino, generation, seq, kind, flagged: true, slot: 0, name })?;
+        bucket.add(flagged)?;
         let tentative = self.put(parent, resolved.hash, &bucket, seq, &before).await?;
         // Then add the inode's record: the commit. It goes after the entries of the inode's other names (rule 9).
         let record = Parent { dir: parent.0, hash: resolved.hash, seq };
@@ -97,9 +94,7 @@ impl Work<'_> {
         after.push(After::Write(tentative));
         after.extend(self.fs.name_blocks(ino).into_iter().map(After::Block));
         let commit = inode.write(&mut self.tx, &after);
-        for block in change.free {
-            self.tx.free(ino.object(), block, &[After::Write(commit)]);
-        }
+        self.tx.free_after(ino.object(), change.free, commit);
         // Then clear the flag, in the same operation (rule 8).
         bucket.flag(&resolved.name, seq, false);
         let entry = self.put(parent, resolved.hash, &bucket, seq, &[After::Write(commit)]).await?;

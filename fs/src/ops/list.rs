@@ -60,9 +60,8 @@ impl FileSystem {
         detail: Detail,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            if let Some(access) = self.list(ino, cookie, sink, detail).await? {
-                self.accessed(access).await;
-            }
+            let access = self.list(ino, cookie, sink, detail).await?;
+            self.accessed(access).await;
             Ok(())
         })
     }

@@ -92,9 +92,8 @@ impl FileSystem {
     pub fn leads_to<'a>(&'a self, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Option<(Ino, u64)>>> {
         Box::pin(async move {
             {
-                let _tokens = self.tokens(&[(parent.object(), Mode::Shared)]).await?;
+                let (_tokens, dir) = self.load_to_read(parent).await?;
                 let source = Source::disk(self.disk());
-                let dir = self.load(source, parent).await?;
                 if !dir.is_directory() {
                     return Err(FsError::NotDirectory);
                 }
@@ -226,9 +225,8 @@ impl FileSystem {
     pub(super) async fn name_of(&self, ino: Ino) -> Result<Option<(Ino, Bytes)>> {
         for record in self.records(ino).await? {
             let dir = Ino(record.dir);
-            let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;
+            let (_tokens, inode) = self.load_to_read(dir).await?;
             let source = Source::disk(self.disk());
-            let inode = self.load(source, dir).await?;
             if !inode.is_directory() {
                 continue;
             }
@@ -247,17 +245,14 @@ impl FileSystem {
     pub fn read_link(&self, ino: Ino) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
             let (target, access) = self.again(|| self.target_of(ino)).await?;
-            if let Some(access) = access {
-                self.accessed(access).await;
-            }
+            self.accessed(access).await;
             Ok(target)
         })
     }
 
     async fn target_of(&self, ino: Ino) -> Result<(Bytes, Option<Access>)> {
-        let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
+        let (_tokens, inode) = self.load_to_read(ino).await?;
         let source = Source::disk(self.disk());
-        let inode = self.load(source, ino).await?;
         if inode.kind() != FileKind::Symlink {
             return Err(FsError::Invalid("not a symbolic link"));
         }

@@ -118,15 +118,7 @@ impl FileSystem {
             after.extend(work.name_of_dir(parent));
             let mut bucket = resolved.bucket.clone();
             resolved.settle(&mut bucket);
-            bucket.add(Entry {
-                ino,
-                generation: inode.generation,
-                seq,
-                kind: node.kind(),
-                flagged: false,
-                slot: 0,
-                name: Bytes::copy_from_slice(name),
-            })?;
+            bucket.add(Entry::new(&inode, seq, false, name))?;
             let entry = work.put(parent, resolved.hash, &bucket, seq, &after).await?;
             work.after_entry(parent, now, 0, entry)?;
             let entry_block = work.tx.block_of(entry);

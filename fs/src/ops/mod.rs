@@ -195,14 +195,8 @@ impl FileSystem {
                 label: params.label.clone(),
                 features: FEATURES_KNOWN,
             };
-            let mut inode = Inode::new(
-                root,
-                params.now.as_nanos().max(1),
-                0o040_000 | params.mode & 0o7777,
-                params.uid,
-                params.gid,
-                params.now,
-            );
+            let (generation, mode) = (params.now.as_nanos().max(1), 0o040_000 | params.mode & 0o7777);
+            let mut inode = Inode::new(root, generation, mode, params.uid, params.gid, params.now);
             // The root's only parent record names the root itself. No entry leads to it.
             inode.parents.push(Parent { dir: root.0, hash: 0, seq: 0 });
             inode.links = 1;
@@ -258,11 +252,7 @@ impl FileSystem {
         Box::pin(async move {
             let block = first_block(&*disk).unwrap_or(BlockNo::new(MirrorId(0), 0));
             let object = ObjectId::Inode(block.pack());
-            let superblock = match disk.read(object, block).await {
-                Ok(bytes) => Superblock::decode(&bytes, block).ok(),
-                Err(_) => None,
-            };
-            let superblock = match superblock {
+            let superblock = match disk.read(object, block).await.ok().and_then(|bytes| Superblock::decode(&bytes, block).ok()) {
                 None => spare_superblock(&*disk, root_after(block)).await,
                 intact => intact,
             };
@@ -359,7 +349,7 @@ impl FileSystem {
     }
 
     pub(crate) fn transaction(&self) -> Transaction<'_> {
-        Transaction::new(self.disk()).with_features(self.superblock.features).with_shares(&self.shares).with_call(self.call())
+        Transaction::charged(self.disk(), self.superblock.features, &self.shares, self.call())
     }
 
     /// Takes tokens, without waiting if this node can have them at once. An operation that changes something must call
@@ -382,6 +372,19 @@ impl FileSystem {
         let inode = load(source, ino).await?;
         self.call().map_or(Ok(()), |call| call.check_generation(ino, inode.generation))?;
         Ok(inode)
+    }
+
+    /// Takes an inode's shared token, and loads the inode.
+    pub(crate) async fn load_to_read(&self, ino: Ino) -> Result<(TokenSet, Inode)> {
+        let tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
+        Ok((tokens, self.load(Source::disk(self.disk()), ino).await?))
+    }
+
+    /// Waits for room for dirty data, takes an inode's exclusive token, and loads the inode.
+    pub(crate) async fn load_to_change(&self, ino: Ino) -> Result<(TokenSet, Inode)> {
+        self.disk.admit().await?;
+        let tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
+        Ok((tokens, self.load(Source::disk(self.disk()), ino).await?))
     }
 
     /// Reads an inode under its shared token, and releases the token at once.

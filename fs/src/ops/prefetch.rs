@@ -139,9 +139,7 @@ impl FileSystem {
             return Ok(Vec::new());
         }
         let runs = extent::map(source, &inode, 0, HEAD_BLOCKS).await?;
-        Ok(written_blocks(&runs)
-            .filter(|block| self.disk.try_read(object, *block).is_none())
-            .map(|block| (object, block))
-            .collect())
+        let missing = written_blocks(&runs).filter(|block| self.disk.try_read(object, *block).is_none());
+        Ok(missing.map(|block| (object, block)).collect())
     }
 }

@@ -12,7 +12,7 @@
 
 use super::data::Allowed;
 use super::{FileSystem, Locks};
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, present};
 use crate::store::format::{ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_NEXT_AT, check_header, get_u64, magic};
 use crate::store::inode::{Body, FileKind, Ino, Inode};
 use crate::store::transaction::{Source, Transaction};
@@ -139,9 +139,7 @@ impl FileSystem {
 
     /// Waits until there may be something to free.
     pub fn removed(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.removed.added.notified().await;
-        })
+        Box::pin(async move { self.removed.added.notified().await })
     }
 
     /// Frees all removed files in the queue. Returns whether there were any.
@@ -262,18 +260,16 @@ impl FileSystem {
     /// Runs an operation, and runs it again if the node was cut off before the commit: nothing is lost then. If space or quota
     /// lacks, it frees removed files and retries, and then does the same with files that a rename has replaced. If only an
     /// unreachable part of the file system can have space, it waits for that part.
-    pub(crate) async fn again<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
-    where
-        F: Future<Output = Result<T>>,
-    {
+    pub(crate) async fn again<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> Result<T> {
         self.again_if(&|| true, attempt).await
     }
 
     /// Like `again`, but after a cut-off it runs the operation again only while `allowed` returns true.
-    pub(crate) async fn again_if<T, F>(&self, allowed: Allowed<'_>, attempt: impl Fn() -> F) -> Result<T>
-    where
-        F: Future<Output = Result<T>>,
-    {
+    pub(crate) async fn again_if<T, F: Future<Output = Result<T>>>(
+        &self,
+        allowed: Allowed<'_>,
+        attempt: impl Fn() -> F,
+    ) -> Result<T> {
         self.removed.operations.fetch_add(1, Ordering::Relaxed);
         let (mut lost, mut replaced, mut portions) = (0, true, 0);
         loop {
@@ -310,7 +306,7 @@ impl FileSystem {
         }
         let lingers = self.lingers() && std::mem::take(replaced);
         if lingers {
-            self.let_all_go().await;
+            self.let_go(true).await;
             self.free_removed().await;
         }
         lingers
@@ -335,10 +331,7 @@ impl FileSystem {
     }
 
     /// Runs a job, and runs it again if the node was cut off, or a part of the file system is unreachable.
-    pub(crate) async fn patiently<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
-    where
-        F: Future<Output = Result<T>>,
-    {
+    pub(crate) async fn patiently<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> Result<T> {
         let mut lost = 0;
         loop {
             match attempt().await {
@@ -355,12 +348,7 @@ impl FileSystem {
         let mut locks = Locks::new([(ino.object(), Mode::Exclusive)]);
         while operations > 0 {
             let mut work = self.begin(&mut locks).await?;
-            match work.load(ino).await {
-                Ok(inode) if inode.is_orphan() => {}
-                Ok(_) | Err(FsError::Stale) => return Ok(Some(false)),
-                Err(error) => return Err(error),
-            }
-            if self.is_open(ino) {
+            if !present(work.load(ino).await)?.is_some_and(|inode| inode.is_orphan()) || self.is_open(ino) {
                 return Ok(Some(false));
             }
             match self.disk().open_elsewhere(ino.object()) {
@@ -397,8 +385,7 @@ impl FileSystem {
                     // this correction the inode would never count as small.
                     inode.blocks = 0;
                 }
-                let written = inode.write(&mut work.tx, &removed.after);
-                removed.free(&mut work.tx, inode, written);
+                removed.write_and_free(&mut work.tx, inode);
             } else {
                 free_entries(&mut work.tx, inode).await?;
             }

@@ -137,16 +137,12 @@ impl Work<'_> {
             };
         if freed {
             // The inode no longer owns overflow blocks that the change replaced, so `free_small` has not freed them.
-            for block in change.free {
-                self.tx.free(ino.object(), block, &[After::Write(gone)]);
-            }
+            self.tx.free_after(ino.object(), change.free, gone);
             return Ok(None);
         }
         let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         let write = inode.write(&mut self.tx, &after);
-        for block in change.free {
-            self.tx.free(ino.object(), block, &[After::Write(write)]);
-        }
+        self.tx.free_after(ino.object(), change.free, write);
         Ok(unused.then_some(ino))
     }
 
@@ -157,9 +153,7 @@ impl Work<'_> {
             return Ok(false);
         };
         let free = self.tx.free(ino.object(), ino.block(), after);
-        for block in owned {
-            self.tx.free(ino.object(), block, &[After::Write(free)]);
-        }
+        self.tx.free_after(ino.object(), owned, free);
         Ok(true)
     }
 }

@@ -336,9 +336,7 @@ impl Work<'_> {
         let mut edges: Vec<After> = after.iter().copied().chain(change.after).chain(added.after).collect();
         edges.retain(|edge| *edge != After::Block(ino.block()));
         let write = inode.write(&mut self.tx, &edges);
-        for block in change.free.into_iter().chain(added.free) {
-            self.tx.free(ino.object(), block, &[After::Write(write)]);
-        }
+        self.tx.free_after(ino.object(), [change.free, added.free].concat(), write);
         Ok(write)
     }
 
@@ -454,9 +452,7 @@ impl Work<'_> {
                 after.extend(change.after);
                 after.extend(self.fs.name_blocks(entry.ino).into_iter().map(After::Block));
                 let write = inode.write(&mut self.tx, &after);
-                for block in change.free {
-                    self.tx.free(entry.ino.object(), block, &[After::Write(write)]);
-                }
+                self.tx.free_after(entry.ino.object(), change.free, write);
                 Ok(write)
             }
             StandIn::Nobody => Ok(renumbered),
@@ -483,15 +479,7 @@ impl StandIn {
         match self {
             StandIn::Nobody => None,
             StandIn::Other(entry) => Some(entry.clone()),
-            StandIn::Whiteout(inode, _) => Some(Entry {
-                ino: inode.ino,
-                generation: inode.generation,
-                seq: 0,
-                kind: inode.kind(),
-                flagged: true,
-                slot: 0,
-                name: Bytes::new(),
-            }),
+            StandIn::Whiteout(inode, _) => Some(Entry::new(inode, 0, true, b"")),
         }
     }
 }

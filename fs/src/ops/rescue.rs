@@ -9,10 +9,11 @@
 //! Excludes: finding such inodes (`gc`, `check`).
 
 use super::{Caller, FileSystem, Locks, NewNode};
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, present};
 use crate::store::format::NAME_MAX;
 use crate::store::inode::{Attributes, FileKind, Ino, Parent};
 use crate::store::parents;
+use crate::store::transaction::Duty;
 use bytes::Bytes;
 use sld::{Mode, Want};
 
@@ -39,16 +40,14 @@ impl FileSystem {
         wants.extend(records.iter().map(|record| (Ino(record.dir).object(), Mode::Shared)));
         let mut locks = Locks::new(wants);
         loop {
-            let mut work = self.begin_upkeep(&mut locks).await?;
+            let mut work = self.begin_for(Duty::Upkeep, &mut locks).await?;
             work.load_dir(home).await?;
             // A user who may change the root directory can have replaced it meanwhile.
             if !is_private(&work.inode(home)?.attributes()) {
                 return Err(FsError::NotDirectory);
             }
-            match work.load(ino).await {
-                Ok(_) => {}
-                Err(FsError::Stale) => return Ok(false),
-                Err(error) => return Err(error),
+            if present(work.load(ino).await)?.is_none() {
+                return Ok(false);
             }
             let inode = work.inodes.get(&ino).ok_or(FsError::Stale)?;
             if parents::all(work.tx.source(), inode).await? != records {
@@ -94,11 +93,9 @@ impl FileSystem {
 
     /// Records the names of an inode in its block, if an earlier version of Pulsar wrote it without them.
     pub(crate) async fn add_names(&self, ino: Ino, names: Vec<(u64, Bytes)>) -> Result<()> {
-        let mut work = self.begin_upkeep(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
-        match work.load(ino).await {
-            Ok(inode) if inode.lacks_names() => {}
-            Ok(_) | Err(FsError::Stale) => return Ok(()),
-            Err(error) => return Err(error),
+        let mut work = self.begin_for(Duty::Upkeep, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        if !present(work.load(ino).await)?.is_some_and(|inode| inode.lacks_names()) {
+            return Ok(());
         }
         let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         inode.names = names;
@@ -112,10 +109,8 @@ impl FileSystem {
         let mut locks = Locks::new([(dir.object(), Mode::Shared)]);
         loop {
             let mut work = self.begin_read(&mut locks).await?;
-            match work.load(dir).await {
-                Ok(inode) if inode.is_directory() => {}
-                Ok(_) | Err(FsError::Stale) => return Ok(false),
-                Err(error) => return Err(error),
+            if !present(work.load(dir).await)?.is_some_and(|inode| inode.is_directory()) {
+                return Ok(false);
             }
             match work.is_empty(dir).await? {
                 Some(empty) => return Ok(!empty),
@@ -126,11 +121,8 @@ impl FileSystem {
 
     /// Whether the collector uses this directory for its rescues.
     pub(super) async fn is_lost_and_found(&self, dir: Ino) -> Result<bool> {
-        match self.name_of(dir).await {
-            Ok(name) => Ok(name.is_some_and(|(parent, name)| parent == self.root() && name.starts_with(LOST_AND_FOUND))),
-            Err(FsError::Stale) => Ok(false),
-            Err(error) => Err(error),
-        }
+        let name = present(self.name_of(dir).await)?.flatten();
+        Ok(name.is_some_and(|(parent, name)| parent == self.root() && name.starts_with(LOST_AND_FOUND)))
     }
 
     /// Finds or makes the directory. It leaves alone whatever users have put in its place, and takes the next name.

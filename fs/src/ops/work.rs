@@ -2,7 +2,7 @@
 
 use super::FileSystem;
 use super::time::next_timestamp;
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, present};
 use crate::store::directory::{Bucket, Entry};
 use crate::store::format::Time;
 use crate::store::inode::{FileKind, Ino, Inode, MENDED, Parent};
@@ -25,6 +25,14 @@ pub(crate) struct Locks {
     attempts: u32,
 }
 
+/// Keeps the stronger mode of each object.
+fn add_wants(modes: &mut VecMap<ObjectId, Mode>, wants: impl IntoIterator<Item = Want>) {
+    for (object, mode) in wants {
+        let known = modes.entry(object).or_insert(mode);
+        *known = mode.max(*known);
+    }
+}
+
 impl Locks {
     pub(crate) fn new(base: impl Into<Vec<Want>>) -> Self {
         Locks { base: base.into(), extra: VecMap::new(), attempts: 0 }
@@ -34,12 +42,7 @@ impl Locks {
         if self.attempts.is_multiple_of(ATTEMPTS_BEFORE_RESET) {
             self.extra.clear();
         }
-        for (object, mode) in wants {
-            let entry = self.extra.entry(object).or_insert(mode);
-            if mode == Mode::Exclusive {
-                *entry = mode;
-            }
-        }
+        add_wants(&mut self.extra, wants);
     }
 
     fn wants(&self) -> Vec<Want> {
@@ -55,11 +58,7 @@ pub(crate) struct Held {
 
 impl Held {
     pub(crate) fn covers(&self, want: Want) -> bool {
-        match self.modes.get(&want.0) {
-            Some(Mode::Exclusive) => true,
-            Some(Mode::Shared) => want.1 == Mode::Shared,
-            None => false,
-        }
+        self.modes.get(&want.0).is_some_and(|held| *held >= want.1)
     }
 }
 
@@ -134,17 +133,10 @@ impl FileSystem {
         self.begin_read(locks).await
     }
 
-    /// Like `begin`, for the collector. No quota refuses its changes.
-    pub(crate) async fn begin_upkeep(&self, locks: &mut Locks) -> Result<Work<'_>> {
+    /// Like `begin`, for the collector, a repair or the ledger. No quota refuses their changes.
+    pub(crate) async fn begin_for(&self, duty: Duty, locks: &mut Locks) -> Result<Work<'_>> {
         let mut work = self.begin(locks).await?;
-        work.tx.set_duty(Duty::Upkeep);
-        Ok(work)
-    }
-
-    /// Like `begin`, for a repair.
-    pub(crate) async fn begin_repair(&self, locks: &mut Locks) -> Result<Work<'_>> {
-        let mut work = self.begin(locks).await?;
-        work.tx.set_duty(Duty::Repair);
+        work.tx.set_duty(duty);
         Ok(work)
     }
 
@@ -160,12 +152,7 @@ impl FileSystem {
         let wants = locks.wants();
         let tokens = self.tokens(&wants).await?;
         let mut modes = VecMap::new();
-        for (object, mode) in wants {
-            let entry = modes.entry(object).or_insert(mode);
-            if mode == Mode::Exclusive {
-                *entry = mode;
-            }
-        }
+        add_wants(&mut modes, wants);
         let held = Held { tokens: vec![tokens], modes };
         Ok(Work { fs: self, held, tx: self.transaction(), inodes: VecMap::new(), needs: Vec::new(), changes_names: false })
     }
@@ -255,10 +242,8 @@ impl<'a> Work<'a> {
 
     /// Whether the inode of an entry has the matching parent record. The caller must hold the inode's token.
     async fn is_alive(&mut self, dir: Ino, hash: u64, entry: &Entry) -> Result<bool> {
-        match self.load(entry.ino).await {
-            Ok(_) => {}
-            Err(FsError::Stale) => return Ok(false),
-            Err(error) => return Err(error),
+        if present(self.load(entry.ino).await)?.is_none() {
+            return Ok(false);
         }
         match self.inodes.get(&entry.ino) {
             Some(inode) if inode.generation == entry.generation => {
@@ -300,10 +285,8 @@ impl<'a> Work<'a> {
             if !self.want(dir.object(), Mode::Shared) {
                 return Ok(None);
             }
-            match self.load(dir).await {
-                Ok(inode) if inode.is_directory() => {}
-                Ok(_) | Err(FsError::Stale) => continue,
-                Err(error) => return Err(error),
+            if !present(self.load(dir).await)?.is_some_and(|inode| inode.is_directory()) {
+                continue;
             }
             let inode = self.inodes.get(&dir).ok_or(FsError::Stale)?;
             let (bucket, _) = directory::bucket(self.tx.source(), inode, record.hash).await?;
@@ -401,12 +384,10 @@ impl<'a> Work<'a> {
         if self.changes_names {
             self.fs.disk.hasten();
         }
-        self.inodes
-            .values()
-            .filter(|inode| inode.is_directory() && inode.is_orphan())
-            .for_each(|dir| self.fs.trees.removed(dir.ino));
+        let orphans = || self.inodes.values().filter(|inode| inode.is_orphan());
+        orphans().filter(|inode| inode.is_directory()).for_each(|dir| self.fs.trees.removed(dir.ino));
         if let Some(tell) = self.fs.on_removal.get() {
-            self.inodes.values().filter(|inode| inode.is_orphan()).for_each(|inode| tell(&inode.attributes()));
+            orphans().for_each(|inode| tell(&inode.attributes()));
         }
         Ok(self.held)
     }

@@ -21,7 +21,7 @@ use crate::{FileSystem, FsError, Ino, Result, acl};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, VecMap};
 use nix::libc;
-use sld::{After, Kind, Mode};
+use sld::{After, Kind, WriteId};
 
 /// Maximum length of a value.
 pub const VALUE_MAX: usize = 64 * 1024;
@@ -202,8 +202,7 @@ impl FileSystem {
     }
 
     async fn xattrs(&self, ino: Ino) -> Result<Attributes> {
-        let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
-        let inode = self.load(Source::disk(self.disk()), ino).await?;
+        let (_tokens, inode) = self.load_to_read(ino).await?;
         all(Source::disk(self.disk()), &inode).await
     }
 
@@ -213,7 +212,7 @@ impl FileSystem {
     /// `Exists` or `NoData` if the condition `mode` fails; `TooBig` if the value is too long; `NoSpace`, which can mean
     /// that the inode has too many attributes; and those of `get_xattr`.
     pub fn set_xattr<'a>(&'a self, ino: Ino, name: &'a [u8], value: &'a [u8], mode: SetMode) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.set_xattr_with(ino, name, value, mode, &|_| Ok(false)).await })
+        self.set_xattr_with(ino, name, value, mode, &|_| Ok(false))
     }
 
     /// Sets an attribute. For an access control list, `permit` must allow it, and can clear set-group-id.
@@ -259,7 +258,7 @@ impl FileSystem {
     /// # Errors
     /// Those of `get_xattr`.
     pub fn remove_xattr<'a>(&'a self, ino: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.remove_xattr_with(ino, name, &|_| Ok(false)).await })
+        self.remove_xattr_with(ino, name, &|_| Ok(false))
     }
 
     /// Removes an attribute. For an access control list, `permit` must allow it.
@@ -285,9 +284,7 @@ impl FileSystem {
     }
 
     async fn change_xattrs(&self, ino: Ino, change: impl FnOnce(&mut Inode, &mut Attributes) -> Result<()>) -> Result<()> {
-        self.disk().admit().await?;
-        let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
-        let mut inode = self.load(Source::disk(self.disk()), ino).await?;
+        let (_tokens, mut inode) = self.load_to_change(ino).await?;
         inode.refuse_if(IMMUTABLE | APPEND_ONLY)?;
         let mut tx = self.transaction();
         let changed = change_attributes(&mut tx, &mut inode, change).await?;
@@ -308,14 +305,12 @@ impl Changed {
     /// Writes the inode after a change of its attributes.
     fn write(self, tx: &mut Transaction<'_>, inode: &Inode) {
         let written = inode.write(tx, &self.after);
-        self.free(tx, inode, After::Write(written));
+        self.free(tx, inode, written);
     }
 
     /// Frees blocks that the inode no longer has, after `written`, the write of the inode.
-    pub(super) fn free(self, tx: &mut Transaction<'_>, inode: &Inode, written: After) {
-        for block in self.free {
-            tx.free(inode.object(), block, &[written]);
-        }
+    pub(super) fn free(self, tx: &mut Transaction<'_>, inode: &Inode, written: WriteId) {
+        tx.free_after(inode.object(), self.free, written);
     }
 }
 

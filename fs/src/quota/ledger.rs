@@ -75,8 +75,7 @@ impl FileSystem {
     /// `NoSpace`, those of the disk.
     pub fn make_ledger(&self) -> BoxFuture<'_, Result<Ino>> {
         Box::pin(async move {
-            let mut work = self.begin(&mut Locks::new([])).await?;
-            work.tx.set_duty(Duty::Bare);
+            let mut work = self.begin_for(Duty::Bare, &mut Locks::new([])).await?;
             let ino = Ino(work.tx.alloc(Some(self.root().block()), 1).await?.start.pack());
             let _adopted = self.disk().adopt(ino.object());
             let mut ledger = Ledger { work, inode: self.empty_ledger(ino), life: self.disk().life() };
@@ -97,8 +96,7 @@ impl FileSystem {
     /// Replaces the damaged blocks of the ledger by empty ones. A count restores the use of their accounts, but not the limits.
     pub(crate) async fn mend_ledger(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
         loop {
-            let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
-            work.tx.set_duty(Duty::Bare);
+            let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
             let mut inode = match damage(self.load(work.tx.source(), ino).await)? {
                 Err(error @ FsError::TooNew(_)) => return Err(error),
                 loaded => loaded.unwrap_or_else(|_| self.empty_ledger(ino)),
@@ -164,10 +162,8 @@ impl<'a> Ledger<'a> {
 
     pub(super) async fn accounts(&self) -> Result<Vec<(Who, Account)>> {
         let all = btree::range(self.work.tx.source(), &self.inode, 0, usize::MAX).await?;
-        all.into_iter()
-            .filter_map(|(key, value)| Some((Who::of_key(key)?, value)))
-            .map(|(w, v)| Ok((w, self.decode(&v)?)))
-            .collect()
+        let accounts = all.into_iter().filter_map(|(key, value)| Some((Who::of_key(key)?, value)));
+        accounts.map(|(who, value)| Ok((who, self.decode(&value)?))).collect()
     }
 
     /// The limits that bind an account.

@@ -8,6 +8,7 @@ use crate::error::{FsError, Result};
 use crate::ops::{Detail, FileSystem, Locks};
 use crate::store::inode::{FileKind, Ino};
 use crate::store::parents;
+use crate::store::transaction::Duty;
 use crate::upkeep::check::{Progress, damage};
 use cluster::BoxFuture;
 use sld::Mode;
@@ -170,7 +171,7 @@ impl FileSystem {
     }
 
     async fn try_mark(&self, dir: Option<Ino>, ino: Ino, from: u32, to: u32) -> Result<bool> {
-        let mut work = self.begin_upkeep(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self.begin_for(Duty::Upkeep, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         let mut inode = self.load(work.tx.source(), ino).await?;
         let records = parents::all(work.tx.source(), &inode).await?;
         if inode.project != from || dir.is_some_and(|dir| records.iter().all(|record| record.dir != dir.0)) {

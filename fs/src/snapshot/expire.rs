@@ -28,11 +28,8 @@ const SHORT: u64 = 20;
 
 /// The inodes that have a history or are removed, according to some tags.
 pub(super) fn with_past<'a>(tagged: impl IntoIterator<Item = &'a (BlockNo, Tag)>) -> BTreeSet<Ino> {
-    tagged
-        .into_iter()
-        .filter(|(_, tag)| matches!(tag.kind, Kind::History | Kind::Removed))
-        .map(|(_, tag)| Ino(tag.owner))
-        .collect()
+    let past = tagged.into_iter().filter(|(_, tag)| matches!(tag.kind, Kind::History | Kind::Removed));
+    past.map(|(_, tag)| Ino(tag.owner)).collect()
 }
 
 /// Whether a removed inode can go, apart from its history.
@@ -119,8 +116,7 @@ impl FileSystem {
     async fn expire_inode(&self, ino: Ino, finishes: bool) -> Result<()> {
         let mut from = 0;
         let inode = loop {
-            let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
-            work.tx.set_duty(Duty::Bare);
+            let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
             let mut inode = load_even_removed(work.tx.source(), ino).await?;
             let next = expire_portion(&mut work.tx, &mut inode, from, &self.disk().snapshots()).await?;
             work.commit_expendable().await?;
@@ -158,18 +154,15 @@ async fn expire_portion(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, 
             return Ok(None);
         }
         inode.age.history = None;
-        let unlinked = After::Write(inode.write_only_after(tx, &[tx.after_block(history.home())]));
-        for node in history.nodes(tx.source()).await? {
-            tx.free(object, node, &[unlinked]);
-        }
+        let unlinked = inode.write_only_after(tx, &[tx.after_block(history.home())]);
+        let nodes = history.nodes(tx.source()).await?;
+        tx.free_after(object, nodes, unlinked);
     }
     if is_unseen(inode.age, snapshots) {
         // The collector finds the blocks of a damaged inode.
         let owned = damage(owned_blocks(tx.source(), inode).await)?.unwrap_or_default().unwrap_or_default();
-        let freed = After::Write(tx.free(object, inode.ino.block(), &[]));
-        for block in owned {
-            tx.free(object, block, &[freed]);
-        }
+        let freed = tx.free(object, inode.ino.block(), &[]);
+        tx.free_after(object, owned, freed);
     }
     Ok(None)
 }

@@ -228,8 +228,7 @@ pub(crate) async fn get(source: Source<'_>, host: &Host, key: u64) -> Result<Opt
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub(crate) async fn floor(source: Source<'_>, host: &Host, key: u64) -> Result<Option<(u64, Bytes)>> {
-    let mut key = key;
+pub(crate) async fn floor(source: Source<'_>, host: &Host, mut key: u64) -> Result<Option<(u64, Bytes)>> {
     loop {
         let leaf = leaf(source, host, key).await?;
         let index = leaf.node.search(key).map_or_else(|i| i, |i| i + 1);
@@ -248,9 +247,8 @@ pub(crate) async fn floor(source: Source<'_>, host: &Host, key: u64) -> Result<O
 ///
 /// # Errors
 /// Those of the disk; `Corrupt`.
-pub(crate) async fn range(source: Source<'_>, host: &Host, from: u64, max: usize) -> Result<Vec<(u64, Bytes)>> {
+pub(crate) async fn range(source: Source<'_>, host: &Host, mut from: u64, max: usize) -> Result<Vec<(u64, Bytes)>> {
     let mut found = Vec::new();
-    let mut from = from;
     loop {
         let leaf = leaf(source, host, from).await?;
         let start = leaf.node.search(from).unwrap_or_else(|i| i);
@@ -315,11 +313,7 @@ async fn readable(source: Source<'_>, host: &Host, parent: &Step, index: usize) 
     let block = child_of(&parent.node, index, parent.block.unwrap_or(host.home()))?;
     let low = if index == 0 { parent.low } else { parent.node.key(index) };
     let high = if index + 1 < parent.node.len() { Some(parent.node.key(index + 1)) } else { parent.high };
-    let child = match source.read(host.object(), block).await {
-        Ok(bytes) => decode_block(&bytes, block, host),
-        Err(error) => Err(error),
-    };
-    match child {
+    match source.read(host.object(), block).await.and_then(|bytes| decode_block(&bytes, block, host)) {
         Ok(mut node) if node.level() + 1 == parent.node.level() => {
             if let Some(high) = high {
                 node.truncate(high);
@@ -606,8 +600,7 @@ enum Edge {
 
 /// Writes the nodes at the edge of a subtree once more, after its range has grown. `after` is the parent's write that made it grow.
 /// The nodes' newest versions then imply that write. So an entry in the new range is never durable before readers can find it.
-async fn rewrite_edge(tx: &mut Transaction<'_>, host: &mut Host, block: BlockNo, edge: Edge, after: WriteId) -> Result<()> {
-    let mut block = block;
+async fn rewrite_edge(tx: &mut Transaction<'_>, host: &mut Host, mut block: BlockNo, edge: Edge, after: WriteId) -> Result<()> {
     loop {
         let bytes = tx.source().read(host.object(), block).await?;
         let node = decode_block(&bytes, block, host)?;

@@ -70,22 +70,16 @@ impl NameHash {
             v[1] = v[1].rotate_left(17) ^ v[2];
             v[2] = v[2].rotate_left(32);
         };
-        let mut words = data.chunks_exact(8);
-        for word in &mut words {
-            let word = get_u64(word, 0);
+        let words = data.chunks_exact(8);
+        let mut last = [0; 8];
+        last[..words.remainder().len()].copy_from_slice(words.remainder());
+        last[7] = data.len() as u8;
+        for word in words.chain([&last[..]]).map(|word| get_u64(word, 0)) {
             v[3] ^= word;
             round(&mut v);
             round(&mut v);
             v[0] ^= word;
         }
-        let mut last = [0; 8];
-        last[..words.remainder().len()].copy_from_slice(words.remainder());
-        last[7] = data.len() as u8;
-        let word = u64::from_le_bytes(last);
-        v[3] ^= word;
-        round(&mut v);
-        round(&mut v);
-        v[0] ^= word;
         v[2] ^= 0xff;
         for _ in 0..4 {
             round(&mut v);
@@ -128,6 +122,12 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// An entry for an inode. The bucket chooses its slot.
+    pub(crate) fn new(inode: &Inode, seq: u64, flagged: bool, name: &[u8]) -> Entry {
+        let name = Bytes::copy_from_slice(name);
+        Entry { ino: inode.ino, generation: inode.generation, seq, kind: inode.kind(), flagged, slot: 0, name }
+    }
+
     /// The parent record that makes the entry valid.
     #[must_use]
     pub fn record(&self, dir: Ino, hash: u64) -> Parent {

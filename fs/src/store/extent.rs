@@ -240,14 +240,9 @@ pub struct Removed {
 }
 
 impl Removed {
-    /// Number of removed blocks.
-    #[must_use]
-    pub fn blocks(&self) -> u64 {
-        self.extents.iter().map(|extent| u64::from(extent.len)).sum()
-    }
-
-    /// Frees the blocks after `written`, the write of the inode.
-    pub fn free(self, tx: &mut Transaction<'_>, inode: &Inode, written: WriteId) {
+    /// Writes the inode, and frees the blocks after that write.
+    pub fn write_and_free(self, tx: &mut Transaction<'_>, inode: &Inode) {
+        let written = inode.write(tx, &self.after);
         let mut after = self.after;
         after.push(After::Write(written));
         for extent in self.extents {

@@ -22,18 +22,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Where operations read blocks from: the disk, or the disk with the changes of a transaction on top.
+#[derive(Clone, Copy)]
 pub struct Source<'a> {
     disk: &'a dyn Disk,
     tx: Option<&'a Transaction<'a>>,
 }
-
-impl Clone for Source<'_> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl Copy for Source<'_> {}
 
 impl<'a> Source<'a> {
     /// Creates a source that reads only the disk.
@@ -126,23 +119,12 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Lets the transaction write structures that need these features of the file system.
-    #[must_use]
-    pub fn with_features(mut self, features: u64) -> Self {
-        self.features = features;
-        self
-    }
-
-    /// Lets the transaction charge the quotas.
-    pub(crate) fn with_shares(mut self, shares: &'a Shares) -> Self {
-        self.shares = Some(shares);
-        self
-    }
-
-    /// Lets the commit ask the author of a call.
-    pub(crate) fn with_call(mut self, call: Option<&'a Call>) -> Self {
-        self.call = call;
-        self
+    /// A transaction of a mounted file system, with the features of its superblock. Its commit spends the shares of the quotas,
+    /// and follows the rules of the call.
+    pub(crate) fn charged(disk: &'a dyn Disk, features: u64, shares: &'a Shares, call: Option<&'a Call>) -> Self {
+        let mut tx = Transaction::new(disk);
+        (tx.features, tx.shares, tx.call) = (features, Some(shares), call);
+        tx
     }
 
     pub(crate) fn set_duty(&mut self, duty: Duty) {
@@ -249,39 +231,10 @@ impl<'a> Transaction<'a> {
         Ok(extent)
     }
 
-    /// Gives allocated blocks that are not needed back to the disk. `extent` can be a part of what `alloc` returned.
-    pub fn unalloc(&mut self, extent: Extent) {
-        let (first, end) = (extent.start.index, extent.start.index + extent.len);
-        let mut rest = Vec::new();
-        self.allocated.retain(|a| {
-            let (a_first, a_end) = (a.start.index, a.start.index + a.len);
-            let outside = a.start.mirror != extent.start.mirror || a_end <= first || end <= a_first;
-            if !outside {
-                let mut keep = |from: u32, to: u32| {
-                    if from < to {
-                        rest.push(Extent { start: BlockNo::new(a.start.mirror, from), len: to - from });
-                    }
-                };
-                keep(a_first, first);
-                keep(end, a_end);
-            }
-            outside
-        });
-        self.allocated.append(&mut rest);
-        self.disk.unalloc(extent);
-    }
-
     /// Writes a block that holds a structure.
     pub fn write(&mut self, object: ObjectId, block: BlockNo, data: Bytes, tag: Tag, after: &[After]) -> WriteId {
-        self.push(Write {
-            block,
-            len: 1,
-            object,
-            content: Content::Data(data),
-            tag,
-            class: WriteClass::Metadata,
-            after: after.to_vec(),
-        })
+        let content = Content::Data(data);
+        self.push(Write { block, len: 1, object, content, tag, class: WriteClass::Metadata, after: after.to_vec() })
     }
 
     /// Changes how write-behind may treat a write.
@@ -292,6 +245,13 @@ impl<'a> Transaction<'a> {
     /// Frees a block.
     pub fn free(&mut self, object: ObjectId, block: BlockNo, after: &[After]) -> WriteId {
         self.free_run(object, Extent { start: block, len: 1 }, after)
+    }
+
+    /// Frees blocks after the write that drops the last pointers to them.
+    pub(crate) fn free_after(&mut self, object: ObjectId, blocks: Vec<BlockNo>, write: WriteId) {
+        for block in blocks {
+            self.free(object, block, &[After::Write(write)]);
+        }
     }
 
     /// Frees a run of blocks. If the last write frees the blocks before them on the same terms, it takes these as well.
@@ -307,15 +267,8 @@ impl<'a> Transaction<'a> {
             self.newest.insert(run.start, id);
             return id;
         }
-        self.push(Write {
-            block: run.start,
-            len: run.len,
-            object,
-            content: Content::Free,
-            tag: Tag::default(),
-            class: WriteClass::Metadata,
-            after: after.to_vec(),
-        })
+        let (content, tag, class) = (Content::Free, Tag::default(), WriteClass::Metadata);
+        self.push(Write { block: run.start, len: run.len, object, content, tag, class, after: after.to_vec() })
     }
 
     /// Adds a write. It is merged with the last write if both are of the same block and this one need not come after the

@@ -5,7 +5,7 @@
 
 use super::OWN_DIRECTORY;
 use super::record::Path;
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, load_even_removed};
 use crate::snapshot::REQUEST_INODES;
 use crate::store::btree;
@@ -102,7 +102,7 @@ pub(super) struct Side<'a> {
 impl<'a> Side<'a> {
     pub(super) async fn open(fs: &FileSystem, snapshot: &Snapshot, scope: &'a Scope) -> Result<Self> {
         let view = fs.as_of(snapshot);
-        let top = Box::pin(view.lookup_path(&scope.dir.0)).await?;
+        let top = view.lookup_path(&scope.dir.0).await?;
         if top.kind != FileKind::Directory {
             return Err(FsError::NotDirectory);
         }
@@ -110,10 +110,7 @@ impl<'a> Side<'a> {
     }
 
     async fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
-        match self.view.inode(ino).await {
-            Err(FsError::Stale) => Ok(None),
-            inode => Ok(Some(inode?).filter(|inode| !inode.is_ledger())),
-        }
+        Ok(present(self.view.inode(ino).await)?.filter(|inode| !inode.is_ledger()))
     }
 
     /// The directories and names that lead to an inode.
@@ -121,7 +118,7 @@ impl<'a> Side<'a> {
         let mut places = Vec::new();
         for record in crate::store::parents::all(Source::disk(self.view.disk()), inode).await? {
             let Ok(name) = self.view.find_entry(inode.ino, record).await? else { continue };
-            if Box::pin(self.view.leads_to(Ino(record.dir), &name)).await? == Some((inode.ino, inode.generation)) {
+            if self.view.leads_to(Ino(record.dir), &name).await? == Some((inode.ino, inode.generation)) {
                 places.push((Ino(record.dir), Bytes::copy_from_slice(&name)));
             }
         }

@@ -17,7 +17,7 @@ pub(crate) use walk::{claim, possible_size};
 
 use super::frozen::Frozen;
 use super::sweep::{Sweep, by_owner, owners_in};
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, first_block};
 use crate::store::format::Superblock;
 use crate::store::inode::Ino;
@@ -132,10 +132,7 @@ impl FileSystem {
 
     /// Fails if an inode has damaged structures, or a pointer whose first `blocks` blocks disagree with their tags.
     pub(crate) async fn require_whole(&self, ino: Ino, blocks: u32) -> Result<()> {
-        let inode = match walk::peek(self.disk(), ino).await {
-            Err(FsError::Stale) => return Ok(()),
-            inode => inode?,
-        };
+        let Some(inode) = present(walk::peek(self.disk(), ino).await)? else { return Ok(()) };
         let mut report = Report::default();
         Examiner::new(self, &Accounts::new(1), &mut report).pointers(&inode, blocks).await?;
         if report.is_sound() { Ok(()) } else { Err(FsError::corrupt(ino.block(), "the inode needs a repair")) }

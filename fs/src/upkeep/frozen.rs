@@ -40,15 +40,15 @@ struct Stored(Arc<dyn Disk>);
 
 impl BlockSource for Stored {
     fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
-        Box::pin(self.0.stored(blocks))
+        self.0.stored(blocks)
     }
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
-        Box::pin(self.0.tags(first, count))
+        self.0.tags(first, count)
     }
 
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
-        Box::pin(self.0.skip_empty(first))
+        self.0.skip_empty(first)
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
@@ -201,11 +201,11 @@ impl Disk for Frozen {
     }
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
-        Box::pin(self.source.tags(first, count))
+        self.source.tags(first, count)
     }
 
     fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
-        Box::pin(self.source.stored(blocks))
+        self.source.stored(blocks)
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
@@ -213,7 +213,7 @@ impl Disk for Frozen {
     }
 
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
-        Box::pin(self.source.skip_empty(first))
+        self.source.skip_empty(first)
     }
 
     fn set_upcalls(&self, _upcalls: Arc<dyn Upcalls>) {}

@@ -25,12 +25,12 @@ mod leaks;
 mod screen;
 
 use super::sweep::Sweep;
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks};
 use crate::store::directory::Listed;
 use crate::store::extent::RESIDUE;
-use crate::store::inode::{Ino, MENDED, Parent};
-use crate::store::transaction::Source;
+use crate::store::inode::{Ino, Inode, MENDED, Parent};
+use crate::store::transaction::{Duty, Source};
 use crate::store::{directory, parents};
 use bytes::Bytes;
 use cluster::{BlockNo, BoxFuture};
@@ -120,9 +120,8 @@ impl FileSystem {
     async fn collect_inode(&self, ino: Ino, options: GcOptions, report: &mut GcReport) -> Result<()> {
         let dry_run = options.dry_run;
         let (inode, records) = {
-            let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
+            let (_tokens, inode) = self.load_to_read(ino).await?;
             let source = Source::disk(self.disk());
-            let inode = self.load(source, ino).await?;
             let records = parents::all(source, &inode).await?;
             (inode, records)
         };
@@ -238,11 +237,8 @@ impl FileSystem {
             let listed: Vec<Listed> = {
                 let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;
                 let source = Source::disk(self.disk());
-                match self.load(source, dir).await {
-                    Ok(inode) if inode.is_directory() => directory::list(source, &inode, position, 256).await?,
-                    Ok(_) | Err(FsError::Stale) => return Ok(()),
-                    Err(error) => return Err(error),
-                }
+                let Some(inode) = present(self.load(source, dir).await)?.filter(Inode::is_directory) else { return Ok(()) };
+                directory::list(source, &inode, position, 256).await?
             };
             let Some(last) = listed.last() else {
                 return Ok(());
@@ -265,7 +261,7 @@ impl FileSystem {
     async fn settle(&self, dir: Ino, name: &[u8]) -> Result<()> {
         let mut locks = Locks::new([(dir.object(), Mode::Exclusive)]);
         loop {
-            let mut work = self.begin_upkeep(&mut locks).await?;
+            let mut work = self.begin_for(Duty::Upkeep, &mut locks).await?;
             match work.load_dir(dir).await {
                 Ok(_) => {}
                 Err(FsError::NotFound | FsError::Stale | FsError::NotDirectory) => return Ok(()),
@@ -307,11 +303,8 @@ impl FileSystem {
     /// Like `has_entry`, for a caller that holds the directory's token.
     pub(crate) async fn find_entry(&self, ino: Ino, record: Parent) -> Result<Found> {
         let source = Source::disk(self.disk());
-        let dir = match self.load(source, Ino(record.dir)).await {
-            Ok(dir) if dir.is_directory() => dir,
-            Ok(_) | Err(FsError::Stale) => return Ok(Err(None)),
-            Err(error) => return Err(error),
-        };
+        let dir = present(self.load(source, Ino(record.dir)).await)?;
+        let Some(dir) = dir.filter(Inode::is_directory) else { return Ok(Err(None)) };
         let (bucket, leaf) = directory::bucket(source, &dir, record.hash).await?;
         let found = bucket.entries.into_iter().find(|entry| entry.ino == ino && entry.seq == record.seq);
         Ok(found.map(|entry| entry.name).ok_or(Some(leaf.block)))
@@ -328,14 +321,12 @@ impl FileSystem {
     /// Drops a parent record that has no entry. Returns false if it has one after all, or is gone.
     pub(crate) async fn drop_stale_record(&self, ino: Ino, record: Parent, dry_run: bool) -> Result<bool> {
         let mut locks = Locks::new([(ino.object(), Mode::Exclusive), (Ino(record.dir).object(), Mode::Shared)]);
-        let mut work = self.begin_upkeep(&mut locks).await?;
+        let mut work = self.begin_for(Duty::Upkeep, &mut locks).await?;
         let Err(leaf) = self.find_readable_entry(ino, record).await? else {
             return Ok(false);
         };
-        match work.load(ino).await {
-            Ok(_) => {}
-            Err(FsError::Stale) => return Ok(false),
-            Err(error) => return Err(error),
+        if present(work.load(ino).await)?.is_none() {
+            return Ok(false);
         }
         let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         let Some(change) = parents::remove(&mut work.tx, inode, record).await? else {
@@ -348,9 +339,7 @@ impl FileSystem {
         // The absence of the entry must be durable first.
         after.extend(leaf.map(After::Block));
         let write = inode.write(&mut work.tx, &after);
-        for block in change.free {
-            work.tx.free(ino.object(), block, &[After::Write(write)]);
-        }
+        work.tx.free_after(ino.object(), change.free, write);
         work.commit().await?;
         Ok(true)
     }

@@ -10,12 +10,12 @@
 //! Excludes: the rest of the last block (`zero_tail`).
 
 use super::{BS, FREE_MAX, blocks_of};
-use crate::store::extent::{self, RESIDUE, Removed, Run};
+use crate::store::extent::{self, RESIDUE, Run};
 use crate::store::inode::{Body, Inode, MENDED};
 use crate::store::transaction::{Source, Transaction};
 use crate::{FileSystem, Ino, Result};
 use bytes::Bytes;
-use sld::{After, Mode};
+use sld::After;
 
 /// Maximum number of runs that one operation makes read as zeros.
 const RUNS_MAX: usize = 256;
@@ -82,22 +82,15 @@ impl FileSystem {
         if done && inode.size == 0 && from == 0 && is_empty {
             inode.body = Body::Inline(Bytes::new());
         }
-        self.write_and_free(tx, inode, removed);
+        removed.write_and_free(tx, inode);
         Ok(done)
-    }
-
-    pub(super) fn write_and_free(&self, tx: &mut Transaction<'_>, inode: &Inode, removed: Removed) {
-        let written = inode.write(tx, &removed.after);
-        removed.free(tx, inode, written);
     }
 
     /// Completes truncations: removes old blocks beyond the end of the file, some per operation. Returns false if `operations`
     /// operations were not enough.
     pub(crate) async fn trim(&self, ino: Ino, operations: usize) -> Result<bool> {
         for _ in 0..operations {
-            self.disk().admit().await?;
-            let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
-            let mut inode = self.load(Source::disk(self.disk()), ino).await?;
+            let (_tokens, mut inode) = self.load_to_change(ino).await?;
             // A repair may have listed these blocks already. The collector finishes the truncation later.
             if inode.flags & (RESIDUE | MENDED) != RESIDUE {
                 return Ok(true);
@@ -113,9 +106,7 @@ impl FileSystem {
     /// Prepares a file for a write up to the byte `end`, so that nothing beyond its current end becomes visible.
     pub(super) async fn make_way(&self, ino: Ino, end: u64) -> Result<()> {
         loop {
-            self.disk().admit().await?;
-            let tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
-            let mut inode = self.load(Source::disk(self.disk()), ino).await?;
+            let (tokens, mut inode) = self.load_to_change(ino).await?;
             if !can_stay(&inode) {
                 drop(tokens);
                 return self.hide(ino, end).await;
@@ -135,9 +126,7 @@ impl FileSystem {
         self.trim(ino, usize::MAX).await?;
         let mut from = 0;
         loop {
-            self.disk().admit().await?;
-            let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
-            let mut inode = self.load(Source::disk(self.disk()), ino).await?;
+            let (_tokens, mut inode) = self.load_to_change(ino).await?;
             let mut tx = self.transaction();
             let (first, to) = (blocks_of(inode.size).max(from), end.div_ceil(BS));
             let mut runs: Vec<Run> = Vec::new();

@@ -11,7 +11,7 @@ impl FileSystem {
     /// # Errors
     /// `Invalid` if the ranges overlap, and those of `read` and `write`.
     pub fn copy_range(&self, from: Ino, from_offset: u64, to: Ino, to_offset: u64, len: u64) -> BoxFuture<'_, Result<u64>> {
-        Box::pin(async move { self.copy_range_with((from, from_offset), (to, to_offset), len, Terms::NONE).await })
+        self.copy_range_with((from, from_offset), (to, to_offset), len, Terms::NONE)
     }
 
     /// Copies data between files, under the given terms for the target.

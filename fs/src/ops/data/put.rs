@@ -53,11 +53,7 @@ pub(super) async fn put(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, 
     let reserves = matches!(fill, Fill::Reserve);
     if !inline.is_empty() && (first > 0 || reserves) {
         // The bytes from the inode go to block 0, wherever the range is.
-        let extent = tx.alloc_data(inode.ino.block(), Some(inode.ino.block()), 1).await?;
-        inode.blocks += 1;
-        write_data(tx, inode, 0, extent.start, whole_block(&inline), WriteClass::FreshData);
-        let run = Run { at: 0, start: extent.start, len: 1, unwritten: false };
-        extent::replace(tx, inode, 0, 1, &[run], &[After::DataOf(object)]).await?;
+        write_first_block(tx, inode, &inline).await?;
         first = first.max(1);
         inline.clear();
     }
@@ -75,15 +71,8 @@ pub(super) async fn put(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, 
         if stays_empty(run) {
             if run.fresh {
                 let (block, len, tag) = (run.run.start, run.run.len, inode.tag(Kind::Data, run.run.at));
-                tx.push(Write {
-                    block,
-                    len,
-                    object,
-                    content: Content::Zeros,
-                    tag,
-                    class: WriteClass::FreshData,
-                    after: Vec::new(),
-                });
+                let class = WriteClass::FreshData;
+                tx.push(Write { block, len, object, content: Content::Zeros, tag, class, after: Vec::new() });
             }
             continue;
         }
@@ -215,10 +204,15 @@ pub(super) fn leave_inline(inode: &mut Inode) -> Bytes {
     bytes
 }
 
-fn whole_block(bytes: &[u8]) -> Bytes {
-    let mut block = bytes.to_vec();
+/// Gives the bytes that have left the inode a block of their own. Returns the writes that the inode must come after.
+async fn write_first_block(tx: &mut Transaction<'_>, inode: &mut Inode, inline: &[u8]) -> Result<Vec<After>> {
+    let start = tx.alloc_data(inode.ino.block(), Some(inode.ino.block()), 1).await?.start;
+    inode.blocks += 1;
+    let mut block = inline.to_vec();
     block.resize(BLOCK_SIZE, 0);
-    Bytes::from(block)
+    write_data(tx, inode, 0, start, block.into(), WriteClass::FreshData);
+    let run = Run { at: 0, start, len: 1, unwritten: false };
+    extent::replace(tx, inode, 0, 1, &[run], &[After::DataOf(inode.object())]).await
 }
 
 /// Prepares a file to grow without new data: its old last block must end in zeros. Returns the edges for the write of the inode.
@@ -231,11 +225,7 @@ pub(super) async fn grow(tx: &mut Transaction<'_>, inode: &mut Inode, size: u64)
         if inline.is_empty() {
             return Ok(Vec::new());
         }
-        let extent = tx.alloc_data(inode.ino.block(), Some(inode.ino.block()), 1).await?;
-        inode.blocks += 1;
-        write_data(tx, inode, 0, extent.start, whole_block(&inline), WriteClass::FreshData);
-        let run = Run { at: 0, start: extent.start, len: 1, unwritten: false };
-        return extent::replace(tx, inode, 0, 1, &[run], &[After::DataOf(inode.object())]).await;
+        return write_first_block(tx, inode, &inline).await;
     }
     zero_tail(tx, inode, inode.size, u64::MAX).await?;
     Ok(vec![After::DataOf(inode.object())])

@@ -7,7 +7,6 @@ use crate::store::inode::{Body, Inode};
 use crate::store::transaction::Source;
 use crate::{FileSystem, FsError, Ino, Result};
 use cluster::{BlockNo, BoxFuture};
-use sld::Mode;
 
 impl FileSystem {
     /// Reads up to `size` bytes. Returns fewer only at the end of the file.
@@ -17,9 +16,7 @@ impl FileSystem {
     pub fn read(&self, ino: Ino, offset: u64, size: u32) -> BoxFuture<'_, Result<FileData>> {
         Box::pin(async move {
             let (data, access) = self.again(|| self.read_data(ino, offset, size)).await?;
-            if let Some(access) = access {
-                self.accessed(access).await;
-            }
+            self.accessed(access).await;
             Ok(data)
         })
     }
@@ -34,8 +31,7 @@ impl FileSystem {
 
     /// Reads a file. Also returns the access that its access time must show, if any.
     pub(super) async fn read_data(&self, ino: Ino, offset: u64, size: u32) -> Result<(FileData, Option<Access>)> {
-        let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
-        let inode = self.load(Source::disk(self.disk()), ino).await?;
+        let (_tokens, inode) = self.load_to_read(ino).await?;
         check_file(&inode)?;
         let access = if size > 0 { self.access(&inode) } else { None };
         let end = offset.saturating_add(u64::from(size)).min(inode.size);
@@ -102,8 +98,7 @@ impl FileSystem {
     }
 
     async fn try_seek(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64> {
-        let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
-        let inode = self.load(Source::disk(self.disk()), ino).await?;
+        let (_tokens, inode) = self.load_to_read(ino).await?;
         check_file(&inode)?;
         if offset >= inode.size {
             return Err(FsError::NoAddress);

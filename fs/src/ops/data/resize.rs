@@ -10,7 +10,7 @@ use crate::store::transaction::Source;
 use crate::{Attributes, FileSystem, FsError, Ino, Result};
 use bytes::Bytes;
 use cluster::BoxFuture;
-use sld::{After, Mode};
+use sld::After;
 
 impl FileSystem {
     /// Sets a file's size.
@@ -18,7 +18,7 @@ impl FileSystem {
     /// # Errors
     /// `TooLarge`, and those of `write`.
     pub fn truncate(&self, ino: Ino, size: u64) -> BoxFuture<'_, Result<Attributes>> {
-        Box::pin(async move { self.truncate_with(ino, size, Terms::NONE).await })
+        self.truncate_with(ino, size, Terms::NONE)
     }
 
     /// Sets a file's size under the given terms.
@@ -41,9 +41,7 @@ impl FileSystem {
     }
 
     async fn try_truncate(&self, ino: Ino, size: u64, terms: Terms<'_>) -> Result<Step<(Attributes, bool)>> {
-        self.disk().admit().await?;
-        let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
-        let mut inode = self.load(Source::disk(self.disk()), ino).await?;
+        let (_tokens, mut inode) = self.load_to_change(ino).await?;
         check_file(&inode)?;
         if size > FILE_SIZE_MAX {
             return Err(FsError::TooLarge);
@@ -87,7 +85,7 @@ impl FileSystem {
     /// # Errors
     /// Those of `write`; `Invalid` for an empty range.
     pub fn allocate(&self, ino: Ino, what: Allocate, offset: u64, len: u64, keep_size: bool) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move { self.allocate_with(ino, what, offset, len, keep_size, Terms::NONE).await })
+        self.allocate_with(ino, what, offset, len, keep_size, Terms::NONE)
     }
 
     /// Reserves, zeroes or punches a range under the given terms.
@@ -140,9 +138,7 @@ impl FileSystem {
         keep_size: bool,
         terms: Terms<'_>,
     ) -> Result<Step<()>> {
-        self.disk().admit().await?;
-        let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
-        let mut inode = self.load(Source::disk(self.disk()), ino).await?;
+        let (_tokens, mut inode) = self.load_to_change(ino).await?;
         check_file(&inode)?;
         let shown = match fill {
             _ if keep_size => 0,
@@ -177,9 +173,7 @@ impl FileSystem {
 
     /// Punches a part of a range. With `edges_left`, also zeroes the partial blocks at its edges. Returns whether the range is done.
     async fn try_punch(&self, ino: Ino, offset: u64, end: u64, edges_left: bool, terms: Terms<'_>) -> Result<bool> {
-        self.disk().admit().await?;
-        let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
-        let mut inode = self.load(Source::disk(self.disk()), ino).await?;
+        let (_tokens, mut inode) = self.load_to_change(ino).await?;
         check_file(&inode)?;
         terms.apply(&mut inode, IMMUTABLE | APPEND_ONLY)?;
         let mut tx = self.transaction();
@@ -204,7 +198,7 @@ impl FileSystem {
         }
         let (mut removed, done) = extent::remove(&mut tx, &mut inode, first, last.max(first), FREE_MAX, &[]).await?;
         removed.after.push(After::DataOf(inode.object()));
-        self.write_and_free(&mut tx, &inode, removed);
+        removed.write_and_free(&mut tx, &inode);
         tx.commit().await?;
         Ok(done)
     }

@@ -23,7 +23,7 @@ impl FileSystem {
             return Err(DiskError::OutOfReach.into());
         }
         // Removed files give their space back when their removal is durable.
-        self.let_all_go().await;
+        self.let_go(true).await;
         self.free_removed().await;
         match self.disk().flush_quietly(&[FlushTarget::All]).await {
             Ok(()) | Err(DiskError::Lost) => {}

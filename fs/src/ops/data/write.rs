@@ -9,7 +9,7 @@ use crate::store::inode::{APPEND_ONLY, IMMUTABLE};
 use crate::store::transaction::Source;
 use crate::{FileSystem, FsError, Ino, Result};
 use cluster::BoxFuture;
-use sld::{After, Mode, WriteClass};
+use sld::{Mode, WriteClass};
 
 impl FileSystem {
     /// Writes a whole payload, and returns the offset at which it was written. With `kill`, clears set-user-id and
@@ -139,7 +139,7 @@ impl FileSystem {
         if is_overwrite && before == (inode.size, inode.mode, inode.flags) {
             tx.classify(written, WriteClass::Times);
         }
-        powerless.free(&mut tx, &inode, After::Write(written));
+        powerless.free(&mut tx, &inode, written);
         tx.commit().await?;
         Ok(Step::Done(offset))
     }

@@ -257,10 +257,7 @@ impl Node {
     }
 
     fn edit(&mut self, change: impl FnOnce(&mut [u8])) {
-        let mut bytes = match std::mem::take(&mut self.bytes).try_into_mut() {
-            Ok(bytes) => bytes,
-            Err(shared) => bytes::BytesMut::from(&shared[..]),
-        };
+        let mut bytes = std::mem::take(&mut self.bytes).try_into_mut().unwrap_or_else(|shared| shared[..].into());
         change(&mut bytes);
         self.bytes = bytes.freeze();
     }

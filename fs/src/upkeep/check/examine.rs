@@ -196,10 +196,8 @@ impl<'a> Examiner<'a> {
     /// The entry that matches a parent record, and whether its name is settled. The caller must hold the directory's token.
     async fn entry_for(&self, ino: Ino, record: Parent) -> Result<Option<(Name, bool)>> {
         let entries = self.entries(Ino(record.dir), record.hash).await?;
-        Ok(entries
-            .iter()
-            .find(|entry| (entry.ino, entry.seq) == (ino, record.seq))
-            .map(|entry| (Name { hash: record.hash, entry: entry.clone() }, is_settled(entry, &entries))))
+        let found = entries.iter().find(|entry| (entry.ino, entry.seq) == (ino, record.seq));
+        Ok(found.map(|entry| (Name { hash: record.hash, entry: entry.clone() }, is_settled(entry, &entries))))
     }
 
     /// Looks for the entries of an inode's parent records.

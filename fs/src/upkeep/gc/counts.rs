@@ -4,11 +4,11 @@
 //! changes meanwhile, this run skips it, and a later one corrects it.
 
 use super::leaks::structures;
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks};
 use crate::store::format::Time;
 use crate::store::inode::{Body, FileKind, Ino, Inode};
-use crate::store::transaction::Source;
+use crate::store::transaction::{Duty, Source};
 use crate::store::{directory, extent};
 use sld::Mode;
 
@@ -48,11 +48,7 @@ impl FileSystem {
         loop {
             let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
             let source = Source::disk(self.disk());
-            let inode = match self.load(source, ino).await {
-                Ok(inode) => inode,
-                Err(FsError::Stale) => return Ok(false),
-                Err(error) => return Err(error),
-            };
+            let Some(inode) = present(self.load(source, ino).await)? else { return Ok(false) };
             let state = State::of(&inode);
             counted = match began {
                 None => count_own(source, &inode).await?,
@@ -68,11 +64,9 @@ impl FileSystem {
         if !dry_run {
             self.require_current(ino).await?;
         }
-        let mut work = self.begin_upkeep(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
-        match work.load(ino).await {
-            Ok(inode) if State::of(inode) == began => {}
-            Ok(_) | Err(FsError::Stale) => return Ok(false),
-            Err(error) => return Err(error),
+        let mut work = self.begin_for(Duty::Upkeep, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        if present(work.load(ino).await)?.is_none_or(|inode| State::of(inode) != began) {
+            return Ok(false);
         }
         if !dry_run {
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;

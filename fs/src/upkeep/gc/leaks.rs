@@ -45,10 +45,8 @@ impl FileSystem {
         if matches!(loaded, Err(FsError::Stale)) {
             // A flush would end the freed inode's token. Tag and contents of one read always belong together.
             let stored = self.disk().stored(&[ino.block()]).await.unwrap_or_default();
-            if stored
-                .iter()
-                .any(|read| matches!(read.tag.kind, Kind::Inode | Kind::Removed) && !Inode::looks_like_one(&read.data))
-            {
+            let mut inodes = stored.iter().filter(|read| matches!(read.tag.kind, Kind::Inode | Kind::Removed));
+            if inodes.any(|read| !Inode::looks_like_one(&read.data)) {
                 return Err(FsError::corrupt(ino.block(), "the block holds no inode"));
             }
         }
@@ -130,11 +128,8 @@ impl FileSystem {
             if let Some(history) = History::of(source, &inode).await? {
                 history.nodes(source).await?.iter().for_each(|node| _ = leaks.remove(node));
                 let mut keep = |record: Record| {
-                    record
-                        .owned(owner)
-                        .into_iter()
-                        .flat_map(|(blocks, _)| blocks.blocks())
-                        .for_each(|block| _ = leaks.remove(&block));
+                    let kept = record.owned(owner).into_iter().flat_map(|(blocks, _)| blocks.blocks());
+                    kept.for_each(|block| _ = leaks.remove(&block));
                 };
                 history.visit(source, 0..u64::MAX, &mut keep).await?;
             }

@@ -10,11 +10,12 @@
 //! Excludes: finding the damage (`check`), inodes that do not know their names (`rescue`).
 
 use super::IsWhole;
-use crate::error::{FsError, Result};
+use super::inodes::commit;
+use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks};
 use crate::store::directory::Bucket;
 use crate::store::inode::{Body, Ino, MENDED, Parent};
-use crate::store::transaction::Source;
+use crate::store::transaction::{Duty, Source};
 use crate::store::{btree, parents};
 use crate::upkeep::check::Progress;
 use crate::upkeep::sweep::Sweep;
@@ -81,9 +82,8 @@ impl FileSystem {
     }
 
     async fn names_in_leaf(&self, dir: Ino, block: BlockNo, seen: &mut BTreeMap<(Ino, Parent), Bytes>) -> Result<()> {
-        let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;
+        let (_tokens, inode) = self.load_to_read(dir).await?;
         let source = Source::disk(self.disk());
-        let inode = self.load(source, dir).await?;
         let node = btree::decode_block(&source.read(dir.object(), block).await?, block, &inode)?;
         if node.level() == 0 {
             for index in 0..node.len() {
@@ -103,7 +103,7 @@ impl FileSystem {
     pub(super) async fn mend_directory(&self, dir: Ino, is_whole: IsWhole<'_>) -> Result<usize> {
         let mut replaced = 0;
         loop {
-            let mut work = self.begin_repair(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
+            let mut work = self.begin_for(Duty::Repair, &mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
             work.load_dir(dir).await?;
             let inode = work.inodes.get_mut(&dir).ok_or(FsError::Stale)?;
             let (damaged, counter) = btree::damaged(work.tx.source(), inode).await?;
@@ -118,10 +118,7 @@ impl FileSystem {
             let flagged = inode.write(&mut work.tx, &[]);
             replaced += btree::mend(&mut work.tx, inode, After::Write(flagged)).await?;
             inode.write(&mut work.tx, &[]);
-            if !is_whole() {
-                return Err(FsError::Again);
-            }
-            drop(work.commit().await?);
+            commit(work, is_whole).await?;
         }
     }
 
@@ -132,13 +129,9 @@ impl FileSystem {
     pub fn check_complete(&self, dir: Ino) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;
-            match self.load(Source::disk(self.disk()), dir).await {
-                Ok(inode) if inode.flags & MENDED != 0 => {
-                    Err(FsError::corrupt(dir.block(), "names are missing; run fsck --repair"))
-                }
-                Ok(_) | Err(FsError::Stale) => Ok(()),
-                Err(error) => Err(error),
-            }
+            let is_mended =
+                present(self.load(Source::disk(self.disk()), dir).await)?.is_some_and(|inode| inode.flags & MENDED != 0);
+            if is_mended { Err(FsError::corrupt(dir.block(), "names are missing; run fsck --repair")) } else { Ok(()) }
         })
     }
 
@@ -160,7 +153,7 @@ impl FileSystem {
         // Clear the flag only after the names are durable.
         self.disk().flush_quietly(&[FlushTarget::All]).await?;
         for dir in dirs {
-            let mut work = self.begin_repair(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
+            let mut work = self.begin_for(Duty::Repair, &mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
             match work.load_dir(*dir).await {
                 Ok(inode) if inode.flags & MENDED != 0 => {}
                 Err(error) if is_fatal(&error) => return Err(error),
@@ -179,7 +172,7 @@ impl FileSystem {
         let dir = Ino(record.dir);
         let mut locks = Locks::new([(dir.object(), Mode::Exclusive), (ino.object(), Mode::Exclusive)]);
         loop {
-            let mut work = self.begin_repair(&mut locks).await?;
+            let mut work = self.begin_for(Duty::Repair, &mut locks).await?;
             work.load_dir(dir).await?;
             let inode = work.load(ino).await?.clone();
             let is_there = parents::all(work.tx.source(), &inode).await?.contains(&record);

@@ -2,6 +2,7 @@
 //! damaged inodes, so that their snapshots outlive them.
 
 use super::IsWhole;
+use super::inodes::commit;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, load_even_removed};
 use crate::store::btree;
@@ -68,8 +69,7 @@ impl FileSystem {
     pub(super) async fn mend_history(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
         let mut next = Some(0);
         while let Some(from) = next {
-            let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
-            work.tx.set_duty(Duty::Bare);
+            let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
             let inode = load_even_removed(work.tx.source(), ino).await?;
             next = match damage(History::of(work.tx.source(), &inode).await)? {
                 Ok(Some(history)) => self.mend_records(&mut work.tx, &inode, history, from).await?,
@@ -79,10 +79,7 @@ impl FileSystem {
                     None
                 }
             };
-            if !is_whole() {
-                return Err(FsError::Again);
-            }
-            work.commit().await?;
+            commit(work, is_whole).await?;
         }
         self.give_up_removed(ino, is_whole).await
     }
@@ -118,11 +115,10 @@ impl FileSystem {
         if !self.is_removed(ino).await || damage(self.require_whole(ino, u32::MAX).await)?.is_ok() {
             return Ok(());
         }
-        let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
-        work.tx.set_duty(Duty::Bare);
+        let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         let old = load_even_removed(work.tx.source(), ino).await?;
         let age = Age { since: old.age.until.ok_or(FsError::Stale)?, ..old.age };
         Inode { age, ..Inode::new(ino, old.generation, old.mode, old.uid, old.gid, old.ctime) }.write(&mut work.tx, &[]);
-        if is_whole() { work.commit().await.map(drop) } else { Err(FsError::Again) }
+        commit(work, is_whole).await
     }
 }

@@ -26,14 +26,14 @@ pub(super) async fn store(mut work: Work<'_>, inode: &Inode, is_whole: IsWhole<'
     commit(work, is_whole).await
 }
 
-async fn commit(work: Work<'_>, is_whole: IsWhole<'_>) -> Result<()> {
+pub(super) async fn commit(work: Work<'_>, is_whole: IsWhole<'_>) -> Result<()> {
     if is_whole() { work.commit().await.map(drop) } else { Err(FsError::Again) }
 }
 
 impl FileSystem {
     /// Begins a change of one inode.
     pub(super) async fn edit(&self, ino: Ino) -> Result<(Work<'_>, Inode)> {
-        let work = self.begin_repair(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let work = self.begin_for(Duty::Repair, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         let inode = self.load(work.tx.source(), ino).await?;
         Ok((work, inode))
     }
@@ -43,14 +43,9 @@ impl FileSystem {
         if self.superblock().hash_key == [0; 16] {
             return Err(FsError::corrupt(block, "the key of the names is lost"));
         }
-        let mut work = self.begin_repair(&mut Locks::new([(self.whole(), Mode::Exclusive)])).await?;
-        work.tx.write(
-            self.whole(),
-            block,
-            self.superblock().encode(block).into(),
-            Tag { kind: Kind::Super, ..Tag::default() },
-            &[],
-        );
+        let mut work = self.begin_for(Duty::Repair, &mut Locks::new([(self.whole(), Mode::Exclusive)])).await?;
+        let tag = Tag { kind: Kind::Super, ..Tag::default() };
+        work.tx.write(self.whole(), block, self.superblock().encode(block).into(), tag, &[]);
         work.commit().await.map(drop)
     }
 
@@ -63,7 +58,7 @@ impl FileSystem {
         past: Option<Past>,
         is_whole: IsWhole<'_>,
     ) -> Result<()> {
-        let mut work = self.begin_repair(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self.begin_for(Duty::Repair, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
         let error = match damage(self.load_tagged(ino).await)? {
             Ok(_) | Err(FsError::Stale) => return Ok(()),
             Err(error) => error,
@@ -105,7 +100,7 @@ impl FileSystem {
         let (root, now) = (self.root(), self.now());
         let generation =
             self.generation_in_tree(root).await?.or(past.map(|past| past.generation)).unwrap_or(now.as_nanos()).max(1);
-        let work = self.begin_repair(&mut Locks::new([(root.object(), Mode::Exclusive)])).await?;
+        let work = self.begin_for(Duty::Repair, &mut Locks::new([(root.object(), Mode::Exclusive)])).await?;
         match damage(self.load(work.tx.source(), root).await)? {
             Ok(inode) if inode.is_directory() => return Ok(()),
             Err(error @ FsError::TooNew(_)) => return Err(error),
@@ -169,7 +164,7 @@ impl FileSystem {
 
     /// Removes an entry if it is unchanged. Its inode keeps the parent record, so the collector never frees it.
     pub(super) async fn remove_entry(&self, dir: Ino, Name { hash, entry }: &Name, is_whole: IsWhole<'_>) -> Result<()> {
-        let mut work = self.begin_repair(&mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
+        let mut work = self.begin_for(Duty::Repair, &mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
         let inode = work.load_dir(dir).await?.clone();
         let (mut bucket, leaf) = directory::bucket(work.tx.source(), &inode, *hash).await?;
         if !bucket.entries.contains(entry) {
