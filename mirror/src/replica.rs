@@ -722,12 +722,8 @@ impl DiskCore {
     pub(crate) fn checkpoint_begin(&mut self) -> Checkpoint {
         let home: Vec<_> = self.overlay.iter().map(|(addr, p)| (*addr, p.data.clone(), p.sequence)).collect();
         self.writing_home = home.iter().map(|(addr, ..)| *addr).collect();
-        let mut dirty: Vec<_> = self
-            .tags
-            .iter()
-            .filter(|(_, t)| t.dirty != 0)
-            .map(|(b, t)| (*b, Bytes::copy_from_slice(&t.bytes), t.dirty))
-            .collect();
+        let dirty = self.tags.iter().filter(|(_, t)| t.dirty != 0);
+        let mut dirty: Vec<_> = dirty.map(|(b, t)| (*b, Bytes::copy_from_slice(&t.bytes), t.dirty)).collect();
         dirty.sort_unstable_by_key(|(b, ..)| *b);
         let tag_marks = dirty.iter().map(|(.., mark)| *mark).collect();
         let tags = dirty.into_iter().map(|(b, bytes, _)| (b, bytes)).collect();

@@ -134,7 +134,7 @@ impl<'a> Reader<'a> {
     /// Reads until the buffer has this many bytes. Returns false at the end of the file.
     async fn fill(&mut self, volume: Volume, bytes: usize) -> Outcome<bool> {
         while self.buffer.len() < bytes {
-            let read = Box::pin(self.files.fs.read(volume.file, volume.end + self.buffer.len() as u64, READ_BYTES)).await;
+            let read = self.files.fs.read(volume.file, volume.end + self.buffer.len() as u64, READ_BYTES).await;
             match read.context(|| self.files.cannot("read"))?.contiguous() {
                 more if more.is_empty() => return Ok(false),
                 more => self.buffer.extend_from_slice(&more),
@@ -228,14 +228,13 @@ impl Writer<'_> {
     }
 
     async fn write(&self, file: Ino, offset: u64, bytes: &[u8]) -> Outcome<()> {
-        let written =
-            Box::pin(self.files.fs.write_with(file, At::Offset(offset), Payload::new(offset, bytes), self.terms())).await;
+        let written = self.files.fs.write_with(file, At::Offset(offset), Payload::new(offset, bytes), self.terms()).await;
         let whole = written.and_then(|(_, count)| if count < bytes.len() as u64 { Err(FsError::NoSpace) } else { Ok(()) });
         whole.context(|| self.files.cannot("write"))
     }
 
     pub(crate) async fn flush(&self, volume: &Volume) -> Outcome<()> {
-        let flushed = Box::pin(self.files.fs.fsync(volume.file, true)).await;
+        let flushed = self.files.fs.fsync(volume.file, true).await;
         // Another call may have taken the report of a loss. No write is lost while the seat stays.
         let stays = flushed.and_then(|()| if (self.allowed)() { Ok(()) } else { Err(FsError::Disk(sld::DiskError::Lost)) });
         stays.context(|| self.files.cannot("flush"))
@@ -256,7 +255,7 @@ impl Writer<'_> {
     }
 
     async fn shorten(&self, volume: &Volume, size: u64) -> Outcome<()> {
-        Box::pin(self.files.fs.truncate_with(volume.file, size, self.terms())).await.context(|| self.files.cannot("shorten"))?;
+        self.files.fs.truncate_with(volume.file, size, self.terms()).await.context(|| self.files.cannot("shorten"))?;
         self.flush(volume).await
     }
 
@@ -265,7 +264,7 @@ impl Writer<'_> {
         let (from, to) = (volume.reserved.max(FIRST), (volume.end + bytes).next_multiple_of(1 << 20));
         if from < to {
             let reserving = self.files.fs.allocate_with(volume.file, Allocate::Reserve, from, to - from, false, self.terms());
-            Box::pin(reserving).await.context(|| self.files.cannot("enlarge"))?;
+            reserving.await.context(|| self.files.cannot("enlarge"))?;
             volume.reserved = to;
         }
         Ok(())

@@ -409,7 +409,7 @@ pub trait Disk: Any + Send + Sync {
 
     /// Like `admit`, for data of one file. A file that other nodes watch gets little room, because they wait for all of it.
     fn admit_to(&self, _object: ObjectId) -> BoxFuture<'_, Result<(), DiskError>> {
-        Box::pin(self.admit())
+        self.admit()
     }
 
     /// Starts all changes so far for the disks within a second, and returns at once.

@@ -55,8 +55,7 @@ pub(crate) fn empty_change(caller: &Rights, found: &Attributes) -> Result<()> {
 ///
 /// # Errors
 /// `NotPermitted`.
-pub(crate) fn change(caller: &Rights, exact_times: bool, found: &Attributes, set: SetAttributes) -> Result<SetAttributes> {
-    let mut set = set;
+pub(crate) fn change(caller: &Rights, exact_times: bool, found: &Attributes, mut set: SetAttributes) -> Result<SetAttributes> {
     let owns = caller.is_user(found.uid);
     let gives_away = set.uid.is_some_and(|uid| !owns || uid != found.uid);
     let regroups = set.gid.is_some_and(|gid| !owns || gid != found.gid && !caller.is_in_group(gid));

@@ -346,7 +346,7 @@ impl Invalidator {
     pub(crate) async fn renew(&self, ino: u64, sent: Data, again: bool, for_read: bool, thread: u32) -> Result<(), ProbeError> {
         let renewed = match self.can_recognise().await {
             Ok(()) => self.ask_until_confirmed(ino, sent, again, for_read, thread).await,
-            Err(unseen) => Err(unseen),
+            unseen => unseen,
         };
         if renewed == Err(ProbeError::Ever) {
             self.cache.assume(ino, sent.version);

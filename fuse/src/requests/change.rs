@@ -46,6 +46,14 @@ pub(crate) struct Change<'a> {
     pub(crate) sync: Option<bool>,
 }
 
+impl<'a> Change<'a> {
+    /// A reservation or a copy. The kernel sends no flags with these, so the handle says whether they are synchronous.
+    pub(crate) fn of(caller: &'a Rights, target: (INodeNo, FileHandle), source: Option<(INodeNo, FileHandle)>) -> Self {
+        let sync = super::handles::is_synchronous(target.1).then_some(false);
+        Change { caller, target, source, set_ids: SetIds::Depend, append: None, stored: false, sync }
+    }
+}
+
 impl Context {
     /// Whether the kernel has checked a request against the owner that the inode has now.
     pub(crate) fn is_checked(&self, checked: Option<u32>, found: &Attributes) -> bool {

@@ -706,8 +706,7 @@ impl fuser::Filesystem for Fuse {
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
         operation!(self, request, FSYNC, |cx, start, thread| {
-            let node = cx.ino(ino);
-            empty(cx.sync(node, None, false).await, reply);
+            empty(cx.sync(cx.ino(ino), None, false).await, reply);
         });
     }
 
@@ -851,16 +850,7 @@ impl fuser::Filesystem for Fuse {
         let caller = self.rights(request);
         operation!(self, request, FALLOCATE, |cx, start, thread| {
             let Some((what, keep_size)) = translate::allocation(mode) else { return reply.error(Errno::EOPNOTSUPP) };
-            let sync = handles::is_synchronous(handle).then_some(false);
-            let change = Change {
-                caller: &caller,
-                target: (ino, handle),
-                source: None,
-                set_ids: SetIds::Depend,
-                append: None,
-                stored: false,
-                sync,
-            };
+            let change = Change::of(&caller, (ino, handle), None);
             let result = cx.modify(change, async |terms| {
                 cx.fs.allocate_with(cx.ino(ino), what, offset, length, keep_size, terms).await?;
                 let end = offset.saturating_add(length);
@@ -870,8 +860,7 @@ impl fuser::Filesystem for Fuse {
                 }
                 Ok(((), Reach { end: if keep_size { 0 } else { end }, zeros }))
             });
-            let result = result.await;
-            empty(result, reply);
+            empty(result.await, reply);
         });
     }
 
@@ -918,16 +907,7 @@ impl fuser::Filesystem for Fuse {
                 // The kernel then copies by itself.
                 return reply.error(Errno::EXDEV);
             }
-            let sync = handles::is_synchronous(to_handle).then_some(false);
-            let change = Change {
-                caller: &caller,
-                target: (to, to_handle),
-                source: Some((from, from_handle)),
-                set_ids: SetIds::Depend,
-                append: None,
-                stored: false,
-                sync,
-            };
+            let change = Change::of(&caller, (to, to_handle), Some((from, from_handle)));
             let (source, target) = ((cx.ino(from), from_offset), (cx.ino(to), to_offset));
             let result = cx.modify(change, async |terms| {
                 let copied = cx.fs.copy_range_with(source, target, length.min(COPY_MAX), terms).await?;

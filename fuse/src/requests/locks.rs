@@ -9,11 +9,10 @@ use crate::caller::{Rights, Thread};
 use fs::Ino;
 use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyLock, RequestId};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
+use sld::ObjectId;
 use sld::calls::{Cause, waiting_for};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
-use sld::{Locks, ObjectId};
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -52,17 +51,10 @@ impl Context {
         LockTarget { object: ObjectId::Inode(self.ino(node).0), space }
     }
 
-    fn lock_service(&self) -> Result<&Arc<Locks>, Errno> {
-        self.locks.as_ref().ok_or(Errno::ENOSYS)
-    }
-
     /// `F_GETLK`, which reports record locks only.
     pub(crate) async fn get_lock(&self, node: INodeNo, owner: LockOwner, start: u64, end: u64, typ: i32, reply: ReplyLock) {
-        let (locks, kind) = match (self.lock_service(), kind(typ)) {
-            (Ok(locks), Some(kind)) => (locks, kind),
-            (Err(e), _) => return reply.error(e),
-            (_, None) => return reply.error(Errno::EINVAL),
-        };
+        let Some(locks) = &self.locks else { return reply.error(Errno::ENOSYS) };
+        let Some(kind) = kind(typ) else { return reply.error(Errno::EINVAL) };
         match locks.query(self.target(node, LockSpace::Record), owner.0, range(start, end), kind).await {
             Ok(LockAnswer::Conflict(held)) => {
                 let typ = if held.kind == LockKind::Read { F_RDLCK } else { F_WRLCK };
@@ -85,7 +77,8 @@ impl Context {
         call: LockCall,
     ) -> Result<(), Errno> {
         let LockCall { space, range, typ, pid, waits } = call;
-        let (locks, target, kind, thread) = (self.lock_service()?, self.target(node, space), kind(typ), caller.thread);
+        let (locks, target, kind, thread) =
+            (self.locks.as_ref().ok_or(Errno::ENOSYS)?, self.target(node, space), kind(typ), caller.thread);
         let held = || {
             let claims = locks.claims(ObjectId::Inode(node.0), owner.0).into_iter();
             claims.filter(|claim| claim.target.space == space).map(|claim| (claim.range, claim.kind)).collect()

@@ -122,10 +122,9 @@ impl Renames {
     pub(crate) fn walked(&self, thread: u32) {
         self.with(|marks| {
             marks.retain(|mark| mark.thread != thread || mark.stage != Stage::Last);
-            marks
-                .iter_mut()
-                .filter(|mark| mark.thread == thread)
-                .for_each(|mark| (mark.stage, mark.previous) = (Stage::Retry, [None; 2]));
+            for mark in marks.iter_mut().filter(|mark| mark.thread == thread) {
+                (mark.stage, mark.previous) = (Stage::Retry, [None; 2]);
+            }
         });
     }
 

@@ -78,9 +78,7 @@ impl Identity {
             flags: 0,
         }
     }
-}
 
-impl Identity {
     /// Attributes that no inode can have. The kernel marks an inode as bad when it gets them.
     pub(crate) fn impossible(&self, node: INodeNo) -> FileAttr {
         FileAttr { size: u64::MAX, ..self.unknown(Ino(node.0), FileKind::File) }

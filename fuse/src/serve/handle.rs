@@ -22,12 +22,6 @@ pub struct MountHandle {
 }
 
 impl MountHandle {
-    /// Whether the kernel has started the mount, so that requests are answered.
-    #[must_use]
-    pub fn is_ready(&self) -> bool {
-        *self.states.borrow() == State::Ready
-    }
-
     /// Waits until requests are answered.
     ///
     /// # Errors

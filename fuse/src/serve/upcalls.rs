@@ -13,6 +13,10 @@ use std::any::Any;
 use std::sync::Weak;
 use std::time::Duration;
 
+fn inodes(objects: &[ObjectId]) -> impl Iterator<Item = Ino> {
+    objects.iter().filter_map(|object| if let ObjectId::Inode(ino) = object { Some(Ino(*ino)) } else { None })
+}
+
 impl Upcalls for Mounts {
     fn revoked(&self, object: ObjectId, keep: Option<Mode>) -> Duration {
         let mut wait = Duration::ZERO;
@@ -50,29 +54,17 @@ impl Upcalls for Mounts {
         let call = call.and_then(<dyn Any>::downcast_ref::<Call>);
         call.inspect(|call| call.committed(objects, mark));
         for peer in self.peers.except(call.and_then(|call| call.mount)) {
-            for object in objects {
-                if let ObjectId::Inode(ino) = object {
-                    peer.revoked(*ino, None);
-                }
-            }
+            inodes(objects).for_each(|ino| _ = peer.revoked(ino.0, None));
         }
     }
 
     fn undone(&self, objects: &[ObjectId]) {
         let fences = self.fences();
-        for object in objects {
-            if let ObjectId::Inode(ino) = object {
-                fences.iter().for_each(|fence| fence.undone(Ino(*ino)));
-            }
-        }
+        inodes(objects).for_each(|ino| fences.iter().for_each(|fence| fence.undone(ino)));
     }
 
     fn lost(&self, objects: &[ObjectId]) {
-        let files = objects.iter().filter_map(|object| match object {
-            ObjectId::Inode(ino) => Some(Ino(*ino)),
-            _ => None,
-        });
-        let files: Vec<Ino> = files.collect();
+        let files = Vec::from_iter(inodes(objects));
         self.reports.lose();
         self.each(|peer| files.iter().for_each(|ino| peer.lost(ino.0)));
         if let Some(report) = self.losses.get() {

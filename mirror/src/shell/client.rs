@@ -443,36 +443,27 @@ pub(super) fn digests_of(blocks: &[Bytes]) -> Vec<Digest> {
 pub(crate) fn sources(view: &View, mirror: MirrorId) -> Vec<Source> {
     let config = &view.config;
     let Some(info) = config.mirrors.get(&mirror) else { return Vec::new() };
-    info.members
-        .iter()
-        .filter_map(|m| {
-            let node = config.node_of(m.disk).filter(|_| config.serves(m.disk))?;
-            Some(Source { disk: m.disk, node, state: m.state })
-        })
-        .collect()
+    let served = info.members.iter().filter(|m| config.serves(m.disk));
+    served.filter_map(|m| Some(Source { disk: m.disk, node: config.node_of(m.disk)?, state: m.state })).collect()
 }
 
 pub(crate) fn facts(view: &View) -> Facts {
     let config = &view.config;
     let writer = config.nodes.get(&view.me).filter(|_| view.member).map(|n| Writer { node: view.me, incarnation: n.incarnation });
-    let mirrors = config
-        .mirrors
-        .iter()
-        .map(|(id, info)| {
-            let reachable = sources(view, *id);
-            let in_sync = info.members.iter().filter(|m| m.state == MemberState::InSync).count();
-            let usable = reachable.iter().filter(|s| s.state == MemberState::InSync).count();
-            // All in-sync copies must take part. If one cannot be reached, the mirror waits.
-            let targets = if in_sync == 0 || usable < in_sync {
-                Vec::new()
-            } else {
-                let takes = |s: &&Source| !matches!(s.state, MemberState::Stale { .. });
-                reachable.iter().filter(takes).map(|s| Target { disk: s.disk, node: s.node }).collect()
-            };
-            (*id, targets)
-        })
-        .collect();
-    Facts { epoch: view.epoch(), writer, ready: view.recovered >= Layer::Mirror, mirrors }
+    let mirrors = config.mirrors.iter().map(|(id, info)| {
+        let reachable = sources(view, *id);
+        let in_sync = info.members.iter().filter(|m| m.state == MemberState::InSync).count();
+        let usable = reachable.iter().filter(|s| s.state == MemberState::InSync).count();
+        // All in-sync copies must take part. If one cannot be reached, the mirror waits.
+        let targets = if in_sync == 0 || usable < in_sync {
+            Vec::new()
+        } else {
+            let takes = |s: &&Source| !matches!(s.state, MemberState::Stale { .. });
+            reachable.iter().filter(takes).map(|s| Target { disk: s.disk, node: s.node }).collect()
+        };
+        (*id, targets)
+    });
+    Facts { epoch: view.epoch(), writer, ready: view.recovered >= Layer::Mirror, mirrors: mirrors.collect() }
 }
 
 impl Mirrors for Client {

@@ -212,12 +212,8 @@ impl Client {
         // A caller that acts on these tags (to free a block) must write with greater versions.
         let newest = found.iter().map(|f| counter(f.version)).max().unwrap_or_default();
         self.server.clock.fetch_max(newest, Ordering::AcqRel);
-        let damaged: Vec<BlockNo> = found
-            .iter()
-            .zip(first.index..)
-            .filter(|(f, _)| f.tag.is_none())
-            .map(|(_, index)| BlockNo::new(mirror, index))
-            .collect();
+        let damaged = found.iter().zip(first.index..).filter(|(f, _)| f.tag.is_none());
+        let damaged: Vec<BlockNo> = damaged.map(|(_, index)| BlockNo::new(mirror, index)).collect();
         // Reading a block repairs its tag.
         let mut repaired = if damaged.is_empty() { Vec::new() } else { self.read_blocks(damaged).await? }.into_iter();
         Ok(found

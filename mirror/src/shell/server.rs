@@ -172,15 +172,8 @@ impl Server {
     /// All copies on open disks here.
     pub(crate) fn copies(&self) -> Vec<(MirrorId, DiskId, Copy)> {
         let state = self.state.lock();
-        let places: Vec<_> = state
-            .view
-            .config
-            .mirrors
-            .iter()
-            .flat_map(|(id, m)| m.members.iter().map(move |member| (*id, member.disk)))
-            .filter(|(_, disk)| state.disks.contains_key(disk))
-            .collect();
-        places.into_iter().filter_map(|(m, d)| Some((m, d, state.copy(m, d)?))).collect()
+        let places = state.view.config.mirrors.iter().flat_map(|(id, m)| m.members.iter().map(move |member| (*id, member.disk)));
+        places.filter(|(_, disk)| state.disks.contains_key(disk)).filter_map(|(m, d)| Some((m, d, state.copy(m, d)?))).collect()
     }
 
     /// Adopts the cluster's newest view, if it is newer than the adopted one.
@@ -282,9 +275,7 @@ impl Server {
             if state.view.epoch() != incoming.epoch {
                 return Outcome::Stale(state.view.epoch());
             }
-            let done = Box::new(move |outcome| {
-                let _ = tx.send(outcome);
-            });
+            let done = Box::new(move |outcome| _ = tx.send(outcome));
             if disk.write(incoming, done).is_err() {
                 return Outcome::Faulted;
             }
@@ -309,9 +300,7 @@ impl Server {
                 incoming.data = vec![None; blocks.len()];
                 incoming.base = area.base;
             }
-            let done = Box::new(move |outcome| {
-                let _ = tx.send(outcome);
-            });
+            let done = Box::new(move |outcome| _ = tx.send(outcome));
             state.disks.get(&disk)?.write(incoming, done).ok()?;
         }
         rx.await.ok()
@@ -421,13 +410,9 @@ impl Server {
             }
             Request::Tags { mirror, first, count } => {
                 let copy = copy(mirror)?;
-                let entries = tags(&copy, first, count).await?;
-                Reply::Tags(
-                    entries
-                        .into_iter()
-                        .map(|e| FoundTag { tag: e.map(|e| e.tag), version: e.map_or(Version(0), |e| e.version) })
-                        .collect(),
-                )
+                let entries = tags(&copy, first, count).await?.into_iter();
+                let found = entries.map(|e| FoundTag { tag: e.map(|e| e.tag), version: e.map_or(Version(0), |e| e.version) });
+                Reply::Tags(found.collect())
             }
             Request::Changed { mirror, first, count, since } => {
                 let copy = copy(mirror)?;

@@ -244,12 +244,8 @@ fn note_trouble(companion: &Companion, why: String) {
     let (name, events) = (&companion.service.name, companion.services.node.events());
     companion.report(|inside| {
         if inside.trouble.replace(why.clone()).is_none() {
-            events.add_about(
-                Some(name.to_string()),
-                Kind::CheckpointFailed,
-                true,
-                format!("the checkpoints of service {name} fail: {why}"),
-            );
+            let text = format!("the checkpoints of service {name} fail: {why}");
+            events.add_about(Some(name.to_string()), Kind::CheckpointFailed, true, text);
         }
     });
 }
@@ -258,11 +254,8 @@ fn note_commit(companion: &Companion, commit: Commit) {
     let now = companion.services.node.wall_clock() / 1_000_000_000;
     companion.report(|inside| {
         (inside.trouble, inside.libraries) = (None, Some(commit.libraries));
-        inside.checkpoint_at = inside
-            .checkpoint_at
-            .filter(|last| last.abs_diff(now) < PRECISION_S)
-            .or(Some(now))
-            .filter(|_| commit.stage != Stage::Unborn);
+        let recent = inside.checkpoint_at.filter(|last| last.abs_diff(now) < PRECISION_S);
+        inside.checkpoint_at = (commit.stage != Stage::Unborn).then(|| recent.unwrap_or(now));
         inside.phase = commit.stage.into();
     });
 }

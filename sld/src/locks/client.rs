@@ -178,12 +178,8 @@ impl LockClient {
         self.held = self.relied_on();
         // A re-assertion ends all loans.
         self.habits.retain(|target, _| master_of(target.object) != master);
-        let mut locks: Vec<(LockTarget, HeldLock<LockOwner>)> = self
-            .held
-            .iter()
-            .filter(|(target, _)| master_of(target.object) == master)
-            .flat_map(|(target, table)| table.held().iter().map(|h| (*target, h.clone())))
-            .collect();
+        let tables = self.held.iter().filter(|(target, _)| master_of(target.object) == master);
+        let mut locks: Vec<_> = tables.flat_map(|(target, table)| table.held().iter().map(|h| (*target, h.clone()))).collect();
         self.answered.remove(&master);
         let pending: Vec<(u64, Pending)> =
             self.pending.iter().filter(|(_, p)| master_of(p.target.object) == master).map(|(t, p)| (*t, p.clone())).collect();

@@ -150,13 +150,6 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
         }
     }
 
-    /// Drops every lock whose owner fails the test. Returns whether any was dropped.
-    pub fn retain(&mut self, mut alive: impl FnMut(&O) -> bool) -> bool {
-        let before = self.held.len();
-        self.held.retain(|h| alive(&h.owner));
-        self.held.len() != before
-    }
-
     /// Panics if an invariant is broken.
     pub fn check_invariants(&self) {
         assert!(self.held.is_sorted(), "locks are out of order");

@@ -722,7 +722,7 @@ impl Disk for PulsarDisk {
     }
 
     fn admit_to(&self, object: ObjectId) -> BoxFuture<'_, Result<(), DiskError>> {
-        Box::pin(async move { self.shared.admit(Some(object)).await })
+        Box::pin(self.shared.admit(Some(object)))
     }
 
     fn commit_for(&self, operation: Operation, call: Option<&dyn Any>) -> Result<(), DiskError> {
@@ -793,7 +793,7 @@ impl Disk for PulsarDisk {
     }
 
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
-        Box::pin(self.shared.node.mirrors.skip_empty(first))
+        self.shared.node.mirrors.skip_empty(first)
     }
 
     fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
@@ -821,9 +821,7 @@ impl Disk for PulsarDisk {
     }
 
     fn until_cut(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.shared.until_cut().await;
-        })
+        Box::pin(async move { self.shared.until_cut().await })
     }
 
     fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {

@@ -153,10 +153,9 @@ impl DiskShared {
             let mut state = self.state.lock();
             state.last_free.retain(|mirror, _| !config.is_released(*mirror));
             let denied: Vec<_> = state.leases.keys().copied().filter(|region| config.is_released(region.0)).collect();
-            denied
-                .iter()
-                .filter_map(|region| state.leases.remove(region))
-                .for_each(|waiting| waiting.tell(super::lease::Leased::No));
+            for waiting in denied.iter().filter_map(|region| state.leases.remove(region)) {
+                waiting.tell(super::lease::Leased::No);
+            }
             state.allocator.enter(config.revision(), |mirror| !config.is_released(mirror))
         };
         for region in regions {

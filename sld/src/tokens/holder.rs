@@ -350,12 +350,6 @@ impl Holder {
         self.objects.get(&object).and_then(|e| e.held)
     }
 
-    /// Whether an operation of this node uses the object exclusively.
-    #[must_use]
-    pub fn writing(&self, object: ObjectId) -> bool {
-        self.objects.get(&object).is_some_and(|e| e.writer)
-    }
-
     /// Whether operations from before the last reset still run.
     #[must_use]
     pub fn zombies(&self) -> bool {

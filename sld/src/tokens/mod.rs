@@ -276,12 +276,6 @@ impl Tokens {
         }
     }
 
-    /// The current epoch.
-    #[must_use]
-    pub fn epoch(&self) -> Epoch {
-        self.epoch
-    }
-
     /// Whether the node is a member of its epoch, and all masters know what it has open.
     #[must_use]
     pub fn serving(&self) -> bool {

@@ -471,11 +471,8 @@ impl<'a> Cell<'a> {
         (manifest.pid, manifest.output, manifest.locks) = (job.pid, criu::label(io::stderr().as_fd())?, found.locks);
         // An upgrade that replaces a library also takes it off this list.
         let mut known = std::mem::take(&mut self.libraries);
-        self.libraries = found
-            .libraries
-            .into_iter()
-            .map(|path| known.remove_entry(&path).unwrap_or_else(|| (path.clone(), fingerprint(&path))))
-            .collect();
+        let described = |path: String| known.remove_entry(&path).unwrap_or_else(|| (path.clone(), fingerprint(&path)));
+        self.libraries = found.libraries.into_iter().map(described).collect();
         self.libraries.extend(found.local_inputs.into_iter().map(|path| (path.clone(), fingerprint(&path))));
         self.commit(draft, Stage::Alive, next_in)
     }
