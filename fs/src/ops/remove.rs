@@ -115,9 +115,7 @@ impl Work<'_> {
     /// once. It returns any other one, which the caller must reclaim after the commit.
     pub(crate) async fn drop_record(&mut self, ino: Ino, record: Parent, now: Time, gone: WriteId) -> Result<Option<Ino>> {
         let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
-        let Some(change) = parents::remove(&mut self.tx, inode, record).await? else {
-            return Ok(None);
-        };
+        let Some(change) = parents::remove(&mut self.tx, inode, record).await? else { return Ok(None) };
         inode.ctime = next_timestamp(now, inode.ctime);
         let mut after = change.after;
         after.push(After::Write(gone));
@@ -149,9 +147,7 @@ impl Work<'_> {
     /// Frees an inode with everything that it owns. Returns false, and frees nothing, if it owns too many blocks.
     pub(crate) async fn free_small(&mut self, ino: Ino, after: &[After]) -> Result<bool> {
         let inode = self.inodes.get(&ino).ok_or(FsError::Stale)?;
-        let Some(owned) = super::reclaim::owned_blocks(self.tx.source(), inode).await? else {
-            return Ok(false);
-        };
+        let Some(owned) = super::reclaim::owned_blocks(self.tx.source(), inode).await? else { return Ok(false) };
         let free = self.tx.free(ino.object(), ino.block(), after);
         self.tx.free_after(ino.object(), owned, free);
         Ok(true)

@@ -268,9 +268,7 @@ impl<'a> Work<'a> {
         let (bucket, leaf) = directory::bucket(self.tx.source(), inode, hash).await?;
         let counter = directory::counter(inode, &leaf)?;
         let candidates: Vec<Entry> = bucket.of(name).cloned().collect();
-        let Some(judged) = self.judge_all(dir, hash, &candidates, mode).await? else {
-            return Ok(None);
-        };
+        let Some(judged) = self.judge_all(dir, hash, &candidates, mode).await? else { return Ok(None) };
         let Judged { valid, invalid, damaged, damage } = judged;
         Ok(Some(Resolved { dir, name: name.to_vec(), hash, bucket, counter, valid, invalid, damaged, damage }))
     }
@@ -310,9 +308,7 @@ impl<'a> Work<'a> {
                 return Ok(Some(false));
             }
             let listed = directory::list(self.tx.source(), inode, position, 16).await?;
-            let Some(last) = listed.last() else {
-                return Ok(Some(true));
-            };
+            let Some(last) = listed.last() else { return Ok(Some(true)) };
             position = last.position;
             for name in listed {
                 if !name.flagged() {

@@ -218,9 +218,7 @@ pub(crate) async fn visit(source: Source<'_>, host: &Host, key: u64) -> Visit {
 /// Those of the disk; `Corrupt`.
 pub(crate) async fn get(source: Source<'_>, host: &Host, key: u64) -> Result<Option<Bytes>> {
     let leaf = leaf(source, host, key).await?;
-    let Ok(index) = leaf.node.search(key) else {
-        return Ok(None);
-    };
+    let Ok(index) = leaf.node.search(key) else { return Ok(None) };
     leaf.node.value(index).map(Some).ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))
 }
 
@@ -625,9 +623,7 @@ async fn trim_left(
     let parent = &path[at - 1];
     let parent_block = parent.block.unwrap_or(host.home());
     let high = path[at].low;
-    let Some(mut index) = path[at].index.checked_sub(1) else {
-        return Err(FsError::corrupt(parent_block, "no sibling"));
-    };
+    let Some(mut index) = path[at].index.checked_sub(1) else { return Err(FsError::corrupt(parent_block, "no sibling")) };
     let mut node = parent.node.clone();
     let mut low = parent.low;
     let mut above = parent_block;

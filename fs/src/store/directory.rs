@@ -232,9 +232,7 @@ impl Bucket {
 /// Those of the disk; `Corrupt`.
 pub(crate) async fn bucket(source: Source<'_>, dir: &Inode, hash: u64) -> Result<(Bucket, Leaf)> {
     let leaf = btree::leaf(source, dir, hash).await?;
-    let Ok(index) = leaf.node.search(hash) else {
-        return Ok((Bucket::default(), leaf));
-    };
+    let Ok(index) = leaf.node.search(hash) else { return Ok((Bucket::default(), leaf)) };
     let value = leaf.node.value(index);
     match value.as_ref().and_then(Bucket::decode) {
         Some(bucket) => Ok((bucket, leaf)),

@@ -278,9 +278,7 @@ pub(crate) async fn remove(
     let mut left = max;
     while let Some(end) = to.checked_sub(1) {
         let Some((at, value)) = btree::floor(tx.source(), inode, end).await? else { return Ok((removed, true)) };
-        let Some(run) = Run::decode(at, &value, inode)?.clip(from, to) else {
-            return Ok((removed, true));
-        };
+        let Some(run) = Run::decode(at, &value, inode)?.clip(from, to) else { return Ok((removed, true)) };
         if left == 0 || removed.extents.len() == REMOVED_MAX {
             return Ok((removed, false));
         }

@@ -130,9 +130,7 @@ pub(crate) async fn remove(tx: &mut Transaction<'_>, inode: &mut Inode, record: 
     for index in 0..inode.overflow.len() {
         let old = BlockNo::unpack(inode.overflow[index]);
         let mut records = overflow(tx.source(), inode, old).await?;
-        let Some(at) = records.iter().position(|r| *r == record) else {
-            continue;
-        };
+        let Some(at) = records.iter().position(|r| *r == record) else { continue };
         records.swap_remove(at);
         if records.is_empty() {
             inode.overflow.remove(index);

@@ -240,9 +240,7 @@ impl FileSystem {
                 let Some(inode) = present(self.load(source, dir).await)?.filter(Inode::is_directory) else { return Ok(()) };
                 directory::list(source, &inode, position, 256).await?
             };
-            let Some(last) = listed.last() else {
-                return Ok(());
-            };
+            let Some(last) = listed.last() else { return Ok(()) };
             position = last.position;
             for name in listed.iter().filter(|name| name.flagged()) {
                 report.names += 1;
@@ -322,16 +320,12 @@ impl FileSystem {
     pub(crate) async fn drop_stale_record(&self, ino: Ino, record: Parent, dry_run: bool) -> Result<bool> {
         let mut locks = Locks::new([(ino.object(), Mode::Exclusive), (Ino(record.dir).object(), Mode::Shared)]);
         let mut work = self.begin_for(Duty::Upkeep, &mut locks).await?;
-        let Err(leaf) = self.find_readable_entry(ino, record).await? else {
-            return Ok(false);
-        };
+        let Err(leaf) = self.find_readable_entry(ino, record).await? else { return Ok(false) };
         if present(work.load(ino).await)?.is_none() {
             return Ok(false);
         }
         let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
-        let Some(change) = parents::remove(&mut work.tx, inode, record).await? else {
-            return Ok(false);
-        };
+        let Some(change) = parents::remove(&mut work.tx, inode, record).await? else { return Ok(false) };
         if dry_run {
             return Ok(true);
         }

@@ -107,9 +107,7 @@ impl World {
     /// The mount of a service's directory on a node.
     pub(super) fn mount(&self, means: &Means, service: &Service) -> Result<Option<Mount>, Lack> {
         let Some(home) = &service.home else { return Ok(None) };
-        let Some(fs) = self.config.filesystems.get(&home.fs) else {
-            return Err(Lack::FileSystem);
-        };
+        let Some(fs) = self.config.filesystems.get(&home.fs) else { return Err(Lack::FileSystem) };
         let places = means.mounts.iter().filter(|(name, _)| *name == fs.name).map(|(_, dir)| dir);
         let all = places.clone().filter(|_| !means.awaits_mounts).cloned().collect();
         match places.max_by_key(|dir| **dir == home.mount) {

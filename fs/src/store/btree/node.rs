@@ -168,9 +168,7 @@ impl Node {
 
     /// Removes a key. Returns false if it is not there.
     pub fn remove(&mut self, key: u64) -> bool {
-        let Ok(index) = self.search(key) else {
-            return false;
-        };
+        let Ok(index) = self.search(key) else { return false };
         let (count, len) = (self.len(), self.value(index).map_or(0, |v| v.len()));
         self.edit(|bytes| {
             let slot = HEADER + index * SLOT;
