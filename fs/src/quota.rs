@@ -37,9 +37,6 @@ impl FileSystem {
     }
 
     /// All accounts, each with the limit that applies to it. The caller should recall the shares first, or recent changes are missing.
-    ///
-    /// # Errors
-    /// Those of the disk.
     pub fn accounts(&self) -> BoxFuture<'_, Result<Vec<(Who, Account)>>> {
         Box::pin(async move {
             if !self.has_quotas() {
@@ -55,9 +52,6 @@ impl FileSystem {
     }
 
     /// Changes the limit that applies to an account. It binds a node after that has returned its shares.
-    ///
-    /// # Errors
-    /// `NoSpace`, those of the disk.
     pub fn change_limit<'a>(
         &'a self,
         who: Who,
@@ -73,9 +67,6 @@ impl FileSystem {
     }
 
     /// Like `stat_fs`, within the tightest limits of the projects above an inode.
-    ///
-    /// # Errors
-    /// Those of `stat_fs`.
     pub fn stat_fs_at(&self, ino: Ino) -> BoxFuture<'_, Result<StatFs>> {
         Box::pin(async move {
             let whole = self.stat_fs().await?;

@@ -39,17 +39,11 @@ impl Flags {
 
 impl FileSystem {
     /// The flags of an inode.
-    ///
-    /// # Errors
-    /// `Stale`, those of the disk.
     pub fn flags(&self, ino: Ino) -> BoxFuture<'_, Result<Flags>> {
         Box::pin(async move { Ok(Flags::of(&self.inode(ino).await?)) })
     }
 
     /// Sets the flags of an inode, for a caller that has permission. All nodes must know them.
-    ///
-    /// # Errors
-    /// `Stale`, `NoSpace`, those of the disk.
     pub fn set_flags(&self, ino: Ino, flags: Flags) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move { self.again(|| self.try_set_flags(ino, flags)).await })
     }

@@ -196,9 +196,6 @@ impl FileSystem {
     }
 
     /// Opens an inode (a file or a directory). It lives until it is closed, with or without a name.
-    ///
-    /// # Errors
-    /// `Stale` if it is gone; those of the disk.
     pub fn open(&self, ino: Ino, flags: OpenFlags) -> BoxFuture<'_, Result<Attributes>> {
         Box::pin(async move { self.again(|| self.try_open(ino, flags)).await })
     }
@@ -356,9 +353,6 @@ impl FileSystem {
     }
 
     /// Makes a directory's entries durable, with everything that they come after.
-    ///
-    /// # Errors
-    /// Those of [`FileSystem::fsync`].
     pub fn fsync_directory(&self, ino: Ino) -> BoxFuture<'_, Result<()>> {
         self.fsync(ino, false)
     }

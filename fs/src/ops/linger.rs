@@ -44,9 +44,6 @@ impl FileSystem {
     }
 
     /// Opens a file for a moment, so that a program that has found it can open it.
-    ///
-    /// # Errors
-    /// Those of `open`.
     pub fn open_briefly(&self, ino: Ino) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.open(ino, OpenFlags::default()).await?;

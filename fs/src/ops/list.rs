@@ -67,9 +67,6 @@ impl FileSystem {
     }
 
     /// Like `read_directory`, but does not count as an access (`O_NOATIME`).
-    ///
-    /// # Errors
-    /// Those of `read_directory`.
     pub fn read_directory_unnoticed<'a>(
         &'a self,
         ino: Ino,

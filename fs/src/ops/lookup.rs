@@ -75,9 +75,6 @@ impl FileSystem {
     }
 
     /// Looks up a path below the root. It follows no symbolic link.
-    ///
-    /// # Errors
-    /// Those of [`FileSystem::lookup`].
     pub fn lookup_path<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Attributes>> {
         Box::pin(async move {
             let mut found = self.attributes(self.root()).await?;
@@ -114,9 +111,6 @@ impl FileSystem {
     /// Stand-in attributes for a name whose inode is damaged, so that users can remove and replace the name. They contain
     /// what the entry says and defaults for the rest, so never report them as the inode's attributes. Returns `None` if the
     /// name leads to no damaged inode, or no longer.
-    ///
-    /// # Errors
-    /// Those of [`FileSystem::lookup`].
     pub fn lookup_damaged<'a>(&'a self, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Option<Attributes>>> {
         Box::pin(async move {
             check_name(name)?;
@@ -154,9 +148,6 @@ impl FileSystem {
     }
 
     /// An inode's attributes.
-    ///
-    /// # Errors
-    /// `Stale` if it is gone; those of the disk.
     pub fn attributes(&self, ino: Ino) -> BoxFuture<'_, Result<Attributes>> {
         Box::pin(async move { Ok(self.inode(ino).await?.attributes()) })
     }
@@ -168,9 +159,6 @@ impl FileSystem {
 
     /// One of an inode's paths, relative to the root directory and without a leading slash. Returns `None` if the inode has
     /// no name. Use it only in messages, since the path can change at any time.
-    ///
-    /// # Errors
-    /// `Stale` if it is gone; those of the disk.
     pub fn path_of(&self, ino: Ino) -> BoxFuture<'_, Result<Option<Vec<u8>>>> {
         Box::pin(async move {
             let mut names = Vec::new();
@@ -210,9 +198,6 @@ impl FileSystem {
     }
 
     /// The directories that an inode's parent records point to, with the names that the inode has kept.
-    ///
-    /// # Errors
-    /// `Stale` if it is gone; those of the disk.
     pub fn remembered_names(&self, ino: Ino) -> BoxFuture<'_, Result<Vec<(Ino, Option<Bytes>)>>> {
         Box::pin(async move {
             let records = self.records(ino).await?;
@@ -267,9 +252,6 @@ impl FileSystem {
     }
 
     /// Size and free space of the file system.
-    ///
-    /// # Errors
-    /// Those of the disk.
     pub fn stat_fs(&self) -> BoxFuture<'_, Result<StatFs>> {
         Box::pin(async move {
             self.free_for_a_moment().await;

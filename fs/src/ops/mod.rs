@@ -177,9 +177,6 @@ async fn spare_superblock(disk: &dyn Disk, root: Ino) -> Option<Superblock> {
 
 impl FileSystem {
     /// Creates an empty file system: the superblock and the root directory. Both are durable on return.
-    ///
-    /// # Errors
-    /// Those of the disk.
     pub fn format<'a>(disk: &'a dyn Disk, params: &'a FormatParams) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let block = first_block(disk)?;
@@ -234,9 +231,6 @@ impl FileSystem {
     }
 
     /// Checks that programs can use the root directory.
-    ///
-    /// # Errors
-    /// `Corrupt`; those of the disk.
     pub fn require_root(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             match self.inode(self.root()).await?.is_directory() {
@@ -354,9 +348,6 @@ impl FileSystem {
 
     /// Takes tokens, without waiting if this node can have them at once. An operation that changes something must call
     /// `disk().admit()` first.
-    ///
-    /// # Errors
-    /// Those of the disk.
     pub(crate) async fn tokens(&self, wants: &[Want]) -> Result<TokenSet> {
         match self.disk.try_acquire(wants) {
             Some(tokens) => Ok(tokens),
@@ -365,9 +356,6 @@ impl FileSystem {
     }
 
     /// Reads an inode. The caller must hold its token.
-    ///
-    /// # Errors
-    /// `Stale` if it is gone; `Corrupt`; those of the disk.
     pub(crate) async fn load(&self, source: Source<'_>, ino: Ino) -> Result<Inode> {
         let inode = load(source, ino).await?;
         self.call().map_or(Ok(()), |call| call.check_generation(ino, inode.generation))?;
@@ -388,9 +376,6 @@ impl FileSystem {
     }
 
     /// Reads an inode under its shared token, and releases the token at once.
-    ///
-    /// # Errors
-    /// Those of `load`.
     pub(crate) async fn inode(&self, ino: Ino) -> Result<Inode> {
         self.again(|| self.try_inode(ino)).await
     }

@@ -82,9 +82,6 @@ pub(crate) struct Removed {
 }
 
 /// The blocks in an inode's chain of extended attributes.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn attribute_blocks(source: Source<'_>, inode: &Inode) -> Result<Vec<BlockNo>> {
     let mut blocks = Vec::new();
     let mut next = inode.attribute_block;
@@ -323,9 +320,6 @@ impl FileSystem {
     }
 
     /// Frees an inode if it has no name and no node has it open. Returns whether it was freed.
-    ///
-    /// # Errors
-    /// Those of the disk; `Corrupt`.
     pub fn reclaim(&self, ino: Ino) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move { Ok(self.patiently(|| self.try_reclaim(ino, usize::MAX)).await? == Some(true)) })
     }

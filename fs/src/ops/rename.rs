@@ -71,9 +71,6 @@ impl FileSystem {
 
     /// Renames. Returns the inode that now has the new name and, after an exchange, the one that has the old name. Returns
     /// `None` if both names lead to one inode.
-    ///
-    /// # Errors
-    /// Those of `rename`.
     pub fn rename_returning<'a>(
         &'a self,
         caller: &'a Caller,

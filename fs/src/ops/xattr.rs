@@ -96,9 +96,6 @@ fn encode(name: &[u8], value: &[u8], into: &mut Vec<u8>) {
 }
 
 /// The blocks of an inode's chain, and the stream that they hold.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn chain(source: Source<'_>, inode: &Inode) -> Result<(Vec<BlockNo>, Bytes)> {
     let (mut blocks, mut stream) = (Vec::new(), Vec::new());
     let mut next = inode.attribute_block;
@@ -190,9 +187,6 @@ impl FileSystem {
 
     /// The names of all attributes, each followed by a zero byte. Names that only administrators can see are left out
     /// unless `privileged` is set.
-    ///
-    /// # Errors
-    /// `Stale`, `Corrupt`, those of the disk.
     pub fn list_xattr(&self, ino: Ino, privileged: bool) -> BoxFuture<'_, Result<Vec<u8>>> {
         Box::pin(async move {
             let attributes = self.again(|| self.xattrs(ino)).await?;
@@ -216,9 +210,6 @@ impl FileSystem {
     }
 
     /// Sets an attribute. For an access control list, `permit` must allow it, and can clear set-group-id.
-    ///
-    /// # Errors
-    /// Those of `permit` and of `set_xattr`.
     pub fn set_xattr_with<'a>(
         &'a self,
         ino: Ino,
@@ -254,17 +245,11 @@ impl FileSystem {
     }
 
     /// Removes an attribute.
-    ///
-    /// # Errors
-    /// Those of `get_xattr`.
     pub fn remove_xattr<'a>(&'a self, ino: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<()>> {
         self.remove_xattr_with(ino, name, &|_| Ok(false))
     }
 
     /// Removes an attribute. For an access control list, `permit` must allow it.
-    ///
-    /// # Errors
-    /// Those of `permit` and of `remove_xattr`.
     pub fn remove_xattr_with<'a>(&'a self, ino: Ino, name: &'a [u8], permit: PermitList<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             check_name(name)?;

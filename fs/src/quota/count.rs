@@ -18,17 +18,11 @@ use std::collections::BTreeMap;
 
 impl FileSystem {
     /// The incarnations whose changes the accounts may lack. One that has ended calls for a count.
-    ///
-    /// # Errors
-    /// Those of the disk.
     pub fn open_slots(&self) -> BoxFuture<'_, Result<Vec<Life>>> {
         Box::pin(async move { Ledger::open(self, Mode::Shared).await?.slots().await })
     }
 
     /// Makes the ledger call for a count.
-    ///
-    /// # Errors
-    /// `NoSpace`, those of the disk.
     pub fn call_for_count(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let mut ledger = Ledger::open(self, Mode::Exclusive).await?;

@@ -70,9 +70,6 @@ pub(super) struct Ledger<'a> {
 
 impl FileSystem {
     /// Makes a ledger that calls for a count. A cut must then switch it on.
-    ///
-    /// # Errors
-    /// `NoSpace`, those of the disk.
     pub fn make_ledger(&self) -> BoxFuture<'_, Result<Ino>> {
         Box::pin(async move {
             let mut work = self.begin_for(Duty::Bare, &mut Locks::new([])).await?;

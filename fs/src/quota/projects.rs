@@ -71,9 +71,6 @@ impl FileSystem {
     }
 
     /// Removes the limits of a project. [`FileSystem::mark_projects`] must then return its inodes to the project around it.
-    ///
-    /// # Errors
-    /// `NoSpace`, those of the disk.
     pub fn dissolve_project(&self, id: u32) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.change_project(id, &|account, project| {

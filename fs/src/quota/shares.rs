@@ -77,9 +77,6 @@ impl FileSystem {
     }
 
     /// Makes all nodes settle their changes and return their shares.
-    ///
-    /// # Errors
-    /// Those of `return_shares`.
     pub fn recall_shares(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.recall_from_others().await;
@@ -208,9 +205,6 @@ impl FileSystem {
     }
 
     /// Settles this node's changes, and returns its shares.
-    ///
-    /// # Errors
-    /// `NoSpace`, those of the disk.
     pub fn return_shares(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             // Another node may wait for the room of the files that this one has removed.
@@ -222,9 +216,6 @@ impl FileSystem {
     }
 
     /// Settles this node's changes. Closes its slot if it is idle, or if the caller says so. Call this every few seconds.
-    ///
-    /// # Errors
-    /// `NoSpace`, those of the disk.
     pub fn tend_shares(&self, must_close: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let _turn = self.shares.turn.lock().await;

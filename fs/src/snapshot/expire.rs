@@ -70,9 +70,6 @@ async fn is_in_use(source: Source<'_>, inode: &Inode, record: &Record) -> Result
 impl FileSystem {
     /// Frees the blocks of the snapshots that were deleted, from the one with this counter on. Returns the number of damaged inodes
     /// that it has skipped. The caller tells whether all nodes are up, because only those report their open files.
-    ///
-    /// # Errors
-    /// Those of the disk.
     pub fn expire<'a>(&'a self, counter: u64, are_all_up: bool, progress: Progress<'a>) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let finishes = are_all_up && self.disk().usage().await.map(|usage| usage.free < usage.blocks / SHORT)?;

@@ -52,9 +52,6 @@ impl Held {
 
 impl FileSystem {
     /// Finds out what the snapshots hold.
-    ///
-    /// # Errors
-    /// Those of the disk.
     pub fn held<'a>(&'a self, progress: Progress<'a>) -> BoxFuture<'a, Result<Held>> {
         Box::pin(async move {
             let Some(counter) = self.disk().snapshots().all.first().map(|oldest| oldest.counter) else {

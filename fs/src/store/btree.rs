@@ -177,9 +177,6 @@ async fn descend_into(source: Source<'_>, host: &Host, key: u64, path: &mut Vec<
 }
 
 /// The leaf that covers a key.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn leaf(source: Source<'_>, host: &Host, key: u64) -> Result<Leaf> {
     let mut path = descend(source, host, key).await?;
     let step = path.pop().ok_or(FsError::corrupt(host.home(), "no root"))?;
@@ -213,9 +210,6 @@ pub(crate) async fn visit(source: Source<'_>, host: &Host, key: u64) -> Visit {
 }
 
 /// The value of a key.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn get(source: Source<'_>, host: &Host, key: u64) -> Result<Option<Bytes>> {
     let leaf = leaf(source, host, key).await?;
     let Ok(index) = leaf.node.search(key) else { return Ok(None) };
@@ -223,9 +217,6 @@ pub(crate) async fn get(source: Source<'_>, host: &Host, key: u64) -> Result<Opt
 }
 
 /// The entry with the greatest key that is at most `key`.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn floor(source: Source<'_>, host: &Host, mut key: u64) -> Result<Option<(u64, Bytes)>> {
     loop {
         let leaf = leaf(source, host, key).await?;
@@ -242,9 +233,6 @@ pub(crate) async fn floor(source: Source<'_>, host: &Host, mut key: u64) -> Resu
 }
 
 /// Up to `max` entries with keys from `from` on, in order. Returns fewer only at the end of the tree.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn range(source: Source<'_>, host: &Host, mut from: u64, max: usize) -> Result<Vec<(u64, Bytes)>> {
     let mut found = Vec::new();
     loop {
@@ -270,9 +258,6 @@ pub(crate) async fn path(source: Source<'_>, host: &Host, key: u64) -> Result<Ve
 }
 
 /// All blocks of the tree except the root's, children before their parents. The walk stops soon after it has found `max` blocks.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn blocks(source: Source<'_>, host: &Host, max: usize) -> Result<Vec<BlockNo>> {
     let mut found = Vec::new();
     let mut pending = vec![(host.home(), host.root()?.clone())];
@@ -524,9 +509,6 @@ async fn split(tx: &mut Transaction<'_>, host: &mut Host, path: &mut [Step], at:
 }
 
 /// Removes a key, after `after`. Returns the write that makes the removal durable, or `None` if the key is not there.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn remove(tx: &mut Transaction<'_>, host: &mut Host, key: u64, after: &[After]) -> Result<Option<WriteId>> {
     let mut path = descend(tx.source(), host, key).await?;
     let last = path.len() - 1;

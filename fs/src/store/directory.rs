@@ -227,9 +227,6 @@ impl Bucket {
 }
 
 /// The bucket of a hash, and the leaf that covers the hash. The bucket is empty if no name has the hash.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn bucket(source: Source<'_>, dir: &Inode, hash: u64) -> Result<(Bucket, Leaf)> {
     let leaf = btree::leaf(source, dir, hash).await?;
     let Ok(index) = leaf.node.search(hash) else { return Ok((Bucket::default(), leaf)) };
@@ -290,9 +287,6 @@ impl Listed {
 }
 
 /// Names whose position is greater than `position`, in order. Returns at least `max` of them unless the directory ends first.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn list(source: Source<'_>, dir: &Inode, position: u64, max: usize) -> Result<Vec<Listed>> {
     let hash = position & !u64::from(SLOT_MAX);
     let mut listed = Vec::new();

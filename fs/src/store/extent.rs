@@ -117,9 +117,6 @@ fn visible(records: &[Run]) -> impl Iterator<Item = Run> {
 }
 
 /// The runs within `from..to`, clipped to that range, in order and disjoint. Gaps between them are holes.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn map(source: Source<'_>, inode: &Inode, from: u64, to: u64) -> Result<Vec<Run>> {
     if from >= to {
         return Ok(Vec::new());
@@ -129,9 +126,6 @@ pub(crate) async fn map(source: Source<'_>, inode: &Inode, from: u64, to: u64) -
 }
 
 /// The run that holds block `at`, or the first one after it.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn next(source: Source<'_>, inode: &Inode, at: u64) -> Result<Option<Run>> {
     let following = match at.checked_add(1) {
         Some(from) => btree::range(source, inode, from, 2).await?,
@@ -148,9 +142,6 @@ pub(crate) async fn next(source: Source<'_>, inode: &Inode, at: u64) -> Result<O
 }
 
 /// The last run that begins before block `at`.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn before(source: Source<'_>, inode: &Inode, at: u64) -> Result<Option<Run>> {
     let Some(before) = at.checked_sub(1) else { return Ok(None) };
     match btree::floor(source, inode, before).await? {

@@ -26,9 +26,6 @@ pub struct Change {
 }
 
 /// Reads an overflow block.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn overflow(source: Source<'_>, inode: &Inode, block: BlockNo) -> Result<Vec<Parent>> {
     let bytes = source.read(inode.object(), block).await?;
     check_header(&bytes, magic::PARENTS, block)?;
@@ -40,9 +37,6 @@ pub(crate) async fn overflow(source: Source<'_>, inode: &Inode, block: BlockNo) 
 }
 
 /// All parent records of an inode.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn all(source: Source<'_>, inode: &Inode) -> Result<Vec<Parent>> {
     let mut records = inode.parents.clone();
     for block in &inode.overflow {
@@ -52,9 +46,6 @@ pub(crate) async fn all(source: Source<'_>, inode: &Inode) -> Result<Vec<Parent>
 }
 
 /// Whether the inode has this record.
-///
-/// # Errors
-/// Those of the disk; `Corrupt`.
 pub(crate) async fn contains(source: Source<'_>, inode: &Inode, record: Parent) -> Result<bool> {
     if inode.parents.contains(&record) {
         return Ok(true);
@@ -117,9 +108,6 @@ pub(crate) async fn add(tx: &mut Transaction<'_>, inode: &mut Inode, record: Par
 }
 
 /// Removes a record. The caller must write the inode. Returns `None` if the inode does not have the record.
-///
-/// # Errors
-/// `NoSpace`, those of the disk, `Corrupt`.
 pub(crate) async fn remove(tx: &mut Transaction<'_>, inode: &mut Inode, record: Parent) -> Result<Option<Change>> {
     let mut change = Change::default();
     if let Some(index) = inode.parents.iter().position(|r| *r == record) {

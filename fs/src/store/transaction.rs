@@ -201,17 +201,11 @@ impl<'a> Transaction<'a> {
 
     /// Allocates up to `count` contiguous free blocks for structures. The disk gets them back if the transaction is dropped
     /// uncommitted.
-    ///
-    /// # Errors
-    /// `NoSpace`, and those of the disk.
     pub(crate) async fn alloc(&mut self, near: Option<BlockNo>, count: u32) -> Result<Extent> {
         self.alloc_for(Use::Meta, near, near, count).await
     }
 
     /// Like `alloc`, for data of the file in the block `inode`.
-    ///
-    /// # Errors
-    /// Those of `alloc`.
     pub(crate) async fn alloc_data(&mut self, inode: BlockNo, near: Option<BlockNo>, count: u32) -> Result<Extent> {
         self.alloc_for(Use::Data, Some(inode), near, count).await
     }

@@ -123,9 +123,6 @@ impl FileSystem {
     }
 
     /// Brings all outdated copies of blocks up to date, and then checks the file system.
-    ///
-    /// # Errors
-    /// Those of the disk.
     pub fn take_from_copies<'a>(&'a self, found: Report, progress: Progress<'a>) -> BoxFuture<'a, Result<Report>> {
         Box::pin(async move {
             let (sizes, mut position, mut done) = (Sizes::of(self.disk()), BlockNo::default(), 0);

@@ -99,9 +99,6 @@ pub struct Child {
 
 impl Child {
     /// Puts the mount on a directory, in the caller's mount namespace. Call [`Child::announce`] next.
-    ///
-    /// # Errors
-    /// Those of `move_mount(2)`.
     pub fn attach(&self, directory: &Path) -> io::Result<()> {
         put(&self.mount, directory, MoveMountFlags::empty())
     }

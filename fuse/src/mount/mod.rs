@@ -67,9 +67,6 @@ pub struct Begun {
 }
 
 /// Like [`mount`], but with a hidden root if this kernel needs one and permits it.
-///
-/// # Errors
-/// Those of [`mount`].
 pub fn begin(source: &str, directory: &Path, options: &MountOptions) -> io::Result<Begun> {
     // A wrong directory should fail now, not after the wait for the cluster. These flags send a dead mount no request, and trigger
     // no automount.
@@ -105,9 +102,6 @@ pub fn mount(source: &str, directory: &Path, options: &MountOptions) -> io::Resu
 }
 
 /// Mounts like [`mount`], with a device number that the kernel chooses.
-///
-/// # Errors
-/// Those of [`mount`].
 pub(crate) fn mount_plain(source: &str, directory: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
     let fuse = open_fuse()?;
     nix::mount::mount(Some(source), directory, Some(MOUNT_TYPES[1]), options.flags, Some(data(&fuse, options).as_str()))?;
@@ -164,9 +158,6 @@ pub(crate) fn raise_read_ahead(device: Device) {
 }
 
 /// Changes the options of an existing mount (`mount -o remount`).
-///
-/// # Errors
-/// Those of `mount(2)`.
 pub fn remount(directory: &Path, options: &MountOptions) -> io::Result<()> {
     let flags = options.flags | MsFlags::MS_REMOUNT;
     Ok(nix::mount::mount(None::<&str>, directory, None::<&str>, flags, None::<&str>)?)

@@ -36,9 +36,6 @@ struct OldInode {
 
 impl OldTables {
     /// Writes the tables into a new ledger. `appendix` has the facts that version 2 adds.
-    ///
-    /// # Errors
-    /// Those of [`Ledger::create`].
     pub fn convert(self, appendix: Vec<[u64; 5]>) -> io::Result<(Ledger, Farewell)> {
         let ledger = Ledger::create()?;
         let owners = self.owners.iter().flat_map(|(handle, all)| all.iter().map(|&owner| Fact::Owner { handle: *handle, owner }));

@@ -51,9 +51,6 @@ impl Remains {
     }
 
     /// Reads the ledger of a daemon that has made the changes of all programs durable.
-    ///
-    /// # Errors
-    /// Those of `read`.
     pub fn after_restart(ledger: &Ledger, farewell: Farewell) -> io::Result<Remains> {
         // Background work, such as setting access times, continues during the pause. No program relies on it.
         let is_pending = |fact: &Fact| matches!(fact, Fact::Unsaved { .. } | Fact::Author { .. });

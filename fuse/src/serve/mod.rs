@@ -88,9 +88,6 @@ impl Server {
 
     /// Like `serve`. With a predecessor, it continues a mount and its ledger. The mount becomes ready, but
     /// takes no request until the caller drops the [`Delay`].
-    ///
-    /// # Errors
-    /// Those of `serve`.
     pub fn resume(&self, fuse: OwnedFd, options: ServeOptions, predecessor: Option<Remains>) -> io::Result<(MountHandle, Delay)> {
         // The mount of a snapshot has no share in the live files. So it hears of no change, and costs the other mounts nothing.
         let (mounts, options) = match options.pinned {
@@ -116,9 +113,6 @@ impl Server {
 }
 
 /// Serves one mount of a file system that has no other mount on this node.
-///
-/// # Errors
-/// Those of [`Server::serve`].
 pub fn serve(fs: Arc<FileSystem>, fuse: OwnedFd, options: ServeOptions) -> io::Result<MountHandle> {
     Server::new(fs).serve(fuse, options)
 }

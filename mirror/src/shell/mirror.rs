@@ -140,9 +140,6 @@ impl Mirror {
     }
 
     /// Like `start`, but with open disks.
-    ///
-    /// # Errors
-    /// Those of `start`.
     pub fn start_open(
         cluster: Arc<dyn Cluster>,
         disks: Vec<(DiskId, OpenDisk)>,
@@ -242,9 +239,6 @@ impl Mirror {
     }
 
     /// Opens another disk of this node.
-    ///
-    /// # Errors
-    /// Those of `start`.
     pub fn add_disk(&self, id: DiskId, device: Arc<dyn BlockDevice>) -> BoxFuture<'_, Result<(), StartError>> {
         Box::pin(async move {
             let cluster = self.cluster.view().borrow().config.cluster;
@@ -254,9 +248,6 @@ impl Mirror {
     }
 
     /// Serves a disk that is open.
-    ///
-    /// # Errors
-    /// Those of `start`.
     pub fn add_open(&self, id: DiskId, disk: OpenDisk) -> Result<(), StartError> {
         let OpenDisk { device, core } = disk;
         let expected = self.cluster.view().borrow().config.disks.get(&id).map(|d| d.uuid);

@@ -22,9 +22,6 @@ impl FileSystem {
     }
 
     /// Like `read`, but does not count as an access (`O_NOATIME`).
-    ///
-    /// # Errors
-    /// Those of `read`.
     pub fn read_unnoticed(&self, ino: Ino, offset: u64, size: u32) -> BoxFuture<'_, Result<FileData>> {
         Box::pin(async move { Ok(self.again(|| self.read_data(ino, offset, size)).await?.0) })
     }
