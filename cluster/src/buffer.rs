@@ -66,7 +66,6 @@ pub struct Buffer {
 
 impl Buffer {
     /// Returns a buffer with arbitrary contents. They can be another file's, so the caller must overwrite all of them.
-    #[must_use]
     pub fn dirty(length: usize) -> Buffer {
         let memory = match list_of(length) {
             Some(list) => {
@@ -79,7 +78,6 @@ impl Buffer {
     }
 
     /// Copies parts into one buffer.
-    #[must_use]
     pub fn joined(parts: &[impl AsRef<[u8]>]) -> Buffer {
         let mut buffer = Buffer::dirty(parts.iter().map(|part| part.as_ref().len()).sum());
         let mut rest = &mut *buffer;
@@ -92,7 +90,6 @@ impl Buffer {
     }
 
     /// Shares the buffer without a copy.
-    #[must_use]
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }

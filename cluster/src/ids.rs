@@ -64,20 +64,17 @@ pub struct BlockNo {
 
 impl BlockNo {
     /// Builds a block's address from its parts.
-    #[must_use]
     pub const fn new(mirror: MirrorId, index: u32) -> Self {
         BlockNo { mirror, index }
     }
 
     /// Packs the address into one number, with the mirror in the high half. Disks store this form, and programs see it as the
     /// inode number. Never 0 or 1, since the first mirror is 1.
-    #[must_use]
     pub const fn pack(self) -> u64 {
         ((self.mirror.0 as u64) << 32) | self.index as u64
     }
 
     /// The inverse of [`BlockNo::pack`].
-    #[must_use]
     pub const fn unpack(packed: u64) -> Self {
         BlockNo { mirror: MirrorId((packed >> 32) as u32), index: packed as u32 }
     }
@@ -96,7 +93,6 @@ impl fmt::Debug for BlockNo {
 }
 
 /// Formats bytes as hexadecimal.
-#[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

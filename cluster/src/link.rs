@@ -60,7 +60,6 @@ pub struct Link<M> {
 
 impl<M: Weighed> Link<M> {
     /// Creates a link to an incarnation of a node, to which nothing was sent yet.
-    #[must_use]
     pub fn new(incarnation: Incarnation) -> Self {
         Link {
             incarnation,

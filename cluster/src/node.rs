@@ -40,7 +40,6 @@ pub struct View {
 
 impl View {
     /// The epoch that this view describes.
-    #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.config.epoch
     }

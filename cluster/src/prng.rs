@@ -8,7 +8,6 @@ pub struct Prng(u64);
 
 impl Prng {
     /// Creates a generator from a seed.
-    #[must_use]
     pub const fn new(seed: u64) -> Self {
         Prng(seed)
     }

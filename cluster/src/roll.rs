@@ -66,7 +66,6 @@ impl From<VecMap<NodeId, PeerAddr>> for Roll {
 
 impl Roll {
     /// Returns how a node relates to the cluster.
-    #[must_use]
     pub fn standing(&self, node: NodeId) -> Standing {
         match self.nodes.get(&node) {
             Some(peer) => Standing::Member(peer.key),

@@ -43,7 +43,6 @@ impl Default for Timing {
 
 impl Timing {
     /// For tests and clusters on one machine. The cluster detects a silent node after 1.2 s.
-    #[must_use]
     pub fn quick() -> Self {
         Timing {
             heartbeat: Duration::from_millis(80),
@@ -58,7 +57,6 @@ impl Timing {
     }
 
     /// For networks with high latency. The cluster detects a silent node after 10 s.
-    #[must_use]
     pub fn patient() -> Self {
         Timing {
             heartbeat: Duration::from_millis(600),
@@ -75,7 +73,6 @@ impl Timing {
     /// The silence after which a node's lease has definitely expired. A leader that declares one node dead includes all others
     /// that have been silent for this long. It also declares a node dead after this time if it never got a heartbeat from it.
     /// Between `lease` and `dead`.
-    #[must_use]
     pub fn surely_expired(&self) -> Duration {
         self.lease + (self.dead.saturating_sub(self.lease)) / 2
     }

@@ -52,7 +52,6 @@ impl Channel {
 
     /// The version of the channel's messages, which grows with every change of their encoding. Messages of another version are
     /// refused, with an error that names the channel.
-    #[must_use]
     pub fn version(self) -> u8 {
         match self {
             // 2: separate spaces for `flock` and `fcntl` locks, deadlock detection. 3: requests that found the queue full are
@@ -78,19 +77,16 @@ pub struct Message {
 
 impl Message {
     /// A message without bulk data.
-    #[must_use]
     pub fn new(head: impl Into<Bytes>) -> Self {
         Message { head: head.into(), parts: Vec::new() }
     }
 
     /// The size of the whole message in bytes.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.head.len() + self.parts.iter().map(Bytes::len).sum::<usize>()
     }
 
     /// Whether the message is empty.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

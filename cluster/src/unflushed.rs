@@ -11,7 +11,6 @@ use bytes::Bytes;
 use std::io;
 
 /// Whether an error means that there is no space at the moment.
-#[must_use]
 pub fn is_no_room(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
@@ -32,19 +31,16 @@ impl Unflushed {
     }
 
     /// The number of the last write.
-    #[must_use]
     pub fn last(&self) -> u64 {
         self.flushed + self.writes.len() as u64
     }
 
     /// The number of the last durable write.
-    #[must_use]
     pub fn flushed(&self) -> u64 {
         self.flushed
     }
 
     /// The place and the contents of each write, oldest first.
-    #[must_use]
     pub fn writes(&self) -> Vec<(u64, Vec<Bytes>)> {
         self.writes.clone()
     }

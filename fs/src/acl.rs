@@ -84,7 +84,6 @@ impl Acl {
     }
 
     /// Encodes the list.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
         for entry in &self.entries {
@@ -106,13 +105,11 @@ impl Acl {
     }
 
     /// Whether a mode can express the whole list.
-    #[must_use]
     pub fn is_mode(&self) -> bool {
         self.entries.iter().all(|e| matches!(e.tag, USER_OBJ | GROUP_OBJ | OTHER))
     }
 
     /// Returns `mode` with the list's permissions.
-    #[must_use]
     pub fn mode(&self, mode: u32) -> u32 {
         let mut list = self.clone();
         let bits = |perm: Option<&mut u16>| u32::from(perm.map_or(0, |p| *p));

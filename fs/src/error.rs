@@ -104,21 +104,18 @@ pub enum FsError {
 
 impl FsError {
     /// Creates the error for a damaged structure.
-    #[must_use]
     pub fn corrupt(block: BlockNo, what: &'static str) -> Self {
         FsError::Corrupt { block, what }
     }
 
     /// Whether the data on the disks is damaged on all copies, or unreadable for this version. A retry does not help, but
     /// operations on other objects can continue.
-    #[must_use]
     pub fn is_damage(&self) -> bool {
         use DiskError::{Corrupt, NoSuchBlock};
         matches!(self, FsError::Corrupt { .. } | FsError::TooNew(_) | FsError::Disk(Corrupt(_) | NoSuchBlock(_)))
     }
 
     /// The `errno` for the kernel.
-    #[must_use]
     pub fn errno(&self) -> i32 {
         match self {
             FsError::NotFound => libc::ENOENT,

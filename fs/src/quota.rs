@@ -31,7 +31,6 @@ const STAT_TIME_MAX: Duration = Duration::from_secs(2);
 
 impl FileSystem {
     /// Whether the file system counts the use of its accounts.
-    #[must_use]
     pub fn has_quotas(&self) -> bool {
         self.disk().snapshots().ledger.is_some()
     }

@@ -17,19 +17,16 @@ pub struct Version(pub u128);
 
 impl Version {
     /// Builds a version from its parts.
-    #[must_use]
     pub const fn new(epoch: cluster::Epoch, counter: u64) -> Version {
         Version((epoch.0 as u128) << 64 | counter as u128)
     }
 
     /// The epoch of the write.
-    #[must_use]
     pub const fn epoch(self) -> cluster::Epoch {
         cluster::Epoch((self.0 >> 64) as u64)
     }
 
     /// The counter, which alone tells a version's age. A recovery gives old writes a new epoch.
-    #[must_use]
     pub const fn counter(self) -> u64 {
         self.0 as u64
     }
@@ -65,7 +62,6 @@ pub enum Kind {
 
 impl Kind {
     /// Whether [`Mirrors::newer`] lists such blocks.
-    #[must_use]
     pub fn is_tracked(self) -> bool {
         matches!(self, Kind::Inode | Kind::History | Kind::Removed)
     }
@@ -148,13 +144,11 @@ impl WriteGroup {
     pub const BLOCKS_MAX: usize = 1024;
 
     /// The weight of a write of `len` blocks without contents: the blocks that their tags fill.
-    #[must_use]
     pub fn weight_of(len: u32) -> usize {
         len.div_ceil(crate::format::TAGS_PER_BLOCK) as usize
     }
 
     /// The weight of all writes.
-    #[must_use]
     pub fn weight(&self) -> usize {
         self.writes.iter().map(|write| if write.data.is_some() { write.len as usize } else { Self::weight_of(write.len) }).sum()
     }
@@ -173,7 +167,6 @@ pub struct Ownership {
 
 impl Ownership {
     /// The indexes of the blocks.
-    #[must_use]
     pub fn indexes(&self) -> Range<u32> {
         self.index..self.index.saturating_add(self.len)
     }
@@ -213,7 +206,6 @@ impl Space {
     pub const OFFERS_MAX: usize = 256;
 
     /// Summarises a mirror of `blocks` blocks from the number of free blocks in each of its regions.
-    #[must_use]
     pub fn of(blocks: u32, regions: Vec<u32>) -> Space {
         let mut offers: Vec<(u32, u32)> = (0..).zip(regions).filter(|(_, free)| *free > 0).collect();
         let free = offers.iter().map(|(_, free)| u64::from(*free)).sum();

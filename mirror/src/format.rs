@@ -164,7 +164,6 @@ pub struct Geometry {
 
 impl Geometry {
     /// Returns the areas of a disk of this size, with a log of the default size.
-    #[must_use]
     pub fn for_disk(blocks: u64) -> Option<Geometry> {
         let log_blocks = (blocks / 16).clamp(LOG_BLOCKS_MIN, LOG_BLOCKS_MAX);
         // The configuration takes its room from the log. So a new disk can replace an older one of the same size.
@@ -282,7 +281,6 @@ pub(crate) const LABEL_SUM_AT: usize = BLOCK_SIZE - 32;
 
 impl Label {
     /// Encodes the label as a block.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = vec![0; BLOCK_SIZE];
         put(&mut b, 0, &LABEL_MAGIC);
@@ -491,7 +489,6 @@ pub(crate) async fn upgrade_labels(device: &dyn BlockDevice, label: &Label) -> i
 
 impl Kind {
     /// Returns the kind with this number, if there is one.
-    #[must_use]
     pub fn from_u8(n: u8) -> Option<Kind> {
         Some(match n {
             0 => Kind::Free,
@@ -527,13 +524,11 @@ pub struct TagEntry {
 
 impl TagEntry {
     /// Whether the block is in use. A lost block counts as in use.
-    #[must_use]
     pub fn is_allocated(&self) -> bool {
         self.lost || self.tag.kind != Kind::Free
     }
 
     /// Encodes the entry for data block `addr` of a disk.
-    #[must_use]
     pub fn encode(&self, addr: Addr) -> [u8; TAG_BYTES] {
         let mut b = [0; TAG_BYTES];
         if self.version == Version(0) {
@@ -571,7 +566,6 @@ impl TagEntry {
     }
 
     /// Decodes an entry; `None` if it is damaged.
-    #[must_use]
     pub fn decode(b: &[u8], addr: Addr) -> Option<TagEntry> {
         if b.len() != TAG_BYTES {
             return None;
@@ -596,13 +590,11 @@ impl TagEntry {
 pub type Digest = [u8; 32];
 
 /// Computes the digest of a block's contents.
-#[must_use]
 pub fn digest(data: &[u8]) -> Digest {
     *blake3::hash(data).as_bytes()
 }
 
 /// Computes a block's checksum from the digest of its contents. `digest` is `None` if the block has no contents.
-#[must_use]
 pub fn seal(mirror: MirrorId, index: u32, version: Version, tag: &Tag, digest: Option<&Digest>) -> Checksum {
     let mut b = [0; 80];
     put(&mut b, 0, &mirror.0.to_le_bytes());
@@ -620,7 +612,6 @@ pub fn seal(mirror: MirrorId, index: u32, version: Version, tag: &Tag, digest: O
 }
 
 /// Computes a block's checksum. `data` is `None` if the block has no contents.
-#[must_use]
 pub fn block_checksum(mirror: MirrorId, index: u32, version: Version, tag: &Tag, data: Option<&[u8]>) -> Checksum {
     seal(mirror, index, version, tag, data.map(digest).as_ref())
 }

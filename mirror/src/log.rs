@@ -123,19 +123,16 @@ impl Record {
     }
 
     /// Number of payload blocks.
-    #[must_use]
     pub(crate) fn payload_blocks(&self) -> usize {
         self.slots.iter().filter(|s| s.in_log).count()
     }
 
     /// Total number of blocks.
-    #[must_use]
     pub(crate) fn blocks(&self) -> u64 {
         (head_blocks(self.slots.len(), self.skipped.0.len()) + self.payload_blocks()) as u64
     }
 
     /// Encodes the head. Also returns its checksum, which is the chain of the next record.
-    #[must_use]
     pub(crate) fn encode(&self, uuid: &[u8; 16], chain: &Checksum) -> (Bytes, Checksum) {
         assert!(self.slots.len() <= WriteGroup::BLOCKS_MAX, "a replay would take this record for the end of the log");
         let mut b = vec![0; head_blocks(self.slots.len(), self.skipped.0.len()) * BLOCK_SIZE];
@@ -178,7 +175,6 @@ impl Record {
 
     /// Returns the number of head blocks and the total number of blocks of a record, given its first block. `None` if no
     /// record starts with that block.
-    #[must_use]
     pub(crate) fn measure(first: &[u8]) -> Option<(usize, usize)> {
         if first.len() < BLOCK_SIZE || get_u32(first, 0) != MAGIC || first[4..6] != VERSION.to_le_bytes() {
             return None;
@@ -192,7 +188,6 @@ impl Record {
     }
 
     /// Checks and decodes a head, whose length `measure` gives. Returns the record, its chain field and its own checksum.
-    #[must_use]
     pub(crate) fn decode(b: &[u8], uuid: &[u8; 16]) -> Option<(Record, Checksum, Checksum)> {
         let (head, blocks) = Self::measure(b)?;
         let b = b.get(..head * BLOCK_SIZE)?;
@@ -248,7 +243,6 @@ impl Record {
     }
 
     /// Whether the payload blocks, in slot order, match the checksums in the slots.
-    #[must_use]
     pub(crate) fn payload_is_right(&self, payload: &[u8]) -> bool {
         let mut blocks = payload.chunks_exact(BLOCK_SIZE);
         self.slots.iter().filter(|s| s.in_log).all(|s| {
@@ -288,25 +282,21 @@ pub(crate) struct Mark {
 
 impl LogState {
     /// Creates an empty log that continues at `tail`.
-    #[must_use]
     pub(crate) fn new(blocks: u64, tail: Mark) -> Self {
         LogState { blocks, tail, head: tail }
     }
 
     /// Where a replay would begin.
-    #[must_use]
     pub(crate) fn tail(&self) -> Mark {
         self.tail
     }
 
     /// Where the next record goes.
-    #[must_use]
     pub(crate) fn head(&self) -> Mark {
         self.head
     }
 
     /// Number of blocks between tail and head.
-    #[must_use]
     pub(crate) fn used(&self) -> u64 {
         if self.head.sequence == self.tail.sequence {
             return 0;
@@ -316,13 +306,11 @@ impl LogState {
     }
 
     /// Number of blocks that can be appended. One block always stays free, so that a full log does not look empty.
-    #[must_use]
     pub(crate) fn free(&self) -> u64 {
         self.blocks - 1 - self.used().min(self.blocks - 1)
     }
 
     /// Size of the log in blocks.
-    #[must_use]
     pub(crate) fn blocks(&self) -> u64 {
         self.blocks
     }

@@ -41,7 +41,6 @@ impl Slot {
     }
 
     /// The block's entry in the tag table.
-    #[must_use]
     pub(crate) fn entry(&self) -> TagEntry {
         let Slot { version, tag, has_data, lost, checksum, .. } = *self;
         TagEntry { version, tag, has_data, lost, checksum }
@@ -209,14 +208,12 @@ pub(crate) struct Damage {
 
 impl Damage {
     /// Describes a damaged block whose entry in the tag table is intact.
-    #[must_use]
     pub(crate) fn of(entry: &TagEntry) -> Damage {
         // If a lost block has no kind, its tag is lost as well.
         Damage { version: entry.version, tag: Some(entry.tag).filter(|t| !entry.lost || t.kind != Kind::Free) }
     }
 
     /// The inode that owns the block; 0 if unknown.
-    #[must_use]
     pub(crate) fn owner(&self) -> u64 {
         self.tag.map_or(0, |t| t.owner)
     }
@@ -323,14 +320,12 @@ const _: () =
 
 impl Wire {
     /// Encodes a message.
-    #[must_use]
     pub(crate) fn encode(&self, parts: Vec<Bytes>) -> Message {
         // Serialising plain enums into a vector cannot fail. If it did, the receiver would refuse the empty head.
         Message { head: postcard::to_stdvec(self).unwrap_or_default().into(), parts }
     }
 
     /// Decodes a message; `None` if it is malformed.
-    #[must_use]
     pub(crate) fn decode(message: &Message) -> Option<Wire> {
         let wire: Wire = postcard::from_bytes(&message.head).ok()?;
         if message.parts.iter().any(|p| p.len() != BLOCK_SIZE) {
@@ -367,7 +362,6 @@ impl WriteHead {
     }
 
     /// Number of parts that belong to the write; `None` if it has too many slots.
-    #[must_use]
     pub(crate) fn parts(&self) -> Option<usize> {
         (self.weight() <= WriteGroup::BLOCKS_MAX).then(|| self.slots.iter().filter(|s| s.has_data).count())
     }

@@ -130,7 +130,6 @@ pub(crate) fn is_recovered(view: &View) -> bool {
 
 impl Services {
     /// Begins to answer other nodes. Call [`Services::resume`] next.
-    #[must_use]
     pub fn new(node: Arc<Node>, machine: Arc<dyn Machine>, timing: Timing) -> Arc<Services> {
         let services = Arc::new(Services {
             calls: Calls::new(node.clone()),
@@ -245,7 +244,6 @@ impl Services {
     }
 
     /// The doors at which this node should listen.
-    #[must_use]
     pub fn doors(&self) -> Vec<Door> {
         self.doors.lock().iter().map(|(door, _)| door.clone()).collect()
     }

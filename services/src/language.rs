@@ -49,7 +49,6 @@ impl Entry {
     }
 
     /// The line of a key, or else that of the section.
-    #[must_use]
     pub fn line(&self, key: &str) -> Option<usize> {
         self.lines.get(key).or_else(|| self.lines.get("")).copied()
     }

@@ -153,7 +153,6 @@ pub struct Progress {
 
 impl Progress {
     /// Whether no service has a process or an address.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         self.members.values().all(|member| member.runs.is_none())
     }

@@ -162,7 +162,6 @@ pub fn variable(text: &str) -> Result<(String, String), String> {
 
 impl Spec {
     /// The kind of thing that it describes.
-    #[must_use]
     pub fn kind(&self) -> Kind {
         match (&self.store, &self.troupe) {
             (Some(_), _) => Kind::Store,
@@ -172,7 +171,6 @@ impl Spec {
     }
 
     /// Whether its program continues from checkpoints.
-    #[must_use]
     pub fn is_kept(&self) -> bool {
         self.keep.is_some() || self.hold
     }
@@ -183,31 +181,26 @@ impl Spec {
     }
 
     /// The user of the program and the check.
-    #[must_use]
     pub fn user(&self) -> &str {
         self.user.as_deref().unwrap_or(if self.store.is_some() { NOBODY } else { ROOT })
     }
 
     /// Whether the service has more than addresses.
-    #[must_use]
     pub fn has_program(&self) -> bool {
         !self.command.is_empty() || self.unit.is_some()
     }
 
     /// The user whom a node must allow.
-    #[must_use]
     pub fn needs_consent_for(&self) -> &str {
         if self.unit.is_some() || !self.ip.is_empty() || self.is_kept() { ROOT } else { self.user() }
     }
 
     /// How long the service may take to become ready.
-    #[must_use]
     pub fn start_time(&self) -> Duration {
         self.start_time.unwrap_or(if self.has_program() || self.ip.is_empty() { START_TIME } else { CHECK_TIME })
     }
 
     /// How long the service may take to end.
-    #[must_use]
     pub fn stop_time(&self) -> Duration {
         self.stop_time.unwrap_or(if self.is_kept() { KEPT_STOP_TIME } else { STOP_TIME })
     }

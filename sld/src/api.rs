@@ -99,7 +99,6 @@ impl Extent {
     }
 
     /// The block after the last one.
-    #[must_use]
     pub fn end(self) -> BlockNo {
         BlockNo::new(self.start.mirror, self.start.index.saturating_add(self.len))
     }
@@ -175,13 +174,11 @@ pub enum WriteClass {
 
 impl WriteClass {
     /// Whether the write holds a file's data.
-    #[must_use]
     pub fn is_data(self) -> bool {
         matches!(self, WriteClass::FreshData | WriteClass::OverwrittenData)
     }
 
     /// Whether a program would miss the write after a crash.
-    #[must_use]
     pub fn is_essential(self) -> bool {
         !matches!(self, WriteClass::Expendable | WriteClass::Times)
     }
@@ -224,7 +221,6 @@ pub struct Operation {
 
 impl Operation {
     /// Creates an empty operation.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }

@@ -32,13 +32,11 @@ fn run_ahead(mut config: Config, next: fn(&Config) -> Option<Command>) -> Config
 }
 
 /// The configuration after all repairs, if all goes well.
-#[must_use]
 pub fn mended(config: &Config) -> Config {
     run_ahead(config.clone(), next_repair)
 }
 
 /// The configuration after all repairs and all balancing, if all goes well and nobody stops it.
-#[must_use]
 pub fn balanced(config: &Config) -> Config {
     let mut config = config.clone();
     config.pool.is_stopped = false;
@@ -59,7 +57,6 @@ pub(super) fn without(config: &Config, node: NodeId) -> Config {
 }
 
 /// The nodes after whose loss the cluster could not make all copies again.
-#[must_use]
 pub fn unhealable(config: &Config) -> Vec<NodeId> {
     let config = mended(config);
     let heals = |node: &NodeId| {

@@ -54,7 +54,6 @@ impl Config {
 }
 
 /// The command that gives a pooled file system more mirrors; `None` if it can get none.
-#[must_use]
 pub fn growth(config: &Config, fs: FsId) -> Option<Command> {
     if !config.is_planned() {
         return Some(Command::Pool(PoolCommand::Extend(fs, config.filesystems.get(&fs)?.mirrors.len() as u32)));

@@ -38,7 +38,6 @@ use crate::config::{Command, Config, PoolCommand};
 use draft::Draft;
 
 /// The next change of the copies; `None` if all is as good as it can get for now.
-#[must_use]
 pub fn next_change(config: &Config) -> Option<Command> {
     next_repair(config).or_else(|| {
         if !config.is_planned() {

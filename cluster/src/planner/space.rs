@@ -151,7 +151,6 @@ fn spend(rooms: &mut VecMap<NodeId, u64>, regions: u64, copies: usize) {
 
 impl Config {
     /// The number of blocks that a file system can still take from the pool.
-    #[must_use]
     pub fn room_for(&self, fs: FsId) -> u64 {
         let (Some(allowed), Some(info)) = (self.allowed_regions(fs), self.filesystems.get(&fs)) else { return 0 };
         allowed.min(Space::of(self).rooms(self, fs).deliverable(info.copies.into())) * REGION

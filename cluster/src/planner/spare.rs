@@ -7,7 +7,6 @@ use crate::ids::{FsId, REGION_BLOCKS};
 
 impl Config {
     /// The size in blocks. `None` if no size leaves enough room.
-    #[must_use]
     pub fn size_with_spare(&self, new: &NewFs) -> Option<u64> {
         let (all, _) = self.trial(new, None)?;
         let (mut fits, mut too_large) = (0, all / u64::from(REGION_BLOCKS) + 1);

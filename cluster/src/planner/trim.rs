@@ -9,7 +9,6 @@ const AMPLE: u64 = 2;
 
 impl Config {
     /// Like [`Config::room_for`], once the moves in progress have ended, and the nodes have cleared the areas of former copies.
-    #[must_use]
     pub fn room_soon_for(&self, fs: FsId) -> u64 {
         if !self.is_clearing() && self.placement.moves.is_empty() {
             return self.room_for(fs);
@@ -25,7 +24,6 @@ impl Config {
 
     /// Whether an extension should wait for the clearing. It would otherwise make tiny mirrors from the first cleared areas, or
     /// use up the partners of a node that clears slowly.
-    #[must_use]
     pub fn is_early_to_extend(&self, fs: FsId) -> bool {
         let reach = |config: &Config| config.size_of(fs) + config.room_soon_for(fs);
         if !self.is_clearing() {
@@ -43,7 +41,6 @@ impl Config {
     ///
     /// It keeps as much as its next extension would bring, so that it does not shrink and grow in turn. It keeps nothing while
     /// others need the space.
-    #[must_use]
     pub fn dispensable(&self, fs: FsId, mut empty: VecSet<MirrorId>) -> VecSet<MirrorId> {
         let is_needed = self.lacking().next().is_some() || self.filesystems.keys().any(|id| *id != fs && self.runs_short(*id));
         let (mirrors, regions) = self.extension(self.size_of(fs).saturating_sub(self.blocks_in(&empty)));

@@ -84,7 +84,6 @@ impl Clock for SimClock {
 }
 
 /// Seconds since 1970, for expiry of join tokens. It may jump.
-#[must_use]
 #[allow(clippy::disallowed_methods)]
 pub fn unix_seconds() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_secs())

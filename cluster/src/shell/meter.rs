@@ -35,7 +35,6 @@ fn clock() -> u64 {
 
 impl Meter {
     /// Creates a meter with all counts at zero.
-    #[must_use]
     pub const fn new(layer: &'static str, name: &'static str) -> Meter {
         Meter {
             layer,
@@ -49,7 +48,6 @@ impl Meter {
     }
 
     /// The name of the kind of work.
-    #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
     }
@@ -73,7 +71,6 @@ impl Meter {
     }
 
     /// The counts since the process started. The time includes operations in flight.
-    #[must_use]
     pub fn read(&self) -> Reading {
         let running = self.running.load(Ordering::Relaxed);
         let under_way = running.saturating_mul(clock()).saturating_sub(self.began.load(Ordering::Relaxed));
@@ -153,19 +150,16 @@ impl Reading {
     }
 
     /// The number of completed operations.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.times.iter().sum()
     }
 
     /// The number of operations that took less than `micros`. It is exact for powers of two.
-    #[must_use]
     pub fn faster_than(&self, micros: u32) -> u64 {
         self.times.iter().take(range(Duration::from_micros(micros.into()))).sum()
     }
 
     /// The latency quantile for this share (0.99: the 99th percentile), in milliseconds. It overestimates by at most a quarter.
-    #[must_use]
     pub fn within_ms(&self, share: f64) -> f64 {
         let wanted = (self.count() as f64 * share).ceil().max(1.0) as u64;
         let mut counted = 0;

@@ -31,7 +31,6 @@ impl Flags {
     }
 
     /// The bits of `FS_IOC_SETFLAGS`.
-    #[must_use]
     pub fn of_linux(self) -> u32 {
         self.as_bits(OF_LINUX)
     }

@@ -290,7 +290,6 @@ impl FileSystem {
     }
 
     /// Inode number of the root directory.
-    #[must_use]
     pub fn root(&self) -> Ino {
         Ino(self.superblock.root)
     }
@@ -301,19 +300,16 @@ impl FileSystem {
     }
 
     /// The superblock that this file system was opened with.
-    #[must_use]
     pub fn superblock(&self) -> &Superblock {
         &self.superblock
     }
 
     /// The shared disk that stores this file system.
-    #[must_use]
     pub fn disk(&self) -> &dyn Disk {
         &*self.disk
     }
 
     /// The same disk, for a user that outlives the call.
-    #[must_use]
     pub fn shared_disk(&self) -> Arc<dyn Disk> {
         self.disk.clone()
     }
@@ -331,13 +327,11 @@ impl FileSystem {
     }
 
     /// The request that this clone serves.
-    #[must_use]
     pub fn call(&self) -> Option<&Call> {
         self.call.as_deref()
     }
 
     /// The time of day.
-    #[must_use]
     pub fn now(&self) -> Time {
         (self.clock)()
     }

@@ -40,7 +40,6 @@ pub struct Twin {
 
 impl Twin {
     /// The twin of a page that nothing has touched.
-    #[must_use]
     pub fn new(bytes: Bytes) -> Self {
         Twin { bytes, cut: BLOCK_SIZE, lost: None }
     }
@@ -62,7 +61,6 @@ impl Twin {
 
 impl Payload {
     /// Copies bytes that will be written at `offset`.
-    #[must_use]
     pub fn new(offset: u64, bytes: &[u8]) -> Self {
         let mut payload = Payload::default();
         let head = (BLOCK_SIZE - (offset % BLOCK_SIZE as u64) as usize) % BLOCK_SIZE;
@@ -113,19 +111,16 @@ impl Payload {
     }
 
     /// Length in bytes.
-    #[must_use]
     pub fn len(&self) -> u64 {
         self.len
     }
 
     /// Whether the payload is empty.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// Returns some of the bytes, without copying if they are one part, or a run within one. Bytes beyond the end are zeros.
-    #[must_use]
     pub fn piece(&self, at: u64, len: u64) -> Bytes {
         let mut index = self.begins.partition_point(|begin| *begin <= at).saturating_sub(1);
         if let (Some(begin), Some(part)) = (self.begins.get(index), self.parts.get(index))
@@ -159,7 +154,6 @@ pub struct FileData {
 
 impl FileData {
     /// No bytes yet, of this version of a file.
-    #[must_use]
     pub fn new(version: u64) -> Self {
         FileData { parts: Vec::new(), len: 0, version }
     }
@@ -181,25 +175,21 @@ impl FileData {
     }
 
     /// Length in bytes.
-    #[must_use]
     pub fn len(&self) -> u64 {
         self.len
     }
 
     /// Whether there are no bytes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// The version of the file's data.
-    #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
     /// All bytes in one piece.
-    #[must_use]
     pub fn contiguous(self) -> Bytes {
         if let [one] = self.parts.as_slice() {
             return one.clone();
@@ -208,7 +198,6 @@ impl FileData {
     }
 
     /// Converts the bytes for a write to another place.
-    #[must_use]
     pub fn into_payload(self) -> Payload {
         let mut payload = Payload::default();
         for part in self.parts {

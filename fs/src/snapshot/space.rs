@@ -23,7 +23,6 @@ impl Held {
     }
 
     /// The number of blocks that the deletion of some snapshots would free.
-    #[must_use]
     pub fn freed_by(&self, deleted: &VecSet<Cut>, snapshots: &Snapshots) -> u64 {
         let is_freed = |(first, last): (Cut, Cut)| {
             let mut holders = snapshots.shown().map(|held| held.number).filter(|held| (first..=last).contains(held)).peekable();

@@ -43,13 +43,11 @@ pub struct NameHash {
 
 impl NameHash {
     /// Creates the hash function with the key from the superblock.
-    #[must_use]
     pub fn new(key: &[u8; 16]) -> Self {
         NameHash { key: [get_u64(key, 0), get_u64(key, 8)] }
     }
 
     /// Hashes a name. The hash is positive as an `i64`, its low 4 bits are 0, and it is at least 16.
-    #[must_use]
     pub fn of(&self, name: &[u8]) -> u64 {
         (self.sip(name) & 0x7fff_ffff_ffff_fff0).max(FIRST_HASH)
     }
@@ -129,7 +127,6 @@ impl Entry {
     }
 
     /// The parent record that makes the entry valid.
-    #[must_use]
     pub fn record(&self, dir: Ino, hash: u64) -> Parent {
         Parent { dir: dir.0, hash, seq: self.seq }
     }
@@ -144,7 +141,6 @@ pub struct Bucket {
 
 impl Bucket {
     /// Decodes a bucket. Returns `None` if it is damaged.
-    #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Bucket> {
         let mut entries = Vec::new();
         let mut at = 0;
@@ -170,7 +166,6 @@ impl Bucket {
     }
 
     /// Encodes the bucket.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.entries.iter().map(|e| ENTRY_LEN + e.name.len()).sum());
         for entry in &self.entries {
@@ -189,7 +184,6 @@ impl Bucket {
     }
 
     /// The slot of a name. A new name gets a free slot, or `None` if all are taken.
-    #[must_use]
     pub fn slot(&self, name: &[u8]) -> Option<u8> {
         if let Some(entry) = self.of(name).next() {
             return Some(entry.slot);
@@ -280,7 +274,6 @@ pub struct Listed {
 
 impl Listed {
     /// Whether a reader must check the candidates' inodes to know what the name leads to.
-    #[must_use]
     pub fn flagged(&self) -> bool {
         self.candidates.len() > 1 || self.candidates.iter().any(|e| e.flagged)
     }

@@ -43,13 +43,11 @@ pub struct Run {
 
 impl Run {
     /// The first block within the file after the run.
-    #[must_use]
     pub fn end(&self) -> u64 {
         self.at.saturating_add(u64::from(self.len))
     }
 
     /// The disk block that holds the file's block `at`, which must be in the run.
-    #[must_use]
     pub fn block(&self, at: u64) -> BlockNo {
         BlockNo::new(self.start.mirror, self.start.index + (at - self.at) as u32)
     }
@@ -62,7 +60,6 @@ impl Run {
     }
 
     /// The run's blocks on the disk.
-    #[must_use]
     pub fn extent(&self) -> Extent {
         Extent { start: self.start, len: self.len }
     }

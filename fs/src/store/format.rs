@@ -177,19 +177,16 @@ const _: () = assert!(ATTRIBUTES_ALWAYS >= 128, "a short access list should fit"
 const _: () = assert!(TAIL_AT + TAIL_LEN == BLOCK_SIZE);
 
 /// Reads a `u16`. Returns 0 beyond the end.
-#[must_use]
 pub fn get_u16(bytes: &[u8], at: usize) -> u16 {
     bytes.get(at..at + 2).and_then(|b| b.try_into().ok()).map_or(0, u16::from_le_bytes)
 }
 
 /// Reads a `u32`. Returns 0 beyond the end.
-#[must_use]
 pub fn get_u32(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_le_bytes)
 }
 
 /// Reads a `u64`. Returns 0 beyond the end.
-#[must_use]
 pub fn get_u64(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..at + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
 }
@@ -253,13 +250,11 @@ pub struct Time {
 
 impl Time {
     /// Nanoseconds since 1970. Earlier times give 0.
-    #[must_use]
     pub fn as_nanos(self) -> u64 {
         u64::try_from(self.seconds).unwrap_or(0).saturating_mul(1_000_000_000).saturating_add(u64::from(self.nanos))
     }
 
     /// The inverse of [`Time::as_nanos`].
-    #[must_use]
     pub fn from_nanos(nanos: u64) -> Self {
         Time { seconds: (nanos / 1_000_000_000) as i64, nanos: (nanos % 1_000_000_000) as u32 }
     }
@@ -289,7 +284,6 @@ pub struct Superblock {
 
 impl Superblock {
     /// The fields that a mount needs. The root inode keeps them as well.
-    #[must_use]
     pub fn spare(&self) -> [u8; SPARE_LEN] {
         let mut spare = [0; SPARE_LEN];
         spare[..16].copy_from_slice(&self.hash_key);
@@ -298,7 +292,6 @@ impl Superblock {
     }
 
     /// Builds a stand-in from the root inode's spare. Returns `None` if the spare is empty, or has unknown features.
-    #[must_use]
     pub fn from_spare(root: u64, spare: &[u8; SPARE_LEN]) -> Option<Superblock> {
         let (hash_key, features) = (*spare.first_chunk()?, get_u64(spare, 16));
         let is_usable = *spare != [0; SPARE_LEN] && features & !FEATURES_KNOWN == 0;
@@ -306,7 +299,6 @@ impl Superblock {
     }
 
     /// Encodes the superblock as the contents of `block`.
-    #[must_use]
     pub fn encode(&self, block: BlockNo) -> Vec<u8> {
         let mut bytes = vec![0; BLOCK_SIZE];
         put_header(&mut bytes, magic::SUPER, sld::Kind::Super, block);
@@ -368,7 +360,6 @@ impl ExtentRecord {
     pub const UNWRITTEN: u32 = 1;
 
     /// Encodes the record.
-    #[must_use]
     pub fn encode(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         put_u64(&mut bytes, 0, self.start.pack());
@@ -378,7 +369,6 @@ impl ExtentRecord {
     }
 
     /// Decodes a record. Returns `None` if the length of `bytes` is wrong or the run is impossible.
-    #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<ExtentRecord> {
         if bytes.len() != Self::LEN {
             return None;

@@ -32,13 +32,11 @@ pub struct Ino(pub u64);
 
 impl Ino {
     /// The inode's block.
-    #[must_use]
     pub const fn block(self) -> BlockNo {
         BlockNo::unpack(self.0)
     }
 
     /// The object whose token protects the inode.
-    #[must_use]
     pub const fn object(self) -> ObjectId {
         ObjectId::Inode(self.0)
     }
@@ -72,13 +70,11 @@ pub enum FileKind {
 
 impl FileKind {
     /// Gets the type from the type bits of a mode.
-    #[must_use]
     pub fn of_mode(mode: u32) -> Option<FileKind> {
         Self::from_number(((mode & libc::S_IFMT) >> 12) as u8)
     }
 
     /// Gets the type from the number that directory entries store.
-    #[must_use]
     pub fn from_number(number: u8) -> Option<FileKind> {
         Some(match number {
             1 => FileKind::Fifo,
@@ -93,7 +89,6 @@ impl FileKind {
     }
 
     /// The type bits of a mode.
-    #[must_use]
     pub fn mode_bits(self) -> u32 {
         (self as u32) << 12
     }
@@ -311,7 +306,6 @@ pub struct Attributes {
 impl Inode {
     /// Creates an inode without names. A directory gets an empty tree, a file or link gets an empty body. The counter of a
     /// directory's tree starts at the generation, so that a reused block never repeats a sequence number.
-    #[must_use]
     pub fn new(ino: Ino, generation: u64, mode: u32, uid: u32, gid: u32, now: Time) -> Inode {
         let body = match FileKind::of_mode(mode) {
             Some(FileKind::Directory) => {
@@ -352,31 +346,26 @@ impl Inode {
     }
 
     /// Type of the inode.
-    #[must_use]
     pub fn kind(&self) -> FileKind {
         FileKind::of_mode(self.mode).unwrap_or(FileKind::File)
     }
 
     /// Whether the inode is a directory.
-    #[must_use]
     pub fn is_directory(&self) -> bool {
         self.kind() == FileKind::Directory
     }
 
     /// Whether the inode has no name left.
-    #[must_use]
     pub fn is_orphan(&self) -> bool {
         self.links == 0
     }
 
     /// The object whose token protects the inode.
-    #[must_use]
     pub fn object(&self) -> ObjectId {
         self.ino.object()
     }
 
     /// The attributes that `stat` reports.
-    #[must_use]
     pub fn attributes(&self) -> Attributes {
         let (nlink, size) = if self.is_directory() {
             let nlink = if self.is_orphan() { 0 } else { self.subdirs.saturating_add(2) };
@@ -434,7 +423,6 @@ impl Inode {
     }
 
     /// The name that goes with a parent record, if the inode has kept it.
-    #[must_use]
     pub fn name_of(&self, record: Parent) -> Option<&Bytes> {
         self.names.iter().find(|(hash, _)| *hash == record.hash).map(|(_, name)| name)
     }
@@ -460,13 +448,11 @@ impl Inode {
     }
 
     /// Whether there is room for another parent record in the inode's own block. The pointers to overflow blocks always fit.
-    #[must_use]
     pub fn has_room_for_record(&self) -> bool {
         TAIL_LEN >= (self.parents.len() + 1) * PARENT_LEN + OVERFLOW_MAX * 8 + self.attributes_inline.len()
     }
 
     /// Room for inline attributes. Some more parent records and a name still fit.
-    #[must_use]
     pub fn attributes_room(&self, features: u64) -> usize {
         if features & FEATURE_LONG_ATTRIBUTES == 0 {
             return ATTRIBUTES_ALWAYS;
@@ -476,7 +462,6 @@ impl Inode {
     }
 
     /// Whether the block has the magic number of an inode. This distinguishes a freed inode (`Stale`) from a damaged one.
-    #[must_use]
     pub fn looks_like_one(bytes: &[u8]) -> bool {
         get_u32(bytes, 0) == magic::INODE
     }
@@ -549,7 +534,6 @@ impl Inode {
     ///
     /// # Panics
     /// If the body or the tail is longer than its area.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut bytes = vec![0; BLOCK_SIZE];
         put_header(&mut bytes, magic::INODE, Kind::Inode, self.ino.block());
@@ -610,7 +594,6 @@ impl Inode {
     }
 
     /// The tag of a block that this inode owns.
-    #[must_use]
     pub fn tag(&self, kind: Kind, offset: u64) -> Tag {
         Tag { kind, owner: self.ino.0, offset, birth: self.generation as u32 }
     }

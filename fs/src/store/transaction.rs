@@ -137,19 +137,16 @@ impl<'a> Transaction<'a> {
     }
 
     /// The features of the file system that the transaction may use.
-    #[must_use]
     pub fn features(&self) -> u64 {
         self.features
     }
 
     /// The disk that the transaction changes.
-    #[must_use]
     pub fn disk(&self) -> &'a dyn Disk {
         self.disk
     }
 
     /// Whether a block that was read through this transaction was not in memory.
-    #[must_use]
     pub fn has_fetched(&self) -> bool {
         self.has_fetched.load(Ordering::Relaxed)
     }
@@ -161,13 +158,11 @@ impl<'a> Transaction<'a> {
     }
 
     /// The newest contents that this transaction gives a block.
-    #[must_use]
     pub fn latest(&self, block: BlockNo) -> Option<&Content> {
         self.newest.get(&block).and_then(|id| self.op.writes.get(id.0)).map(|w| &w.content)
     }
 
     /// The newest write of a block in this transaction.
-    #[must_use]
     pub fn newest(&self, block: BlockNo) -> Option<WriteId> {
         self.newest.get(&block).copied()
     }
@@ -176,25 +171,21 @@ impl<'a> Transaction<'a> {
     ///
     /// # Panics
     /// If this transaction has no such write.
-    #[must_use]
     pub fn block_of(&self, write: WriteId) -> BlockNo {
         self.op.writes[write.0].block
     }
 
     /// The edge to a block's newest version: this transaction's own if it has one, else the disk's.
-    #[must_use]
     pub fn after_block(&self, block: BlockNo) -> After {
         self.newest(block).map_or(After::Block(block), After::Write)
     }
 
     /// Whether the transaction has no writes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.op.writes.is_empty()
     }
 
     /// Number of writes.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.op.writes.len()
     }

@@ -419,7 +419,6 @@ impl FileSystem {
 
 impl Difference {
     /// The first path of the line.
-    #[must_use]
     pub fn path(&self) -> &Path {
         let (Difference::Added(path) | Difference::Removed(path) | Difference::Modified(path) | Difference::Renamed(path, _)) =
             self;

@@ -66,7 +66,6 @@ pub enum ReceiveError {
 
 impl ReceiveError {
     /// Whether the same stream can succeed if it arrives whole.
-    #[must_use]
     pub fn is_of_stream(&self) -> bool {
         matches!(self, ReceiveError::Stream(_))
     }
@@ -159,7 +158,6 @@ impl<'a> Target<'a> {
     }
 
     /// Whether the target has a part of this stream.
-    #[must_use]
     pub fn continues(&self, subject: &Subject) -> bool {
         let identity = |subject: &Subject| (subject.from.as_ref().map(|from| from.uuid), subject.to.uuid, subject.dir.clone());
         self.state.running.as_ref().is_some_and(|(own, _)| identity(own) == identity(subject))

@@ -41,7 +41,6 @@ impl Path {
     }
 
     /// Whether the path leads downwards, and not into the receiver's own directory.
-    #[must_use]
     pub fn is_proper(&self) -> bool {
         self.names().all(|name| check_name(name).is_ok() && name != b"." && name != b"..")
             && self.names().next() != Some(super::OWN_DIRECTORY.as_bytes())

@@ -59,13 +59,11 @@ pub struct Report {
 
 impl Report {
     /// Whether nothing is damaged. There can be leftovers.
-    #[must_use]
     pub fn is_sound(&self) -> bool {
         self.damage == 0
     }
 
     /// Whether there is nothing to report at all.
-    #[must_use]
     pub fn is_clean(&self) -> bool {
         self.issues.is_empty()
     }

@@ -9,7 +9,6 @@ use cluster::BlockNo;
 use sld::Kind;
 
 /// The lines that describe a block of the given kind. Data, attributes and undecodable blocks appear as bytes.
-#[must_use]
 pub fn describe(block: BlockNo, kind: Kind, bytes: &Bytes) -> Vec<String> {
     let decoded = match kind {
         Kind::Super => Superblock::decode(bytes, block).ok().map(|Superblock { label, root, features, created, .. }| {

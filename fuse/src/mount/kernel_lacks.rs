@@ -12,7 +12,6 @@ const SINCE: [((u32, u32), &str); 3] = [
 ];
 
 /// Lists the features that mounts lack on this machine's kernel.
-#[must_use]
 pub fn kernel_lacks() -> Vec<&'static str> {
     linux::kernel_version().map(lacks).unwrap_or_default()
 }

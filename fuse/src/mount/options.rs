@@ -139,13 +139,11 @@ impl MountOptions {
     }
 
     /// Whether the mount is read-only.
-    #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.flags.contains(MsFlags::MS_RDONLY)
     }
 
     /// When reads change access times.
-    #[must_use]
     pub fn access_times(&self) -> AccessTimes {
         let policy = if self.flags.intersects(MsFlags::MS_NOATIME | MsFlags::MS_RDONLY) {
             AccessPolicy::Never
@@ -158,7 +156,6 @@ impl MountOptions {
     }
 
     /// Whether these options are for an existing mount (no descriptor is made then).
-    #[must_use]
     pub fn is_remount(&self) -> bool {
         self.flags.contains(MsFlags::MS_REMOUNT)
     }

@@ -208,7 +208,6 @@ impl Ledger {
     }
 
     /// A descriptor for the holder. `None` if the mount cannot survive a crash, as before Linux 6.9.
-    #[must_use]
     pub fn share(&self) -> Option<OwnedFd> {
         self.greeting().filter(|greeting| greeting.can_resend())?;
         self.slots.as_ref()?.as_fd().try_clone_to_owned().ok()
@@ -290,7 +289,6 @@ impl Ledger {
     }
 
     /// The inodes with changes that are not durable. Each has its generation, if the kernel knows the inode.
-    #[must_use]
     pub fn unsaved(&self) -> BTreeMap<u64, Option<u64>> {
         let unsaved = |fact| if let Fact::Unsaved { ino } = fact { Some((ino, None)) } else { None };
         let mut inodes: BTreeMap<u64, Option<u64>> = self.facts().into_iter().filter_map(unsaved).collect();
@@ -301,13 +299,11 @@ impl Ledger {
     }
 
     /// An epoch in which this node held the noted locks.
-    #[must_use]
     pub fn epoch(&self) -> Epoch {
         Epoch(self.get(Head::Epoch))
     }
 
     /// The snapshot that the mount shows, if it is not the live file system.
-    #[must_use]
     pub fn pinned(&self) -> Option<Cut> {
         self.facts().into_iter().find_map(|fact| if let Fact::Pinned(number) = fact { Some(number) } else { None })
     }
@@ -318,7 +314,6 @@ impl Ledger {
     }
 
     /// The number that names the last daemon that has served the mount. Older daemons leave 0.
-    #[must_use]
     pub fn signature(&self) -> u64 {
         self.get(Head::Signature)
     }

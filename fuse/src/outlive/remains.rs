@@ -59,19 +59,16 @@ impl Remains {
     }
 
     /// Whether the previous daemon has crashed.
-    #[must_use]
     pub fn is_of_crash(&self) -> bool {
         self.farewell.is_none()
     }
 
     /// The files that programs have open.
-    #[must_use]
     pub fn opens(&self) -> Opens {
         Opens::of(files(&self.facts).map(|(handle, node)| (Ino(node), handles::is_direct(handle))))
     }
 
     /// An epoch in which this node held its locks.
-    #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }

@@ -82,13 +82,11 @@ impl MountHandle {
     }
 
     /// Whether an older version has made the mount, so that it lacks features until somebody mounts it again.
-    #[must_use]
     pub fn is_outdated(&self) -> bool {
         self.mount.upgrade().and_then(|mount| mount.greeting()).is_some_and(|greeting| !greeting.is_recent)
     }
 
     /// Whether the mount is gone.
-    #[must_use]
     pub fn is_ended(&self) -> bool {
         matches!(*self.states.borrow(), State::Ended(_))
     }

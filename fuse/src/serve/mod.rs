@@ -58,7 +58,6 @@ impl Server {
 
     /// The programs that may not change a mount, because a loss has undone a call of their session. Reads all of `/proc` if there
     /// are any.
-    #[must_use]
     pub fn barred(&self) -> Vec<BarredProgram> {
         let mut all: Vec<BarredProgram> = self.mounts.fences().iter().flat_map(|fence| fence.barred()).collect();
         all.sort();

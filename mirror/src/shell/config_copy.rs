@@ -42,7 +42,6 @@ async fn room(device: &dyn BlockDevice) -> u64 {
 }
 
 /// Encodes a copy. Returns `None` if it needs more than `room` blocks.
-#[must_use]
 pub fn encode(config: &Config, number: u64, room: u64) -> Option<Bytes> {
     let body = config.append_sections(postcard::to_allocvec(config).ok()?).ok()?;
     let blocks = (HEADER_BYTES + body.len()).div_ceil(BLOCK_SIZE);
@@ -61,7 +60,6 @@ pub fn encode(config: &Config, number: u64, room: u64) -> Option<Bytes> {
 }
 
 /// Decodes a copy, with its number.
-#[must_use]
 pub fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
     let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
     let number = |at: usize| Some(u32::from_le_bytes(header.get(at..at + 4)?.try_into().ok()?));

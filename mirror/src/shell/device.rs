@@ -177,13 +177,11 @@ impl FileDevice {
     }
 
     /// The path of the file.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// The size of its sectors in bytes, if that exceeds a block. A torn write can then damage the block's neighbours.
-    #[must_use]
     pub fn large_sectors(&self) -> Option<usize> {
         self.sector_bytes.filter(|bytes| *bytes > BLOCK_SIZE)
     }

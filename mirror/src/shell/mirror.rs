@@ -70,13 +70,11 @@ pub struct OpenDisk {
 
 impl OpenDisk {
     /// The last epoch in whose recovery the disk took part; 0 if it is damaged.
-    #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.core.as_ref().map_or(Epoch(0), |core| core.label().epoch)
     }
 
     /// The newest mirror that may have blocks on the disk; 0 if that is unknown.
-    #[must_use]
     pub fn newest_mirror(&self) -> MirrorId {
         self.core.as_ref().map_or(MirrorId(0), |core| core.label().newest)
     }
@@ -233,7 +231,6 @@ impl Mirror {
     }
 
     /// Access to the blocks of all mirrors from this node.
-    #[must_use]
     pub fn mirrors(&self) -> Arc<dyn Mirrors> {
         Arc::clone(&self.client) as Arc<dyn Mirrors>
     }
@@ -333,7 +330,6 @@ impl Mirror {
     }
 
     /// The device of a disk that is served here, for data that other layers keep on the disk.
-    #[must_use]
     pub fn device(&self, id: DiskId) -> Option<Arc<dyn BlockDevice>> {
         self.server.disks().into_iter().find(|(disk, _)| *disk == id).map(|(_, disk)| disk.device())
     }
@@ -380,13 +376,11 @@ impl Mirror {
     }
 
     /// Describes this node's unfinished work.
-    #[must_use]
     pub fn backlog(&self) -> crate::Backlog {
         self.client.backlog()
     }
 
     /// The current state of the layer.
-    #[must_use]
     pub fn status(&self) -> MirrorStatus {
         let config = Arc::clone(&self.server.view().config);
         let copies = |disk: DiskId| {

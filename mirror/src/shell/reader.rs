@@ -58,13 +58,11 @@ impl DiskReader {
     }
 
     /// The label as it is on the disk: its tail is where the replay began.
-    #[must_use]
     pub fn label(&self) -> &Label {
         self.core.label()
     }
 
     /// Whether the log is damaged, so that the disk may lack acknowledged writes.
-    #[must_use]
     pub fn is_doubtful(&self) -> bool {
         self.core.is_doubtful
     }
@@ -87,7 +85,6 @@ impl DiskReader {
     }
 
     /// The first of these blocks of a copy that may have been written, or their end.
-    #[must_use]
     pub fn skip_unwritten(&self, base: Addr, blocks: Range<u32>) -> u32 {
         match self.place(base, blocks.start, blocks.len() as u32) {
             Ok(place) if !self.core.is_doubtful => (self.core.zones.skip_unwritten(place) - base) as u32,

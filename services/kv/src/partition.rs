@@ -59,7 +59,6 @@ pub struct Request {
 
 impl Request {
     /// Whether a repetition could do harm.
-    #[must_use]
     pub fn may_change(&self) -> bool {
         let (Work::Pipeline(commands) | Work::Transaction(commands, _)) = &self.work else { return false };
         let specs = commands.iter().filter_map(|command| Spec::of(&command.words).ok());
@@ -94,7 +93,6 @@ pub struct Partition {
 
 impl Partition {
     /// An empty partition without a limit.
-    #[must_use]
     pub fn new(share: Share) -> Partition {
         Partition { table: Table::default(), share, now: Millis(0), effects: Vec::new(), bytes_max: u64::MAX, room: Room::Plenty }
     }
@@ -111,31 +109,26 @@ impl Partition {
     }
 
     /// The state after all effects so far.
-    #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         self.table.snapshot()
     }
 
     /// The partition's time.
-    #[must_use]
     pub fn now(&self) -> Millis {
         self.now
     }
 
     /// The memory of all keys, as an estimate.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.table.bytes() as u64
     }
 
     /// The number of keys in all databases.
-    #[must_use]
     pub fn keys(&self) -> u64 {
         self.table.counts().iter().sum::<usize>() as u64
     }
 
     /// The number of clients that a key could serve after [`Work::Await`].
-    #[must_use]
     pub fn items(&self, key: &Key) -> usize {
         self.table.get(key).map_or(0, |entry| if let Value::List(items) = &entry.value { items.len() } else { 0 })
     }

@@ -12,7 +12,6 @@ pub struct PasswordHash(blake3::Hash);
 
 impl PasswordHash {
     /// Hashes the password of this store.
-    #[must_use]
     pub fn new(store: &str, password: &[u8]) -> PasswordHash {
         PasswordHash(blake3::keyed_hash(&blake3::derive_key("pulsar 2026 password of a listener", store.as_bytes()), password))
     }

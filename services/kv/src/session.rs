@@ -112,7 +112,6 @@ pub struct Session {
 
 impl Session {
     /// Begins a session with this number.
-    #[must_use]
     pub fn new(id: u64) -> Session {
         Session { id, ..Session::default() }
     }

@@ -35,7 +35,6 @@ fn grace(timing: &Timing) -> Duration {
 
 impl Mark {
     /// How long a successor waits after it has got the lock.
-    #[must_use]
     pub fn delay(self, timing: &Timing) -> Duration {
         match self {
             Mark::Released => Duration::ZERO,
@@ -73,13 +72,11 @@ pub struct Tenure {
 
 impl Tenure {
     /// Begins with a new keeper. The mark `Held` must be durable.
-    #[must_use]
     pub fn new(timing: &Timing) -> Tenure {
         Tenure { grace: grace(timing), marking: Marking { mark: Mark::Held, changes: 0 }, serial: 0, confirmed: 0, warned: None }
     }
 
     /// Continues with the keeper of the previous daemon, whose newest permit has this serial number.
-    #[must_use]
     pub fn resume(timing: &Timing, serial: u64) -> Tenure {
         let marking = Marking { mark: Mark::Restarting, changes: 0 };
         Tenure { marking, serial, confirmed: serial, warned: Some((serial, serial)), ..Tenure::new(timing) }
@@ -91,7 +88,6 @@ impl Tenure {
     }
 
     /// The number of permits that the keeper has not confirmed.
-    #[must_use]
     pub fn unconfirmed(&self) -> u64 {
         self.serial.saturating_sub(self.confirmed)
     }
@@ -119,7 +115,6 @@ impl Tenure {
     }
 
     /// Whether the keeper would keep its programs if the daemon ended now.
-    #[must_use]
     pub fn is_warned(&self) -> bool {
         self.warned.is_some_and(|(first, last)| last == self.serial && self.confirmed >= first)
     }

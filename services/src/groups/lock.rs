@@ -15,7 +15,6 @@ pub(crate) const SEATS: ObjectId = ObjectId::Task(u32::MAX - 2, 0);
 const CATALOG: ObjectId = ObjectId::Task(u32::MAX - 2, 1);
 
 /// Whether the previous daemon has left locks of this layer.
-#[must_use]
 pub fn has_seats(bequest: &Bequest) -> bool {
     bequest.objects().any(|object| [SEATS, CATALOG].contains(&object))
 }

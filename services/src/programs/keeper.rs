@@ -139,7 +139,6 @@ pub struct Keeper {
 
 impl Keeper {
     /// A keeper without a permit.
-    #[must_use]
     pub fn new(now: Instant) -> Keeper {
         Keeper {
             permit: Permit::default(),
@@ -160,13 +159,11 @@ impl Keeper {
     }
 
     /// The end of the permit. The shell must step the core at that time.
-    #[must_use]
     pub fn until(&self) -> Instant {
         self.permit.until
     }
 
     /// Whether the keeper has left its machine to a shutdown, or to a failure, and runs nothing any more.
-    #[must_use]
     pub fn is_finished(&self) -> bool {
         self.has_given_up && self.runs.is_empty()
     }

@@ -41,7 +41,6 @@ const START_TIME_MAX: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(10);
 
 /// Runs a keeper or another helper, if the first argument of this process names one. systemd cannot give a program another name.
-#[must_use]
 pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
     let ended = match args {
         [_, role, setup] if role == KEEPER => process::main(setup),
@@ -105,7 +104,6 @@ pub struct Linux {
 
 impl Linux {
     /// A machine that allows no user yet.
-    #[must_use]
     pub fn new(site: Site, cluster: Arc<dyn Cluster>, mounts: ListMounts) -> Linux {
         Linux { site, cluster, mounts, means: Mutex::default(), listeners: Listeners::new() }
     }

@@ -414,7 +414,6 @@ impl Allocator {
     }
 
     /// Whether some mirrors cannot be written to now.
-    #[must_use]
     pub fn has_away(&self) -> bool {
         !self.away.is_empty()
     }
@@ -436,7 +435,6 @@ impl Allocator {
     }
 
     /// The newest revision that the allocator has entered.
-    #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
     }
@@ -450,20 +448,17 @@ impl Allocator {
     }
 
     /// Whether a promise keeps the allocator out of some mirrors.
-    #[must_use]
     pub fn is_withholding(&self) -> bool {
         !self.withheld.is_empty()
     }
 
     /// Whether a mirror has blocks that this node has allocated or freed, and that the disks may not show yet.
-    #[must_use]
     pub fn is_changing(&self, mirror: MirrorId) -> bool {
         let blocks = BlockNo::new(mirror, 0)..=BlockNo::new(mirror, u32::MAX);
         self.pending.range(blocks.clone()).next().is_some() || self.leaving.range(blocks).next().is_some()
     }
 
     /// Whether any leased region has free blocks that can be allocated, for either use.
-    #[must_use]
     pub fn has_any(&self) -> bool {
         self.regions.iter().any(|(id, r)| self.is_usable(*id, r))
     }
@@ -487,13 +482,11 @@ impl Allocator {
     }
 
     /// Whether a block is allocated here and nothing of it is durable yet.
-    #[must_use]
     pub fn is_pending(&self, block: BlockNo) -> bool {
         self.pending.contains_key(&block)
     }
 
     /// Number of blocks allocated here that are not durable yet.
-    #[must_use]
     pub fn pending_count(&self) -> usize {
         self.pending.len()
     }
@@ -513,7 +506,6 @@ impl Allocator {
     }
 
     /// Whether some blocks that this node has freed have not come back yet.
-    #[must_use]
     pub fn has_leaving(&self) -> bool {
         !self.leaving.is_empty()
     }
@@ -706,14 +698,12 @@ impl Allocator {
     }
 
     /// The use of a region, if it is leased.
-    #[must_use]
     pub fn use_of(&self, id: RegionId) -> Option<Use> {
         self.regions.get(&id).map(|r| r.use_)
     }
 
     /// Returns a use that is short of free blocks, and the mirror in which to lease a region for it.
     /// `near`: where the last blocks were allocated.
-    #[must_use]
     pub fn short(&self, near: Option<MirrorId>) -> Option<(Use, Option<MirrorId>)> {
         let within_reach = || self.regions.iter().filter(|(id, _)| !self.away.contains(&id.0)).map(|(_, r)| r);
         let short = [Use::Meta, Use::Data].into_iter().find(|u| {
@@ -727,20 +717,17 @@ impl Allocator {
     }
 
     /// Whether a region is leased.
-    #[must_use]
     pub fn is_leased(&self, id: RegionId) -> bool {
         self.regions.contains_key(&id)
     }
 
     /// Whether this node has a region, and still reads its free blocks.
-    #[must_use]
     pub fn is_loading(&self, id: RegionId) -> bool {
         self.regions.get(&id).is_some_and(|r| r.loading.is_some())
     }
 
     /// Regions that this node should request, best first. `mine` says whether this node is the region's master. The list includes
     /// leased regions if the disks have more free blocks there than this node knows, because other nodes have freed some.
-    #[must_use]
     pub fn candidates(
         &self,
         spaces: &[(MirrorId, Space)],
@@ -768,25 +755,21 @@ impl Allocator {
     }
 
     /// Whether this node has a region, and knows that it can allocate none of its blocks.
-    #[must_use]
     pub fn is_spent(&self, id: RegionId) -> bool {
         self.regions.get(&id).is_some_and(|r| !r.closed && r.loading.is_none() && r.free == 0)
     }
 
     /// Whether a region whose disks show this many free blocks may have one for this node.
-    #[must_use]
     pub fn may_gain(&self, id: RegionId, free: u32) -> bool {
         !self.is_spent(id) || free as usize > self.pending.range(join(id, 0)..=join(id, REGION_BLOCKS - 1)).count()
     }
 
     /// Number of free blocks in a region, if this node leases it.
-    #[must_use]
     pub fn free_in(&self, id: RegionId) -> u32 {
         self.regions.get(&id).map_or(0, |r| r.free)
     }
 
     /// Regions whose leases this node should release: those without free blocks, and those beyond the maximum number.
-    #[must_use]
     pub fn surplus(&self) -> Vec<RegionId> {
         let mut out = Vec::new();
         for kind in [(Use::Meta, false), (Use::Data, false), (Use::Data, true), (Use::Scattered, false)] {
@@ -808,13 +791,11 @@ impl Allocator {
     }
 
     /// The leased regions.
-    #[must_use]
     pub fn regions(&self) -> Vec<RegionId> {
         self.regions.keys().copied().collect()
     }
 
     /// Number of free blocks in leased regions.
-    #[must_use]
     pub fn free(&self) -> u64 {
         self.regions.values().map(|r| u64::from(r.free)).sum()
     }

@@ -88,7 +88,6 @@ pub struct Cache<W> {
 
 impl<W> Cache<W> {
     /// Creates a cache that takes at most `bytes_max` bytes of memory.
-    #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Cache {
             data: LruCache::unbounded(),
@@ -108,13 +107,11 @@ impl<W> Cache<W> {
     }
 
     /// The memory of the cached blocks and their bookkeeping, in bytes.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         (self.data_blocks + self.recent.len()) * WHOLE_BYTES + self.cold_bytes
     }
 
     /// Number of blocks in flight.
-    #[must_use]
     pub fn fetching(&self) -> usize {
         self.fetching
     }
@@ -150,7 +147,6 @@ impl<W> Cache<W> {
     }
 
     /// A structure without its zeros, if it is cached.
-    #[must_use]
     pub fn packed(&self, object: ObjectId, block: BlockNo) -> Option<Packed> {
         self.structure_of(block).filter(|owner| *owner == object)?;
         let recent = self.recent.peek(&block).map(|whole| Packed::new(&whole.data));
@@ -158,14 +154,12 @@ impl<W> Cache<W> {
     }
 
     /// Whether a block is cached or being fetched.
-    #[must_use]
     pub fn has(&self, object: ObjectId, block: BlockNo) -> bool {
         let owner = self.data.peek(&self.entry_of(block)).map(|entry| entry.object).or_else(|| self.structure_of(block));
         owner == Some(object) || self.fetch_of(object, block).is_some()
     }
 
     /// Whether the disks have said that a block holds data of this object.
-    #[must_use]
     pub fn vouches(&self, object: ObjectId, block: BlockNo) -> bool {
         self.data.peek(&self.entry_of(block)).is_some_and(|entry| entry.is_owned && entry.object == object)
     }
@@ -301,7 +295,6 @@ impl<W> Cache<W> {
     }
 
     /// Whether any block of an object is in memory.
-    #[must_use]
     pub fn has_object(&self, object: ObjectId) -> bool {
         self.first_of(object).is_some()
     }

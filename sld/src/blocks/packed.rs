@@ -31,7 +31,6 @@ impl Packed {
     }
 
     /// The whole block.
-    #[must_use]
     pub fn unpack(&self) -> Block {
         let mut block = vec![0; BLOCK_SIZE];
         let (all, _) = block.as_chunks_mut::<PIECE>();

@@ -70,7 +70,6 @@ pub enum Next {
 
 impl Next {
     /// Whether the search has the turn when this step ends. The other steps can take long, and others may find space meanwhile.
-    #[must_use]
     pub fn has_turn(self) -> bool {
         matches!(self, Next::AwaitTurn | Next::Lease | Next::Grow | Next::Share | Next::Steal | Next::Count | Next::EnterSuspects)
     }
@@ -138,7 +137,6 @@ pub struct Search {
 
 impl Search {
     /// Begins a search.
-    #[must_use]
     pub fn new(goal: Goal) -> Search {
         Search { goal, ..Search::default() }
     }
@@ -221,7 +219,6 @@ impl Search {
     }
 
     /// What the caller waits for during the current step.
-    #[must_use]
     pub fn cause(&self) -> Cause {
         match self.last {
             Some(Next::AwaitCluster | Next::Grow) => Cause::Cluster,
@@ -232,7 +229,6 @@ impl Search {
     }
 
     /// Whether the search may use the suspect mirrors.
-    #[must_use]
     pub fn is_in_suspects(&self) -> bool {
         self.is_in_suspects
     }
@@ -243,7 +239,6 @@ impl Search {
     }
 
     /// Whether a region with this many free blocks may have a usable one.
-    #[must_use]
     pub fn has_hope(&self, region: RegionId, free: u32) -> bool {
         free > self.spent.get(&region).copied().unwrap_or(0)
     }

@@ -228,7 +228,6 @@ pub struct WriteBack {
 
 impl WriteBack {
     /// Creates a write-behind with one rule disabled, for tests.
-    #[must_use]
     pub fn planted(planted: Planted) -> Self {
         WriteBack { planted, ..WriteBack::default() }
     }
@@ -239,38 +238,32 @@ impl WriteBack {
     }
 
     /// Number of bytes that are not durable yet.
-    #[must_use]
     pub fn dirty_bytes(&self) -> usize {
         self.bytes
     }
 
     /// Number of dirty bytes that no flush and no write-behind has requested yet.
-    #[must_use]
     pub fn unwanted_bytes(&self) -> usize {
         self.unwanted_bytes
     }
 
     /// Whether some versions are wanted, and wait for `pump`.
-    #[must_use]
     pub fn has_queued(&self) -> bool {
         !self.queue.is_empty()
     }
 
     /// Whether everything is durable.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.versions.is_empty()
     }
 
     /// A block's newest contents, if they are not durable yet.
-    #[must_use]
     pub fn newest(&self, block: BlockNo) -> Option<Content> {
         let own = self.chains.get(&block).and_then(|chain| chain.back().copied());
         self.versions.get(&own.or_else(|| self.runs.over(block, 1).max())?).map(|v| v.content_of(block))
     }
 
     /// Whether any of these blocks has a version.
-    #[must_use]
     pub fn touches(&self, blocks: Extent) -> bool {
         self.chains.range(blocks.start..blocks.end()).next().is_some()
             || self.runs.over(blocks.start, blocks.len).next().is_some()
@@ -281,13 +274,11 @@ impl WriteBack {
     }
 
     /// Number of an object's bytes that are not durable yet.
-    #[must_use]
     pub fn bytes_of(&self, object: ObjectId) -> usize {
         self.objects.get(&object).map_or(0, |o| o.bytes)
     }
 
     /// Whether an object has a change that a program would miss after a crash.
-    #[must_use]
     pub fn is_unsaved(&self, object: ObjectId) -> bool {
         self.objects.get(&object).is_some_and(|o| o.essentials > 0)
     }
@@ -298,25 +289,21 @@ impl WriteBack {
     }
 
     /// Whether some data of an object is not durable yet.
-    #[must_use]
     pub fn is_dirty(&self, object: ObjectId) -> bool {
         self.objects.get(&object).is_some_and(|o| !o.all.is_empty())
     }
 
     /// No version has a higher number so far.
-    #[must_use]
     pub fn last_id(&self) -> VersionId {
         VersionId(self.next)
     }
 
     /// An object's oldest essential version that is not durable yet.
-    #[must_use]
     pub fn oldest(&self, object: ObjectId) -> Option<VersionId> {
         self.essentials(object).next()
     }
 
     /// Objects with essential versions that are not durable yet.
-    #[must_use]
     pub fn dirty_objects(&self) -> Vec<ObjectId> {
         let dirty = self.objects.iter().filter(|(_, o)| o.essentials > 0).map(|(object, _)| *object);
         // The simulator needs the same order in each run.
@@ -324,7 +311,6 @@ impl WriteBack {
     }
 
     /// Mirrors with writes that are not durable yet.
-    #[must_use]
     pub fn dirty_mirrors(&self) -> VecSet<MirrorId> {
         self.versions.values().map(|version| version.block.mirror).collect()
     }
@@ -865,13 +851,11 @@ impl WriteBack {
     }
 
     /// Number of blocks whose freeing is not durable yet.
-    #[must_use]
     pub fn frees(&self) -> usize {
         self.frees
     }
 
     /// The blocks whose freeing is not durable yet. The first block of a run stands for all.
-    #[must_use]
     pub fn freed_blocks(&self) -> Vec<BlockNo> {
         self.versions.values().filter(|v| v.content == Content::Free).map(|v| v.block).collect()
     }

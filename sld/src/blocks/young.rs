@@ -27,7 +27,6 @@ impl Young {
     }
 
     /// Whether the set has a block.
-    #[must_use]
     pub fn has(&self, block: BlockNo) -> bool {
         self.0.get(&(block.pack() / 64)).is_some_and(|word| word >> (block.pack() % 64) & 1 == 1)
     }

@@ -83,7 +83,6 @@ pub type MasterOf<'a> = &'a dyn Fn(ObjectId) -> NodeId;
 
 impl LockClient {
     /// Creates the client of a node.
-    #[must_use]
     pub fn new(me: NodeId) -> Self {
         LockClient { me, ..Self::default() }
     }
@@ -117,7 +116,6 @@ impl LockClient {
     }
 
     /// All locks of this node.
-    #[must_use]
     pub fn bequeath(&self) -> Vec<(LockTarget, HeldLock<LockOwner>)> {
         self.held.iter().flat_map(|(target, table)| table.held().iter().map(|lock| (*target, lock.clone()))).collect()
     }
@@ -331,7 +329,6 @@ impl LockClient {
 
     /// The locks that this node's processes rely on: those that were granted, without those that are being given up. The
     /// master may have released the latter already, and granted them to others, although its answer is still in flight.
-    #[must_use]
     pub fn relied_on(&self) -> BTreeMap<LockTarget, LockTable<LockOwner>> {
         let mut held = self.held.clone();
         for (target, table) in &mut held {
@@ -342,7 +339,6 @@ impl LockClient {
     }
 
     /// Whether a request is unanswered.
-    #[must_use]
     pub fn is_pending(&self, ticket: u64) -> bool {
         self.pending.contains_key(&ticket)
     }
@@ -367,7 +363,6 @@ impl LockClient {
     }
 
     /// The strongest lock that an owner holds on the target.
-    #[must_use]
     pub fn holds(&self, target: LockTarget, owner: u64) -> Option<LockKind> {
         self.locks_of(target, owner).map(|h| h.kind).max()
     }

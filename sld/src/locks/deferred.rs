@@ -23,7 +23,6 @@ pub struct Deferred {
 
 impl Deferred {
     /// Creates a queue with room for `max` requests.
-    #[must_use]
     pub fn new(max: usize) -> Self {
         Deferred { messages: Vec::new(), max, dropped: VecMap::new() }
     }

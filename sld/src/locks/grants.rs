@@ -37,7 +37,6 @@ impl Grants {
     }
 
     /// The grants of the epochs after this one. `None` if some of them may be forgotten.
-    #[must_use]
     pub fn after(&self, epoch: Epoch) -> Option<Vec<(LockTarget, LockKind)>> {
         let later = self.last.iter().filter(|(_, granted)| **granted > epoch).map(|(grant, _)| *grant);
         (self.known_after? <= epoch).then(|| later.collect())

@@ -77,13 +77,11 @@ impl LockMaster {
     }
 
     /// Whether every member has re-asserted its locks.
-    #[must_use]
     pub fn recovered(&self) -> bool {
         self.missing.is_empty()
     }
 
     /// The master's epoch.
-    #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
@@ -195,13 +193,11 @@ impl LockMaster {
     }
 
     /// Whether a request waits here. For checks.
-    #[must_use]
     pub fn has_waiter(&self, node: NodeId, ticket: u64) -> bool {
         self.targets.values().flat_map(|o| &o.waiters).any(|w| w.owner.node == node && w.ticket == ticket)
     }
 
     /// Returns which owner waits for which, if the wait must not close a cycle. For checks.
-    #[must_use]
     pub fn waits(&self) -> Vec<(LockOwner, LockOwner)> {
         let edges = |o: &Locked| {
             let of = |w: &Waiter| o.table.conflicts(&w.owner, w.range, w.kind).map(|h| (w.owner, h.owner)).collect::<Vec<_>>();

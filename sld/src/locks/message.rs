@@ -120,7 +120,6 @@ pub struct Loan {
 
 impl LockMessage {
     /// Whether the message is for a client. All others are for a master.
-    #[must_use]
     pub fn is_for_client(&self) -> bool {
         use LockMessage::{Again, Answer, Circle, InTheWay, Lent, Recall};
         matches!(self, Answer { .. } | InTheWay { .. } | Circle { .. } | Again { .. } | Lent(_) | Recall(_))

@@ -35,7 +35,6 @@ impl LockRange {
     pub const ALL: LockRange = LockRange { start: 0, end: u64::MAX };
 
     /// Whether the two ranges have a byte in common.
-    #[must_use]
     pub fn overlaps(self, other: LockRange) -> bool {
         self.start <= other.end && other.start <= self.end
     }
@@ -73,19 +72,16 @@ impl<O> Default for LockTable<O> {
 
 impl<O: Clone + Eq + Ord> LockTable<O> {
     /// Whether nothing is locked.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.held.is_empty()
     }
 
     /// All locks that are held.
-    #[must_use]
     pub fn held(&self) -> &[HeldLock<O>] {
         &self.held
     }
 
     /// The first lock, by position, that keeps `owner` from taking this one.
-    #[must_use]
     pub fn conflict(&self, owner: &O, range: LockRange, kind: LockKind) -> Option<&HeldLock<O>> {
         self.conflicts(owner, range, kind).min_by_key(|h| h.range)
     }

@@ -547,7 +547,6 @@ fn sorted(wants: &[Want]) -> Wants {
 
 impl PulsarDisk {
     /// The current state of the disk.
-    #[must_use]
     pub fn status(&self) -> Status {
         let tokens = self.shared.node.look(|t| t.holder.held_count()) as u64;
         let state = self.shared.state.lock();
@@ -563,7 +562,6 @@ impl PulsarDisk {
 
     /// How long this node has been unable to make any write durable. Either there is no majority, or the remaining
     /// writes are for unreachable mirrors.
-    #[must_use]
     pub fn is_stuck_for(&self) -> Duration {
         let cluster = &self.shared.node.cluster;
         let now = cluster.now();
@@ -574,7 +572,6 @@ impl PulsarDisk {
     }
 
     /// Objects with changes that are not durable yet, and not expendable.
-    #[must_use]
     pub fn dirty_objects(&self) -> Vec<ObjectId> {
         self.shared.state.lock().wb.dirty_objects()
     }

@@ -210,20 +210,17 @@ impl Locks {
     }
 
     /// This node's locks, for its next daemon.
-    #[must_use]
     pub fn bequeath(&self) -> Bequest {
         let state = self.node.state.lock();
         Bequest { epoch: state.epoch, locks: state.client.bequeath() }
     }
 
     /// Whether the locks of the previous daemon have passed to this one, and are not lost since.
-    #[must_use]
     pub fn has_inherited(&self) -> bool {
         self.node.state.lock().has_inherited
     }
 
     /// The epoch in which this node holds its locks.
-    #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.node.state.lock().epoch
     }
@@ -240,7 +237,6 @@ impl Locks {
     }
 
     /// The locks that this node has got after an epoch. `None` if it does not remember all of them.
-    #[must_use]
     pub fn grants_after(&self, epoch: Epoch) -> Option<Vec<(LockTarget, LockKind)>> {
         self.node.state.lock().grants.after(epoch)
     }
@@ -276,7 +272,6 @@ impl Locks {
     }
 
     /// Whether `owner` holds any lock on an object, or has asked for one.
-    #[must_use]
     pub fn involves(&self, object: ObjectId, owner: u64) -> bool {
         let state = self.node.state.lock();
         let holds = |space| state.client.holds(LockTarget { object, space }, owner).is_some();
@@ -285,13 +280,11 @@ impl Locks {
     }
 
     /// The strongest lock that `owner` holds on the target.
-    #[must_use]
     pub fn holds(&self, target: LockTarget, owner: u64) -> Option<LockKind> {
         self.node.state.lock().client.holds(target, owner)
     }
 
     /// The locks of this node's processes. Those that wait come first.
-    #[must_use]
     pub fn list(&self) -> Vec<LockUse> {
         let state = self.node.state.lock();
         let now = self.node.cluster.now();

@@ -427,7 +427,6 @@ impl Sld {
     }
 
     /// The disk of a file system. Every call with the same id returns the same disk.
-    #[must_use]
     pub fn disk(&self, fs: FsId) -> PulsarDisk {
         // This runs under the `tokens` lock. So the disk starts with their current generation, and learns of every
         // later reset.
@@ -480,25 +479,21 @@ impl Sld {
     }
 
     /// How often a node (the first) had to wait until another one gave up a token that this node manages.
-    #[must_use]
     pub fn waits(&self) -> Vec<(NodeId, NodeId, u64)> {
         self.node.look(|t| t.waits().iter().map(|((waits, held), times)| (*waits, *held, *times)).collect())
     }
 
     /// The calls that wait on this node.
-    #[must_use]
     pub fn calls(&self) -> &Arc<Calls> {
         &self.node.calls
     }
 
     /// The nodes that hold an object's token, if this node is its master.
-    #[must_use]
     pub fn holders(&self, object: ObjectId) -> Vec<NodeId> {
         self.node.look(|t| t.holders(object))
     }
 
     /// Describes the whole state of the tokens, for failure reports.
-    #[must_use]
     pub fn dump(&self) -> String {
         self.node.look(|tokens| format!("{tokens:?}"))
     }

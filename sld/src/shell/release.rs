@@ -63,7 +63,6 @@ impl PulsarDisk {
 
     /// Gives a promise. Returns those of its mirrors in which this node has no unfinished allocation, write or free.
     /// Returns `None` unless this node has recovered in the promise's revision.
-    #[must_use]
     pub fn promise(&self, promise: &Promise) -> Option<VecSet<MirrorId>> {
         let (shared, revision) = (&self.shared, promise.revision);
         let view = shared.node.cluster.view().borrow().clone();

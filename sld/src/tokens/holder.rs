@@ -251,7 +251,6 @@ fn is_for_operations(object: ObjectId) -> bool {
 
 impl Holder {
     /// Creates a holder that keeps at most `idle_max` unused tokens.
-    #[must_use]
     pub fn new(idle_max: usize) -> Self {
         Holder {
             objects: BTreeMap::new(),
@@ -285,13 +284,11 @@ impl Holder {
     }
 
     /// Whether a token that the shell gives up goes to another node, which can use its inode.
-    #[must_use]
     pub fn passes_on(&self, object: ObjectId) -> bool {
         self.carries_inodes && self.objects.get(&object).is_some_and(|e| e.is_wanted)
     }
 
     /// How often masters have revoked tokens that this node had prefetched.
-    #[must_use]
     pub fn contention(&self) -> u64 {
         self.contention
     }
@@ -302,7 +299,6 @@ impl Holder {
     }
 
     /// Whether the token has come back from readers, and a reader wants it again.
-    #[must_use]
     pub fn alternates_with_readers(&self, object: ObjectId) -> bool {
         self.objects.get(&object).is_some_and(|e| e.is_upgraded && e.revoke == Some(Some(Mode::Shared)))
     }
@@ -313,7 +309,6 @@ impl Holder {
     }
 
     /// Whether `stamp` was called since another node could last read the object.
-    #[must_use]
     pub fn is_stamped(&self, object: ObjectId) -> bool {
         self.objects.get(&object).is_some_and(|e| e.is_stamped)
     }
@@ -333,31 +328,26 @@ impl Holder {
     }
 
     /// Number of times that everything was lost.
-    #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
     /// Number of tokens held.
-    #[must_use]
     pub fn held_count(&self) -> usize {
         self.held_count
     }
 
     /// The mode in which a token is held.
-    #[must_use]
     pub fn held(&self, object: ObjectId) -> Option<Mode> {
         self.objects.get(&object).and_then(|e| e.held)
     }
 
     /// Whether operations from before the last reset still run.
-    #[must_use]
     pub fn zombies(&self) -> bool {
         self.zombies > 0
     }
 
     /// Whether another node has had the object open since before this node got the token. `None` if that is not known yet.
-    #[must_use]
     pub fn open_elsewhere(&self, object: ObjectId) -> Option<bool> {
         let is_doubtful = || self.membership.master(object).is_some_and(|(master, _)| self.doubts.contains(&master));
         match self.objects.get(&object).is_some_and(|e| e.open_elsewhere) {
@@ -367,7 +357,6 @@ impl Holder {
     }
 
     /// Whether every master knows what each member has open, and has reported that to this node.
-    #[must_use]
     pub fn opens_known(&self) -> bool {
         self.doubts.is_empty()
     }
@@ -794,7 +783,6 @@ impl Holder {
     }
 
     /// All objects held, for a shutdown.
-    #[must_use]
     pub fn all_held(&self) -> Vec<ObjectId> {
         self.objects.iter().filter(|(_, e)| e.held.is_some()).map(|(o, _)| *o).collect()
     }

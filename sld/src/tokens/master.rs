@@ -195,7 +195,6 @@ impl Master {
     }
 
     /// Whether all members have asserted what they hold in this epoch.
-    #[must_use]
     pub fn complete(&self) -> bool {
         self.mirrors_recovered && self.awaiting.is_empty()
     }
@@ -463,25 +462,21 @@ impl Master {
     }
 
     /// How often a node (the first) had to wait until another one gave up a token of this master.
-    #[must_use]
     pub fn waits(&self) -> &VecMap<(NodeId, NodeId), u64> {
         &self.waits
     }
 
     /// The nodes that hold an object's token.
-    #[must_use]
     pub fn holders(&self, object: ObjectId) -> Vec<NodeId> {
         self.objects.get(&object).into_iter().flat_map(|entry| &entry.holders.0).map(|(node, _)| *node).collect()
     }
 
     /// Number of objects that the master knows.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.objects.len()
     }
 
     /// Whether the master knows no objects.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.objects.is_empty()
     }

@@ -167,7 +167,6 @@ impl Msg {
     }
 
     /// The object of the message, if it has one.
-    #[must_use]
     pub fn object(&self) -> Option<ObjectId> {
         match self {
             Msg::Request { object, .. }
@@ -219,13 +218,11 @@ fn mix(mut x: u64) -> u64 {
 }
 
 /// The region that a block is in.
-#[must_use]
 pub fn region_of(block: BlockNo) -> ObjectId {
     ObjectId::Region(block.mirror.0, block.index / REGION_BLOCKS)
 }
 
 /// The region that an object belongs to, if it is an inode or a region.
-#[must_use]
 pub fn region_of_object(object: ObjectId) -> Option<ObjectId> {
     match object {
         ObjectId::Inode(packed) => Some(region_of(BlockNo::unpack(packed))),
@@ -236,14 +233,12 @@ pub fn region_of_object(object: ObjectId) -> Option<ObjectId> {
 
 impl Membership {
     /// The members of a configuration that are up.
-    #[must_use]
     pub fn of(config: &Config) -> Self {
         let up = config.nodes.iter().filter(|(_, n)| n.up).map(|(id, n)| (*id, n.incarnation)).collect();
         Membership { epoch: config.epoch, up }
     }
 
     /// Returns an object's master: the member with the highest hash of its id and the object's region.
-    #[must_use]
     pub fn master(&self, object: ObjectId) -> Option<(NodeId, Incarnation)> {
         let key = match region_of_object(object).unwrap_or(object) {
             ObjectId::Region(m, r) => mix((u64::from(m) << 32) | u64::from(r)),
@@ -285,13 +280,11 @@ impl History {
     }
 
     /// The epochs in the history, oldest first.
-    #[must_use]
     pub fn epochs(&self) -> Vec<Epoch> {
         self.members.iter().map(|m| m.epoch).collect()
     }
 
     /// Whether the object's master has changed in any of the epochs.
-    #[must_use]
     pub fn moved(&self, object: ObjectId) -> bool {
         let Some((now, before)) = self.members.split_last() else { return true };
         let master = now.master(object);
@@ -317,7 +310,6 @@ pub fn by_region<T: Copy>(ask: impl Fn(ObjectId) -> T) -> impl FnMut(ObjectId) -
 }
 
 /// The file system that an object belongs to.
-#[must_use]
 pub fn fs_of(config: &Config, object: ObjectId) -> Option<cluster::FsId> {
     match object {
         ObjectId::Inode(packed) => config.mirrors.get(&BlockNo::unpack(packed).mirror).map(|m| m.fs),

@@ -61,7 +61,6 @@ pub struct Tokens {
 
 impl Tokens {
     /// Creates the state of a node that is not in any epoch yet.
-    #[must_use]
     pub fn new(me: NodeId, idle_max: usize) -> Self {
         Tokens {
             me,
@@ -277,25 +276,21 @@ impl Tokens {
     }
 
     /// Whether the node is a member of its epoch, and all masters know what it has open.
-    #[must_use]
     pub fn serving(&self) -> bool {
         self.serving
     }
 
     /// See [`Master::waits`](master::Master::waits).
-    #[must_use]
     pub fn waits(&self) -> &VecMap<(NodeId, NodeId), u64> {
         self.master.waits()
     }
 
     /// See [`Master::holders`](master::Master::holders).
-    #[must_use]
     pub fn holders(&self, object: crate::api::ObjectId) -> Vec<NodeId> {
         self.master.holders(object)
     }
 
     /// The master of an object.
-    #[must_use]
     pub fn master_of(&self, object: crate::api::ObjectId) -> Option<NodeId> {
         self.membership.master(object).map(|m| m.0)
     }

@@ -47,7 +47,6 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
-    #[must_use]
     pub(crate) fn encode(self) -> Bytes {
         let mut b = BytesMut::with_capacity(HELLO_BYTES);
         b.put_slice(&MAGIC);

@@ -491,7 +491,6 @@ async fn accept(shared: Weak<Shared>, endpoint: quinn::Endpoint) {
 }
 
 /// The certificate of the other end.
-#[must_use]
 pub fn certificate_of(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     chain.into_iter().next()

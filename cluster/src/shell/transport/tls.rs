@@ -36,7 +36,6 @@ pub struct TlsIdentity {
 }
 
 /// The name in a node's certificate.
-#[must_use]
 pub fn node_name(node: NodeId, cluster: &[u8; 16]) -> String {
     use std::fmt::Write;
     let mut name = format!("node-{}.", node.0);
@@ -49,14 +48,12 @@ pub fn node_name(node: NodeId, cluster: &[u8; 16]) -> String {
 }
 
 /// Whether a certificate names this node of this cluster.
-#[must_use]
 pub fn is_certificate_of(certificate: &CertificateDer<'_>, node: NodeId, cluster: &[u8; 16]) -> bool {
     let Ok(name) = ServerName::try_from(node_name(node, cluster)) else { return false };
     webpki::EndEntityCert::try_from(certificate).is_ok_and(|c| c.verify_is_valid_for_subject_name(&name).is_ok())
 }
 
 /// The blake3 hash of the certificate's public key, which identifies the node.
-#[must_use]
 pub fn key_of(certificate: &CertificateDer<'_>) -> Option<[u8; 32]> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     Some(*blake3::hash(&certificate.subject_public_key_info()).as_bytes())

@@ -21,7 +21,6 @@ pub struct Node {
 
 impl Node {
     /// Creates a node of `len` bytes without keys.
-    #[must_use]
     pub fn empty(level: u8, len: usize) -> Node {
         let mut bytes = vec![0; len];
         bytes[0] = level;
@@ -30,7 +29,6 @@ impl Node {
     }
 
     /// Decodes a node. Returns `None` if the header is impossible.
-    #[must_use]
     pub fn decode(bytes: Bytes) -> Option<Node> {
         let node = Node { bytes };
         let (count, heap, live) = (node.len(), node.heap(), usize::from(get_u16(&node.bytes, 6)));
@@ -39,31 +37,26 @@ impl Node {
     }
 
     /// The encoded node.
-    #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
     /// 0 for a leaf, else the distance to the leaves.
-    #[must_use]
     pub fn level(&self) -> u8 {
         self.bytes.first().copied().unwrap_or(0)
     }
 
     /// Number of keys.
-    #[must_use]
     pub fn len(&self) -> usize {
         usize::from(get_u16(&self.bytes, 2))
     }
 
     /// Whether the node has no keys.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// The counter that directories keep in each node.
-    #[must_use]
     pub fn aux(&self) -> u64 {
         get_u64(&self.bytes, 8)
     }
@@ -73,13 +66,11 @@ impl Node {
     }
 
     /// The key at a position.
-    #[must_use]
     pub fn key(&self, index: usize) -> u64 {
         get_u64(&self.bytes, HEADER + index * SLOT)
     }
 
     /// The value at a position. Returns `None` if there is none, or if its slot is damaged.
-    #[must_use]
     pub fn value(&self, index: usize) -> Option<Bytes> {
         self.span(index).map(|span| self.bytes.slice(span))
     }
@@ -108,7 +99,6 @@ impl Node {
     }
 
     /// Whether a value of `len` bytes fits for a key. It replaces the key's current value, if there is one.
-    #[must_use]
     pub fn fits(&self, key: u64, len: usize) -> bool {
         let slots_end = HEADER + self.len() * SLOT;
         if slots_end + SLOT + len <= self.heap() {
@@ -124,7 +114,6 @@ impl Node {
     }
 
     /// Number of bytes that slots and values use.
-    #[must_use]
     pub fn used(&self) -> usize {
         self.len() * SLOT + usize::from(get_u16(&self.bytes, 6))
     }
@@ -238,7 +227,6 @@ impl Node {
     }
 
     /// Position at which to split the node, so that both halves take about the same number of bytes. It is between 1 and `len - 1`.
-    #[must_use]
     pub fn middle(&self) -> usize {
         let (mut sum, half) = (0, self.used() / 2);
         for index in 0..self.len() {

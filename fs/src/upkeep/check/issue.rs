@@ -77,14 +77,12 @@ pub enum Problem {
 
 impl Issue {
     /// Whether the issue is only a leftover of a crash, which the collector removes.
-    #[must_use]
     pub fn is_leftover(&self) -> bool {
         use Problem::{Leaked, Orphan, RecordsWithoutEntry, Residue, Unsettled, WrongCount};
         matches!(self.problem, WrongCount | Unsettled(_) | RecordsWithoutEntry | Residue | Orphan | Leaked(_))
     }
 
     /// Whether no crash can have caused the issue.
-    #[must_use]
     pub fn is_damage(&self) -> bool {
         !self.is_leftover() && self.problem != Problem::Unnamed
     }
@@ -97,7 +95,6 @@ impl fmt::Display for Name {
 }
 
 /// Describes an error without its advice to run a check.
-#[must_use]
 pub fn cause(error: &FsError) -> String {
     match error {
         FsError::Corrupt { block, what } => format!("block {block} is damaged: {what}"),

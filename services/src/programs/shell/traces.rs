@@ -69,7 +69,6 @@ pub struct Keepers(PathBuf);
 
 impl Keepers {
     /// The keepers of the node with this control socket.
-    #[must_use]
     pub fn beside(control: &Path) -> Keepers {
         let directory = control.with_extension("keepers");
         Keepers(std::path::absolute(&directory).unwrap_or(directory))

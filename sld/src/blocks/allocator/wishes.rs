@@ -45,7 +45,6 @@ impl Allocator {
     }
 
     /// Whether the shell should lease a region where `alloc_beside` has just failed.
-    #[must_use]
     pub fn is_missed_often(&self) -> bool {
         self.misses % MISSES_BETWEEN == MISSES_FIRST
     }

@@ -137,7 +137,6 @@ impl WriteBack {
     }
 
     /// When the oldest version of a submitted group was committed.
-    #[must_use]
     pub fn born(&self, ticket: Ticket) -> Option<Instant> {
         Some(self.versions.get(self.tickets.get(&ticket)?.iter().min()?)?.born)
     }

@@ -35,7 +35,6 @@ impl WriteBack {
     }
 
     /// Like `newest`, without the claims of other objects.
-    #[must_use]
     pub fn newest_for(&self, object: ObjectId, block: BlockNo) -> Option<Content> {
         let newest = self.versions_of(block).find(|v| !v.has_claim || v.object == object)?;
         // An old inode number can lead to the copy of another inode, which would look like damage.
@@ -43,7 +42,6 @@ impl WriteBack {
     }
 
     /// Whether another object has allocated a block, as far as the versions tell.
-    #[must_use]
     pub fn belongs_to_other(&self, object: ObjectId, block: BlockNo) -> bool {
         self.versions_of(block).find(|v| !v.has_claim).is_some_and(|v| v.object != object)
     }
