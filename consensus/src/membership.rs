@@ -256,7 +256,7 @@ struct Lead {
 }
 
 /// A leader's knowledge of another node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Followed {
     /// The newest incarnation that sent a heartbeat.
     incarnation: Incarnation,
@@ -269,25 +269,8 @@ struct Followed {
     stamp: Option<Instant>,
     /// The node has supported no earlier leader since this time.
     unbound: Option<Instant>,
-    report: (Epoch, Layer),
+    report: Option<(Epoch, Layer)>,
     paths: Option<PathReport>,
-}
-
-impl Followed {
-    fn new(up_since: Instant) -> Self {
-        let first_heard = Instant(0);
-        let report = (Epoch(0), Layer::None);
-        Followed {
-            incarnation: Incarnation(0),
-            first_heard,
-            up_since,
-            heard: None,
-            stamp: None,
-            unbound: None,
-            report,
-            paths: None,
-        }
-    }
 }
 
 /// How long the leader waits for an announced restart. Writes to the node's copies wait as well.
@@ -468,7 +451,7 @@ impl Membership {
             lead.declaring.retain(|node, (incarnation, _)| up_as(node, *incarnation));
             for (id, info) in config.nodes.iter().filter(|(_, n)| n.up) {
                 if !old.nodes.get(id).is_some_and(|o| o.up && o.incarnation == info.incarnation) {
-                    lead.peers.entry(*id).or_insert_with(|| Followed::new(now)).up_since = now;
+                    lead.peers.entry(*id).or_default().up_since = now;
                 }
             }
         }

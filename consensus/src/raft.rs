@@ -246,15 +246,9 @@ impl RaftCore {
         let raft = &self.raw.raft;
         let leading = raft.state == StateRole::Leader;
         let cs = raft.prs().conf().to_conf_state();
-        let quorums = if leading && raft.has_pending_conf() {
-            Vec::new()
-        } else {
-            [&cs.voters, &cs.voters_outgoing]
-                .into_iter()
-                .filter(|v| !v.is_empty())
-                .map(|v| Quorum::of(v, &self.machine.config))
-                .collect()
-        };
+        let is_changing = leading && raft.has_pending_conf();
+        let sets = [&cs.voters, &cs.voters_outgoing].into_iter().filter(|set| !set.is_empty() && !is_changing);
+        let quorums = sets.map(|set| Quorum::of(set, &self.machine.config)).collect();
         RaftStatus {
             term: raft.term,
             leader: (raft.leader_id != raft::INVALID_ID).then(|| node(raft.leader_id)),
@@ -344,13 +338,8 @@ impl RaftCore {
 
     /// Appends a request if this node is the leader. Returns whether it did.
     pub fn propose(&mut self, request: &Request) -> bool {
-        if self.raw.raft.state != StateRole::Leader {
-            return false;
-        }
-        match postcard::to_allocvec(request) {
-            Ok(data) => self.raw.propose(Vec::new(), data).is_ok(),
-            Err(_) => false,
-        }
+        self.raw.raft.state == StateRole::Leader
+            && postcard::to_allocvec(request).is_ok_and(|data| self.raw.propose(Vec::new(), data).is_ok())
     }
 
     /// On the leader, moves the set of voters one step towards the one in the configuration.

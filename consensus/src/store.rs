@@ -143,12 +143,9 @@ impl Saved {
     /// Applies a batch to the state.
     pub fn apply(&mut self, batch: Batch) {
         let Batch { memory, incarnation, snapshot, reset_log, compact_to, entries, hard, lazy: _ } = batch;
-        if let Some(memory) = memory {
-            self.memory = memory;
-        }
-        if let Some(incarnation) = incarnation {
-            self.incarnation = incarnation;
-        }
+        self.memory = memory.unwrap_or(self.memory);
+        self.incarnation = incarnation.unwrap_or(self.incarnation);
+        self.hard = hard.unwrap_or(self.hard);
         if let Some(snapshot) = snapshot {
             self.snapshot = snapshot;
         }
@@ -162,9 +159,6 @@ impl Saved {
             let first = first.index;
             self.entries.retain(|e| e.index < first);
             self.entries.extend(entries);
-        }
-        if let Some(hard) = hard {
-            self.hard = hard;
         }
     }
 }

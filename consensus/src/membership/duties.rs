@@ -30,10 +30,8 @@ impl Membership {
         for node in blocking.keys() {
             lead.absent.entry(*node).or_insert(now);
         }
-        let given_up: Vec<_> = blocking
-            .into_iter()
-            .filter(|(node, _)| lead.absent.get(node).is_some_and(|since| now.since(*since) >= timing.absent))
-            .collect();
+        let is_late = |node: &NodeId| lead.absent.get(node).is_some_and(|since| now.since(*since) >= timing.absent);
+        let given_up: Vec<_> = blocking.into_iter().filter(|(node, _)| is_late(node)).collect();
         if !given_up.is_empty() {
             tracing::warn!("continuing without {given_up:?}, which did not come back");
             out.push(Output::Propose(Command::NodesDown { nodes: given_up }));

@@ -1,8 +1,8 @@
 //! The leader's part: it grants leases, raises the barrier of recovery, and declares nodes dead.
 
-use super::{Followed, Grant, Heartbeat, Lead, Membership, Output, Wire};
+use super::{Grant, Heartbeat, Lead, Membership, Output, Wire};
 use cluster::config::{Command, NodeInfo};
-use cluster::ids::{Epoch, Incarnation, NodeId};
+use cluster::ids::{Incarnation, NodeId};
 use cluster::node::Layer;
 use cluster::time::Instant;
 use std::cmp::Reverse;
@@ -14,15 +14,9 @@ impl Membership {
         let Some(info) = self.config.nodes.get(&from) else { return };
         let gone: Vec<_> = heartbeat.gone.iter().filter(|(node, _)| *node != self.me).copied().collect();
         let Some(lead) = &mut self.lead else { return };
-        let peer = lead.peers.entry(from).or_insert_with(|| Followed::new(Instant(0)));
-        if heartbeat.term <= term
-            && let Some(stamp) = heartbeat.stamp
-            && heartbeat.term == term
-            && stamp <= now
-        {
-            peer.stamp = peer.stamp.max(Some(stamp));
-        }
+        let peer = lead.peers.entry(from).or_default();
         if heartbeat.term == term {
+            peer.stamp = peer.stamp.max(heartbeat.stamp.filter(|stamp| *stamp <= now));
             let unbound = now - heartbeat.unbound;
             peer.unbound = Some(peer.unbound.map_or(unbound, |known| known.min(unbound)));
         }
@@ -32,7 +26,7 @@ impl Membership {
         if heartbeat.incarnation >= peer.incarnation {
             peer.incarnation = heartbeat.incarnation;
             peer.heard = Some(now);
-            peer.report = (heartbeat.epoch, heartbeat.layer);
+            peer.report = Some((heartbeat.epoch, heartbeat.layer));
             peer.paths = heartbeat.paths;
         }
         let alive = info.up && info.incarnation == heartbeat.incarnation;
@@ -50,16 +44,9 @@ impl Membership {
             Some(quorum) if may => timing.lease.saturating_sub(now.since(quorum)),
             _ => Duration::ZERO,
         };
-        let grant = Grant {
-            term,
-            incarnation: heartbeat.incarnation,
-            sent: heartbeat.sent,
-            lease,
-            stamp: now,
-            epoch: self.config.epoch,
-            recovered: self.recovered(),
-        };
-        out.push(Output::Send(from, Wire::Grant(grant)));
+        let Heartbeat { incarnation, sent, .. } = heartbeat;
+        let (epoch, recovered) = (self.config.epoch, self.recovered());
+        out.push(Output::Send(from, Wire::Grant(Grant { term, incarnation, sent, lease, stamp: now, epoch, recovered })));
     }
 
     /// Updates the time at which a majority last supported this leader.
@@ -112,20 +99,15 @@ impl Membership {
         if !self.raft.ready {
             return;
         }
-        let mut layer = Layer::Fs;
-        let mut any = false;
-        for (id, info) in self.config.nodes.iter().filter(|(_, n)| n.up) {
-            any = true;
-            let unknown = (Incarnation(0), (Epoch(0), Layer::None));
-            let (incarnation, report) = if *id == self.me {
-                (self.incarnation, own)
-            } else {
-                lead.peers.get(id).map_or(unknown, |p| (p.incarnation, p.report))
-            };
-            let reached = if report.0 == epoch && incarnation == info.incarnation { report.1 } else { Layer::None };
-            layer = layer.min(reached);
-        }
-        if !any || layer == Layer::None {
+        let reached = |(id, info): (&NodeId, &NodeInfo)| {
+            let peer = lead.peers.get(id).and_then(|peer| Some((peer.incarnation, peer.report?)));
+            match if *id == self.me { Some((self.incarnation, own)) } else { peer } {
+                Some((incarnation, (of, layer))) if of == epoch && incarnation == info.incarnation => layer,
+                _ => Layer::None,
+            }
+        };
+        let layer = self.config.nodes.iter().filter(|(_, n)| n.up).map(reached).min().unwrap_or(Layer::None);
+        if layer == Layer::None {
             return;
         }
         self.on_recovered(epoch, layer, out);

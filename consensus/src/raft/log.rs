@@ -23,13 +23,8 @@ pub(super) fn from_conf_state(cs: &ConfState) -> Voters {
 }
 
 fn to_conf_state(voters: &Voters) -> ConfState {
-    let mut cs = ConfState::default();
-    cs.voters.clone_from(&voters.voters);
-    cs.learners.clone_from(&voters.learners);
-    cs.voters_outgoing.clone_from(&voters.outgoing);
-    cs.learners_next.clone_from(&voters.learners_next);
-    cs.auto_leave = voters.auto_leave;
-    cs
+    let Voters { voters, learners, outgoing: voters_outgoing, learners_next, auto_leave } = voters.clone();
+    ConfState { voters, learners, voters_outgoing, learners_next, auto_leave, ..ConfState::default() }
 }
 
 pub(super) fn from_snapshot(snapshot: &Snapshot) -> SnapshotData {
@@ -57,16 +52,12 @@ pub(super) fn from_entry(entry: &Entry) -> LogEntry {
 }
 
 fn to_entry(entry: &LogEntry) -> Entry {
-    let mut out = Entry::default();
-    out.set_entry_type(match entry.kind {
+    let entry_type = match entry.kind {
         EntryKind::Normal => EntryType::EntryNormal,
         EntryKind::ConfChange => EntryType::EntryConfChange,
         EntryKind::ConfChangeV2 => EntryType::EntryConfChangeV2,
-    });
-    out.index = entry.index;
-    out.term = entry.term;
-    out.data = entry.data.clone().into();
-    out
+    };
+    Entry { entry_type, index: entry.index, term: entry.term, data: entry.data.clone().into(), ..Entry::default() }
 }
 
 /// The log as the `raft` crate reads it. It is short, so all of it is in memory.
@@ -84,18 +75,15 @@ impl Log {
         // Entries before the snapshot could serve followers that are behind, if the term before them were known. After a
         // restart it is simpler to drop them.
         let entries: VecDeque<Entry> = saved.entries.iter().filter(|e| e.index > snapshot.index).map(to_entry).collect();
-        for (at, entry) in entries.iter().enumerate() {
-            if entry.index != snapshot.index + 1 + at as u64 {
-                return Err(RaftError(format!("entry {} of the log is missing", snapshot.index + 1 + at as u64)));
-            }
+        if let Some((_, index)) = entries.iter().zip(snapshot.index + 1..).find(|(entry, index)| entry.index != *index) {
+            return Err(RaftError(format!("entry {index} of the log is missing")));
         }
         let last = snapshot.index + entries.len() as u64;
         if saved.hard.commit > last {
             return Err(RaftError(format!("entry {} is committed, but the log ends at {last}", saved.hard.commit)));
         }
-        let mut hard = HardState::default();
-        (hard.term, hard.vote) = (saved.hard.term, saved.hard.vote);
-        hard.commit = saved.hard.commit.max(snapshot.index);
+        let Hard { term, vote, commit } = saved.hard;
+        let hard = HardState { term, vote, commit: commit.max(snapshot.index), ..HardState::default() };
         let compacted = (snapshot.index, snapshot.term);
         Ok(Log { hard, snapshot, compacted, entries })
     }

@@ -75,12 +75,7 @@ pub(super) fn next_change(cs: &ConfState, config: &Config, leader: u64) -> Optio
         return Some(change);
     }
     let mut steps = Vec::new();
-    let mut step = |kind, id: u64| {
-        let mut single = ConfChangeSingle::default();
-        single.set_change_type(kind);
-        single.node_id = id;
-        steps.push(single);
-    };
+    let mut step = |change_type, node_id| steps.push(ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() });
     if !config.nodes.values().any(|n| n.voter) {
         return None;
     }
@@ -123,10 +118,6 @@ pub(super) fn voters_after(cs: &ConfState, change: &ConfChangeV2) -> BTreeSet<u6
 
 /// Converts the older encoding of a change to the newer one.
 pub(super) fn upgrade(change: &ConfChange) -> ConfChangeV2 {
-    let mut single = ConfChangeSingle::default();
-    single.set_change_type(change.get_change_type());
-    single.node_id = change.node_id;
-    let mut v2 = ConfChangeV2::default();
-    v2.set_changes(vec![single].into());
-    v2
+    let single = ConfChangeSingle { change_type: change.change_type, node_id: change.node_id, ..ConfChangeSingle::default() };
+    ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() }
 }

@@ -17,7 +17,6 @@ use crate::membership::{Input, Membership, Output, Wire, voters_wanted};
 use crate::raft::lost::{OnDisks, Report, Verdict, judge};
 use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work, digest};
 use crate::store::{Batch, Store, StoreError};
-use cluster::Timing;
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
 use cluster::node::{Cluster, Findings, Layer, LostState, ProposeError, View};
@@ -25,8 +24,7 @@ use cluster::roll::{PeerAddr, Roll};
 use cluster::shell::clock::Clock;
 use cluster::time::Instant;
 use cluster::transport::{Channel, Message, Peer, PeerWatcher, Receiver, Transport};
-use cluster::watch;
-use cluster::{BoxFuture, VecMap, VecSet};
+use cluster::{BoxFuture, Timing, VecMap, VecSet, watch};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -85,7 +83,8 @@ pub enum StartError {
 /// A running node.
 pub struct ClusterNode {
     shared: Arc<Shared>,
-    tasks: Mutex<Vec<JoinHandle<()>>>,
+    /// The Raft task, until `stop` has waited for it.
+    task: Mutex<Option<JoinHandle<()>>>,
 }
 
 struct Shared {
@@ -165,7 +164,6 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         requests: Mutex::new(Requests::default()),
         slots: Semaphore::new(REQUESTS_MAX),
     });
-    let node = Arc::new(ClusterNode { shared: Arc::clone(&shared), tasks: Mutex::new(Vec::new()) });
     let receiver = |channel| Arc::new(Incoming { channel, shared: Arc::downgrade(&shared) });
     shared.transport.register(Channel::Raft, receiver(Channel::Raft));
     shared.transport.register(Channel::Membership, receiver(Channel::Membership));
@@ -183,24 +181,21 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         disks,
         reports: VecMap::new(),
     };
-    node.tasks.lock().push(tokio::spawn(task.run(life)));
-    Ok(node)
+    Ok(Arc::new(ClusterNode { shared, task: Mutex::new(Some(tokio::spawn(task.run(life)))) }))
 }
 
 impl ClusterNode {
     /// Stops all tasks of the node. Changes that were proposed may still happen.
     pub fn shutdown(&self) {
         self.shared.stop();
-        self.tasks.lock().iter().for_each(JoinHandle::abort);
+        self.task.lock().iter().for_each(JoinHandle::abort);
     }
 
     /// Like `shutdown`, but waits until all tasks have ended and have released the store.
     pub async fn stop(&self) {
         self.shutdown();
-        let tasks = std::mem::take(&mut *self.tasks.lock());
-        for task in tasks {
-            let _ = task.await;
-        }
+        let Some(task) = self.task.lock().take() else { return };
+        let _ = task.await;
     }
 
     /// This node's current incarnation.
@@ -486,13 +481,7 @@ struct Incoming {
 }
 
 fn well_formed<T>(from: Peer, decoded: postcard::Result<T>) -> Option<T> {
-    match decoded {
-        Ok(wire) => Some(wire),
-        Err(e) => {
-            tracing::warn!("{} sent a malformed message: {e}", from.node);
-            None
-        }
-    }
+    decoded.inspect_err(|e| tracing::warn!("{} sent a malformed message: {e}", from.node)).ok()
 }
 
 impl Receiver for Incoming {
@@ -564,10 +553,8 @@ impl RaftTask {
             // Applies committed entries before the first tick.
             self.work();
             let ticks = tick_membership(Arc::downgrade(&shared), shared.timing.heartbeat / TICKS_PER_HEARTBEAT);
-            let ticks = AbortOnDrop(tokio::spawn(ticks));
-            let result = self.serve().await;
-            drop(ticks);
-            result
+            let _ticks = AbortOnDrop(tokio::spawn(ticks));
+            self.serve().await
         };
         if let Err(e) = result.await {
             tracing::error!("this node no longer takes part in the cluster: {e}");
@@ -599,10 +586,8 @@ impl RaftTask {
                     let Some(input) = input else { return Ok(()) };
                     self.take(input);
                     for _ in 1..RAFT_BATCH_MAX {
-                        match self.inputs.try_recv() {
-                            Ok(input) => self.take(input),
-                            Err(_) => break,
-                        }
+                        let Ok(input) = self.inputs.try_recv() else { break };
+                        self.take(input);
                     }
                 }
             }
@@ -717,9 +702,7 @@ impl RaftTask {
             }
             ToRaft::Message(from, RaftWire::Report(report)) => drop(self.reports.insert(from, (report, self.shared.clock.now()))),
             ToRaft::Message(from, RaftWire::Inquiry) => self.send(vec![(from, RaftWire::Report(self.core.report(&self.disks)))]),
-            ToRaft::Propose(request) => {
-                self.core.propose(&request);
-            }
+            ToRaft::Propose(request) => _ = self.core.propose(&request),
             ToRaft::SessionEnded(node) => self.core.unreachable(node),
             ToRaft::LeaderGone(node) => self.core.process_gone(node),
             ToRaft::HandOver(heir) => self.core.hand_over(heir),
@@ -761,9 +744,7 @@ impl RaftTask {
             self.shared.failed.send_replace(Some(format!("this program does not understand {what}")));
         }
         self.send(send);
-        if let Some(batch) = save {
-            self.batches.push_back((batch, Saved::Core));
-        }
+        self.batches.extend(save.map(|batch| (batch, Saved::Core)));
         if changed {
             self.adopt();
         }

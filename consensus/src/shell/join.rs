@@ -13,14 +13,13 @@
 use super::driver::ClusterNode;
 use super::identity::{Contact, Identity, IdentityError, JoinToken, NodeKey, Proof};
 use super::state::{NewState, StateError};
-use cluster::Timing;
 use cluster::config::{Applied, Command, Config, Level};
 use cluster::ids::NodeId;
 use cluster::node::{Cluster, ProposeError};
 use cluster::roll::{PeerAddr, Roll};
 use cluster::shell::clock::unix_seconds;
 use cluster::shell::transport::{ALPN_JOIN, JoinHandler, certificate_of, guest_config, key_of, node_name};
-use cluster::{BoxFuture, VecMap};
+use cluster::{BoxFuture, Timing, VecMap};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
@@ -124,10 +123,9 @@ impl JoinServer {
             }
         } else {
             tracing::warn!(from = %connection.remote_address(), "refused a join: its token is unknown or has expired");
-            Answer::Refused(
-                "the token is not known, has expired, was used up or revoked; print a new one with `pulsar token` on a member"
-                    .into(),
-            )
+            let why =
+                "the token is not known, has expired, was used up or revoked; print a new one with `pulsar token` on a member";
+            Answer::Refused(why.into())
         };
         let bytes = postcard::to_allocvec(&answer).map_err(|e| e.to_string())?;
         send.write_all(&bytes).await.map_err(|e| e.to_string())?;
@@ -143,9 +141,8 @@ impl JoinServer {
             return too_old(&name);
         }
         if let Some(other) = lookalike(&cluster.view().borrow().config, &name) {
-            return Answer::Refused(format!(
-                "the name {name} differs only in case from node {other}; choose another with --name"
-            ));
+            let why = format!("the name {name} differs only in case from node {other}; choose another with --name");
+            return Answer::Refused(why);
         }
         let node = match cluster.propose(Command::NodeAdmit { name: name.clone(), addr: addr.clone(), key, token }).await {
             Ok(Applied::Node(node)) => node,
@@ -162,12 +159,8 @@ impl JoinServer {
             return too_old(&name);
         }
         tracing::info!("{name} at {addr} joins as {node}");
-        Answer::Welcome(Box::new(Welcome {
-            node,
-            cluster_name: view.config.name.clone(),
-            timing: self.timing,
-            members: Roll::from(&*view.config).nodes,
-        }))
+        let (cluster_name, members) = (view.config.name.clone(), Roll::from(&*view.config).nodes);
+        Answer::Welcome(Box::new(Welcome { node, cluster_name, timing: self.timing, members }))
     }
 }
 
@@ -284,7 +277,8 @@ async fn ask(token: &JoinToken, member: &Contact, request: &impl Serialize) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shell::{launch::launch, state};
+    use crate::shell::launch::launch;
+    use crate::shell::state;
     use cluster::config::PoolCommand;
 
     fn request(node: u8) -> Request {

@@ -113,9 +113,8 @@ impl Running {
         let me = self.identity.node;
         let up = view.config.nodes.iter().filter(|(id, node)| node.up || **id == me);
         let own_key = self.identity.key_hash();
-        let mut members: Vec<Contact> = up
-            .filter_map(|(id, node)| Some(Contact::new(*id, &node.addr, &node.key.or(own_key.filter(|_| *id == me))?)))
-            .collect();
+        let key_of = |id: &NodeId, key: Option<[u8; 32]>| key.or(own_key.filter(|_| *id == me));
+        let mut members = Vec::from_iter(up.filter_map(|(id, node)| Some(Contact::new(*id, &node.addr, &key_of(id, node.key)?))));
         // This node comes first, because it is known to be running.
         members.sort_by_key(|contact| (contact.node != me, contact.node));
         let refused = |e: IdentityError| ProposeError::Refused(e.to_string());

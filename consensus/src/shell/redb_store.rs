@@ -8,12 +8,11 @@
 use super::room::{PatientFile, Room};
 use crate::machine::Request;
 use crate::store::{Batch, EntryKind, Hard, LogEntry, Saved, SnapshotData, Store, StoreError};
-use cluster::BoxFuture;
-use cluster::Command;
 use cluster::ids::Incarnation;
-use cluster::watch;
+use cluster::{BoxFuture, Command, watch};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, WriteTransaction};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -131,18 +130,10 @@ fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
     {
         let mut meta = write.open_table(META).map_err(failed)?;
         let mut put = |name: &str, value: Vec<u8>| meta.insert(name, value.as_slice()).map(|_| ()).map_err(failed);
-        if let Some(memory) = memory {
-            put("memory", encode(&memory)?)?;
-        }
-        if let Some(incarnation) = incarnation {
-            put("incarnation", encode(&incarnation)?)?;
-        }
-        if let Some(snapshot) = snapshot {
-            put("snapshot", encode(&snapshot)?)?;
-        }
-        if let Some(hard) = hard {
-            put("hard", encode(&hard)?)?;
-        }
+        memory.iter().try_for_each(|memory| put("memory", encode(memory)?))?;
+        incarnation.iter().try_for_each(|incarnation| put("incarnation", encode(incarnation)?))?;
+        snapshot.iter().try_for_each(|snapshot| put("snapshot", encode(snapshot)?))?;
+        hard.iter().try_for_each(|hard| put("hard", encode(hard)?))?;
         let mut log = write.open_table(LOG).map_err(failed)?;
         if reset_log {
             log.retain(|_, _| false).map_err(failed)?;

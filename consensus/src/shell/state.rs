@@ -294,14 +294,10 @@ pub(crate) fn seal(body: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn decode_identity(bytes: &[u8], path: &Path) -> Result<Identity, StateError> {
-    let Some((header, body)) = bytes.split_at_checked(HEADER_BYTES) else {
+    let Some((header, body)) = bytes.split_at_checked(HEADER_BYTES).filter(|(header, _)| header.starts_with(MAGIC)) else {
         return Err(StateError::Foreign(path.to_owned()));
     };
-    let (magic, rest) = header.split_at(MAGIC.len());
-    let (version, check) = rest.split_at(2);
-    if magic != MAGIC {
-        return Err(StateError::Foreign(path.to_owned()));
-    }
+    let (version, check) = header[MAGIC.len()..].split_at(2);
     let found = u16::from_le_bytes([version[0], version[1]]);
     if found != VERSION {
         return Err(StateError::Version { path: path.to_owned(), found });
