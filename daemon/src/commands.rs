@@ -8,17 +8,17 @@ use crate::timeouts;
 use cluster::{BoxFuture, DiskId};
 use consensus::shell::state::TOKEN_LIFETIME;
 use node::admin::{How, Space};
-use node::failure::{Failure, Outcome};
+use node::failure::{Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::status::Status;
-use node::{Collector, Node, in_full};
+use node::{Answers, Collector, Node, in_full};
 use services::Services;
 use services::shell::Linux;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 /// How often the daemon sends a keepalive to a client that waits for a mount.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -40,25 +40,22 @@ pub(crate) struct Commands {
 }
 
 impl Handler for Commands {
-    fn handle(self: Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: mpsc::Sender<Answer>) -> BoxFuture<'static, ()> {
+    fn handle(self: Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let answer = match self.answer(request, fd, &answers).await {
-                Ok(answer) => answer,
-                Err(e) => Answer::error(e.message),
-            };
+            let answer = self.answer(request, fd, &answers).await.unwrap_or_else(|e| Answer::error(e.message));
             let _ = answers.send(answer).await;
         })
     }
 }
 
 /// Reports the progress of long work to a client. A slow client may miss steps, but not the end.
-fn tell(answers: &mpsc::Sender<Answer>) -> Tell {
+fn tell(answers: &Answers) -> Tell {
     let answers = answers.clone();
     Arc::new(move |text, done, total| drop(answers.try_send(Answer::Progress { text: text.into(), done, total })))
 }
 
 impl Commands {
-    async fn answer(self: &Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: &mpsc::Sender<Answer>) -> Outcome<Answer> {
+    async fn answer(self: &Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: &Answers) -> Outcome<Answer> {
         self.guard_services(&request).await?;
         match request {
             Request::Ping | Request::KnowsHiddenRoots => Ok(Answer::done("")),
@@ -67,10 +64,8 @@ impl Commands {
                 self.events(since, follow, answers).await;
                 Ok(Answer::EndOfEvents)
             }
-            Request::Token => Ok(Answer::Token { token: self.token_make(TOKEN_LIFETIME, None).await? }),
-            Request::TokenMake { valid_s, uses } => {
-                Ok(Answer::Token { token: self.token_make(Duration::from_secs(valid_s), uses).await? })
-            }
+            Request::Token => self.token_make(TOKEN_LIFETIME, None).await,
+            Request::TokenMake { valid_s, uses } => self.token_make(Duration::from_secs(valid_s), uses).await,
             Request::TokenList => Ok(Answer::Tokens { tokens: self.node.token_list().await? }),
             Request::TokenRevoke { token } => self.node.token_revoke(token.as_deref()).await.map(Answer::done),
             Request::DiskAdd { path, size_bytes, overwrite, sparse } => {
@@ -101,8 +96,8 @@ impl Commands {
             Request::FsDelete { fs, dry_run } => {
                 self.node.fs_delete(&fs, How { dry_run, ..How::default() }, answers).await.map(Answer::done)
             }
-            Request::FsGrow { fs, size_bytes, dry_run } => {
-                self.node.fs_grow(&fs, size_bytes, dry_run, answers).await.map(Answer::done)
+            Request::FsGrow { fs, size_bytes: by, dry_run } => {
+                self.node.fs_grow(&fs, by, dry_run, answers).await.map(Answer::done)
             }
             Request::FsSet { fs, setting, dry_run } => self.node.fs_set(&fs, setting, dry_run, answers).await.map(Answer::done),
             Request::FsTrim { fs, dry_run } => self.node.fs_trim(&fs, dry_run).await.map(Answer::done),
@@ -126,16 +121,13 @@ impl Commands {
                         () = tokio::time::sleep(PATIENCE) => {
                             let text = "waiting for the cluster".into();
                             if answers.send(Answer::Progress { text, done: 0, total: 0 }).await.is_err() {
-                                return Err(Failure::new("the client has disconnected"));
+                                bail!("the client has disconnected");
                             }
                         }
                     }
                 }
             }
-            Request::Remount { dir, options } => {
-                self.mounts.change(&dir, options).await?;
-                Ok(Answer::done(""))
-            }
+            Request::Remount { dir, options } => self.mounts.change(&dir, options).await.map(|()| Answer::done("")),
             Request::Gc { fs, action, dry_run } => {
                 Collector::answer(&self.node, &fs, action, dry_run, answers).await.map(Answer::Task)
             }
@@ -154,10 +146,7 @@ impl Commands {
             Request::Quotas(fs, order) => Box::pin(self.node.order_quotas(&fs, order, answers)).await,
             Request::Transfer(order) => Box::pin(self.transfer(order, fd, answers)).await,
             Request::RenewConsent => self.renew_consent().map(|()| Answer::done("")),
-            Request::Sync => {
-                self.node.sync().await?;
-                Ok(Answer::done(""))
-            }
+            Request::Sync => self.node.sync().await.map(|()| Answer::done("")),
             Request::FlushIfPossible => {
                 let written = self.node.written();
                 tokio::select! {
@@ -175,7 +164,7 @@ impl Commands {
                 self.node.until_member().await?;
                 let failures = self.mounts.resumed().await;
                 if !failures.is_empty() {
-                    return Err(Failure::new(format!("pulsard has restarted, but {}", failures.join("; "))));
+                    bail!("pulsard has restarted, but {}", failures.join("; "));
                 }
                 Ok(Answer::done(format!("pulsard has restarted, and is version {}", env!("CARGO_PKG_VERSION"))))
             }
@@ -204,14 +193,14 @@ impl Commands {
         in_full(async move { node.mkfs(&name, copies, space, spread).await }).await
     }
 
-    async fn token_make(&self, valid: Duration, uses: Option<u32>) -> Outcome<String> {
+    async fn token_make(&self, valid: Duration, uses: Option<u32>) -> Outcome<Answer> {
         if uses == Some(0) || valid.is_zero() {
-            return Err(Failure::new("a token must be valid for at least one machine and one second"));
+            bail!("a token must be valid for at least one machine and one second");
         }
-        (self.join_tokens)(valid, uses).await
+        Ok(Answer::Token { token: (self.join_tokens)(valid, uses).await? })
     }
 
-    async fn events(&self, mut since: u64, follow: bool, answers: &mpsc::Sender<Answer>) {
+    async fn events(&self, mut since: u64, follow: bool, answers: &Answers) {
         let log = self.node.events();
         let mut newest = log.newest();
         loop {

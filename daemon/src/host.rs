@@ -4,7 +4,7 @@ use crate::settings::write_atomically;
 use cluster::BoxFuture;
 use node::Host;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Nanoseconds since 1970. The clock may jump, so only events and file timestamps use it.
 #[allow(clippy::disallowed_methods, reason = "the daemon's wall clock")]
@@ -15,14 +15,8 @@ pub fn wall_ns() -> u64 {
 }
 
 pub(crate) struct Machine {
-    state_dir: PathBuf,
-    commit: &'static str,
-}
-
-impl Machine {
-    pub(crate) fn new(state_dir: &Path, commit: &'static str) -> Machine {
-        Machine { state_dir: state_dir.to_owned(), commit }
-    }
+    pub state_dir: PathBuf,
+    pub commit: &'static str,
 }
 
 impl Host for Machine {

@@ -101,11 +101,8 @@ pub fn run(config: &Path, detached: bool, commit: &'static str, before_threads: 
     // The logger drops a line if its file system is full. Reporting that to the same file would panic.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false);
     log.log_internal_errors(false).init();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("pulsard")
-        .build()
-        .context(|| "cannot start".into())?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("pulsard").build();
+    let runtime = runtime.context(|| "cannot start".into())?;
     if is_started_by_systemd() {
         watchdog::start(runtime.handle()).context(|| "cannot start".into())?;
     }
@@ -140,7 +137,7 @@ async fn has_left(node: &Node, cluster: &ClusterNode) {
 }
 
 /// Whether systemd started the daemon. If so, it can wait, and no user would retry.
-fn is_started_by_systemd() -> bool {
+pub(crate) fn is_started_by_systemd() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 

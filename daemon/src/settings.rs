@@ -88,19 +88,19 @@ pub struct Settings {
     #[serde(default = "default_control")]
     pub control: PathBuf,
     /// Memory for the block cache, in MiB.
-    #[serde(default = "default_cache_mib")]
+    #[serde(default = "number::<CACHE_MIB>")]
     pub cache_mib: u32,
     /// Seconds that a disk may take for a call. After that, the cluster continues without the disk until it answers.
-    #[serde(default = "default_disk_timeout_s", skip_serializing_if = "is_default_disk_timeout")]
+    #[serde(default = "number::<DISK_TIMEOUT_S>", skip_serializing_if = "is::<DISK_TIMEOUT_S>")]
     pub disk_timeout_s: u32,
     /// Days between automatic scrubs of this node's disks; 0 for none.
-    #[serde(default = "default_scrub_days", skip_serializing_if = "is_default_scrub_days")]
+    #[serde(default = "number::<SCRUB_DAYS>", skip_serializing_if = "is::<SCRUB_DAYS>")]
     pub scrub_days: u32,
     /// Seconds from the last death or start of a node until the collector starts by itself; 0 for never.
-    #[serde(default = "default_gc_after_s", skip_serializing_if = "is_default_gc_after")]
+    #[serde(default = "number::<GC_AFTER_S>", skip_serializing_if = "is::<GC_AFTER_S>")]
     pub gc_after_s: u32,
     /// Seconds that programs wait for the next daemon after a crash; 0 for none. They then lose their open files.
-    #[serde(default = "default_hold_s", skip_serializing_if = "is_default_hold")]
+    #[serde(default = "number::<HOLD_S>", skip_serializing_if = "is::<HOLD_S>")]
     pub hold_s: u32,
     /// The number of file locks that each user may hold through one mount; `None` for [`LOCKS_PER_USER`].
     pub locks_per_user: Option<std::num::NonZeroU32>,
@@ -126,36 +126,13 @@ fn default_control() -> PathBuf {
     CONTROL_SOCKET.into()
 }
 
-fn default_disk_timeout_s() -> u32 {
-    DISK_TIMEOUT_S
+/// Serde takes a default only from a function.
+fn number<const N: u32>() -> u32 {
+    N
 }
 
-fn is_default_disk_timeout(seconds: &u32) -> bool {
-    *seconds == DISK_TIMEOUT_S
-}
-
-fn default_scrub_days() -> u32 {
-    SCRUB_DAYS
-}
-
-fn is_default_scrub_days(days: &u32) -> bool {
-    *days == SCRUB_DAYS
-}
-
-fn default_gc_after_s() -> u32 {
-    GC_AFTER_S
-}
-
-fn is_default_gc_after(seconds: &u32) -> bool {
-    *seconds == GC_AFTER_S
-}
-
-fn default_hold_s() -> u32 {
-    HOLD_S
-}
-
-fn is_default_hold(seconds: &u32) -> bool {
-    *seconds == HOLD_S
+fn is<const N: u32>(value: &u32) -> bool {
+    *value == N
 }
 
 /// The default of `locks_per_user`.
@@ -173,10 +150,6 @@ pub const DISK_TIMEOUT_S: u32 = 30;
 
 /// The default of `cache_mib`.
 pub const CACHE_MIB: u32 = 512;
-
-fn default_cache_mib() -> u32 {
-    CACHE_MIB
-}
 
 impl Settings {
     /// The memory of each file system's block cache, in bytes.
@@ -219,11 +192,8 @@ impl Settings {
     /// If it cannot be read or parsed. The error names the line.
     pub fn load(path: &Path) -> Outcome<Settings> {
         let text = std::fs::read_to_string(path).map_err(|e| {
-            let hint = if e.kind() == std::io::ErrorKind::NotFound {
-                "; create it with 'pulsar init' (first node) or 'pulsar join TOKEN'"
-            } else {
-                ""
-            };
+            let is_absent = e.kind() == std::io::ErrorKind::NotFound;
+            let hint = if is_absent { "; create it with 'pulsar init' (first node) or 'pulsar join TOKEN'" } else { "" };
             Failure::new(format!("cannot read the configuration file {}: {e}{hint}", path.display()))
         })?;
         toml::from_str(&text).map_err(|e| in_plain_words(&e)).context(|| format!("invalid configuration file {}", path.display()))

@@ -5,8 +5,8 @@
 //!
 //! Excludes: deciding what counts as garbage (`fs::upkeep::gc`).
 
-use crate::failure::{Context, Failure, Outcome};
-use crate::node::{Node, in_full};
+use crate::failure::{Context, Failure, Outcome, bail};
+use crate::node::{Answers, Node, in_full};
 use crate::questions::GcReply;
 use crate::report::answer::{Answer, TaskAction, TaskReport, TaskState};
 use crate::report::check::summary;
@@ -20,7 +20,6 @@ use sld::{Mode, ObjectId, TokenSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// The collector's number among the tasks of a file system.
 pub(crate) const TASK: u32 = 1;
@@ -38,18 +37,13 @@ struct State {
 }
 
 /// The collector of one node. It has one run at a time.
+#[derive(Default)]
 pub struct Collector {
     state: watch::Sender<State>,
     /// Keeps a second run from starting while one is starting.
     starting: Mutex<()>,
     /// The state of the automatic sweep of each file system, in words.
     pub(crate) sweeps: Mutex<BTreeMap<String, String>>,
-}
-
-impl Default for Collector {
-    fn default() -> Self {
-        Collector { state: watch::Sender::new(State::default()), starting: Mutex::new(()), sweeps: Mutex::default() }
-    }
 }
 
 fn report(state: &State) -> TaskReport {
@@ -124,16 +118,13 @@ impl Collector {
         name: &str,
         action: TaskAction,
         dry_run: bool,
-        answers: &mpsc::Sender<Answer>,
+        answers: &Answers,
     ) -> Outcome<TaskReport> {
         let this = node.collector().clone();
-        match action {
-            // The collector may run on any node.
-            TaskAction::Status | TaskAction::Stop => {
-                let answers = node.ask_all::<GcReply>(action).await;
-                return Ok(of_all(answers.into_iter().map(|(name, facts)| (name, facts.map(|reply| reply.gc)))));
-            }
-            TaskAction::Start => {}
+        // The collector may run on any node.
+        if action != TaskAction::Start {
+            let answers = node.ask_all::<GcReply>(action).await;
+            return Ok(of_all(answers.into_iter().map(|(name, facts)| (name, facts.map(|reply| reply.gc)))));
         }
         let mut states = this.state.subscribe();
         let (node, name) = (node.clone(), name.to_owned());
@@ -167,17 +158,12 @@ impl Collector {
     /// # Errors
     /// If there is no such file system, or a run is in progress.
     pub async fn start(self: &Arc<Self>, node: &Arc<Node>, name: &str, dry_run: bool) -> Outcome<()> {
-        let name = match name {
-            "" => {
-                let config = node.cluster().view().borrow().config.clone();
-                let mut names = config.filesystems.values().map(|f| f.name.clone());
-                match (names.next(), names.next()) {
-                    (Some(only), None) => only,
-                    (None, _) => return Err(Failure::new("there is no file system; make one with 'pulsar mkfs NAME'")),
-                    _ => return Err(Failure::new("there are several file systems; name one")),
-                }
-            }
-            name => name.to_string(),
+        let known = Vec::from_iter(node.config().filesystems.values().map(|fs| fs.name.clone()));
+        let name = match (name, &known[..]) {
+            ("", [only]) => only.clone(),
+            ("", []) => bail!("there is no file system; make one with 'pulsar mkfs NAME'"),
+            ("", _) => bail!("there are several file systems; name one"),
+            _ => name.to_owned(),
         };
         let (id, fs) = node.filesystem(&name).await?;
         {
@@ -187,13 +173,7 @@ impl Collector {
             }
             self.state.send_replace(State { fs: name.clone(), running: true, dry_run, ..State::default() });
         }
-        let tokens = match Self::turn(&fs, id, &name).await {
-            Ok(tokens) => tokens,
-            Err(e) => {
-                self.state.send_modify(|s| s.running = false);
-                return Err(e);
-            }
-        };
+        let tokens = Self::turn(&fs, id, &name).await.inspect_err(|_| self.state.send_modify(|s| s.running = false))?;
         let (this, weak) = (self.clone(), Arc::downgrade(node));
         node.spawn(async move {
             let _tokens = tokens;

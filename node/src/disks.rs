@@ -2,8 +2,8 @@
 //!
 //! Invariant: the node keeps proposing each of its disks until the configuration contains it.
 
-use crate::failure::{Context, Failure, Outcome};
-use crate::node::{Node, RETRY, propose};
+use crate::failure::{Context, Failure, Outcome, bail};
+use crate::node::{Node, RETRY};
 use crate::report::events::Kind;
 use crate::report::status;
 use cluster::config::{Applied, Command, Config, DiskHealth};
@@ -30,7 +30,7 @@ impl Node {
     pub(crate) async fn give_up(&self, disk: DiskId) {
         let text = format!("cannot open disk {disk} of this node: the cluster continues without it");
         self.events.add(Kind::DiskFault, true, text);
-        if let Err(e) = propose(&*self.cluster, Command::DiskMissing { disk }).await {
+        if let Err(e) = self.propose(Command::DiskMissing { disk }).await {
             tracing::error!("cannot tell the cluster to continue without disk {disk}: {e}");
         }
     }
@@ -49,7 +49,7 @@ impl Node {
                 Some(DiskHealth::Failed) if failed => Command::DiskRestored { disk },
                 _ => continue,
             };
-            if let Err(e) = propose(&*self.cluster, back).await {
+            if let Err(e) = self.propose(back).await {
                 tracing::warn!("disk {disk} is present, but the cluster does not use it again: {e}");
             }
         }
@@ -84,16 +84,11 @@ impl Node {
         // Before that, this node may know an old configuration, from before it had this disk or had joined.
         let is_member = self.cluster.view().wait_for(|view| view.member).await;
         is_member.context(|| format!("disk {name}"))?;
-        let id = match disk_id(&self.config(), node, &uuid) {
-            Some(id) => id,
-            None => match propose(&*self.cluster, Command::DiskAdd { node, uuid, blocks })
-                .await
-                .inspect_err(|_| self.disown(&uuid))?
-            {
-                Applied::Disk(id) => id,
-                other => return Err(Failure::new(format!("disk {name}: unexpected reply from the cluster: {other:?}"))),
-            },
+        let applied = match disk_id(&self.config(), node, &uuid) {
+            Some(id) => Applied::Disk(id),
+            None => self.propose(Command::DiskAdd { node, uuid, blocks }).await.inspect_err(|_| self.disown(&uuid))?,
         };
+        let Applied::Disk(id) = applied else { bail!("disk {name}: unexpected reply from the cluster: {applied:?}") };
         if let Err(e) = self.mirror.add_open(id, disk) {
             self.give_up(id).await;
             return Err(e).context(|| name);
@@ -155,10 +150,10 @@ impl Node {
             config.disks.get(&old).ok_or_else(|| Failure::new(format!("there is no disk {old}; see 'pulsar disk list'")))?;
         if disk.node != self.cluster.local() {
             let name = status::node_name(&config, disk.node);
-            return Err(Failure::new(format!("{old} is a disk of node {name}: replace it there")));
+            bail!("{old} is a disk of node {name}: replace it there");
         }
         if !disk.is_out() {
-            return Err(Failure::new(format!("{old} works; only a failed disk can be replaced")));
+            bail!("{old} works; only a failed disk can be replaced");
         }
         Ok(disk.uuid)
     }
@@ -170,14 +165,14 @@ impl Node {
     pub async fn replace_disk(&self, old: DiskId, uuid: &[u8; 16]) -> Outcome<()> {
         let new = disk_id(&self.config(), self.cluster.local(), uuid)
             .ok_or_else(|| Failure::new("the cluster does not know the new disk yet; try again"))?;
-        if let Err(refusal) = propose(&*self.cluster, Command::DiskReplace { old, new }).await {
+        if let Err(refusal) = self.propose(Command::DiskReplace { old, new }).await {
             // The pool may have used the new disk already. It then finds other places for the old disk's copies.
             let config = self.config();
             let pooled = config.mirrors.values().filter(|mirror| config.limit_of(mirror.fs).is_some());
             if pooled.flat_map(|mirror| &mirror.members).all(|copy| copy.disk != new) {
                 return Err(refusal);
             }
-            propose(&*self.cluster, Command::DiskLeave { disk: old, leave: true }).await?;
+            self.propose(Command::DiskLeave { disk: old, leave: true }).await?;
         }
         self.events.add(Kind::DiskAdded, false, format!("disk {new} replaces the failed disk {old}"));
         Ok(())

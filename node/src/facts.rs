@@ -65,11 +65,8 @@ impl Node {
         let copies = status.disks.iter().flat_map(|disk| disk.copies.iter().map(|copy| (disk.disk, copy)));
         let full_disks = status.disks.iter().filter_map(|d| Some((format!("disk {}", d.disk), d.no_room.clone()?)));
         let full_state = self.state_lacks_room.lock().clone().map(|why| ("the state directory".to_owned(), why));
-        let path = |disk| self.paths.lock().get(&config.disks.get(disk)?.uuid).cloned();
-        let disks = status
-            .disks
-            .iter()
-            .map(|d| (d.disk.0, DiskFacts { path: path(&d.disk), errors: Some(d.errors), buffered: d.buffered }));
+        let path = |disk: &cluster::DiskId| self.paths.lock().get(&config.disks.get(disk)?.uuid).cloned();
+        let facts_of = |d: &mirror::DiskStatus| DiskFacts { path: path(&d.disk), errors: Some(d.errors), buffered: d.buffered };
         let level = self.host.level();
         NodeFacts {
             level,
@@ -78,7 +75,7 @@ impl Node {
             knows_shrinking: level >= Level::SHRINKING,
             knows_safeguards: level >= Level::SAFEGUARDS,
             resync: copies.filter_map(|(disk, copy)| Some(resyncs::progress_of(copy.mirror.0, disk.0, &copy.resync?))).collect(),
-            disks: disks.collect(),
+            disks: status.disks.iter().map(|d| (d.disk.0, facts_of(d))).collect(),
             disk_errors: self.disk_errors.lock().clone(),
             silent: status.disks.iter().filter(|d| d.silent).map(|d| d.disk.0).collect(),
             no_room: full_disks.chain(full_state).collect(),
@@ -105,17 +102,9 @@ impl Node {
         let view = self.cluster.view().borrow().clone();
         let config = &*view.config;
         let lease_valid = self.cluster.lease_valid();
-        let (leader, quorums) = (self.deciders)();
-        let mut facts = Facts {
-            lease_valid,
-            is_starting,
-            leader,
-            quorums,
-            mounts,
-            uptime_s: self.cluster.now().since(self.started).as_secs(),
-            now_s: self.wall_seconds(),
-            ..Facts::default()
-        };
+        let ((leader, quorums), now_s) = ((self.deciders)(), self.wall_seconds());
+        let uptime_s = self.cluster.now().since(self.started).as_secs();
+        let mut facts = Facts { lease_valid, is_starting, leader, quorums, mounts, uptime_s, now_s, ..Facts::default() };
         for id in config.filesystems.keys() {
             let disk = self.sld.disk(*id).status();
             facts.dirty_bytes += disk.dirty_bytes;

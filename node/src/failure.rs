@@ -38,9 +38,8 @@ impl Failure {
 
     /// The same failure with another exit code.
     #[must_use]
-    pub fn code(mut self, code: u8) -> Self {
-        self.code = code;
-        self
+    pub fn code(self, code: u8) -> Self {
+        Failure { code, ..self }
     }
 }
 
@@ -51,6 +50,15 @@ impl fmt::Display for Failure {
 }
 
 impl std::error::Error for Failure {}
+
+/// Returns a [`Failure`] from the calling function. The arguments are those of `format!`.
+#[macro_export]
+macro_rules! bail {
+    ($($message:tt)+) => {
+        return Err($crate::failure::Failure::new(format!($($message)+)))
+    };
+}
+pub use bail;
 
 /// Adds context to an error.
 pub trait Context<T> {

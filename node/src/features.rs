@@ -1,7 +1,7 @@
 //! Raises the feature level of the cluster, once all nodes know the next one.
 
-use crate::failure::{Failure, Outcome};
-use crate::node::{Node, propose};
+use crate::failure::{Outcome, bail};
+use crate::node::Node;
 use crate::questions::NodeFacts;
 use cluster::config::Level;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl Node {
             let behind: Vec<&str> = behind.map(|(_, node)| &*node.name).collect();
             let version = match level {
                 _ if behind.is_empty() => {
-                    propose(&*self.cluster, config.raise()).await?;
+                    self.propose(config.raise()).await?;
                     continue;
                 }
                 _ if is_enough => return Ok(()),
@@ -39,7 +39,7 @@ impl Node {
                 Level::SNAPSHOTS => "a version that knows snapshots",
                 _ => "a version that knows reserves",
             };
-            return Err(Failure::new(format!("this needs {version} on all nodes; upgrade or start {}", behind.join(", "))));
+            bail!("this needs {version} on all nodes; upgrade or start {}", behind.join(", "));
         }
     }
 

@@ -1,6 +1,6 @@
 //! Opens the file systems on this node, and flushes them.
 
-use crate::failure::{Context, Failure, Outcome};
+use crate::failure::{Context, Outcome, bail};
 use crate::node::{NEWS_TIME_MAX, Node, time};
 use crate::notice::Notice;
 use cluster::config::Config;
@@ -38,7 +38,7 @@ impl Node {
             } else {
                 format!("it has: {}", names.join(", "))
             };
-            return Err(Failure::new(format!("there is no file system {name} in cluster {}; {there}", config.name)));
+            bail!("there is no file system {name} in cluster {}; {there}", config.name);
         };
         let open = self.open.lock().entry(id).or_default().clone();
         let opened = open.get_or_try_init(async || {

@@ -37,7 +37,7 @@ pub use collector::Collector;
 pub use disks::Device;
 pub use host::Host;
 pub use loss_record::RECORD_FILE;
-pub use node::{Deciders, Node, in_full, time};
+pub use node::{Answers, Deciders, Node, in_full, time};
 pub use notice::Notice;
 pub use peers::ServicesAnswerer;
 pub use shutdown::Written;

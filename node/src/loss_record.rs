@@ -8,7 +8,7 @@
 use crate::failure::{Context, Outcome};
 use crate::host::Host;
 use crate::losses::find_paths;
-use crate::node::{Node, propose};
+use crate::node::Node;
 use crate::questions::{Heard, LossesReply, NodeFacts};
 use crate::report::events::Kind;
 use crate::report::losses::{Bars, Cause, Loss, LossReport, Marks, Record};
@@ -17,8 +17,7 @@ use cluster::config::{Command, PoolCommand};
 use cluster::{BoxFuture, FsId, NodeId, VecSet, watch};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::io;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -148,7 +147,7 @@ impl Node {
         let config = self.config();
         let has_any = config.filesystems.keys().any(|fs| config.has_unacknowledged_loss(*fs));
         if has_any {
-            propose(&**self.cluster(), Command::Pool(PoolCommand::Acknowledge(config.epoch))).await?;
+            self.propose(Command::Pool(PoolCommand::Acknowledge(config.epoch))).await?;
         }
         Ok(has_any)
     }

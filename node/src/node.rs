@@ -12,8 +12,7 @@ use crate::peers::{Peers, ServicesAnswerer};
 use crate::questions::{Reply, ServicesReply};
 use crate::report::answer::Answer;
 use crate::report::events::{EventLog, Kind, room_text};
-use crate::report::status;
-use crate::report::status::MountInfo;
+use crate::report::status::{self, MountInfo};
 use crate::stalls::Stalls;
 use cluster::config::{Applied, Command, Config};
 use cluster::{Cluster, DiskId, FsId, NodeId, ProposeError, VecMap, watch};
@@ -31,6 +30,9 @@ use tokio::task::JoinSet;
 
 /// Returns the Raft leader and the voter sets that currently need a majority.
 pub type Deciders = Arc<dyn Fn() -> (Option<NodeId>, Vec<Quorum>) + Send + Sync>;
+
+/// Takes the answers for the client of a command.
+pub type Answers = mpsc::Sender<Answer>;
 
 /// A node with all its layers.
 pub struct Node {
@@ -207,6 +209,17 @@ impl Node {
     pub fn collector(&self) -> &Arc<Collector> {
         &self.collector
     }
+
+    /// Proposes a command, and waits for a majority if there is none.
+    pub(crate) async fn propose(&self, command: Command) -> Outcome<Applied> {
+        loop {
+            match self.cluster.propose(command.clone()).await {
+                Ok(Applied::Refused(why)) | Err(ProposeError::Refused(why)) => return Err(Failure::new(why)),
+                Ok(applied) => return Ok(applied),
+                Err(ProposeError::Unavailable) => tokio::time::sleep(RETRY).await,
+            }
+        }
+    }
 }
 
 /// Converts nanoseconds since 1970.
@@ -215,26 +228,14 @@ pub fn time(ns: u64) -> Time {
     Time { seconds: i64::try_from(ns / 1_000_000_000).unwrap_or(i64::MAX), nanos: (ns % 1_000_000_000) as u32 }
 }
 
-pub(crate) async fn propose(cluster: &dyn Cluster, command: Command) -> Outcome<Applied> {
-    loop {
-        match cluster.propose(command.clone()).await {
-            Ok(Applied::Refused(why)) => return Err(Failure::new(why)),
-            Ok(applied) => return Ok(applied),
-            Err(ProposeError::Refused(why)) => return Err(Failure::new(why)),
-            Err(ProposeError::Unavailable) => tokio::time::sleep(RETRY).await,
-        }
-    }
-}
-
 /// Runs work that must not stop halfway if the client disconnects.
 pub async fn in_full<T: Send + 'static>(work: impl Future<Output = Outcome<T>> + Send + 'static) -> Outcome<T> {
-    tokio::spawn(work)
-        .await
-        .unwrap_or_else(|_| Err(Failure::new("pulsard failed while it carried out this command; see its log")))
+    let failed = |_| Err(Failure::new("pulsard failed while it carried out this command; see its log"));
+    tokio::spawn(work).await.unwrap_or_else(failed)
 }
 
 /// Reports progress to a client. A slow client may miss steps, but not the end.
-pub(crate) fn tell(answers: &mpsc::Sender<Answer>) -> impl FnMut(&str, u64, u64) + Send {
+pub(crate) fn tell(answers: &Answers) -> impl FnMut(&str, u64, u64) + Send {
     |text, done, total| drop(answers.try_send(Answer::Progress { text: text.into(), done, total }))
 }
 

@@ -6,8 +6,8 @@
 //!
 //! Excludes: the accounts and the shares (`fs::quota`).
 
-use crate::failure::{Context, Failure, Outcome};
-use crate::node::{Node, in_full, tell};
+use crate::failure::{Context, Failure, Outcome, bail};
+use crate::node::{Answers, Node, in_full, tell};
 use crate::report::answer::Answer;
 use crate::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
 use crate::report::status::{BLOCK, SCHEMA_VERSION};
@@ -19,7 +19,6 @@ use fs::upkeep::check::Progress;
 use fs::{FileSystem, FsError, Ino};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// The interval between two looks at the free space during a count.
 const LOOK: Duration = Duration::from_secs(1);
@@ -79,28 +78,16 @@ impl Node {
     ///
     /// # Errors
     /// What is wrong with the order, or why the cluster cannot carry it out.
-    pub async fn order_quotas(
-        self: &Arc<Self>,
-        name: &str,
-        order: QuotaOrder,
-        answers: &mpsc::Sender<Answer>,
-    ) -> Outcome<Answer> {
+    pub async fn order_quotas(self: &Arc<Self>, name: &str, order: QuotaOrder, answers: &Answers) -> Outcome<Answer> {
         self.unless_out(name, answers, Box::pin(self.follow_quota_order(name, order, answers))).await
     }
 
-    async fn follow_quota_order(
-        self: &Arc<Self>,
-        name: &str,
-        order: QuotaOrder,
-        answers: &mpsc::Sender<Answer>,
-    ) -> Outcome<Answer> {
+    async fn follow_quota_order(self: &Arc<Self>, name: &str, order: QuotaOrder, answers: &Answers) -> Outcome<Answer> {
         let (id, fs) = self.filesystem(name).await?;
         let shown = match order {
             QuotaOrder::List(only) => return self.list_quotas(&fs, only).await.map(Answer::Quotas),
             QuotaOrder::Set { subject, .. } => Some(subject),
-            QuotaOrder::Recount | QuotaOrder::Remove(_) if !fs.has_quotas() => {
-                return Err(Failure::new(format!("{name} has no quotas")));
-            }
+            QuotaOrder::Recount | QuotaOrder::Remove(_) if !fs.has_quotas() => bail!("{name} has no quotas"),
             QuotaOrder::Recount | QuotaOrder::Remove(_) => None,
         };
         let (node, changed, answers) = (self.clone(), fs.clone(), answers.clone());
@@ -165,7 +152,7 @@ impl Node {
                 set(who, bytes, files).await?;
             }
             QuotaOrder::Remove(subject) => match who_is(fs, subject).await? {
-                None => return Err(Failure::new("the directory has no quota of its own; see 'pulsar quota list'")),
+                None => bail!("the directory has no quota of its own; see 'pulsar quota list'"),
                 Some(Who::Project(project @ 1..)) => {
                     fs.mark_projects(progress).await.context(what)?;
                     fs.dissolve_project(project).await.context(what)?;

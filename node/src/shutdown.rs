@@ -3,7 +3,7 @@
 use crate::losses::{loss_now, name_files};
 use crate::node::{Node, RETRY};
 use crate::report::losses::Cause;
-use cluster::{Cluster, View};
+use cluster::{Cluster, FsId, View};
 use fs::{FileSystem, Ino};
 use mirror::config_copy;
 use sld::{ObjectId, PulsarDisk};
@@ -58,9 +58,8 @@ impl Node {
     pub fn written(&self) -> Written {
         let config = self.config();
         let open = self.open.lock();
-        let all = open
-            .iter()
-            .filter_map(|(id, fs)| Some((config.filesystems.get(id)?.name.clone(), fs.get()?.clone(), self.sld.disk(*id))));
+        let entry = |id: &FsId, fs| Some((config.filesystems.get(id)?.name.clone(), fs, self.sld.disk(*id)));
+        let all = open.iter().filter_map(|(id, fs)| entry(id, fs.get()?.clone()));
         Written { cluster: self.cluster.clone(), filesystems: all.collect() }
     }
 
@@ -144,11 +143,8 @@ impl Written {
     pub async fn tell_lost(&self, node: &Node) -> bool {
         let mut losses = Vec::new();
         for (name, fs, disk) in &self.filesystems {
-            let files = disk.dirty_objects().into_iter().filter_map(|object| match object {
-                ObjectId::Inode(ino) => Some(Ino(ino)),
-                _ => None,
-            });
-            let files: Vec<Ino> = files.collect();
+            let inode = |object| if let ObjectId::Inode(ino) = object { Some(Ino(ino)) } else { None };
+            let files: Vec<Ino> = disk.dirty_objects().into_iter().filter_map(inode).collect();
             if !files.is_empty() {
                 losses.extend(node.add_loss(loss_now(node, Cause::Stop, name, &files)).map(|loss| (fs, loss)));
             }

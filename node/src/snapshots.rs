@@ -10,8 +10,8 @@
 mod commands;
 pub(crate) mod schedule;
 
-use crate::failure::{Context, Failure, Outcome};
-use crate::node::{NEWS_TIME_MAX, Node, find_fs, propose, tell};
+use crate::failure::{Context, Failure, Outcome, bail};
+use crate::node::{Answers, NEWS_TIME_MAX, Node, find_fs, tell};
 use crate::questions::{CutReply, CutStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
@@ -22,7 +22,6 @@ use fs::{FileSystem, Ino};
 use sld::{Mode, ObjectId, TokenSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 /// A coordinator begins no attempt after this time.
@@ -85,7 +84,7 @@ impl Node {
     pub(crate) async fn unless_out(
         &self,
         fs: &str,
-        answers: &mpsc::Sender<Answer>,
+        answers: &Answers,
         command: BoxFuture<'_, Outcome<Answer>>,
     ) -> Outcome<Answer> {
         self.until_member().await?;
@@ -158,7 +157,7 @@ impl Node {
             if began.elapsed() > TRYING_MAX && (tried.is_err() || attempts >= ATTEMPTS_MIN) {
                 let why =
                     tried.err().map_or_else(|| "other cuts or a change of the cluster came first".into(), |why| why.message);
-                return Err(Failure::new(format!("no snapshot was taken: {why}; see 'pulsar status', and try again")));
+                bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
             }
             sleep(PAUSE).await;
         }
@@ -233,7 +232,7 @@ impl Node {
     /// # Errors
     /// If the cluster refuses that. Without a majority this waits.
     pub async fn change_snapshots(&self, fs: FsId, command: SnapshotCommand) -> Outcome<()> {
-        propose(&*self.cluster, Command::Pool(PoolCommand::Snapshots(fs, command))).await.map(drop)
+        self.propose(Command::Pool(PoolCommand::Snapshots(fs, command))).await.map(drop)
     }
 
     /// Deletes snapshots. The upkeep frees their blocks.
@@ -253,7 +252,7 @@ impl Node {
         let snapshots = config.snapshots_of(id);
         let Some(counter) = snapshots.unswept else { return Ok(0) };
         if !config.suspects(id).is_empty() {
-            return Err(Failure::new("the repair after the accepted loss must end first"));
+            bail!("the repair after the accepted loss must end first");
         }
         self.step(&config, CutStep::CatchUp(id, snapshots.revision), FLUSH_MAX).await?;
         let are_all_up = config.up().len() == config.nodes.len();

@@ -1,6 +1,5 @@
 //! Composes the layers into a node, and starts its background work.
 
-use crate::disks;
 use crate::disks::{Device, disk_id};
 use crate::failure::{Context, Outcome};
 use crate::host::Host;
@@ -9,9 +8,9 @@ use crate::node::{Deciders, Node};
 use crate::notice::Notice;
 use crate::peers::Peers;
 use crate::report::events::EventLog;
-use crate::stalls;
 use crate::stalls::Stalls;
 use crate::upkeep::{damage, scrub, sweep};
+use crate::{disks, stalls};
 use cluster::{Cluster, DiskId, View, watch};
 use mirror::{Mirror, MirrorOptions, Mirrors, config_copy};
 use parking_lot::Mutex;
@@ -87,13 +86,11 @@ impl Node {
         sld.keep_open(&open);
         let locks = sld::Locks::resume(cluster.clone(), locks);
         let notices = sld::Notices::start(cluster.clone());
+        let clock = host.clone();
         let node = Arc::new(Node {
             locks,
             notices,
-            events: Arc::new(EventLog::new({
-                let host = host.clone();
-                Arc::new(move || host.wall_ns())
-            })),
+            events: Arc::new(EventLog::new(Arc::new(move || clock.wall_ns()))),
             deciders,
             host,
             started: cluster.now(),
@@ -151,8 +148,7 @@ impl Node {
         let weak = Arc::downgrade(self);
         let step = Arc::new(move |step| weak.upgrade().map(|node| node.take_step(step)));
         let _ = self.peers.set(Peers::start(&*self.cluster, answer, step));
-        let (cluster, events) = (self.cluster.clone(), self.events.clone());
-        self.spawn(async move { follow_view(&*cluster, &events).await });
+        self.spawn(follow_view(self.cluster.view(), self.events.clone()));
         let (cluster, served) = (self.cluster.clone(), self.served.clone());
         self.spawn(async move { config_copy::keep_current(&*cluster, &served).await });
         self.spawn(self.lost_blocks.clone().watch(self.cluster.clone(), self.mirror.mirrors()));
@@ -179,8 +175,7 @@ impl Node {
 }
 
 /// Turns changes of the view into events.
-async fn follow_view(cluster: &dyn Cluster, events: &EventLog) {
-    let mut views = cluster.view();
+async fn follow_view(mut views: watch::Receiver<Arc<View>>, events: Arc<EventLog>) {
     let mut last: Option<Arc<View>> = None;
     loop {
         let view = views.borrow_and_update().clone();

@@ -6,7 +6,7 @@ use daemon::mounts::holder::MountHolders;
 use daemon::process::{daemon_of, log_file};
 use daemon::settings::Settings;
 use nix::sys::signal::Signal;
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Failure, Outcome, bail};
 use services::shell::Keepers;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -61,12 +61,8 @@ pub(crate) fn runs(settings: &Settings) -> Outcome<bool> {
             Start::Late => {}
         }
     }
-    let log = log_file(settings);
-    Err(Failure::new(format!(
-        "pulsard is running (process {}) but does not answer; see 'journalctl -u pulsard' or {}",
-        process.pid,
-        log.display()
-    )))
+    let (pid, log) = (process.pid, log_file(settings).display().to_string());
+    Err(Failure::new(format!("pulsard is running (process {pid}) but does not answer; see 'journalctl -u pulsard' or {log}")))
 }
 
 /// Starts a daemon detached from the terminal, and waits until it answers. No daemon may be running (see [`runs`]).
@@ -88,15 +84,9 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
     if let Some(netns) = netns {
         command.arg("--in-netns").arg(netns);
     }
-    let mut child = command
-        .current_dir("/")
-        // systemd meant this variable for the calling process, not for the daemon.
-        .env_remove("NOTIFY_SOCKET")
-        .stdin(Stdio::null())
-        .stdout(output)
-        .stderr(errors)
-        .spawn()
-        .context(|| format!("cannot start {}", exe.display()))?;
+    // systemd meant this variable for the calling process, not for the daemon.
+    command.env_remove("NOTIFY_SOCKET").current_dir("/").stdin(Stdio::null()).stdout(output).stderr(errors);
+    let mut child = command.spawn().context(|| format!("cannot start {}", exe.display()))?;
     let failed = |why: &str| {
         let text = std::fs::read(&log).unwrap_or_default();
         let text = String::from_utf8_lossy(text.get(usize::try_from(before).unwrap_or(0)..).unwrap_or_default()).into_owned();
@@ -147,7 +137,7 @@ fn end_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
     if !process.wait_gone(limit - usual) {
         process.signal(Signal::SIGKILL)?;
         if !process.wait_gone(Duration::from_secs(10)) {
-            return Err(Failure::new(format!("process {} does not exit, even after SIGKILL; see 'dmesg'", process.pid)));
+            bail!("process {} does not exit, even after SIGKILL; see 'dmesg'", process.pid);
         }
     }
     Ok(true)

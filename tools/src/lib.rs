@@ -15,6 +15,16 @@ macro_rules! say {
     }};
 }
 
+/// Takes a value out of the daemon's answer. Any other answer makes the calling function fail.
+macro_rules! expect_answer {
+    ($answer:expr, $expected:pat => $value:expr) => {
+        match $answer {
+            $expected => $value,
+            other => return Err($crate::cli::cluster::unexpected(&other)),
+        }
+    };
+}
+
 pub mod cli;
 mod daemons;
 pub mod dev;

@@ -12,7 +12,7 @@ use daemon::disks::labels::Labels;
 use daemon::disks::prepare::{Candidate, Tell, Verdict, Wanted};
 use daemon::disks::{backing, prepare};
 use daemon::settings::{DiskSetting, PORT, Settings, Timings};
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -58,34 +58,21 @@ impl<'a> Making<'a> {
     /// If there is one.
     pub(crate) fn begin(file: &'a Path, settings: Settings) -> Outcome<Making<'a>> {
         let dir = settings.state_dir.join(MAKING);
-        let place = settings.state_dir.display();
-        match state::identity(&settings.state_dir) {
+        let (place, shown) = (settings.state_dir.display(), file.display());
+        match state::identity(&settings.state_dir).map(|node| format!("node {} of cluster {}", node.name, node.cluster_name)) {
             Err(StateError::Empty(_)) => {}
-            Ok(node) if file.exists() => {
-                return Err(Failure::new(format!(
-                    "this machine is already node {} of cluster {}; 'pulsar start' starts it. To make it a node of another cluster, stop pulsard and remove {} and {place}; the data that its disks hold for this cluster is then lost",
-                    node.name,
-                    node.cluster_name,
-                    file.display()
-                )));
-            }
-            Ok(node) => {
-                return Err(Failure::new(format!(
-                    "{place} holds the state of node {} of cluster {}, but its settings, {}, are missing. Restore them; or run 'pulsar node remove' on another node, remove {place}, and join again",
-                    node.name,
-                    node.cluster_name,
-                    file.display()
-                )));
-            }
+            Ok(node) if file.exists() => bail!(
+                "this machine is already {node}; 'pulsar start' starts it. To make it a node of another cluster, stop pulsard and remove {shown} and {place}; the data that its disks hold for this cluster is then lost"
+            ),
+            Ok(node) => bail!(
+                "{place} holds the state of {node}, but its settings, {shown}, are missing. Restore them; or run 'pulsar node remove' on another node, remove {place}, and join again"
+            ),
             Err(e) => return Err(e).context(|| "cannot create a node".into()),
         }
         // A command that was killed in its last step has also left its settings.
         let is_left = dir.exists() && Settings::load(file).is_ok_and(|left| left.state_dir == settings.state_dir);
         if file.exists() && !is_left {
-            return Err(Failure::new(format!(
-                "{} exists, but {place} holds no node. To make a new node, remove that file",
-                file.display()
-            )));
+            bail!("{shown} exists, but {place} holds no node. To make a new node, remove that file");
         }
         let labels = Labels::load(&dir);
         let left = dir.join("identity");
@@ -104,10 +91,7 @@ impl<'a> Making<'a> {
             return Err(Failure::new(format!("disk {} is named twice", wanted.path.display())).code(EXIT_USAGE));
         }
         backing::refuse_pulsar(&wanted.path).await?;
-        let judge = |label: &mirror::format::Label| match self.labels.has(&label.uuid) {
-            true => Verdict::Unfinished,
-            false => Verdict::Ask,
-        };
+        let judge = |label: &mirror::format::Label| if self.labels.has(&label.uuid) { Verdict::Unfinished } else { Verdict::Ask };
         self.disks.push(prepare::check(wanted, tell, judge).await?);
         Ok(())
     }

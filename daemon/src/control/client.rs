@@ -1,8 +1,7 @@
 //! The command's end of the control socket. It never waits longer than its caller allows, even if the daemon is frozen.
 
 use super::{AnswerLine, NOT_UNDERSTOOD, Request, RequestLine, public_socket};
-use crate::process;
-use crate::process::Process;
+use crate::process::{self, Process};
 use crate::settings::Settings;
 use crate::transfer::READER_GONE;
 use node::failure::{Cause, Failure, Outcome};
@@ -47,6 +46,8 @@ impl From<NoAnswer> for Failure {
     }
 }
 
+type Heard = Result<Answer, NoAnswer>;
+
 /// A client of this machine's daemon.
 #[derive(Clone, Debug)]
 pub struct Client {
@@ -65,12 +66,6 @@ impl Client {
     #[must_use]
     pub fn of(settings: &Settings) -> Self {
         Client { socket: settings.control.clone(), pid_files: process::pid_files(settings).into() }
-    }
-
-    /// The socket's path.
-    #[must_use]
-    pub fn socket(&self) -> &Path {
-        &self.socket
     }
 
     /// Sends a request and returns the last answer. Earlier answers go to `progress`. `idle` limits the wait for each answer.
@@ -124,7 +119,7 @@ impl Client {
     }
 
     /// Sends the request in a separate thread, because neither connecting nor reading has a time limit of its own.
-    fn open(&self, request: Request, fd: Option<OwnedFd>) -> mpsc::Receiver<Result<Answer, NoAnswer>> {
+    fn open(&self, request: Request, fd: Option<OwnedFd>) -> mpsc::Receiver<Heard> {
         let (sender, receiver) = mpsc::sync_channel(64);
         let Client { socket, pid_files } = self.clone();
         std::thread::spawn(move || {
@@ -136,7 +131,7 @@ impl Client {
     }
 }
 
-fn next(answers: &mpsc::Receiver<Result<Answer, NoAnswer>>, idle: Duration) -> Result<Answer, NoAnswer> {
+fn next(answers: &mpsc::Receiver<Heard>, idle: Duration) -> Heard {
     match answers.recv_timeout(idle) {
         Ok(answer) => answer,
         Err(mpsc::RecvTimeoutError::Timeout) => Err(NoAnswer::TimedOut(idle.as_secs())),
@@ -144,12 +139,7 @@ fn next(answers: &mpsc::Receiver<Result<Answer, NoAnswer>>, idle: Duration) -> R
     }
 }
 
-fn converse(
-    socket: &Path,
-    request: Request,
-    fd: Option<OwnedFd>,
-    answers: &mpsc::SyncSender<Result<Answer, NoAnswer>>,
-) -> Result<(), NoAnswer> {
+fn converse(socket: &Path, request: Request, mut fd: Option<OwnedFd>, answers: &mpsc::SyncSender<Heard>) -> Result<(), NoAnswer> {
     let name = socket.display().to_string();
     let no_daemon = |e: std::io::Error| match e.kind() {
         std::io::ErrorKind::PermissionDenied => NoAnswer::NotAllowed(name.clone()),
@@ -166,7 +156,6 @@ fn converse(
     let mut line = serde_json::to_vec(&RequestLine::new(request)).map_err(|e| NoAnswer::Broken(e.to_string()))?;
     line.push(b'\n');
     let mut sent = 0;
-    let mut fd = fd;
     while let Some(rest) = line.get(sent..).filter(|r| !r.is_empty()) {
         sent += linux::socket::send(&stream, rest, fd.as_ref().map(AsFd::as_fd)).map_err(broken)?;
         fd = None;

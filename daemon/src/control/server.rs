@@ -3,7 +3,8 @@
 use super::{AnswerLine, REQUEST_BYTES_MAX, Request, RequestLine, public_socket};
 use crate::lobby::{Lobby, Ticket};
 use cluster::BoxFuture;
-use node::failure::{Context, Failure, Outcome};
+use node::Answers;
+use node::failure::{Context, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::status::SCHEMA_VERSION;
 use std::os::fd::OwnedFd;
@@ -26,7 +27,7 @@ const ANSWERS_QUEUED_MAX: usize = 64;
 pub trait Handler: Send + Sync + 'static {
     /// Answers a request. [`Answer::is_last`] must hold for the last answer that it sends. The future is dropped when the
     /// client disconnects, so work that must not stop halfway needs a task of its own.
-    fn handle(self: Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: mpsc::Sender<Answer>) -> BoxFuture<'static, ()>;
+    fn handle(self: Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()>;
 }
 
 /// A listening control socket. It is removed when this is dropped.
@@ -63,7 +64,7 @@ impl Server {
             std::fs::create_dir_all(dir).context(what)?;
         }
         match std::fs::remove_file(path) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(Failure::new(format!("{}: {e}", what()))),
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => bail!("{}: {e}", what()),
             _ => {}
         }
         let (short, _dir) = linux::socket::short_path(path).context(what)?;
@@ -128,19 +129,12 @@ async fn serve(mut stream: UnixStream, mut ticket: Ticket, public: bool, handler
 
 /// Resolves when the client has closed its end.
 async fn gone(stream: &UnixStream) {
-    loop {
-        match stream.ready(Interest::READABLE).await {
-            Ok(ready) if ready.is_read_closed() => return,
-            Ok(_) => {
-                // Discard any bytes after the request, so that this loop does not spin.
-                let mut waste = [0; 512];
-                match stream.try_read(&mut waste) {
-                    Ok(0) => return,
-                    Err(e) if e.kind() != std::io::ErrorKind::WouldBlock => return,
-                    _ => {}
-                }
-            }
-            Err(_) => return,
+    while stream.ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
+        // Discard any bytes after the request, so that this loop does not spin.
+        match stream.try_read(&mut [0; 512]) {
+            Ok(0) => return,
+            Err(e) if e.kind() != std::io::ErrorKind::WouldBlock => return,
+            _ => {}
         }
     }
 }
@@ -152,9 +146,7 @@ async fn write(stream: &mut UnixStream, answer: Answer) -> std::io::Result<()> {
 }
 
 async fn read_request(stream: &mut UnixStream) -> Result<(Request, Option<OwnedFd>), String> {
-    let mut line = Vec::new();
-    let mut fds = Vec::new();
-    let mut buffer = [0; 4096];
+    let (mut line, mut fds, mut buffer) = (Vec::new(), Vec::new(), [0; 4096]);
     while line.last() != Some(&b'\n') {
         // A plain read discards descriptors, so ordinary users cannot fill the daemon's table with them.
         let read = if is_privileged(stream) {
@@ -194,12 +186,7 @@ mod tests {
     struct Echo;
 
     impl Handler for Echo {
-        fn handle(
-            self: Arc<Self>,
-            request: Request,
-            fd: Option<OwnedFd>,
-            answers: mpsc::Sender<Answer>,
-        ) -> BoxFuture<'static, ()> {
+        fn handle(self: Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
             Box::pin(async move {
                 match request {
                     Request::Sync => std::future::pending().await,

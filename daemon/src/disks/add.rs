@@ -11,7 +11,7 @@ use consensus::shell::identity;
 use mirror::OpenDisk;
 use mirror::format::Label;
 use node::Device;
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Failure, Outcome, bail};
 use std::path::{Path, PathBuf};
 
 /// Finds a disk of a node by its identity, if the cluster uses it.
@@ -50,9 +50,9 @@ fn ask(config: &Config, add: &Command, old: Option<DiskId>) -> Outcome<()> {
 impl Commands {
     pub(crate) async fn disk_add(&self, wanted: &Wanted, tell: &Tell) -> Outcome<String> {
         backing::refuse_pulsar(&wanted.path).await?;
-        let (label, config) = (labels::read(&wanted.path).await, self.node.cluster().view().borrow().config.clone());
+        let (label, config) = (labels::read(&wanted.path).await, self.node.config());
         if let Some(id) = label.and_then(|label| in_use(&config, self.node.cluster().local(), &label.uuid)) {
-            return Err(Failure::new(format!("{} is already disk {id} of this node", wanted.path.display())));
+            bail!("{} is already disk {id} of this node", wanted.path.display());
         }
         let (_, size) = self.take(wanted, None, tell).await?;
         let path = wanted.path.display();
@@ -65,7 +65,7 @@ impl Commands {
         backing::refuse_pulsar(&wanted.path).await?;
         let failed = self.node.replaceable(old)?;
         let old_path = self.path_of(&failed).await?;
-        let (label, config) = (labels::read(&wanted.path).await, self.node.cluster().view().borrow().config.clone());
+        let (label, config) = (labels::read(&wanted.path).await, self.node.config());
         let added = label.filter(|label| in_use(&config, self.node.cluster().local(), &label.uuid).is_some());
         let uuid = match added {
             Some(label) => label.uuid,
@@ -82,18 +82,15 @@ impl Commands {
     /// Adds a disk to the cluster. Returns its identity and its formatted size.
     async fn take(&self, wanted: &Wanted, old: Option<DiskId>, tell: &Tell) -> Outcome<([u8; 16], String)> {
         let what = || format!("disk {}", wanted.path.display());
-        let (cluster, node) = (self.node.cluster(), self.node.cluster().local());
         self.node.until_member().await?;
-        let config = cluster.view().borrow().config.clone();
+        let (config, node) = (self.node.config(), self.node.cluster().local());
         let disk = prepare::check(wanted, tell, |label| judge(&config, label, old)).await?;
         let uuid = identity::random().context(what)?;
         ask(&config, &Command::DiskAdd { node, uuid, blocks: disk.data_blocks() }, old)?;
         disk.label(config.cluster, uuid, tell).await?;
 
         let settings = Settings::load(&self.config)?;
-        let mut labels = Labels::load(&settings.state_dir);
-        labels.set(&disk.path, uuid);
-        labels.save(&settings.state_dir)?;
+        labels::record(&settings.state_dir, &disk.path, uuid)?;
         add_disk(&self.config, &disk.path)?;
         let (path, blocks, size) = (disk.path.clone(), disk.data_blocks(), disk.size());
         let name = path.display().to_string();

@@ -1,23 +1,20 @@
 //! Takes over the disks of other nodes, and closes the disks that have left the cluster.
 
-use super::labels::Labels;
 use super::{backing, labels};
 use crate::commands::Commands;
 use crate::settings::{Settings, add_disk, remove_disk};
 use cluster::config::{Applied, Command, Config};
 use mirror::{FileDevice, OpenDisk};
-use node::Device;
 use node::admin::How;
-use node::failure::{Context, Failure, Outcome};
-use node::report::answer::Answer;
+use node::failure::{Context, Failure, Outcome, bail};
 use node::report::events::Kind;
+use node::{Answers, Device};
 use std::path::Path;
 use std::sync::Arc;
-use tokio::sync::mpsc;
 
 impl Commands {
     /// Takes over a disk that another node had.
-    pub(crate) async fn disk_adopt(&self, path: &Path, dry_run: bool, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
+    pub(crate) async fn disk_adopt(&self, path: &Path, dry_run: bool, answers: &Answers) -> Outcome<String> {
         let what = || format!("disk {}", path.display());
         backing::refuse_pulsar(path).await?;
         self.node.until_member().await?;
@@ -25,14 +22,14 @@ impl Commands {
         let label =
             labels::read(path).await.ok_or_else(|| Failure::new(format!("{}: it is not a disk of a Pulsar cluster", what())))?;
         if label.cluster != config.cluster {
-            return Err(Failure::new(format!("{}: it is a disk of another cluster", what())));
+            bail!("{}: it is a disk of another cluster", what());
         }
         let Some((id, info)) = config.disks.iter().find(|(_, disk)| disk.uuid == label.uuid) else {
             let text = "the cluster has removed it; to erase it and use it again, run 'pulsar disk add'";
-            return Err(Failure::new(format!("{}: {text}", what())));
+            bail!("{}: {text}", what());
         };
         if info.node == me && !info.is_out() {
-            return Err(Failure::new(format!("{} is already disk {id} of this node", path.display())));
+            bail!("{} is already disk {id} of this node", path.display());
         }
         let command = Command::DiskAdopt { disk: *id, node: me };
         if dry_run {
@@ -48,19 +45,13 @@ impl Commands {
         let options = settings.mirror_options();
         let device = FileDevice::open(path).context(what)?;
         let disk = OpenDisk::open(Arc::new(device), config.cluster, options).await.context(what)?;
-        let mut labels = Labels::load(&settings.state_dir);
-        labels.set(path, label.uuid);
-        labels.save(&settings.state_dir)?;
+        labels::record(&settings.state_dir, path, label.uuid)?;
         let is_new = add_disk(&self.config, path)?;
-        let made = match self.node.adopt(*id, label.uuid, answers).await {
-            Ok(made) => made,
-            Err(e) => {
-                if is_new {
-                    remove_disk(&self.config, path)?;
-                }
-                return Err(e);
-            }
-        };
+        let made = self.node.adopt(*id, label.uuid, answers).await;
+        if made.is_err() && is_new {
+            remove_disk(&self.config, path)?;
+        }
+        let made = made?;
         let name = path.display().to_string();
         self.node.disk_forgotten(&name);
         self.node.add_device(Device { name, uuid: label.uuid, blocks: info.blocks, disk }).await?;
@@ -79,13 +70,8 @@ impl Commands {
                 let path = self.path_of(&uuid).await.ok().flatten();
                 self.node.close_device(&uuid).await;
                 let name = path.as_deref().map_or_else(String::new, |path| path.display().to_string());
-                if let Some(path) = path
-                    && let Err(e) = self.forget(&path, &[0; 16])
-                {
-                    tracing::warn!(
-                        "disk {name} has left the cluster, but pulsard cannot remove it from the settings: {}",
-                        e.message
-                    );
+                if let Some(Err(e)) = path.map(|path| self.forget(&path, &[0; 16])) {
+                    tracing::warn!("disk {name} has left the cluster, but pulsard cannot remove it from the settings: {e}");
                 }
                 self.node.events().add(Kind::DiskRemoved, false, format!("disk {name} has left the cluster and is closed"));
             }

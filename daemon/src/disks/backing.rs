@@ -5,7 +5,7 @@
 
 use crate::mounts::table;
 use linux::Device;
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Outcome, bail};
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -18,14 +18,10 @@ pub async fn refuse_pulsar(path: &Path) -> Outcome<()> {
     // The daemon itself may have to answer these calls.
     let devices =
         tokio::task::spawn_blocking(move || devices_below(&own)).await.context(|| format!("disk {}", path.display()))?;
-    match table::mounted().unwrap_or_default().into_iter().find(|mount| devices.contains(&mount.device)) {
-        Some(mount) => Err(Failure::new(format!(
-            "disk {}: it is stored on the Pulsar mount {}, so the cluster would wait for itself; use a local device or file",
-            path.display(),
-            mount.dir.display()
-        ))),
-        None => Ok(()),
-    }
+    let mounts = table::mounted().unwrap_or_default();
+    let Some(mount) = mounts.iter().find(|mount| devices.contains(&mount.device)) else { return Ok(()) };
+    let (path, dir) = (path.display(), mount.dir.display());
+    bail!("disk {path}: it is stored on the Pulsar mount {dir}, so the cluster would wait for itself; use a local device or file")
 }
 
 /// All devices that a path depends on. Follows partitions, volumes, RAIDs and loop devices.

@@ -1,7 +1,6 @@
 //! Opens this node's disks when the daemon starts. If a disk is not at its configured path, the daemon searches for its label.
 
-use super::labels;
-use super::labels::Labels;
+use super::labels::{self, Labels};
 use crate::settings::Settings;
 use cluster::config::Config;
 use consensus::raft::lost::OnDisks;
@@ -49,10 +48,8 @@ pub(crate) struct Opened {
 /// Opens the disks. A disk that is not opened here is missing until the next start. So this waits a while: when the machine
 /// starts, devices may appear late, and other programs may open them for a moment.
 pub(crate) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wait: bool) -> Opened {
-    let mut patience = if std::env::var_os("NOTIFY_SOCKET").is_some() { AT_BOOT } else { FOR_COMMANDS };
-    if programs_wait {
-        patience = patience.min(AT_RESTART);
-    }
+    let usual = if crate::life::is_started_by_systemd() { AT_BOOT } else { FOR_COMMANDS };
+    let mut patience = if programs_wait { AT_RESTART } else { usual };
     let known = Labels::load(&settings.state_dir);
     let mut labels = known.clone();
     let mut opened = Opened::default();
@@ -62,11 +59,8 @@ pub(crate) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wa
         match open(path, cluster, &known, &mut patience).await {
             Ok((device, place)) => {
                 if place != *path {
-                    opened.moved.push(format!(
-                        "disk {} is now at {}: its label was found there",
-                        path.display(),
-                        place.display()
-                    ));
+                    let (path, place) = (path.display(), place.display());
+                    opened.moved.push(format!("disk {path} is now at {place}: its label was found there"));
                 }
                 opened.warnings.extend(weakness(&device.device).map(|text| format!("disk {} {text}", path.display())));
                 labels.set(path, device.uuid);
@@ -110,10 +104,8 @@ async fn replay(found: Found, cluster: [u8; 16], options: MirrorOptions) -> Resu
     let Found { name, uuid, blocks, device } = found;
     let config =
         config_copy::read(&device).await.ok().flatten().map(|(_, config)| config).filter(|config| config.cluster == cluster);
-    match OpenDisk::open(Arc::new(device), cluster, options).await {
-        Ok(disk) => Ok((Device { name, uuid, blocks, disk }, config)),
-        Err(e) => Err(e.to_string()),
-    }
+    let disk = OpenDisk::open(Arc::new(device), cluster, options).await.map_err(|e| e.to_string())?;
+    Ok((Device { name, uuid, blocks, disk }, config))
 }
 
 /// Opens a disk, and returns it with the path where it was found.

@@ -2,8 +2,7 @@
 //! the two, the command does everything that may still be refused. The disk stays open, so that no other program takes it
 //! meanwhile.
 
-use super::contents;
-use super::contents::Contents;
+use super::contents::{self, Contents};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use mirror::format::{Geometry, Label};
@@ -85,10 +84,8 @@ pub async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -> Verdi
         (Err(e), Some(size)) if e.kind() == ErrorKind::NotFound => {
             let (made, path, sparse, tell) = (Made(Some(path.clone())), path.clone(), wanted.sparse, tell.clone());
             let work = tokio::task::spawn_blocking(move || make_file(&path, size, sparse, &tell));
-            match work.await.context(what)? {
-                Ok(()) => made,
-                Err(e) => return refuse(e),
-            }
+            work.await.context(what)?.context(what)?;
+            made
         }
         (Err(e), None) if e.kind() == ErrorKind::NotFound => return refuse(not_there(path)),
         (Err(e), _) => return Err(e).context(what),
@@ -109,14 +106,7 @@ pub async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -> Verdi
             "its sectors have {bytes} bytes, so a torn write could damage other blocks; use a device with sectors of up to 4 KiB"
         ));
     }
-    let geometry = Geometry::for_disk(device.blocks()).filter(|g| g.data_blocks >= u64::from(REGION_BLOCKS));
-    let Some(geometry) = geometry else {
-        return refuse(format!(
-            "{} is too small; a disk needs at least {}",
-            human(device.blocks() * BLOCK_SIZE as u64),
-            human(least())
-        ));
-    };
+    let Some(geometry) = usable(device.blocks()) else { return refuse(too_small(device.blocks() * BLOCK_SIZE as u64)) };
     if made.0.is_none() {
         let holds = match contents::look(path, &device).await? {
             Contents::Free => None,
@@ -132,22 +122,25 @@ pub async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -> Verdi
         }
         if path.is_file() && !wanted.sparse {
             let file = OpenOptions::new().write(true).open(path).context(what)?;
-            match reserve(&file, path, device.blocks() * BLOCK_SIZE as u64) {
-                // The space is not filled with zeros here, because the file may hold data and the command may still fail.
-                Ok(()) | Err(NotReserved::Impossible) => {}
-                Err(NotReserved::Failed(why)) => return refuse(why),
-            }
+            // The space is not filled with zeros here, because the file may hold data and the command may still fail.
+            reserve(&file, path, device.blocks() * BLOCK_SIZE as u64).context(what)?;
         }
     }
     Ok(Candidate { path: stable_name(path), device, geometry, made })
 }
 
+/// The layout of a disk, if it has room for data.
+fn usable(blocks: u64) -> Option<Geometry> {
+    Geometry::for_disk(blocks).filter(|geometry| geometry.data_blocks >= u64::from(REGION_BLOCKS))
+}
+
 /// The size of the smallest disk that has room for data.
 fn least() -> u64 {
-    let mib = |n: u64| n << 20;
-    let fits =
-        |n: &u64| Geometry::for_disk(mib(*n) / BLOCK_SIZE as u64).is_some_and(|g| g.data_blocks >= u64::from(REGION_BLOCKS));
-    (1..1024).find(fits).map_or(0, mib)
+    (1..1024).map(|mib| mib << 20).find(|bytes| usable(bytes / BLOCK_SIZE as u64).is_some()).unwrap_or(0)
+}
+
+fn too_small(bytes: u64) -> String {
+    format!("{} is too small; a disk needs at least {}", human(bytes), human(least()))
 }
 
 fn whole(bytes: u64) -> u64 {
@@ -197,47 +190,32 @@ fn make_file(path: &Path, size: u64, sparse: bool, tell: &Tell) -> Result<(), St
     }
     let size = whole(size);
     if size < least() {
-        return Err(format!("{} is too small; a disk needs at least {}", human(size), human(least())));
+        return Err(too_small(size));
     }
     let text = |e: io::Error| e.to_string();
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(text)?;
     if sparse {
         file.set_len(size).map_err(text)?;
-    } else {
-        match reserve(&file, path, size) {
-            Ok(()) => {}
-            Err(NotReserved::Failed(why)) => return Err(why),
-            Err(NotReserved::Impossible) => {
-                // The file has its full size from the start, so that a repeated command recognizes it.
-                let filled = file.set_len(size).and_then(|()| fill(&file, size, &|done| tell("reserving space", done, size)));
-                filled.map_err(text)?;
-            }
-        }
+    } else if !reserve(&file, path, size)? {
+        // The file has its full size from the start, so that a repeated command recognizes it.
+        file.set_len(size).and_then(|()| fill(&file, size, &|done| tell("reserving space", done, size))).map_err(text)?;
     }
     file.sync_all().map_err(text)?;
     // The file's name must survive a power failure as well.
     File::open(parent).and_then(|dir| dir.sync_all()).map_err(text)
 }
 
-/// Why the space of a file was not reserved.
-enum NotReserved {
-    /// The file system does not support preallocation.
-    Impossible,
-    Failed(String),
-}
-
-/// Reserves the space of a file, so that no write to it can fail for lack of space.
-fn reserve(file: &File, path: &Path, size: u64) -> Result<(), NotReserved> {
-    let failed = |e: io::Error| NotReserved::Failed(e.to_string());
+/// Reserves the space of a file, so that no write to it can fail for lack of space. Returns false if its file system does not
+/// support preallocation.
+fn reserve(file: &File, path: &Path, size: u64) -> Result<bool, String> {
+    let failed = |e: io::Error| e.to_string();
     let has = file.metadata().map_err(failed)?.blocks() * 512;
     let room = nix::sys::statvfs::statvfs(path.parent().unwrap_or(Path::new("/"))).map_err(|e| failed(e.into()))?;
     #[allow(clippy::useless_conversion, reason = "the types differ between machines")]
     let free = u64::from(room.blocks_available()).saturating_mul(room.fragment_size().into());
     let no_room = || {
         let (free, need) = (human(free), human(size.saturating_sub(has)));
-        NotReserved::Failed(format!(
-            "its file system has {free} free, but the file needs {need}; choose a smaller size, or add --sparse"
-        ))
+        format!("its file system has {free} free, but the file needs {need}; choose a smaller size, or add --sparse")
     };
     // The check comes first, so that other programs on that file system do not run out of space meanwhile.
     if free < size.saturating_sub(has) {
@@ -246,9 +224,9 @@ fn reserve(file: &File, path: &Path, size: u64) -> Result<(), NotReserved> {
     loop {
         let length = i64::try_from(size).map_err(|_| no_room())?;
         match fallocate(file, FallocateFlags::empty(), 0, length) {
-            Ok(()) => return Ok(()),
+            Ok(()) => return Ok(true),
             Err(nix::errno::Errno::EINTR) => {}
-            Err(nix::errno::Errno::EOPNOTSUPP) => return Err(NotReserved::Impossible),
+            Err(nix::errno::Errno::EOPNOTSUPP) => return Ok(false),
             Err(nix::errno::Errno::ENOSPC | nix::errno::Errno::EDQUOT) => return Err(no_room()),
             Err(e) => return Err(failed(e.into())),
         }
@@ -292,11 +270,8 @@ fn size_of(geometry: &Geometry) -> String {
     if size - used < size / 100 {
         return bytes(size);
     }
-    format!(
-        "{}, of which only {} are used; to use the rest, divide the disk into partitions of up to 512 TiB",
-        bytes(size),
-        bytes(used)
-    )
+    let advice = "to use the rest, divide the disk into partitions of up to 512 TiB";
+    format!("{}, of which only {} are used; {advice}", bytes(size), bytes(used))
 }
 
 impl Candidate {

@@ -16,7 +16,7 @@ use crate::{consent, hooks, monitor, warnings};
 use consensus::shell::launch::{self, Running};
 use consensus::shell::state::{self, StateDir};
 use fs::ops::Opens;
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Outcome, bail};
 use node::report::events::Kind;
 use node::{Node, Parts, Upkeep};
 use services::Services;
@@ -109,8 +109,7 @@ async fn wait_for_address(listen: SocketAddr, has_holders: bool) -> Outcome<()> 
             tracing::warn!("this machine does not have the address {} yet: waiting for it", listen.ip());
         }
         if patience.is_some_and(|patience| waited >= patience) {
-            let text = format!("listen = \"{listen}\": this machine has no such address; 'ip address' lists its addresses");
-            return Err(Failure::new(text));
+            bail!("listen = \"{listen}\": this machine has no such address; 'ip address' lists its addresses");
         }
         tokio::time::sleep(POLL).await;
         waited += POLL;
@@ -135,15 +134,13 @@ async fn start_node(
     inherited: (Bequest, Vec<ObjectId>),
     held: &[Held],
 ) -> Outcome<Arc<Node>> {
-    let deciders = {
-        let cluster = Arc::downgrade(&running.cluster);
-        Arc::new(move || cluster.upgrade().map(|cluster| (cluster.leader(), cluster.quorums())).unwrap_or_default())
-    };
+    let cluster = Arc::downgrade(&running.cluster);
+    let deciders = Arc::new(move || cluster.upgrade().map(|cluster| (cluster.leader(), cluster.quorums())).unwrap_or_default());
     let node = Node::start(Parts {
         cluster: running.cluster.clone(),
         deciders,
         devices: opened.devices,
-        host: Arc::new(Machine::new(&settings.state_dir, commit)),
+        host: Arc::new(Machine { state_dir: settings.state_dir.clone(), commit }),
         mirror_options: settings.mirror_options(),
         sld_options: node::cache_of(settings.cache_bytes()),
         between: |mirrors| mirrors,
@@ -166,11 +163,9 @@ async fn start_node(
 /// Starts the node's tasks in the background.
 fn keep_up(node: &Arc<Node>, config: &Path, settings: &Settings, running: &Running) {
     node.keep_up(Upkeep { scrub_days: settings.scrub_days, collect_after: Duration::from_secs(settings.gc_after_s.into()) });
-    node.spawn({
-        let (log, directory) = (node.events().clone(), hooks::directory(config));
-        let (cluster, name) = (running.identity.cluster_name.clone(), running.identity.name.clone());
-        async move { hooks::follow(&log, &directory, &cluster, &name).await }
-    });
+    let (log, directory) = (node.events().clone(), hooks::directory(config));
+    let (cluster, name) = (running.identity.cluster_name.clone(), running.identity.name.clone());
+    node.spawn(async move { hooks::follow(&log, &directory, &cluster, &name).await });
     node.spawn(follow_room(Arc::downgrade(node), running.lacks_room.clone()));
 }
 

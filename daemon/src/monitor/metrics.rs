@@ -110,12 +110,8 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             out.gauge("kv_bytes", "The memory of these keys.", &labels, part.bytes);
             out.gauge("kv_max_bytes", "The memory at which the partition refuses to grow.", &labels, part.max_bytes);
         }
-        out.gauge(
-            "seat_wanted",
-            "Whether the service should run.",
-            &labels,
-            !matches!(service.state, ServiceState::Stopped | ServiceState::Done),
-        );
+        let is_wanted = !matches!(service.state, ServiceState::Stopped | ServiceState::Done);
+        out.gauge("seat_wanted", "Whether the service should run.", &labels, is_wanted);
         if let Some(at) = service.checkpoint_at.filter(|_| service.state != ServiceState::Done) {
             let age = cluster::shell::clock::unix_seconds().saturating_sub(at);
             out.gauge("checkpoint_age_seconds", "The age of the service's last durable checkpoint.", &labels, age);

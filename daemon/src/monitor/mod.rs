@@ -15,17 +15,17 @@ use crate::control::server::{Handler, Server};
 use crate::rates::Report;
 use crate::settings::{HTTP_PORTS, Http, Settings};
 use cluster::{BoxFuture, Instant};
-use node::Node;
 use node::report::answer::{Answer, TaskAction, TaskReport, Work};
 use node::report::events::{Event, Kind};
 use node::report::status::Status;
+use node::{Answers, Node};
 use serde::Serialize;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 /// How long readers share a snapshot.
@@ -154,7 +154,7 @@ impl Monitor {
 }
 
 impl Handler for Monitor {
-    fn handle(self: Arc<Self>, request: Request, _: Option<OwnedFd>, answers: mpsc::Sender<Answer>) -> BoxFuture<'static, ()> {
+    fn handle(self: Arc<Self>, request: Request, _: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let answer = match request {
                 Request::Status => Answer::Status(Box::new(self.snapshot().await.status.clone())),

@@ -11,11 +11,10 @@
 use super::table;
 use linux::socket::short_path;
 use nix::poll::{PollFd, PollFlags, poll};
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Outcome, bail};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
-use std::io;
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -121,7 +120,7 @@ fn report<T>(verb: &str, dir: &Path, result: rustix::io::Result<T>) -> Option<T>
 pub fn main() -> Outcome<()> {
     let mut args = std::env::args_os().skip(1).map(PathBuf::from);
     let (Some(dir), Some(socket)) = (args.next(), args.next()) else {
-        return Err(Failure::new("only pulsard starts this program"));
+        bail!("only pulsard starts this program");
     };
     Anchor { socket, dir }.run()
 }

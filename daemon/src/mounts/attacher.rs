@@ -6,7 +6,7 @@
 use super::table;
 use fuse::Detached;
 use linux::Device;
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Failure, Outcome, bail};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -19,14 +19,8 @@ pub const NAME: &str = "pulsar-attach";
 /// Dropping the result kills the process.
 pub(super) fn start(mount: Detached, dir: &Path, cover: Option<Device>) -> Outcome<Child> {
     let mut command = Command::new("/proc/self/exe");
-    command
-        .arg0(NAME)
-        .arg(dir)
-        .args(cover.map(|device| device.to_string()))
-        .stdin(mount.0)
-        .stdout(Stdio::null())
-        .kill_on_drop(true);
-    command.spawn().context(|| format!("cannot start {NAME}"))
+    command.arg0(NAME).arg(dir).args(cover.map(|device| device.to_string()));
+    command.stdin(mount.0).stdout(Stdio::null()).kill_on_drop(true).spawn().context(|| format!("cannot start {NAME}"))
 }
 
 /// The program `pulsar-attach DIRECTORY [DEVICE]`. Its standard input is the mount.
@@ -41,7 +35,7 @@ pub fn main() -> Outcome<()> {
     let mount = std::io::stdin().as_fd().try_clone_to_owned().context(what)?;
     let child = Detached(mount).wait(&dir).context(what)?;
     if table::mounted_at(&dir)?.map(|there| there.device) != cover {
-        return Err(Failure::new(format!("a user has changed the mounts on {} meanwhile", dir.display())));
+        bail!("a user has changed the mounts on {} meanwhile", dir.display());
     }
     if cover.is_some() { child.replace(&dir) } else { child.attach(&dir) }.context(what)?;
     child.announce();

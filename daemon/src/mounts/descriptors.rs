@@ -44,12 +44,8 @@ pub(crate) fn exec(program: &Path, fds: &Named) -> io::Error {
 
 /// Gives descriptors to systemd.
 pub(crate) fn store(fds: &Named) -> io::Result<()> {
-    fds.iter().try_for_each(|(name, fd)| {
-        sd_notify::notify_with_fds(
-            &[NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")],
-            &[fd.as_fd()],
-        )
-    })
+    let state = |name| [NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")];
+    fds.iter().try_for_each(|(name, fd)| sd_notify::notify_with_fds(&state(name), &[fd.as_fd()]))
 }
 
 /// Takes the descriptors that this process has inherited. Call this only once.

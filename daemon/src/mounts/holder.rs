@@ -257,10 +257,8 @@ pub fn main() -> io::Result<()> {
         && let Some((note, state_dir)) = Note::of(&holding.parcel).zip(args.next())
         && let Err(error) = note.leave(Path::new(&state_dir))
     {
-        let _ = writeln!(
-            std::io::stderr(),
-            "{NAME}: a crash of pulsard has lost data, and the state directory takes no note of it: {error}"
-        );
+        let what = "a crash of pulsard has lost data, and the state directory takes no note of it";
+        let _ = writeln!(std::io::stderr(), "{NAME}: {what}: {error}");
     }
     let _ = std::fs::remove_file(&path);
     match held {

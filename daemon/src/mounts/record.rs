@@ -72,19 +72,13 @@ impl Record {
     /// Reads the record. `None` if there is none, or if it is stale.
     pub(super) fn read(file: &Path) -> Option<Record> {
         let text = std::fs::read(file).ok()?;
-        match serde_json::from_slice::<Record>(&text) {
-            Ok(mut record) => {
-                // A mount in another namespace can have the same directory as one here.
-                let mut seen = BTreeSet::new();
-                record.mounts.sort_by_key(|mounted| mounted.device == ELSEWHERE);
-                record.mounts.retain(|mounted| seen.insert(mounted.dir.clone()));
-                Some(record).filter(|record| record.boot == boot_id())
-            }
-            Err(e) => {
-                tracing::warn!("{} is damaged ({e}): pulsard does not restore its mounts", file.display());
-                None
-            }
-        }
+        let damaged = |e: &_| tracing::warn!("{} is damaged ({e}): pulsard does not restore its mounts", file.display());
+        let mut record = serde_json::from_slice::<Record>(&text).inspect_err(damaged).ok()?;
+        // A mount in another namespace can have the same directory as one here.
+        let mut seen = BTreeSet::new();
+        record.mounts.sort_by_key(|mounted| mounted.device == ELSEWHERE);
+        record.mounts.retain(|mounted| seen.insert(mounted.dir.clone()));
+        Some(record).filter(|record| record.boot == boot_id())
     }
 }
 
@@ -129,10 +123,8 @@ impl Mounts {
         };
         let text = serde_json::to_vec_pretty(&record).unwrap_or_default();
         if let Err(e) = write_atomically(&self.file, &text, 0o600) {
-            tracing::warn!(
-                "cannot write {}: {e}; after a restart of pulsard, mount the file systems by hand",
-                self.file.display()
-            );
+            let file = self.file.display();
+            tracing::warn!("cannot write {file}: {e}; after a restart of pulsard, mount the file systems by hand");
         }
     }
 }

@@ -21,7 +21,7 @@ use fs::ops::Opens;
 use fuse::{Farewell, Ledger, OldTables, Passed, Paused, Remains};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use node::Notice;
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Failure, Outcome, bail};
 use serde::{Deserialize, Serialize};
 use services::Restarting;
 use services::shell::Paused as PausedClients;
@@ -145,7 +145,7 @@ async fn successor() -> Outcome<PathBuf> {
     let mut trial = tokio::process::Command::new(&program);
     let trial = trial.arg0("pulsard").arg(format!("--can-inherit={VERSION}")).output().await.context(what)?;
     if trial.stdout != b"true\n" {
-        return Err(Failure::new(format!("{} cannot take over mounts from this version", program.display())));
+        bail!("{} cannot take over mounts from this version", program.display());
     }
     Ok(program)
 }
@@ -253,7 +253,7 @@ impl Commands {
             all_paused.push(paused);
         }
         if before.is_none() || before != life() {
-            return Err(Failure::new("this node was cut off from its cluster; try again"));
+            bail!("this node was cut off from its cluster; try again");
         }
         let mut file = File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
         file.write_all(&postcard::to_extend(&saved, vec![VERSION]).context(what)?).context(what)?;

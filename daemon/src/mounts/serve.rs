@@ -7,7 +7,7 @@ use fs::FileSystem;
 use fuse::{EnableFlags, HiddenRoot, Ledger, MountHandle, Remains, ServeOptions};
 use linux::mounts::Mounted;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Failure, Outcome, bail};
 use node::report::events::Kind;
 use std::ops::Deref;
 use std::os::fd::{AsFd, OwnedFd};
@@ -34,13 +34,8 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn new(fuse: OwnedFd, is_detached: bool) -> Session {
         let ledger = Ledger::create().inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
-        Session {
-            fuse,
-            predecessor: None,
-            ledger: Arc::new(ledger.unwrap_or_default()),
-            holder: None,
-            hidden_root: is_detached.then(HiddenRoot::default),
-        }
+        let (ledger, hidden_root) = (Arc::new(ledger.unwrap_or_default()), is_detached.then(HiddenRoot::default));
+        Session { fuse, predecessor: None, ledger, holder: None, hidden_root }
     }
 }
 
@@ -85,7 +80,7 @@ impl Mounts {
         is_detached: bool,
     ) -> Outcome<()> {
         if self.node.is_leaving() {
-            return Err(Failure::new("this node is leaving its cluster: 'pulsar node remove NAME --cancel' keeps it"));
+            bail!("this node is leaving its cluster: 'pulsar node remove NAME --cancel' keeps it");
         }
         // An earlier mount in this place must not come back, unless this one fails.
         let before: Vec<Remembered> = self.state.lock().missing.extract_if(.., |missing| missing.dir == dir).collect();
@@ -106,7 +101,7 @@ impl Mounts {
         };
         // That may have taken long, and the user may have unmounted it meanwhile.
         if session.predecessor.is_none() && is_unmounted(&session.fuse) {
-            return Err(Failure::new(format!("{} was unmounted before {fs} could be reached", dir.display())));
+            bail!("{} was unmounted before {fs} could be reached", dir.display());
         }
         let (fs_id, opened) = self.node.filesystem(source.fs).await?;
         let serve = self.serve_options(self.node.sld().disk(fs_id), dir, &options, &session, pinned)?;

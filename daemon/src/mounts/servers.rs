@@ -14,9 +14,8 @@ impl Mounts {
         let name = fs.to_owned();
         let (id, fs) = self.node.filesystem(fs).await?;
         if !self.servers.lock().await.contains_key(&id) {
-            fs.require_root()
-                .await
-                .context(|| format!("cannot read the root directory of {name} ('pulsar fsck {name}' checks it)"))?;
+            let what = || format!("cannot read the root directory of {name} ('pulsar fsck {name}' checks it)");
+            fs.require_root().await.context(what)?;
         }
         let mut servers = self.servers.lock().await;
         if let Some(server) = servers.get(&id) {

@@ -47,9 +47,8 @@ async fn save_stores(node: &Node, mounted: &Remembered, handle: &Served) {
             // `sync` is quicker, because it sends many pages at once. It runs as a separate process, because the daemon could not
             // exit while one of its threads is blocked in that call.
             let mut sync = tokio::process::Command::new("sync");
-            let _ =
-                tokio::time::timeout(ENDING, sync.arg("-f").arg(&mounted.dir).stdin(Stdio::null()).kill_on_drop(true).status())
-                    .await;
+            sync.arg("-f").arg(&mounted.dir).stdin(Stdio::null()).kill_on_drop(true);
+            let _ = tokio::time::timeout(ENDING, sync.status()).await;
         }
         handle.fetch_stores().await;
     };

@@ -5,8 +5,9 @@
 
 use fuse::{Begun, Unmount};
 use linux::mounts::{self, Mounted};
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 /// The parsed options of a mount.
@@ -44,23 +45,15 @@ impl MountOptions {
 /// If this process is not root, or there is no /dev/fuse.
 pub fn check_possible() -> Outcome<()> {
     if !nix::unistd::geteuid().is_root() {
-        return Err(Failure::new("mounting needs root; try with sudo"));
+        bail!("mounting needs root; try with sudo");
     }
-    match std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") {
-        Ok(_) => Ok(()),
-        Err(e) => {
-            let hint = match e.kind() {
-                std::io::ErrorKind::NotFound => {
-                    "; load the kernel module with 'modprobe fuse' (a container needs --device /dev/fuse)"
-                }
-                std::io::ErrorKind::PermissionDenied => {
-                    "; this needs root (a container also needs --device /dev/fuse --cap-add SYS_ADMIN)"
-                }
-                _ => "",
-            };
-            Err(Failure::new(format!("cannot open /dev/fuse: {e}{hint}")))
-        }
-    }
+    let Err(e) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") else { return Ok(()) };
+    let hint = match e.kind() {
+        ErrorKind::NotFound => "; load the kernel module with 'modprobe fuse' (a container needs --device /dev/fuse)",
+        ErrorKind::PermissionDenied => "; this needs root (a container also needs --device /dev/fuse --cap-add SYS_ADMIN)",
+        _ => "",
+    };
+    Err(Failure::new(format!("cannot open /dev/fuse: {e}{hint}")))
 }
 
 /// Begins a mount in this process's namespace.

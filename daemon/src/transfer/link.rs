@@ -93,12 +93,8 @@ impl Address {
         };
         let mut words = ssh.unwrap_or_default().split_whitespace();
         let mut command = Command::new(words.next().unwrap_or("ssh"));
-        command
-            .args(words)
-            .args(SSH_OPTIONS)
-            .args(port.map(|port| format!("-p{port}")))
-            .arg("--")
-            .arg(login.replace(['[', ']'], ""));
+        command.args(words).args(SSH_OPTIONS).args(port.map(|port| format!("-p{port}")));
+        command.arg("--").arg(login.replace(['[', ']'], ""));
         command.args(["pulsar", "receive"]).args(options).arg(format!("'{}'", self.path.replace('\'', r"'\''")));
         command
     }
@@ -161,8 +157,7 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
     };
     match fed {
         Ok(fed) if status.success() => Ok((fed, Printed { output, warnings })),
-        Ok(_) => Err(Failure::new(said)),
-        Err(Failure { cause: Some(Cause::ReaderGone), .. }) => Err(Failure::new(said)),
+        Ok(_) | Err(Failure { cause: Some(Cause::ReaderGone), .. }) => Err(Failure::new(said)),
         // Either side can be the cause of the other's failure.
         Err(own) => Err(Failure::new(format!("{said} ({own})"))),
     }

@@ -25,13 +25,12 @@ use fs::transfer::record::{Path, Subject};
 use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::transfer::TransferReport;
-use node::{Node, name_at};
+use node::{Answers, Node, name_at};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// The beginning of the error of a stream whose reader has closed its end. The control socket carries only this sentence.
 pub(crate) const READER_GONE: &str = "the receiver has gone";
@@ -136,7 +135,7 @@ impl Meter {
         (step.1, step.2) = (done, total);
     }
 
-    async fn tell(&self, answers: &mpsc::Sender<Answer>) -> std::convert::Infallible {
+    async fn tell(&self, answers: &Answers) -> std::convert::Infallible {
         loop {
             tokio::time::sleep(TELL_EVERY).await;
             let (text, done, total) = self.0.lock().clone();
@@ -216,7 +215,7 @@ fn socket(fd: Option<OwnedFd>) -> Outcome<tokio::net::UnixStream> {
 
 impl Commands {
     /// Carries out an order, and reports its progress.
-    pub(crate) async fn transfer(&self, order: Order, fd: Option<OwnedFd>, answers: &mpsc::Sender<Answer>) -> Outcome<Answer> {
+    pub(crate) async fn transfer(&self, order: Order, fd: Option<OwnedFd>, answers: &Answers) -> Outcome<Answer> {
         let meter = Meter::default();
         tokio::select! {
             biased;

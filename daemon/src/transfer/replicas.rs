@@ -11,7 +11,7 @@ use crate::settings::Settings;
 use cluster::FsId;
 use cluster::config::{Config, Level, Origin, Replica, SnapshotCommand};
 use node::Node;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::events::Kind;
 use node::report::size::{duration, human};
 use node::report::status::node_name;
@@ -166,9 +166,7 @@ impl Commands {
         let has_consent = fs.consent(&settings, target, &replica).exists() || settings.allow.iter().any(|user| user == "root");
         if !is_reachable || !has_consent {
             let node = node_name(&self.node.config(), replica.node);
-            return Err(Failure::new(format!(
-                "{node} runs the replication to {target}; run it there, or repeat 'pulsar replicate add' here"
-            )));
+            bail!("{node} runs the replication to {target}; run it there, or repeat 'pulsar replicate add' here");
         }
         Ok(Runner { fs, target, address, replica, config: &self.config, urge, meter })
     }
@@ -178,9 +176,7 @@ impl Commands {
         let (runner, mut views) = (self.runner(fs, target, urge, meter)?, self.node.cluster().view());
         let result = tokio::select! {
             biased;
-            _ = views.wait_for(|view| !view.config.snapshots_of(fs.id).replicas.contains_key(target)) => {
-                return Err(Failure::new("somebody has removed the replication meanwhile"));
-            }
+            _ = views.wait_for(|view| !view.config.snapshots_of(fs.id).replicas.contains_key(target)) => bail!("somebody has removed the replication meanwhile"),
             result = Box::pin(runner.run()) => result,
         };
         let (name, before) = (&fs.name, &runner.replica);

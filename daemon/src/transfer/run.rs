@@ -8,7 +8,7 @@ use super::{Address, Meter, Opened};
 use cluster::config::{Origin, Replica, Run, Snapshot, SnapshotCommand, Snapshots};
 use cluster::ids::hex;
 use fs::transfer::Scope;
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Failure, Outcome, bail};
 use node::report::transfer::{SnapshotId, TargetReport};
 use std::path::Path;
 use std::time::Duration;
@@ -128,7 +128,7 @@ impl Runner<'_> {
     async fn require_room(&self) -> Outcome<()> {
         let usage = self.fs.fs.disk().usage().await.context(|| "the free space is unknown".into())?;
         if !usage.is_partial && usage.free < FREE_MIN.0.min(usage.blocks / FREE_MIN.1) {
-            return Err(Failure::new("the source is full; remove its newest files, and then run 'pulsar replicate run'"));
+            bail!("the source is full; remove its newest files, and then run 'pulsar replicate run'");
         }
         Ok(())
     }

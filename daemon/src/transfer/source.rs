@@ -5,7 +5,7 @@ use cluster::config::{Origin, Snapshot};
 use fs::transfer::record::{Path, Subject, Version};
 use fs::transfer::{Difference, Scope};
 use fs::{FileKind, FsError};
-use node::failure::{Cause, Context, Failure, Outcome};
+use node::failure::{Cause, Context, Failure, Outcome, bail};
 use node::in_full;
 use node::report::names::show_path;
 use node::report::size::human;
@@ -112,16 +112,14 @@ impl Opened {
     pub(super) async fn locate(&self, snapshot: &str, path: &Path) -> Outcome<Scope> {
         let (shown, fs) = (show_path(&path.0), &self.name);
         let Some(then) = self.kind(Some(&self.named(snapshot)?), path).await? else {
-            return Err(Failure::new(format!(
-                "{fs}@{snapshot} has no {shown}; 'pulsar snapshot diff {fs} {snapshot}' lists the changes"
-            )));
+            bail!("{fs}@{snapshot} has no {shown}; 'pulsar snapshot diff {fs} {snapshot}' lists the changes");
         };
         let stays_directory = then == FileKind::Directory && self.kind(None, path).await? == Some(then);
         let Some((dir, name)) = path.split().filter(|_| !stays_directory) else {
             return Ok(Scope { dir: path.clone(), only: None });
         };
         if self.kind(None, &dir).await? != Some(FileKind::Directory) {
-            return Err(Failure::new(format!("the directory {} is gone; restore that, or create it first", show_path(&dir.0))));
+            bail!("the directory {} is gone; restore that, or create it first", show_path(&dir.0));
         }
         Ok(Scope { dir, only: Some(name) })
     }
@@ -135,7 +133,7 @@ impl Opened {
             && dir != "/"
         {
             let (name, whole) = (&title.name, "or '--dir /' for the whole file system");
-            return Err(Failure::new(format!("{name} has arrived in the directory {dir}; add '--dir {dir}', {whole}")));
+            bail!("{name} has arrived in the directory {dir}; add '--dir {dir}', {whole}");
         }
         Ok(Stream { from, to, scope: scope.unwrap_or_default(), position })
     }

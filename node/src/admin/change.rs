@@ -2,9 +2,9 @@
 //! will move and what is at risk, and a refused command changes nothing.
 
 use super::consequences::{Copy, consequences, reverted, size};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Failure, Outcome, bail};
 use crate::losses::loss_now;
-use crate::node::{Node, in_full, propose};
+use crate::node::{Answers, Node, in_full};
 use crate::questions::NodeFacts;
 use crate::report::answer::Answer;
 use crate::report::losses::Cause;
@@ -15,7 +15,6 @@ use cluster::{DiskId, MirrorId, NodeId, VecSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// The interval between progress reports.
 const LOOK: Duration = Duration::from_secs(1);
@@ -57,12 +56,7 @@ impl Node {
     ///
     /// # Errors
     /// If the cluster refuses the command, or has no room to carry it out.
-    pub async fn change(
-        self: &Arc<Self>,
-        command: Command,
-        how: How,
-        answers: &mpsc::Sender<Answer>,
-    ) -> Outcome<Option<VecSet<MirrorId>>> {
+    pub async fn change(self: &Arc<Self>, command: Command, how: How, answers: &Answers) -> Outcome<Option<VecSet<MirrorId>>> {
         let before = self.config();
         let Preview { after, mirrors } = planner::preview(&before, &command).map_err(Failure::new)?;
         for text in consequences(&before, &after) {
@@ -73,7 +67,7 @@ impl Node {
         }
         let (node, reverted) = (self.clone(), reverted(&before, &after));
         in_full(async move {
-            propose(&**node.cluster(), command).await?;
+            node.propose(command).await?;
             for fs in reverted.keys() {
                 node.add_loss(loss_now(&node, Cause::Accepted, fs, &[]));
             }
@@ -92,7 +86,7 @@ impl Node {
     ) -> Outcome<()> {
         loop {
             let config = self.config();
-            match propose(&*self.cluster, plan(&config)?).await {
+            match self.propose(plan(&config)?).await {
                 Err(_) if is_done(&self.config()) => return Ok(()),
                 Err(_) if *self.config() != *config => {}
                 decided => return decided.map(drop),
@@ -105,7 +99,7 @@ impl Node {
         &self,
         drainee: Drainee,
         what: &str,
-        answers: &mpsc::Sender<Answer>,
+        answers: &Answers,
         is_wanted: impl Fn(&Config) -> bool,
         is_done: impl Fn(&Config) -> bool,
     ) -> Outcome<()> {
@@ -116,17 +110,17 @@ impl Node {
         let mirrors = config.mirrors.keys().copied().filter(|id| is_on_it(&config, id)).collect();
         self.follow(&mirrors, answers, |config| !is_wanted(config) || is_done(config) || is_stuck(config)).await;
         match self.config() {
-            config if !is_wanted(&config) => Err(Failure::new(format!("another command has ended {what}; see 'pulsar status'"))),
-            config if is_stuck(&config) => Err(Failure::new(format!(
-                "{what} waits, because no other node has room for its last copies; add a node or a disk"
-            ))),
+            config if !is_wanted(&config) => bail!("another command has ended {what}; see 'pulsar status'"),
+            config if is_stuck(&config) => {
+                bail!("{what} waits, because no other node has room for its last copies; add a node or a disk")
+            }
             _ => Ok(()),
         }
     }
 
     /// Reports the progress until the planner can do nothing more for these mirrors, and `is_done` holds. If the client
     /// disconnects, the cluster continues.
-    pub async fn follow(&self, mirrors: &VecSet<MirrorId>, answers: &mpsc::Sender<Answer>, is_done: impl Fn(&Config) -> bool) {
+    pub async fn follow(&self, mirrors: &VecSet<MirrorId>, answers: &Answers, is_done: impl Fn(&Config) -> bool) {
         let (mut views, mut known) = (self.cluster.view(), None::<(Arc<Config>, Config)>);
         let (mut all, mut done) = (BTreeMap::<Copy, u64>::new(), 0);
         while !answers.is_closed() {
@@ -158,11 +152,10 @@ impl Node {
 
     pub(crate) async fn require_unmounted(&self, name: &str) -> Outcome<()> {
         let mounted = self.mounted(|_, fs| fs == name).await?;
-        if mounted.is_empty() {
-            Ok(())
-        } else {
-            Err(Failure::new(format!("{name} is in use: unmount {} first", mounted.join(", "))))
+        if !mounted.is_empty() {
+            bail!("{name} is in use: unmount {} first", mounted.join(", "));
         }
+        Ok(())
     }
 
     /// The mounts of all nodes that answer, this node's first.

@@ -57,11 +57,8 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
         }
     }
     let each = |sizes: &VecMap<NodeId, u64>| {
-        sizes
-            .iter()
-            .map(|(node, size)| format!("{} ({} of space)", node_name(after, *node), human(*size)))
-            .collect::<Vec<_>>()
-            .join(", ")
+        let one = |(node, size): (&NodeId, &u64)| format!("{} ({} of space)", node_name(after, *node), human(*size));
+        Vec::from_iter(sizes.iter().map(one)).join(", ")
     };
     let gone = before.filesystems.iter().filter(|(id, _)| !after.filesystems.contains_key(id));
     lines.extend(gone.map(|(_, fs)| format!("all data in file system {} is lost", fs.name)));
@@ -85,19 +82,15 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
         let minutes = |rate: u64| Duration::from_secs(made.values().sum::<u64>().div_ceil(60 * rate) * 60);
         let [fast, slow] = RATES.map(|rate| humantime::format_duration(minutes(rate)).to_string());
         let time = if fast == slow { format!("up to {slow}") } else { format!("{fast} to {slow}") };
-        lines.push(format!(
-            "the cluster makes new copies on {}; this takes {time}, and less where that space is unused",
-            each(&made)
-        ));
+        let nodes = each(&made);
+        lines.push(format!("the cluster makes new copies on {nodes}; this takes {time}, and less where that space is unused"));
     }
     lines.extend(lacking.iter().map(|(fs, size)| {
         format!("file system {fs}: {} of its space lacks a copy until the cluster has room; add a node or a disk", human(*size))
     }));
     if !single.is_empty() {
-        lines.push(format!(
-            "until then, these nodes have the only current copy of some data; keep them running: {}",
-            each(&single)
-        ));
+        let nodes = each(&single);
+        lines.push(format!("until then, these nodes have the only current copy of some data; keep them running: {nodes}"));
     }
     lines
 }

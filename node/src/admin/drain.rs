@@ -2,18 +2,17 @@
 
 use super::change::{How, find_node};
 use crate::failure::Outcome;
-use crate::node::Node;
-use crate::report::answer::{Answer, DrainTarget};
+use crate::node::{Answers, Node};
+use crate::report::answer::DrainTarget;
 use crate::report::events::Kind;
 use crate::report::status::node_name;
 use cluster::config::{Command, Drainee, Level, PoolCommand};
 use cluster::{Config, DiskId};
 use std::sync::Arc;
-use tokio::sync::mpsc;
 
 impl Node {
     /// Empties a node or a disk that stays in the cluster, or ends that.
-    pub async fn drain(self: &Arc<Self>, target: &DrainTarget, how: How, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
+    pub async fn drain(self: &Arc<Self>, target: &DrainTarget, how: How, answers: &Answers) -> Outcome<String> {
         self.require(Level::SHRINKING).await?;
         let config = self.config();
         let (drainee, kind, name) = match target {

@@ -2,15 +2,14 @@
 
 use super::change::How;
 use super::consequences::consequences;
-use crate::failure::{Failure, Outcome};
-use crate::node::{Node, find_fs, in_full, propose};
+use crate::failure::{Failure, Outcome, bail};
+use crate::node::{Answers, Node, find_fs, in_full};
 use crate::report::answer::{Answer, FsSetting, TaskAction};
 use crate::report::size::human;
 use crate::report::status::node_name;
 use cluster::config::{Applied, Command, Config, DiskInfo, Level, MemberState, PoolCommand};
 use cluster::{BLOCK_SIZE, DiskId, FsId, planner};
 use std::sync::Arc;
-use tokio::sync::mpsc;
 
 /// The pool rounds limits up to a multiple of this.
 const REGION_BYTES: u64 = cluster::ids::REGION_BLOCKS as u64 * BLOCK_SIZE as u64;
@@ -33,19 +32,13 @@ impl Node {
     pub async fn balance(&self, action: TaskAction) -> Outcome<()> {
         self.require(Level::POOL).await?;
         if action != TaskAction::Status {
-            propose(&**self.cluster(), Command::Pool(PoolCommand::StopBalance(action == TaskAction::Stop))).await?;
+            self.propose(Command::Pool(PoolCommand::StopBalance(action == TaskAction::Stop))).await?;
         }
         Ok(())
     }
 
     /// Changes a property of a file system, and waits for the copies that this moves.
-    pub async fn fs_set(
-        self: &Arc<Self>,
-        name: &str,
-        setting: FsSetting,
-        dry_run: bool,
-        answers: &mpsc::Sender<Answer>,
-    ) -> Outcome<String> {
+    pub async fn fs_set(self: &Arc<Self>, name: &str, setting: FsSetting, dry_run: bool, answers: &Answers) -> Outcome<String> {
         self.require(Level::POOL).await?;
         let fs = find_fs(&self.config(), name)?;
         if let FsSetting::Limit(Some(bytes)) = setting
@@ -63,15 +56,11 @@ impl Node {
         let (command, done) = match setting {
             FsSetting::Copies(1) => (PoolCommand::SetCopies(fs, 1), "has only one copy of every block".into()),
             FsSetting::Copies(copies) => (PoolCommand::SetCopies(fs, copies), format!("has {copies} copies of every block")),
-            FsSetting::Limit(bytes) => (
-                PoolCommand::SetLimit(fs, bytes.map(|bytes| bytes.div_ceil(BLOCK_SIZE as u64))),
-                bytes.map_or_else(
-                    || "can use the whole pool".into(),
-                    |bytes| {
-                        format!("can use up to {} of the pool", human(bytes.div_ceil(REGION_BYTES).saturating_mul(REGION_BYTES)))
-                    },
-                ),
-            ),
+            FsSetting::Limit(None) => (PoolCommand::SetLimit(fs, None), "can use the whole pool".into()),
+            FsSetting::Limit(Some(bytes)) => {
+                let size = human(bytes.div_ceil(REGION_BYTES).saturating_mul(REGION_BYTES));
+                (PoolCommand::SetLimit(fs, Some(bytes.div_ceil(BLOCK_SIZE as u64))), format!("can use up to {size} of the pool"))
+            }
             FsSetting::Spread(key) => {
                 self.require(Level::PLANNER).await?;
                 let done = key.as_ref().map_or("keeps its copies on different nodes".into(), |key| {
@@ -120,7 +109,7 @@ impl Node {
                 if !is_met(&node.config()) {
                     node.carry_out(plan, is_met).await?;
                 }
-                propose(&**node.cluster(), command).await.map(drop)
+                node.propose(command).await.map(drop)
             })
             .await?;
         }
@@ -132,7 +121,7 @@ impl Node {
     }
 
     /// Deletes a file system that no node has mounted.
-    pub async fn fs_delete(self: &Arc<Self>, name: &str, how: How, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
+    pub async fn fs_delete(self: &Arc<Self>, name: &str, how: How, answers: &Answers) -> Outcome<String> {
         self.until_member().await?;
         let fs = find_fs(&self.config(), name)?;
         self.require_unmounted(name).await?;
@@ -145,22 +134,16 @@ impl Node {
     /// Refuses a growth after which the configuration no longer fits on the disks.
     async fn require_room_for(&self, name: &str, before: &Config, after: &Config) -> Outcome<()> {
         if self.has_room_for(before).await && !self.has_room_for(after).await {
-            return Err(Failure::new(format!(
+            bail!(
                 "{name} cannot grow: it would have so many parts that the disks have no room for a copy of the configuration, which \
                  'pulsar salvage' needs. Grow by more at a time"
-            )));
+            );
         }
         Ok(())
     }
 
     /// Grows a file system while it is in use.
-    pub async fn fs_grow(
-        self: &Arc<Self>,
-        name: &str,
-        size: Option<u64>,
-        dry_run: bool,
-        answers: &mpsc::Sender<Answer>,
-    ) -> Outcome<String> {
+    pub async fn fs_grow(self: &Arc<Self>, name: &str, size: Option<u64>, dry_run: bool, answers: &Answers) -> Outcome<String> {
         self.until_member().await?;
         let before = self.config();
         let fs = find_fs(&before, name)?;
@@ -182,9 +165,7 @@ impl Node {
             let (node, old_size) = (self.clone(), before.size_of(fs));
             in_full(async move { node.carry_out(plan, |config| config.size_of(fs) != old_size).await }).await?;
         }
-        let shown = |config: &Config| {
-            human(config.mirrors.values().filter(|mirror| mirror.fs == fs).map(super::consequences::size).sum())
-        };
+        let shown = |config: &Config| human(config.size_of(fs) * BLOCK_SIZE as u64);
         let has = if dry_run { "would grow" } else { "has grown" };
         Ok(format!("file system {name} {has} from {} to {}", shown(&before), shown(&after)))
     }

@@ -1,7 +1,7 @@
 //! Join tokens: creating, listing and revoking them.
 
-use crate::failure::{Failure, Outcome};
-use crate::node::{Node, propose};
+use crate::failure::{Outcome, bail};
+use crate::node::Node;
 use crate::report::answer::JoinTokenStatus;
 use cluster::config::{Command, Config, JoinTokenInfo};
 use cluster::ids::hex;
@@ -21,7 +21,7 @@ fn meant(config: &Config, token: Option<&str>) -> Outcome<Vec<[u8; 32]>> {
     let is_meant = |hash: &&[u8; 32]| whole.map_or_else(|| id(hash).eq_ignore_ascii_case(text), |whole| **hash == whole);
     let found: Vec<[u8; 32]> = config.tokens.keys().filter(is_meant).copied().collect();
     if found.is_empty() {
-        return Err(Failure::new("there is no such token; 'pulsar token list' shows the valid ones"));
+        bail!("there is no such token; 'pulsar token list' shows the valid ones");
     }
     Ok(found)
 }
@@ -59,7 +59,7 @@ impl Node {
         // This removes invalid tokens as well, because a node with a slower clock may still accept an expired one.
         let hashes = meant(&config, token)?;
         for hash in &hashes {
-            propose(&**self.cluster(), Command::TokenRemove { hash: *hash }).await?;
+            self.propose(Command::TokenRemove { hash: *hash }).await?;
         }
         Ok(match (token, &hashes[..]) {
             (Some(_), [named]) => format!("token {} is revoked", id(named)),

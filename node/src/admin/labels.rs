@@ -2,23 +2,16 @@
 
 use super::change::{How, find_node};
 use crate::failure::{Failure, Outcome};
-use crate::node::Node;
-use crate::report::answer::Answer;
+use crate::node::{Answers, Node};
 use cluster::config::{Applied, Command, Level, PoolCommand};
 use std::sync::Arc;
-use tokio::sync::mpsc;
 
 impl Node {
     /// Sets some labels of a node, or removes those without a value. Copies then move by themselves. Returns all its labels.
     ///
     /// # Errors
     /// If there is no such node, or a label is no valid name. Nothing has changed then.
-    pub async fn label(
-        self: &Arc<Self>,
-        name: &str,
-        labels: &[(String, Option<String>)],
-        answers: &mpsc::Sender<Answer>,
-    ) -> Outcome<String> {
+    pub async fn label(self: &Arc<Self>, name: &str, labels: &[(String, Option<String>)], answers: &Answers) -> Outcome<String> {
         self.require(Level::PLANNER).await?;
         let before = self.config();
         let ((node, info), mut after) = (find_node(&before, name)?, (*before).clone());

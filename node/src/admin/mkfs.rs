@@ -1,7 +1,7 @@
 //! Creates a file system.
 
-use crate::failure::{Context, Failure, Outcome};
-use crate::node::{Node, propose, time};
+use crate::failure::{Context, Failure, Outcome, bail};
+use crate::node::{Node, time};
 use crate::report::size::human;
 use cluster::config::{Command, Level, Sizing};
 use cluster::planner::{self, NewFs};
@@ -29,12 +29,13 @@ impl Node {
             Space::Pooled(size) | Space::Reserved(size) => Sizing::Reserved(blocks(size)),
             Space::WithSpare => {
                 planner::creation(&self.config(), &new).map_err(Failure::new)?;
-                Sizing::Reserved(Some(self.config().size_with_spare(&new).ok_or_else(|| {
-                    Failure::new(format!(
-                        "--spare with {copies} copies needs disks with free space on {} running nodes, so that one of them can be lost",
-                        u32::from(copies) + 1
-                    ))
-                })?))
+                let Some(size) = self.config().size_with_spare(&new) else {
+                    let nodes = u32::from(copies) + 1;
+                    bail!(
+                        "--spare with {copies} copies needs disks with free space on {nodes} running nodes, so that one of them can be lost"
+                    );
+                };
+                Sizing::Reserved(Some(size))
             }
         };
         let made = |config: &Config| config.filesystems.iter().find(|(_, fs)| fs.uuid == new.uuid).map(|(id, _)| *id);
@@ -50,14 +51,11 @@ impl Node {
             None => self.create(name, copies, space, spread).await?,
         };
         let config = self.config();
-        let info = config
-            .filesystems
-            .get(&id)
-            .ok_or_else(|| Failure::new(format!("this node does not know file system {name} yet; try again")))?;
+        let Some(info) = config.filesystems.get(&id) else { bail!("this node does not know file system {name} yet; try again") };
         let (hash_key, now) = (self.host.random(), time(self.host.wall_ns()));
         let params = FormatParams { uuid: info.uuid, hash_key, label: name.into(), uid: 0, gid: 0, mode: 0o755, now };
         FileSystem::format(&self.sld().disk(id), &params).await.context(|| format!("cannot create file system {name}"))?;
-        propose(&**self.cluster(), Command::FsFormatted { fs: id }).await?;
+        self.propose(Command::FsFormatted { fs: id }).await?;
         let size = human((config.size_of(id) + config.room_for(id)) * BLOCK_SIZE as u64);
         let size = if config.limit_of(id).is_some() { format!("up to {size} from the pool") } else { format!("{size} reserved") };
         let copies = if info.copies == 1 { "1 copy".into() } else { format!("{} copies", info.copies) };

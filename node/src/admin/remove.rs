@@ -1,32 +1,25 @@
 //! `node remove`, `disk remove` and `disk adopt`.
 
 use super::change::{How, find_node};
-use crate::failure::{Failure, Outcome};
-use crate::node::Node;
-use crate::report::answer::Answer;
+use crate::failure::{Outcome, bail};
+use crate::node::{Answers, Node};
 use cluster::config::{Command, Config, Drainee};
 use cluster::{DiskId, MirrorId, VecSet};
 use std::sync::Arc;
-use tokio::sync::mpsc;
 
 impl Node {
     /// Makes the disk of another node this one's. [`Node::add_device`] must follow. Returns the mirrors whose copies change.
     ///
     /// # Errors
     /// If the other node still uses it.
-    pub async fn adopt(
-        self: &Arc<Self>,
-        disk: DiskId,
-        uuid: [u8; 16],
-        answers: &mpsc::Sender<Answer>,
-    ) -> Outcome<VecSet<MirrorId>> {
+    pub async fn adopt(self: &Arc<Self>, disk: DiskId, uuid: [u8; 16], answers: &Answers) -> Outcome<VecSet<MirrorId>> {
         self.expect_disk(uuid);
         let adopted = self.change(Command::DiskAdopt { disk, node: self.cluster.local() }, How::default(), answers).await;
         adopted.map(Option::unwrap_or_default).inspect_err(|_| self.disown(&uuid))
     }
 
     /// Removes a node. One that is up first gives its copies to the others.
-    pub async fn node_remove(self: &Arc<Self>, name: &str, how: How, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
+    pub async fn node_remove(self: &Arc<Self>, name: &str, how: How, answers: &Answers) -> Outcome<String> {
         self.until_member().await?;
         let config = self.config();
         let (id, info) = find_node(&config, name)?;
@@ -43,7 +36,7 @@ impl Node {
         }
         let mounted = self.mounted(|node, _| node == name).await?;
         if !mounted.is_empty() {
-            return Err(Failure::new(format!("{name} has file systems mounted: unmount {} first", mounted.join(", "))));
+            bail!("{name} has file systems mounted: unmount {} first", mounted.join(", "));
         }
         if self.change(Command::NodeLeave { node: id, leave: true }, how, answers).await?.is_none() {
             return Ok("nothing was changed".into());
@@ -57,7 +50,7 @@ impl Node {
     }
 
     /// Moves all copies off a disk, and removes it.
-    pub async fn disk_remove(self: &Arc<Self>, disk: DiskId, how: How, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
+    pub async fn disk_remove(self: &Arc<Self>, disk: DiskId, how: How, answers: &Answers) -> Outcome<String> {
         self.until_member().await?;
         if self.change(Command::DiskLeave { disk, leave: !how.cancel }, how, answers).await?.is_none() {
             return Ok("nothing was changed".into());

@@ -31,14 +31,9 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
     if let more @ 1.. = found.damage + found.unnamed - lines.len() as u64 {
         lines.push(format!("{name}: and {more} more"));
     }
-    lines.push(format!(
-        "{name}: {} directories, {} files, {} names; {} of {} in use",
-        found.directories,
-        found.files,
-        found.names,
-        human(found.blocks_used * BLOCK_SIZE as u64),
-        human(found.blocks * BLOCK_SIZE as u64)
-    ));
+    let [used, size] = [found.blocks_used, found.blocks].map(|blocks| human(blocks * BLOCK_SIZE as u64));
+    let Report { directories, files, names, .. } = found;
+    lines.push(format!("{name}: {directories} directories, {files} files, {names} names; {used} of {size} in use"));
     if found.unnamed > 0 {
         lines.push(format!("{name}: {} files and directories have no name; 'pulsar fsck {name} --repair' restores it, or moves them to lost+found", found.unnamed));
     }

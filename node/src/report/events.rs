@@ -119,26 +119,21 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
         }
     }
     for (id, node) in &config.nodes {
-        match was.nodes.get(id) {
+        let old = was.nodes.get(id);
+        match old {
             None => say(Kind::NodeJoined, false, format!("node {} ({}) joined", node.name, node.addr)),
             Some(old) if old.up && !node.up => say(Kind::NodeDown, true, format!("node {} is down", node.name)),
-            Some(old) if node.up && (!old.up || old.incarnation != node.incarnation) => {
-                say(Kind::NodeUp, false, format!("node {} is up (incarnation {})", node.name, node.incarnation.0));
-            }
             Some(_) => {}
         }
-        if node.up && !was.nodes.contains_key(id) {
+        if node.up && old.is_none_or(|old| !old.up || old.incarnation != node.incarnation) {
             say(Kind::NodeUp, false, format!("node {} is up (incarnation {})", node.name, node.incarnation.0));
         }
     }
     for (id, disk) in &config.disks {
         let place = format!("disk {id} on node {}", node_name(config, disk.node));
+        let size = super::size::human(disk.blocks * cluster::BLOCK_SIZE as u64);
         match was.disks.get(id) {
-            None => say(
-                Kind::DiskAdded,
-                false,
-                format!("{place} was added, {}", crate::report::size::human(disk.blocks * cluster::BLOCK_SIZE as u64)),
-            ),
+            None => say(Kind::DiskAdded, false, format!("{place} was added, {size}")),
             Some(old) if old.health == disk.health => {}
             Some(_) => match disk.health {
                 DiskHealth::Failed => say(Kind::DiskFault, true, format!("{place} failed")),
@@ -173,17 +168,14 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             [id] => (format!("copy of mirror {id} on disk {disk} ({node})"), "is", "has"),
             _ => (format!("{} copies on disk {disk} ({node})", mirrors.len()), "are", "have"),
         };
-        match state {
-            MemberState::InSync => say(Kind::CopyInSync, false, format!("{copy} {is} in sync")),
-            MemberState::Stale { since } => {
-                say(Kind::CopyStale, true, format!("{copy} {has} been out of date since epoch {}", since.0))
+        let (kind, text) = match state {
+            MemberState::InSync => (Kind::CopyInSync, format!("{is} in sync")),
+            MemberState::Stale { since } => (Kind::CopyStale, format!("{has} been out of date since epoch {}", since.0)),
+            MemberState::Syncing { since } => {
+                (Kind::CopySyncing, format!("{is} being brought up to date with all changes since epoch {}", since.0))
             }
-            MemberState::Syncing { since } => say(
-                Kind::CopySyncing,
-                false,
-                format!("{copy} {is} being brought up to date with all changes since epoch {}", since.0),
-            ),
-        }
+        };
+        say(kind, kind == Kind::CopyStale, format!("{copy} {text}"));
     }
     if config.epoch != was.epoch {
         say(Kind::Epoch, false, format!("epoch {}: {}", config.epoch.0, who(new)));
@@ -247,16 +239,14 @@ impl EventLog {
         } else {
             tracing::info!(?kind, "{text}");
         }
-        let seq = {
-            let mut state = self.state.lock();
-            let (seq, epoch) = (state.next, state.epoch);
-            state.next += 1;
-            if state.events.len() == Self::KEPT {
-                state.events.pop_front();
-            }
-            state.events.push_back(Event { seq, time_ms, epoch, kind, bad, text, service });
-            seq
-        };
+        let mut state = self.state.lock();
+        let (seq, epoch) = (state.next, state.epoch);
+        state.next += 1;
+        if state.events.len() == Self::KEPT {
+            state.events.pop_front();
+        }
+        state.events.push_back(Event { seq, time_ms, epoch, kind, bad, text, service });
+        drop(state);
         self.newest.send_replace(seq);
     }
 

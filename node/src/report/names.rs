@@ -1,7 +1,5 @@
 //! Makes the names that users have chosen safe to print.
 
-use std::fmt::Write;
-
 /// Makes a path printable, since it may hold any byte. Unprintable ones are escaped, so that no file name can look like another
 /// event.
 #[must_use]
@@ -15,15 +13,9 @@ pub fn show_name(name: &[u8]) -> String {
     let mut shown = String::new();
     for chunk in name.utf8_chunks() {
         for c in chunk.valid().chars() {
-            if c.is_control() || c == '\\' {
-                let _ = write!(shown, "{}", c.escape_default());
-            } else {
-                shown.push(c);
-            }
+            if c.is_control() || c == '\\' { shown.extend(c.escape_default()) } else { shown.push(c) }
         }
-        for byte in chunk.invalid() {
-            let _ = write!(shown, "\\x{byte:02x}");
-        }
+        shown.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
     }
     shown
 }

@@ -21,8 +21,8 @@ pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, SnapshotSummary};
 
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
-use cluster::config::{Config, Member, MemberState, MirrorInfo};
-use cluster::{Layer, MirrorId, NodeId, VecMap, VecSet, View};
+use cluster::config::{Config, MemberState, MirrorInfo};
+use cluster::{Layer, NodeId, VecMap, VecSet, View};
 use consensus::raft::Quorum;
 use lists::{disks, filesystems, mirrors, nodes};
 use mirror::DiskErrors;
@@ -379,12 +379,9 @@ impl Status {
     /// The worst of the answers and the problems.
     #[must_use]
     pub fn worst(&self) -> Level {
-        [self.data_safe.level, self.can_lose_node.level, self.writes_accepted.level]
-            .into_iter()
-            .chain(self.can_lose_domain.values().map(|answer| answer.level))
-            .chain(self.problems.iter().map(|p| p.level))
-            .max()
-            .unwrap_or(Level::Ok)
+        let answers =
+            [&self.data_safe, &self.can_lose_node, &self.writes_accepted].into_iter().chain(self.can_lose_domain.values());
+        answers.map(|answer| answer.level).chain(self.problems.iter().map(|problem| problem.level)).fold(Level::Ok, Level::max)
     }
 }
 
@@ -419,19 +416,10 @@ pub fn node_name(config: &Config, node: NodeId) -> String {
     config.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone())
 }
 
-/// Whether a copy can be reached: its node is up and its disk has not failed.
-fn reachable(config: &Config, member: &Member) -> bool {
-    config.serves(member.disk)
-}
-
 /// Nodes with a reachable in-sync copy of a mirror.
 fn good_nodes(config: &Config, mirror: &MirrorInfo) -> VecSet<NodeId> {
-    mirror
-        .members
-        .iter()
-        .filter(|m| m.state == MemberState::InSync && reachable(config, m))
-        .filter_map(|m| config.node_of(m.disk))
-        .collect()
+    let good = mirror.members.iter().filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
+    good.filter_map(|copy| config.node_of(copy.disk)).collect()
 }
 
 fn answer(level: Level, text: impl Into<String>) -> Answer {
@@ -449,17 +437,12 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     let current = view.member && facts.lease_valid;
     let up = config.up();
     let voters: VecSet<NodeId> = config.nodes.iter().filter(|(_, n)| n.voter).map(|(id, _)| *id).collect();
-    let lost: Vec<MirrorId> =
-        config.mirrors.iter().filter(|(_, m)| good_nodes(config, m).is_empty()).map(|(id, _)| *id).collect();
-    let thin: Vec<MirrorId> = config
-        .mirrors
-        .iter()
-        .filter(|(_, m)| {
-            let good = good_nodes(config, m).len();
-            good > 0 && good < wanted_copies(config, m)
-        })
-        .map(|(id, _)| *id)
-        .collect();
+    let mirrors_that =
+        |is: &dyn Fn(&MirrorInfo) -> bool| Vec::from_iter(config.mirrors.iter().filter(|(_, m)| is(m)).map(|(id, _)| *id));
+    let lost = mirrors_that(&|mirror| good_nodes(config, mirror).is_empty());
+    let thin = mirrors_that(&|mirror| (1..wanted_copies(config, mirror)).contains(&good_nodes(config, mirror).len()));
+    let unhealable = facts.unhealable.as_ref().filter(|_| current && !config.mirrors.is_empty());
+    let keys = config.placement.spreads.values().filter(|_| current);
 
     let mut status = Status {
         schema_version: SCHEMA_VERSION,
@@ -469,18 +452,8 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         data_safe: data_safe(config, &lost, &thin),
         can_lose_node: can_lose_node(config, &up, &facts.quorums, &voters, &lost),
         writes_accepted: writes_accepted(view, &lost, facts),
-        can_heal_node: facts
-            .unhealable
-            .as_ref()
-            .filter(|_| current && !config.mirrors.is_empty())
-            .map(|nodes| can_heal_node(config, nodes)),
-        can_lose_domain: config
-            .placement
-            .spreads
-            .values()
-            .filter(|_| current)
-            .map(|key| (key.clone(), can_lose_domain(config, key, &facts.quorums)))
-            .collect(),
+        can_heal_node: unhealable.map(|nodes| can_heal_node(config, nodes)),
+        can_lose_domain: keys.map(|key| (key.clone(), can_lose_domain(config, key, &facts.quorums))).collect(),
         problems: Vec::new(),
         epoch: config.epoch.0,
         recovered: view.recovered,

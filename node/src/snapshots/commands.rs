@@ -1,8 +1,8 @@
 //! `pulsar snapshot create`, `list`, `delete` and `schedule`.
 
 use super::schedule::{self, name_at};
-use crate::failure::{Context, Failure, Outcome};
-use crate::node::{Node, tell};
+use crate::failure::{Context, Failure, Outcome, bail};
+use crate::node::{Answers, Node, tell};
 use crate::report::answer::Answer;
 use crate::report::size::human;
 use crate::report::snapshots::{SnapshotList, SnapshotOrder, SnapshotStatus, select};
@@ -10,7 +10,6 @@ use crate::report::status::{BLOCK, SCHEMA_VERSION};
 use cluster::config::{Level, Origin, Schedule, Snapshot, SnapshotCommand};
 use cluster::ids::hex;
 use std::sync::Arc;
-use tokio::sync::mpsc;
 
 /// The other places are for snapshots by hand, and for replications.
 const SCHEDULED_MAX: u32 = 200;
@@ -20,16 +19,11 @@ impl Node {
     ///
     /// # Errors
     /// What is wrong with the order, or why the cluster cannot carry it out.
-    pub async fn order_snapshots(
-        self: &Arc<Self>,
-        fs: &str,
-        order: SnapshotOrder,
-        answers: &mpsc::Sender<Answer>,
-    ) -> Outcome<Answer> {
+    pub async fn order_snapshots(self: &Arc<Self>, fs: &str, order: SnapshotOrder, answers: &Answers) -> Outcome<Answer> {
         self.unless_out(fs, answers, Box::pin(self.follow_order(fs, order, answers))).await
     }
 
-    async fn follow_order(self: &Arc<Self>, fs: &str, order: SnapshotOrder, answers: &mpsc::Sender<Answer>) -> Outcome<Answer> {
+    async fn follow_order(self: &Arc<Self>, fs: &str, order: SnapshotOrder, answers: &Answers) -> Outcome<Answer> {
         match order {
             SnapshotOrder::Create(name) => {
                 let name = name.unwrap_or_else(|| name_at(self.wall_seconds()));
@@ -41,7 +35,7 @@ impl Node {
         }
     }
 
-    async fn list_snapshots(&self, name: &str, with_space: bool, answers: &mpsc::Sender<Answer>) -> Outcome<SnapshotList> {
+    async fn list_snapshots(&self, name: &str, with_space: bool, answers: &Answers) -> Outcome<SnapshotList> {
         let (id, fs) = self.filesystem(name).await?;
         let config = self.config();
         let all = config.snapshots_of(id);
@@ -64,7 +58,7 @@ impl Node {
         })
     }
 
-    async fn delete_named(&self, name: &str, names: &[String], dry_run: bool, answers: &mpsc::Sender<Answer>) -> Outcome<String> {
+    async fn delete_named(&self, name: &str, names: &[String], dry_run: bool, answers: &Answers) -> Outcome<String> {
         let (id, fs) = self.filesystem(name).await?;
         let config = self.config();
         let all = config.snapshots_of(id);
@@ -73,7 +67,7 @@ impl Node {
         let chosen = Vec::from_iter(all.shown().filter(|snapshot| numbers.contains(&snapshot.number)));
         if let Some((held, target)) = chosen.iter().find_map(|snapshot| Some((&snapshot.title.name, all.holder(snapshot)?))) {
             let remedy = format!("leave it out, or run 'pulsar replicate remove {name} {target}' first");
-            return Err(Failure::new(format!("nothing was deleted: the replication to {target} needs {held}; {remedy}")));
+            bail!("nothing was deleted: the replication to {target} needs {held}; {remedy}");
         }
         let list = Vec::from_iter(chosen.iter().map(|snapshot| &*snapshot.title.name)).join(", ");
         if dry_run {
@@ -98,9 +92,7 @@ impl Node {
         };
         let sum: u32 = [hourly, daily, weekly, monthly].into_iter().map(u32::from).sum();
         if !(1..=SCHEDULED_MAX).contains(&sum) {
-            return Err(Failure::new(format!(
-                "a schedule keeps 1 to {SCHEDULED_MAX} snapshots in all, not {sum}; --off removes it"
-            )));
+            bail!("a schedule keeps 1 to {SCHEDULED_MAX} snapshots in all, not {sum}; --off removes it");
         }
         self.require(Level::SNAPSHOTS).await?;
         self.change_snapshots(id, SnapshotCommand::Schedule(schedule)).await?;

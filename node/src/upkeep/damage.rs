@@ -6,13 +6,14 @@ use crate::report::events::{EventLog, Kind, News, room_text};
 use crate::report::names::show_path;
 use crate::report::resyncs::Resyncs;
 use cluster::config::Config;
-use cluster::{BlockNo, DiskId, FsId, VecMap};
+use cluster::{BlockNo, DiskId, VecMap};
 use fs::Ino;
 use mirror::MirrorEvent;
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
 
 /// How long reports of damage are collected.
 const BURST: Duration = Duration::from_secs(1);
@@ -82,11 +83,8 @@ pub(crate) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>)
                 }
             }
             Ok(Err(RecvError::Lagged(lost))) => {
-                node.events().add(
-                    Kind::Repair,
-                    true,
-                    format!("{lost} reports of the mirror layer were dropped because they came too fast"),
-                );
+                let text = format!("{lost} reports of the mirror layer were dropped because they came too fast");
+                node.events().add(Kind::Repair, true, text);
             }
             Ok(Err(RecvError::Closed)) => return,
             Err(BurstIsOver) => {
@@ -108,13 +106,8 @@ struct BurstIsOver;
 async fn collect(reports: &mut Receiver<MirrorEvent>, burst: &mut Burst) -> Result<Result<MirrorEvent, RecvError>, BurstIsOver> {
     let more = async {
         loop {
-            match reports.recv().await {
-                Ok(report) => {
-                    if let Some(other) = burst.add(report) {
-                        return Ok(other);
-                    }
-                }
-                Err(e) => return Err(e),
+            if let Some(other) = burst.add(reports.recv().await?) {
+                return Ok(other);
             }
         }
     };
@@ -126,8 +119,7 @@ async fn tell_lost(node: Weak<Node>, lost: BTreeMap<Ino, Vec<BlockNo>>) {
     let (files, mut patience) = (lost.len(), PATHS_TIME_MAX);
     for (ino, blocks) in lost.into_iter().take(NAMED_MAX) {
         let Some(node) = node.upgrade() else { return };
-        let config = node.cluster().view().borrow().config.clone();
-        let Some((_, fs)) = blocks.first().and_then(|block| fs_of(&config, *block)) else { continue };
+        let Some(fs) = blocks.first().and_then(|block| fs_of(&node.config(), *block)) else { continue };
         let path = async {
             let (_, fs) = node.filesystem(&fs).await.ok()?;
             fs.path_of(ino).await.ok()?
@@ -144,9 +136,8 @@ async fn tell_lost(node: Weak<Node>, lost: BTreeMap<Ino, Vec<BlockNo>>) {
     }
 }
 
-fn fs_of(config: &Config, block: BlockNo) -> Option<(FsId, String)> {
-    let id = config.mirrors.get(&block.mirror)?.fs;
-    Some((id, config.filesystems.get(&id)?.name.clone()))
+fn fs_of(config: &Config, block: BlockNo) -> Option<String> {
+    Some(config.filesystems.get(&config.mirrors.get(&block.mirror)?.fs)?.name.clone())
 }
 
 fn say_lost(events: &EventLog, fs: &str, ino: Ino, blocks: &[BlockNo], path: Option<&[u8]>) {
@@ -169,48 +160,35 @@ fn say_lost(events: &EventLog, fs: &str, ino: Ino, blocks: &[BlockNo], path: Opt
 fn tell(report: &MirrorEvent) -> Option<News> {
     Some(match report {
         MirrorEvent::Repaired { .. } | MirrorEvent::Corrupt { .. } => return None,
-        MirrorEvent::TagsLost { disk, blocks, why } => (
-            Kind::Repair,
-            true,
-            format!("disk {disk}: the tags of {blocks} blocks cannot be read ({why}); they are repaired from other copies"),
-        ),
-        MirrorEvent::DiskBehind { disk, epoch } => (
-            Kind::Repair,
-            true,
-            format!(
-                "disk {disk} holds old data, from epoch {epoch} (restored from a backup or a snapshot, or damaged); the cluster \
-                 updates its copies, and does not use them until that is done"
-            ),
-        ),
-        MirrorEvent::WrongPointer { block, owner, blocks } => (
-            Kind::Lost,
-            true,
-            format!(
-                "the disks have refused to change {blocks} block(s): inode {owner} points to {block}, which it does not own; \
-                 run 'pulsar fsck NAME --repair'"
-            ),
-        ),
+        MirrorEvent::ResyncStarted { .. } | MirrorEvent::ResyncProgress { .. } | MirrorEvent::ResyncFinished { .. } => {
+            return None;
+        }
+        MirrorEvent::TagsLost { disk, blocks, why } => {
+            let what = format!("disk {disk}: the tags of {blocks} blocks cannot be read ({why})");
+            (Kind::Repair, true, format!("{what}; they are repaired from other copies"))
+        }
+        MirrorEvent::DiskBehind { disk, epoch } => {
+            let what =
+                format!("disk {disk} holds old data, from epoch {epoch} (restored from a backup or a snapshot, or damaged)");
+            (Kind::Repair, true, format!("{what}; the cluster updates its copies, and does not use them until that is done"))
+        }
+        MirrorEvent::WrongPointer { block, owner, blocks } => {
+            let why = format!("inode {owner} points to {block}, which it does not own; run 'pulsar fsck NAME --repair'");
+            (Kind::Lost, true, format!("the disks have refused to change {blocks} block(s): {why}"))
+        }
         MirrorEvent::DiskFaulted { disk, why } => (Kind::DiskFault, true, format!("disk {disk} failed: {why}")),
         MirrorEvent::DiskRoom { disk, lacks } => {
             (Kind::Room, lacks.is_some(), room_text(&format!("disk {disk}"), lacks.as_deref()))
         }
-        MirrorEvent::DiskSilent { disk, silent: true } => (
-            Kind::DiskFault,
-            true,
-            format!("disk {disk} does not respond; the cluster continues without it, and uses it again once it responds"),
-        ),
-        MirrorEvent::DiskSilent { disk, silent: false } => (Kind::DiskAdded, false, format!("disk {disk} responds again")),
-        MirrorEvent::ResyncStarted { .. } | MirrorEvent::ResyncProgress { .. } | MirrorEvent::ResyncFinished { .. } => {
-            return None;
+        MirrorEvent::DiskSilent { disk, silent: true } => {
+            let effect = "the cluster continues without it, and uses it again once it responds";
+            (Kind::DiskFault, true, format!("disk {disk} does not respond; {effect}"))
         }
-        MirrorEvent::ScrubFinished { report } => (
-            Kind::Task,
-            report.unrepaired > 0,
-            format!(
-                "scrub of this node's disks: {} blocks read, {} copies repaired, {} damaged beyond repair",
-                report.checked, report.repaired, report.unrepaired
-            ),
-        ),
+        MirrorEvent::DiskSilent { disk, silent: false } => (Kind::DiskAdded, false, format!("disk {disk} responds again")),
+        MirrorEvent::ScrubFinished { report: mirror::ScrubReport { checked, repaired, unrepaired, .. } } => {
+            let counts = format!("{checked} blocks read, {repaired} copies repaired, {unrepaired} damaged beyond repair");
+            (Kind::Task, *unrepaired > 0, format!("scrub of this node's disks: {counts}"))
+        }
     })
 }
 

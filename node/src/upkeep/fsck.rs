@@ -6,8 +6,8 @@
 
 use super::repair;
 use crate::collector::Collector;
-use crate::failure::{Context, Failure, Outcome};
-use crate::node::{Node, tell};
+use crate::failure::{Context, Failure, Outcome, bail};
+use crate::node::{Answers, Node, tell};
 use crate::report::answer::{Answer, TaskReport};
 use crate::report::check::report_of;
 use crate::report::status::node_name;
@@ -17,21 +17,20 @@ use fs::FsError;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// The interval between checks of the moves that a repair waits for.
 const LOOK: Duration = Duration::from_millis(500);
 
 impl Node {
     /// Checks a file system in use, without changing anything.
-    pub async fn fsck(&self, name: &str, answers: &mpsc::Sender<Answer>) -> Outcome<TaskReport> {
+    pub async fn fsck(&self, name: &str, answers: &Answers) -> Outcome<TaskReport> {
         let (_, fs) = self.filesystem(name).await?;
         let found = fs.check(&mut tell(answers)).await.context(|| format!("cannot check {name}"))?;
         Ok(report_of(name, &fs, &found).await)
     }
 
     /// Repairs a file system in use, and checks it again.
-    pub async fn repair(self: &Arc<Self>, name: &str, dry_run: bool, answers: &mpsc::Sender<Answer>) -> Outcome<TaskReport> {
+    pub async fn repair(self: &Arc<Self>, name: &str, dry_run: bool, answers: &Answers) -> Outcome<TaskReport> {
         let what = || format!("cannot repair {name}");
         let (id, fs) = self.filesystem(name).await?;
         let began = self.config().epoch;
@@ -59,18 +58,18 @@ impl Node {
     }
 
     /// Waits for moves of copies, and returns the epoch after them. Refuses if the file system lacks a current copy.
-    async fn until_copies_rest(&self, id: FsId, name: &str, answers: &mpsc::Sender<Answer>) -> Outcome<Epoch> {
+    async fn until_copies_rest(&self, id: FsId, name: &str, answers: &Answers) -> Outcome<Epoch> {
         let mut note = Some("the repair waits while the cluster moves copies; 'pulsar balance stop' prevents further moves");
         while !answers.is_closed() {
             let config = self.config();
             match Copies::of(&config, id) {
                 Copies::Ready => return Ok(config.epoch),
                 Copies::Missing(nodes) => {
-                    return Err(Failure::new(format!(
+                    bail!(
                         "{name} has copies that are missing or out of date, on {}. They may still have what is damaged here. \
                          Repair the file system once 'pulsar status' names no problem with them",
                         nodes.into_iter().collect::<Vec<_>>().join(", ")
-                    )));
+                    );
                 }
                 Copies::Moving => {}
             }

@@ -8,16 +8,17 @@
 //! - Damage that outlasts two attempts keeps no mirror closed, or programs could wait for ever. The disks refuse its pointers.
 //! - It replaces nothing while a copy is away that may still be good. It does not wait for copies that are made anew.
 
+use super::sweep::{Lives, lives_of};
 use crate::collector::Collector;
 use crate::failure::{Context, Failure, Outcome};
 use crate::losses::{find_paths, loss_now};
-use crate::node::{Node, propose};
+use crate::node::Node;
 use crate::report::check::place_of;
 use crate::report::events::Kind;
 use crate::report::losses::Cause;
 use crate::report::status::reverted::awaited;
 use cluster::config::{Command, Config, PoolCommand};
-use cluster::{Epoch, FsId, Incarnation, Layer, NodeId, VecMap};
+use cluster::{Epoch, FsId, Layer, VecMap};
 use fs::upkeep::check::{Problem, Report, cause};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,11 +34,6 @@ const FLUSH_TIME_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of changed files that get an event.
 const NAMED_MAX: usize = 100;
 
-/// The running nodes with their incarnations. A change may have undone steps of a repair.
-fn lives(config: &Config) -> Vec<(NodeId, Incarnation)> {
-    config.nodes.iter().filter(|(_, node)| node.up).map(|(id, node)| (*id, node.incarnation)).collect()
-}
-
 /// Whether a check may have left a pointer to a free block.
 fn may_dangle(found: &Report) -> bool {
     let is_harmless = |problem: &Problem| matches!(problem, Problem::CutOff | Problem::SubdirsTooFew);
@@ -47,11 +43,11 @@ fn may_dangle(found: &Report) -> bool {
 impl Node {
     /// Repairs reverted file systems until the node stops.
     pub(crate) async fn repair_reverted(self: Arc<Self>) {
-        let (mut pauses, mut known) = (VecMap::<FsId, (Duration, Instant)>::new(), Vec::new());
+        let (mut pauses, mut known) = (VecMap::<FsId, (Duration, Instant)>::new(), Lives::new());
         loop {
             sleep(LOOK).await;
             let view = self.cluster().view().borrow().clone();
-            let (config, before) = (&view.config, std::mem::replace(&mut known, lives(&view.config)));
+            let (config, before) = (&view.config, std::mem::replace(&mut known, lives_of(&view.config)));
             pauses.retain(|fs, _| before == known && !config.suspects(*fs).is_empty());
             if !(view.member && view.recovered == Layer::Fs && config.up().first() == Some(&view.me)) {
                 continue;
@@ -80,9 +76,10 @@ impl Node {
         self.events().add(Kind::Task, false, format!("the automatic repair of {name} has begun"));
         // The check reads the disks, and would miss a wrong pointer in the memory of another node.
         timeout(FLUSH_TIME_MAX, self.write_back_everywhere()).await.context(what)?;
+        // A node that has come or gone may have undone steps of the repair.
         let is_whole = || {
             let now = self.config();
-            lives(&now) == lives(config) && awaited(&now, id).is_empty()
+            lives_of(&now) == lives_of(config) && awaited(&now, id).is_empty()
         };
         let found = fs.check(&mut |_, _, _| {}).await.context(what)?;
         let (tried, found) = fs.repair(found, &is_whole, &mut |_, _, _| {}).await.context(what)?;
@@ -119,6 +116,6 @@ impl Node {
         if self.config().suspects(fs).is_empty() {
             return Ok(());
         }
-        propose(&**self.cluster(), Command::Pool(PoolCommand::Repaired(fs, began))).await.map(drop)
+        self.propose(Command::Pool(PoolCommand::Repaired(fs, began))).await.map(drop)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The state directory keeps the time of the last finished scrub. A scrub that was started by hand counts as well.
 
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Outcome, bail};
 use crate::node::Node;
 use crate::questions::{ScrubFacts, ScrubReply};
 use crate::report::answer::{TaskAction, TaskReport, TaskState};
@@ -36,7 +36,7 @@ impl Node {
     /// If the action is to stop, because a scrub cannot be stopped.
     pub async fn scrub(&self, action: TaskAction) -> Outcome<TaskReport> {
         if action == TaskAction::Stop {
-            return Err(Failure::new("a scrub cannot be stopped; it yields to other work and ends by itself"));
+            bail!("a scrub cannot be stopped; it yields to other work and ends by itself");
         }
         let answers = self.ask_all::<ScrubReply>(action).await;
         Ok(scrub_report(answers.into_iter().map(|(name, facts)| (name, facts.map(|f| f.scrub)))))

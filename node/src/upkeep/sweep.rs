@@ -31,7 +31,7 @@ const SAVE_EVERY: Duration = Duration::from_secs(60);
 const SKIPPED_MAX: u64 = 1000;
 
 /// The incarnations of the nodes that are up.
-type Lives = VecMap<NodeId, Incarnation>;
+pub(super) type Lives = VecMap<NodeId, Incarnation>;
 
 /// The latest sweep of a file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ impl Sweep {
     }
 }
 
-fn lives_of(config: &Config) -> Lives {
+pub(super) fn lives_of(config: &Config) -> Lives {
     config.nodes.iter().filter(|(_, node)| node.up).map(|(id, node)| (*id, node.incarnation)).collect()
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Excludes: the proof that a mirror is empty (`sld`), and how many a file system keeps (`cluster`).
 
-use crate::failure::{Context, Failure, Outcome};
+use crate::failure::{Context, Outcome, bail};
 use crate::node::{Node, find_fs};
 use crate::questions::PromiseReply;
 use crate::report::events::Kind;
@@ -80,7 +80,7 @@ impl Node {
         let config = self.config();
         let what = format!("cannot trim {}", name_of(&config, fs));
         if let Some(down) = config.nodes.values().find(|node| !node.up) {
-            return Err(Failure::new(format!("{what}: node {} is down; start it, or remove it", down.name)));
+            bail!("{what}: node {} is down; start it, or remove it", down.name);
         }
         self.finish_removals().await;
         let mut tries = 1;
@@ -92,7 +92,7 @@ impl Node {
             match self.release(fs, &empty).await {
                 Ok(blocks) => return Ok(blocks),
                 Err(ReleaseError::Interrupted) if tries < TRIES => tries += 1,
-                Err(error) => return Err(Failure::new(format!("{what}: {error}; see 'pulsar status', and try again"))),
+                Err(error) => bail!("{what}: {error}; see 'pulsar status', and try again"),
             }
         }
     }
@@ -110,23 +110,15 @@ impl Node {
         self.until_member().await?;
         let fs = find_fs(&self.config(), name)?;
         if self.config().limit_of(fs).is_none() {
-            return Err(Failure::new(format!(
-                "{name} has reserved its space; 'pulsar fs set {name} limit=none' lets it share the pool"
-            )));
+            bail!("{name} has reserved its space; 'pulsar fs set {name} limit=none' lets it share the pool");
         }
         let blocks = self.trim(fs, dry_run).await?;
-        let size = self.config().size_of(fs);
+        let (size, reserve, given) = (shown(self.config().size_of(fs)), self.config().reserve_of(fs), shown(blocks));
         Ok(match blocks {
-            0 if self.config().reserve_of(fs) > 0 => {
-                format!("file system {name} keeps its {}, with a reserve of {}", shown(size), shown(self.config().reserve_of(fs)))
-            }
-            0 => format!("file system {name} keeps its {}: each of its mirrors is in use, or has a copy to update", shown(size)),
-            _ if dry_run => format!("file system {name} would give {} of its {} back to the pool", shown(blocks), shown(size)),
-            _ => format!(
-                "file system {name} gave {} back to the pool, and keeps {}; recent removals can free more",
-                shown(blocks),
-                shown(size)
-            ),
+            0 if reserve > 0 => format!("file system {name} keeps its {size}, with a reserve of {}", shown(reserve)),
+            0 => format!("file system {name} keeps its {size}: each of its mirrors is in use, or has a copy to update"),
+            _ if dry_run => format!("file system {name} would give {given} of its {size} back to the pool"),
+            _ => format!("file system {name} gave {given} back to the pool, and keeps {size}; recent removals can free more"),
         })
     }
 
@@ -138,18 +130,16 @@ impl Node {
             return Ok(None);
         }
         if config.reserve_of(fs) > limit {
-            return Err(Failure::new(format!(
-                "{name} has reserved {}; run 'pulsar fs set {name} reserve=none' first, so that it can shrink",
-                shown(config.reserve_of(fs))
-            )));
+            let reserve = shown(config.reserve_of(fs));
+            bail!("{name} has reserved {reserve}; run 'pulsar fs set {name} reserve=none' first, so that it can shrink");
         }
         let blocks = self.trim(fs, dry_run).await?;
         let kept = self.config().size_of(fs).saturating_sub(if dry_run { blocks } else { 0 });
         if kept > limit {
-            return Err(Failure::new(format!(
-                "{name} cannot shrink below {}, because files use each of its mirrors; choose at least that, or remove files",
-                shown(kept)
-            )));
+            let kept = shown(kept);
+            bail!(
+                "{name} cannot shrink below {kept}, because files use each of its mirrors; choose at least that, or remove files"
+            );
         }
         Ok(Some(format!("{name} {} {} back to the pool", if dry_run { "would give" } else { "gave" }, shown(blocks))))
     }

@@ -1,11 +1,9 @@
 //! `init`, `join`, `token`, `start`, `stop`, `disk add`: creating and growing a cluster.
 
 use super::Place;
-use crate::daemons;
-use crate::setup;
 use crate::setup::Making;
 use crate::show::progress::Bar;
-use crate::unit;
+use crate::{daemons, setup, unit};
 use clap::Args;
 use consensus::shell::identity::JoinToken;
 use daemon::control::Request;
@@ -14,7 +12,7 @@ use daemon::disks::labels;
 use daemon::disks::prepare::Wanted;
 use daemon::settings::{STATE_DIR, Settings, Timings};
 use daemon::{mounts, process};
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::size::Size;
 use std::net::SocketAddr;
@@ -70,6 +68,18 @@ impl DiskOptions {
         let size = disk.size.map(Size::of_storage).transpose().context(|| format!("disk {}", path.display()))?;
         Ok(Wanted { path, size, overwrite: self.overwrite, sparse: self.sparse })
     }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct NewDisk {
+    /// The device or file; PATH:SIZE creates a file
+    #[arg(value_name = "PATH[:SIZE]")]
+    path: DiskArg,
+    /// Create a file of this size
+    #[arg(long)]
+    size: Option<Size>,
+    #[command(flatten)]
+    options: DiskOptions,
 }
 
 /// Options for creating a node.
@@ -215,10 +225,8 @@ fn wait_for_disks(settings: &Settings) {
 
 fn start_or_tell(place: &Place, args: &NodeArgs, file: &Path, settings: &Settings) -> Outcome<()> {
     if args.start {
-        let started = unit::start(file, place.in_netns.as_deref(), true);
-        started.map_err(|e| {
-            Failure::new(format!("{}\nThe node has been created. Fix the problem, then run 'pulsar start'", e.message))
-        })?;
+        let advice = |e| Failure::new(format!("{e}\nThe node has been created. Fix the problem, then run 'pulsar start'"));
+        unit::start(file, place.in_netns.as_deref(), true).map_err(advice)?;
         wait_for_disks(settings);
         say!("pulsard has started");
     } else {
@@ -229,13 +237,8 @@ fn start_or_tell(place: &Place, args: &NodeArgs, file: &Path, settings: &Setting
 
 pub(super) fn init(place: &Place, args: &InitArgs) -> Outcome<u8> {
     let (file, settings, token) = make(place, &args.node, None, async |making| making.init(&args.cluster, args.timings))?;
-    say!(
-        "created cluster {}; this node is {} at {}; its settings are in {}",
-        args.cluster,
-        settings.name,
-        settings.listen,
-        file.display()
-    );
+    let Settings { name, listen, .. } = &settings;
+    say!("created cluster {}; this node is {name} at {listen}; its settings are in {}", args.cluster, file.display());
     let started = start_or_tell(place, &args.node, &file, &settings);
     say!("\nRun this on each other machine (keep the token secret; 'pulsar token' prints a new one):\n");
     say!("  pulsar join {token} --disk PATH --start");
@@ -274,7 +277,7 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
     // An ordinary user cannot see the daemon, and would hear that it is not running.
     let is_hidden = |file| std::fs::File::open(file).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied);
     if process::pid_files(&settings).into_iter().any(is_hidden) {
-        return Err(Failure::new("this command needs root; try with sudo"));
+        bail!("this command needs root; try with sudo");
     }
     let losses = || daemon::mounts::loss_notes::stored(&settings);
     let earlier: Vec<u64> = losses().iter().map(|loss| loss.time_ms).collect();
@@ -296,68 +299,42 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
     let lost: Vec<String> =
         losses().iter().filter(|loss| !earlier.contains(&loss.time_ms)).map(super::losses::describe).collect();
     if !lost.is_empty() {
-        return Err(Failure::new(format!("{}\nAfter the next start, 'pulsar losses' lists this loss", lost.join("\n"))));
+        bail!("{}\nAfter the next start, 'pulsar losses' lists this loss", lost.join("\n"));
     }
     Ok(0)
 }
 
-/// Asks the daemon to add a disk, and shows the progress.
-fn take(
-    place: &Place,
-    disk: &DiskArg,
-    size: Option<Size>,
-    options: DiskOptions,
-    ask: impl FnOnce(Wanted) -> Request,
-) -> Outcome<u8> {
+/// Asks the daemon to add a disk, perhaps in place of the disk `old`, and shows the progress.
+pub(super) fn disk_add(place: &Place, old: Option<u32>, NewDisk { path: disk, size, options }: NewDisk) -> Outcome<u8> {
     if disk.size.is_some() && size.is_some() {
         return Err(Failure::new("the size is given twice: use either PATH:SIZE or --size").code(EXIT_USAGE));
     }
-    let wanted = options.want(&DiskArg { path: disk.path.clone(), size: disk.size.or(size) })?;
-    let client = place.client()?;
-    client.call(Request::Ping, QUICK)?;
-    let bar = Bar::default();
-    let answer = client.call_with(ask(wanted), None, CHANGE, |answer| {
+    let Wanted { path, size: size_bytes, overwrite, sparse } = options.want(&DiskArg { size: disk.size.or(size), ..disk })?;
+    let request = match old {
+        None => Request::DiskAdd { path, size_bytes, overwrite, sparse },
+        Some(old) => Request::DiskReplace { old, path, size_bytes, overwrite, sparse },
+    };
+    say_done(place.call_with_bar(request, CHANGE, |bar, answer| {
         if let Answer::Progress { text, done, total } = answer {
             bar.show(&text, done, total);
         }
-    });
-    bar.clear();
-    match answer? {
-        Answer::Done { text } => say!("{text}"),
-        other => return Err(unexpected(&other)),
-    }
-    Ok(0)
-}
-
-pub(super) fn disk_add(place: &Place, disk: &DiskArg, size: Option<Size>, options: DiskOptions) -> Outcome<u8> {
-    take(place, disk, size, options, |Wanted { path, size, overwrite, sparse }| Request::DiskAdd {
-        path,
-        size_bytes: size,
-        overwrite,
-        sparse,
-    })
-}
-
-pub(super) fn disk_replace(place: &Place, old: u32, disk: &DiskArg, size: Option<Size>, options: DiskOptions) -> Outcome<u8> {
-    take(place, disk, size, options, |Wanted { path, size, overwrite, sparse }| Request::DiskReplace {
-        old,
-        path,
-        size_bytes: size,
-        overwrite,
-        sparse,
-    })
+    })?)
 }
 
 /// A disk's number, with or without the d before it.
 pub(super) fn disk_number(text: &str) -> Result<u32, String> {
-    text.strip_prefix('d')
-        .unwrap_or(text)
-        .parse()
-        .map_err(|_| format!("{text} is not a disk number such as d2; see 'pulsar disk list'"))
+    let number = text.strip_prefix('d').unwrap_or(text).parse();
+    number.map_err(|_| format!("{text} is not a disk number such as d2; see 'pulsar disk list'"))
+}
+
+/// Prints the summary of a request that has succeeded.
+pub(super) fn say_done(answer: Answer) -> Outcome<u8> {
+    say!("{}", expect_answer!(answer, Answer::Done { text } => text));
+    Ok(0)
 }
 
 /// The error for an answer that does not match the request. The daemon probably has another version.
-pub(super) fn unexpected(answer: &Answer) -> Failure {
+pub(crate) fn unexpected(answer: &Answer) -> Failure {
     Failure::new(format!("pulsard sent an unexpected reply ({answer:?}); check that it has the same version as this command"))
 }
 

@@ -1,7 +1,6 @@
 //! `pulsar events`.
 
 use super::Place;
-use super::cluster::unexpected;
 use clap::Args;
 use daemon::control::Request;
 use node::failure::{Context, Outcome};
@@ -36,10 +35,7 @@ pub(super) fn run(place: &Place, args: &EventsArgs) -> Outcome<u8> {
             std::process::exit(0);
         }
     })?;
-    match last {
-        Answer::EndOfEvents => Ok(0),
-        other => Err(unexpected(&other)),
-    }
+    expect_answer!(last, Answer::EndOfEvents => Ok(0))
 }
 
 fn show(event: &Event, json: bool) -> Outcome<()> {
@@ -55,18 +51,7 @@ fn show(event: &Event, json: bool) -> Outcome<()> {
 
 /// `2026-11-21T03:51:32.123Z`.
 fn utc(ms: u64) -> String {
-    let (days, day_ms) = (ms / 86_400_000, ms % 86_400_000);
-    // Civil date from days since 1970, by eras of 400 years (146,097 days) that begin on 1 March.
-    let z = days + 719_468;
-    let (era, day_of_era) = (z / 146_097, z % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    let year = year_of_era + era * 400 + u64::from(month <= 2);
-    let s = day_ms / 1000;
-    format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:03}Z", s / 3600, s / 60 % 60, s % 60, day_ms % 1000)
+    humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + Duration::from_millis(ms)).to_string()
 }
 
 #[cfg(test)]

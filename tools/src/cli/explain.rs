@@ -1,6 +1,6 @@
 //! `pulsar explain CODE`: prints what the manual says about a problem of `pulsar status`.
 
-use node::failure::{Failure, Outcome};
+use node::failure::{Outcome, bail};
 
 const PAGE: &str = include_str!("../../../docs/problems.md");
 
@@ -21,7 +21,7 @@ pub(super) fn run(code: Option<&str>) -> Outcome<u8> {
         .collect();
     if found.is_empty() {
         let codes = rows().map(|(code, ..)| code).collect::<Vec<_>>().join(", ");
-        return Err(Failure::new(format!("no problem has the code {:?}; the codes are {codes}", code.unwrap_or_default())));
+        bail!("no problem has the code {:?}; the codes are {codes}", code.unwrap_or_default());
     }
     say!("{}", found.join("\n\n"));
     Ok(0)

@@ -13,9 +13,8 @@ pub(super) fn run(place: &Place, args: &FsckArgs) -> Outcome<u8> {
         disks = settings.disks.into_iter().map(|d| d.path).collect();
     }
     if disks.is_empty() {
-        return Err(
-            Failure::new("there is no disk to check: the configuration file lists none, so name the disks").code(exit::USAGE)
-        );
+        let text = "there is no disk to check: the configuration file lists none, so name the disks";
+        return Err(Failure::new(text).code(exit::USAGE));
     }
     crate::offline::check::check(&disks, args)
 }

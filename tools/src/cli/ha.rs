@@ -1,17 +1,16 @@
 //! `pulsar ha`, `pulsar apply` and `pulsar allow`.
 
 use super::Place;
-use super::cluster::{CHANGE, unexpected};
+use super::cluster::{CHANGE, say_done, unexpected};
 use super::kv::read_password;
 use super::leave::confirm_deletion;
-use crate::show::progress::Bar;
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
-use daemon::control::client::{NoAnswer, QUICK};
+use daemon::control::client::NoAnswer;
 use daemon::settings::{Settings, set_allowed};
-use node::failure::{Cause, Context, Failure, Outcome};
+use node::failure::{Cause, Context, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::status::{SCHEMA_VERSION, ServiceState, ServiceStatus};
 use services::admin::Order;
@@ -209,12 +208,9 @@ fn warn_of_container(name: &Name, spec: &Spec) {
 
 /// Makes a path absolute, and follows its links. The daemon looks for a path that only other nodes have.
 pub(super) fn resolve(dir: &Path) -> Outcome<String> {
-    let whole =
-        dir.canonicalize().or_else(|_| std::path::absolute(dir)).context(|| format!("cannot resolve the path {dir:?}"))?;
-    whole
-        .into_os_string()
-        .into_string()
-        .map_err(|_| Failure::new(format!("the path {dir:?} is not UTF-8; choose another directory")))
+    let whole = dir.canonicalize().or_else(|_| std::path::absolute(dir));
+    let text = whole.context(|| format!("cannot resolve the path {dir:?}"))?.into_os_string().into_string();
+    text.map_err(|_| Failure::new(format!("the path {dir:?} is not UTF-8; choose another directory")))
 }
 
 pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
@@ -232,30 +228,21 @@ pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
     carry_out(place, order)
 }
 
-fn ask(place: &Place, order: Order) -> Outcome<Answer> {
-    ask_with(place, order, drop)
-}
-
 /// Shows notes and progress, and passes the other interim answers on.
 pub(super) fn ask_with(place: &Place, order: Order, mut other: impl FnMut(Answer)) -> Outcome<Answer> {
-    let (client, bar) = (place.client()?, Bar::default());
-    client.call(Request::Ping, QUICK)?;
-    let answer = client.call_with(Request::Services(order), None, SILENCE_MAX, |answer| match answer {
+    let answer = place.call_with_bar(Request::Services(order), SILENCE_MAX, |bar, answer| match answer {
         Answer::Note { text } => say!("{text}"),
         Answer::Progress { text, done, total } if total > 0 => bar.show(&text, done, total),
         answer => other(answer),
     });
-    bar.clear();
     answer.map_err(|failure| if failure.cause == Some(Cause::UnknownRequest) { Failure::new(TOO_OLD) } else { failure })
 }
 
 pub(super) fn carry_out(place: &Place, order: Order) -> Outcome<u8> {
-    match ask(place, order)? {
-        Answer::Done { text } if text.is_empty() => {}
-        Answer::Done { text } => say!("{text}"),
-        other => return Err(unexpected(&other)),
+    match ask_with(place, order, drop)? {
+        Answer::Done { text } if text.is_empty() => Ok(0),
+        other => say_done(other),
     }
-    Ok(0)
 }
 
 /// The status of one service of this kind, or of all.
@@ -281,7 +268,7 @@ pub(super) fn items(place: &Place, kind: Kind, name: Option<&Name>) -> Outcome<V
 fn all_items(place: &Place) -> Outcome<Vec<ServiceStatus>> {
     // Ordinary users may ask only for the whole status.
     let is_root = nix::unistd::geteuid().is_root();
-    match if is_root { ask(place, Order::Status(None)) } else { place.client()?.call(Request::Status, CHANGE) }? {
+    match if is_root { ask_with(place, Order::Status(None), drop) } else { place.client()?.call(Request::Status, CHANGE) }? {
         Answer::Services { items } => Ok(items),
         Answer::Status(status) if !status.current => Err(Failure::new("this node has no majority; ask another one")),
         Answer::Status(status) => Ok(status.services),
@@ -315,14 +302,11 @@ pub(super) fn status(
 fn show(items: &[ServiceStatus], _: bool) {
     let row = |item: &ServiceStatus| {
         let ServiceStatus { name, state, node, term, seat, addresses, reason, checkpoint_at, .. } = item.clone();
-        let age = checkpoint_at
-            .filter(|_| reason.is_empty() && state != ServiceState::Done)
-            .map(|at| unix_seconds().saturating_sub(at));
-        let reason = age.map_or(reason, |age| format!("its checkpoint is {age} s old"));
+        let at = checkpoint_at.filter(|_| reason.is_empty() && state != ServiceState::Done);
+        let reason = at.map_or(reason, |at| format!("its checkpoint is {} s old", unix_seconds().saturating_sub(at)));
         vec![name, state.to_string(), node.unwrap_or_else(|| "-".into()), term.to_string(), seat, addresses.join(","), reason]
     };
-    let heads = ["NAME", "STATE", "NODE", "TERM", "GROUP", "ADDRESSES", "REASON"].map(String::from).into();
-    table(&Vec::from_iter([heads].into_iter().chain(items.iter().map(row))));
+    table(&["NAME", "STATE", "NODE", "TERM", "GROUP", "ADDRESSES", "REASON"], items.iter().map(row));
 }
 
 pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
@@ -362,11 +346,9 @@ pub(super) fn allow(place: &Place, args: &AllowArgs) -> Outcome<u8> {
             say!("{user} has left the list; services that need it leave this node, and 'pulsar ha status' shows where they run");
         }
         match client.try_call(Request::RenewConsent, CHANGE) {
-            Ok(Answer::Error { message }) => {
-                return Err(Failure::new(format!("{message}; 'pulsar restart' applies the setting")));
-            }
+            Ok(Answer::Error { message }) => bail!("{message}; 'pulsar restart' applies the setting"),
             Ok(_) | Err(NoAnswer::NotRunning(..)) => {}
-            Err(error) => return Err(Failure::new(format!("{} has the setting, but {error}", file.display()))),
+            Err(error) => bail!("{} has the setting, but {error}", file.display()),
         }
     }
     match Settings::load(&file)? {

@@ -135,16 +135,22 @@ fn show(items: &[ServiceStatus], is_one: bool) {
         let known = |figure| if parts.iter().all(|part| part.state == ServiceState::Running) { figure } else { "-".into() };
         [nodes.join(","), known(sum(|part| part.keys).to_string()), known(memory)]
     };
-    let mut rows = vec![["NAME", "STATE", "OWNERS", "KEYS", "MEMORY", "LISTEN", "REASON"].map(String::from).to_vec()];
+    let mut rows = Vec::new();
     for ServiceStatus { name, state, listen, reason, partitions, .. } in items {
-        rows.push(
-            [&[name.clone(), state.to_string()][..], &figures(partitions), &[listen.clone().unwrap_or_default(), reason.clone()]]
-                .concat(),
-        );
+        let [owners, keys, memory] = figures(partitions);
+        rows.push(vec![
+            name.clone(),
+            state.to_string(),
+            owners,
+            keys,
+            memory,
+            listen.clone().unwrap_or_default(),
+            reason.clone(),
+        ]);
         for (index, part) in partitions.iter().enumerate().filter(|_| is_one && partitions.len() > 1) {
-            let start = [format!("  partition {index}"), part.state.to_string()];
-            rows.push([&start[..], &figures(std::slice::from_ref(part)), &[String::new(), String::new()]].concat());
+            let [owner, keys, memory] = figures(std::slice::from_ref(part));
+            rows.push(vec![format!("  partition {index}"), part.state.to_string(), owner, keys, memory]);
         }
     }
-    table(&rows);
+    table(&["NAME", "STATE", "OWNERS", "KEYS", "MEMORY", "LISTEN", "REASON"], rows);
 }

@@ -1,14 +1,11 @@
 //! `node remove`, `disk remove`, `drain`, `disk adopt`, `fs delete`: commands that remove something from the cluster, or move it.
 
 use super::Place;
-use super::cluster::{CHANGE, unexpected};
-use crate::show::progress::Bar;
+use super::cluster::{CHANGE, say_done};
 use clap::Args;
 use daemon::control::Request;
-use daemon::control::client::QUICK;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::{Answer, DrainTarget, FsSetting};
-use node::report::size::Size;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::Path;
 
@@ -17,10 +14,10 @@ use std::path::Path;
 pub(super) struct How {
     /// Only show what would move, and what would be at risk
     #[arg(long)]
-    dry_run: bool,
+    pub dry_run: bool,
     /// Cancel a removal that has not finished, and keep the node or disk
     #[arg(long, conflicts_with = "dry_run")]
-    cancel: bool,
+    pub cancel: bool,
 }
 
 /// Options for draining a node or a disk.
@@ -28,20 +25,17 @@ pub(super) struct How {
 pub(super) struct HowToDrain {
     /// Only show what would move, and what would be at risk
     #[arg(long)]
-    dry_run: bool,
+    pub dry_run: bool,
     /// End the drain, finished or not. The node or disk then takes copies again
     #[arg(long, conflicts_with = "dry_run")]
-    cancel: bool,
+    pub cancel: bool,
 }
 
 /// Sends the request to the daemon, and shows its consequences and its progress.
 pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
-    let client = place.client()?;
-    client.call(Request::Ping, QUICK)?;
-    let bar = Bar::default();
     let (mut told, mut has_notes) = (false, false);
     let previews_moves = matches!(request, Request::Drain { dry_run: true, .. } | Request::DiskRemove { dry_run: true, .. });
-    let answer = client.call_with(request, None, CHANGE, |answer| match answer {
+    let answer = place.call_with_bar(request, CHANGE, |bar, answer| match answer {
         Answer::Note { text } => {
             has_notes = true;
             say!("{text}");
@@ -53,28 +47,14 @@ pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
             bar.show(&text, done, total);
         }
         _ => {}
-    });
-    bar.clear();
-    match answer? {
-        Answer::Done { text } if previews_moves && !has_notes => say!("no copy would have to move\n{text}"),
-        Answer::Done { text } => say!("{text}"),
-        other => return Err(unexpected(&other)),
+    })?;
+    if previews_moves && !has_notes && matches!(answer, Answer::Done { .. }) {
+        say!("no copy would have to move");
     }
-    Ok(0)
+    say_done(answer)
 }
 
-pub(super) fn node(place: &Place, node: String, accept_loss: bool, how: How) -> Outcome<u8> {
-    let How { dry_run, cancel } = how;
-    watch(place, Request::NodeRemove { node, accept_loss, dry_run, cancel })
-}
-
-pub(super) fn disk(place: &Place, disk: u32, how: How) -> Outcome<u8> {
-    let How { dry_run, cancel } = how;
-    watch(place, Request::DiskRemove { disk, dry_run, cancel })
-}
-
-pub(super) fn drain(place: &Place, target: DrainTarget, how: HowToDrain) -> Outcome<u8> {
-    let HowToDrain { dry_run, cancel } = how;
+pub(super) fn drain(place: &Place, target: DrainTarget, HowToDrain { dry_run, cancel }: HowToDrain) -> Outcome<u8> {
     watch(place, Request::Drain { target, dry_run, cancel })
 }
 
@@ -95,21 +75,15 @@ pub(super) fn set(place: &Place, name: String, setting: FsSetting, yes: bool, dr
     if may_ask && matches!(setting, FsSetting::Copies(1)) && has_spare_copies(place, &name)? {
         let typed = ask(&format!("With one copy, file system {name} loses data when any of its disks fails. Continue? [y/N]"))?;
         if !matches!(typed.to_lowercase().as_str(), "y" | "yes") {
-            return Err(Failure::new("nothing was changed"));
+            bail!("nothing was changed");
         }
     }
     watch(place, Request::FsSet { fs: name, setting, dry_run })
 }
 
 fn has_spare_copies(place: &Place, name: &str) -> Outcome<bool> {
-    match place.client()?.call(Request::Status, CHANGE)? {
-        Answer::Status(status) => Ok(status.filesystems.iter().any(|fs| fs.name == name && fs.copies > 1)),
-        other => Err(unexpected(&other)),
-    }
-}
-
-pub(super) fn grow(place: &Place, name: String, size: Option<Size>, dry_run: bool) -> Outcome<u8> {
-    watch(place, Request::FsGrow { fs: name, size_bytes: size.map(|size| size.0), dry_run })
+    let status = expect_answer!(place.client()?.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
+    Ok(status.filesystems.iter().any(|fs| fs.name == name && fs.copies > 1))
 }
 
 /// Asks the user to type the name again.

@@ -1,7 +1,6 @@
 //! `pulsar locks`.
 
 use super::Place;
-use super::cluster::unexpected;
 use crate::show::{json, table};
 use daemon::control::Request;
 use node::failure::Outcome;
@@ -14,17 +13,13 @@ use std::time::Duration;
 const TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(super) fn run(place: &Place, as_json: bool) -> Outcome<u8> {
-    let report = match place.client()?.call(Request::Locks, TIME_MAX)? {
-        Answer::Locks(report) => report,
-        other => return Err(unexpected(&other)),
-    };
+    let report = expect_answer!(place.client()?.call(Request::Locks, TIME_MAX)?, Answer::Locks(report) => report);
     if as_json {
         json(&report)?;
     } else if report.locks.is_empty() {
         say!("no locks");
     } else {
-        let heads = ["STATE", "FOR", "NODE", "PID", "COMMAND", "LOCK", "BYTES", "FILE"].map(String::from).to_vec();
-        table(&std::iter::once(heads).chain(report.locks.iter().map(row)).collect::<Vec<_>>());
+        table(&["STATE", "FOR", "NODE", "PID", "COMMAND", "LOCK", "BYTES", "FILE"], report.locks.iter().map(row));
     }
     if report.omitted > 0 {
         eprintln!("the list omits {} more locks", report.omitted);

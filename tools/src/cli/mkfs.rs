@@ -1,11 +1,11 @@
 //! `mkfs.pulsarfs NAME`, the settings of `pulsar fs set`, and the labels by which copies spread.
 
 use super::Place;
-use super::cluster::unexpected;
+use super::cluster::say_done;
 use clap::Args;
 use daemon::control::{MkfsOrder, Request};
 use node::failure::{EXIT_USAGE, Failure, Outcome};
-use node::report::answer::{Answer, FsSetting};
+use node::report::answer::FsSetting;
 use node::report::size::Size;
 use std::time::Duration;
 
@@ -38,27 +38,17 @@ pub(super) fn run(place: &Place, args: &MkfsArgs) -> Outcome<u8> {
     if args.name.is_empty() || args.name.len() > 64 || args.name.contains(['/', ',', ' ', '\n', '\\']) {
         return Err(Failure::new("a file system's name must have 1 to 64 of a-z A-Z 0-9 . _ -").code(EXIT_USAGE));
     }
-    if let Some(size) = args.size.filter(|size| size.0 < Size::LEAST) {
-        return Err(
-            Failure::new(format!("--size {0} means {0} bytes: write {0}G for GiB or {0}M for MiB", size.0)).code(EXIT_USAGE)
-        );
+    let (size_bytes, MkfsArgs { copies, spare, reserve, .. }) = (args.size.map(|size| size.0), args);
+    if let Some(size @ ..Size::LEAST) = size_bytes {
+        let text = format!("--size {size} means {size} bytes: write {size}G for GiB or {size}M for MiB");
+        return Err(Failure::new(text).code(EXIT_USAGE));
     }
-    let order = MkfsOrder {
-        name: args.name.clone(),
-        copies: args.copies,
-        size_bytes: args.size.map(|s| s.0),
-        spare: args.spare,
-        reserve: args.reserve,
-    };
+    let order = MkfsOrder { name: args.name.clone(), copies: *copies, size_bytes, spare: *spare, reserve: *reserve };
     let request = match args.spread.as_ref().or(args.setting.as_ref()).filter(|key| !key.eq_ignore_ascii_case("none")) {
         Some(key) => Request::MkfsWithSpread(order, key.clone()),
         None => Request::Mkfs(order),
     };
-    match place.client()?.call_with(request, None, Duration::from_secs(60), |_| {})? {
-        Answer::Done { text } => say!("{text}"),
-        other => return Err(unexpected(&other)),
-    }
-    Ok(0)
+    say_done(place.client()?.call(request, Duration::from_secs(60))?)
 }
 
 /// Parses `rack=a`. `rack=` has no value, and removes the label.

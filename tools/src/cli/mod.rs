@@ -1,7 +1,7 @@
 //! The commands: their arguments, and the function that runs each. A single binary dispatches on its program name. So an
 //! installation only needs links to `pulsar`, named `mount.pulsarfs` and so on.
 
-mod cluster;
+pub(crate) mod cluster;
 mod debug;
 mod doctor;
 mod events;
@@ -35,19 +35,22 @@ mod troupe;
 mod umount;
 
 use crate::dev;
-use clap::{Args, CommandFactory, Parser, Subcommand};
-use cluster::{DiskArg, DiskOptions};
+use crate::show::progress::Bar;
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use cluster::NewDisk;
 use daemon::control::Request;
-use daemon::control::client::Client;
+use daemon::control::client::{Client, QUICK};
 use daemon::mounts::{anchor, attacher, holder};
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
-use node::failure::{EXIT_USAGE, Failure, Outcome};
-use node::report::answer::{DrainTarget, FsSetting, TaskAction};
+use leave::How;
+use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
+use node::report::answer::{Answer, DrainTarget, FsSetting, TaskAction};
 use node::report::size::Size;
 use services::admin::Order;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use crate::offline::check::FsckArgs;
 use crate::offline::exit;
@@ -102,7 +105,7 @@ impl Place {
 
     fn refuse_only_dev(&self) -> Outcome<()> {
         if self.has_only_dev() {
-            return Err(Failure::new(format!("{ONLY_DEV}; run 'pulsar dev on 1 COMMAND' to reach its first node")));
+            bail!("{ONLY_DEV}; run 'pulsar dev on 1 COMMAND' to reach its first node");
         }
         Ok(())
     }
@@ -115,8 +118,7 @@ impl Place {
         self.refuse_only_dev()?;
         let file = self.config_file();
         if self.config.is_none() && self.named().is_some() && file.try_exists().is_ok_and(|exists| !exists) {
-            let text = format!("PULSAR_CONFIG names {}, which does not exist; correct or unset the variable", file.display());
-            return Err(Failure::new(text));
+            bail!("PULSAR_CONFIG names {}, which does not exist; correct or unset the variable", file.display());
         }
         if self.named().is_none() && !file.exists() {
             return Ok(Client::new(CONTROL_SOCKET));
@@ -129,6 +131,20 @@ impl Place {
             Err(e) => Err(e),
         }
     }
+
+    /// Like [`Bar::call`], but a daemon that is frozen fails the command at once.
+    fn call_with_bar(&self, request: Request, idle: Duration, interim: impl FnMut(&Bar, Answer)) -> Outcome<Answer> {
+        let client = self.client()?;
+        client.call(Request::Ping, QUICK)?;
+        Bar::call(&client, request, None, idle, interim)
+    }
+}
+
+#[derive(Debug, Args)]
+struct Format {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -154,11 +170,7 @@ enum Command {
     /// Show this node's activity and latency by layer, and which nodes wait for each other
     Top(top::TopArgs),
     /// Show which processes hold file locks and which wait for them, on all nodes
-    Locks {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    Locks(Format),
     /// List the files that have lost data and the programs that are barred, on all nodes; or acknowledge these losses
     Losses(losses::LossesArgs),
     /// Show cluster events: membership, recovery, repairs, lost data
@@ -212,7 +224,7 @@ enum Command {
     /// Continue with this node alone after a majority of the nodes is lost for good. Stop the daemon first
     Recover(recover::RecoverArgs),
     /// Copy the files out of the disks of a stopped or lost cluster
-    Salvage(salvage::SalvageArgs),
+    Salvage(crate::offline::salvage::What),
     /// Collect status, settings and logs of this node into one file for support, without secrets
     Doctor(doctor::DoctorArgs),
     /// Examine the structures on disks
@@ -246,11 +258,7 @@ enum Command {
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
     /// List the nodes
-    List {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    List(Format),
     /// Show or change the labels of a node, such as its rack
     Label {
         /// Name or number of the node, as 'pulsar node list' shows them
@@ -293,29 +301,14 @@ enum NodeCommand {
 #[derive(Debug, Subcommand)]
 enum DiskCommand {
     /// Add a disk, or a file used as one, to the cluster
-    Add {
-        /// The device or file; PATH:SIZE creates a file
-        #[arg(value_name = "PATH[:SIZE]")]
-        path: DiskArg,
-        /// Create a file of this size
-        #[arg(long)]
-        size: Option<Size>,
-        #[command(flatten)]
-        options: DiskOptions,
-    },
+    Add(NewDisk),
     /// Replace a failed disk of this node. The new disk gets all copies that the old one held
     Replace {
         /// The failed disk, as 'pulsar disk list' shows it (d2)
         #[arg(value_parser = cluster::disk_number)]
         old: u32,
-        /// The device or file; PATH:SIZE creates a file
-        #[arg(value_name = "PATH[:SIZE]")]
-        path: DiskArg,
-        /// Create a file of this size
-        #[arg(long)]
-        size: Option<Size>,
         #[command(flatten)]
-        options: DiskOptions,
+        new: NewDisk,
     },
     /// Move all copies off a disk. It stays in the cluster, empty and unused
     Drain {
@@ -342,21 +335,13 @@ enum DiskCommand {
         dry_run: bool,
     },
     /// List the disks
-    List {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    List(Format),
 }
 
 #[derive(Debug, Subcommand)]
 enum FsCommand {
     /// List the file systems
-    List {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    List(Format),
     /// Create a file system (same as 'pulsar mkfs')
     Create(MkfsArgs),
     /// Change the limit, the reserve, the copies or their spread for a file system, while it is in use
@@ -423,45 +408,26 @@ pub struct DaemonArgs {
     can_inherit: Option<u8>,
 }
 
+/// The command line of a program that is a link to `pulsar`.
 #[derive(Debug, Parser)]
-#[command(name = "pulsard", version = VERSION, about = "The daemon of a Pulsar node")]
-struct DaemonCli {
+struct Linked<A: Args> {
     #[command(flatten)]
     place: Place,
     #[command(flatten)]
-    args: DaemonArgs,
-}
-
-#[derive(Debug, Parser)]
-#[command(name = "mkfs.pulsarfs", version = VERSION, about = "Create a Pulsar file system, through this machine's daemon")]
-struct MkfsCli {
-    #[command(flatten)]
-    place: Place,
-    #[command(flatten)]
-    args: MkfsArgs,
-}
-
-#[derive(Debug, Parser)]
-#[command(name = "mount.pulsarfs", version = VERSION, about = "Mount a Pulsar file system; called by 'mount -t pulsarfs NAME DIR'")]
-struct MountCli {
-    #[command(flatten)]
-    place: Place,
-    #[command(flatten)]
-    args: MountArgs,
-}
-
-#[derive(Debug, Parser)]
-#[command(name = "fsck.pulsarfs", version = VERSION, about = "Check and repair the disks of a stopped Pulsar cluster")]
-struct FsckCli {
-    #[command(flatten)]
-    place: Place,
-    #[command(flatten)]
-    args: FsckArgs,
+    args: A,
 }
 
 /// The programs that are links to `pulsar`.
 fn other_programs() -> [clap::Command; 4] {
-    [DaemonCli::command(), MkfsCli::command(), MountCli::command(), FsckCli::command()]
+    [
+        Linked::<DaemonArgs>::command().name("pulsard").about("The daemon of a Pulsar node"),
+        Linked::<MkfsArgs>::command().name("mkfs.pulsarfs").about("Create a Pulsar file system, through this machine's daemon"),
+        Linked::<MountArgs>::command()
+            .name("mount.pulsarfs")
+            .about("Mount a Pulsar file system; called by 'mount -t pulsarfs NAME DIR'"),
+        Linked::<FsckArgs>::command().name("fsck.pulsarfs").about("Check and repair the disks of a stopped Pulsar cluster"),
+    ]
+    .map(|program| program.version(VERSION))
 }
 
 /// Runs the command that the program name selects.
@@ -473,37 +439,34 @@ pub fn main_by_name() -> ExitCode {
     if let Some(code) = services::shell::main_of(&args) {
         return code;
     }
-    if args.first().is_some_and(|own| own == holder::NAME) {
-        return holder::main()
-            .inspect_err(|e| eprintln!("{}: {e}", holder::NAME))
-            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    match args.first().and_then(|own| own.to_str()) {
+        Some(holder::NAME) => return exit_of(holder::NAME, holder::main()),
+        Some(attacher::NAME) => return exit_of(attacher::NAME, attacher::main()),
+        Some(anchor::NAME) => return exit_of(anchor::NAME, anchor::main()),
+        Some(daemon::transfer::RECEIVER) => return run(help::command(), args, EXIT_USAGE, pulsar),
+        _ => {}
     }
-    if args.first().is_some_and(|own| own == attacher::NAME) {
-        return attacher::main()
-            .inspect_err(|e| eprintln!("{}: {e}", attacher::NAME))
-            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
-    }
-    if args.first().is_some_and(|own| own == anchor::NAME) {
-        return anchor::main()
-            .inspect_err(|e| eprintln!("{}: {e}", anchor::NAME))
-            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
-    }
+    let [pulsard, mkfs, mount, fsck] = other_programs();
     match name {
-        _ if args.first().is_some_and(|own| own == daemon::transfer::RECEIVER) => run(help::command(), args, EXIT_USAGE, pulsar),
-        "pulsard" => run(DaemonCli::command(), args, EXIT_USAGE, |c: DaemonCli| daemon(&c.place, &c.args)),
-        "mkfs.pulsarfs" => run(MkfsCli::command(), args, EXIT_USAGE, |c: MkfsCli| mkfs::run(&c.place, &c.args)),
-        "mount.pulsarfs" => run(MountCli::command(), args, EXIT_USAGE, |c: MountCli| mount::run(&c.place, &c.args)),
-        "fsck.pulsarfs" => run(FsckCli::command(), args, exit::USAGE, |c: FsckCli| fsck::run(&c.place, &c.args)),
+        "pulsard" => run(pulsard, args, EXIT_USAGE, |Linked { place, args }| daemon(&place, &args)),
+        "mkfs.pulsarfs" => run(mkfs, args, EXIT_USAGE, |Linked { place, args }| mkfs::run(&place, &args)),
+        "mount.pulsarfs" => run(mount, args, EXIT_USAGE, |Linked { place, args }| mount::run(&place, &args)),
+        "fsck.pulsarfs" => run(fsck, args, exit::USAGE, |Linked { place, args }| fsck::run(&place, &args)),
         _ if umount::NAMES.contains(&name) => umount::run(args.get(1..).unwrap_or_default()),
         _ => run(help::command(), args, EXIT_USAGE, pulsar),
     }
 }
 
-fn run<C: Parser>(
+/// Ends one of the daemon's small processes.
+fn exit_of(name: &str, result: Result<(), impl std::fmt::Display>) -> ExitCode {
+    result.inspect_err(|e| eprintln!("{name}: {e}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+fn run<C: FromArgMatches>(
     mut command: clap::Command,
     args: Vec<OsString>,
     usage_code: u8,
-    body: impl FnOnce(C) -> Outcome<u8>,
+    body: fn(C) -> Outcome<u8>,
 ) -> ExitCode {
     let cli = match command.try_get_matches_from_mut(args).and_then(|found| C::from_arg_matches(&found)) {
         Ok(cli) => cli,
@@ -513,13 +476,10 @@ fn run<C: Parser>(
             return ExitCode::from(if e.use_stderr() { usage_code } else { 0 });
         }
     };
-    match body(cli) {
-        Ok(code) => ExitCode::from(code),
-        Err(failure) => {
-            eprintln!("{}: {}", command.get_name(), failure.message);
-            ExitCode::from(failure.code)
-        }
-    }
+    ExitCode::from(body(cli).unwrap_or_else(|failure| {
+        eprintln!("{}: {failure}", command.get_name());
+        failure.code
+    }))
 }
 
 fn pulsar(mut cli: Cli) -> Outcome<u8> {
@@ -538,7 +498,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Join(args) => cluster::join(place, &args),
         Command::Debug(command) => debug::run(&command),
         Command::Doctor(args) => doctor::run(place, &args),
-        Command::Salvage(args) => salvage::run(args),
+        Command::Salvage(args) => salvage::run(&args),
         Command::Recover(args) => recover::run(place, &args),
         Command::Token(args) => token::run(place, args),
         Command::Start => cluster::start(place),
@@ -546,24 +506,28 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Stop { unmount } => cluster::stop(place, unmount),
         Command::Status(args) => status::run(place, &args),
         Command::Top(args) => top::run(place, &args),
-        Command::Locks { json } => locks::run(place, json),
+        Command::Locks(Format { json }) => locks::run(place, json),
         Command::Losses(args) => losses::run(place, &args),
         Command::Events(args) => events::run(place, &args),
-        Command::Node(NodeCommand::List { json }) => status::nodes(place, json),
+        Command::Node(NodeCommand::List(Format { json })) => status::nodes(place, json),
         Command::Node(NodeCommand::Label { name, labels }) => leave::watch(place, Request::NodeLabel { node: name, labels }),
         Command::Node(NodeCommand::Standby { name, cancel }) => ha::carry_out(place, Order::Standby { node: name, cancel }),
-        Command::Node(NodeCommand::Remove { name, accept_loss, how }) => leave::node(place, name, accept_loss, how),
+        Command::Node(NodeCommand::Remove { name: node, accept_loss, how: How { dry_run, cancel } }) => {
+            leave::watch(place, Request::NodeRemove { node, accept_loss, dry_run, cancel })
+        }
         Command::Node(NodeCommand::Drain { name, how }) => leave::drain(place, DrainTarget::Node(name), how),
         Command::Disk(DiskCommand::Drain { disk, how }) => leave::drain(place, DrainTarget::Disk(disk), how),
-        Command::Disk(DiskCommand::Remove { disk, how }) => leave::disk(place, disk, how),
-        Command::Disk(DiskCommand::Adopt { path, dry_run }) => leave::adopt(place, &path, dry_run),
-        Command::Disk(DiskCommand::Add { path, size, options }) => cluster::disk_add(place, &path, size, options),
-        Command::Disk(DiskCommand::Replace { old, path, size, options }) => {
-            cluster::disk_replace(place, old, &path, size, options)
+        Command::Disk(DiskCommand::Remove { disk, how: How { dry_run, cancel } }) => {
+            leave::watch(place, Request::DiskRemove { disk, dry_run, cancel })
         }
-        Command::Disk(DiskCommand::List { json }) => status::disks(place, json),
-        Command::Fs(FsCommand::List { json }) => status::filesystems(place, json),
-        Command::Fs(FsCommand::Grow { name, by, dry_run }) => leave::grow(place, name, by, dry_run),
+        Command::Disk(DiskCommand::Adopt { path, dry_run }) => leave::adopt(place, &path, dry_run),
+        Command::Disk(DiskCommand::Add(new)) => cluster::disk_add(place, None, new),
+        Command::Disk(DiskCommand::Replace { old, new }) => cluster::disk_add(place, Some(old), new),
+        Command::Disk(DiskCommand::List(Format { json })) => status::disks(place, json),
+        Command::Fs(FsCommand::List(Format { json })) => status::filesystems(place, json),
+        Command::Fs(FsCommand::Grow { name, by, dry_run }) => {
+            leave::watch(place, Request::FsGrow { fs: name, size_bytes: by.map(|size| size.0), dry_run })
+        }
         Command::Fs(FsCommand::Delete { name, yes, dry_run }) => leave::filesystem(place, name, yes, dry_run),
         Command::Fs(FsCommand::Set { name, setting, yes, dry_run }) => leave::set(place, name, setting, yes, dry_run),
         Command::Fs(FsCommand::Trim { name, dry_run }) => leave::watch(place, Request::FsTrim { fs: name, dry_run }),
@@ -644,7 +608,7 @@ mod tests {
 
     #[test]
     fn arguments_of_mount8_are_accepted() {
-        let cli = MountCli::try_parse_from([
+        let cli = Linked::<MountArgs>::try_parse_from([
             "mount.pulsarfs",
             "data",
             "/mnt",

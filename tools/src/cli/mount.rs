@@ -2,7 +2,6 @@
 //! when the daemon serves the root. If that fails, it leaves no mount.
 
 use super::Place;
-use super::cluster::unexpected;
 use crate::unit;
 use clap::Args;
 use daemon::control::Request;
@@ -12,7 +11,7 @@ use daemon::mounts::{Source, utab};
 use fuse::{Begun, Detached, kernel_lacks};
 use linux::mounts::SOURCE_PREFIX;
 use nix::sys::signal::{SigSet, Signal};
-use node::failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -90,11 +89,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     check_possible()?;
     let is_path = args.name.starts_with('/');
     let args = &MountArgs { name: if is_path { name_behind(&args.name, &client)? } else { args.name.clone() }, ..args.clone() };
-    let (dir, there) = in_namespace(namespace, || {
-        let dir = mount_point(&args.dir)?;
-        let there = mounted_at(&dir)?;
-        Ok((dir, there))
-    })?;
+    let (dir, there) = in_namespace(namespace, || mount_point(&args.dir).and_then(|dir| Ok((dir.clone(), mounted_at(&dir)?))))?;
     if args.fake {
         say(format!("would mount {} on {}", args.name, dir.display()));
         return Ok(());
@@ -105,10 +100,9 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
             return Ok(());
         }
         let (name, dir) = (there.name(), dir.display());
-        let text = format!(
+        bail!(
             "{name} is already mounted on {dir}. If it returns errors, pulsard has just started and will soon serve it again; if the errors persist, run 'umount {dir}' and mount it again"
         );
-        return Err(Failure::new(text));
     }
     let mut options = options.clone();
     // After an upgrade, the previous daemon runs until its restart.
@@ -133,15 +127,11 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
             say!("mount.pulsarfs: {text}, which needs a majority of its nodes (see 'pulsar status')");
         }
     };
-    let served = client.call_with(request, Some(fuse), SERVED, wait).and_then(|answer| match answer {
-        Answer::Done { .. } => Ok(()),
-        other => Err(unexpected(&other)),
-    });
-    // The daemon answers once it has the root. This checks that the kernel can read it as well.
-    let served = served.and_then(|()| {
-        in_namespace(namespace, || {
-            std::fs::metadata(&dir).map(drop).context(|| format!("cannot read the root directory of {}", args.name))
-        })
+    let served = client.call_with(request, Some(fuse), SERVED, wait).and_then(|answer| {
+        expect_answer!(answer, Answer::Done { .. } => ());
+        // The daemon answers once it has the root. This checks that the kernel can read it as well.
+        let what = || format!("cannot read the root directory of {}", args.name);
+        in_namespace(namespace, || std::fs::metadata(&dir).context(what))
     });
     if let Err(e) = served {
         return Err(attempt.give_up().unwrap_or(e));
@@ -205,10 +195,7 @@ fn wait_for_daemon(place: &Place, client: &Client) -> Outcome<()> {
 
 /// The file system that the user has named. mount(8) passes a path instead if its working directory has an entry of that name.
 fn name_behind(path: &str, client: &Client) -> Outcome<String> {
-    let status = match client.call(Request::Status, SERVED)? {
-        Answer::Status(status) => status,
-        other => return Err(unexpected(&other)),
-    };
+    let status = expect_answer!(client.call(Request::Status, SERVED)?, Answer::Status(status) => status);
     let here = std::env::current_dir().context(|| "cannot find the working directory".into())?;
     choose_name(Path::new(path), &here, status.filesystems.iter().map(|fs| &*fs.name))
 }
@@ -277,7 +264,7 @@ impl Attempt {
         }
         let attached = child.context(what).and_then(|child| {
             if mounted_at(&self.dir)?.is_some_and(|there| there.name() == self.name) {
-                return Err(Failure::new(format!("{}: another command has mounted it meanwhile", what())));
+                bail!("{}: another command has mounted it meanwhile", what());
             }
             child.attach(&self.dir).context(what).map(|()| child)
         });
@@ -323,10 +310,7 @@ fn remount(place: &Place, dir: &Path, options: &MountOptions, namespace: Option<
         fuse::remount(dir, &options.parsed).context(|| format!("cannot remount {}", dir.display()))?;
         mount_point(dir)
     })?;
-    let Ok(client) = place.client() else { return Ok(()) };
-    if client.call(Request::Ping, QUICK).is_err() {
-        return Ok(());
-    }
+    let Some(client) = place.client().ok().filter(|client| client.call(Request::Ping, QUICK).is_ok()) else { return Ok(()) };
     let kept = options.kept.iter().filter(|option| *option != "remount").cloned().collect();
     client.call(Request::Remount { dir, options: kept }, QUICK).map(drop)
 }

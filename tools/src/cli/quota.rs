@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use daemon::control::Request;
 use daemon::mounts::table::mounted;
 use nix::unistd::{Gid, Group, Uid, User};
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
 use node::report::size::{Size, human};
@@ -174,16 +174,10 @@ pub(super) fn run(place: &Place, command: QuotaCommand) -> Outcome<u8> {
 
 pub(super) fn du(place: &Place, args: &DuArgs) -> Outcome<u8> {
     let ((fs, subject), dir) = (locate(&args.dir)?, args.dir.display());
-    let list = match ask(place, Request::Quotas(fs, QuotaOrder::List(Some(subject))))? {
-        Answer::Quotas(list) => list,
-        other => return Err(unexpected(&other)),
-    };
+    let list = expect_answer!(ask(place, Request::Quotas(fs, QuotaOrder::List(Some(subject))))?, Answer::Quotas(list) => list);
     let Some(account) = list.accounts.first() else {
         let path = std::path::absolute(&args.dir).unwrap_or_else(|_| args.dir.clone());
-        return Err(Failure::new(format!(
-            "nothing counts {dir} yet; 'pulsar quota set {}' begins that, without a limit",
-            path.display()
-        )));
+        bail!("nothing counts {dir} yet; 'pulsar quota set {}' begins that, without a limit", path.display());
     };
     if args.json {
         json(&list)?;
@@ -217,8 +211,7 @@ fn show(list: &QuotaList) {
     if list.accounts.is_empty() {
         say!("no quotas");
     } else {
-        let heads = ["WHO", "USED", "LIMIT", "FILES", "FILE LIMIT"].map(String::from).to_vec();
-        table(&Vec::from_iter(std::iter::once(heads).chain(list.accounts.iter().map(row))));
+        table(&["WHO", "USED", "LIMIT", "FILES", "FILE LIMIT"], list.accounts.iter().map(row));
     }
     warn_of_count(list);
 }

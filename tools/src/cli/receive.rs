@@ -9,7 +9,7 @@ use fs::ops::LOST_AND_FOUND;
 use fs::transfer::receive::{ReceiveError, Target, TargetState};
 use fs::transfer::record::{Decoder, Subject};
 use nix::poll::{PollFd, PollFlags, poll};
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::names::show_name;
 use node::report::size::human;
 use node::report::status::SCHEMA_VERSION;
@@ -61,13 +61,8 @@ fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
     });
     let site = if dir.exists() { Site::of(place, dir)? } else { None };
     let snapshots = site.map(|site| site.bases()).transpose()?.unwrap_or_default();
-    Ok(TargetReport {
-        schema_version: SCHEMA_VERSION,
-        current: current.as_ref().map(SnapshotId::from),
-        partial,
-        snapshots,
-        has_gaps,
-    })
+    let current = current.as_ref().map(SnapshotId::from);
+    Ok(TargetReport { schema_version: SCHEMA_VERSION, current, partial, snapshots, has_gaps })
 }
 
 fn print_state(dir: &Path, TargetReport { current, partial, .. }: &TargetReport) {
@@ -95,7 +90,7 @@ fn foreign(mut changes: Vec<DifferenceLine>) -> Vec<DifferenceLine> {
 fn refuse_own_source(site: &Site, target: &Target<'_>, subject: &Subject) -> Outcome<()> {
     let (is_first, sent) = (subject.is_replica && subject.from.is_none(), SnapshotId::from(&subject.to));
     if is_first && !target.continues(subject) && site.bases()?.iter().any(|own| own.uuid == sent.uuid) {
-        return Err(Failure::new("it lies in the file system that the replication copies; choose a directory outside"));
+        bail!("it lies in the file system that the replication copies; choose a directory outside");
     }
     Ok(())
 }
@@ -111,9 +106,7 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
     let Some(SnapshotId { name, .. }) = site.bases()?.into_iter().find(|base| base.uuid == wanted.uuid) else {
         if is_current && !force {
             let name = show_name(from.name.as_bytes());
-            return Err(Failure::new(format!(
-                "its snapshot {name} is deleted or has reverted, so it cannot check for changes; --force skips the check"
-            )));
+            bail!("its snapshot {name} is deleted or has reverted, so it cannot check for changes; --force skips the check");
         }
         return Ok(());
     };
@@ -121,10 +114,10 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
     if !changes.is_empty() && !force {
         let some = Vec::from_iter(changes.iter().take(CHANGES_SHOWN).map(ToString::to_string)).join(", ");
         let count = changes.len();
-        return Err(Failure::new(format!(
+        bail!(
             "it has {count} changes since {name} ({some}); after a fail-over, replicate the other way. \
              Otherwise --force undoes them, and keeps them in a snapshot"
-        )));
+        );
     }
     if !changes.is_empty() {
         let saved = site.restore(target, &name)?;

@@ -10,7 +10,7 @@ use consensus::shell::survivor::{Reports, Survivor};
 use daemon::mounts::loss_notes::Note;
 use daemon::settings::Settings;
 use mirror::{FileDevice, config_copy};
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Outcome, bail};
 use node::report::losses::Cause;
 use node::report::size::human;
 use node::report::status::node_name;
@@ -99,16 +99,15 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     voting.retain(|id| config.nodes[id].voter);
     let votes_here = usize::from(!node.has_forgotten && config.nodes.get(&me).is_some_and(|node| node.voter));
     if voters == 1 && votes_here == 1 {
-        return Err(Failure::new("this node is already the only voter and needs no recovery: run 'pulsar start'"));
+        bail!("this node is already the only voter and needs no recovery: run 'pulsar start'");
     }
     if voting.len() + votes_here > voters / 2 {
-        let text = format!("with {} and this node, the cluster has its majority: run 'pulsar start' here", names(&voting));
-        return Err(Failure::new(text));
+        bail!("with {} and this node, the cluster has its majority: run 'pulsar start' here", names(&voting));
     }
     let newest = reports.iter().max_by_key(|(_, report)| report.revision());
     if let Some((id, _)) = newest.filter(|(_, report)| node.has_forgotten && report.revision() > Some(config.revision())) {
         let name = node_name(&config, *id);
-        return Err(Failure::new(format!("{name} knows a later state: run 'pulsar stop' and 'pulsar recover' there")));
+        bail!("{name} knows a later state: run 'pulsar stop' and 'pulsar recover' there");
     }
     if !alive.is_empty() {
         say!("Also running: {}. Recover on the node that knows the newest epoch; the others then follow it.", names(&alive));

@@ -1,13 +1,12 @@
 //! `pulsar replicate`: keeps copies of file systems at other sites.
 
-use super::Place;
-use super::cluster::unexpected;
 use super::send::{ask, ask_text};
+use super::{Format, Place};
 use crate::show::json;
 use clap::Subcommand;
 use daemon::control::client::Client;
 use daemon::transfer::{Address, Order};
-use node::failure::{Failure, Outcome};
+use node::failure::{Outcome, bail};
 use node::report::answer::Answer;
 use node::report::size::{duration, human};
 use node::report::status::SCHEMA_VERSION;
@@ -33,11 +32,7 @@ pub(super) enum ReplicateCommand {
         ssh: Option<String>,
     },
     /// Show how old each copy is, and why runs fail. Exits with 1 if one fails
-    Status {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    Status(Format),
     /// Bring the copies of a file system up to date now
     Run {
         /// Name of the file system
@@ -58,10 +53,7 @@ pub(super) enum ReplicateCommand {
 }
 
 fn replicas(client: &Client) -> Outcome<Vec<ReplicaStatus>> {
-    match ask(client, Order::Status)? {
-        Answer::Transfer(TransferReport::Replicas(replicas)) => Ok(replicas),
-        other => Err(unexpected(&other)),
-    }
+    expect_answer!(ask(client, Order::Status)?, Answer::Transfer(TransferReport::Replicas(replicas)) => Ok(replicas))
 }
 
 fn line(replica: &ReplicaStatus) -> String {
@@ -95,7 +87,7 @@ fn status(client: &Client, as_json: bool) -> Outcome<u8> {
 fn run_all(client: &Client, fs: &str) -> Outcome<u8> {
     let (own, mut code) = (Vec::from_iter(replicas(client)?.into_iter().filter(|replica| replica.fs == fs)), 0);
     if own.is_empty() {
-        return Err(Failure::new(format!("{fs} has no replication; 'pulsar replicate status' lists them")));
+        bail!("{fs} has no replication; 'pulsar replicate status' lists them");
     }
     for ReplicaStatus { fs, target, .. } in own {
         match ask_text(client, Order::Run { fs, target, force: false }) {
@@ -112,7 +104,7 @@ fn run_all(client: &Client, fs: &str) -> Outcome<u8> {
 pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
     let client = place.client()?;
     let order = match command {
-        ReplicateCommand::Status { json } => return status(&client, json),
+        ReplicateCommand::Status(Format { json }) => return status(&client, json),
         ReplicateCommand::Run { fs, target: None, .. } => return run_all(&client, &fs),
         ReplicateCommand::Run { fs, target: Some(target), force } => Order::Run { fs, target: target.to_string(), force },
         ReplicateCommand::Add { fs, target, every, ssh } => {

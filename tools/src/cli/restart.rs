@@ -1,12 +1,12 @@
 //! `pulsar restart`.
 
 use super::Place;
-use super::cluster::{CHANGE, start, unexpected, warn_of_setup};
+use super::cluster::{CHANGE, say_done, start, unexpected, warn_of_setup};
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::process::log_file;
 use daemon::settings::Settings;
-use node::failure::{Cause, Failure, Outcome};
+use node::failure::{Cause, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use std::time::Duration;
 
@@ -22,9 +22,9 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
             let Failure { message, cause, .. } = Client::failure(message);
             let why =
                 if cause == Some(Cause::UnknownRequest) { "the running version cannot hand over its mounts" } else { &message };
-            return Err(Failure::new(format!(
+            bail!(
                 "{why}\npulsard keeps running. 'pulsar stop' and 'pulsar start' also restart it, but programs then lose their open files"
-            )));
+            );
         }
         Ok(other) => return Err(unexpected(&other)),
     }
@@ -35,12 +35,7 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
             _ => break,
         }
     }
-    match client.call(Request::Resumed, CHANGE)? {
-        Answer::Done { text } => say!("{text}"),
-        other => return Err(unexpected(&other)),
-    }
-    warn_of_setup(place);
-    Ok(0)
+    say_done(client.call(Request::Resumed, CHANGE)?).inspect(|_| warn_of_setup(place))
 }
 
 fn failed_start(place: &Place) -> Failure {

@@ -3,7 +3,7 @@
 //! A restore takes a snapshot of the present. It then applies the stream from that one to the older one, through a mount.
 
 use super::Place;
-use super::cluster::{CHANGE, unexpected};
+use super::cluster::CHANGE;
 use super::send::{ask, ask_text, inner_path, with_stream};
 use crate::show::json;
 use clap::Args;
@@ -16,7 +16,7 @@ use fs::transfer::receive::{Omissions, Target};
 use fs::transfer::record::{Decoder, Subject};
 use linux::Device;
 use linux::mounts::Mounted;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::names::show_path;
 use node::report::status::SCHEMA_VERSION;
@@ -75,12 +75,8 @@ pub(super) struct Site {
 
 /// The mounts of a daemon that this process sees.
 fn mounts_of(client: &Client) -> Outcome<Vec<Mounted>> {
-    match client.call(Request::Status, CHANGE)? {
-        Answer::Status(status) => {
-            status.mounts.iter().filter_map(|mount| mounted_at(Path::new(&mount.dir)).transpose()).collect()
-        }
-        other => Err(unexpected(&other)),
-    }
+    let status = expect_answer!(client.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
+    status.mounts.iter().filter_map(|mount| mounted_at(Path::new(&mount.dir)).transpose()).collect()
 }
 
 fn device(dir: &Path) -> Outcome<Device> {
@@ -99,7 +95,7 @@ impl Site {
         let Some((inside, fs)) = whole.and_then(|whole| Some((full.strip_prefix(&whole.root).ok()?, whole.name().to_owned())))
         else {
             let mount = mount.dir.display();
-            return Err(Failure::new(format!("another daemon serves {mount}; name its settings with --config or PULSAR_CONFIG")));
+            bail!("another daemon serves {mount}; name its settings with --config or PULSAR_CONFIG");
         };
         Ok(Some(Site { client, fs, scope: Scope { dir: inner_path(inside)?, only: None } }))
     }
@@ -112,18 +108,14 @@ impl Site {
 
     /// The snapshots from which a stream can start, newest first.
     pub(super) fn bases(&self) -> Outcome<Vec<SnapshotId>> {
-        match ask(&self.client, Order::Bases { fs: self.fs.clone(), dir: self.scope.dir.clone() })? {
-            Answer::Transfer(TransferReport::Bases(bases)) => Ok(bases),
-            other => Err(unexpected(&other)),
-        }
+        let answer = ask(&self.client, Order::Bases { fs: self.fs.clone(), dir: self.scope.dir.clone() })?;
+        expect_answer!(answer, Answer::Transfer(TransferReport::Bases(bases)) => Ok(bases))
     }
 
     /// Compares two snapshots. `None` stands for the present.
     pub(super) fn diff(&self, sides: (Option<String>, Option<String>)) -> Outcome<Vec<DifferenceLine>> {
-        match ask(&self.client, Order::Diff { fs: self.fs.clone(), sides, scope: self.scope.clone() })? {
-            Answer::Transfer(TransferReport::Differences(lines)) => Ok(lines),
-            other => Err(unexpected(&other)),
-        }
+        let answer = ask(&self.client, Order::Diff { fs: self.fs.clone(), sides, scope: self.scope.clone() })?;
+        expect_answer!(answer, Answer::Transfer(TransferReport::Differences(lines)) => Ok(lines))
     }
 
     /// Takes the snapshot of a stream that has arrived, and returns its name.
@@ -190,27 +182,22 @@ pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, 
     let (client, path) = (place.client()?, path.unwrap_or_else(|| "/".into()));
     let mounts = Vec::from_iter(mounts_of(&client)?.into_iter().filter(|mount| mount.name() == fs));
     let path = within(mounts.iter().map(|mount| mount.dir.as_path()), &path)?;
-    let scope = match ask(&client, Order::Locate { fs: fs.clone(), snapshot: snapshot.clone(), path: path.clone() })? {
-        Answer::Transfer(TransferReport::Scope(scope)) => scope,
-        other => return Err(unexpected(&other)),
-    };
+    let located = ask(&client, Order::Locate { fs: fs.clone(), snapshot: snapshot.clone(), path: path.clone() })?;
+    let scope = expect_answer!(located, Answer::Transfer(TransferReport::Scope(scope)) => scope);
     let site = Site { client, fs, scope };
     if dry_run {
         return print(&site.diff((None, Some(snapshot)))?, as_json);
     }
     let Some(mount) = mounts.iter().find(|mount| !mount.has("ro")) else {
-        return Err(Failure::new(format!(
-            "a restore needs a writable mount on this node; run 'pulsar mount {} DIR' first",
-            site.fs
-        )));
+        bail!("a restore needs a writable mount on this node; run 'pulsar mount {} DIR' first", site.fs);
     };
     let dir = mount.dir.join(OsStr::from_bytes(&site.scope.dir.0));
     if device(&dir)? != mount.device {
-        return Err(Failure::new(format!("another mount covers {}; unmount it first", dir.display())));
+        bail!("another mount covers {}; unmount it first", dir.display());
     }
     let flags = std::fs::File::open(&dir).ok().and_then(|dir| rustix::fs::ioctl_getflags(dir).ok());
     if flags.is_some_and(|flags| flags.intersects(IFlags::IMMUTABLE | IFlags::APPEND)) {
-        return Err(Failure::new(format!("{0} is immutable or append-only; run 'chattr -i -a {0}' first", dir.display())));
+        bail!("{0} is immutable or append-only; run 'chattr -i -a {0}' first", dir.display());
     }
     let sync = |root: &OwnedFd| site.sync(root);
     let mut target = Target::open(&dir, &sync).context(|| format!("cannot restore in {}", dir.display()))?;

@@ -1,7 +1,6 @@
 //! `pulsar send`, and the calls to the daemon that all commands about streams share.
 
 use super::Place;
-use super::cluster::unexpected;
 use crate::show::progress::Bar;
 use clap::Args;
 use daemon::control::Request;
@@ -54,13 +53,10 @@ pub(super) fn inner_path(path: &std::path::Path) -> Outcome<Path> {
 }
 
 fn call(client: &Client, order: Order, fd: Option<OwnedFd>) -> Outcome<Answer> {
-    let bar = Bar::default();
-    let answer = client.call_with(Request::Transfer(order), fd, SILENCE, |answer| match answer {
+    Bar::call(client, Request::Transfer(order), fd, SILENCE, |bar, answer| match answer {
         Answer::Progress { text, done, total } if !text.is_empty() => bar.show(&text, done, total.max(1)),
         _ => {}
-    });
-    bar.clear();
-    answer
+    })
 }
 
 /// Gives an order, and shows its progress.
@@ -70,10 +66,7 @@ pub(super) fn ask(client: &Client, order: Order) -> Outcome<Answer> {
 
 /// Gives an order whose answer is a text.
 pub(super) fn ask_text(client: &Client, order: Order) -> Outcome<String> {
-    match ask(client, order)? {
-        Answer::Done { text } => Ok(text),
-        other => Err(unexpected(&other)),
-    }
+    expect_answer!(ask(client, order)?, Answer::Done { text } => Ok(text))
 }
 
 /// Orders a stream, and lets `read` take it. If the daemon fails, its reason counts, because the reader sees only a cut.

@@ -1,14 +1,12 @@
 //! `pulsar snapshot`.
 
-use super::cluster::{CHANGE, unexpected};
+use super::cluster::{CHANGE, say_done};
 use super::{Place, restore};
-use crate::show::progress::Bar;
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use cluster::config::Schedule;
 use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
-use daemon::control::client::QUICK;
 use node::failure::Outcome;
 use node::report::answer::Answer;
 use node::report::size::{duration, human};
@@ -92,17 +90,10 @@ impl ScheduleArgs {
 
 /// Sends a request, and shows its progress on a terminal.
 pub(super) fn ask(place: &Place, request: Request) -> Outcome<Answer> {
-    let (client, bar) = (place.client()?, Bar::default());
-    client.call(Request::Ping, QUICK)?;
-    let answer = client.call_with(request, None, CHANGE, |answer| {
-        if let Answer::Progress { text, done, total } = answer
-            && !text.is_empty()
-        {
-            bar.show(&text, done, total);
-        }
-    });
-    bar.clear();
-    answer
+    place.call_with_bar(request, CHANGE, |bar, answer| match answer {
+        Answer::Progress { text, done, total } if !text.is_empty() => bar.show(&text, done, total),
+        _ => {}
+    })
 }
 
 pub(super) fn run(place: &Place, command: SnapshotCommand) -> Outcome<u8> {
@@ -119,18 +110,11 @@ pub(super) fn run(place: &Place, command: SnapshotCommand) -> Outcome<u8> {
 }
 
 fn carry_out(place: &Place, fs: String, order: SnapshotOrder) -> Outcome<()> {
-    match ask(place, Request::Snapshots(fs, order))? {
-        Answer::Done { text } => say!("{text}"),
-        other => return Err(unexpected(&other)),
-    }
-    Ok(())
+    say_done(ask(place, Request::Snapshots(fs, order))?).map(drop)
 }
 
 fn list(place: &Place, fs: String, with_space: bool) -> Outcome<SnapshotList> {
-    match ask(place, Request::Snapshots(fs, SnapshotOrder::List { with_space }))? {
-        Answer::Snapshots(list) => Ok(list),
-        other => Err(unexpected(&other)),
-    }
+    expect_answer!(ask(place, Request::Snapshots(fs, SnapshotOrder::List { with_space }))?, Answer::Snapshots(list) => Ok(list))
 }
 
 fn schedule(place: &Place, args: ScheduleArgs) -> Outcome<()> {
@@ -161,8 +145,7 @@ fn show(list: &SnapshotList) {
     if list.snapshots.is_empty() {
         say!("no snapshots");
     } else {
-        let heads = ["NAME", "TAKEN", "DELETING FREES", "HELD BY"].map(String::from).to_vec();
-        table(&Vec::from_iter(std::iter::once(heads).chain(list.snapshots.iter().map(row))));
+        table(&["NAME", "TAKEN", "DELETING FREES", "HELD BY"], list.snapshots.iter().map(row));
         list.held_bytes.into_iter().for_each(|held| say!("all snapshots hold {}", human(held)));
     }
     if list.is_freeing {

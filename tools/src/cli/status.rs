@@ -3,7 +3,7 @@
 
 use super::cluster::unexpected;
 use super::{ONLY_DEV, Place};
-use crate::show::status::{answers, errors_text, labels_text, problem_lines, render};
+use crate::show::status::{answers, errors_text, labels_text, problem_lines, render, role_of};
 use crate::show::{json, table};
 use clap::Args;
 use daemon::control::Request;
@@ -100,11 +100,10 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
     if !args.json {
         say!("{text}");
     }
-    Ok(match (args.problems_only, level) {
-        (true, Level::Ok) => 0,
-        (true, Level::Warning) => 1,
-        (true, _) => 2,
-        (false, _) => 0,
+    Ok(match level {
+        Level::Warning if args.problems_only => 1,
+        Level::Bad | Level::Unknown if args.problems_only => 2,
+        _ => 0,
     })
 }
 
@@ -120,23 +119,14 @@ struct Listed<'a, T> {
     items: &'a [T],
 }
 
-fn listed<T: Serialize>(
-    status: &Status,
-    items: &[T],
-    as_json: bool,
-    heads: &[&str],
-    row: impl Fn(&T) -> Vec<String>,
-) -> Outcome<u8> {
+fn listed<T: Serialize>(status: &Status, items: &[T], as_json: bool, heads: &[&str], rows: Vec<Vec<String>>) -> Outcome<u8> {
     if as_json {
-        json(&Listed { schema_version: SCHEMA_VERSION, current: status.current, items })?;
-        return Ok(0);
+        return json(&Listed { schema_version: SCHEMA_VERSION, current: status.current, items }).map(|()| 0);
     }
     if !status.current {
         eprintln!("this node is {}; this is its last known state, from epoch {}", status.absence(), status.epoch);
     }
-    let mut rows = vec![heads.iter().map(|h| (*h).to_string()).collect()];
-    rows.extend(items.iter().map(row));
-    table(&rows);
+    table(heads, rows);
     Ok(0)
 }
 
@@ -147,71 +137,51 @@ fn with_plans(state: &str, leaving: bool, drain: Option<&str>) -> String {
 
 pub(super) fn nodes(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
-    listed(&status, &status.nodes, as_json, &["NAME", "ADDRESS", "STATE", "ROLE", "NUMBER", "LABELS"], |n| {
-        let role = if n.leader {
-            "leader"
-        } else if n.voter {
-            "voter"
-        } else {
-            "-"
-        };
+    let rows = status.nodes.iter().map(|n| {
         let state = with_plans(if n.up { "up" } else { "down" }, n.up && n.leaving, n.drain.as_deref());
         let state = if n.standby { format!("{state}, on standby") } else { state };
-        vec![n.name.clone(), n.addr.clone(), state, role.into(), n.id.to_string(), labels_text(n).unwrap_or_else(|| "-".into())]
-    })
+        let (role, labels) = (role_of(n).unwrap_or("-"), labels_text(n).unwrap_or_else(|| "-".into()));
+        vec![n.name.clone(), n.addr.clone(), state, role.into(), n.id.to_string(), labels]
+    });
+    listed(&status, &status.nodes, as_json, &["NAME", "ADDRESS", "STATE", "ROLE", "NUMBER", "LABELS"], rows.collect())
 }
 
 pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
     // No daemon reports the path of a missing disk, but its node has a record.
     let places = Settings::load(&place.config_file()).map(|settings| labels::places(&settings.state_dir)).unwrap_or_default();
-    listed(&status, &status.disks, as_json, &["DISK", "NODE", "STATE", "SIZE", "ALLOCATED", "UUID", "PATH", "ERRORS"], |d| {
+    let rows = status.disks.iter().map(|d| {
         let recorded = || places.get(&d.uuid).map_or_else(|| "-".into(), |path| path.display().to_string());
-        vec![
-            format!("d{}", d.id),
-            d.node.clone(),
-            with_plans(&d.state.to_string(), d.leaving, d.drain.as_deref()),
-            human(d.size_bytes),
-            human(d.used_bytes),
-            d.uuid.clone(),
-            d.facts.path.clone().unwrap_or_else(recorded),
-            d.facts.errors.map_or_else(|| "-".into(), errors_text),
-        ]
-    })
+        let state = with_plans(&d.state.to_string(), d.leaving, d.drain.as_deref());
+        let (path, errors) = (d.facts.path.clone().unwrap_or_else(recorded), d.facts.errors.map_or("-".into(), errors_text));
+        vec![format!("d{}", d.id), d.node.clone(), state, human(d.size_bytes), human(d.used_bytes), d.uuid.clone(), path, errors]
+    });
+    let heads = ["DISK", "NODE", "STATE", "SIZE", "ALLOCATED", "UUID", "PATH", "ERRORS"];
+    listed(&status, &status.disks, as_json, &heads, rows.collect())
 }
 
 pub(super) fn filesystems(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
-    listed(
-        &status,
-        &status.filesystems,
-        as_json,
-        &["NAME", "COPIES", "SIZE", "USED", "STATE", "LIMIT", "RESERVED", "SPREAD"],
-        |f| {
-            vec![
-                f.name.clone(),
-                f.copies.to_string(),
-                human(f.size_bytes),
-                f.used_bytes.map_or_else(|| "-".into(), human),
-                if f.formatted { "ready" } else { "not formatted" }.into(),
-                f.limit_bytes.map_or_else(|| if f.reserved { "-" } else { "none" }.into(), human),
-                match f.reserve_bytes {
-                    _ if f.reserved => "yes".into(),
-                    0 => "no".into(),
-                    bytes => human(bytes),
-                },
-                f.spread.clone().unwrap_or_else(|| "none".into()),
-            ]
-        },
-    )
+    let rows = status.filesystems.iter().map(|f| {
+        let (used, state) = (f.used_bytes.map_or("-".into(), human), if f.formatted { "ready" } else { "not formatted" });
+        let limit = f.limit_bytes.map_or_else(|| if f.reserved { "-" } else { "none" }.into(), human);
+        let reserve = match f.reserve_bytes {
+            _ if f.reserved => "yes".into(),
+            0 => "no".into(),
+            bytes => human(bytes),
+        };
+        let spread = f.spread.clone().unwrap_or_else(|| "none".into());
+        vec![f.name.clone(), f.copies.to_string(), human(f.size_bytes), used, state.into(), limit, reserve, spread]
+    });
+    let heads = ["NAME", "COPIES", "SIZE", "USED", "STATE", "LIMIT", "RESERVED", "SPREAD"];
+    listed(&status, &status.filesystems, as_json, &heads, rows.collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::show::status::resync_line;
-    use node::report::status::Resync;
-    use node::report::status::assess;
+    use node::report::status::{Resync, assess};
     use node::testing::{facts, three, view};
 
     #[test]

@@ -1,6 +1,5 @@
 //! `gc`, `scrub`, `fsck` (in use), `sync`: work that the daemon does.
 
-use super::cluster::unexpected;
 use super::{Place, Verb};
 use crate::offline::exit;
 use crate::show::json;
@@ -66,28 +65,19 @@ pub(super) struct OnlineFsckArgs {
 
 /// Sends the request for a task, and shows its progress.
 fn watch(place: &Place, request: Request) -> Outcome<Answer> {
-    let bar = Bar::default();
-    let answer = place.client()?.call_with(request, None, SILENCE, |answer| match answer {
+    Bar::call(&place.client()?, request, None, SILENCE, |bar, answer| match answer {
         Answer::Progress { text, done, total } => bar.show(&text, done, total),
         Answer::Note { text } => bar.note(&text),
         _ => {}
-    });
-    bar.clear();
-    answer
+    })
 }
 
-fn report(answer: &Answer, as_json: bool) -> Outcome<TaskReport> {
-    let report = match answer {
-        Answer::Task(report) => report.clone(),
-        other => return Err(unexpected(other)),
-    };
+fn report(answer: Answer, as_json: bool) -> Outcome<TaskReport> {
+    let report = expect_answer!(answer, Answer::Task(report) => report);
     if as_json {
-        json(&report)?;
-        return Ok(report);
+        return json(&report).map(|()| report);
     }
-    for line in &report.lines {
-        say!("{line}");
-    }
+    report.lines.iter().for_each(|line| say!("{line}"));
     let progress = match report.total {
         0 => String::new(),
         total => format!(", {} of {total} blocks", report.done),
@@ -99,22 +89,19 @@ fn report(answer: &Answer, as_json: bool) -> Outcome<TaskReport> {
 
 pub(super) fn gc(place: &Place, args: &GcArgs) -> Outcome<u8> {
     let request = Request::Gc { fs: args.fs.clone(), action: args.verb.into(), dry_run: args.dry_run };
-    report(&watch(place, request)?, args.json)?;
-    Ok(0)
+    report(watch(place, request)?, args.json).map(|_| 0)
 }
 
 pub(super) fn scrub(place: &Place, args: &ScrubArgs) -> Outcome<u8> {
-    report(&watch(place, Request::Scrub { action: args.verb.into() })?, args.json)?;
-    Ok(0)
+    report(watch(place, Request::Scrub { action: args.verb.into() })?, args.json).map(|_| 0)
 }
 
 pub(super) fn fsck(place: &Place, args: &OnlineFsckArgs) -> Outcome<u8> {
     let answer = watch(place, Request::Fsck { fs: args.fs.clone(), repair: args.repair, dry_run: args.dry_run })
         .map_err(|e| Failure::code(e, exit::OPERATIONAL))?;
-    Ok(exit::of(&report(&answer, args.json)?))
+    Ok(exit::of(&report(answer, args.json)?))
 }
 
 pub(super) fn sync(place: &Place) -> Outcome<u8> {
-    place.client()?.call(Request::Sync, SILENCE)?;
-    Ok(0)
+    place.client()?.call(Request::Sync, SILENCE).map(|_| 0)
 }

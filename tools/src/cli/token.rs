@@ -1,7 +1,7 @@
 //! `pulsar token`: creates, lists and revokes join tokens.
 
-use super::Place;
 use super::cluster::{CHANGE, unexpected};
+use super::{Format, Place};
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use daemon::control::Request;
@@ -33,11 +33,7 @@ pub(super) struct TokenArgs {
 #[derive(Debug, Subcommand)]
 enum TokenCommand {
     /// List the valid tokens
-    List {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    List(Format),
     /// Revoke a token, so that no more machines can join with it
     Revoke {
         /// The token, or its ID from 'pulsar token list'
@@ -85,23 +81,20 @@ struct Listed {
 }
 
 pub(super) fn run(place: &Place, args: TokenArgs) -> Outcome<u8> {
-    let as_json = matches!(args.command, Some(TokenCommand::List { json: true }));
+    let as_json = matches!(args.command, Some(TokenCommand::List(Format { json: true })));
     let request = match args.command {
         None => Request::TokenMake { valid_s: args.valid.as_secs(), uses: args.uses },
-        Some(TokenCommand::List { .. }) => Request::TokenList,
+        Some(TokenCommand::List(_)) => Request::TokenList,
         Some(TokenCommand::Revoke { token, .. }) => Request::TokenRevoke { token },
     };
     match place.client()?.call(request, CHANGE)? {
         Answer::Token { token } => say!("{token}"),
         Answer::Done { text } => say!("{text}"),
-        Answer::Tokens { tokens } if as_json => {
-            json(&Listed { schema_version: SCHEMA_VERSION, items: tokens })?;
-        }
+        Answer::Tokens { tokens } if as_json => json(&Listed { schema_version: SCHEMA_VERSION, items: tokens })?,
         Answer::Tokens { tokens } => {
-            let mut rows = vec![["TOKEN", "VALID FOR", "MACHINES"].map(String::from).to_vec()];
             let uses = |uses: Option<u32>| uses.map_or_else(|| "any number".into(), |uses| uses.to_string());
-            rows.extend(tokens.into_iter().map(|token| vec![token.id, duration(token.valid_s), uses(token.uses)]));
-            table(&rows);
+            let rows = tokens.into_iter().map(|token| vec![token.id, duration(token.valid_s), uses(token.uses)]);
+            table(&["TOKEN", "VALID FOR", "MACHINES"], rows);
         }
         other => return Err(unexpected(&other)),
     }

@@ -1,7 +1,6 @@
 //! `pulsar top`.
 
 use super::Place;
-use super::cluster::unexpected;
 use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::QUICK;
@@ -42,10 +41,7 @@ fn short(number: f64) -> String {
 }
 
 fn fetch(place: &Place) -> Outcome<Work> {
-    match place.client()?.call(Request::Work, QUICK)? {
-        Answer::Work(work) => Ok(work),
-        other => Err(unexpected(&other)),
-    }
+    expect_answer!(place.client()?.call(Request::Work, QUICK)?, Answer::Work(work) => Ok(work))
 }
 
 fn render(report: &Report) -> String {

@@ -6,8 +6,8 @@ use super::kv::{delete, print_output, read_password};
 use crate::show::table;
 use clap::{Args, Subcommand};
 use core::net::SocketAddr;
-use node::failure::{Context, Failure, Outcome};
-use node::report::status::{ServiceStatus, Standing};
+use node::failure::{Context, Failure, Outcome, bail};
+use node::report::status::{MemberStatus, ServiceStatus, Standing};
 use services::Name;
 use services::admin::Order;
 use services::spec::{self, Kind, Spec, TroupeSpec};
@@ -134,7 +134,7 @@ pub(super) fn run(place: &Place, command: TroupeCommand) -> Outcome<u8> {
         TroupeCommand::Status { name, json } => ha::status(place, Kind::Troupe, name, json, show),
         TroupeCommand::Logs { name, member, lines } => {
             if ha::items(place, Kind::Troupe, Some(&name))?.iter().all(|troupe| troupe.members.len() < member.into()) {
-                return Err(Failure::new(format!("troupe {name} has no member {member}")));
+                bail!("troupe {name} has no member {member}");
             }
             ha::carry_out(place, Order::Logs { name: name.part(member), node: None, lines, follow: false })
         }
@@ -156,25 +156,16 @@ fn call(place: &Place, troupe: Name, id: Option<Vec<u8>>, line: Vec<u8>) -> Outc
 }
 
 fn show(items: &[ServiceStatus], is_one: bool) {
-    let mut rows = vec![["NAME", "STATE", "NODE", "MEMBERS", "CALLS", "LISTEN", "REASON"].map(String::from).to_vec()];
+    let mut rows = Vec::new();
     let place = |node: &Option<String>| node.clone().unwrap_or_else(|| "-".into());
     for ServiceStatus { name, state, node, listen, reason, members, calls, .. } in items {
-        let current =
-            format!("{} of {}", members.iter().filter(|member| member.state == Standing::Current).count(), members.len());
-        let calls = calls.map_or("-".into(), |calls| calls.to_string());
-        rows.push(vec![
-            name.clone(),
-            state.to_string(),
-            place(node),
-            current,
-            calls,
-            listen.clone().unwrap_or_default(),
-            reason.clone(),
-        ]);
-        for (number, member) in (1..).zip(members).filter(|_| is_one) {
-            let start = [format!("  member {number}"), member.state.to_string(), place(&member.node), String::new()];
-            rows.push([&start[..], &[member.applied.to_string(), String::new(), String::new()]].concat());
+        let current = members.iter().filter(|member| member.state == Standing::Current).count();
+        let (current, calls) = (format!("{current} of {}", members.len()), calls.map_or("-".into(), |calls| calls.to_string()));
+        let listen = listen.clone().unwrap_or_default();
+        rows.push(vec![name.clone(), state.to_string(), place(node), current, calls, listen, reason.clone()]);
+        for (number, MemberStatus { node, state, applied }) in (1..).zip(members).filter(|_| is_one) {
+            rows.push(vec![format!("  member {number}"), state.to_string(), place(node), String::new(), applied.to_string()]);
         }
     }
-    table(&rows);
+    table(&["NAME", "STATE", "NODE", "MEMBERS", "CALLS", "LISTEN", "REASON"], rows);
 }

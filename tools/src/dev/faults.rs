@@ -4,65 +4,55 @@ use super::args::{DevVerb, Nodes};
 use super::{Dev, netns};
 use crate::daemons;
 use daemon::mounts::holder::MountHolders;
-use daemon::process;
 use nix::sys::signal::Signal;
-use node::failure::{EXIT_USAGE, Failure, Outcome};
+use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
 use services::shell::Keepers;
 use std::time::Duration;
 
 impl Dev {
     /// Applies a fault to the nodes that the verb names, or ends one.
     pub(super) fn act(&self, verb: &DevVerb) -> Outcome<()> {
-        let (DevVerb::Kill(Nodes { nodes })
-        | DevVerb::Crash(Nodes { nodes })
-        | DevVerb::Stop(Nodes { nodes })
-        | DevVerb::Pause(Nodes { nodes })
-        | DevVerb::Resume(Nodes { nodes })
-        | DevVerb::Cut { nodes: Nodes { nodes }, .. }
-        | DevVerb::Slow { nodes: Nodes { nodes }, .. }
-        | DevVerb::Heal(Nodes { nodes })) = verb
-        else {
-            return Ok(());
-        };
-        self.known(nodes)?;
         match verb {
-            DevVerb::Kill(_) | DevVerb::Crash(_) => {
-                if matches!(verb, DevVerb::Kill(_)) {
-                    nodes
-                        .iter()
-                        .try_for_each(|node| self.settings(*node).map(|settings| MountHolders::of(&settings).dismiss()))?;
-                }
-                self.signal(nodes, Signal::SIGKILL)?;
-                for node in nodes {
-                    if let Ok(settings) = self.settings(*node)
-                        && let Some(process) = process::daemon_of(&settings)
-                        && !process.wait_gone(Duration::from_secs(10))
-                    {
-                        return Err(Failure::new(format!("n{node}: process {} does not exit; see 'dmesg'", process.pid)));
-                    }
-                    if matches!(verb, DevVerb::Kill(_)) {
-                        self.kill_services(*node)?;
-                    }
-                    say!("n{node} killed");
-                }
+            DevVerb::Kill(Nodes { nodes }) | DevVerb::Crash(Nodes { nodes }) => {
+                self.known(nodes)?;
+                self.kill(nodes, matches!(verb, DevVerb::Kill(_)))?;
             }
-            DevVerb::Stop(_) => {
+            DevVerb::Stop(Nodes { nodes }) => {
+                self.known(nodes)?;
                 for node in nodes {
                     let stopped = daemons::stop_daemon(&self.settings(*node)?, daemon::STOP_TIME_MAX)?;
                     say!("n{node} {}", if stopped { "stopped" } else { "was not running" });
                 }
             }
-            DevVerb::Pause(_) | DevVerb::Resume(_) => {
+            DevVerb::Pause(Nodes { nodes }) | DevVerb::Resume(Nodes { nodes }) => {
+                self.known(nodes)?;
                 let pause = matches!(verb, DevVerb::Pause(_));
                 self.signal(nodes, if pause { Signal::SIGSTOP } else { Signal::SIGCONT })?;
-                for node in nodes {
-                    say!("n{node} {}", if pause { "frozen" } else { "resumed" });
-                }
+                nodes.iter().for_each(|node| say!("n{node} {}", if pause { "frozen" } else { "resumed" }));
             }
-            DevVerb::Cut { .. } | DevVerb::Slow { .. } | DevVerb::Heal(_) => {
-                nodes.iter().try_for_each(|node| self.rewire(*node, verb))?
+            DevVerb::Cut { nodes, .. } | DevVerb::Slow { nodes, .. } | DevVerb::Heal(nodes) => {
+                self.known(&nodes.nodes)?;
+                nodes.nodes.iter().try_for_each(|node| self.rewire(*node, verb))?;
             }
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// Kills daemons. With `is_machine`, their holders and services end as well.
+    fn kill(&self, nodes: &[usize], is_machine: bool) -> Outcome<()> {
+        if is_machine {
+            nodes.iter().try_for_each(|node| self.settings(*node).map(|settings| MountHolders::of(&settings).dismiss()))?;
+        }
+        self.signal(nodes, Signal::SIGKILL)?;
+        for node in nodes {
+            if let Some(process) = self.process(*node).filter(|process| !process.wait_gone(Duration::from_secs(10))) {
+                bail!("n{node}: process {} does not exit; see 'dmesg'", process.pid);
+            }
+            if is_machine {
+                self.kill_services(*node)?;
+            }
+            say!("n{node} killed");
         }
         Ok(())
     }
@@ -101,11 +91,8 @@ impl Dev {
     }
 
     fn signal(&self, nodes: &[usize], signal: Signal) -> Outcome<()> {
-        let mut processes = Vec::new();
-        for node in nodes {
-            processes.push(self.process(*node).ok_or_else(|| Failure::new(format!("n{node} is not running")))?);
-        }
-        processes.into_iter().try_for_each(|p| p.signal(signal))
+        let process = |node: &usize| self.process(*node).ok_or_else(|| Failure::new(format!("n{node} is not running")));
+        nodes.iter().map(process).collect::<Outcome<Vec<_>>>()?.into_iter().try_for_each(|process| process.signal(signal))
     }
 
     /// Kills the keepers of a node and their programs, and removes their addresses from its network.

@@ -18,12 +18,11 @@ use args::DevVerb;
 use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
 use daemon::mounts::table;
-use daemon::process;
-use daemon::process::Process;
+use daemon::process::{self, Process};
 use daemon::settings::{Settings, write_atomically};
 use netns::Network;
 use nix::unistd::geteuid;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::status::{Level, Status};
 use serde::{Deserialize, Serialize};
@@ -77,7 +76,7 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
     let dir = std::path::absolute(&args.dir).context(|| format!("cannot resolve the path {}", args.dir.display()))?;
     // Other users can neither see the daemons' processes nor signal them.
     if !geteuid().is_root() && !matches!(args.verb, DevVerb::Status { .. }) && dir.join(RECORD).exists() {
-        return Err(Failure::new("this command needs root; try with sudo"));
+        bail!("this command needs root; try with sudo");
     }
     match &args.verb {
         DevVerb::Up(up) => Dev::up(&dir, up)?,
@@ -126,19 +125,13 @@ pub(crate) fn netns_of(config: &Path) -> Option<PathBuf> {
 
 impl Dev {
     fn open(dir: &Path) -> Outcome<Dev> {
-        let dir = dir.canonicalize().map_err(|e| {
-            Failure::new(format!(
-                "there is no local cluster in {}: {e}; make one with 'pulsar dev up', or name it with --dir",
-                dir.display()
-            ))
-        })?;
+        let none = |dir: &Path, why: String| {
+            let advice = "make one with 'pulsar dev up', or name it with --dir";
+            Failure::new(format!("there is no local cluster in {}{why}; {advice}", dir.display()))
+        };
+        let dir = dir.canonicalize().map_err(|e| none(dir, format!(": {e}")))?;
         let file = dir.join(RECORD);
-        let text = std::fs::read(&file).map_err(|e| {
-            Failure::new(format!(
-                "there is no local cluster in {} ({RECORD}: {e}); make one with 'pulsar dev up', or name it with --dir",
-                dir.display()
-            ))
-        })?;
+        let text = std::fs::read(&file).map_err(|e| none(&dir, format!(" ({RECORD}: {e})")))?;
         let record = serde_json::from_slice(&text).context(|| format!("{} is damaged", file.display()))?;
         let exe = std::env::current_exe().context(|| "cannot find this program".into())?;
         Ok(Dev { dir, exe, record })
@@ -172,10 +165,6 @@ impl Dev {
         Settings::load(&self.config(node))
     }
 
-    fn client(&self, node: usize) -> Outcome<Client> {
-        Ok(Client::of(&self.settings(node)?))
-    }
-
     fn process(&self, node: usize) -> Option<Process> {
         process::daemon_of(&self.settings(node).ok()?)
     }
@@ -190,12 +179,8 @@ impl Dev {
     }
 
     fn known(&self, nodes: &[usize]) -> Outcome<()> {
-        match nodes.iter().find(|n| !self.all().contains(n)) {
-            Some(n) => {
-                Err(Failure::new(format!("there is no node {n}; the nodes are 1 to {}", self.record.nodes)).code(EXIT_USAGE))
-            }
-            None => Ok(()),
-        }
+        let Some(n) = nodes.iter().find(|n| !self.all().contains(n)) else { return Ok(()) };
+        Err(Failure::new(format!("there is no node {n}; the nodes are 1 to {}", self.record.nodes)).code(EXIT_USAGE))
     }
 
     fn save(&self) -> Outcome<()> {
@@ -219,7 +204,7 @@ impl Dev {
         self.known(&[node])?;
         if let Some(network) = self.network() {
             if !geteuid().is_root() {
-                return Err(Failure::new("this command needs root; try with sudo"));
+                bail!("this command needs root; try with sudo");
             }
             // 'down --keep' has removed the network, and 'recover' runs on a stopped node.
             network.up(self.record.nodes)?;
@@ -253,7 +238,7 @@ impl Dev {
 
     /// The status report of a node, if it answers.
     fn status_of(&self, node: usize) -> Option<Status> {
-        match self.client(node).ok()?.try_call(Request::Status, QUICK) {
+        match Client::of(&self.settings(node).ok()?).try_call(Request::Status, QUICK) {
             Ok(Answer::Status(status)) => Some(*status),
             _ => None,
         }
@@ -269,7 +254,7 @@ impl Dev {
             }
             if waited >= limit {
                 let last = status.map_or_else(|| "no daemon answers".into(), |s| render(&s, false));
-                return Err(Failure::new(format!("gave up after waiting {} s for {what}:\n{last}", limit.as_secs())));
+                bail!("gave up after waiting {} s for {what}:\n{last}", limit.as_secs());
             }
             std::thread::sleep(step);
             waited += step;
@@ -287,12 +272,9 @@ impl Dev {
             daemons::start_daemon(&self.exe, &self.config(*node), self.netns(*node).as_deref())?;
             say!("n{node} is running");
         }
-        let running = self.all().filter(|n| self.process(*n).is_some()).count();
-        if running * 2 <= self.record.nodes {
-            say!(
-                "only {running} of {} nodes are running; the cluster serves nothing until a majority of them is",
-                self.record.nodes
-            );
+        let (running, all) = (self.all().filter(|n| self.process(*n).is_some()).count(), self.record.nodes);
+        if running * 2 <= all {
+            say!("only {running} of {all} nodes are running; the cluster serves nothing until a majority of them is");
             return Ok(());
         }
         self.wait_for("the cluster to serve its file system again", Duration::from_secs(60), |s| {
@@ -316,7 +298,7 @@ impl Dev {
                     }
                 }
                 if waited > Duration::from_secs(60) {
-                    return Err(Failure::new(format!("n{node} did not restore the mount on {}; see its events", dir.display())));
+                    bail!("n{node} did not restore the mount on {}; see its events", dir.display());
                 }
             }
             say!("n{node} mounted at {}", dir.display());
@@ -346,10 +328,7 @@ impl Dev {
                 Some(s) => s.absence(),
                 None => "no answer",
             };
-            let link = match network.as_ref().and_then(|n| n.linked(node)) {
-                Some(false) => ", network cut",
-                _ => "",
-            };
+            let link = if network.as_ref().and_then(|n| n.linked(node)) == Some(false) { ", network cut" } else { "" };
             let mounted = match table::mounted_at(&self.mount_dir(node))? {
                 Some(_) if report.is_some() => "mounted",
                 Some(_) => "mounted without a daemon",

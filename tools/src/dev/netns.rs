@@ -2,7 +2,7 @@
 //! one more namespace. To cut a node off, its cable is unplugged at the switch. Nothing outside these namespaces is changed.
 //! Their names come from the cluster's directory, so several clusters can be up.
 
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Failure, Outcome, bail};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -20,11 +20,8 @@ impl Network {
     #[must_use]
     pub fn of(dir: &Path) -> Network {
         // FNV-1a: the name must be the same in every run, and differ between directories.
-        let hash = dir
-            .as_os_str()
-            .as_encoded_bytes()
-            .iter()
-            .fold(0xcbf2_9ce4_8422_2325_u64, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3));
+        let bytes = dir.as_os_str().as_encoded_bytes().iter();
+        let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3));
         Network { prefix: format!("pulsar-{:08x}", (hash ^ (hash >> 32)) as u32) }
     }
 
@@ -164,14 +161,11 @@ impl Network {
 /// If it cannot.
 pub fn check_possible() -> Outcome<()> {
     if !nix::unistd::geteuid().is_root() {
-        return Err(Failure::new("--netns needs root; try with sudo, or without --netns"));
+        bail!("--netns needs root; try with sudo, or without --netns");
     }
-    match Command::new("ip").arg("-V").output() {
-        Ok(_) => Ok(()),
-        Err(e) => Err(Failure::new(format!(
-            "--netns needs the program 'ip' ({e}); install the package iproute2, or go without --netns"
-        ))),
-    }
+    let advice = "install the package iproute2, or go without --netns";
+    Command::new("ip").arg("-V").output().map_err(|e| Failure::new(format!("--netns needs the program 'ip' ({e}); {advice}")))?;
+    Ok(())
 }
 
 /// Enters a network namespace. Must be called before any thread starts, because it moves only the calling thread.

@@ -8,11 +8,11 @@ use daemon::mounts::table;
 use daemon::process::Process;
 use daemon::settings::write_atomically;
 use nix::sys::signal::Signal;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::size::Size;
 use node::report::status::Level;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const NODES: u8 = 3;
@@ -30,10 +30,7 @@ fn sudo_id(variable: &str) -> Option<u32> {
 /// Reports missing prerequisites before the command creates anything.
 fn preflight(netns: bool) -> Outcome<()> {
     table::check_possible()?;
-    if netns {
-        netns::check_possible()?;
-    }
-    Ok(())
+    if netns { netns::check_possible() } else { Ok(()) }
 }
 
 impl Dev {
@@ -52,7 +49,7 @@ impl Dev {
         }
         let dir = dir.canonicalize().context(|| format!("cannot find {}", dir.display()))?;
         if std::fs::read_dir(&dir).context(|| format!("cannot read {}", dir.display()))?.next().is_some() {
-            return Err(Failure::new(format!("{} is not empty; name another directory with --dir", dir.display())));
+            bail!("{} is not empty; name another directory with --dir", dir.display());
         }
         let nodes = args.nodes.unwrap_or(NODES);
         let (copies, nodes) = (args.copies.unwrap_or(nodes.min(2)), usize::from(nodes));
@@ -62,15 +59,11 @@ impl Dev {
         let exe = std::env::current_exe().context(|| "cannot find this program".into())?;
         let mut dev = Dev { dir, exe, record: Record { schema_version: 1, nodes, copies, netns: args.netns, complete: false } };
         dev.save()?;
-        if let Err(e) = dev.make(args) {
-            return Err(Failure::new(format!(
-                "{}\nthe unfinished cluster stays for you to inspect (logs: {}); 'pulsar dev down --dir {}' removes it",
-                e.message,
-                dev.dir.join("state/n*/data/pulsard.log").display(),
-                dev.dir.display()
-            )));
-        }
-        Ok(())
+        dev.make(args).map_err(|e| {
+            let (dir, logs) = (dev.dir.display(), dev.dir.join("state/n*/data/pulsard.log"));
+            let stays = format!("the unfinished cluster stays for you to inspect (logs: {})", logs.display());
+            Failure::new(format!("{e}\n{stays}; 'pulsar dev down --dir {dir}' removes it"))
+        })
     }
 
     fn make(&mut self, args: &UpArgs) -> Outcome<()> {
@@ -178,22 +171,16 @@ impl Dev {
     }
 
     fn hints(&self) {
-        let dir = self.dir.display();
-        let exe = self.exe.display();
-        say!(
-            "\nThe cluster is up: {} nodes, {} copies, mounted at {dir}/n1 … n{}. To try:",
-            self.record.nodes,
-            self.record.copies,
-            self.record.nodes
-        );
-        let exe = if sudo_id("SUDO_UID").is_some() { format!("sudo {exe}") } else { exe.to_string() };
-        let pulsar = format!("{exe} dev --dir {dir}");
-        say!("  echo hello > {dir}/n1/hello; cat {dir}/n{}/hello", self.record.nodes.min(2));
+        let (dir, exe, Record { nodes, copies, netns, .. }) = (self.dir.display(), self.exe.display(), &self.record);
+        say!("\nThe cluster is up: {nodes} nodes, {copies} copies, mounted at {dir}/n1 … n{nodes}. To try:");
+        let sudo = if sudo_id("SUDO_UID").is_some() { "sudo " } else { "" };
+        let pulsar = format!("{sudo}{exe} dev --dir {dir}");
+        say!("  echo hello > {dir}/n1/hello; cat {dir}/n{}/hello", nodes.min(&2));
         say!("  {pulsar} status");
-        if self.record.nodes > 2 {
+        if *nodes > 2 {
             say!("  {pulsar} kill 2; echo still here > {dir}/n1/a; cat {dir}/n3/a; {pulsar} start 2");
         }
-        if self.record.netns {
+        if *netns {
             say!("  {pulsar} cut 3; {pulsar} status; {pulsar} heal 3");
         }
         say!("  {pulsar} on 1 events --follow");
@@ -219,25 +206,16 @@ impl Dev {
             let _ = process.signal(signal);
             let _ = process.signal(Signal::SIGCONT);
         }
-        for node in dev.all() {
-            if let Ok(settings) = dev.settings(node)
-                && let Err(e) = daemons::stop_daemon(&settings, if keep { daemon::STOP_TIME_MAX } else { Duration::from_secs(5) })
-            {
-                failures.push(e.message);
-            }
+        let limit = if keep { daemon::STOP_TIME_MAX } else { Duration::from_secs(5) };
+        for settings in dev.all().filter_map(|node| dev.settings(node).ok()) {
+            failures.extend(daemons::stop_daemon(&settings, limit).err().map(|e| e.message));
         }
         // A daemon removes its PID file a moment before it unlocks its state.
         processes.iter().for_each(|process| _ = process.wait_gone(Duration::from_secs(5)));
         for mounted in table::mounted()?.iter().rev().filter(|m| m.dir.starts_with(&dev.dir)) {
-            if let Err(e) = table::take_away(&mounted.dir) {
-                failures.push(e.message);
-            }
+            failures.extend(table::take_away(&mounted.dir).err().map(|e| e.message));
         }
-        if let Some(network) = dev.network()
-            && let Err(e) = network.down()
-        {
-            failures.push(e.message);
-        }
+        failures.extend(dev.network().and_then(|network| network.down().err()).map(|e| e.message));
         if !failures.is_empty() {
             return Err(Failure::new(failures.join("\n")));
         }
@@ -245,19 +223,13 @@ impl Dev {
             say!("stopped; 'pulsar dev up --dir {}' brings it back", dev.dir.display());
             return Ok(());
         }
-        let remove = |result: std::io::Result<()>, path: &Path| match result {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                Err(Failure::new(format!("cannot remove {}: {e}", path.display())))
-            }
-            _ => Ok(()),
+        let remove = |path: PathBuf, how: fn(PathBuf) -> std::io::Result<()>| match how(path.clone()) {
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            removed => removed.context(|| format!("cannot remove {}", path.display())),
         };
-        for node in dev.all() {
-            let path = dev.mount_dir(node);
-            remove(std::fs::remove_dir(&path), &path)?;
-        }
-        let state = dev.dir.join("state");
-        remove(std::fs::remove_dir_all(&state), &state)?;
-        remove(std::fs::remove_file(dev.dir.join(RECORD)), &dev.dir.join(RECORD))?;
+        dev.all().try_for_each(|node| remove(dev.mount_dir(node), std::fs::remove_dir))?;
+        remove(dev.dir.join("state"), std::fs::remove_dir_all)?;
+        remove(dev.dir.join(RECORD), std::fs::remove_file)?;
         // This fails if the user has put something there, and the directory stays.
         let _ = std::fs::remove_dir(&dev.dir);
         say!("removed {}, with all its processes, mounts and disks", dev.dir.display());

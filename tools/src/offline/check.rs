@@ -57,8 +57,7 @@ async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
     for line in age::describe(&disks.config, &disks.given) {
         if args.json { eprintln!("{line}") } else { say!("{line}") }
     }
-    let mut code = exit::CLEAN;
-    let mut any = false;
+    let (mut code, mut any) = (exit::CLEAN, false);
     for (id, info) in disks.config.filesystems.iter().filter(|(_, f)| args.fs.as_ref().is_none_or(|name| *name == f.name)) {
         any = true;
         code |= check_one(&disks, *id, info, args).await?;

@@ -68,15 +68,11 @@ async fn overview(Disks { config, readers, .. }: &Disks, with_log: bool) {
 
 async fn copies(disks: &Disks, block: BlockNo) -> Outcome<()> {
     let mirror = disks.config.mirrors.get(&block.mirror).filter(|mirror| block.index < mirror.blocks);
-    let copies: Vec<_> = mirror
-        .iter()
-        .flat_map(|mirror| &mirror.members)
-        .filter_map(|copy| Some((copy, disks.readers.get(&copy.disk)?)))
-        .collect();
+    let members = mirror.iter().flat_map(|mirror| &mirror.members);
+    let copies = Vec::from_iter(members.filter_map(|copy| Some((copy, disks.readers.get(&copy.disk)?))));
     if copies.is_empty() {
-        return Err(failed(format!(
-            "these disks have no copy of block {block}; without --block, the command lists their copies"
-        )));
+        let advice = "without --block, the command lists their copies";
+        return Err(failed(format!("these disks have no copy of block {block}; {advice}")));
     }
     for (copy, reader) in copies {
         let mut reader = reader.lock().await;
@@ -84,14 +80,8 @@ async fn copies(disks: &Disks, block: BlockNo) -> Outcome<()> {
             format!("{block} on {} at {}", copy.disk, reader.label().geometry.data_start + copy.base + u64::from(block.index));
         match reader.read_run(block.mirror, copy.base, block.index, 1).await.context(|| place.clone())?.pop() {
             Some(OfflineBlock::Good { data, tag, version }) => {
-                let owner = BlockNo::unpack(tag.owner);
-                say!(
-                    "{place}: {:?}, owner {owner}, offset {}, version {}.{}",
-                    tag.kind,
-                    tag.offset,
-                    version.epoch(),
-                    version.0 as u64
-                );
+                let (owner, epoch, counter) = (BlockNo::unpack(tag.owner), version.epoch(), version.0 as u64);
+                say!("{place}: {:?}, owner {owner}, offset {}, version {epoch}.{counter}", tag.kind, tag.offset);
                 fs::upkeep::dump::describe(block, tag.kind, &data).iter().for_each(|line| say!("  {line}"));
             }
             _ => say!("{place}: damaged"),

@@ -54,11 +54,8 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
             Ok(reader) => reader,
             Err(e) => {
                 // The usual advice for a disk without a label would erase it.
-                unusable.push(if matches!(e, OpenError::NotPulsar) {
-                    about(&"not a Pulsar disk (no label found)")
-                } else {
-                    about(&e)
-                });
+                let no_label = matches!(e, OpenError::NotPulsar).then(|| about(&"not a Pulsar disk (no label found)"));
+                unusable.push(no_label.unwrap_or_else(|| about(&e)));
                 continue;
             }
         };
@@ -66,12 +63,9 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
         let is_certain = copies.iter().all(Result::is_ok);
         if let Some((_, config)) = copies.into_iter().flatten().flatten().max_by_key(|(number, _)| *number) {
             if let Some(other) = newest.as_ref().filter(|other| other.config.cluster != config.cluster) {
-                return Err(failed(format!(
-                    "disk {} belongs to cluster {}, the others to {}; name only disks of one cluster",
-                    path.display(),
-                    config.name,
-                    other.config.name
-                )));
+                let (path, own, other) = (path.display(), &config.name, &other.config.name);
+                let text = format!("disk {path} belongs to cluster {own}, the others to {other}; name only disks of one cluster");
+                return Err(failed(text));
             }
             newest = newest.into_iter().chain([Carried { config, is_certain }]).max_by_key(Carried::rank);
         }

@@ -14,7 +14,7 @@ use daemon::host::wall_ns;
 use fs::FileSystem;
 use fs::upkeep::check::Progress;
 use mirror::{Mirror, MirrorOptions, OpenDisk};
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Failure, Outcome, bail};
 use node::report::answer::TaskReport;
 use node::report::check::report_of;
 use node::report::status::node_name;
@@ -75,10 +75,10 @@ impl Workshop {
         for (disk, reader) in &disks.readers {
             let reader = reader.lock().await;
             if reader.is_doubtful() || reader.label().epoch == Epoch(0) {
-                return Err(Failure::new(format!("disk {disk} has a damaged log or an old format")));
+                bail!("disk {disk} has a damaged log or an old format");
             }
             if reader.label().newest.0 >= config.next.mirror {
-                return Err(Failure::new(format!("disk {disk} is newer than the configuration on the disks")));
+                bail!("disk {disk} is newer than the configuration on the disks");
             }
             epochs.insert(*disk, reader.label().epoch);
         }

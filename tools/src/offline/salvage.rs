@@ -10,7 +10,7 @@
 
 use super::{Disks, Source, age, failed, open, run};
 use bytes::Bytes;
-use cluster::config::{FsInfo, Snapshot};
+use cluster::config::FsInfo;
 use cluster::{BLOCK_SIZE, BlockNo, FsId};
 use fs::ops::Detail;
 use fs::ops::data::Seek;
@@ -35,16 +35,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The options of a salvage.
-#[derive(Clone, Debug)]
+/// `pulsar salvage`.
+#[derive(Clone, Debug, clap::Args)]
 pub struct What {
-    /// The devices or files to read.
+    /// Disks (devices or files) of the cluster; one good copy of the data is enough
+    #[arg(required = true)]
     pub disks: Vec<PathBuf>,
-    /// The directory for the copies. Each file system gets a directory in it.
+    /// Directory for the copies, on another file system with enough space. Each file system gets a directory in it
+    #[arg(long, value_name = "DIR")]
     pub to: PathBuf,
-    /// Only this file system.
+    /// Copy only this file system [default: all]
+    #[arg(long, value_name = "NAME")]
     pub fs: Option<String>,
-    /// The snapshot to copy instead of the last state. File systems without it are left out.
+    /// Copy the files as this snapshot has them [default: their last state]
+    #[arg(long, value_name = "NAME")]
     pub snapshot: Option<String>,
 }
 
@@ -95,7 +99,6 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
     let mut complete = true;
     for (id, info) in systems {
         let top = what.to.join(&info.name);
-        let exists = |e: &io::Error| e.kind() == io::ErrorKind::AlreadyExists;
         match std::fs::create_dir(&top) {
             Err(e) if exists(&e) => {
                 return Err(failed(format!("{} exists; remove it, or name another directory with --to", top.display())));
@@ -115,11 +118,8 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
 /// The names of the snapshots of some file systems, for a message.
 fn list_snapshots(disks: &Disks, systems: &[(FsId, &FsInfo)]) -> String {
     let names = systems.iter().flat_map(|(id, info)| {
-        disks
-            .config
-            .snapshots_of(*id)
-            .shown()
-            .map(move |snapshot: &Snapshot| format!("{} (of {})", snapshot.title.name, info.name))
+        let shown = disks.config.snapshots_of(*id).shown();
+        shown.map(move |snapshot| format!("{} (of {})", snapshot.title.name, info.name))
     });
     Some(Vec::from_iter(names).join(", ")).filter(|list| !list.is_empty()).unwrap_or_else(|| "none".into())
 }
@@ -217,6 +217,10 @@ struct Salvage<'a> {
     done: u64,
     total: u64,
     tell: &'a Tell,
+}
+
+fn exists(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::AlreadyExists
 }
 
 /// Whether an error on the target is fatal. All other errors affect only one file.
@@ -377,10 +381,7 @@ impl Salvage<'_> {
         for (dir, name) in names {
             let (Some(place), Some(name)) = (self.places.get(dir).filter(|_| self.damaged.contains(dir)), name) else { continue };
             let to = place.join(OsStr::from_bytes(name));
-            match std::fs::hard_link(first, &to) {
-                Err(e) if e.kind() != io::ErrorKind::AlreadyExists => self.failed(&to, e)?,
-                _ => {}
-            }
+            self.check(&to, std::fs::hard_link(first, &to).or_else(|e| if exists(&e) { Ok(()) } else { Err(e) }))?;
         }
         Ok(())
     }
@@ -432,28 +433,14 @@ impl Salvage<'_> {
     async fn copy(&mut self, attributes: &Attributes, to: &Path) -> Outcome<bool> {
         let ino = attributes.ino;
         if let Some(first) = self.linked.get(&ino) {
-            if let Err(e) = std::fs::hard_link(first, to) {
-                self.failed(to, e)?;
-            }
-            return Ok(false);
+            return self.check(to, std::fs::hard_link(first, to)).map(|()| false);
         }
         if !self.copied.insert(ino) {
             self.problem(to, "this directory was copied already, under another name");
             return Ok(false);
         }
-        if attributes.kind == FileKind::Directory {
-            return match std::fs::create_dir(to) {
-                Ok(()) => {
-                    self.enter(ino, to.to_owned(), Some(*attributes));
-                    Ok(true)
-                }
-                Err(e) => {
-                    self.copied.remove(&ino);
-                    self.failed(to, e).map(|()| false)
-                }
-            };
-        }
         let made = match attributes.kind {
+            FileKind::Directory => std::fs::create_dir(to),
             FileKind::File => self.copy_data(attributes, to).await,
             FileKind::Symlink => match self.fs.read_link(ino).await {
                 Ok(target) => symlink(OsStr::from_bytes(&target), to),
@@ -468,9 +455,13 @@ impl Salvage<'_> {
                 mknod(to, kind & SFlag::S_IFMT, mode, attributes.rdev.into()).map_err(io::Error::from)
             }
         };
-        if let Err(e) = made {
+        if made.is_err() {
             self.copied.remove(&ino);
-            return self.failed(to, e).map(|()| false);
+            return self.check(to, made).map(|()| false);
+        }
+        if attributes.kind == FileKind::Directory {
+            self.enter(ino, to.to_owned(), Some(*attributes));
+            return Ok(true);
         }
         self.files += 1;
         if attributes.nlink > 1 {
@@ -480,8 +471,9 @@ impl Salvage<'_> {
         Ok(false)
     }
 
-    /// Handles an error of the target.
-    fn failed(&mut self, to: &Path, error: io::Error) -> Outcome<()> {
+    /// Handles the result of a call on the target.
+    fn check(&mut self, to: &Path, result: io::Result<()>) -> Outcome<()> {
+        let Err(error) = result else { return Ok(()) };
         if is_fatal(&error) {
             return Err(error).context(|| format!("cannot write {}; the copies are incomplete", to.display()));
         }
@@ -540,10 +532,8 @@ impl Salvage<'_> {
         // The final permissions may forbid opening the copy.
         let needs_flush = self.flushes_each && matches!(attributes.kind, FileKind::File | FileKind::Directory);
         let opened = needs_flush.then(|| File::open(to));
-        if self.is_root
-            && let Err(e) = lchown(to, Some(attributes.uid), Some(attributes.gid))
-        {
-            self.failed(to, e)?;
+        if self.is_root {
+            self.check(to, lchown(to, Some(attributes.uid), Some(attributes.gid)))?;
         }
         match self.fs.list_xattr(attributes.ino, true).await {
             Ok(names) => {
@@ -562,20 +552,14 @@ impl Salvage<'_> {
         }
         // Without root, all copies belong to the caller. The rights that others had to them must not become the caller's.
         let mask = if self.is_root { 0o7777 } else { 0o700 };
-        if attributes.kind != FileKind::Symlink
-            && let Err(e) = std::fs::set_permissions(to, Permissions::from_mode(attributes.mode & mask))
-        {
-            self.failed(to, e)?;
+        if attributes.kind != FileKind::Symlink {
+            self.check(to, std::fs::set_permissions(to, Permissions::from_mode(attributes.mode & mask)))?;
         }
         let time = |time: Time| TimeSpec::new(time.seconds, i64::from(time.nanos));
         let (atime, mtime) = (time(attributes.atime), time(attributes.mtime));
-        if let Err(e) = utimensat(nix::fcntl::AT_FDCWD, to, &atime, &mtime, UtimensatFlags::NoFollowSymlink) {
-            self.failed(to, e.into())?;
-        }
-        if let Some(Err(e)) = opened.map(|file| file?.sync_all()) {
-            self.failed(to, e)?;
-        }
-        Ok(())
+        let dated = utimensat(nix::fcntl::AT_FDCWD, to, &atime, &mtime, UtimensatFlags::NoFollowSymlink);
+        self.check(to, dated.map_err(Into::into))?;
+        self.check(to, opened.map_or(Ok(()), |file| file?.sync_all()))
     }
 
     /// Sets owners and times of the directories, the innermost first, since copying into them changes their times.

@@ -46,13 +46,9 @@ impl Solo {
                 copy.state = MemberState::Syncing { since };
             }
         }
+        let view = View { me: ME, config: Arc::new(config), recovered: Layer::Cluster, member: true };
         Arc::new(Solo {
-            view: watch::Sender::new(Arc::new(View {
-                me: ME,
-                config: Arc::new(config),
-                recovered: Layer::Cluster,
-                member: true,
-            })),
+            view: watch::Sender::new(Arc::new(view)),
             has_failed: watch::Sender::new(false),
             clock: BootClock::default(),
             transport: Arc::new(Loopback { from: Peer { node: ME, incarnation, session: 1 }, queues: Mutex::default() }),

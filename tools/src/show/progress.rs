@@ -1,15 +1,35 @@
 //! Shows the progress of long work: one changing line on a terminal, and nothing elsewhere.
 
+use daemon::control::Request;
+use daemon::control::client::Client;
 use daemon::disks::prepare::Tell;
 use indicatif::{ProgressBar, ProgressStyle};
+use node::failure::Outcome;
+use node::report::answer::Answer;
 use std::io::IsTerminal;
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 /// The progress line. It appears with the first step.
 #[derive(Clone, Default)]
 pub(crate) struct Bar(Arc<OnceLock<ProgressBar>>);
 
 impl Bar {
+    /// Like [`Client::call_with`], with a line of progress that ends with the call.
+    pub(crate) fn call(
+        client: &Client,
+        request: Request,
+        fd: Option<OwnedFd>,
+        idle: Duration,
+        mut interim: impl FnMut(&Bar, Answer),
+    ) -> Outcome<Answer> {
+        let bar = Bar::default();
+        let answer = client.call_with(request, fd, idle, |answer| interim(&bar, answer));
+        bar.clear();
+        answer
+    }
+
     pub(crate) fn show(&self, text: &str, done: u64, total: u64) {
         if !std::io::stderr().is_terminal() {
             return;

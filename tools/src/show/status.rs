@@ -36,13 +36,13 @@ pub(crate) fn labels_text(node: &NodeStatus) -> Option<String> {
     (!pairs.is_empty()).then(|| pairs.join(" "))
 }
 
+pub(crate) fn role_of(node: &NodeStatus) -> Option<&'static str> {
+    if node.leader { Some("leader") } else { node.voter.then_some("voter") }
+}
+
 pub(crate) fn problem_lines(problems: &[Problem]) -> Vec<String> {
-    let mut lines = Vec::new();
-    for problem in problems {
-        lines.push(format!("\n{}  [{}]", colour(problem.level, &problem.what), problem.code));
-        lines.push(format!("  to do: {}", problem.action));
-    }
-    lines
+    let lines = |p: &Problem| [format!("\n{}  [{}]", colour(p.level, &p.what), p.code), format!("  to do: {}", p.action)];
+    problems.iter().flat_map(lines).collect()
 }
 
 #[must_use]
@@ -62,13 +62,9 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     } else {
         format!("last recovered layer: {}", layer_name(status.recovered))
     };
-    lines.push(format!(
-        "\ncluster {}, epoch {}, {leader}, {recovered}; reported by {}, up for {}",
-        status.cluster,
-        status.epoch,
-        status.node,
-        duration(status.uptime_s)
-    ));
+    let (Status { cluster, epoch, node, .. }, uptime) = (status, duration(status.uptime_s));
+    lines.push(format!("\ncluster {cluster}, epoch {epoch}, {leader}, {recovered}; reported by {node}, up for {uptime}"));
+    let heading = |title: &str, count: usize| (count > 0).then(|| format!("\n{title}"));
     let plans = |leaving: bool, drain: Option<&str>| match drain {
         _ if leaving => colour(Level::Warning, ", leaves once its copies have moved"),
         Some(drain) => colour(Level::Warning, &format!(", {drain}")),
@@ -77,20 +73,14 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     lines.push("\nnodes".into());
     for n in &status.nodes {
         let state = if n.up { colour(Level::Ok, "up") } else { colour(Level::Bad, "down") };
-        let role = match (n.leader, n.voter) {
-            (true, _) => ", leader",
-            (false, true) => ", voter",
-            (false, false) => "",
-        };
+        let role = role_of(n).map_or_else(String::new, |role| format!(", {role}"));
         let leaving = plans(n.leaving, n.drain.as_deref()) + if n.standby { ", on standby" } else { "" };
         let labels = labels_text(n).map_or_else(String::new, |labels| format!(", {labels}"));
         let build = n.build.version.as_ref().zip(n.build.commit.as_ref());
         let build = build.map_or_else(String::new, |(version, commit)| format!(", version {version} (commit {commit})"));
         lines.push(format!("  {:<12} {:<22} {state}{role}{leaving}{labels}{build}", n.name, n.addr));
     }
-    if !status.services.is_empty() {
-        lines.push("\nservices".into());
-    }
+    lines.extend(heading("services", status.services.len()));
     for s in &status.services {
         let level = match s.state {
             ServiceState::Running if !s.reason.is_empty() || s.members.iter().any(|member| member.state != Standing::Current) => {
@@ -104,20 +94,12 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         let state = state.chain(s.listen.iter().map(|address| format!("a {} at {address}", s.kind)));
         lines.push(format!("  {:<12} {:<22} {}", s.name, s.node.as_deref().unwrap_or("-"), Vec::from_iter(state).join(", ")));
     }
-    if !status.disks.is_empty() {
-        lines.push("\ndisks".into());
-    }
+    lines.extend(heading("disks", status.disks.len()));
     for d in &status.disks {
         let level = if d.state == DiskState::Ok { Level::Ok } else { Level::Bad };
-        lines.push(format!(
-            "  d{:<11} {:<22} {}, {} of {} allocated to file systems{}",
-            d.id,
-            d.node,
-            colour(level, &d.state.to_string()),
-            human(d.used_bytes),
-            human(d.size_bytes),
-            plans(d.leaving, d.drain.as_deref())
-        ));
+        let (state, plans) = (colour(level, &d.state.to_string()), plans(d.leaving, d.drain.as_deref()));
+        let (used, size) = (human(d.used_bytes), human(d.size_bytes));
+        lines.push(format!("  d{:<11} {:<22} {state}, {used} of {size} allocated to file systems{plans}", d.id, d.node));
         if d.facts.buffered {
             lines.push("    buffered: its storage refuses direct I/O".into());
         }
@@ -125,9 +107,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             lines.push(format!("    errors: {}", colour(Level::Warning, &errors_text(errors))));
         }
     }
-    if !status.filesystems.is_empty() {
-        lines.push("\nfile systems".into());
-    }
+    lines.extend(heading("file systems", status.filesystems.len()));
     for f in &status.filesystems {
         let used = f.used_bytes.map_or_else(String::new, |u| format!("{} used of ", human(u)));
         let state = if f.formatted { "" } else { ", not formatted" };
@@ -140,41 +120,20 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             nodes.len() >= usize::from(f.copies) && m.copies.iter().all(|c| c.state == CopyState::InSync && c.reachable)
         };
         let good = mirrors.iter().filter(well).count();
-        lines.push(format!(
-            "    {good} of {} mirrors have all copies in sync{}",
-            mirrors.len(),
-            if good == mirrors.len() { "" } else { "; the others:" }
-        ));
+        let others = if good == mirrors.len() { "" } else { "; the others:" };
+        lines.push(format!("    {good} of {} mirrors have all copies in sync{others}", mirrors.len()));
         // Most mirrors are healthy, and listing them would only add noise. `--json` has them.
         for m in mirrors.iter().filter(|m| !well(m)) {
-            let copies: Vec<String> = m
-                .copies
-                .iter()
-                .map(|c| {
-                    let (level, state) = match (c.state, c.reachable) {
-                        (CopyState::InSync, true) => (Level::Ok, "in sync"),
-                        (CopyState::InSync, false) => (Level::Bad, "in sync, unreachable"),
-                        (CopyState::Syncing, true) => (Level::Warning, "syncing"),
-                        (CopyState::Stale, true) => (Level::Warning, "out of date"),
-                        (_, false) => (Level::Warning, "out of date, unreachable"),
-                    };
-                    format!("{} d{} {}", c.node, c.disk, colour(level, state))
-                })
-                .collect();
-            lines.push(format!("    m{:<9} {:<9} {}", m.id, human(m.size_bytes), copies.join("; ")));
+            let copies = Vec::from_iter(m.copies.iter().map(copy_text)).join("; ");
+            lines.push(format!("    m{:<9} {:<9} {copies}", m.id, human(m.size_bytes)));
         }
     }
-    if !status.resync.is_empty() {
-        lines.push("\nresync".into());
-    }
+    lines.extend(heading("resync", status.resync.len()));
     lines.extend(status.resync.iter().map(resync_line));
-    lines.push(format!(
-        "\nspace: {} raw, {} of it not allocated to a file system; this node: {} not yet on disk, {} cached",
-        human(status.raw_bytes),
-        human(status.raw_free_bytes),
-        human(status.dirty_bytes),
-        human(status.cached_bytes)
-    ));
+    let [raw, free, dirty, cached] =
+        [status.raw_bytes, status.raw_free_bytes, status.dirty_bytes, status.cached_bytes].map(human);
+    let here = format!("this node: {dirty} not yet on disk, {cached} cached");
+    lines.push(format!("\nspace: {raw} raw, {free} of it not allocated to a file system; {here}"));
     // This is advice about space, so it stays away from the answers that decide the exit code.
     lines.extend(status.can_heal_node.iter().map(|answer| answer_line("could it heal a lost node?", answer)));
     lines.extend(status.page.iter().map(|page| format!("status page: {page}")));
@@ -188,6 +147,17 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         lines.extend(fuse::kernel_lacks().iter().map(|lack| format!("  on this kernel, {lack}")));
     }
     lines.join("\n")
+}
+
+fn copy_text(copy: &node::report::status::CopyStatus) -> String {
+    let (level, state) = match (copy.state, copy.reachable) {
+        (CopyState::InSync, true) => (Level::Ok, "in sync"),
+        (CopyState::InSync, false) => (Level::Bad, "in sync, unreachable"),
+        (CopyState::Syncing, true) => (Level::Warning, "syncing"),
+        (CopyState::Stale, true) => (Level::Warning, "out of date"),
+        (_, false) => (Level::Warning, "out of date, unreachable"),
+    };
+    format!("{} d{} {}", copy.node, copy.disk, colour(level, state))
 }
 
 pub(crate) fn errors_text(errors: DiskErrors) -> String {

@@ -72,19 +72,12 @@ fn config_differs(config: &Config, findings: &VecMap<NodeId, Findings>) -> Optio
     let mut sides: Vec<Vec<String>> = states.into_values().find(|sides| sides.len() > 1)?.into_values().collect();
     sides.sort_by_key(|side| (side.len(), side.clone()));
     let (most, rest) = sides.split_last()?;
-    let odd = if rest.iter().all(|side| side.len() < most.len()) {
-        list(rest.concat())
-    } else {
-        "the node whose 'pulsar status' shows wrong facts".into()
-    };
-    Some(Problem {
-        code: "config_differs".into(),
-        level: Level::Bad,
-        what: format!("the configuration on {} differs from that on {}", list(rest.concat()), list(most)),
-        action: format!(
-            "on {odd}: stop pulsard, delete raft.redb in its state directory, check its memory and disk, and start it"
-        ),
-    })
+    let (has_majority, rest) = (rest.iter().all(|side| side.len() < most.len()), list(rest.concat()));
+    let odd = if has_majority { &rest } else { "the node whose 'pulsar status' shows wrong facts" };
+    let what = format!("the configuration on {rest} differs from that on {}", list(most));
+    let action =
+        format!("on {odd}: stop pulsard, delete raft.redb in its state directory, check its memory and disk, and start it");
+    Some(Problem { code: "config_differs".into(), level: Level::Bad, what, action })
 }
 
 #[cfg(test)]

@@ -10,29 +10,16 @@ pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -
     if config.mirrors.is_empty() {
         return answer(Level::Ok, "there is no data yet: create a file system with 'pulsar mkfs NAME'");
     }
+    let all = config.mirrors.len();
     if !lost.is_empty() {
-        let waits: BTreeSet<String> = lost
-            .iter()
-            .filter_map(|id| config.mirrors.get(id))
-            .flat_map(|m| m.members.iter().filter(|x| x.state == MemberState::InSync))
-            .filter_map(|m| config.node_of(m.disk))
-            .map(|n| node_name(config, n))
-            .collect();
-        return answer(
-            Level::Bad,
-            format!(
-                "part of it cannot be reached ({} of {} mirrors): its newest copy is on {}",
-                lost.len(),
-                config.mirrors.len(),
-                list(waits)
-            ),
-        );
+        let copies = lost.iter().filter_map(|id| config.mirrors.get(id)).flat_map(|mirror| &mirror.members);
+        let nodes = copies.filter(|copy| copy.state == MemberState::InSync).filter_map(|copy| config.node_of(copy.disk));
+        let waits = list(BTreeSet::from_iter(nodes.map(|node| node_name(config, node))));
+        let text = format!("part of it cannot be reached ({} of {all} mirrors): its newest copy is on {waits}", lost.len());
+        return answer(Level::Bad, text);
     }
     if !thin.is_empty() {
-        return answer(
-            Level::Warning,
-            format!("yes, but {} of {} mirrors have fewer copies than requested", thin.len(), config.mirrors.len()),
-        );
+        return answer(Level::Warning, format!("yes, but {} of {all} mirrors have fewer copies than requested", thin.len()));
     }
     match config.filesystems.values().map(|f| f.copies).min() {
         Some(1) => answer(Level::Warning, "yes, but some data has only one copy: it is lost if its disk fails"),
@@ -81,17 +68,8 @@ pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> 
         return answer(Level::Bad, format!("not to {} of {} mirrors: those writes wait", lost.len(), view.config.mirrors.len()));
     }
     if view.recovered < Layer::Sld {
-        return answer(
-            Level::Warning,
-            format!(
-                "in a moment: epoch {} is recovering (done so far: {})",
-                view.config.epoch.0,
-                match view.recovered {
-                    Layer::None => "nothing",
-                    layer => layer_name(layer),
-                }
-            ),
-        );
+        let done = if view.recovered == Layer::None { "nothing" } else { layer_name(view.recovered) };
+        return answer(Level::Warning, format!("in a moment: epoch {} is recovering (done so far: {done})", view.config.epoch.0));
     }
     if let Some((node, what, _)) = facts.no_room.iter().find(|(_, what, _)| !super::problems::is_left_out(&view.config, what)) {
         let node = node_name(&view.config, *node);
@@ -127,24 +105,17 @@ pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) ->
     let spreads = |fs| config.placement.spreads.get(fs).is_some_and(|own| own == key);
     let planned: Quorum = config.nodes.iter().filter(|(_, node)| node.voter).map(|(id, _)| *id).collect();
     let values: BTreeSet<&str> = up.iter().filter_map(|node| config.label_of(*node, key)).collect();
-    let remedy = if values.len() < 3 && config.nodes.values().all(|node| node.up) {
-        format!("; add a node in a third {key}")
-    } else {
-        String::new()
-    };
+    let lacks_third = values.len() < 3 && config.nodes.values().all(|node| node.up);
+    let remedy = if lacks_third { format!("; add a node in a third {key}") } else { String::new() };
     let (mut must_stay, mut reasons) = (BTreeSet::new(), BTreeSet::new());
     for value in values {
         let remains = |node: NodeId| up.contains(&node) && config.label_of(node, key) != Some(value);
         let mut mirrors = config.mirrors.values().filter(|mirror| spreads(&mirror.fs));
         let has_votes = quorums.iter().chain([&planned]).all(|quorum| quorum.decides(remains));
         let has_data = mirrors.all(|mirror| good_nodes(config, mirror).into_iter().any(remains));
-        for (_, reason) in [(has_votes, "its majority of voters"), (has_data, "the only current copy of some data")]
-            .iter()
-            .filter(|(has, _)| !has)
-        {
-            must_stay.insert(value);
-            reasons.insert(*reason);
-        }
+        reasons.extend((!has_votes).then_some("its majority of voters"));
+        reasons.extend((!has_data).then_some("the only current copy of some data"));
+        must_stay.extend((!has_votes || !has_data).then_some(value));
     }
     let others = list(config.filesystems.iter().filter(|(id, _)| !spreads(id)).map(|(_, fs)| &fs.name));
     match (must_stay.is_empty(), others.is_empty()) {

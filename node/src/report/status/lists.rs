@@ -1,8 +1,6 @@
 //! Lists the nodes, disks, mirrors and file systems.
 
-use super::{
-    BLOCK, CopyState, CopyStatus, DiskState, DiskStatus, Facts, FsStatus, MirrorStatus, NodeStatus, node_name, reachable,
-};
+use super::{BLOCK, CopyState, CopyStatus, DiskState, DiskStatus, Facts, FsStatus, MirrorStatus, NodeStatus, node_name};
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
 use cluster::ids::hex;
 use cluster::{DiskId, MirrorId, NodeId, VecMap};
@@ -64,7 +62,7 @@ pub(super) fn mirrors(config: &Config) -> Vec<MirrorStatus> {
             MemberState::Syncing { .. } => CopyState::Syncing,
             MemberState::Stale { .. } => CopyState::Stale,
         },
-        reachable: reachable(config, m),
+        reachable: config.serves(m.disk),
     };
     let one = |(id, m): (&MirrorId, &MirrorInfo)| MirrorStatus {
         id: id.0,

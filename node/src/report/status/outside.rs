@@ -31,12 +31,9 @@ pub(super) fn describe(status: &mut Status, is_starting: bool, lost: Option<&Los
 }
 
 fn starting(status: &Status) -> Problem {
-    Problem {
-        code: "daemon_starting".into(),
-        level: Level::Bad,
-        what: format!("node {} is starting, and waits for the cluster to admit it", status.node),
-        action: "wait a few seconds, or run this command on another node".into(),
-    }
+    let what = format!("node {} is starting, and waits for the cluster to admit it", status.node);
+    let action = "wait a few seconds, or run this command on another node".into();
+    Problem { code: "daemon_starting".into(), level: Level::Bad, what, action }
 }
 
 fn state_lost(LostState { lost, obstacle, newest }: &LostState) -> Problem {

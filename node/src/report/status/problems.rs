@@ -24,79 +24,49 @@ fn of_nodes(view: &View, facts: &Facts, add: Add<'_>) {
     let config = &*view.config;
     let starts_here = |node: NodeId| facts.is_starting && node == view.me;
     for (_, node) in config.nodes.iter().filter(|(id, n)| !n.up && !starts_here(**id)) {
-        let never = node.incarnation.0 == 0;
-        add(
-            if never { "node_never_up" } else { "node_down" },
-            Level::Warning,
-            format!("node {} ({}) {}", node.name, node.addr, if never { "has not started yet" } else { "is down" }),
-            format!(
-                "start pulsard there ('systemctl start pulsard', or 'pulsar start'); if it is running, check that port {} is open for UDP and TCP; if the machine is lost, run 'pulsar node remove {}'",
-                node.addr.rsplit(':').next().unwrap_or("?"),
-                node.name
-            ),
+        let (name, addr, port) = (&node.name, &node.addr, node.addr.rsplit(':').next().unwrap_or("?"));
+        let (code, state) =
+            if node.incarnation.0 == 0 { ("node_never_up", "has not started yet") } else { ("node_down", "is down") };
+        let action = format!(
+            "start pulsard there ('systemctl start pulsard', or 'pulsar start'); if it is running, check that port {port} is open for UDP and TCP; if the machine is lost, run 'pulsar node remove {name}'"
         );
+        add(code, Level::Warning, format!("node {name} ({addr}) {state}"), action);
     }
 }
 
 fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
     for (id, disk) in config.disks.iter().filter(|(id, d)| d.is_out() && !config.seems_replaced(**id)) {
-        let (place, replace) =
-            (format!("disk {id} on node {}", node_name(config, disk.node)), format!("'pulsar disk replace {id} PATH'"));
-        if disk.health == DiskHealth::Missing && facts.silent.contains(&id.0) {
-            let check = if is_full(facts, *id) {
-                "free some space there"
-            } else {
-                "check the kernel log, the cable and the controller there"
-            };
-            add(
-                "disk_silent",
-                Level::Warning,
-                format!("{place} does not respond, keeps dropping out or cannot write; the cluster does not use it now"),
-                format!(
-                    "{check}; the cluster uses the disk again once it responds, after a pause if it has dropped out before; if the disk is lost, run {replace}"
-                ),
-            );
-            continue;
-        }
-        if disk.health == DiskHealth::Missing {
-            add(
-                "disk_missing",
-                Level::Warning,
-                format!("{place} is missing: pulsard could not open it when it started, and runs without it"),
-                format!(
-                    "connect the disk or correct its path in the configuration file, then restart pulsard there; if the disk is lost, run {replace}"
-                ),
-            );
-            continue;
-        }
-        add(
-            "disk_faulted",
-            Level::Warning,
-            format!("{place} failed; the cluster no longer uses it"),
-            format!(
+        let place = format!("disk {id} on node {}", node_name(config, disk.node));
+        let replace = format!("'pulsar disk replace {id} PATH'");
+        if disk.health != DiskHealth::Missing {
+            let action = format!(
                 "if a cable or the controller was at fault, repair it and restart pulsard there: the cluster then updates the disk and uses it again; if the disk is broken, insert a new one and run {replace} on that node"
-            ),
-        );
+            );
+            add("disk_faulted", Level::Warning, format!("{place} failed; the cluster no longer uses it"), action);
+        } else if facts.silent.contains(&id.0) {
+            let what = format!("{place} does not respond, keeps dropping out or cannot write; the cluster does not use it now");
+            let check =
+                if is_full(facts, *id) { "free some space" } else { "check the kernel log, the cable and the controller" };
+            let then = "the cluster uses the disk again once it responds, after a pause if it has dropped out before";
+            add("disk_silent", Level::Warning, what, format!("{check} there; {then}; if the disk is lost, run {replace}"));
+        } else {
+            let what = format!("{place} is missing: pulsard could not open it when it started, and runs without it");
+            let connect = "connect the disk or correct its path in the configuration file, then restart pulsard there";
+            add("disk_missing", Level::Warning, what, format!("{connect}; if the disk is lost, run {replace}"));
+        }
     }
     for (node, path, why) in &facts.disk_errors {
-        add(
-            "disk_not_opened",
-            Level::Warning,
-            format!("node {} cannot use disk {path}: {why}", node_name(config, *node)),
-            "check the device and its path in the configuration file, then restart pulsard there".into(),
-        );
+        let what = format!("node {} cannot use disk {path}: {why}", node_name(config, *node));
+        let action = "check the device and its path in the configuration file, then restart pulsard there";
+        add("disk_not_opened", Level::Warning, what, action.into());
     }
     for (node, what, why) in &facts.no_room {
         let (level, effect, then) = match is_left_out(config, what) {
             true => (Level::Warning, "the cluster continues without it", "the disk then catches up by itself"),
             false => (Level::Bad, "writes to it wait", "the writes then continue by themselves"),
         };
-        add(
-            "no_room",
-            level,
-            format!("{what} on node {} has no free space, so {effect}: {why}", node_name(config, *node)),
-            format!("free some space on the file system that holds it; {then}"),
-        );
+        let what = format!("{what} on node {} has no free space, so {effect}: {why}", node_name(config, *node));
+        add("no_room", level, what, format!("free some space on the file system that holds it; {then}"));
     }
 }
 
@@ -123,22 +93,15 @@ fn of_copies(config: &Config, facts: &Facts, add: Add<'_>) {
         // Without the report of one node, the sum would be too low.
         let left = rests.into_iter().sum::<Option<u64>>();
         let text = left.map_or_else(String::new, |left| format!(", {} left to compare", crate::report::size::human(left)));
-        add(
-            "resync",
-            Level::Warning,
-            format!("copies being brought up to date: {syncing}{text}"),
-            "nothing; the cluster finishes this by itself".into(),
-        );
+        let what = format!("copies being brought up to date: {syncing}{text}");
+        add("resync", Level::Warning, what, "nothing; the cluster finishes this by itself".into());
     }
     for (fs, nodes) in lacking(config) {
         let names = list(nodes.iter().map(|node| node_name(config, *node)));
         let disks = if nodes.is_empty() { String::new() } else { format!(", or disks to {names} ('pulsar disk add')") };
-        add(
-            "copies_lacking",
-            Level::Warning,
-            format!("file system {fs} lacks copies, and no other node has room for them"),
-            format!("add a node ('pulsar token', 'pulsar join'){disks}; the cluster then makes the copies by itself"),
-        );
+        let what = format!("file system {fs} lacks copies, and no other node has room for them");
+        let action = format!("add a node ('pulsar token', 'pulsar join'){disks}; the cluster then makes the copies by itself");
+        add("copies_lacking", Level::Warning, what, action);
     }
 }
 
@@ -179,27 +142,19 @@ fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], add: Add<'
 
 fn of_filesystems(config: &Config, facts: &Facts, add: Add<'_>) {
     for fs in config.filesystems.values().filter(|f| !f.formatted) {
-        add(
-            "not_formatted",
-            Level::Warning,
-            format!("the mkfs of file system {} did not finish", fs.name),
-            format!("run 'pulsar mkfs {}' again", fs.name),
-        );
+        let what = format!("the mkfs of file system {} did not finish", fs.name);
+        add("not_formatted", Level::Warning, what, format!("run 'pulsar mkfs {}' again", fs.name));
     }
     for (name, _) in facts.space.iter().filter(|(_, space)| space.is_full()) {
         let has_snapshots = config.fs_named(name).is_some_and(|(fs, _)| config.snapshots_of(fs).shown().next().is_some());
         let remove =
             if has_snapshots { format!("delete snapshots ('pulsar snapshot list {name}')") } else { "remove files".into() };
-        add(
-            "fs_full",
-            Level::Warning,
-            format!("file system {name} has less than 1 % of its space left"),
-            match config.fs_named(name).and_then(|(fs, _)| config.limit_of(fs)) {
-                Some(None) => format!("{remove}, or add disks ('pulsar disk add') or nodes"),
-                Some(Some(_)) => format!("{remove}, raise the limit ('pulsar fs set {name} limit=SIZE'), or add disks"),
-                None => format!("{remove}, or add disks ('pulsar disk add') and run 'pulsar fs grow {name}'"),
-            },
-        );
+        let action = match config.fs_named(name).and_then(|(fs, _)| config.limit_of(fs)) {
+            Some(None) => format!("{remove}, or add disks ('pulsar disk add') or nodes"),
+            Some(Some(_)) => format!("{remove}, raise the limit ('pulsar fs set {name} limit=SIZE'), or add disks"),
+            None => format!("{remove}, or add disks ('pulsar disk add') and run 'pulsar fs grow {name}'"),
+        };
+        add("fs_full", Level::Warning, format!("file system {name} has less than 1 % of its space left"), action);
     }
 }
 
@@ -207,25 +162,18 @@ fn of_domains(config: &Config, add: Add<'_>) {
     for key in BTreeSet::from_iter(config.placement.spreads.values()) {
         let nodes = config.disks.values().map(|disk| disk.node).filter(|node| config.label_of(*node, key).is_none());
         for name in BTreeSet::from_iter(nodes).into_iter().map(|node| node_name(config, node)) {
-            add(
-                "label_missing",
-                Level::Warning,
-                format!("node {name} has no label '{key}', so file systems with spread={key} avoid its disks"),
-                format!("run 'pulsar node label {name} {key}=VALUE'"),
-            );
+            let what = format!("node {name} has no label '{key}', so file systems with spread={key} avoid its disks");
+            add("label_missing", Level::Warning, what, format!("run 'pulsar node label {name} {key}=VALUE'"));
         }
     }
     for (fs, key) in &config.placement.spreads {
         let Some(info) = config.filesystems.get(fs) else { continue };
         if config.mirrors.values().any(|mirror| mirror.fs == *fs && config.is_complete(mirror) && !config.is_spread(mirror)) {
-            add(
-                "copies_not_spread",
-                Level::Warning,
-                format!("file system {} has copies that share a {key}", info.name),
-                format!(
-                    "nothing if another {key} has room: the cluster moves them; otherwise add disks there, or label more nodes"
-                ),
+            let what = format!("file system {} has copies that share a {key}", info.name);
+            let action = format!(
+                "nothing if another {key} has room: the cluster moves them; otherwise add disks there, or label more nodes"
             );
+            add("copies_not_spread", Level::Warning, what, action);
         }
     }
 }
@@ -233,19 +181,11 @@ fn of_domains(config: &Config, add: Add<'_>) {
 fn of_voters(config: &Config, add: Add<'_>) {
     let voters = config.nodes.values().filter(|n| n.voter).count();
     if config.nodes.len() == 2 {
-        add(
-            "no_tie_breaker",
-            Level::Warning,
-            "with two nodes, only one votes, and the cluster stops when that one fails".into(),
-            "add a third node; it needs no disk".into(),
-        );
+        let what = "with two nodes, only one votes, and the cluster stops when that one fails";
+        add("no_tie_breaker", Level::Warning, what.into(), "add a third node; it needs no disk".into());
     } else if config.nodes.len() >= 3 && voters < 3 {
-        add(
-            "few_voters",
-            Level::Warning,
-            format!("only {voters} of {} nodes vote on the configuration", config.nodes.len()),
-            "wait: nodes become voters soon after they come up".into(),
-        );
+        let what = format!("only {voters} of {} nodes vote on the configuration", config.nodes.len());
+        add("few_voters", Level::Warning, what, "wait: nodes become voters soon after they come up".into());
     }
 }
 

@@ -3,10 +3,9 @@
 use crate::cli::{help, other_programs};
 use clap::Command;
 use clap_complete::Shell;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
+use std::{fs, io};
 
 /// The place of the unit in a package.
 pub(super) const PACKAGED_UNIT: &str = "usr/lib/systemd/system/pulsard.service";

@@ -9,7 +9,7 @@ use daemon::process;
 use daemon::settings::{CONFIG_FILE, Settings};
 use files::Contents;
 use nix::sys::stat::{Mode, umask};
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, Outcome, bail};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -41,10 +41,10 @@ impl InstallArgs {
 
     fn check(&self, instead: &str) -> Outcome<()> {
         if !self.package && self.root.join(files::PACKAGED_UNIT).exists() {
-            return Err(Failure::new(format!("a package has installed Pulsar here; use the package manager: {instead}")));
+            bail!("a package has installed Pulsar here; use the package manager: {instead}");
         }
         if self.is_live() && !nix::unistd::geteuid().is_root() {
-            return Err(Failure::new("this command needs root; try with sudo"));
+            bail!("this command needs root; try with sudo");
         }
         Ok(())
     }
@@ -134,7 +134,7 @@ fn stop_node(args: &InstallArgs) -> Outcome<()> {
     // After a forced unmount, programs would write into the directory below.
     if let Some(mount) = daemon::mounts::table::mounted().unwrap_or_default().first() {
         let (name, dir) = (mount.name(), mount.dir.display());
-        return Err(Failure::new(format!("{name} is still mounted on {dir}; unmount it first, and remove it from /etc/fstab")));
+        bail!("{name} is still mounted on {dir}; unmount it first, and remove it from /etc/fstab");
     }
     if args.no_stop {
         say!("policy-rc.d forbids stopping pulsard. If it runs, end it with SIGTERM.");
