@@ -54,7 +54,6 @@ struct Answers {
 
 impl Machine {
     /// A machine with a configuration and no requests yet.
-    #[must_use]
     pub fn new(config: Config) -> Self {
         Machine { config, answers: VecMap::new() }
     }
@@ -92,7 +91,6 @@ impl Machine {
     }
 
     /// The reply to a request, if it was applied and its reply is still stored.
-    #[must_use]
     pub fn answer(&self, origin: NodeId, life: Incarnation, number: u64) -> Option<&Applied> {
         self.answers.get(&origin).filter(|a| a.life == life)?.known.get(&number)
     }

@@ -66,9 +66,6 @@ pub enum Wire {
 
 impl Wire {
     /// Decodes a message. The heartbeat of an earlier release ends before `paths`, and a zero there stands for `None`.
-    ///
-    /// # Errors
-    /// If the bytes are not a message.
     pub fn decode(bytes: &[u8]) -> postcard::Result<Wire> {
         postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&[bytes, &[0]].concat()))
     }
@@ -280,7 +277,6 @@ const LAYERS: [Layer; 4] = [Layer::Cluster, Layer::Mirror, Layer::Sld, Layer::Fs
 impl Membership {
     /// Creates the core for a new incarnation of a node. `addr` is where it listens, if the configuration has another
     /// address.
-    #[must_use]
     pub fn new(me: NodeId, incarnation: Incarnation, addr: Option<String>, config: Arc<Config>, timing: Timing) -> Self {
         Membership {
             me,
@@ -307,49 +303,41 @@ impl Membership {
     }
 
     /// Whether this incarnation of the node is up in the configuration.
-    #[must_use]
     pub fn member(&self) -> bool {
         self.config.nodes.get(&self.me).is_some_and(|n| n.up && n.incarnation == self.incarnation)
     }
 
     /// This node's incarnation.
-    #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
     /// The last state of Raft that the core was given.
-    #[must_use]
     pub fn raft(&self) -> &RaftStatus {
         &self.raft
     }
 
     /// How far all nodes have recovered in the current epoch.
-    #[must_use]
     pub fn recovered(&self) -> Layer {
         if self.recovered.0 == self.config.epoch { self.recovered.1 } else { Layer::None }
     }
 
     /// Whether other nodes have adopted an epoch that this one has not. They wait until it does, or is declared dead.
-    #[must_use]
     pub fn holds_others_up(&self) -> bool {
         self.newest > self.config.epoch
     }
 
     /// When the lease ends.
-    #[must_use]
     pub fn lease_until(&self) -> Instant {
         self.lease_until
     }
 
     /// The last findings of the transport that the core was given.
-    #[must_use]
     pub fn path_faults(&self) -> &VecMap<NodeId, PathFault> {
         self.paths.faults()
     }
 
     /// Which peers this node reaches.
-    #[must_use]
     pub fn reach(&self, now: Instant) -> Reach {
         self.paths.reach(now, &self.config)
     }
@@ -401,7 +389,6 @@ impl Membership {
     }
 
     /// The last layer that this node has recovered in the current epoch.
-    #[must_use]
     pub fn finished(&self) -> Layer {
         if self.finished.0 == self.config.epoch { self.report().1 } else { Layer::None }
     }

@@ -154,9 +154,6 @@ pub struct RaftError(String);
 
 impl RaftCore {
     /// Restores a core from its saved state.
-    ///
-    /// # Errors
-    /// If the saved state contradicts itself.
     pub fn new(me: NodeId, saved: &Saved, timing: RaftTiming, seed: u64) -> Result<Self, RaftError> {
         let machine = if saved.snapshot.index == 0 { Machine::default() } else { decode_machine(&saved.snapshot.machine)? };
         let log = Log::new(saved)?;
@@ -199,13 +196,11 @@ impl RaftCore {
     }
 
     /// The state after the last applied entry.
-    #[must_use]
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
 
     /// The index of the last applied entry.
-    #[must_use]
     pub fn applied(&self) -> u64 {
         self.raw.raft.raft_log.applied
     }
@@ -220,7 +215,6 @@ impl RaftCore {
     }
 
     /// What this node knows of the configuration.
-    #[must_use]
     pub fn report(&self, disks: &OnDisks) -> Report {
         let memory = (self.raw.raft.id >> 32) as u32;
         let has_store = memory == 0 || self.raw.raft.raft_log.last_index() > 0;
@@ -241,7 +235,6 @@ impl RaftCore {
     }
 
     /// The current status.
-    #[must_use]
     pub fn status(&self) -> RaftStatus {
         let raft = &self.raw.raft;
         let leading = raft.state == StateRole::Leader;

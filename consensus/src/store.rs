@@ -98,7 +98,6 @@ pub struct Batch {
 
 impl Batch {
     /// Whether there is nothing to do.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Batch { lazy: self.lazy, ..Batch::default() }
     }
@@ -127,9 +126,6 @@ pub struct StoreError(pub String);
 /// Keeps the state of Raft.
 pub trait Store: Send + Sync + 'static {
     /// Reads everything. Called once, when the node starts; may block.
-    ///
-    /// # Errors
-    /// If the state cannot be read or is damaged.
     fn load(&self) -> Result<Saved, StoreError>;
 
     /// Makes a batch durable. Calls do not overlap.
@@ -180,19 +176,16 @@ struct MemoryState {
 
 impl MemoryStore {
     /// An empty store, for a node that has saved nothing yet.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// A store that holds a state, as if it was restored from a backup.
-    #[must_use]
     pub fn with(saved: Saved) -> Self {
         MemoryStore { state: Mutex::new(MemoryState { durable: saved.clone(), newest: saved, saves: 0 }) }
     }
 
     /// How many batches were saved.
-    #[must_use]
     pub fn saves(&self) -> u64 {
         self.state.lock().saves
     }

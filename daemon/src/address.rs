@@ -24,9 +24,6 @@ pub fn resolve(text: &str, port: u16) -> Result<SocketAddr, String> {
 }
 
 /// Checks the form of an address, without asking a name server. `port` appears in the advice.
-///
-/// # Errors
-/// If the text is no address.
 pub fn check(text: &str, port: u16) -> Result<(), String> {
     parse(text, port).map(drop)
 }
@@ -57,7 +54,6 @@ fn choose(host: &str, found: impl Iterator<Item = IpAddr>, is_own: impl Fn(IpAdd
 }
 
 /// Whether this machine has an address now.
-#[must_use]
 pub fn has_address(ip: IpAddr) -> bool {
     !UdpSocket::bind((ip, 0)).is_err_and(|e| e.kind() == ErrorKind::AddrNotAvailable)
 }

@@ -8,7 +8,6 @@ use std::path::PathBuf;
 
 /// Nanoseconds since 1970. The clock may jump, so only events and file timestamps use it.
 #[allow(clippy::disallowed_methods, reason = "the daemon's wall clock")]
-#[must_use]
 pub fn wall_ns() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)

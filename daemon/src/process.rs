@@ -30,20 +30,17 @@ fn state_of(stat: &Stat) -> char {
 
 impl Process {
     /// This process.
-    #[must_use]
     pub fn this() -> Process {
         let pid = std::process::id().cast_signed();
         Process { pid, started: look(pid).map_or(0, |(_, s)| s) }
     }
 
     /// The process that has this ID now.
-    #[must_use]
     pub fn with_pid(pid: i32) -> Option<Process> {
         look(pid).map(|(_, started)| Process { pid, started })
     }
 
     /// Reads `pid start-time` from a file.
-    #[must_use]
     pub fn read(path: &Path) -> Option<Process> {
         let text = std::fs::read_to_string(path).ok()?;
         let (pid, started) = text.trim().split_once(' ')?;
@@ -51,36 +48,27 @@ impl Process {
     }
 
     /// The first live process that one of the files names.
-    #[must_use]
     pub fn named_by(files: &[PathBuf]) -> Option<Process> {
         files.iter().filter_map(|file| Process::read(file)).find(|process| process.alive())
     }
 
     /// Writes `pid start-time` to a file.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
     pub fn write(self, path: &Path) -> std::io::Result<()> {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         write_atomically(path, format!("{} {}\n", self.pid, self.started).as_bytes(), 0o600)
     }
 
     /// Whether the process is alive. A zombie is not.
-    #[must_use]
     pub fn alive(self) -> bool {
         look(self.pid).is_some_and(|(state, started)| started == self.started && state != 'Z' && state != 'X')
     }
 
     /// Whether it is stopped by a signal.
-    #[must_use]
     pub fn paused(self) -> bool {
         look(self.pid).is_some_and(|(state, started)| started == self.started && matches!(state, 'T' | 't'))
     }
 
     /// Sends a signal, if the process is alive.
-    ///
-    /// # Errors
-    /// If this process may not send it.
     pub fn signal(self, signal: Signal) -> Outcome<()> {
         if !self.alive() {
             return Ok(());
@@ -108,19 +96,16 @@ impl Process {
 }
 
 /// A daemon's PID files. The daemon uses the second one if the state directory is full.
-#[must_use]
 pub fn pid_files(settings: &Settings) -> [PathBuf; 2] {
     [settings.state_dir.join("pulsard.pid"), settings.control.with_extension("pid")]
 }
 
 /// The log of a daemon that `pulsar start` has started.
-#[must_use]
 pub fn log_file(settings: &Settings) -> PathBuf {
     settings.state_dir.join("pulsard.log")
 }
 
 /// The daemon's process, if it is alive.
-#[must_use]
 pub fn daemon_of(settings: &Settings) -> Option<Process> {
     Process::named_by(&pid_files(settings))
 }

@@ -162,13 +162,11 @@ impl Settings {
     }
 
     /// How long a disk may take for a call.
-    #[must_use]
     pub fn disk_timeout(&self) -> Duration {
         Duration::from_secs(u64::from(self.disk_timeout_s.max(1)))
     }
 
     /// Describes the settings that the daemon accepts, but that do not do what they seem to.
-    #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let timings =
             "the setting 'timings' has no effect, because 'pulsar init --timings' fixes them for the cluster; delete it";
@@ -179,9 +177,6 @@ impl Settings {
     }
 
     /// Resolves `listen`.
-    ///
-    /// # Errors
-    /// If it is no address, or its name is unknown.
     pub fn address(&self) -> Outcome<std::net::SocketAddr> {
         crate::address::resolve(&self.listen, PORT).context(|| format!("listen = {:?}", self.listen))
     }
@@ -200,9 +195,6 @@ impl Settings {
     }
 
     /// Writes the file of a new node. Later changes edit its text, which keeps the comments.
-    ///
-    /// # Errors
-    /// If it cannot be written.
     pub fn save(&self, path: &Path) -> Outcome<()> {
         let what = || format!("cannot write the configuration file {}", path.display());
         if let Some(dir) = path.parent() {
@@ -226,9 +218,6 @@ fn in_plain_words(error: &toml::de::Error) -> String {
 }
 
 /// Replaces a file's contents atomically. After a crash the file has the old or the new ones.
-///
-/// # Errors
-/// If the file cannot be written.
 pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> std::io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");

@@ -142,9 +142,6 @@ impl Collector {
     }
 
     /// Takes the token of the file system's only collector.
-    ///
-    /// # Errors
-    /// If a collector is already running.
     pub(crate) async fn turn(fs: &FileSystem, id: FsId, name: &str) -> Outcome<TokenSet> {
         let turn = [(ObjectId::Task(id.0, TASK), Mode::Exclusive)];
         match tokio::time::timeout(TURN_TIME_MAX, fs.disk().acquire(&turn)).await {

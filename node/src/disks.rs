@@ -73,9 +73,6 @@ impl Node {
     }
 
     /// Adds a disk to the cluster and serves it.
-    ///
-    /// # Errors
-    /// If the cluster refuses it, or it cannot be used.
     pub async fn add_device(&self, device: Device) -> Outcome<DiskId> {
         let Device { name, uuid, blocks, disk } = device;
         let node = self.cluster.local();
@@ -106,7 +103,6 @@ impl Node {
     }
 
     /// Whether this node serves a disk, or is about to.
-    #[must_use]
     pub fn has_disk(&self, uuid: &[u8; 16]) -> bool {
         self.own.lock().contains_key(uuid)
     }
@@ -159,9 +155,6 @@ impl Node {
     }
 
     /// Replaces a failed disk with one that is served and empty.
-    ///
-    /// # Errors
-    /// If the cluster refuses.
     pub async fn replace_disk(&self, old: DiskId, uuid: &[u8; 16]) -> Outcome<()> {
         let new = disk_id(&self.config(), self.cluster.local(), uuid)
             .ok_or_else(|| Failure::new("the cluster does not know the new disk yet; try again"))?;

@@ -63,9 +63,6 @@ pub use bail;
 /// Adds context to an error.
 pub trait Context<T> {
     /// Turns an error into a failure: `what: error`.
-    ///
-    /// # Errors
-    /// If `self` is an error.
     fn context(self, what: impl FnOnce() -> String) -> Outcome<T>;
 }
 

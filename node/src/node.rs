@@ -92,31 +92,26 @@ impl Node {
     }
 
     /// The time of day in nanoseconds since 1970. It may be wrong, and may jump.
-    #[must_use]
     pub fn wall_clock(&self) -> u64 {
         self.host.wall_ns()
     }
 
     /// This node's handle for membership and messaging.
-    #[must_use]
     pub fn cluster(&self) -> &Arc<dyn Cluster> {
         &self.cluster
     }
 
     /// The event log.
-    #[must_use]
     pub fn events(&self) -> &Arc<EventLog> {
         &self.events
     }
 
     /// The mirror layer.
-    #[must_use]
     pub fn mirror(&self) -> &Arc<Mirror> {
         &self.mirror
     }
 
     /// The shared disk.
-    #[must_use]
     pub fn sld(&self) -> &Arc<Sld> {
         &self.sld
     }
@@ -133,9 +128,6 @@ impl Node {
     }
 
     /// Waits until this node is a member. Before that, it may know an old configuration.
-    ///
-    /// # Errors
-    /// If it does not become one soon.
     pub async fn until_member(&self) -> Outcome<()> {
         let mut views = self.cluster.view();
         match tokio::time::timeout(MEMBER_TIME_MAX, views.wait_for(|view| view.member)).await {
@@ -157,19 +149,16 @@ impl Node {
     }
 
     /// Sends notices of changes to the other nodes.
-    #[must_use]
     pub fn notices(&self) -> Arc<sld::Notices> {
         self.notices.clone()
     }
 
     /// The lock service, and this node's id.
-    #[must_use]
     pub fn locks(&self) -> (Arc<sld::Locks>, NodeId) {
         (self.locks.clone(), self.cluster.local())
     }
 
     /// How long the kernel may cache a reply that is sent now. Never longer than the node lease.
-    #[must_use]
     pub fn lifetime(&self) -> Arc<dyn Fn() -> Duration + Send + Sync> {
         let cluster = self.cluster.clone();
         Arc::new(move || cluster.lease_until().since(cluster.now()).min(LIFETIME_MAX))
@@ -205,7 +194,6 @@ impl Node {
     }
 
     /// The collector.
-    #[must_use]
     pub fn collector(&self) -> &Arc<Collector> {
         &self.collector
     }
@@ -223,7 +211,6 @@ impl Node {
 }
 
 /// Converts nanoseconds since 1970.
-#[must_use]
 pub fn time(ns: u64) -> Time {
     Time { seconds: i64::try_from(ns / 1_000_000_000).unwrap_or(i64::MAX), nanos: (ns % 1_000_000_000) as u32 }
 }

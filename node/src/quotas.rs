@@ -75,9 +75,6 @@ async fn until_full(fs: &FileSystem) {
 
 impl Node {
     /// Carries out an order for the quotas of a file system.
-    ///
-    /// # Errors
-    /// What is wrong with the order, or why the cluster cannot carry it out.
     pub async fn order_quotas(self: &Arc<Self>, name: &str, order: QuotaOrder, answers: &Answers) -> Outcome<Answer> {
         self.unless_out(name, answers, Box::pin(self.follow_quota_order(name, order, answers))).await
     }

@@ -54,7 +54,6 @@ impl Node {
     }
 
     /// The data that programs have written on this node.
-    #[must_use]
     pub fn written(&self) -> Written {
         let config = self.config();
         let open = self.open.lock();

@@ -236,9 +236,6 @@ impl Node {
     }
 
     /// Deletes snapshots. The upkeep frees their blocks.
-    ///
-    /// # Errors
-    /// As [`Node::change_snapshots`].
     pub async fn delete_snapshots(&self, fs: FsId, numbers: VecSet<Cut>) -> Outcome<()> {
         if numbers.is_empty() { Ok(()) } else { self.change_snapshots(fs, SnapshotCommand::Delete(numbers)).await }
     }

@@ -49,22 +49,17 @@ pub struct Upkeep {
 }
 
 /// The settings of a shared disk with a block cache of this size.
-#[must_use]
 pub fn cache_of(cache_bytes: usize) -> sld::Options {
     sld::Options { cache_bytes, dirty_bytes: (cache_bytes / 4).max(16 << 20), ..sld::Options::default() }
 }
 
 /// The settings of the mirror layer beside a block cache of this size. Each disk's tags take an eighth as much.
-#[must_use]
 pub fn tags_beside(cache_bytes: usize) -> MirrorOptions {
     MirrorOptions { tag_blocks_max: (cache_bytes / 8 / cluster::BLOCK_SIZE).max(4096), ..MirrorOptions::default() }
 }
 
 impl Node {
     /// Composes and starts the layers. Must be called within a tokio runtime.
-    ///
-    /// # Errors
-    /// If a disk cannot be used.
     pub async fn start(parts: Parts) -> Outcome<Arc<Node>> {
         let Parts { cluster, deciders, devices, host, mirror_options, sld_options, between, inherited: (locks, open) } = parts;
         // This configuration may be old. The ids of this node's disks are certain only when it is a member in its new

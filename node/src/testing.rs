@@ -9,7 +9,6 @@ use cluster::{DiskId, Epoch, FsId, Incarnation, Layer, MirrorId, NodeId, View};
 use std::sync::Arc;
 
 /// Three nodes, each with a disk; one file system with two copies in three mirrors.
-#[must_use]
 pub fn three() -> Config {
     let mut config = Config { cluster: [1; 16], name: "test".into(), epoch: Epoch(7), ..Config::default() };
     for i in 1..=3 {
@@ -38,20 +37,17 @@ pub fn three() -> Config {
 }
 
 /// The view of the first node, after all layers have recovered.
-#[must_use]
 pub fn view(config: Config) -> View {
     View { me: NodeId(1), config: Arc::new(config), recovered: Layer::Fs, member: true }
 }
 
 /// The facts of a healthy node among three voters.
-#[must_use]
 pub fn facts() -> Facts {
     let all = (1..=3).map(NodeId).collect();
     Facts { lease_valid: true, leader: Some(NodeId(2)), quorums: vec![all], unhealable: Some(Vec::new()), ..Facts::default() }
 }
 
 /// The decoder of the messages between daemons, for [`cluster::testing::fuzz`].
-#[must_use]
 pub fn peers_decoder() -> Decoder {
     fn open<R: Reply>(fields: &Envelope) {
         let _ = serde_json::from_value::<R>(fields.clone().into());

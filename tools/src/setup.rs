@@ -22,7 +22,6 @@ use std::path::{Path, PathBuf};
 const MAKING: &str = "making";
 
 /// The cluster's timing, by its name.
-#[must_use]
 pub(crate) fn timing(timings: Timings) -> Timing {
     match timings {
         Timings::Normal => Timing::default(),
@@ -32,9 +31,6 @@ pub(crate) fn timing(timings: Timings) -> Timing {
 }
 
 /// A runtime for commands that need one.
-///
-/// # Errors
-/// If the system has no resources left.
 pub(crate) fn small_runtime() -> Outcome<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context(|| "cannot start".into())
 }
@@ -53,9 +49,6 @@ pub(crate) struct Making<'a> {
 
 impl<'a> Making<'a> {
     /// Checks that there is no node yet.
-    ///
-    /// # Errors
-    /// If there is one.
     pub(crate) fn begin(file: &'a Path, settings: Settings) -> Outcome<Making<'a>> {
         let dir = settings.state_dir.join(MAKING);
         let (place, shown) = (settings.state_dir.display(), file.display());
@@ -83,9 +76,6 @@ impl<'a> Making<'a> {
     }
 
     /// Checks a disk, and reserves its space if it is a file.
-    ///
-    /// # Errors
-    /// If the disk is not usable.
     pub(crate) async fn check_disk(&mut self, wanted: &Wanted, tell: &Tell) -> Outcome<()> {
         if self.disks.iter().any(|disk| is_same(&disk.path, &wanted.path)) {
             return Err(Failure::new(format!("disk {} is named twice", wanted.path.display())).code(EXIT_USAGE));
@@ -97,27 +87,18 @@ impl<'a> Making<'a> {
     }
 
     /// Creates a cluster with this node as its first one. Returns a join token.
-    ///
-    /// # Errors
-    /// If a name is not valid, or something cannot be written.
     pub(crate) fn init(&self, cluster: &str, timings: Timings) -> Outcome<String> {
         let token = state::init(&self.dir, &self.settings.name, &self.settings.listen, cluster, timing(timings));
         Ok(token.context(|| "cannot create the cluster".into())?.print())
     }
 
     /// Joins the cluster that issued the token.
-    ///
-    /// # Errors
-    /// If the cluster cannot be reached, or refuses.
     pub(crate) async fn join(&self, token: &JoinToken) -> Outcome<()> {
         let joined = joining::join(&self.dir, token, &self.settings.name, &self.settings.listen).await;
         joined.map(drop).context(|| "cannot join".into())
     }
 
     /// Formats the disks and moves everything into place. After that, the node exists.
-    ///
-    /// # Errors
-    /// If something cannot be written.
     pub(crate) async fn finish(mut self, tell: &Tell) -> Outcome<Settings> {
         let cluster = state::identity(&self.dir).context(|| "cannot read the new node's identity".into())?.cluster;
         for disk in &self.disks {

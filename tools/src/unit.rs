@@ -59,16 +59,12 @@ impl Systemd {
 }
 
 /// Whether systemd is about to start the daemon of this node, as at boot and after a failed start.
-#[must_use]
 pub(crate) fn is_starting(config: &Path) -> bool {
     Systemd::of_this_machine().is_starting(config)
 }
 
 /// Starts the daemon of this node. systemd starts it if it runs and has the unit. Otherwise the daemon starts in the
 /// background. With `enable`, systemd also starts it at each boot. Returns false if the daemon was already running.
-///
-/// # Errors
-/// If it does not start.
 pub(crate) fn start(config: &Path, netns: Option<&Path>, enable: bool) -> Outcome<bool> {
     // Without settings, systemd would start nothing and report success.
     if daemons::runs(&Settings::load(config)?)? {

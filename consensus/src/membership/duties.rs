@@ -69,7 +69,6 @@ fn blocking(config: &Config) -> VecMap<NodeId, Incarnation> {
 }
 
 /// The number of voters among this many nodes: one for fewer than three nodes, three for fewer than five, and otherwise five.
-#[must_use]
 pub fn voters_among(nodes: usize) -> usize {
     match nodes {
         0..=2 => 1,
@@ -79,7 +78,6 @@ pub fn voters_among(nodes: usize) -> usize {
 }
 
 /// Like [`voters_among`], but three instead of five if only that lets the cluster survive the loss of any failure domain.
-#[must_use]
 pub fn voters_of(config: &Config, nodes: usize) -> usize {
     let Some(key) = config.voters_spread() else { return voters_among(nodes) };
     let mut sizes = VecMap::<NodeId, usize>::new();

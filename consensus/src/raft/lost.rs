@@ -66,13 +66,11 @@ impl Report {
     }
 
     /// Whether the node has lost its Raft state.
-    #[must_use]
     pub fn is_lost(&self) -> bool {
         self.store.is_none()
     }
 
     /// The newest revision that the node knows.
-    #[must_use]
     pub fn revision(&self) -> Option<Revision> {
         self.store.or_else(|| self.disks.values().map(|copy| copy.revision).max())
     }
@@ -90,7 +88,6 @@ pub enum Verdict {
 }
 
 /// Judges the reports of all nodes that answer, this node included. `config` is the newest one that this node has.
-#[must_use]
 pub fn judge(config: Option<&Config>, reports: &VecMap<NodeId, Report>) -> Verdict {
     let Some(config) = config else { return Verdict::Wait(LostState::default()) };
     let name = |node: &NodeId| config.nodes.get(node).map_or_else(|| node.to_string(), |info| info.name.clone());

@@ -22,9 +22,6 @@ const EPOCHS: u64 = 1 << 14;
 const NUMBERS: u32 = 100;
 
 /// The newest configuration in a node's log, whether or not it was committed.
-///
-/// # Errors
-/// If the log cannot be read.
 pub fn newest(saved: &Saved) -> Result<Config, RaftError> {
     machine(saved).map(|machine| machine.config)
 }
@@ -101,7 +98,6 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
 }
 
 /// Whether a node whose store has this configuration must become a new voter. `seen` is the newest epoch on its disks.
-#[must_use]
 pub fn is_outdated(config: &Config, me: NodeId, seen: Epoch) -> bool {
     seen > config.epoch && others_vote(config, me)
 }

@@ -30,7 +30,6 @@ impl Quorum {
     }
 
     /// Whether these nodes are enough for a decision.
-    #[must_use]
     pub fn decides(&self, has: impl Fn(NodeId) -> bool) -> bool {
         self.majority(|node| has(node).then_some(())).is_some()
     }

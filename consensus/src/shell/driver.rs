@@ -129,9 +129,6 @@ enum ToRaft {
 }
 
 /// Starts a node. Must be called within a tokio runtime.
-///
-/// # Errors
-/// If its saved state cannot be read.
 pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
     let Options { me, addr, peers, store, disks, transport, clock, seed, timing } = options;
     timing.check().map_err(StartError::Timing)?;
@@ -199,26 +196,22 @@ impl ClusterNode {
     }
 
     /// This node's current incarnation.
-    #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.shared.membership.lock().incarnation()
     }
 
     /// The Raft leader, as far as this node knows.
-    #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         *self.shared.leader.borrow()
     }
 
     /// The sets of voters, as far as this node knows. A decision needs a majority of each set. While the voters change, the old
     /// set counts as well. Empty while a change begins.
-    #[must_use]
     pub fn quorums(&self) -> Vec<Quorum> {
         self.shared.membership.lock().raft().quorums.clone()
     }
 
     /// Why the node cannot continue: its store failed, or it does not understand the cluster's configuration.
-    #[must_use]
     pub fn failure(&self) -> watch::Receiver<Option<String>> {
         self.shared.failed.subscribe()
     }

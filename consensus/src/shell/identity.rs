@@ -39,9 +39,6 @@ pub enum IdentityError {
 }
 
 /// Random bytes from the operating system.
-///
-/// # Errors
-/// If it has none.
 pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
     let mut bytes = [0; N];
     rustls::crypto::ring::default_provider().secure_random.fill(&mut bytes).map_err(|_| IdentityError::Random)?;
@@ -53,23 +50,16 @@ pub struct NodeKey(KeyPair);
 
 impl NodeKey {
     /// Generates a new key.
-    ///
-    /// # Errors
-    /// If none can be made.
     pub fn create() -> Result<Self, IdentityError> {
         Ok(NodeKey(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
     }
 
     /// The blake3 hash of the public key, as the configuration registers it.
-    #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         *blake3::hash(&self.0.subject_public_key_info()).as_bytes()
     }
 
     /// Creates the certificate in which the node presents its key.
-    ///
-    /// # Errors
-    /// If the certificate library fails.
     pub fn certify(&self, node: NodeId, cluster: &[u8; 16]) -> Result<CertificateDer<'static>, IdentityError> {
         let mut params = CertificateParams::new(vec![node_name(node, cluster)])?;
         params.distinguished_name = DistinguishedName::new();
@@ -80,7 +70,6 @@ impl NodeKey {
     }
 
     /// The key, PKCS #8.
-    #[must_use]
     pub fn private(&self) -> Vec<u8> {
         self.0.serialize_der()
     }
@@ -126,13 +115,11 @@ impl fmt::Debug for Identity {
 
 impl Identity {
     /// The blake3 hash of the node's public key.
-    #[must_use]
     pub fn key_hash(&self) -> Option<[u8; 32]> {
         key_of(&CertificateDer::from(self.certificate.as_slice()))
     }
 
     /// The parts that the transport needs.
-    #[must_use]
     pub fn tls(&self) -> TlsIdentity {
         TlsIdentity {
             cluster: self.cluster,
@@ -167,13 +154,11 @@ pub struct Contact {
 
 impl Contact {
     /// Creates the contact for a member with this key.
-    #[must_use]
     pub fn new(node: NodeId, addr: &str, key: &[u8; 32]) -> Self {
         Contact { node, addr: addr.to_owned(), key: *half(key) }
     }
 
     /// Whether this is the member's key.
-    #[must_use]
     pub fn has(&self, key: &[u8; 32]) -> bool {
         self.key == *half(key)
     }
@@ -207,9 +192,6 @@ pub(crate) const TOKEN_CHECK_BYTES: usize = 4;
 
 impl JoinToken {
     /// Generates a new token for a cluster.
-    ///
-    /// # Errors
-    /// If there are no random numbers.
     pub fn create(cluster: [u8; 16], members: Vec<Contact>) -> Result<Self, IdentityError> {
         Ok(JoinToken { cluster, secret: random()?, members: members.into_iter().take(TOKEN_MEMBERS_MAX).collect() })
     }
@@ -219,17 +201,11 @@ impl JoinToken {
     }
 
     /// The hash that the configuration keeps of this token.
-    ///
-    /// # Errors
-    /// If its secret is not usable.
     pub fn hash(&self) -> Result<[u8; 32], IdentityError> {
         Ok(hash_public(self.key()?.public_key().as_ref()))
     }
 
     /// Proves on a connection that this node has the token. `connection` is a value that only its two ends know.
-    ///
-    /// # Errors
-    /// If its secret is not usable.
     pub fn prove(&self, connection: &[u8; 32]) -> Result<Proof, IdentityError> {
         let key = self.key()?;
         let public = key.public_key().as_ref().try_into().map_err(|_| IdentityError::JoinToken("its secret is not usable"))?;
@@ -237,7 +213,6 @@ impl JoinToken {
     }
 
     /// Encodes the token as a string.
-    #[must_use]
     pub fn print(&self) -> String {
         let mut bytes = postcard::to_allocvec(self).unwrap_or_default();
         let check = blake3::hash(&bytes);
@@ -246,9 +221,6 @@ impl JoinToken {
     }
 
     /// Decodes a token from its string.
-    ///
-    /// # Errors
-    /// If the string is not a token, or is incomplete.
     pub fn parse(text: &str) -> Result<Self, IdentityError> {
         let text = text.trim();
         if text.starts_with(FORMER_PREFIX) {

@@ -18,7 +18,6 @@ thread_local! {
 }
 
 /// Whether this thread is checking a store. A panic then shows damage, and must not end the process.
-#[must_use]
 pub fn is_checking() -> bool {
     IS_CHECKING.get()
 }

@@ -97,7 +97,6 @@ pub struct JoinServer {
 
 impl JoinServer {
     /// Creates a server that sends new nodes the cluster's timing. It refuses all joins until [`JoinServer::serve`] is called.
-    #[must_use]
     pub fn new(timing: Timing) -> Arc<Self> {
         Arc::new(JoinServer { timing, cluster: OnceLock::new(), slots: Arc::new(Semaphore::new(JOINS_MAX)) })
     }

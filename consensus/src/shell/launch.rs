@@ -49,9 +49,6 @@ pub enum LaunchError {
 
 /// Runs a node from its state directory (see [`super::state::open`]). Its sockets are bound to `listen`. `addr` is the
 /// `host:port` at which the others reach it, if that has changed since it joined.
-///
-/// # Errors
-/// If the sockets cannot be bound or the state cannot be used.
 pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -> Result<Running, LaunchError> {
     let StateDir { identity, store, peers, disks, lock } = state;
     let life = store.load().map_err(StartError::from)?.incarnation;
@@ -104,9 +101,6 @@ async fn register_key(cluster: Weak<ClusterNode>, node: NodeId, key: [u8; 32]) {
 
 impl Running {
     /// Creates a join token that expires after `lifetime` and admits `uses` machines (`None`: any number).
-    ///
-    /// # Errors
-    /// If the cluster does not answer.
     pub async fn token(&self, lifetime: Duration, uses: Option<u32>) -> Result<JoinToken, ProposeError> {
         let view = self.cluster.view().borrow().clone();
         // Includes this node even if it has only just started and is not up in the configuration yet.

@@ -49,9 +49,6 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoreError> {
 
 impl RedbStore {
     /// Opens the file, or creates it. This call blocks.
-    ///
-    /// # Errors
-    /// If it cannot be read, is damaged, of another version, or open in another process.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let at = |e: redb::DatabaseError| StoreError(format!("{}: {e}", path.display()));
         let mut options = std::fs::OpenOptions::new();
@@ -88,9 +85,6 @@ impl RedbStore {
     }
 
     /// Makes a batch durable, in the calling thread.
-    ///
-    /// # Errors
-    /// If the batch may not be durable.
     pub fn save_blocking(&self, batch: Batch) -> Result<(), StoreError> {
         save(&self.database, batch)
     }

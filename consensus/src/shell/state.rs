@@ -251,9 +251,6 @@ impl StateDir {
 
 /// Moves the state of a node that has left its cluster aside, so that this machine can become a node again. Returns its new
 /// path.
-///
-/// # Errors
-/// If something cannot be moved.
 pub fn put_aside(dir: &Path) -> Result<PathBuf, StateError> {
     let aside = dir.join("removed");
     DirBuilder::new().recursive(true).mode(0o700).create(&aside).map_err(io(&aside))?;

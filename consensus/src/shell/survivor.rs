@@ -70,15 +70,11 @@ impl Survivor {
     }
 
     /// The id of the surviving node.
-    #[must_use]
     pub fn node(&self) -> NodeId {
         self.state.identity.node
     }
 
     /// Asks running nodes what they know of the configuration. Programs before version 0.3.0 do not answer.
-    ///
-    /// # Errors
-    /// If the node's own address `listen` cannot be bound.
     pub fn inquire<'a>(&'a self, listen: SocketAddr, nodes: &'a [NodeId]) -> BoxFuture<'a, std::io::Result<Reports>> {
         Box::pin(async move {
             // A higher incarnation would be that of the next daemon, and the others would see it end.

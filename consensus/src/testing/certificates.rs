@@ -7,9 +7,6 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls_pki_types::PrivateKeyDer;
 
 /// Creates a node's identity.
-///
-/// # Errors
-/// If no key can be created.
 pub fn identity(cluster: [u8; 16], node: NodeId) -> Result<TlsIdentity, IdentityError> {
     let key = NodeKey::create()?;
     let certificate = key.certify(node, &cluster)?;
@@ -25,9 +22,6 @@ pub struct Authority {
 
 impl Authority {
     /// Creates an authority.
-    ///
-    /// # Errors
-    /// If no key can be created.
     pub fn new(cluster: [u8; 16]) -> Result<Self, rcgen::Error> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(Vec::new())?;
@@ -37,9 +31,6 @@ impl Authority {
     }
 
     /// Creates a node's identity, signed by this authority.
-    ///
-    /// # Errors
-    /// If no key can be created.
     pub fn identity(&self, node: NodeId) -> Result<TlsIdentity, rcgen::Error> {
         let key = KeyPair::generate()?;
         let params = CertificateParams::new(vec![node_name(node, &self.cluster)])?;

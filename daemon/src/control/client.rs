@@ -63,7 +63,6 @@ impl Client {
     }
 
     /// A client for the daemon of a node.
-    #[must_use]
     pub fn of(settings: &Settings) -> Self {
         Client { socket: settings.control.clone(), pid_files: process::pid_files(settings).into() }
     }
@@ -90,23 +89,16 @@ impl Client {
     }
 
     /// Sends a request and returns the answer.
-    ///
-    /// # Errors
-    /// As [`Client::call_with`].
     pub fn call(&self, request: Request, idle: Duration) -> Outcome<Answer> {
         self.call_with(request, None, idle, |_| {})
     }
 
     /// Sends a request and returns the first answer.
-    ///
-    /// # Errors
-    /// The reason why no answer came.
     pub fn try_call(&self, request: Request, idle: Duration) -> Result<Answer, NoAnswer> {
         next(&self.open(request, None), idle)
     }
 
     /// Reads an [`Answer::Error`]. Daemons of all versions send only a sentence, so this alone finds the cause in it.
-    #[must_use]
     pub fn failure(message: String) -> Failure {
         let cause = match message.split_once(": ") {
             Some((READER_GONE, _)) => Some(Cause::ReaderGone),

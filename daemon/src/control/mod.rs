@@ -275,7 +275,6 @@ pub struct RequestLine {
 
 impl RequestLine {
     /// Wraps a request.
-    #[must_use]
     pub fn new(request: Request) -> Self {
         RequestLine { schema_version: SCHEMA_VERSION, request }
     }

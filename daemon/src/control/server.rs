@@ -46,9 +46,6 @@ impl Drop for Server {
 impl Server {
     /// Listens on a socket. Replaces a socket that a dead daemon left. The caller must hold the lock on the state directory, so
     /// that no other daemon can be listening there.
-    ///
-    /// # Errors
-    /// If the socket cannot be created.
     pub fn bind(path: &Path) -> Outcome<Server> {
         Server::listen(path, false)
     }

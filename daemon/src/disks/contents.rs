@@ -29,9 +29,6 @@ pub(crate) enum Contents {
 }
 
 /// Identifies the contents of a disk.
-///
-/// # Errors
-/// If it cannot be read.
 pub(crate) async fn look(path: &Path, device: &FileDevice) -> Outcome<Contents> {
     let what = || format!("disk {}", path.display());
     match read_label(device).await {
@@ -103,9 +100,6 @@ async fn is_blank(device: &FileDevice) -> std::io::Result<bool> {
 
 /// Clears the end of a disk, where some formats have their signatures. Otherwise an old RAID could be assembled again at the
 /// next boot. The beginning is cleared when the disk is formatted.
-///
-/// # Errors
-/// If the disk cannot be written.
 pub(crate) fn clear_end(path: &Path) -> std::io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(path)?;
     let end = file.seek(SeekFrom::End(0))?;

@@ -276,15 +276,11 @@ fn size_of(geometry: &Geometry) -> String {
 
 impl Candidate {
     /// The number of its data blocks.
-    #[must_use]
     pub fn data_blocks(&self) -> u64 {
         self.geometry.data_blocks
     }
 
     /// Formats the disk. From here on, its old contents are lost.
-    ///
-    /// # Errors
-    /// If the disk cannot be read or written.
     pub async fn label(&self, cluster: [u8; 16], uuid: [u8; 16], tell: &Tell) -> Outcome<()> {
         let what = || format!("disk {}", self.path.display());
         if self.made.0.is_none() {
@@ -298,7 +294,6 @@ impl Candidate {
     }
 
     /// The disk's formatted size, and what to do if Pulsar cannot use all of it.
-    #[must_use]
     pub fn size(&self) -> String {
         size_of(&self.geometry)
     }

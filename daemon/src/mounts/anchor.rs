@@ -114,9 +114,6 @@ fn report<T>(verb: &str, dir: &Path, result: rustix::io::Result<T>) -> Option<T>
 }
 
 /// The program `pulsar-anchor DIRECTORY SOCKET`.
-///
-/// # Errors
-/// If it cannot wait for the next daemon.
 pub fn main() -> Outcome<()> {
     let mut args = std::env::args_os().skip(1).map(PathBuf::from);
     let (Some(dir), Some(socket)) = (args.next(), args.next()) else {

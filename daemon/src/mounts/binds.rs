@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 const ID_DIGITS: usize = 12;
 
 /// Describes each bind mount of the daemon's mounts that the next daemon cannot restore: its place and its user.
-#[must_use]
 pub fn doomed(state_dir: &Path) -> Vec<String> {
     let recorded = Record::read(&file(state_dir)).unwrap_or_default().mounts;
     let here = mounts::all().unwrap_or_default();

@@ -104,7 +104,6 @@ fn process_of(socket: &UnixStream) -> Option<Process> {
 
 impl MountHolders {
     /// The holders of the node with these settings.
-    #[must_use]
     pub fn of(settings: &Settings) -> MountHolders {
         let directory = settings.control.with_extension("holders");
         MountHolders { directory, patience_s: settings.hold_s, state_dir: settings.state_dir.clone() }
@@ -232,9 +231,6 @@ impl MountHolder {
 }
 
 /// The program `pulsar-holder DIRECTORY SECONDS STATE_DIR`. Its standard input is the socket to the daemon.
-///
-/// # Errors
-/// If it cannot hold the mount.
 pub fn main() -> io::Result<()> {
     let mut args = std::env::args_os().skip(1);
     let (Some(directory), Some(seconds)) = (args.next(), args.next().and_then(|text| text.to_str()?.parse().ok())) else {

@@ -74,7 +74,6 @@ struct State {
 
 impl Mounts {
     /// Starts without mounts. The record is kept in the state directory.
-    #[must_use]
     pub fn new(node: Arc<Node>, settings: &Settings, holders: MountHolders) -> Arc<Mounts> {
         let bars = Arc::new(bars::MountBars::default());
         node.set_bars(Arc::<bars::MountBars>::downgrade(&bars));
@@ -97,7 +96,6 @@ impl Mounts {
     }
 
     /// The mounts that are served.
-    #[must_use]
     pub fn list(&self) -> Vec<MountInfo> {
         let state = self.state.lock();
         let describe = |(mount, served): &(Remembered, Arc<Served>)| MountInfo {

@@ -87,16 +87,12 @@ pub(super) fn file(state_dir: &Path) -> PathBuf {
 }
 
 /// Whether a stopped daemon left any mounts.
-#[must_use]
 pub fn are_left(state_dir: &Path) -> bool {
     Record::read(&file(state_dir)).is_some_and(|record| !record.mounts.is_empty())
 }
 
 /// Unmounts everything that a stopped daemon left mounted, so that the next one does not mount it again. Returns the
 /// directories.
-///
-/// # Errors
-/// If something cannot be unmounted.
 pub fn take_away(state_dir: &Path) -> Outcome<Vec<PathBuf>> {
     let mut gone = Vec::new();
     for left in Record::read(&file(state_dir)).map(|record| record.mounts).unwrap_or_default() {

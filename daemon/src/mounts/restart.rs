@@ -43,7 +43,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const JOIN_MAX: Duration = Duration::from_secs(3);
 
 /// Whether this program understands a version of the hand-over.
-#[must_use]
 pub fn can_inherit(version: u8) -> bool {
     (1..=VERSION).contains(&version)
 }

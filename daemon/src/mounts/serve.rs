@@ -68,9 +68,6 @@ fn is_unmounted(fuse: &OwnedFd) -> bool {
 
 impl Mounts {
     /// Serves a mount that a command has made. Returns when its root can be reached.
-    ///
-    /// # Errors
-    /// If there is no such file system, or it cannot be opened.
     pub async fn mount(
         self: &Arc<Self>,
         fs: &str,
@@ -212,9 +209,6 @@ impl Mounts {
     }
 
     /// Records new options of a mount (`mount -o remount`).
-    ///
-    /// # Errors
-    /// If this daemon does not serve it.
     pub async fn change(&self, dir: &Path, options: Vec<String>) -> Outcome<()> {
         let times = table::MountOptions::parse(&options, true)?.parsed.access_times();
         let fs = {

@@ -15,7 +15,6 @@ pub struct Source<'a> {
 
 impl<'a> Source<'a> {
     /// Splits the text that `mount` has got.
-    #[must_use]
     pub fn of(text: &'a str) -> Source<'a> {
         text.split_once('@').map_or(Source { fs: text, snapshot: None }, |(fs, name)| Source { fs, snapshot: Some(name) })
     }

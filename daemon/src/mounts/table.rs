@@ -22,9 +22,6 @@ pub struct MountOptions {
 impl MountOptions {
     /// Parses the arguments of `-o`. Ignores options for other programs (`_netdev`, `x-*`, `nofail` …). With `sloppy`, it also
     /// ignores unknown ones.
-    ///
-    /// # Errors
-    /// If an option is not known.
     pub fn parse(lists: &[String], sloppy: bool) -> Outcome<MountOptions> {
         let mut kept = Vec::new();
         for option in lists.iter().flat_map(|list| fuse::split_options(list)) {
@@ -57,9 +54,6 @@ pub fn check_possible() -> Outcome<()> {
 }
 
 /// Begins a mount in this process's namespace.
-///
-/// # Errors
-/// If the kernel refuses.
 pub fn mount_kernel(source: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
     fuse::begin(source, dir, &options.parsed).map_err(|e| {
         let hint = match e.raw_os_error() {
@@ -74,27 +68,18 @@ pub fn mount_kernel(source: &str, dir: &Path, options: &MountOptions) -> Outcome
 }
 
 /// Replaces a mount that no daemon serves. The directory below stays covered at every moment.
-///
-/// # Errors
-/// If the kernel refuses.
 pub fn replace_dead(source: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
     let replaced = fuse::replace(source, dir, &options.parsed, true);
     replaced.context(|| format!("cannot replace the dead mount of {source} on {}", dir.display()))
 }
 
 /// Unmounts a mount that no daemon serves, whatever its state.
-///
-/// # Errors
-/// If there is no mount, or this process may not unmount it.
 pub fn take_away(dir: &Path) -> Outcome<()> {
     // With `Lazy`, the kernel would send the daemon a last request and wait for the reply.
     fuse::unmount(dir, Unmount::Abort).context(|| format!("cannot unmount {}", dir.display()))
 }
 
 /// Runs `body` in another mount namespace, if one is given as a file like /proc/PID/ns/mnt.
-///
-/// # Errors
-/// If the namespace does not exist or may not be entered, or if `body` fails.
 pub fn in_namespace<T: Send>(namespace: Option<&Path>, body: impl FnOnce() -> Outcome<T> + Send) -> Outcome<T> {
     let Some(namespace) = namespace else { return body() };
     let what = || format!("cannot enter the mount namespace {}", namespace.display());
@@ -132,9 +117,6 @@ fn inner_of(outer: &Mounted, all: &[Mounted]) -> BTreeSet<PathBuf> {
 }
 
 /// All Pulsar mounts of this namespace, in the order in which they were made.
-///
-/// # Errors
-/// If /proc cannot be read.
 pub fn mounted() -> Outcome<Vec<Mounted>> {
     Ok(all_mounts()?.into_iter().filter(Mounted::is_pulsar).collect())
 }
@@ -144,9 +126,6 @@ fn all_mounts() -> Outcome<Vec<Mounted>> {
 }
 
 /// The Pulsar mount at a directory, if there is one.
-///
-/// # Errors
-/// As [`mounted`].
 pub fn mounted_at(dir: &Path) -> Outcome<Option<Mounted>> {
     Ok(mounts::visible(mounted()?, dir))
 }

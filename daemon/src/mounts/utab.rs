@@ -13,9 +13,6 @@ use std::path::Path;
 const DIRECTORY: &str = "/run/mount";
 
 /// Notes `_netdev` for a mount, if its options have it. Otherwise removes the note of an earlier mount in that place.
-///
-/// # Errors
-/// If the file cannot be changed.
 pub fn note(dir: &Path, options: &[String]) -> io::Result<()> {
     let (file, is_wanted) = (Path::new(DIRECTORY).join("utab"), options.iter().any(|option| option == "_netdev"));
     let Some(mount) = super::table::mounted_at(dir).ok().flatten().filter(|_| is_wanted || file.exists()) else { return Ok(()) };

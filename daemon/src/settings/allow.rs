@@ -15,9 +15,6 @@ struct Places {
 }
 
 /// Sets the users as whom a node runs services.
-///
-/// # Errors
-/// If the file cannot be read or written.
 pub fn set_allowed(file: &Path, users: &[String]) -> Outcome<()> {
     let _editing = EDITING.lock();
     let wanted = Settings { allow: users.to_vec(), ..Settings::load(file)? };

@@ -79,7 +79,6 @@ impl std::fmt::Display for Address {
 
 impl Address {
     /// Whether every node can mean the same directory by it.
-    #[must_use]
     pub fn is_remote(&self) -> bool {
         self.remote.is_some()
     }

@@ -31,9 +31,6 @@ pub struct How {
 }
 
 /// Finds a node by its name, its id or its number.
-///
-/// # Errors
-/// If the cluster has no such node.
 pub fn find_node<'a>(config: &'a Config, name: &str) -> Outcome<(NodeId, &'a NodeInfo)> {
     let found = config.nodes.iter().find(|(id, node)| node.name == name || id.to_string() == name);
     let found = found.or_else(|| config.nodes.get_key_value(&NodeId(name.parse().ok()?)));

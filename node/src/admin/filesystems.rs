@@ -172,7 +172,6 @@ impl Node {
 }
 
 /// Describes the moves that the balancing has yet to make. This takes long in a large cluster.
-#[must_use]
 pub fn describe_balance(mut config: Config) -> String {
     let balanced = planner::balanced(&config);
     for mirror in config.mirrors.values_mut() {

@@ -88,7 +88,6 @@ impl Answer {
     }
 
     /// Builds a piece of binary output.
-    #[must_use]
     pub fn output(bytes: &[u8]) -> Answer {
         Answer::Output { bytes: bytes.iter().copied().map(char::from).collect() }
     }
@@ -99,7 +98,6 @@ impl Answer {
     }
 
     /// Whether no answer follows this one.
-    #[must_use]
     pub fn is_last(&self) -> bool {
         !matches!(self, Answer::Event(_) | Answer::Progress { .. } | Answer::Note { .. } | Answer::Output { .. })
     }

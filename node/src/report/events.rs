@@ -67,7 +67,6 @@ pub enum Kind {
 
 impl Kind {
     /// Whether every change of the cluster causes such events. Views for people leave them out.
-    #[must_use]
     pub fn is_routine(self) -> bool {
         matches!(self, Kind::Epoch | Kind::Recovered)
     }
@@ -97,7 +96,6 @@ pub struct Event {
 pub type News = (Kind, bool, String);
 
 /// Computes the events between two successive views.
-#[must_use]
 pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
     let mut out = Vec::new();
     let mut say = |kind, bad, text: String| out.push((kind, bad, text));
@@ -221,7 +219,6 @@ impl EventLog {
     pub const KEPT: usize = 4096;
 
     /// An empty log. `wall_ns` returns the nanoseconds since 1970.
-    #[must_use]
     pub fn new(wall_ns: Arc<dyn Fn() -> u64 + Send + Sync>) -> Self {
         EventLog { state: Mutex::new(State { next: 1, ..State::default() }), wall_ns, newest: watch::channel(0).0 }
     }
@@ -259,13 +256,11 @@ impl EventLog {
     }
 
     /// Events after number `seq`.
-    #[must_use]
     pub fn since(&self, seq: u64) -> Vec<Event> {
         self.state.lock().events.iter().filter(|e| e.seq > seq).cloned().collect()
     }
 
     /// The number of the newest event. The receiver is notified of each new one.
-    #[must_use]
     pub fn newest(&self) -> watch::Receiver<u64> {
         self.newest.subscribe()
     }

@@ -97,7 +97,6 @@ pub struct LossReport {
 
 impl Loss {
     /// A loss in a file system. [`Record::add`] gives it its node.
-    #[must_use]
     pub fn of(time_ms: u64, cause: Cause, fs: &str, mut files: Vec<LostFile>) -> Loss {
         let file_count = Some(files.len()).filter(|count| *count > 0);
         files.truncate(FILES_MAX);
@@ -105,7 +104,6 @@ impl Loss {
     }
 
     /// Describes the loss and its cause, without the node, the time or the name of a file.
-    #[must_use]
     pub fn what(&self) -> String {
         let fs = self.fs.as_ref().map_or_else(|| "any file system".into(), |fs| format!("file system {fs}"));
         let files = self.file_count.map_or_else(|| "unknown files".into(), |count| format!("{count} file(s)"));

@@ -2,13 +2,11 @@
 
 /// Makes a path printable, since it may hold any byte. Unprintable ones are escaped, so that no file name can look like another
 /// event.
-#[must_use]
 pub fn show_path(path: &[u8]) -> String {
     format!("/{}", show_name(path))
 }
 
 /// Escapes the unprintable bytes of a name that a user has chosen.
-#[must_use]
 pub fn show_name(name: &[u8]) -> String {
     let mut shown = String::new();
     for chunk in name.utf8_chunks() {

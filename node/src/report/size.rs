@@ -48,7 +48,6 @@ impl FromStr for Size {
 }
 
 /// Formats a number of bytes: `8.0 GiB`, `12 KiB`, `0 B`.
-#[must_use]
 pub fn human(bytes: u64) -> String {
     for (unit, shift) in UNITS.iter().rev() {
         let one = 1u64 << shift;
@@ -61,7 +60,6 @@ pub fn human(bytes: u64) -> String {
 }
 
 /// Formats a duration: `3 s`, `4 min`, `2 h 5 min`, `3 d`.
-#[must_use]
 pub fn duration(seconds: u64) -> String {
     match seconds {
         0..=119 => format!("{seconds} s"),

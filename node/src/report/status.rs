@@ -377,7 +377,6 @@ pub struct Status {
 
 impl Status {
     /// The worst of the answers and the problems.
-    #[must_use]
     pub fn worst(&self) -> Level {
         let answers =
             [&self.data_safe, &self.can_lose_node, &self.writes_accepted].into_iter().chain(self.can_lose_domain.values());
@@ -399,7 +398,6 @@ enum LayerWord {
 }
 
 /// The name of a layer, as it is printed.
-#[must_use]
 pub fn layer_name(layer: Layer) -> &'static str {
     match layer {
         Layer::None => "none",
@@ -411,7 +409,6 @@ pub fn layer_name(layer: Layer) -> &'static str {
 }
 
 /// The name of a node, or its id if the configuration does not have it.
-#[must_use]
 pub fn node_name(config: &Config, node: NodeId) -> String {
     config.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone())
 }
@@ -431,7 +428,6 @@ fn list<T: std::fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
 }
 
 /// Builds the report from the view and the daemon's facts.
-#[must_use]
 pub fn assess(view: &View, facts: &Facts) -> Status {
     let config = &*view.config;
     let current = view.member && facts.lease_valid;

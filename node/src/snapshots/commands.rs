@@ -16,9 +16,6 @@ const SCHEDULED_MAX: u32 = 200;
 
 impl Node {
     /// Carries out an order for the snapshots of a file system.
-    ///
-    /// # Errors
-    /// What is wrong with the order, or why the cluster cannot carry it out.
     pub async fn order_snapshots(self: &Arc<Self>, fs: &str, order: SnapshotOrder, answers: &Answers) -> Outcome<Answer> {
         self.unless_out(fs, answers, Box::pin(self.follow_order(fs, order, answers))).await
     }

@@ -52,7 +52,6 @@ impl Period {
 }
 
 /// A time as the name of a snapshot. Windows allows no colon in a name.
-#[must_use]
 pub fn name_at(seconds: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(TIME_MAX))).to_string().replace(':', ".")
 }

@@ -122,7 +122,6 @@ fn timings(text: &str) -> Result<Timings, String> {
     }
 }
 
-/// `pulsar init`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct InitArgs {
     /// Name of the cluster
@@ -136,7 +135,6 @@ pub(super) struct InitArgs {
     pub node: NodeArgs,
 }
 
-/// `pulsar join`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct JoinArgs {
     /// The token that 'pulsar init' or 'pulsar token' printed on a node of the cluster; - reads it from standard input. Other

@@ -15,7 +15,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// `pulsar doctor`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct DoctorArgs {
     /// The new file for the report, or - for standard output [default: pulsar-doctor-TIME.txt]

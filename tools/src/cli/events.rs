@@ -10,7 +10,6 @@ use node::report::status::SCHEMA_VERSION;
 use std::io::Write;
 use std::time::Duration;
 
-/// `pulsar events`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct EventsArgs {
     /// Also show each epoch, and the recovery of each layer

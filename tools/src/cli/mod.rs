@@ -87,7 +87,6 @@ pub struct Place {
 
 impl Place {
     /// The selected configuration file.
-    #[must_use]
     pub fn config_file(&self) -> PathBuf {
         self.named().unwrap_or_else(|| CONFIG_FILE.into())
     }

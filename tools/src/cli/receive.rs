@@ -36,7 +36,6 @@ impl<F: AsFd> Read for Impatient<'_, F> {
     }
 }
 
-/// `pulsar receive`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct ReceiveArgs {
     /// The directory, on any file system. The first stream needs an empty or a new one

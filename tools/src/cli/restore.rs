@@ -32,7 +32,6 @@ use std::time::Duration;
 /// How long the daemon may take to make the changes of this node durable.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// `pulsar snapshot diff`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct DiffArgs {
     /// Name of the file system
@@ -49,7 +48,6 @@ pub(super) struct DiffArgs {
     json: bool,
 }
 
-/// `pulsar snapshot restore`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct RestoreArgs {
     /// Name of the file system. This node must have mounted it

@@ -21,7 +21,6 @@ use std::time::Duration;
 /// The idle timeout. The daemon reports its progress several times a second.
 const SILENCE: Duration = Duration::from_secs(120);
 
-/// `pulsar send`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct SendArgs {
     /// The file system and its snapshot

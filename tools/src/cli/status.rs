@@ -17,7 +17,6 @@ use node::report::status::{Answer, Level, Problem, SCHEMA_VERSION, Status};
 use serde::Serialize;
 use std::path::Path;
 
-/// `pulsar status`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct StatusArgs {
     /// Print JSON

@@ -14,7 +14,6 @@ use std::time::Duration;
 /// The idle timeout during a long task.
 const SILENCE: Duration = Duration::from_secs(120);
 
-/// `pulsar gc`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct GcArgs {
     /// What to do
@@ -30,7 +29,6 @@ pub(super) struct GcArgs {
     json: bool,
 }
 
-/// `pulsar scrub`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct ScrubArgs {
     /// What to do
@@ -47,7 +45,6 @@ fn scrub_verb() -> impl TypedValueParser<Value = Verb> {
     PossibleValuesParser::new(verbs).try_map(|verb| Verb::from_str(&verb, false))
 }
 
-/// `pulsar fsck`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct OnlineFsckArgs {
     /// Name of the file system

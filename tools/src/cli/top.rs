@@ -10,7 +10,6 @@ use node::report::answer::{Answer, Work};
 use std::io::IsTerminal;
 use std::time::Duration;
 
-/// `pulsar top`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct TopArgs {
     /// Seconds between two reports

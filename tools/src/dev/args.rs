@@ -104,7 +104,6 @@ fn disk_size(text: &str) -> Result<Size, String> {
     text.parse::<Size>()?.of_storage().map(Size)
 }
 
-/// `pulsar dev up`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct UpArgs {
     /// Number of nodes [default: 3]

@@ -58,9 +58,6 @@ struct Dev {
 }
 
 /// Runs a subcommand of `pulsar dev`.
-///
-/// # Errors
-/// A failure, with its remedy.
 pub fn run(args: &DevArgs) -> Outcome<u8> {
     if let DevVerb::On { node, command } = &args.verb {
         let (dir, command) = without_dir(command);

@@ -17,7 +17,6 @@ pub struct Network {
 
 impl Network {
     /// The network of the cluster in a directory.
-    #[must_use]
     pub fn of(dir: &Path) -> Network {
         // FNV-1a: the name must be the same in every run, and differ between directories.
         let bytes = dir.as_os_str().as_encoded_bytes().iter();
@@ -34,27 +33,21 @@ impl Network {
     }
 
     /// The namespace of a node, which its daemon enters.
-    #[must_use]
     pub fn path(&self, node: usize) -> PathBuf {
         Path::new("/run/netns").join(self.node(node))
     }
 
     /// The address of a node.
-    #[must_use]
     pub fn address(&self, node: usize) -> String {
         format!("10.77.0.{node}")
     }
 
     /// Whether the network exists.
-    #[must_use]
     pub fn exists(&self) -> bool {
         Path::new("/run/netns").join(self.switch()).exists()
     }
 
     /// Creates every part that does not exist yet.
-    ///
-    /// # Errors
-    /// If `ip` is missing or fails.
     pub fn up(&self, nodes: usize) -> Outcome<()> {
         let switch = self.switch();
         if !self.exists() {
@@ -82,9 +75,6 @@ impl Network {
     }
 
     /// Removes the whole network, if it exists.
-    ///
-    /// # Errors
-    /// If a part cannot be removed.
     pub fn down(&self) -> Outcome<()> {
         let Ok(entries) = std::fs::read_dir("/run/netns") else { return Ok(()) };
         let mine = format!("{}-", self.prefix);
@@ -97,25 +87,16 @@ impl Network {
     }
 
     /// Unplugs a node's cable, or plugs it in again.
-    ///
-    /// # Errors
-    /// If there is no such cable.
     pub fn set_link(&self, node: usize, connected: bool) -> Outcome<()> {
         ip(&["-n", &self.switch(), "link", "set", &format!("n{node}"), if connected { "up" } else { "down" }])
     }
 
     /// Makes all packets from one node to another vanish, without an error for their sender.
-    ///
-    /// # Errors
-    /// If `ip` fails.
     pub fn drop_packets(&self, from: usize, to: usize) -> Outcome<()> {
         ip(&["-n", &self.node(from), "neigh", "replace", &self.address(to), "lladdr", NOBODY, "dev", "eth0", "nud", "permanent"])
     }
 
     /// Limits both directions of a node's cable to this many Mbit/s.
-    ///
-    /// # Errors
-    /// If `tc` fails.
     pub fn limit(&self, node: usize, mbit: u32) -> Outcome<()> {
         let bucket = ["root", "tbf", "rate", &format!("{mbit}mbit"), "burst", "256k", "latency", "50ms"];
         self.ends(node).iter().try_for_each(|(netns, device)| {
@@ -124,9 +105,6 @@ impl Network {
     }
 
     /// Ends all faults of a node's network. `nodes` is the size of the cluster.
-    ///
-    /// # Errors
-    /// If `ip` or `tc` fails.
     pub fn heal(&self, node: usize, nodes: usize) -> Outcome<()> {
         self.set_link(node, true)?;
         for (from, to) in (1..=nodes).filter(|other| *other != node).flat_map(|other| [(node, other), (other, node)]) {
@@ -146,7 +124,6 @@ impl Network {
     }
 
     /// Whether a node's cable is plugged in; `None` if there is no cable.
-    #[must_use]
     pub fn linked(&self, node: usize) -> Option<bool> {
         let output = Command::new("ip").args(["-n", &self.switch(), "-o", "link", "show", &format!("n{node}")]).output().ok()?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -156,9 +133,6 @@ impl Network {
 }
 
 /// Checks that this process can create namespaces.
-///
-/// # Errors
-/// If it cannot.
 pub fn check_possible() -> Outcome<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("--netns needs root; try with sudo, or without --netns");
@@ -169,9 +143,6 @@ pub fn check_possible() -> Outcome<()> {
 }
 
 /// Enters a network namespace. Must be called before any thread starts, because it moves only the calling thread.
-///
-/// # Errors
-/// If it does not exist, or this process may not enter it.
 pub fn enter(path: &Path) -> Outcome<()> {
     let what = || format!("cannot enter the network namespace {}", path.display());
     let file = std::fs::File::open(path).context(what)?;

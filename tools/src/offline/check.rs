@@ -41,9 +41,6 @@ pub struct FsckArgs {
 }
 
 /// Checks the disks and returns the exit code.
-///
-/// # Errors
-/// If the check could not be done.
 pub fn check(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
     run(check_all(disks, args), "cancelled; the work is incomplete, so run the command again")
 }

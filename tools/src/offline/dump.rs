@@ -9,9 +9,6 @@ use node::failure::{Context, Outcome};
 use std::path::PathBuf;
 
 /// Parses a block as messages show it (`m1:5`), or an inode number.
-///
-/// # Errors
-/// If the text is neither.
 pub fn parse_block(text: &str) -> Result<BlockNo, String> {
     let parsed = || match text.trim().split_once(':') {
         Some((mirror, index)) => {
@@ -23,9 +20,6 @@ pub fn parse_block(text: &str) -> Result<BlockNo, String> {
 }
 
 /// Prints each copy of the blocks. Without blocks, prints an overview of each disk.
-///
-/// # Errors
-/// If a disk cannot be read, or the disks have no copy of a block.
 pub fn dump(disks: &[PathBuf], blocks: &[BlockNo], with_log: bool) -> Outcome<()> {
     let work = async {
         let disks = open(disks).await?;

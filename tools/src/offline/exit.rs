@@ -14,7 +14,6 @@ pub const USAGE: u8 = 16;
 pub const CANCELLED: u8 = 32;
 
 /// The code for the result of a check or a repair.
-#[must_use]
 pub fn of(report: &node::report::answer::TaskReport) -> u8 {
     match (report.found, report.repaired) {
         (0, 0) => CLEAN,

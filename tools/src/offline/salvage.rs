@@ -69,9 +69,6 @@ const YEAR_10000: u64 = 253_402_300_800;
 const LOST: &str = "lost+found";
 
 /// Copies the files. Returns whether everything could be copied.
-///
-/// # Errors
-/// If the disks cannot be read at all, or the copies cannot be written.
 pub fn salvage(what: &What, tell: &Tell) -> Outcome<bool> {
     run(salvage_all(what, tell), "cancelled; the copies are incomplete")
 }

@@ -28,7 +28,6 @@ pub(super) struct Solo {
 
 impl Solo {
     /// Takes all copies of a file system. The incarnation must differ from those of earlier runs on the same disks.
-    #[must_use]
     pub(super) fn new(stopped: &Config, fs: FsId, incarnation: Incarnation) -> Arc<Solo> {
         let mut config = stopped.clone();
         config.nodes =

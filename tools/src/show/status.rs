@@ -45,7 +45,6 @@ pub(crate) fn problem_lines(problems: &[Problem]) -> Vec<String> {
     problems.iter().flat_map(lines).collect()
 }
 
-#[must_use]
 pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     if problems_only && status.worst() == Level::Ok {
         return "all is well".into();

@@ -43,7 +43,6 @@ pub struct Marks(VecMap<NodeId, Mark>);
 
 impl Marks {
     /// Whether no node has ever lost data.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -73,7 +72,6 @@ pub struct Record {
 
 impl Record {
     /// The marks of all nodes.
-    #[must_use]
     pub fn marks(&self) -> &Marks {
         &self.marks
     }

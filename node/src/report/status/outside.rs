@@ -5,7 +5,6 @@ use cluster::node::{LostState, Obstacle};
 
 impl Status {
     /// Why the report is not `current`, as the end of a sentence about the node.
-    #[must_use]
     pub fn absence(&self) -> &'static str {
         if self.problems.iter().any(|problem| problem.code == "daemon_starting") { "starting" } else { "cut off" }
     }

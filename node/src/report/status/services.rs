@@ -18,7 +18,6 @@ pub enum ServiceKind {
 
 impl ServiceKind {
     /// The command for this kind.
-    #[must_use]
     pub fn command(self) -> &'static str {
         match self {
             ServiceKind::Service => "pulsar ha",

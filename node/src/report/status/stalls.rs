@@ -194,13 +194,11 @@ impl Watch {
     }
 
     /// The age of this node's oldest long wait that advances.
-    #[must_use]
     pub fn slow_for(&self, now: Instant) -> Option<Duration> {
         self.slow.iter().map(|(_, began)| now.since(*began)).max()
     }
 
     /// The tokens that calls have waited for so long that the node should ask who holds them.
-    #[must_use]
     pub fn missed_tokens(&self, now: Instant) -> Vec<ObjectId> {
         let late = self.records.values().filter(|record| now.since(record.advanced) >= STALL / 2);
         let token = |record: &Record| if let Awaited::Cause(Cause::Token(object)) = record.wait.on { Some(object) } else { None };
@@ -208,7 +206,6 @@ impl Watch {
     }
 
     /// Lists the stalls. `slow_elsewhere` is the greatest `slow_for` of the other nodes.
-    #[must_use]
     pub fn stalls(&self, now: Instant, slow_elsewhere: Option<Duration>) -> Vec<Stall> {
         let slow = self.slow_for(now).max(slow_elsewhere);
         let is_recovering = self.records.contains_key(&Waiter::Recovery);
@@ -255,7 +252,6 @@ const FOLLOW_CHAIN: &str = "mend the other problems first; if there is none, sav
 
 impl Names<'_> {
     /// Describes the stalls, causes first. Calls that wait for the same thing share a problem.
-    #[must_use]
     pub fn problems(&self, stalls: &[Stall]) -> Vec<Problem> {
         let mut groups: Vec<(String, Stall, usize)> = Vec::new();
         for stall in stalls {

@@ -13,7 +13,6 @@ use node::failure::{Context, Outcome, bail};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// `pulsar install` and `pulsar uninstall`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct InstallArgs {
     /// Work below this directory instead of /
