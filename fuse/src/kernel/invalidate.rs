@@ -242,12 +242,13 @@ impl Invalidator {
         let probe = Arc::new(Probe::new(directory));
         let device = Arc::new(Device::new(fd));
         let threads: Arc<[AtomicU32; LANES]> = Arc::default();
-        let lane = |name: &str, number: Option<usize>| {
+        let mut lanes = Vec::new();
+        let mut lane = |name: &str, number: Option<usize>| {
             let (sender, jobs) = mpsc::channel(QUEUE_MAX);
             let (ready, started) = std::sync::mpsc::channel();
             let (fd, cache, probe, threads) = (device.0.as_raw_fd(), cache.clone(), probe.clone(), threads.clone());
             let door = door.clone();
-            std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            lanes.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
                 let thread = gettid().as_raw() as u32;
                 if let Some(number) = number {
                     threads[number].store(thread, Ordering::SeqCst);
@@ -259,7 +260,7 @@ impl Invalidator {
                     }
                     Err(error) => _ = ready.send(Err(error)),
                 }
-            })?;
+            })?);
             // The thread needs the descriptor until then.
             started.recv().map_err(io::Error::other)?.map_err(|error| {
                 let what = "no thread can ask the kernel (the daemon itself must be able to open /dev/fuse)";
@@ -269,6 +270,12 @@ impl Invalidator {
         };
         let urgent = (0..LANES).map(|n| lane(&format!("pulsar-purge-{n}"), Some(n))).collect::<io::Result<_>>()?;
         let casual = lane("pulsar-refresh", None)?;
+        // The cache owns the descriptor of the ledger, which no lane can close. So its last owner must use the process's table.
+        let kept = cache.clone();
+        std::thread::Builder::new().name("pulsar-lanes".to_owned()).spawn(move || {
+            lanes.into_iter().for_each(|lane| _ = lane.join());
+            drop(kept);
+        })?;
         let refreshes = Arc::new(Semaphore::new(QUEUE_MAX));
         let (recognises, greeted) = (AtomicBool::new(false), OnceCell::new());
         Ok(Invalidator { device, urgent, threads, recognises, greeted, casual, refreshes, probe, cache: cache.clone(), runtime })
@@ -595,5 +602,33 @@ impl Lane {
             tracing::debug!(ino, %error, "cannot purge pages");
         }
         self.cache.purged(ino);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mount::{MountOptions, mount_plain};
+    use crate::outlive::ledger::Ledger;
+
+    #[tokio::test]
+    #[ignore = "needs root and /dev/fuse"]
+    async fn an_ended_mount_closes_its_ledger() {
+        let dir = tempfile::tempdir().unwrap();
+        let fuse = mount_plain("test", dir.path(), &MountOptions::default()).unwrap();
+        nix::mount::umount2(dir.path(), nix::mount::MntFlags::MNT_DETACH).unwrap();
+        let ledgers = || {
+            let links = std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
+            links.filter(|to| to.to_string_lossy().contains("pulsar-ledger")).count()
+        };
+        let before = ledgers();
+        let cache = Arc::new(KernelCache::new(Arc::new(Ledger::create().unwrap())));
+        let invalidator = Invalidator::new(fuse, &cache, &Arc::default(), None, INodeNo(1), Handle::current()).unwrap();
+        drop((cache, invalidator));
+        let began = std::time::Instant::now();
+        while ledgers() > before {
+            assert!(began.elapsed() < Duration::from_secs(10), "the ledger stays open");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 }
