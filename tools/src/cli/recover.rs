@@ -105,7 +105,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         bail!("with {} and this node, the cluster has its majority: run 'pulsar start' here", names(&voting));
     }
     let newest = reports.iter().max_by_key(|(_, report)| report.revision());
-    if let Some((id, _)) = newest.filter(|(_, report)| node.has_forgotten && report.revision() > Some(config.revision())) {
+    if let Some((id, _)) = newest.filter(|(_, report)| report.revision() > Some(config.revision())) {
         let name = node_name(&config, *id);
         bail!("{name} knows a later state: run 'pulsar stop' and 'pulsar recover' there");
     }

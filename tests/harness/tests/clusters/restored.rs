@@ -86,3 +86,16 @@ fn differing_disks_continue_after_recover() {
     }
     is_whole(&cluster, "late", "without n1");
 }
+
+/// n1 is the only node with a store, but that store is behind. Its old copies would replace the current ones.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn recover_refuses_a_store_behind_running_disks() {
+    let cluster = RealCluster::up(&Options::default());
+    cluster.stop(&[1]);
+    write_synced(&cluster.mount(2).join("late"), b"without n1");
+    cluster.stop(&[2, 3]);
+    sh(cluster.dir(), "rm state/n[23]/data/raft.redb");
+    [2, 3].iter().for_each(|node| drop(pulsar(&cluster, *node, &["start"])));
+    refused(&cluster, 1, &["recover", "--accept-loss"], "knows a later state");
+}
