@@ -9,7 +9,7 @@ use super::{RaftError, decode_machine, encode_machine, voter};
 use crate::machine::{Machine, Request};
 use crate::store::{Batch, EntryKind, Hard, Saved, SnapshotData, Voters};
 use cluster::VecMap;
-use cluster::config::Config;
+use cluster::config::{Config, Level};
 use cluster::ids::{Epoch, NodeId};
 
 /// More terms and entries than the lost majority can have added on its own.
@@ -20,6 +20,8 @@ const FAR: u64 = 1 << 40;
 const EPOCHS: u64 = 1 << 14;
 /// More nodes, disks, mirrors or file systems than the lost majority can have added.
 const NUMBERS: u32 = 100;
+/// More snapshots of one file system than the lost majority can have taken.
+const CUTS: u32 = 1 << 20;
 
 /// The newest configuration in a node's log, whether or not it was committed.
 pub fn newest(saved: &Saved) -> Result<Config, RaftError> {
@@ -46,6 +48,12 @@ fn skip_numbers(config: &mut Config) {
     let next = &mut config.next;
     for number in [&mut next.node, &mut next.disk, &mut next.mirror, &mut next.fs] {
         *number += NUMBERS;
+    }
+    // A later snapshot with the number of a lost one would show the blocks that the disks have kept for that one.
+    for fs in config.filesystems.keys().filter(|_| config.level >= Level::SNAPSHOTS) {
+        let snapshots = config.snapshots.entry(*fs).or_default();
+        snapshots.made.0 = snapshots.made.0.saturating_add(CUTS);
+        snapshots.revision += u64::from(CUTS);
     }
 }
 

@@ -28,6 +28,17 @@ fn disks_agree(cluster: &RealCluster) -> bool {
     first.is_some() && rest.iter().all(|config| *config == first)
 }
 
+fn kill_in_agreement(cluster: &RealCluster) {
+    // The copies on the disks follow a change after a moment.
+    soon("the disks agree", || {
+        cluster.start(&[1, 2, 3]);
+        cluster.wait_healthy();
+        cluster.fsck(1);
+        cluster.kill(&[1, 2, 3]);
+        disks_agree(cluster)
+    });
+}
+
 /// Waits until a node reports the lost state with this cause. Returns its advice.
 fn advice(cluster: &RealCluster, node: usize, cause: &str) -> String {
     let problem = |status: &serde_json::Value| {
@@ -52,14 +63,7 @@ fn is_whole(cluster: &RealCluster, file: &str, contents: &str) {
 #[ignore = "needs root and /dev/fuse"]
 fn agreeing_disks_continue_with_all_members() {
     let cluster = backed_up();
-    // The copies on the disks follow a change after a moment.
-    soon("the disks agree", || {
-        cluster.start(&[1, 2, 3]);
-        cluster.wait_healthy();
-        cluster.fsck(1);
-        cluster.kill(&[1, 2, 3]);
-        disks_agree(&cluster)
-    });
+    kill_in_agreement(&cluster);
     sh(cluster.dir(), "tar -xf backup.tar");
     [1, 2].iter().for_each(|node| drop(pulsar(&cluster, *node, &["start"])));
     assert!(advice(&cluster, 1, "no answer from n3").contains("pulsar recover"));
@@ -98,4 +102,27 @@ fn recover_refuses_a_store_behind_running_disks() {
     sh(cluster.dir(), "rm state/n[23]/data/raft.redb");
     [2, 3].iter().for_each(|node| drop(pulsar(&cluster, *node, &["start"])));
     refused(&cluster, 1, &["recover", "--accept-loss"], "knows a later state");
+}
+
+/// Programs may write under a snapshot before the disks' configuration lists it. The blocks that it has kept stay on the disks.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn lost_snapshots_leave_later_ones_correct() {
+    let cluster = RealCluster::up(&Options::default());
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "lost"]);
+    write_synced(&cluster.mount(1).join("file"), b"after the lost one");
+    kill_in_agreement(&cluster);
+    let forget = async |node| {
+        let device = FileDevice::open(cluster.disk(node)).expect("a disk");
+        let (_, mut config) = config_copy::read(&device).await.expect("a read").expect("a configuration");
+        config.snapshots.clear();
+        config_copy::write(&device, &config).await.expect("a write");
+    };
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    (1..=3).for_each(|node| runtime.block_on(forget(node)));
+    sh(cluster.dir(), "rm state/n?/data/raft.redb");
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_healthy();
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "later"]);
+    is_whole(&cluster, ".snapshots/later/file", "after the lost one");
 }
