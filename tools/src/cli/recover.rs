@@ -109,11 +109,15 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         let name = node_name(&config, *id);
         bail!("{name} knows a later state: run 'pulsar stop' and 'pulsar recover' there");
     }
-    if !alive.is_empty() {
+    // A node that has reported knows nothing later, and follows this one with its copies.
+    let all_follow = config.nodes.keys().all(|id| *id == me || reports.contains_key(id));
+    let missing = if all_follow { Vec::new() } else { missing(&config, me) };
+    if !alive.is_empty() && !all_follow {
         say!("Also running: {}. Recover on the node that knows the newest epoch; the others then follow it.", names(&alive));
     }
-    let missing = missing(&config, me);
-    if missing.is_empty() {
+    if all_follow {
+        say!("No node is absent, and none knows a later state. All nodes keep their copies.");
+    } else if missing.is_empty() {
         say!("It has a copy of everything. Only writes that the other nodes accepted while it was away are lost.");
     } else {
         say!("If the other nodes do not come back, this data is lost or reverts to an older state:");
@@ -130,9 +134,10 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     noted.context(|| format!("cannot write to {}; nothing was changed", settings.state_dir.display()))?;
     let kept = node.go_on_alone().context(|| "cannot continue with this node alone; nothing was changed".into())?;
     say!("This node is now the only voter. Its previous state is in {}.", kept.display());
-    say!(
-        "Next: 'pulsar start'. Running nodes then rejoin. Run 'pulsar node remove NAME --accept-loss' for each lost node, then 'pulsar token' for new ones."
-    );
+    say!("Next: 'pulsar start', and 'mount -a' if a mount was still waiting. Running nodes then rejoin.");
+    if !all_follow {
+        say!("Run 'pulsar node remove NAME --accept-loss' for each lost node, then 'pulsar token' for new ones.");
+    }
     if !missing.is_empty() {
         say!(
             "Before you remove the last lost node, copy all data that is still readable: a file system that lacks parts must then be deleted."

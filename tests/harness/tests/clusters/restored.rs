@@ -85,9 +85,10 @@ fn differing_disks_continue_after_recover() {
     pulsar(&cluster, 1, &["stop"]);
     refused(&cluster, 1, &["recover", "--accept-loss"], "knows a later state");
     pulsar(&cluster, 1, &["start"]);
-    for command in [&["stop"][..], &["recover", "--accept-loss"], &["start"]] {
-        pulsar(&cluster, newest, command);
-    }
+    pulsar(&cluster, newest, &["stop"]);
+    let told = pulsar(&cluster, newest, &["recover", "--accept-loss"]);
+    assert!(told.contains("All nodes keep their copies") && !told.contains("node remove"), "{told}");
+    pulsar(&cluster, newest, &["start"]);
     is_whole(&cluster, "late", "without n1");
 }
 
