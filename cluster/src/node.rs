@@ -102,6 +102,8 @@ pub enum Obstacle {
     Stores(Vec<String>),
     /// A disk is missing, or knows another configuration than the rest.
     DisksDiffer,
+    /// The cluster runs, but this node's log lacks entries that it has acknowledged.
+    OldLog,
 }
 
 /// Why a configuration change did not happen.

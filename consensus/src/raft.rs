@@ -138,6 +138,8 @@ pub struct RaftCore {
     /// Whether this node was the leader when it last handed out work.
     led: bool,
     snapshot_due: bool,
+    /// Whether the leader's last heartbeat has counted on entries that this node lacks.
+    pub(crate) lacks_entries: bool,
 }
 
 /// The step that follows once a batch is durable.
@@ -181,6 +183,7 @@ impl RaftCore {
             timing,
             rng: Prng::new(seed ^ u64::from(me.0).wrapping_mul(0x9e37_79b9)),
             patience: 0,
+            lacks_entries: false,
             // After a start there is usually no leader. If there is one, the other nodes refuse their votes.
             hurried: HURRIED_ELECTIONS,
             saving: VecDeque::new(),
@@ -308,7 +311,11 @@ impl RaftCore {
             return;
         }
         let last = self.raw.raft.raft_log.last_index();
-        if message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last {
+        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
+        if is_heartbeat {
+            self.lacks_entries = message.commit > last;
+        }
+        if is_heartbeat && self.lacks_entries {
             // The crate would panic. The message shows that this node has lost entries that it had acknowledged.
             return tracing::error!(
                 "the leader {from} expects log entry {}, but this node's log ends at {last}; stop pulsard, delete raft.redb in its state directory, and start it",

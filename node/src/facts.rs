@@ -136,6 +136,7 @@ impl Node {
             facts.findings.insert(node, known.findings);
             facts.no_room.extend(known.no_room.into_iter().map(|(what, why)| (node, what, why)));
         }
+        facts.name = self.name.get().cloned();
         facts.losses = self.losses.marks().open().map(|(_, loss)| loss.clone()).collect();
         Status { page: self.page.get().cloned(), ..status::assess(&view, &facts) }
     }

@@ -62,6 +62,8 @@ pub struct Node {
     pub(crate) outlook: Arc<Outlook>,
     /// The address of the status page, once the daemon serves it.
     pub(crate) page: OnceLock<String>,
+    /// The name in this node's identity.
+    pub name: OnceLock<String>,
     /// The disks that this node has, by their identities. `None` for a disk that is about to be opened.
     pub(crate) own: Mutex<BTreeMap<[u8; 16], Option<DiskId>>>,
     /// The paths of these disks.

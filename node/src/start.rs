@@ -100,6 +100,7 @@ impl Node {
             stalls: Stalls::default(),
             outlook: Arc::default(),
             page: OnceLock::new(),
+            name: OnceLock::new(),
             own: Mutex::new(own),
             paths: Mutex::new(paths),
             mounted: OnceLock::new(),

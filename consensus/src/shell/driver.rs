@@ -19,7 +19,7 @@ use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work, digest};
 use crate::store::{Batch, Store, StoreError};
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
-use cluster::node::{Cluster, Findings, Layer, LostState, ProposeError, View};
+use cluster::node::{Cluster, Findings, Layer, LostState, Obstacle, ProposeError, View};
 use cluster::roll::{PeerAddr, Roll};
 use cluster::shell::clock::Clock;
 use cluster::time::Instant;
@@ -629,7 +629,7 @@ impl RaftTask {
         let others = self.reports.iter().map(|(node, (report, _))| (*node, report.clone()));
         let reports: VecMap<NodeId, Report> = others.chain([(me, own.clone())]).collect();
         if !reports.values().any(Report::is_lost) {
-            return None;
+            return self.core.lacks_entries.then(|| LostState { obstacle: Obstacle::OldLog, ..LostState::default() });
         }
         let stored = &self.core.machine().config;
         let first_known = self.shared.peers.keys().filter(|_| stored.nodes.is_empty());

@@ -380,6 +380,23 @@ async fn old_stores_readmit_no_newer_disk() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restored_witness_reports_its_store() {
+    let mut world = World::of(21, 3).await;
+    let witness = (1..=3).find(|id| world.nodes[id].leader() != Some(NodeId(*id))).unwrap();
+    let backup = Arc::new(MemoryStore::with(world.stores[&witness].load().unwrap()));
+    world.kill(witness, true);
+    world.settled(2).await;
+    world.start(witness);
+    world.settled(3).await;
+    world.kill(witness, true);
+    world.settled(2).await;
+    world.stores.insert(witness, backup);
+    world.start(witness);
+    let obstacle = |w: &World| w.nodes[&witness].findings().lost_state.map(|lost| lost.obstacle);
+    world.until("it reports its store", |w| obstacle(w) == Some(Obstacle::OldLog)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_node_forms_a_cluster() {
     let world = World::of(1, 1).await;
     let view = world.view(1).unwrap();

@@ -147,6 +147,7 @@ async fn start_node(
         inherited,
     })
     .await?;
+    let _ = node.name.set(running.identity.name.clone());
     loss_notes::hand_to(&node, settings, &running.identity.name, held.iter().filter_map(Held::loss).collect()).await;
     for (path, why) in opened.unusable {
         node.disk_failed(path, why);

@@ -36,6 +36,8 @@ pub const SCHEMA_VERSION: u32 = 1;
 /// Facts that the daemon adds to the view.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
+    /// The name in this node's identity. The configuration lacks it after a loss of the Raft state.
+    pub name: Option<String>,
     /// Whether the node lease holds.
     pub lease_valid: bool,
     /// Whether the daemon has just started, and still waits for its first lease.
@@ -443,7 +445,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     let mut status = Status {
         schema_version: SCHEMA_VERSION,
         cluster: config.name.clone(),
-        node: node_name(config, view.me),
+        node: facts.name.clone().unwrap_or_else(|| node_name(config, view.me)),
         current,
         data_safe: data_safe(config, &lost, &thin),
         can_lose_node: can_lose_node(config, &up, &facts.quorums, &voters, &lost),
@@ -490,6 +492,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     stalls::report(&mut status, &facts.stalls);
     snapshots::add_problems(config, facts, &mut status.problems);
     reverted::add_problems(config, &mut status.problems);
+    outside::drop_outdated(&mut status.problems);
     status.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
     status
 }

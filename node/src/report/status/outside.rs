@@ -13,9 +13,13 @@ impl Status {
 /// Replaces the three answers, which this node cannot know, and adds the reason as a problem.
 pub(super) fn describe(status: &mut Status, is_starting: bool, lost: Option<&LostState>) {
     // The other obstacles also occur for a moment while the nodes start.
-    let lost = lost.filter(|lost| !is_starting || lost.obstacle == Obstacle::DisksDiffer);
+    let lost = lost.filter(|lost| !is_starting || matches!(lost.obstacle, Obstacle::DisksDiffer | Obstacle::OldLog));
     let (state, writes, problem) = if let Some(lost) = lost {
-        ("outside a majority", "no: reads and writes wait until the cluster has a configuration again", state_lost(lost))
+        (
+            "outside a majority",
+            "no: reads and writes wait until this node has the cluster's configuration again",
+            state_lost(lost),
+        )
     } else if is_starting {
         ("starting", "not yet on this node: reads and writes wait until it has entered the cluster", starting(status))
     } else {
@@ -27,6 +31,13 @@ pub(super) fn describe(status: &mut Status, is_starting: bool, lost: Option<&Los
     status.can_lose_node = answer(Level::Unknown, "unknown: ask a node in the majority");
     status.writes_accepted = answer(Level::Bad, writes);
     status.problems.push(problem);
+}
+
+/// With lost state, the configuration is outdated or empty. Its advice could remove a running node, so only local causes remain.
+pub(super) fn drop_outdated(problems: &mut Vec<Problem>) {
+    if problems.iter().any(|problem| problem.code == "state_lost") {
+        problems.retain(|problem| ["state_lost", "no_room", "disk_not_opened", "data_lost"].contains(&&*problem.code));
+    }
 }
 
 fn starting(status: &Status) -> Problem {
@@ -53,6 +64,10 @@ fn state_lost(LostState { lost, obstacle, newest }: &LostState) -> Problem {
         ),
         Obstacle::Stores(nodes) => (format!("{cause}, and the cluster cannot continue with that of {}", list(nodes)), recover),
         Obstacle::DisksDiffer => (format!("{cause}, and the disks do not all carry the same configuration"), recover),
+        Obstacle::OldLog => (
+            "raft.redb on this node is older than the one that it has used before".into(),
+            "on this node, run 'pulsar stop', delete raft.redb in its state directory, and run 'pulsar start'".into(),
+        ),
     };
     Problem { code: "state_lost".into(), level: Level::Bad, what, action }
 }
@@ -89,6 +104,24 @@ mod tests {
             assert!(found[0].what.starts_with("raft.redb on a, b") && found[0].what.contains(cause), "{found:?}");
             assert!(found[0].action.contains("on b, run 'pulsar stop', 'pulsar recover"), "{found:?}");
         }
+    }
+
+    #[test]
+    fn an_old_configuration_gives_no_advice() {
+        let mut config = three();
+        config.nodes.get_mut(&cluster::NodeId(2)).unwrap().up = false;
+        let lost_state = Some(LostState { obstacle: Obstacle::OldLog, ..LostState::default() });
+        let findings = [(cluster::NodeId(1), Findings { lost_state, ..Findings::default() })].into();
+        let problems = assess(&view(config), &Facts { findings, ..Facts::default() }).problems;
+        assert_eq!(Vec::from_iter(problems.iter().map(|problem| &*problem.code)), ["state_lost"]);
+        assert!(problems[0].action.contains("delete raft.redb"), "{problems:?}");
+    }
+
+    #[test]
+    fn a_node_without_configuration_knows_its_name() {
+        let facts = Facts { name: Some("oak".into()), is_starting: true, ..Facts::default() };
+        let status = assess(&view(cluster::Config::default()), &facts);
+        assert!(status.node == "oak" && status.problems[0].what.starts_with("node oak is"), "{status:?}");
     }
 
     #[test]
