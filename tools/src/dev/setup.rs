@@ -21,6 +21,7 @@ const DISK_SIZE: Size = Size(8 << 30);
 const PORT_TRIES_MAX: u32 = 100;
 /// These lie below the ports that Linux gives to outgoing connections. Such a connection could take a port while its daemon is down.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
+const RESERVED_PORTS: &str = "/run/pulsar-dev-ports";
 
 /// An id of the user who has called `sudo`.
 fn sudo_id(variable: &str) -> Option<u32> {
@@ -137,9 +138,7 @@ impl Dev {
         if let Some(network) = self.network() {
             return Ok(self.all().map(|n| format!("{}:{}", network.address(n), daemon::settings::PORT)).collect());
         }
-        // Hold all ports at once, so that they are distinct.
-        let ports: Vec<FreePort> = self.all().map(|_| FreePort::find()).collect::<Outcome<_>>()?;
-        Ok(ports.iter().map(|p| p.addr.to_string()).collect())
+        self.all().map(|_| Ok(reserve_port(&self.dir)?.to_string())).collect()
     }
 
     fn up_again(&self, args: &UpArgs) -> Outcome<()> {
@@ -237,24 +236,26 @@ impl Dev {
     }
 }
 
-/// A port that is free for UDP and TCP, as a daemon needs it. It is reserved while this exists.
-struct FreePort {
-    addr: SocketAddr,
-    _udp: UdpSocket,
-    _tcp: TcpListener,
-}
-
-impl FreePort {
-    fn find() -> Outcome<FreePort> {
-        let what = || "cannot find a port on 127.0.0.1 that is free for UDP and TCP".to_string();
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let random = u16::from_ne_bytes(consensus::shell::identity::random().context(what)?);
-            let addr = SocketAddr::from(([127, 0, 0, 1], PORTS.start + random % (PORTS.end - PORTS.start)));
-            match UdpSocket::bind(addr).and_then(|udp| Ok(FreePort { addr, _udp: udp, _tcp: TcpListener::bind(addr)? })) {
-                Err(_) if tries < PORT_TRIES_MAX => {}
-                bound => return bound.context(what),
+/// Finds a port that is free for UDP and TCP, and keeps other local clusters from it while the directory exists. A port is also
+/// free while its daemon is down, so a link to the directory marks it.
+fn reserve_port(dir: &Path) -> Outcome<SocketAddr> {
+    let what = || "cannot find a port on 127.0.0.1 that is free for UDP and TCP".to_string();
+    // If the links cannot be made, the cluster still starts. It only risks that another one takes its port.
+    let _ = std::fs::create_dir_all(RESERVED_PORTS);
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        let random = u16::from_ne_bytes(consensus::shell::identity::random().context(what)?);
+        let addr = SocketAddr::from(([127, 0, 0, 1], PORTS.start + random % (PORTS.end - PORTS.start)));
+        let link = Path::new(RESERVED_PORTS).join(addr.port().to_string());
+        let free = if link.exists() { Err(std::io::ErrorKind::AddrInUse.into()) } else { UdpSocket::bind(addr) };
+        match free.and_then(|udp| Ok((udp, TcpListener::bind(addr)?))) {
+            Err(_) if tries < PORT_TRIES_MAX => {}
+            Err(error) => return Err(error).context(what),
+            Ok(_sockets) => {
+                let _ = std::fs::remove_file(&link);
+                let _ = std::os::unix::fs::symlink(dir, &link);
+                return Ok(addr);
             }
         }
     }
