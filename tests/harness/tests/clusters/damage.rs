@@ -1,6 +1,6 @@
 //! Disks get lost or damaged while the cluster works.
 
-use crate::common::{LONG, events_with, wait_events, write_synced};
+use crate::common::{LONG, wait_events, write_synced};
 use harness::cluster::{Options, RealCluster, clock, sh, within};
 use nix::libc;
 use oracle::op::{errno, hash, pattern};
@@ -124,7 +124,10 @@ fn damaged_copies_are_read_around_and_repaired() {
         assert_eq!(started.code, 0, "{}{}", started.text, started.errors);
     }
     let end = clock() + LONG;
-    while events_with(&cluster, "scrub of this node's disks").len() < 3 {
+    // Each command scrubs all nodes, so a node with few blocks reports several times while the others still work.
+    let has_scrubbed =
+        |node| cluster.pulsar(node, &["events"]).expect("pulsar events runs").text.contains("scrub of this node's disks");
+    while !(1..=3).all(has_scrubbed) {
         assert!(clock() < end, "scrubbing does not finish\n{}", cluster.logs());
         std::thread::sleep(Duration::from_millis(100));
     }
