@@ -184,7 +184,8 @@ mod tests {
     #[track_caller]
     fn reach_their_writers_state(commit: &str, version: u32) {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/formats/{commit}.logs"));
-        let logs: Vec<(Vec<u8>, Vec<Vec<u8>>, Vec<u8>)> = decode(&std::fs::read(file).unwrap()).unwrap();
+        type Encoded = Vec<u8>;
+        let logs: Vec<(Encoded, Vec<Encoded>, Encoded)> = decode(&std::fs::read(file).unwrap()).unwrap();
         assert!(!logs.is_empty());
         for (number, (machine, entries, last)) in logs.into_iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();

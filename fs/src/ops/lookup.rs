@@ -13,6 +13,9 @@ use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use sld::Mode;
 
+/// A directory, and the name in it if the inode has kept that.
+type RememberedName = (Ino, Option<Bytes>);
+
 /// Result of `statfs`. Inodes are blocks, so any free block can become one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatFs {
@@ -198,7 +201,7 @@ impl FileSystem {
     }
 
     /// The directories that an inode's parent records point to, with the names that the inode has kept.
-    pub fn remembered_names(&self, ino: Ino) -> BoxFuture<'_, Result<Vec<(Ino, Option<Bytes>)>>> {
+    pub fn remembered_names(&self, ino: Ino) -> BoxFuture<'_, Result<Vec<RememberedName>>> {
         Box::pin(async move {
             let records = self.records(ino).await?;
             let inode = self.inode(ino).await?;

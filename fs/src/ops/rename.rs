@@ -18,6 +18,9 @@ use cluster::{BlockNo, BoxFuture};
 use nix::libc;
 use sld::{After, Mode, ObjectId, WriteId};
 
+/// The inode that now has the new name and, after an exchange, the one that has the old name.
+type Renamed = (Ino, Option<Ino>);
+
 /// How a rename treats an existing new name, and what it leaves under the old one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RenameFlags {
@@ -69,8 +72,7 @@ impl FileSystem {
         Box::pin(async move { self.rename_returning(caller, parent, name, new_parent, new_name, flags).await.map(drop) })
     }
 
-    /// Renames. Returns the inode that now has the new name and, after an exchange, the one that has the old name. Returns
-    /// `None` if both names lead to one inode.
+    /// Renames. Returns `None` if both names lead to one inode.
     pub fn rename_returning<'a>(
         &'a self,
         caller: &'a Caller,
@@ -79,7 +81,7 @@ impl FileSystem {
         new_parent: Ino,
         new_name: &'a [u8],
         flags: RenameFlags,
-    ) -> BoxFuture<'a, Result<Option<(Ino, Option<Ino>)>>> {
+    ) -> BoxFuture<'a, Result<Option<Renamed>>> {
         Box::pin(async move {
             check_name(name)?;
             check_name(new_name)?;

@@ -625,7 +625,7 @@ mod tests {
         let cache = Arc::new(KernelCache::new(Arc::new(Ledger::create().unwrap())));
         let invalidator = Invalidator::new(fuse, &cache, &Arc::default(), None, INodeNo(1), Handle::current()).unwrap();
         drop((cache, invalidator));
-        let began = std::time::Instant::now();
+        let began = tokio::time::Instant::now();
         while ledgers() > before {
             assert!(began.elapsed() < Duration::from_secs(10), "the ledger stays open");
             tokio::time::sleep(Duration::from_millis(10)).await;

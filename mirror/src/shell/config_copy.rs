@@ -103,8 +103,11 @@ pub fn read(device: &dyn BlockDevice) -> BoxFuture<'_, io::Result<Option<(u64, C
     })
 }
 
-/// Reads both copies. A copy that was never written is `None`, and a damaged one is the error `InvalidData`.
-pub fn read_both(device: &dyn BlockDevice) -> BoxFuture<'_, [io::Result<Option<(u64, Config)>>; 2]> {
+/// A copy with its number. One that was never written is `None`, and a damaged one is the error `InvalidData`.
+type ReadCopy = io::Result<Option<(u64, Config)>>;
+
+/// Reads both copies.
+pub fn read_both(device: &dyn BlockDevice) -> BoxFuture<'_, [ReadCopy; 2]> {
     Box::pin(async move {
         let room = room(device).await;
         [read_copy(device, FIRST, room).await, read_copy(device, FIRST + room, room).await]

@@ -17,6 +17,9 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+/// `None` if the tag is damaged.
+type StoredTag = Option<(Tag, Version)>;
+
 /// Maximum number of tag blocks in memory.
 const TAG_BLOCKS_MAX: usize = 4096;
 
@@ -97,7 +100,7 @@ impl DiskReader {
     ///
     /// # Errors
     /// If the disk cannot be read, or the place is not on it.
-    pub fn tags(&mut self, base: Addr, first: u32, count: u32) -> BoxFuture<'_, io::Result<Vec<Option<(Tag, Version)>>>> {
+    pub fn tags(&mut self, base: Addr, first: u32, count: u32) -> BoxFuture<'_, io::Result<Vec<StoredTag>>> {
         Box::pin(async move {
             let Range { start, end } = self.place(base, first, count)?;
             let mut out = Vec::with_capacity(count as usize);
