@@ -19,7 +19,7 @@ use nix::libc;
 use sld::{After, Mode, ObjectId, WriteId};
 
 /// The inode that now has the new name and, after an exchange, the one that has the old name.
-type Renamed = (Ino, Option<Ino>);
+type Moved = (Ino, Option<Ino>);
 
 /// How a rename treats an existing new name, and what it leaves under the old one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl FileSystem {
         new_parent: Ino,
         new_name: &'a [u8],
         flags: RenameFlags,
-    ) -> BoxFuture<'a, Result<Option<Renamed>>> {
+    ) -> BoxFuture<'a, Result<Option<Moved>>> {
         Box::pin(async move {
             check_name(name)?;
             check_name(new_name)?;
