@@ -313,11 +313,16 @@ impl Client {
 
     /// Sends a request to a disk's server, here or on another node. Returns `None` if the session or the epoch has ended.
     pub(crate) async fn ask(&self, epoch: Epoch, node: NodeId, disk: DiskId, request: Request) -> Option<(Reply, Vec<Bytes>)> {
-        if node == self.me {
-            return Some(self.server.serve(epoch, disk, request).await);
-        }
         let mut views = self.cluster.view();
         let newer = views.wait_for(|v| v.epoch() > epoch);
+        if node == self.me {
+            // The server may wait for a hung disk that the next epoch drops.
+            return tokio::select! {
+                biased;
+                reply = self.server.serve(epoch, disk, request) => Some(reply),
+                _ = newer => None,
+            };
+        }
         let reply = tokio::select! {
             biased;
             reply = self.rpc.call(node, epoch, disk, request) => reply,

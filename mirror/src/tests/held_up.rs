@@ -208,3 +208,14 @@ async fn recovery_skips_an_unresponsive_last_copy() {
     world.in_sync().await;
     world.copies_agree().await;
 }
+
+/// A node first writes the newest mirror into its labels. It must not wait for that once the cluster has dropped the disk.
+#[tokio::test(start_paused = true)]
+async fn own_hung_disk_blocks_no_region() {
+    let world = World::new(79, 3, 2).await;
+    world.group.change(|config| config.level = cluster::config::Level::OWN);
+    world.in_sync().await;
+    world.disks[&1].freeze();
+    within(120, world.at(1).region_free(M, 0)).await.unwrap();
+    assert_eq!(world.health(1), DiskHealth::Missing);
+}
