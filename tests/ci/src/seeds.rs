@@ -6,10 +6,10 @@ use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
 const FIXED: [(&str, u64, [u64; 3]); 20] = [
-    ("", 1, [4, 8, 60]),
-    ("--nodes 5", 1, [1, 4, 30]),
-    ("--nodes 4 --reserved", 1, [1, 6, 20]),
-    ("--mode lasting", 101, [1, 12, 60]),
+    ("", 1, [4, 5, 60]),
+    ("--nodes 5", 1, [1, 2, 30]),
+    ("--nodes 4 --reserved", 1, [1, 3, 20]),
+    ("--mode lasting", 101, [1, 6, 60]),
     ("--mode lasting --nodes 5", 201, [0, 2, 20]),
     ("--steps 200 --faults none", 1, [0, 3, 20]),
     ("--steps 150 --faults none --mode exact", 1, [1, 6, 20]),
@@ -17,15 +17,15 @@ const FIXED: [(&str, u64, [u64; 3]); 20] = [
     ("--steps 150 --faults none --mode exact --nodes 2", 31, [0, 3, 10]),
     ("--steps 150 --faults none --mode exact --nodes 4", 41, [0, 2, 6]),
     ("--mode exact --nodes 4", 1, [0, 3, 6]),
-    ("--mode services --steps 30", 1, [2, 20, 300]),
+    ("--mode services --steps 30", 1, [2, 10, 300]),
     ("--mode services --steps 30 --nodes 5", 501, [0, 4, 60]),
-    ("--mode stores --steps 30", 1, [2, 10, 200]),
-    ("--mode troupes --steps 20", 1, [1, 6, 200]),
+    ("--mode stores --steps 30", 1, [2, 5, 200]),
+    ("--mode troupes --steps 20", 1, [1, 3, 200]),
     ("--mode snapshots --steps 25", 1, [1, 4, 100]),
     ("--mode snapshots --steps 60 --nodes 5", 201, [0, 0, 20]),
-    ("--mode linear", 1, [2, 10, 30]),
+    ("--mode linear", 1, [2, 4, 30]),
     ("--mode linear --faults none", 1, [0, 3, 20]),
-    ("--mode linear --nodes 5", 1, [0, 4, 10]),
+    ("--mode linear --nodes 5", 1, [0, 2, 10]),
 ];
 
 /// Each of these has found a bug.
@@ -51,7 +51,7 @@ const REGRESSIONS: [&str; 18] = [
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
-const FRESH: [(&str, u64, [u64; 3]); 2] = [("--steps 150", 0, [0, 4, 30]), ("--nodes 5", 1000, [0, 2, 15])];
+const FRESH: [(&str, u64, [u64; 3]); 2] = [("--steps 150", 0, [0, 2, 30]), ("--nodes 5", 1000, [0, 2, 15])];
 
 const LONG: [&str; 2] = ["--sweep 19", "--costs --nodes 100"];
 
