@@ -1,4 +1,4 @@
-//! What a file or a device must write again after a flush that found no space. The disks and the Raft store share this rule.
+//! Keeps the writes that a file or a device must repeat after a flush that found no space. The disks and the Raft store share this rule.
 //!
 //! Invariants:
 //! - After a failed flush, every write since the last good flush is repeated before the next one. The kernel may have dropped what

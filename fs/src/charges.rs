@@ -97,7 +97,7 @@ impl Neg for Amount {
     }
 }
 
-/// What a commit adds to the accounts of one payer.
+/// The amount that a commit adds to the accounts of one payer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Transfer(pub(crate) Payer, pub(crate) Amount);
 

@@ -134,11 +134,11 @@ pub struct Replica {
     pub added: u64,
     /// The last run that has ended well.
     pub last: Option<Run>,
-    /// What is wrong with the copy.
+    /// The copy's failure.
     pub failure: ReplicaFailure,
 }
 
-/// What is wrong with a copy at another site. The configuration stores it as one sentence, which older versions read too.
+/// The failure of a copy at another site. The configuration stores it as one sentence, which older versions read too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Option<String>", into = "Option<String>")]
 pub struct ReplicaFailure {

@@ -15,7 +15,7 @@ use cluster::node::{LostState, Obstacle};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
-/// What a node's disks know of the configuration when its daemon starts.
+/// The configuration that a node's disks carry when its daemon starts.
 #[derive(Clone, Debug, Default)]
 pub struct OnDisks {
     /// The newest configuration that they carry.
@@ -48,7 +48,7 @@ impl OnDisks {
     }
 }
 
-/// What a node knows of the configuration.
+/// A node's knowledge of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The id of its Raft state.

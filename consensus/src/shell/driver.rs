@@ -54,7 +54,7 @@ pub struct Options {
     pub peers: VecMap<NodeId, PeerAddr>,
     /// The store that holds the node's Raft state.
     pub store: Arc<dyn Store>,
-    /// What the node's disks know, in case the store has lost its state.
+    /// The configuration on the node's disks, in case the store has lost its state.
     pub disks: OnDisks,
     /// The transport for messages to other nodes.
     pub transport: Arc<dyn Transport>,

@@ -115,7 +115,7 @@ pub struct StateDir {
     pub store: RedbStore,
     /// The members, for use while the store has no configuration.
     pub peers: VecMap<NodeId, PeerAddr>,
-    /// What the disks know, after [`StateDir::check_memory`].
+    /// The configuration on the disks, after [`StateDir::check_memory`].
     pub disks: OnDisks,
     /// Keeps other daemons out.
     pub lock: StateLock,

@@ -41,7 +41,7 @@ pub(crate) struct Opened {
     pub moved: Vec<String>,
     /// Messages about disks that work, but not as they should.
     pub warnings: Vec<String>,
-    /// What the disks know of the configuration.
+    /// The configuration that the disks carry.
     pub on_disks: OnDisks,
 }
 

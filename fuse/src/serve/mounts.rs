@@ -24,7 +24,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-/// What the mounts of one file system share.
+/// The state that the mounts of one file system share.
 #[derive(Default)]
 pub(super) struct Mounts {
     pub(super) peers: Arc<Peers>,

@@ -1,4 +1,4 @@
-//! What a mount needs from the node that serves it.
+//! The options that a mount gets from the node that serves it.
 
 use crate::{HiddenRoot, Ledger, Lifetime};
 use cluster::BoxFuture;
