@@ -13,7 +13,7 @@ mod outlive;
 mod requests;
 mod serve;
 
-pub use fence::BarredProgram;
+pub use fence::{BarReason, BarredProgram, Lost, LostLock};
 pub use kernel::Lifetime;
 pub use mount::{
     Begun, Child, Detached, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, begin, kernel_lacks, mount, remount, replace,

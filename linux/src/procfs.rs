@@ -32,6 +32,11 @@ pub fn name(thread: u32) -> Option<Vec<u8>> {
     Some(read(thread, "comm")?.strip_suffix(b"\n")?.to_vec())
 }
 
+/// The path of the thread's control group in the unified hierarchy.
+pub fn control_group(thread: u32) -> Option<String> {
+    String::from_utf8_lossy(&read(thread, "cgroup")?).lines().find_map(|line| line.strip_prefix("0::")).map(str::to_owned)
+}
+
 /// The ids of all processes.
 pub fn processes() -> Option<Vec<u32>> {
     numbers("/proc").ok()

@@ -2,7 +2,7 @@
 
 use super::Mounts;
 use cluster::config::Config;
-use fuse::Server;
+use fuse::{Lost, Server};
 use node::failure::{Context, Outcome};
 use node::losses;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ impl Mounts {
         let (node, runtime) = (Arc::downgrade(&self.node), Handle::current());
         let server = Arc::new(Server::new(fs));
         self.bars.add(&name, &server);
-        server.on_loss(Box::new(move |files| {
+        server.on_loss(Box::new(move |lost| {
+            let Lost::Data(files) = lost else { return };
             // Any thread may report a loss.
             let _runtime = runtime.enter();
             node.upgrade().iter().for_each(|node| losses::tell(node, &name, &files));

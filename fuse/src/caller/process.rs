@@ -9,6 +9,7 @@ use super::Thread;
 use linux::procfs::{self, Stat, Status};
 use nix::time::{ClockId, clock_gettime};
 use nix::unistd::{Pid, getsid};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// The time since the machine booted, in the unit of start times in `/proc`.
@@ -53,6 +54,12 @@ impl Thread {
     /// The name of the thread's program.
     pub(crate) fn program(self) -> Option<String> {
         procfs::name(self.0).map(|name| String::from_utf8_lossy(&name).into_owned())
+    }
+
+    /// The path of the thread's control group. `None` for the root, and for the daemon's own group.
+    pub(crate) fn control_group(self) -> Option<String> {
+        static OWN: LazyLock<Option<String>> = LazyLock::new(|| procfs::control_group(std::process::id()));
+        procfs::control_group(self.0).filter(|group| group != "/" && OWN.as_ref() != Some(group))
     }
 
     /// A thread that cannot be seen counts as alive.

@@ -18,8 +18,10 @@ mod bars;
 mod call;
 mod mappers;
 mod pending;
+mod report;
 
 pub(super) use call::Source;
+pub use report::{BarReason, BarredProgram, Lost, LostLock};
 
 use super::caller::{Fate, SessionId, Thread, Ticks};
 use super::kernel::Lifetime;
@@ -42,17 +44,6 @@ const TEND: Duration = Duration::from_millis(250);
 const WARY_ROUNDS: u32 = 20;
 /// Above this many pairs of inode and session, the sessions that have ended are dropped.
 const PENDING_MANY: usize = 1 << 17;
-
-/// A process whose session is barred.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BarredProgram {
-    /// The id of its session.
-    pub session: u32,
-    /// Its process id.
-    pub pid: u32,
-    /// Its name, as the program itself has chosen it.
-    pub name: String,
-}
 
 /// The fence of one mount.
 #[derive(Debug)]
@@ -129,7 +120,17 @@ impl Fence {
         let members = SessionId::members().unwrap_or_default().into_iter();
         let members = members.filter(|(session, process)| sessions.contains(session) && process.fate() != Fate::Gone);
         members
-            .filter_map(|(session, process)| Some(BarredProgram { session: session.0, pid: process.0, name: process.program()? }))
+            .filter_map(|(session, process)| {
+                Some(BarredProgram {
+                    session: session.0,
+                    pid: process.0,
+                    name: process.program()?,
+                    control_group: process.control_group(),
+                    reason: BarReason::UndoneChange,
+                    ino: None,
+                    was_refused: true,
+                })
+            })
             .collect()
     }
 

@@ -66,7 +66,7 @@ async fn a_loss_bars_only_its_authors() {
     assert_eq!(change_after(&fence, careless.source(), || fence.undone(FILE)).await, Err(FsError::Refused));
     assert!(passes(&fence, careful.source()).await && passes(&fence, unknown).await);
     let pid = careless.0.id();
-    assert_eq!(fence.barred(), [BarredProgram { session: pid, pid, name: "sleep".into() }]);
+    assert_eq!(Vec::from_iter(fence.barred().into_iter().map(|p| (p.session, p.pid, p.name))), [(pid, pid, "sleep".into())]);
     fence.lift_bars();
     assert!(passes(&fence, careless.source()).await);
 }

@@ -226,13 +226,14 @@ impl Handles {
         }
     }
 
-    /// This node has lost its locks on these inodes.
-    pub(crate) fn lose_locks(&self, inodes: impl Iterator<Item = u64>) {
+    /// This node has lost its locks on these inodes. Returns those that had locks, each with the process that took them.
+    pub(crate) fn lose_locks(&self, inodes: impl Iterator<Item = u64>) -> BTreeSet<(u64, u32)> {
         let inodes: HashSet<u64> = inodes.collect();
         self.spoil(inodes.iter().copied(), self.last_opened());
         let mut noted = self.noted_locks.lock();
-        let lost = noted.extract_if(|(node, _), _| inodes.contains(node)).flat_map(|(_, claims)| claims);
-        lost.for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
+        let lost = noted.extract_if(|(node, _), _| inodes.contains(node));
+        let lost = lost.flat_map(|((node, _), claims)| claims.into_iter().map(move |claim| (node, claim)));
+        lost.inspect(|(_, claim)| self.ledger.erase(Fact::Lock(*claim))).map(|(node, claim)| (node, claim.pid)).collect()
     }
 
     /// Makes the ledger show the locks that an owner holds on a file now.

@@ -13,19 +13,19 @@ pub use handle::MountHandle;
 pub use options::{EnableFlags, ServeOptions};
 pub use session::Delay;
 
-use crate::fence::BarredProgram;
+use crate::fence::{BarredProgram, Lost};
 use crate::mount;
 use crate::outlive::Remains;
 use crate::outlive::ledger::Fact;
-use fs::{AccessTimes, FileSystem, Ino};
+use fs::{AccessTimes, FileSystem};
 use mounts::Mounts;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Called with the files whose write-behind data was lost. Must return at once.
-pub type OnLoss = dyn Fn(Vec<Ino>) + Send + Sync;
+/// Called with the data or the locks that programs have lost. Must return at once.
+pub type OnLoss = dyn Fn(Lost) + Send + Sync;
 
 /// All mounts of one file system on this node.
 pub struct Server {

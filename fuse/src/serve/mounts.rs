@@ -2,7 +2,7 @@
 
 use super::{OnLoss, ServeOptions};
 use crate::caller::loss_reports::Reports;
-use crate::fence::Fence;
+use crate::fence::{Fence, Lost, LostLock};
 use crate::kernel::cached::KernelCache;
 use crate::kernel::invalidate::Invalidator;
 use crate::kernel::notifier::Notifier;
@@ -14,7 +14,7 @@ use crate::requests::lock_limit::LockLimit;
 use crate::requests::peer::{Peer, Peers, SiblingMounts};
 use crate::requests::translate::Identity;
 use crate::{HiddenRoot, Ledger};
-use fs::{FileSystem, MountId};
+use fs::{FileSystem, Ino, MountId};
 use parking_lot::Mutex;
 use sld::{Locks, Notices, ObjectId};
 use std::io;
@@ -101,13 +101,18 @@ impl Mounts {
     }
 
     /// From now on a mount's handles hear of the locks that this node loses.
-    fn follow_locks(&self, locks: &Arc<Locks>, handles: &Arc<Handles>, identity: Identity) {
+    fn follow_locks(self: &Arc<Self>, locks: &Arc<Locks>, handles: &Arc<Handles>, identity: Identity) {
         *self.locks.lock() = Arc::downgrade(locks);
-        let handles = Arc::downgrade(handles);
+        let (mounts, handles) = (Arc::downgrade(self), Arc::downgrade(handles));
         locks.on_lost(Box::new(move |objects| {
             let Some(handles) = handles.upgrade() else { return false };
             if !objects.is_empty() {
-                handles.lose_locks(objects.iter().filter_map(|object| identity.node_of(*object)));
+                let lost = handles.lose_locks(objects.iter().filter_map(|object| identity.node_of(*object)));
+                let lost = lost.into_iter().map(|(node, pid)| LostLock::new(Ino(node), pid));
+                let lost = Vec::from_iter(lost);
+                if let Some(mounts) = mounts.upgrade().filter(|_| !lost.is_empty()) {
+                    mounts.losses.get().inspect(|report| report(Lost::Locks(lost)));
+                }
             }
             true
         }));

@@ -6,6 +6,7 @@
 //!   mount as a revocation.
 
 use super::Mounts;
+use crate::fence::Lost;
 use crate::outlive::ledger::Fact;
 use fs::{Call, Ino};
 use sld::{CommitMark, Mode, ObjectId, Upcalls};
@@ -68,7 +69,7 @@ impl Upcalls for Mounts {
         self.reports.lose();
         self.each(|peer| files.iter().for_each(|ino| peer.lost(ino.0)));
         if let Some(report) = self.losses.get() {
-            report(files);
+            report(Lost::Data(files));
         }
     }
 }

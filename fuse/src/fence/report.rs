@@ -1,0 +1,60 @@
+//! What a mount tells the administrator about its losses, and about the programs that they stop.
+
+use crate::caller::Thread;
+use fs::Ino;
+
+/// Why a mount refuses calls of a program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BarReason {
+    /// A loss has undone a change that had returned. This bar ends by itself.
+    UndoneChange,
+    /// The program could have seen data that a file has lost. It cannot use the file until it starts afresh.
+    SpoiledFile,
+    /// The program has lost a lock. It can change nothing until it closes the lock's file.
+    LostLock,
+}
+
+/// A process whose calls a mount refuses. It appears once for each reason.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BarredProgram {
+    /// The id of its session.
+    pub session: u32,
+    /// Its process id.
+    pub pid: u32,
+    /// Its name, as the program itself has chosen it.
+    pub name: String,
+    /// The path of its control group, such as `/system.slice/nginx.service`. `None` for the root and for the daemon's own group.
+    pub control_group: Option<String>,
+    /// Why the mount refuses its calls.
+    pub reason: BarReason,
+    /// A file or directory that has lost changes, or the file of the lock. `None` if an older daemon has made the bar.
+    pub ino: Option<Ino>,
+    /// Whether the mount has refused a call for this reason, of this process or of one that belongs to the same program.
+    pub was_refused: bool,
+}
+
+/// A lock that a process has lost.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LostLock {
+    /// The locked file.
+    pub ino: Ino,
+    /// The process that took the lock.
+    pub pid: u32,
+    /// Its name. `None` if it has ended, as `flock 9` in a script does at once.
+    pub name: Option<String>,
+}
+
+impl LostLock {
+    pub(crate) fn new(ino: Ino, pid: u32) -> LostLock {
+        LostLock { ino, pid, name: Thread(pid).program() }
+    }
+}
+
+/// One event in which the programs of this node have lost something.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lost {
+    /// These files and directories have lost changes.
+    Data(Vec<Ino>),
+    /// Another node may have held these locks meanwhile.
+    Locks(Vec<LostLock>),
+}
