@@ -1,7 +1,7 @@
 //! The cluster as the layers above see it: the view of the current epoch, the node lease, and changes of the configuration.
 
-use crate::config::{Applied, Command, Config};
-use crate::ids::{Epoch, NodeId};
+use crate::config::{Applied, Command, Config, Life};
+use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::time::Instant;
 use crate::transport::Transport;
 use crate::{BoxFuture, VecSet, watch};
@@ -153,6 +153,17 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Delays the declaration of another node's death, because its daemon restarts at once.
     fn expect_restart(&self, _node: NodeId) {}
+
+    /// Whether this node has seen the process of an incarnation exit. A node that is merely silent may return with its memory.
+    fn has_exited(&self, _life: Life) -> bool {
+        false
+    }
+
+    /// All incarnations of this node from this one on were those of this process. It rises if another process has had some, as
+    /// when somebody reverts the virtual machine.
+    fn own_since(&self) -> Incarnation {
+        Incarnation(0)
+    }
 
     /// This node's findings about its paths and its configuration.
     fn findings(&self) -> Findings {

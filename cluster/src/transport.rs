@@ -175,7 +175,9 @@ pub enum PathFault {
 
 /// Is notified when the processes of peers have exited.
 pub trait PeerWatcher: Send + Sync + 'static {
-    /// The peer's process has definitely exited, and is not merely silent. All its incarnations up to `upto` have ended. Must not
-    /// block.
+    /// All incarnations of a peer up to `upto` have definitely ended, and are not merely silent. Must not block.
     fn process_gone(&self, node: NodeId, upto: Incarnation);
+
+    /// The process of these incarnations has exited, so it does not continue as a new one. `process_gone` follows.
+    fn process_exited(&self, _node: NodeId, _upto: Incarnation) {}
 }

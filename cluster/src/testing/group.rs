@@ -80,6 +80,8 @@ struct GroupState {
 }
 
 struct MemberNode {
+    /// The first incarnation of the process.
+    process: Incarnation,
     incarnation: Incarnation,
     view: watch::Sender<Arc<View>>,
     adopted: Epoch,
@@ -154,7 +156,7 @@ impl FixedGroup {
         let lease = Arc::new(Mutex::new(None));
         let adopted = state.config.epoch;
         // A new node does not undo the epoch's recovery progress. `up` starts a new epoch for it.
-        state.members.insert(node, MemberNode { incarnation, view: sender, adopted, finished: recovered });
+        state.members.insert(node, MemberNode { process: incarnation, incarnation, view: sender, adopted, finished: recovered });
         state.raise();
         drop(state);
         Arc::new(FixedCluster {
@@ -232,6 +234,21 @@ impl FixedGroup {
         let cluster = self.node(node);
         self.new_epoch();
         cluster
+    }
+
+    /// Declares a node dead, although its process lives.
+    pub fn declare_dead(&self, node: NodeId) {
+        self.apply(&Command::NodesDown { nodes: vec![(node, self.config().life_of(node).1)] });
+    }
+
+    /// Lets the process of such a node back in, as a new incarnation.
+    pub fn readmit(&self, node: NodeId) {
+        let config = self.config();
+        let incarnation = Incarnation(config.life_of(node).1.0 + 1);
+        if let Some(member) = self.state.lock().members.get_mut(&node) {
+            member.incarnation = incarnation;
+        }
+        self.apply(&Command::NodeUp { node, incarnation, addr: config.nodes[&node].addr.clone() });
     }
 
     fn new_epoch(&self) {
@@ -374,7 +391,7 @@ impl Cluster for FixedCluster {
             return;
         }
         match state.members.get_mut(&self.node) {
-            Some(member) if member.incarnation == self.incarnation => member.finished = member.finished.max(layer),
+            Some(member) if member.process == self.incarnation => member.finished = member.finished.max(layer),
             _ => return,
         }
         state.raise();

@@ -413,7 +413,10 @@ impl NetShared {
                 match call {
                     Call::Receive(receiver, from, message) => receiver.receive(from, message),
                     Call::Ended(receivers, node) => receivers.iter().for_each(|r| r.session_ended(node)),
-                    Call::Gone(watcher, node, upto) => watcher.process_gone(node, upto),
+                    Call::Gone(watcher, node, upto) => {
+                        watcher.process_exited(node, upto);
+                        watcher.process_gone(node, upto);
+                    }
                 }
             }
         }

@@ -103,6 +103,10 @@ struct Shared {
     leader: watch::Sender<Option<NodeId>>,
     failed: watch::Sender<Option<String>>,
     lease_until: AtomicU64,
+    /// See [`Cluster::own_since`].
+    own_since: AtomicU64,
+    /// The last incarnation of each peer whose process has exited.
+    exited: Mutex<VecMap<NodeId, Incarnation>>,
     stopped: AtomicBool,
     /// While this is set, the node sends nothing.
     silent: AtomicBool,
@@ -144,6 +148,8 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
     let shared = Arc::new(Shared {
         me,
         life,
+        own_since: AtomicU64::new(life.0),
+        exited: Mutex::default(),
         timing,
         clock,
         transport,
@@ -230,6 +236,14 @@ impl Cluster for ClusterNode {
 
     fn view(&self) -> watch::Receiver<Arc<View>> {
         self.shared.view.subscribe()
+    }
+
+    fn has_exited(&self, life: cluster::config::Life) -> bool {
+        self.shared.exited.lock().get(&life.0).is_some_and(|upto| life.1 <= *upto)
+    }
+
+    fn own_since(&self) -> Incarnation {
+        Incarnation(self.shared.own_since.load(Ordering::Acquire))
     }
 
     fn lease_until(&self) -> Instant {
@@ -505,6 +519,12 @@ impl Receiver for Incoming {
 }
 
 impl PeerWatcher for Incoming {
+    fn process_exited(&self, node: NodeId, upto: Incarnation) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.exited.lock().insert(node, upto);
+        }
+    }
+
     fn process_gone(&self, node: NodeId, upto: Incarnation) {
         if let Some(shared) = self.shared.upgrade() {
             shared.step(Input::ProcessGone { node, upto });
@@ -702,6 +722,9 @@ impl RaftTask {
             ToRaft::NewIncarnation(above) => {
                 let now = self.shared.membership.lock().incarnation();
                 let new = Incarnation(now.0.max(above.0) + 1);
+                if above > now {
+                    self.shared.own_since.store(new.0, Ordering::Release);
+                }
                 self.batches.push_back((Batch { incarnation: Some(new), ..Batch::default() }, Saved::Incarnation(new)));
             }
         }

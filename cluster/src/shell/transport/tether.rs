@@ -112,6 +112,8 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
             Ok(Err(e)) if has_closed && e.kind() == std::io::ErrorKind::ConnectionRefused => {
                 closed = None;
                 if let Some(shared) = shared.upgrade() {
+                    let watcher = shared.watcher.read().clone();
+                    watcher.inspect(|watcher| watcher.process_exited(node, life));
                     shared.process_gone(node, life);
                 }
             }
