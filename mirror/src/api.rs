@@ -1,7 +1,7 @@
 //! The interface for the layer above: reads and writes of blocks, with their tags.
 
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Incarnation, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -172,6 +172,17 @@ impl Ownership {
     }
 }
 
+/// The number of groups that one incarnation of a node has completed in a mirror.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Completion {
+    /// The incarnation that has written them.
+    pub writer: Incarnation,
+    /// The mirror that has them.
+    pub mirror: MirrorId,
+    /// Their number.
+    pub groups: u64,
+}
+
 /// A block that was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRead {
@@ -232,10 +243,13 @@ pub enum MirrorError {
         /// The requested block.
         block: BlockNo,
     },
-    /// The cluster declared this node dead after it submitted the write. The write may or may not have happened. The
-    /// caller must not retry it without a new token.
+    /// The cluster has declared the writer dead. The write may or may not have happened. The caller must not retry it without a
+    /// new token.
     #[error("this node was cut off from the cluster and lost its right to write")]
-    Fenced,
+    Fenced {
+        /// The counter of the group's versions, or 0 if it was never sent. The blocks' tags tell whether the group has survived.
+        counter: u64,
+    },
     /// The daemon is stopping.
     #[error("the daemon is shutting down")]
     Shutdown,
@@ -254,7 +268,23 @@ pub trait Mirrors: Send + Sync + 'static {
     /// A version consists of the epoch and a counter from this node's logical clock. The counter is fixed when the group is first
     /// sent, and the epoch is that of the attempt. Returns the version that was finally used, which all blocks of the
     /// group share.
-    fn submit(&self, mirror: MirrorId, group: WriteGroup) -> BoxFuture<'static, Result<Version, MirrorError>>;
+    fn submit(&self, mirror: MirrorId, group: WriteGroup) -> BoxFuture<'static, Result<Version, MirrorError>> {
+        self.submit_as(None, mirror, group)
+    }
+
+    /// Like `submit`, but fails with `Fenced` if the node is no longer the incarnation `writer`. The layer above may learn of a
+    /// new incarnation later than this one.
+    fn submit_as(
+        &self,
+        writer: Option<Incarnation>,
+        mirror: MirrorId,
+        group: WriteGroup,
+    ) -> BoxFuture<'static, Result<Version, MirrorError>>;
+
+    /// How far the recent incarnations of a node have got, as far as this node has seen. It knows its own past exactly.
+    fn completions(&self, _node: NodeId) -> Vec<Completion> {
+        Vec::new()
+    }
 
     /// Returns the indexes of the claimed blocks that the disks refuse to overwrite or free: they have another owner, are free,
     /// or do not exist. The claims must weigh no more than a group, and their blocks' allocation must be durable.

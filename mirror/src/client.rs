@@ -163,7 +163,7 @@ impl ClientCore {
         out: &mut Vec<Output>,
     ) {
         if self.facts.writer.is_none() {
-            out.push(Output::Done(ticket, Err(MirrorError::Fenced)));
+            out.push(Output::Done(ticket, Err(MirrorError::Fenced { counter: 0 })));
             return;
         }
         let queue = self.queues.entry(mirror).or_default();
@@ -274,7 +274,9 @@ impl ClientCore {
     pub(crate) fn view(&mut self, facts: Facts, out: &mut Vec<Output>) {
         if facts.writer.is_none() || facts.writer != self.facts.writer {
             for queue in std::mem::take(&mut self.queues).into_values() {
-                out.extend(queue.groups.into_iter().map(|g| Output::Done(g.ticket, Err(MirrorError::Fenced))));
+                out.extend(
+                    queue.groups.into_iter().map(|g| Output::Done(g.ticket, Err(MirrorError::Fenced { counter: g.counter }))),
+                );
             }
         }
         // No copy will ever acknowledge the groups of a mirror that no longer exists.
@@ -291,6 +293,16 @@ impl ClientCore {
             }
         }
         self.facts = facts;
+    }
+
+    /// The incarnation in which this node may write.
+    pub(crate) fn writer(&self) -> Option<Writer> {
+        self.facts.writer
+    }
+
+    /// The number of groups that this incarnation has completed in each mirror.
+    pub(crate) fn completed(&self) -> impl Iterator<Item = (MirrorId, u64)> + '_ {
+        self.queues.iter().map(|(mirror, queue)| (*mirror, queue.completed))
     }
 
     /// Mirrors with queued groups.

@@ -11,6 +11,7 @@
 pub mod api;
 mod bitmap;
 mod client;
+mod completions;
 mod digests;
 mod events;
 pub mod format;
@@ -27,8 +28,8 @@ mod window;
 mod zones;
 
 pub use api::{
-    BlockDevice, BlockRead, BlockWrite, Kind, MirrorError, Mirrors, Newer, Ownership, REGION_BLOCKS, RegionFree, Space, Tag,
-    Version, WriteGroup,
+    BlockDevice, BlockRead, BlockWrite, Completion, Kind, MirrorError, Mirrors, Newer, Ownership, REGION_BLOCKS, RegionFree,
+    Space, Tag, Version, WriteGroup,
 };
 pub use events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport};
 pub use format::{OpenError, format_disk};

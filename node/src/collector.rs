@@ -179,7 +179,7 @@ impl Collector {
                 this.state.send_modify(|s| s.report = *r);
                 !this.state.borrow().stop
             };
-            let done = fs.collect(options, &mut progress).await;
+            let done = fs.for_purpose(sld::Purpose::Upkeep).collect(options, &mut progress).await;
             this.state.send_modify(|s| {
                 s.running = false;
                 match &done {

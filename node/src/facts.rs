@@ -3,7 +3,7 @@
 use crate::node::Node;
 use crate::questions::{
     CutReply, Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply, NodeFacts, PromiseReply, Question,
-    Reply, ScrubFacts, ScrubReply, ServicesReply,
+    Reply, ScrubFacts, ScrubReply, ServicesReply, UsedReply,
 };
 use crate::report::answer::{TaskAction, Waits, Work};
 use crate::report::status::{Build, DiskFacts, Facts, MountInfo, SCHEMA_VERSION, SpaceUse, Status};
@@ -52,7 +52,8 @@ impl Node {
                 // This opens the disk, so the promise also binds a later mount.
                 PromiseReply { idle: exists.then(|| self.sld.disk(promise.fs).promise(&promise)).flatten() }.seal()
             }
-            Question::GrantsAfter(epoch) => GrantsReply { grants: self.locks.grants_after(epoch) }.seal(),
+            Question::GrantsAfter(epoch) => GrantsReply { grants: self.locks.grants_after(epoch), knows_uses: true }.seal(),
+            Question::UsedAfter(question) => UsedReply { used: self.sld.used_after(&question) }.seal(),
             Question::Holders(objects) => HoldersReply { holders: self.holders(&objects) }.seal(),
             Question::Services(_) => ServicesReply::default().seal(),
             Question::Cut(_) => CutReply::default().seal(),

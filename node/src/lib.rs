@@ -32,6 +32,7 @@ mod stalls;
 mod start;
 pub mod testing;
 pub mod upkeep;
+mod witnesses;
 
 pub use collector::Collector;
 pub use disks::Device;

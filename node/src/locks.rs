@@ -1,13 +1,12 @@
 //! Collects the file locks of all nodes. Each node names its processes, and the node that asks names the files.
 
 use crate::node::Node;
-use crate::questions::{GrantsReply, LocksReply};
+use crate::questions::LocksReply;
 use crate::report::locks::{Lock, LockReport};
 use crate::report::names::{show_name, show_path};
 use crate::report::status::{SCHEMA_VERSION, node_name};
-use cluster::Epoch;
 use fs::Ino;
-use sld::locks::{LockKind, LockSpace, LockTarget};
+use sld::locks::{LockKind, LockSpace};
 use sld::{LockUse, ObjectId};
 use std::time::Duration;
 
@@ -64,18 +63,6 @@ impl Node {
         };
         let _ = tokio::time::timeout(PATHS_TIME_MAX, name_files).await;
         report
-    }
-
-    /// The locks that other nodes have got after an epoch. `None` if a node cannot tell.
-    pub async fn grants_after(&self, epoch: Epoch) -> Option<Vec<(LockTarget, LockKind)>> {
-        let (config, me) = (self.config(), self.cluster().local());
-        let mut answers = self.ask_all::<GrantsReply>(epoch).await;
-        let mut grants = Vec::new();
-        for (_, node) in config.nodes.iter().filter(|(id, node)| **id != me && (node.up || node.changed > epoch)) {
-            let (_, facts) = answers.iter_mut().find(|(name, _)| *name == node.name)?;
-            grants.extend(facts.take()?.grants?);
-        }
-        Some(grants)
     }
 
     async fn locked_path(&self, lock: &Lock) -> Option<String> {

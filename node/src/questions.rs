@@ -12,7 +12,7 @@ use cluster::{FsId, MirrorId, NodeId, VecSet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use sld::locks::{LockKind, LockTarget};
+use sld::absence::{Used, UsedAfter};
 
 /// A reply on its way: the fields of its type.
 pub(crate) type Envelope = Map<String, Value>;
@@ -52,6 +52,7 @@ replies! {
     Heard(about: Marks) => HearOfLosses(about),
     PromiseReply(about: sld::Promise) => Promise(about),
     GrantsReply(about: cluster::Epoch) => GrantsAfter(about),
+    UsedReply(about: UsedAfter) => UsedAfter(about),
     HoldersReply(about: Vec<sld::ObjectId>) => Holders(about),
     ServicesReply(about: Value) => Services(about),
     CutReply(about: CutStep) => Cut(about),
@@ -77,6 +78,8 @@ pub(crate) enum Question {
     Promise(sld::Promise),
     /// List the file locks that this node has got after an epoch.
     GrantsAfter(cluster::Epoch),
+    /// List those among some objects that this node has used after an epoch.
+    UsedAfter(UsedAfter),
     /// List the holders of those among these tokens that this node manages.
     Holders(Vec<sld::ObjectId>),
     /// Pass this to the services, and reply when they have answered.
@@ -224,7 +227,16 @@ pub(crate) struct PromiseReply {
 /// The locks that a node has got after an epoch; `None` if it has forgotten some.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GrantsReply {
-    pub grants: Option<Vec<(LockTarget, LockKind)>>,
+    pub grants: Option<Vec<sld::Grant>>,
+    /// Whether its version answers [`Question::UsedAfter`].
+    #[serde(default)]
+    pub knows_uses: bool,
+}
+
+/// The objects that a node has used after an epoch; `None` if it has forgotten some.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct UsedReply {
+    pub used: Option<Used>,
 }
 
 /// The holders of the tokens that a node manages.

@@ -17,6 +17,7 @@ use cluster::config::{Level, Origin};
 use fs::quota::{Account, Limit, Who};
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, FsError, Ino};
+use sld::Purpose;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -140,7 +141,7 @@ impl Node {
                     self.delete_snapshots(id, [first.number].into()).await?;
                 }
                 // A new project may lie in one whose marking a crash has interrupted.
-                fs.mark_projects(progress).await.context(what)?;
+                fs.for_purpose(Purpose::Upkeep).mark_projects(progress).await.context(what)?;
                 let who = match (who_is(fs, subject).await?, subject) {
                     (None, Subject::Directory(dir)) => Who::Project(fs.add_project(Ino(dir)).await.context(what)?),
                     (who, _) => who.unwrap_or(Who::Project(0)),
@@ -151,7 +152,7 @@ impl Node {
             QuotaOrder::Remove(subject) => match who_is(fs, subject).await? {
                 None => bail!("the directory has no quota of its own; see 'pulsar quota list'"),
                 Some(Who::Project(project @ 1..)) => {
-                    fs.mark_projects(progress).await.context(what)?;
+                    fs.for_purpose(Purpose::Upkeep).mark_projects(progress).await.context(what)?;
                     fs.dissolve_project(project).await.context(what)?;
                     fs.recall_shares().await.context(what)?;
                     self.complete_accounts(id, fs, progress).await?;
@@ -177,7 +178,10 @@ impl Node {
     /// Ends all markings, and counts if the ledger calls for it. The caller holds the token of [`Task::Quotas`].
     pub(crate) async fn complete_accounts(self: &Arc<Self>, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
         let counted = async {
-            fs.mark_projects(progress).await.context(|| "cannot mark the files of a quota".into())?;
+            fs.for_purpose(Purpose::Upkeep)
+                .mark_projects(progress)
+                .await
+                .context(|| "cannot mark the files of a quota".into())?;
             tokio::select! {
                 biased;
                 counted = self.count(id, fs, progress) => counted,

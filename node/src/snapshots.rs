@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A snapshot exists only if each node of one recovered epoch has stopped its writers and flushed.
 //! - A slow node fails a cut before any writer stops.
+//! - No cut begins in the first minute of a node's absence, because it would cost that node its unwritten changes.
 //! - No sweep begins before each node has flushed what it had prepared for the deleted snapshots.
 //!
 //! Excludes: the gate (`sld`), the kept blocks (`fs`), and the work that needs no command (`upkeep::snapshots`).
@@ -19,7 +20,7 @@ use cluster::config::{Attempt, Command, Config, Cut, Level, MemberState, Origin,
 use cluster::{BoxFuture, FsId, Layer, NodeId, VecSet, View};
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, Ino};
-use sld::{Mode, ObjectId, TokenSet};
+use sld::{Mode, ObjectId, Purpose, TokenSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -92,7 +93,11 @@ impl Node {
         let outage = async {
             loop {
                 sleep(TURN_LOOK).await;
-                tell(answers)("", 0, 0);
+                let why = |(node, left): (NodeId, Duration)| {
+                    let name = node_name(&self.config(), node);
+                    format!("waiting up to {} s for node {name}, which may return with unwritten changes", left.as_secs() + 1)
+                };
+                tell(answers)(&self.sld.awaited().map(why).unwrap_or_default(), 0, 0);
                 match obstacle(&self.cluster.view().borrow(), id) {
                     None => served = Instant::now(),
                     Some(why) if served.elapsed() > OUTAGE_MAX => return why,
@@ -140,10 +145,14 @@ impl Node {
     }
 
     async fn try_cuts(&self, fs: FsId, title: Title, ledger: Option<Ino>) -> Outcome<Snapshot> {
-        let began = Instant::now();
+        let mut began = Instant::now();
         let is_own = |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
         let mut attempts = 0;
         loop {
+            while self.sld.awaited().is_some() {
+                sleep(PAUSE).await;
+                (began, attempts) = (Instant::now(), 0);
+            }
             self.config().snapshots_of(fs).admit(&title).map_err(Failure::new)?;
             let tried = self.try_cut(fs, &title, ledger).await;
             let config = self.config();
@@ -154,7 +163,7 @@ impl Node {
             }
             // One long drain may use up the time, and another cut may then come first.
             attempts += 1;
-            if began.elapsed() > TRYING_MAX && (tried.is_err() || attempts >= ATTEMPTS_MIN) {
+            if began.elapsed() > TRYING_MAX && self.sld.awaited().is_none() && (tried.is_err() || attempts >= ATTEMPTS_MIN) {
                 let why =
                     tried.err().map_or_else(|| "other cuts or a change of the cluster came first".into(), |why| why.message);
                 bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
@@ -178,6 +187,10 @@ impl Node {
             sleep(PAUSE).await;
         }
         let config = ready()?;
+        // The epoch has recovered, so the shared disk knows who is absent in it.
+        if self.sld.awaited().is_some() {
+            return Ok(());
+        }
         let attempt = config.attempt(fs);
         let taken = async {
             let counter = self.step(&config, CutStep::Hold(fs, attempt), HOLD_MAX).await?;
@@ -253,7 +266,11 @@ impl Node {
         }
         self.step(&config, CutStep::CatchUp(id, snapshots.revision), FLUSH_MAX).await?;
         let are_all_up = config.up().len() == config.nodes.len();
-        let skipped = fs.expire(counter, are_all_up, progress).await.context(|| "the sweep has stopped".into())?;
+        let skipped = fs
+            .for_purpose(Purpose::Upkeep)
+            .expire(counter, are_all_up, progress)
+            .await
+            .context(|| "the sweep has stopped".into())?;
         self.change_snapshots(id, SnapshotCommand::Swept(snapshots.revision)).await.map(|()| skipped)
     }
 }

@@ -10,6 +10,7 @@ use crate::peers::Peers;
 use crate::report::events::EventLog;
 use crate::stalls::Stalls;
 use crate::upkeep::{damage, scrub, sweep};
+use crate::witnesses::Witnesses;
 use crate::{disks, stalls};
 use cluster::{Cluster, DiskId, View, watch};
 use mirror::{Mirror, MirrorOptions, Mirrors, config_copy};
@@ -144,6 +145,7 @@ impl Node {
         let weak = Arc::downgrade(self);
         let step = Arc::new(move |step| weak.upgrade().map(|node| node.take_step(step)));
         let _ = self.peers.set(Peers::start(&*self.cluster, answer, step));
+        self.sld.keep_across_absences(self.locks.clone(), Box::new(Witnesses(Arc::downgrade(self))));
         self.spawn(follow_view(self.cluster.view(), self.events.clone()));
         let (cluster, served) = (self.cluster.clone(), self.served.clone());
         self.spawn(async move { config_copy::keep_current(&*cluster, &served).await });

@@ -72,7 +72,7 @@ pub enum DiskError {
     /// A pointer leads outside the disk, or to an inode that no longer exists.
     #[error("block {0} does not exist")]
     NoSuchBlock(BlockNo),
-    /// The node was cut off. The operation's tokens and unwritten data are lost.
+    /// The node was cut off, and the operation's tokens are gone. From a flush it means that unwritten data is lost.
     #[error("this node was cut off from the cluster; data that it had not yet written is lost")]
     Lost,
     /// A cut is under way, or the snapshots have changed. The caller gets its operation back, and must prepare it again.
@@ -217,6 +217,9 @@ pub struct Operation {
     pub writes: Vec<Write>,
     /// The revision of the snapshots whose blocks the operation keeps.
     pub revision: u64,
+    /// Whether a service has made the change. Its successor may run by the time that this node returns from an absence. So the
+    /// node then drops the change, and all that is tied to it.
+    pub is_of_service: bool,
 }
 
 impl Operation {
@@ -265,7 +268,7 @@ pub trait Upcalls: Send + Sync + 'static {
     /// So the disk gives up the token only after the returned time.
     fn revoked(&self, object: ObjectId, keep: Option<Mode>) -> Duration;
 
-    /// All tokens are gone, because this node was declared dead.
+    /// All tokens are gone, because this node was declared dead. Only its return decides what becomes of the unwritten changes.
     fn reset(&self);
 
     /// An accepted loss has put older contents into some blocks, although no token has moved.
@@ -327,6 +330,11 @@ pub enum Purpose {
     Repair,
     /// Reads continue without the node's lease, with the contents in memory. They may be outdated, so this is only for reports.
     LastKnown,
+    /// The caller wants only names and attributes. That is no use of an object, unless the node has it open. So it costs an absent
+    /// node none of its changes.
+    LookUp,
+    /// The caller visits many objects, and has time. It gets no token while an absent node may still return with changes.
+    Upkeep,
 }
 
 /// The shared logical disk of one file system, seen from one node. Callers use it as a trait object, so that the compiler
@@ -439,7 +447,7 @@ pub trait Disk: Any + Send + Sync {
         vec![blocks]
     }
 
-    /// This node's incarnation. It changes when the node loses its unwritten data.
+    /// This node's incarnation. It changes when the cluster has declared the node dead.
     fn life(&self) -> Life {
         Life::default()
     }
@@ -462,6 +470,12 @@ pub trait Disk: Any + Send + Sync {
     /// other nodes, `sync(2)`. If something is lost in the meantime, it continues with the rest. Returns `Lost` if data of the
     /// targets was lost, and that was not reported yet.
     fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>>;
+
+    /// Like `flush_quietly`, for a caller that holds tokens. It fails with `Lost` as soon as they are gone, because the node's return
+    /// waits for their users.
+    fn flush_under_tokens<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        self.flush_quietly(targets)
+    }
 
     /// Returns whether data of an object was lost since the last report. This does not count as a report.
     fn has_loss(&self, object: ObjectId) -> bool;

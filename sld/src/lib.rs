@@ -3,6 +3,7 @@
 //! It adds to `mirror`: tokens (leases on objects, with masters spread over the members), a coherent block cache,
 //! ordered write-behind, and allocation by leased regions. It knows objects and blocks, not what an inode is.
 
+pub mod absence;
 pub mod api;
 pub mod blocks;
 pub mod calls;
@@ -18,5 +19,6 @@ pub use api::{
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;
 pub use shell::{
-    Bequest, Claim, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, ReleaseError, Sld, Status,
+    Bequest, Claim, Forfeit, Grant, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, ReleaseError, Return,
+    Sld, Status, Witnesses,
 };

@@ -31,7 +31,6 @@ pub(super) struct Mounts {
     pub(super) ledgers: Mutex<Vec<Weak<Ledger>>>,
     fences: Mutex<Vec<Weak<Fence>>>,
     made: AtomicU64,
-    pub(super) locks: Mutex<Weak<Locks>>,
     pub(super) losses: OnceLock<Box<OnLoss>>,
     pub(super) reports: Arc<Reports>,
     handles_notices: AtomicBool,
@@ -102,7 +101,6 @@ impl Mounts {
 
     /// From now on a mount's handles hear of the locks that this node loses.
     fn follow_locks(self: &Arc<Self>, locks: &Arc<Locks>, handles: &Arc<Handles>, identity: Identity) {
-        *self.locks.lock() = Arc::downgrade(locks);
         let (mounts, handles) = (Arc::downgrade(self), Arc::downgrade(handles));
         locks.on_lost(Box::new(move |objects| {
             let Some(handles) = handles.upgrade() else { return false };

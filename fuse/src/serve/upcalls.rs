@@ -29,11 +29,6 @@ impl Upcalls for Mounts {
 
     fn reset(&self) {
         self.fences().iter().for_each(|fence| fence.declared_dead());
-        // Locks go first, before an operation in flight can get a token again.
-        let locks = self.locks.lock().upgrade();
-        if let Some(locks) = locks {
-            locks.lose();
-        }
         self.each(|peer| peer.reset());
     }
 

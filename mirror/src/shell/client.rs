@@ -4,7 +4,7 @@
 //!
 //! Excludes: the work of the servers, and reads (`fetch`).
 
-use crate::api::{BlockRead, MirrorError, Mirrors, Ownership, RegionFree, Space, Tag, Version, WriteGroup};
+use crate::api::{BlockRead, Completion, MirrorError, Mirrors, Ownership, RegionFree, Space, Tag, Version, WriteGroup};
 use crate::client::{ClientCore, FIRST_COUNTER, Facts, Output, Target};
 use crate::digests::digests;
 use crate::events::MirrorEvent;
@@ -18,7 +18,9 @@ use crate::shell::tasks::{Tasks, parallel};
 use crate::window::Window;
 use bytes::Bytes;
 use cluster::config::{Level, MemberState};
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Layer, MirrorId, NodeId, VecMap, View, watch};
+use cluster::{
+    BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Incarnation, Layer, MirrorId, NodeId, VecMap, View, watch,
+};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -162,6 +164,9 @@ impl Client {
     pub(crate) fn view_changed(&self, view: &View) {
         let facts = facts(view);
         self.step(|core, out| {
+            if let Some(writer) = core.writer().filter(|writer| facts.writer != Some(*writer)) {
+                core.completed().for_each(|(mirror, groups)| self.server.completions.lock().note(writer, mirror, groups));
+            }
             core.view(facts, out);
             self.links.window.lock().retain(|mirror| core.has_work(mirror));
         });
@@ -472,7 +477,16 @@ pub(crate) fn facts(view: &View) -> Facts {
 }
 
 impl Mirrors for Client {
-    fn submit(&self, mirror: MirrorId, mut group: WriteGroup) -> BoxFuture<'static, Result<Version, MirrorError>> {
+    fn completions(&self, node: NodeId) -> Vec<Completion> {
+        self.server.completions.lock().of(node)
+    }
+
+    fn submit_as(
+        &self,
+        writer: Option<Incarnation>,
+        mirror: MirrorId,
+        mut group: WriteGroup,
+    ) -> BoxFuture<'static, Result<Version, MirrorError>> {
         let bad = {
             let view = self.cluster.view().borrow().clone();
             let mut bad = None;
@@ -515,6 +529,9 @@ impl Mirrors for Client {
         };
         let lease = self.cluster.lease_valid();
         self.step(|core, out| {
+            if writer.is_some() && writer != core.writer().map(|own| own.incarnation) {
+                return out.push(Output::Done(ticket, Err(MirrorError::Fenced { counter: 0 })));
+            }
             core.submit(mirror, group, digests, ticket, out);
             self.pump_in(core, mirror, lease, out);
         });

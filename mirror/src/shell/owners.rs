@@ -51,7 +51,7 @@ pub(crate) async fn refused(
         let is_asked = view.config.has_safeguards() && !inside.is_empty();
         let denied = if is_asked { ask_copies(client, &view, mirror, &inside).await } else { Some(BTreeSet::new()) };
         if writer(&client.cluster.view().borrow()) != asker {
-            return Err(MirrorError::Fenced);
+            return Err(MirrorError::Fenced { counter: 0 });
         }
         let Some(mut refused) = denied else {
             if client.sources(&view, mirror, 0).is_empty() {

@@ -7,6 +7,7 @@
 //! - No callback runs while the state is locked.
 
 use crate::api::{Space, Version};
+use crate::completions::Completions;
 use crate::events::MirrorEvent;
 use crate::format::Addr;
 use crate::log::RecordKind;
@@ -53,6 +54,8 @@ pub(crate) struct Server {
     pub activity: AtomicU64,
     /// The resyncs of the copies here.
     pub progress: Progress,
+    /// No other lock is taken under this one.
+    pub completions: Mutex<Completions>,
 }
 
 /// A copy on a disk here, according to the adopted epoch.
@@ -119,6 +122,7 @@ impl Server {
             events,
             activity: AtomicU64::new(0),
             progress: Progress::default(),
+            completions: Mutex::default(),
         }
     }
 
@@ -252,6 +256,7 @@ impl Server {
         if matches!(copy.state, MemberState::Stale { .. }) || !head.fits(copy.blocks) {
             return Err(Reply::Refused);
         }
+        self.completions.lock().note(head.writer, head.mirror, head.completed_upto);
         let mut parts = parts.into_iter();
         let mut data = Vec::with_capacity(head.slots.len());
         for slot in &head.slots {
@@ -322,6 +327,7 @@ impl Server {
     /// Handles a writer's message that its groups are complete up to `upto`. Ignores the message if its epoch is over.
     /// Recovery finds this out by itself, and uncertain groups must stay uncertain until all members have asked for them.
     pub(crate) fn completed(&self, epoch: Epoch, disk: DiskId, mirror: MirrorId, writer: Writer, upto: u64) {
+        self.completions.lock().note(writer, mirror, upto);
         let state = self.state.lock();
         if epoch >= state.view.epoch()
             && let Some(disk) = state.disks.get(&disk)

@@ -202,8 +202,8 @@ async fn dead_nodes_cannot_write() {
     let waiting = a.submit(M, group(vec![write(1, 7)]));
     tokio::time::sleep(Duration::from_secs(1)).await;
     world.group.apply(&cluster::Command::NodesDown { nodes: vec![(NodeId(1), Incarnation(1))] });
-    assert_eq!(within(10, waiting).await, Err(MirrorError::Fenced));
-    assert_eq!(within(10, a.submit(M, group(vec![write(1, 8)]))).await, Err(MirrorError::Fenced));
+    assert!(matches!(within(10, waiting).await, Err(MirrorError::Fenced { .. })));
+    assert_eq!(within(10, a.submit(M, group(vec![write(1, 8)]))).await, Err(MirrorError::Fenced { counter: 0 }));
     world.disks[&2].thaw();
     // The others continue, and agree on what the dead node has left.
     let c = world.at(3);

@@ -101,6 +101,7 @@ async fn collect_batch(node: &Node, name: &str, from: BlockNo) -> Outcome<GcRepo
     let what = || format!("the collector cannot continue in {name}");
     let (id, fs) = node.filesystem(name).await?;
     let _turn = fs.disk().acquire(&[(ObjectId::Task(id.0, TASK), Mode::Shared)]).await.context(what)?;
+    let fs = fs.for_purpose(sld::Purpose::Upkeep);
     fs.collect(GcOptions { from: Some(from), is_automatic: true, dry_run: false }, &mut |_| false).await.context(what)
 }
 

@@ -800,10 +800,32 @@ impl Allocator {
         self.regions.values().map(|r| u64::from(r.free)).sum()
     }
 
-    /// Forgets everything except the state of the mirrors. Call this when the node has lost its tokens.
+    /// Forgets everything except the state of the mirrors.
     pub fn reset(&mut self) {
         let Allocator { next_load, is_compact, away, revision, withheld, homes, .. } = std::mem::take(self);
         *self = Allocator { next_load, is_compact, away, revision, withheld, homes, ..Allocator::default() };
+    }
+
+    /// Like `reset`, but keeps the blocks that the write-behind has. Call this when the node has lost its tokens.
+    pub fn park(&mut self) {
+        let (mut pending, mut leaving) = (std::mem::take(&mut self.pending), std::mem::take(&mut self.leaving));
+        self.reset();
+        pending.retain(|_, state| *state == Pending::Written);
+        leaving.values_mut().for_each(|is_ours| *is_ours = false);
+        (self.pending, self.leaving) = (pending, leaving);
+    }
+
+    /// Forgets blocks whose versions the write-behind has dropped. The next load of their region shows whether they are free.
+    pub fn abandon(&mut self, blocks: Extent) {
+        for block in blocks.blocks() {
+            self.pending.remove(&block);
+            self.leaving.remove(&block);
+        }
+    }
+
+    /// Whether any of these blocks is allocated here, and not durable yet.
+    pub fn has_pending(&self, blocks: Extent) -> bool {
+        self.pending.range(blocks.start..blocks.end()).next().is_some()
     }
 
     /// Panics if an invariant is broken.

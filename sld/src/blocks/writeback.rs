@@ -28,7 +28,11 @@ mod groups;
 mod invariants;
 mod overtake;
 mod owners;
+mod parked;
 mod runs;
+mod ties;
+
+pub use parked::{Dropped, TiedSet};
 
 use crate::api::{After, Block, Content, Extent, FlushTarget, ObjectId, Operation, WriteClass};
 use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId, VecMap, VecSet};
@@ -36,6 +40,7 @@ use mirror::{Kind, Ownership, Tag, WriteGroup};
 use runs::Runs;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use ties::Ties;
 
 /// Maximum number of data blocks that a merge puts before the versions of other objects.
 const MERGED_DATA_MAX: usize = 64;
@@ -144,6 +149,8 @@ struct Object {
     data_waiters: BTreeSet<VersionId>,
     /// The inode's own block, if it is durably free and waits for `all`.
     freed: Option<BlockNo>,
+    /// Whether a service has changed the object since it was last clean.
+    is_of_service: bool,
 }
 
 /// A group for a mirror. The shell must submit groups in the order in which they are returned.
@@ -192,6 +199,17 @@ pub enum Planted {
     CancelAlways,
 }
 
+/// The objects that one commit ties. Most commits have few.
+type Tied = SmallVec<[ObjectId; 4]>;
+
+fn tie(tied: &mut Tied, objects: impl Iterator<Item = ObjectId>) {
+    for object in objects {
+        if !tied.contains(&object) {
+            tied.push(object);
+        }
+    }
+}
+
 /// The versions of one disk that are not durable yet.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBack {
@@ -210,6 +228,9 @@ pub struct WriteBack {
     tickets: BTreeMap<Ticket, Vec<VersionId>>,
     /// Groups that are acknowledged but not settled, because an earlier group of the same mirror is still in flight.
     acked_early: VecSet<Ticket>,
+    /// The counters of the groups that have left this node, as far as the mirrors have told them.
+    counters: BTreeMap<Ticket, u64>,
+    ties: Ties,
     /// The number of blocks that remain of each version that the disks have refused in part or whole.
     refused: BTreeMap<VersionId, u32>,
     flushes: VecMap<FlushId, usize>,
@@ -332,7 +353,7 @@ impl WriteBack {
     ) -> Settled {
         let start = VersionId(self.next + 1);
         let mut made: Vec<SmallVec<[VersionId; 1]>> = Vec::with_capacity(operation.writes.len());
-        let mut settled = Settled::default();
+        let (mut settled, mut tied) = (Settled::default(), Tied::new());
         for w in operation.writes {
             let (mut deps, mut data_of) = (BTreeSet::new(), Vec::new());
             for after in &w.after {
@@ -351,6 +372,8 @@ impl WriteBack {
                 }
             }
             let (mut ids, mut rest) = (SmallVec::new(), Extent { start: w.block, len: w.len });
+            tie(&mut tied, data_of.iter().map(|(object, _)| *object).chain([w.object]));
+            tie(&mut tied, deps.iter().filter_map(|id| self.versions.get(id)).map(|v| v.object));
             while rest.len > 0 {
                 let piece = self.equally_new(self.next_piece(rest, &w.content), &first);
                 rest = Extent { start: piece.end(), len: rest.len - piece.len };
@@ -358,26 +381,29 @@ impl WriteBack {
                 if w.content == Content::Free && self.cancel((piece, w.object), &deps, &data_of, &mut settled) {
                     continue;
                 }
-                let id = self.put(Version {
-                    block,
-                    len,
-                    object: w.object,
-                    content: runs::contents(&w, piece),
-                    tag: w.tag.nth(block.index - w.block.index),
-                    class: w.class,
-                    level: 0,
-                    deps: deps.clone(),
-                    data_of: data_of.clone(),
-                    dependents: BTreeSet::new(),
-                    wanted: false,
-                    ticket: None,
-                    first: first(block) && !self.touches(piece),
-                    has_claim: !first(block)
-                        && (len > 1 || !vouched.contains(&block))
-                        && owners::needs_claim(w.object, piece, &w.content, w.class),
-                    born: now,
-                    flushes: Vec::new(),
-                });
+                let id = self.put(
+                    &mut tied,
+                    Version {
+                        block,
+                        len,
+                        object: w.object,
+                        content: runs::contents(&w, piece),
+                        tag: w.tag.nth(block.index - w.block.index),
+                        class: w.class,
+                        level: 0,
+                        deps: deps.clone(),
+                        data_of: data_of.clone(),
+                        dependents: BTreeSet::new(),
+                        wanted: false,
+                        ticket: None,
+                        first: first(block) && !self.touches(piece),
+                        has_claim: !first(block)
+                            && (len > 1 || !vouched.contains(&block))
+                            && owners::needs_claim(w.object, piece, &w.content, w.class),
+                        born: now,
+                        flushes: Vec::new(),
+                    },
+                );
                 if len > 1 && w.content == Content::Zeros {
                     // Data for these blocks can bypass the log only once the run is submitted.
                     self.want([id]);
@@ -385,6 +411,15 @@ impl WriteBack {
                 ids.push(id);
             }
             made.push(ids);
+            if operation.is_of_service
+                && let Some(object) = self.objects.get_mut(&w.object)
+            {
+                object.is_of_service = true;
+            }
+        }
+        if tied.len() > 1 {
+            tied.retain(|object| self.objects.contains_key(object));
+            self.ties.join(&tied);
         }
         settled
     }
@@ -401,7 +436,7 @@ impl WriteBack {
         deps.chain(data).max().unwrap_or(0)
     }
 
-    fn put(&mut self, mut v: Version) -> VersionId {
+    fn put(&mut self, tied: &mut Tied, mut v: Version) -> VersionId {
         let newest = self.chains.get(&v.block).and_then(|c| c.back().copied());
         // The mirror's order already enforces edges to versions that were submitted to the same mirror before.
         let mirror = v.block.mirror;
@@ -415,6 +450,9 @@ impl WriteBack {
             self.merge(id, v);
             return id;
         }
+        // A block's versions are in order, whatever their objects.
+        let earlier = self.runs.over(v.block, v.len).chain(newest).filter_map(|id| self.versions.get(&id));
+        tie(tied, earlier.map(|w| w.object));
         let level_of = |id: VersionId| self.versions.get(&id).filter(|w| w.ticket.is_none()).map(|w| w.level);
         let runs: Vec<VersionId> = self.runs.over(v.block, v.len).filter(|run| level_of(*run).is_some()).collect();
         v.deps.extend(&runs);
@@ -668,6 +706,7 @@ impl WriteBack {
     fn tidy(&mut self, object: ObjectId) {
         if self.objects.get(&object).is_some_and(|o| o.all.is_empty() && o.data_waiters.is_empty()) {
             self.objects.remove(&object);
+            self.ties.leave(object);
         }
     }
 
@@ -858,15 +897,5 @@ impl WriteBack {
     /// The blocks whose freeing is not durable yet. The first block of a run stands for all.
     pub fn freed_blocks(&self) -> Vec<BlockNo> {
         self.versions.values().filter(|v| v.content == Content::Free).map(|v| v.block).collect()
-    }
-
-    /// Drops everything. Returns the dirty blocks of unsaved objects, and the flushes that will never complete.
-    pub fn reset(&mut self) -> (Vec<(BlockNo, ObjectId)>, Vec<FlushId>) {
-        let lost: BTreeMap<BlockNo, ObjectId> =
-            self.versions.values().filter(|v| self.is_unsaved(v.object)).map(|v| (v.block, v.object)).collect();
-        let flushes = self.flushes.keys().copied().collect();
-        let away = std::mem::take(&mut self.away);
-        *self = WriteBack { next: self.next, planted: self.planted, can_mix: self.can_mix, away, ..WriteBack::default() };
-        (lost.into_iter().collect(), flushes)
     }
 }

@@ -6,9 +6,10 @@
 //!   master, and after a lost session to the same one. The re-assertion of held locks goes first on the same stream.
 //! - A search for a cycle of waiting owners visits each waiting request of this node once.
 //!
-//! Excludes: the decision on grants (`master`, or `loans`), waking the process that waits (the shell).
+//! Excludes: the decision on grants (`master`, or `loans`), absences (`parking`), waking the process that waits (the shell).
 
 mod loans;
+mod parking;
 
 use super::message::{Chase, LockAnswer, LockMessage, LockOwner, LockRequest, LockTarget, Wait};
 use super::table::{HeldLock, LockKind, LockRange, LockTable};
@@ -36,6 +37,10 @@ struct Pending {
 }
 
 impl Pending {
+    fn new(target: LockTarget, owner: u64, range: LockRange, request: LockRequest) -> Pending {
+        Pending { target, owner, range, request, cancelling: false, deadlock: false, chased: BTreeSet::new() }
+    }
+
     /// Whether this request waits, and must not close a cycle.
     fn waits(&self) -> bool {
         matches!(self.request, LockRequest::Lock { wait: Wait::UnlessDeadlock, .. }) && !self.cancelling
@@ -65,6 +70,9 @@ pub struct LockClient {
     /// The targets that processes have used last.
     habits: BTreeMap<LockTarget, loans::Habit>,
     may_borrow: bool,
+    parks: bool,
+    /// Set from the node's departure until the end of its return.
+    parked: Option<parking::Parked>,
 }
 
 /// Instructions for the shell.
@@ -74,7 +82,7 @@ pub enum LockOutput {
     Send(NodeId, LockMessage),
     /// Pass an answer to the process.
     Answered(u64, LockAnswer),
-    /// The node was cut off, and has lost the locks that it held on these objects.
+    /// The node has lost the locks that it held on these objects.
     Lost(Vec<ObjectId>),
 }
 
@@ -101,7 +109,7 @@ impl LockClient {
         out: &mut Vec<LockOutput>,
     ) {
         if incarnation != self.incarnation {
-            self.lose(out);
+            self.depart(out);
             self.incarnation = incarnation;
         }
         self.epoch = epoch;
@@ -117,7 +125,17 @@ impl LockClient {
 
     /// All locks of this node.
     pub fn bequeath(&self) -> Vec<(LockTarget, HeldLock<LockOwner>)> {
-        self.held.iter().flat_map(|(target, table)| table.held().iter().map(|lock| (*target, lock.clone()))).collect()
+        self.shown().iter().flat_map(|(target, table)| table.held().iter().map(|lock| (*target, lock.clone()))).collect()
+    }
+
+    /// The locks that the processes take for theirs.
+    fn shown(&self) -> &BTreeMap<LockTarget, LockTable<LockOwner>> {
+        self.parked.as_ref().map_or(&self.held, |parked| &parked.locks)
+    }
+
+    /// The incarnation of the last epoch that the client has begun.
+    pub fn incarnation(&self) -> Incarnation {
+        self.incarnation
     }
 
     /// Takes over the locks of the previous incarnation, before this one's first epoch.
@@ -173,7 +191,7 @@ impl LockClient {
     fn repeat_to(&mut self, master: NodeId, master_of: MasterOf<'_>, out: &mut Vec<LockOutput>) {
         // Locks that are being given up are not asserted. So they are dropped here as well: by the time the master
         // refuses a partial downgrade, others may hold what was not asserted.
-        self.held = self.relied_on();
+        self.held = self.without_pending();
         // A re-assertion ends all loans.
         self.habits.retain(|target, _| master_of(target.object) != master);
         let tables = self.held.iter().filter(|(target, _)| master_of(target.object) == master);
@@ -225,15 +243,34 @@ impl LockClient {
         master_of: MasterOf<'_>,
         out: &mut Vec<LockOutput>,
     ) -> u64 {
+        let Some(parked) = &mut self.parked else { return self.ask_master(target, owner, range, request, master_of, out) };
+        self.next_ticket += 1;
+        if parked.ask(self.next_ticket, Pending::new(target, owner, range, request)) {
+            out.push(LockOutput::Answered(self.next_ticket, LockAnswer::Done));
+        }
+        self.next_ticket
+    }
+
+    /// Like `ask`, but also while the locks are parked. The return takes them again in this way.
+    pub fn ask_master(
+        &mut self,
+        target: LockTarget,
+        owner: u64,
+        range: LockRange,
+        request: LockRequest,
+        master_of: MasterOf<'_>,
+        out: &mut Vec<LockOutput>,
+    ) -> u64 {
         self.next_ticket += 1;
         let ticket = self.next_ticket;
         // Most files that are closed were never locked. Closing them costs no message.
         let pending_here = self.pending.values().any(|p| p.target == target && p.owner == owner);
-        if request == LockRequest::Unlock && !pending_here && self.holds(target, owner).is_none() {
+        let holds = || self.held.get(&target).is_some_and(|table| table.held().iter().any(|lock| lock.owner.id == owner));
+        if request == LockRequest::Unlock && !pending_here && !holds() {
             out.push(LockOutput::Answered(ticket, LockAnswer::Done));
             return ticket;
         }
-        let p = Pending { target, owner, range, request, cancelling: false, deadlock: false, chased: BTreeSet::new() };
+        let p = Pending::new(target, owner, range, request);
         if self.members.is_empty() {
             self.pending.insert(ticket, p);
         } else {
@@ -245,6 +282,9 @@ impl LockClient {
 
     /// Cancels the request of a process that was killed. The answer is `Cancelled`, or `Done` if the lock was granted first.
     pub fn cancel(&mut self, ticket: u64, master_of: MasterOf<'_>, out: &mut Vec<LockOutput>) {
+        if self.cancel_parked(ticket, out) {
+            return;
+        }
         let Some(p) = self.pending.get_mut(&ticket) else { return };
         if self.members.is_empty() {
             let answer = p.cancelled();
@@ -330,6 +370,10 @@ impl LockClient {
     /// The locks that this node's processes rely on: those that were granted, without those that are being given up. The
     /// master may have released the latter already, and granted them to others, although its answer is still in flight.
     pub fn relied_on(&self) -> BTreeMap<LockTarget, LockTable<LockOwner>> {
+        self.parked.as_ref().map_or_else(|| self.without_pending(), |parked| parked.locks.clone())
+    }
+
+    fn without_pending(&self) -> BTreeMap<LockTarget, LockTable<LockOwner>> {
         let mut held = self.held.clone();
         for (target, table) in &mut held {
             self.give_up_pending(*target, table);
@@ -340,7 +384,7 @@ impl LockClient {
 
     /// Whether a request is unanswered.
     pub fn is_pending(&self, ticket: u64) -> bool {
-        self.pending.contains_key(&ticket)
+        self.pending.contains_key(&ticket) || self.parked.as_ref().is_some_and(|parked| parked.waiting.contains_key(&ticket))
     }
 
     /// Removes the ranges that processes are releasing from a table of this node's locks.
@@ -358,8 +402,7 @@ impl LockClient {
 
     /// The locks that an owner holds on the target.
     pub fn locks_of(&self, target: LockTarget, owner: u64) -> impl Iterator<Item = &HeldLock<LockOwner>> {
-        let owner = self.owner(owner);
-        self.held.get(&target).into_iter().flat_map(LockTable::held).filter(move |h| h.owner == owner)
+        self.shown().get(&target).into_iter().flat_map(LockTable::held).filter(move |h| h.owner.id == owner)
     }
 
     /// The strongest lock that an owner holds on the target.

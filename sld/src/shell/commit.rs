@@ -70,14 +70,14 @@ impl DiskShared {
         if self.node.is_stopped() {
             return Err(DiskError::Shutdown);
         }
-        let (generation, is_held, stamped) = self.node.look(|t| {
+        let (generation, incarnation, is_held, stamped) = self.node.look(|t| {
             let mut stamped = None;
             for write in operation.writes.iter_mut().filter(|w| w.class == WriteClass::Times && !t.holder.is_stamped(w.object)) {
                 (write.class, stamped) = (WriteClass::Metadata, Some(write.object));
             }
             let mut objects = operation.writes.chunk_by(|a, b| a.object == b.object);
             let is_held = objects.all(|writes| t.holder.writes(writes[0].object, writes[0].class.is_essential()));
-            (t.holder.generation(), is_held, stamped)
+            (t.holder.generation(), t.incarnation(), is_held, stamped)
         });
         let now = self.node.cluster.now();
         let mut outcome = Outcome::default();
@@ -86,9 +86,10 @@ impl DiskShared {
             let state = &mut *state;
             state.moved = now;
             // An operation without its tokens began before the node was cut off.
-            if !is_held || state.generation != generation {
+            if !is_held || state.generation != generation || state.parked.is_some() {
                 return Err(DiskError::Lost);
             }
+            state.incarnation = incarnation;
             if !state.gate.passes(operation.revision) {
                 return Err(DiskError::Outdated(Box::new(operation)));
             }

@@ -8,8 +8,9 @@ use super::fetch::Fetched;
 use super::handover::Handovers;
 use super::losses::Losses;
 use super::meters;
-use super::node::Node;
+use super::node::{LEASE_POLL, Node};
 use super::search::Wanted;
+use crate::absence::Courtesy;
 use crate::api::{
     Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Purpose, TokenSet,
     Upcalls, Usage, Use, Want, ZEROS,
@@ -18,14 +19,15 @@ use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
 use crate::blocks::search::{Goal, Situation};
 use crate::blocks::vetting::Vetting;
-use crate::blocks::writeback::{FlushId, Settled, Ticket, WriteBack};
+use crate::blocks::writeback::{FlushId, Settled, Submission, Ticket, WriteBack};
 use crate::blocks::young::Young;
 use crate::calls::{self, Calls, Cause, waiting_for};
+use crate::tokens::Tokens;
 use crate::tokens::holder::Forgotten;
 use cluster::config::{Life, Snapshots};
-use cluster::{BlockNo, BoxFuture, Config, FsId, MirrorId, VecMap, VecSet};
-use mirror::{BlockRead, Kind, MirrorError, Newer, Tag};
-use parking_lot::Mutex;
+use cluster::{BlockNo, BoxFuture, Config, FsId, Incarnation, MirrorId, VecMap, VecSet};
+use mirror::{BlockRead, Kind, MirrorError, Newer, Tag, Version};
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -49,18 +51,27 @@ pub(super) const SYNC_PAUSE: Duration = Duration::from_secs(10);
 /// The end of a call to the mirrors for a group.
 enum Step {
     /// The disks have answered its claims, and refuse the blocks at these indexes.
-    Vetted(MirrorId, BTreeSet<u32>),
-    Written,
+    Vetted(MirrorId, Result<BTreeSet<u32>, MirrorError>),
+    /// The group has ended with this counter, or with 0 if it was empty.
+    Written(Result<u64, MirrorError>),
 }
 
 pub(super) struct State {
     pub(super) wb: WriteBack,
-    vetting: Vetting,
+    pub(super) vetting: Vetting,
+    /// Groups of an earlier incarnation. They go out before all others.
+    pub(super) again: Vec<Submission>,
+    /// The number of groups whose end the mirrors have not reported yet.
+    pub(super) writing: usize,
+    /// The incarnation that may write the versions.
+    pub(super) incarnation: Incarnation,
+    /// Set from the node's departure until its return has sorted the versions out. It has the uses of the former regions.
+    pub(super) parked: Option<VecMap<RegionId, Use>>,
     /// The mirrors that wait for a repair, each with the epoch of its revert.
     pub(super) reverts: VecSet<(MirrorId, cluster::Epoch)>,
     pub(super) cache: Cache<Fetched>,
     pub(super) allocator: Allocator,
-    /// Generation of the tokens. It changes when everything is lost.
+    /// Generation of the tokens. It changes when the node loses them all.
     pub(super) generation: u64,
     pub(super) flushes: VecMap<FlushId, oneshot::Sender<()>>,
     /// Callers that wait for the lease of a region.
@@ -71,9 +82,9 @@ pub(super) struct State {
     pub(super) lease_for: Use,
     pub(super) losses: Losses,
     /// Number of losses that the upcall `lost` has not reported to the file system yet.
-    untold: u32,
+    pub(super) untold: u32,
     /// Flushes that have failed, or had nothing left to do. Their callers continue once the upcalls were made.
-    broken: Vec<oneshot::Sender<()>>,
+    pub(super) broken: Vec<oneshot::Sender<()>>,
     pub(super) usage: Usage,
     /// The time at which `usage` expires.
     pub(super) usage_until: cluster::Instant,
@@ -116,6 +127,10 @@ impl DiskShared {
             state: Mutex::new(State {
                 wb: WriteBack::default(),
                 vetting: Vetting::default(),
+                again: Vec::new(),
+                writing: 0,
+                incarnation: Incarnation::default(),
+                parked: None,
                 reverts: VecSet::new(),
                 cache: Cache::new(node.options.cache_bytes),
                 allocator: Allocator::default(),
@@ -150,30 +165,33 @@ impl DiskShared {
 
     /// Hands groups to the mirrors, and handles the results.
     async fn drive(self: Arc<Self>) {
-        let mut groups: JoinSet<(Ticket, Result<Step, MirrorError>)> = JoinSet::new();
+        let mut groups: JoinSet<(Ticket, Step)> = JoinSet::new();
         let mut tick = tokio::time::interval(AGE_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut has_ticked = false;
         loop {
             let pump = if std::mem::take(&mut has_ticked) { WriteBack::overtake } else { WriteBack::pump };
             let mut questions = Vec::new();
-            let submissions = {
+            let (submissions, writer) = {
                 let mut state = self.state.lock();
-                for s in pump(&mut state.wb) {
+                let new = if state.parked.is_none() { pump(&mut state.wb) } else { Vec::new() };
+                for s in std::mem::take(&mut state.again).into_iter().chain(new) {
                     questions.extend((!s.claims.is_empty()).then(|| (s.ticket, s.mirror, s.claims.clone())));
                     state.vetting.push(s);
                 }
-                state.vetting.take_ready()
+                let ready = state.vetting.take_ready();
+                state.writing += ready.len();
+                (ready, Some(state.incarnation))
             };
             for (ticket, mirror, claims) in questions {
                 let answer = self.node.mirrors.refused(mirror, claims);
-                groups.spawn(async move { (ticket, answer.await.map(|refused| Step::Vetted(mirror, refused))) });
+                groups.spawn(async move { (ticket, Step::Vetted(mirror, answer.await)) });
             }
             for s in submissions {
-                let write = (!s.group.writes.is_empty()).then(|| self.node.mirrors.submit(s.mirror, s.group));
+                let write = (!s.group.writes.is_empty()).then(|| self.node.mirrors.submit_as(writer, s.mirror, s.group));
                 groups.spawn(async move {
-                    let Some(write) = write else { return (s.ticket, Ok(Step::Written)) };
-                    (s.ticket, write.await.map(|_| Step::Written))
+                    let Some(write) = write else { return (s.ticket, Step::Written(Ok(0))) };
+                    (s.ticket, Step::Written(write.await.map(Version::counter)))
                 });
             }
             tokio::select! {
@@ -208,42 +226,47 @@ impl DiskShared {
         state.wb.want_old(now - o.age_max, usize::MAX, o.dirty_bytes / 4);
     }
 
-    fn advance(self: &Arc<Self>, ticket: Ticket, result: Result<Step, MirrorError>) {
-        match result {
-            Ok(Step::Vetted(mirror, refused)) => {
-                let mut state = self.state.lock();
+    fn advance(self: &Arc<Self>, ticket: Ticket, step: Step) {
+        let mut state = self.state.lock();
+        state.writing -= usize::from(matches!(step, Step::Written(_)));
+        match step {
+            Step::Vetted(mirror, Ok(refused)) => {
                 state.vetting.answered(mirror, ticket, &refused);
                 state.wb.refuse(ticket, &refused);
                 if !refused.is_empty() {
                     state.gate.young = Young::default();
                 }
+                return;
             }
-            Ok(Step::Written) => self.written(ticket),
-            // The next view will say whether everything is lost, or the node is stopping.
-            Err(MirrorError::Fenced | MirrorError::Shutdown) => {}
-            Err(error @ (MirrorError::Corrupt { .. } | MirrorError::NoSuchBlock { .. })) => {
+            Step::Written(Ok(counter)) => state.wb.sent(ticket, counter),
+            // The node's return decides about the group.
+            Step::Written(Err(MirrorError::Fenced { counter })) => return state.wb.sent(ticket, counter),
+            Step::Vetted(_, Err(MirrorError::Fenced { .. } | MirrorError::Shutdown))
+            | Step::Written(Err(MirrorError::Shutdown)) => return,
+            Step::Vetted(_, Err(error)) | Step::Written(Err(error)) => {
                 tracing::error!(fs = %self.fs, %error, "cannot complete a write");
-                self.state.lock().wb.refuse_all(ticket);
-                self.written(ticket);
+                state.wb.refuse_all(ticket);
             }
+        }
+        if state.parked.is_none() {
+            // The group's flushes end even if the disks have refused some blocks, so that no revoke waits for ever.
+            state.wb.born(ticket).into_iter().for_each(|born| self.node.calls.done(born));
+            let settled = state.wb.acked(ticket);
+            self.settle(state, settled);
         }
     }
 
-    /// Settles a group. Its flushes end even if the disks have refused some blocks, so that no revoke waits for ever.
-    fn written(self: &Arc<Self>, ticket: Ticket) {
+    /// Acts on versions that are durable or lost.
+    pub(super) fn settle(self: &Arc<Self>, mut state: MutexGuard<'_, State>, mut settled: Settled) {
         let mut outcome = Outcome::default();
-        let (lost, (freed, wakes)) = {
-            let mut state = self.state.lock();
-            state.moved = self.node.cluster.now();
-            state.wb.born(ticket).into_iter().for_each(|born| self.node.calls.done(born));
-            let mut settled = state.wb.acked(ticket);
-            let lost = Vec::from_iter(settled.lost.iter().map(|(_, object)| *object).collect::<BTreeSet<_>>());
-            self.upcalls.get().filter(|_| !lost.is_empty()).inspect(|upcalls| upcalls.undone(&lost));
-            self.tell_unsaved(&state, &settled.saved, false);
-            state.untold += u32::from(!lost.is_empty());
-            state.losses.add(std::mem::take(&mut settled.lost));
-            (lost, state.settled(settled, &mut outcome))
-        };
+        state.moved = self.node.cluster.now();
+        let lost = Vec::from_iter(settled.lost.iter().map(|(_, object)| *object).collect::<BTreeSet<_>>());
+        self.upcalls.get().filter(|_| !lost.is_empty()).inspect(|upcalls| upcalls.undone(&lost));
+        self.tell_unsaved(&state, &settled.saved, false);
+        state.untold += u32::from(!lost.is_empty());
+        state.losses.add(std::mem::take(&mut settled.lost));
+        let (freed, wakes) = state.settled(settled, &mut outcome);
+        drop(state);
         // Freed blocks come first. Once a flush ends, tokens may go, and with them the knowledge that the blocks were ours.
         self.came_back(&freed);
         self.outcome(outcome);
@@ -388,11 +411,14 @@ impl DiskShared {
                 return Err(DiskError::Shutdown);
             }
             // The data was lost while this call waited. This is the one report of the loss.
-            let mut state = self.state.lock();
             for t in targets {
-                state.losses.report(t);
+                self.state.lock().losses.report(t);
             }
             lost = true;
+            // The node may have kept other targets.
+            if self.flush_quietly(targets).await == Err(DiskError::Shutdown) {
+                return Err(DiskError::Shutdown);
+            }
         }
         if running.is_some() {
             // The disks may have refused some of the data.
@@ -422,39 +448,6 @@ impl DiskShared {
         if targets.iter().any(|t| state.losses.has(t)) { Err(DiskError::Lost) } else { Ok(()) }
     }
 
-    /// Drops everything, because all tokens are gone. Returns the objects that have lost data. Call this under the lock
-    /// of the tokens.
-    pub(super) fn reset(&self, generation: u64) -> Vec<ObjectId> {
-        let mut state = self.state.lock();
-        state.generation = generation;
-        let (lost, _) = state.wb.reset();
-        state.vetting = Vetting::default();
-        state.cache.clear();
-        state.gate.young = Young::default();
-        state.allocator.reset();
-        let waiting = std::mem::take(&mut state.flushes).into_values();
-        state.broken.extend(waiting);
-        state.leases.clear();
-        let objects: BTreeSet<ObjectId> = lost.iter().map(|(_, o)| *o).collect();
-        state.losses.add(lost);
-        state.untold += 1;
-        let objects = Vec::from_iter(objects);
-        self.upcalls.get().inspect(|upcalls| upcalls.undone(&objects));
-        self.tell_unsaved(&state, &objects, false);
-        objects
-    }
-
-    pub(super) fn tell_reset(&self, lost: &[ObjectId]) {
-        if !lost.is_empty() {
-            tracing::error!(fs = %self.fs, objects = lost.len(), "this node was cut off; its unwritten data is lost");
-        }
-        self.room.notify_waiters();
-        if let Some(upcalls) = self.upcalls.get() {
-            upcalls.reset();
-        }
-        self.tell_lost(lost);
-    }
-
     /// Reports a loss to the file system (`State::untold`), and then wakes the callers that wait for a flush. In that
     /// order no program gets the same error twice.
     fn tell_lost(&self, objects: &[ObjectId]) {
@@ -479,16 +472,6 @@ impl DiskShared {
         drop(state);
         self.room.notify_waiters();
     }
-
-    fn release(self: &Arc<Self>, generation: u64, tokens: &[Want]) {
-        self.node.step(|t, now, step| {
-            t.with(now, step, |h, out| {
-                for (object, mode) in tokens {
-                    h.done(generation, *object, *mode, out);
-                }
-            });
-        });
-    }
 }
 
 /// Waits for a flush. Returns false if it broke.
@@ -497,19 +480,23 @@ pub(super) async fn flushed(done: oneshot::Receiver<()>) -> bool {
 }
 
 /// Most operations need so few tokens that their list needs no allocation.
-type Wants = smallvec::SmallVec<[Want; 3]>;
+pub(super) type Wants = smallvec::SmallVec<[Want; 3]>;
 
 /// Tokens in use by one operation. Dropping the set ends that use.
-struct Held {
-    disk: Arc<DiskShared>,
-    generation: u64,
-    held: Wants,
+pub(super) struct Held {
+    pub(super) node: Arc<Node>,
+    pub(super) generation: u64,
+    pub(super) held: Wants,
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
         if !self.held.is_empty() {
-            self.disk.release(self.generation, &self.held);
+            self.node.step(|t, now, step| {
+                t.with(now, step, |h, out| {
+                    self.held.iter().for_each(|(object, mode)| h.done(self.generation, *object, *mode, out))
+                });
+            });
         }
     }
 }
@@ -560,14 +547,15 @@ impl PulsarDisk {
         }
     }
 
-    /// How long this node has been unable to make any write durable. Either there is no majority, or the remaining
-    /// writes are for unreachable mirrors.
+    /// How long this node has been unable to make any write durable. There is no majority, the node's return has not
+    /// ended, or the remaining writes are for unreachable mirrors.
     pub fn is_stuck_for(&self) -> Duration {
         let cluster = &self.shared.node.cluster;
         let now = cluster.now();
+        let absent = self.shared.node.look_state(|s| Some(now.since(s.absence.as_ref()?.since).max(LEASE_POLL)));
         let state = self.shared.state.lock();
         let waits = state.allocator.has_away() && !state.wb.is_empty();
-        let alone = now.since(cluster.lease_until());
+        let alone = now.since(cluster.lease_until()).max(absent.unwrap_or_default());
         if waits { alone.max(now.since(state.moved)) } else { alone }
     }
 
@@ -589,11 +577,28 @@ impl PulsarDisk {
     }
 
     fn try_tokens(&self, wants: &[Want]) -> Option<TokenSet> {
-        if !self.trusts_memory() {
+        if !self.trusts_memory() || self.gives_way(wants) {
             return None;
         }
-        let generation = self.shared.node.look(|t| t.holder.try_acquire(wants).then(|| t.holder.generation()))?;
-        Some(TokenSet::new(Held { disk: self.shared.clone(), generation, held: Wants::from_slice(wants) }))
+        let generation = self.shared.node.look_state(|s| {
+            (s.absence.is_none() && s.tokens.holder.try_acquire(wants)).then(|| self.begin_use(&mut s.tokens, wants))
+        })?;
+        Some(TokenSet::new(Held { node: self.shared.node.clone(), generation, held: Wants::from_slice(wants) }))
+    }
+
+    /// Notes the uses of an operation that has got its tokens. Returns the generation of the tokens.
+    fn begin_use(&self, tokens: &mut Tokens, wants: &[Want]) -> u64 {
+        for (object, _) in wants.iter().filter(|(object, _)| tokens.holder.begins_use(*object, self.purpose == Purpose::LookUp)) {
+            self.shared.node.uses.lock().note(*object);
+        }
+        tokens.holder.generation()
+    }
+
+    /// Whether this handle must leave these objects alone, for the sake of an absent node.
+    fn gives_way(&self, wants: &[Want]) -> bool {
+        self.purpose == Purpose::Upkeep
+            && wants.iter().any(|(object, _)| matches!(object, ObjectId::Inode(_)))
+            && self.shared.node.courtesy(Courtesy::is_due)
     }
 }
 
@@ -610,13 +615,17 @@ impl Disk for PulsarDisk {
             }
             let node = &self.shared.node;
             'again: loop {
-                let generation = node.wait_serving().await?;
+                let generation = node.wait_returned().await?;
+                if self.gives_way(&wants) {
+                    tokio::time::sleep(AGE_TICK).await;
+                    continue;
+                }
                 let shared: Vec<Want> = wants.iter().copied().filter(|want| want.1 == Mode::Shared).collect();
                 if shared.len() > 1 {
                     // The requests are sent together, although this operation takes the tokens one after the other.
                     self.ask_ahead(&shared);
                 }
-                let mut tokens = Held { disk: self.shared.clone(), generation, held: Wants::new() };
+                let mut tokens = Held { node: self.shared.node.clone(), generation, held: Wants::new() };
                 for (object, mode) in &wants {
                     if node.wait_token(*object, *mode, generation).await.is_none() {
                         drop(tokens);
@@ -624,7 +633,9 @@ impl Disk for PulsarDisk {
                     }
                     tokens.held.push((*object, *mode));
                 }
-                if node.serving() {
+                // The death of the last holder may have ended the wait.
+                if node.serving() && !self.gives_way(&wants) {
+                    node.look(|t| self.begin_use(t, &wants));
                     return Ok(TokenSet::new(tokens));
                 }
             }
@@ -667,7 +678,7 @@ impl Disk for PulsarDisk {
         });
         self.shared.outcome(outcome);
         let held = if adopted { Wants::from_slice(&[(object, Mode::Exclusive)]) } else { Wants::new() };
-        TokenSet::new(Held { disk: self.shared.clone(), generation, held })
+        TokenSet::new(Held { node: self.shared.node.clone(), generation, held })
     }
 
     fn read(&self, object: ObjectId, block: BlockNo) -> BoxFuture<'_, Result<Block, DiskError>> {
@@ -736,6 +747,10 @@ impl Disk for PulsarDisk {
 
     fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
         Box::pin(self.shared.flush_quietly(targets))
+    }
+
+    fn flush_under_tokens<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        Box::pin(self.shared.flush_under_tokens(targets))
     }
 
     fn saved_until(&self, object: ObjectId) -> CommitMark {

@@ -28,7 +28,7 @@ pub(super) fn disk_error(error: MirrorError) -> DiskError {
     match error {
         MirrorError::Corrupt { block } => DiskError::Corrupt(block),
         MirrorError::NoSuchBlock { block } => DiskError::NoSuchBlock(block),
-        MirrorError::Fenced => DiskError::Lost,
+        MirrorError::Fenced { .. } => DiskError::Lost,
         MirrorError::Shutdown => DiskError::Shutdown,
     }
 }

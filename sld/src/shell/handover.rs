@@ -76,8 +76,13 @@ impl DiskShared {
         let revoking = Box::pin(async move {
             let _running = running;
             if let Some(done) = flush {
-                if !flushed(done).await {
+                let is_durable = flushed(done).await;
+                if disk.state.lock().generation != token.generation {
                     return;
+                }
+                if !is_durable {
+                    // The node's return has dropped some of the blocks.
+                    return disk.revoke(vec![token]);
                 }
                 disk.state.lock().handovers.cost = disk.node.cluster.now().since(began);
             }
@@ -97,6 +102,10 @@ impl DiskShared {
     }
 
     fn flush_for_other(&self, state: &mut State, object: ObjectId, now: Instant) -> Option<oneshot::Receiver<()>> {
+        // Parked versions do not belong to a token before the return has taken it for good.
+        if state.parked.is_some() {
+            return None;
+        }
         let flush = self.begin_flush(state, &[FlushTarget::Object(object)])?;
         let last = state.handovers.times.peek_mru();
         if last.is_some_and(|(other, at)| *other != object && now.since(*at) < NEIGHBOURLY) {

@@ -113,18 +113,27 @@ impl DiskShared {
         let (me, steals) = (self.node.cluster.local(), asking == Asking::Rudely);
         let offers: BTreeMap<RegionId, u32> = offers(spaces).collect();
         let mine: BTreeSet<RegionId> = offers.keys().copied().filter(|id| self.node.is_master(me, object(*id))).collect();
-        let mut candidates = {
+        let (mut candidates, leased) = {
             let mut state = self.state.lock();
             state.lease_for = use_;
-            state.allocator.candidates(spaces, near, |id| mine.contains(&id))
+            (state.allocator.candidates(spaces, near, |id| mine.contains(&id)), state.allocator.regions())
         };
         candidates.retain(|id| search.has_hope(*id, offers[id]));
+        // The node acts as if those that have just been declared dead still had their regions.
+        self.node.courtesy(|courtesy| match steals {
+            true => candidates.sort_by_key(|id| courtesy.is_likely_taken(object(*id))),
+            false => candidates.retain(|id| leased.contains(id) || !courtesy.may_be_taken(me, object(*id))),
+        });
         let most = if steals { usize::MAX } else { ASK_MAX };
         let mut found = if candidates.len() <= most { Found::Nothing } else { Found::Unsure };
         for id in candidates.into_iter().take(most).filter(|id| !self.is_released(id.0)) {
             let ((answer, answered), (grace, is_done)) = (oneshot::channel(), oneshot::channel());
             let before = {
                 let mut state = self.state.lock();
+                // The return takes its regions after its tokens, or it could deadlock with an operation of another node.
+                if state.parked.is_some() {
+                    return Err(self.node.broken());
+                }
                 // An earlier caller has asked another node for this region, and no longer waits for it.
                 if state.leases.contains_key(&id) || asking == Asking::Ahead && state.allocator.is_leased(id) {
                     continue;
@@ -152,6 +161,20 @@ impl DiskShared {
         let loading = offers.keys().find(|id| state.allocator.is_loading(**id)).map(|id| Cause::Mirror(id.0));
         let asked = || offers.keys().find(|id| state.leases.contains_key(id)).map(|id| Cause::Token(object(*id)));
         Ok(loading.or_else(asked).map_or(found, Found::Late).into())
+    }
+
+    /// Takes a region for the node's return, whoever has it. Returns whether the node has it.
+    pub(super) async fn steal(self: &Arc<Self>, region: ObjectId) -> bool {
+        let ObjectId::Region(mirror, n) = region else { return false };
+        let (id, (answer, answered)) = ((MirrorId(mirror), n), oneshot::channel());
+        {
+            let mut state = self.state.lock();
+            state.lease_for = state.parked.as_ref().and_then(|uses| uses.get(&id).copied()).unwrap_or(Use::Data);
+            state.leases.insert(id, Applicant { answer, is_done: None });
+        }
+        self.node.step(|t, now, step| t.with(now, step, |h, out| h.lease(region, true, out)));
+        let _ = answered.await;
+        self.node.look(|t| t.holder.held(region).is_some())
     }
 
     /// Starts a lease that was granted. Call this under the `tokens` lock.

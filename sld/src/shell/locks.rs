@@ -6,15 +6,19 @@
 //! - If the future of a wait is dropped, the wait is cancelled, and the range is unlocked. That includes the owner's
 //!   earlier locks on the range. So only futures of owners that no longer exist may be dropped.
 
+use crate::absence::History;
 use crate::api::{DiskError, ObjectId};
+use crate::locks::client::MasterOf;
 use crate::locks::master::Early;
 use crate::locks::{
-    Deferred, Grants, HeldLock, LockAnswer, LockClient, LockKind, LockMaster, LockMessage, LockOutput, LockOwner, LockRange,
-    LockRequest, LockSpace, LockTarget, Wait,
+    Deferred, HeldLock, LockAnswer, LockClient, LockKind, LockMaster, LockMessage, LockOutput, LockOwner, LockRange, LockRequest,
+    LockSpace, LockTarget, Wait,
 };
 use crate::tokens::message::Membership;
 use cluster::config::Level;
-use cluster::{BoxFuture, Channel, Cluster, Epoch, Instant, Layer, Message, NodeId, Peer, Receiver, Transport, VecMap, View};
+use cluster::{
+    BoxFuture, Channel, Cluster, Epoch, Incarnation, Instant, Layer, Message, NodeId, Peer, Receiver, Transport, VecMap,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +31,13 @@ use tokio::task::JoinHandle;
 /// Maximum number of requests that may wait until this node has adopted their epoch, or until all members have re-asserted.
 const EARLY_MAX: usize = 262_144;
 
-/// Called with the objects on which this node has lost its locks, because it was cut off. Returns whether it wants further calls.
+/// The maximum number of targets and kinds whose last grant a node remembers.
+const GRANTS_MAX: usize = 16_384;
+
+/// A kind of lock on a target, without its owner and its range.
+pub type Grant = (LockTarget, LockKind);
+
+/// Called with the objects on which this node has lost its locks after an absence. Returns whether it wants further calls.
 pub type LostLocks = Box<dyn Fn(&[ObjectId]) -> bool + Send + Sync>;
 
 /// The locks that a daemon leaves to its successor.
@@ -77,6 +87,30 @@ pub struct LockUse {
     pub age: Duration,
 }
 
+/// `LockClient::ask` for a process, or `LockClient::ask_master` for the node's return.
+type Route = fn(&mut LockClient, LockTarget, u64, LockRange, LockRequest, MasterOf<'_>, &mut Vec<LockOutput>) -> u64;
+
+/// The locks of a node that has returned.
+pub(super) struct ParkedLocks {
+    /// The last epoch in which the node has held them.
+    pub(super) epoch: Epoch,
+    /// The incarnation that may take them again.
+    pub(super) incarnation: Incarnation,
+    /// All that the node had at its departure.
+    pub(super) departed: Vec<Grant>,
+    /// Those that processes still hold.
+    pub(super) claims: Vec<Claim>,
+}
+
+/// The objects of those among `held` that conflict with another node's grants. Without a list of these, that is all.
+pub(super) fn broken(held: impl Iterator<Item = Grant>, granted: Option<Vec<Grant>>) -> BTreeSet<ObjectId> {
+    let granted = granted.map(BTreeSet::from_iter);
+    let has = |target, kind| granted.as_ref().is_none_or(|granted| granted.contains(&(target, kind)));
+    let is_broken =
+        |&(target, kind): &Grant| has(target, LockKind::Write) || kind == LockKind::Write && has(target, LockKind::Read);
+    held.filter(is_broken).map(|(target, _)| target.object).collect()
+}
+
 /// A request without an answer.
 struct Waiter {
     answer: oneshot::Sender<LockAnswer>,
@@ -97,10 +131,16 @@ struct State {
     /// The epoch that the cores are in.
     epoch: Epoch,
     deferred: Deferred,
-    grants: Grants,
+    grants: History<Grant>,
     waiters: BTreeMap<u64, Waiter>,
     /// When each owner got the first of its locks on a target.
     held_since: BTreeMap<(LockTarget, u64), Instant>,
+}
+
+impl State {
+    fn epoch_of_locks(&self) -> Epoch {
+        self.client.departure().map_or(self.epoch, |(epoch, _)| epoch)
+    }
 }
 
 struct Node {
@@ -139,7 +179,7 @@ impl Locks {
                 membership: Membership::default(),
                 epoch: Epoch::default(),
                 deferred: Deferred::new(EARLY_MAX),
-                grants: Grants::default(),
+                grants: History::new(GRANTS_MAX),
                 waiters: BTreeMap::new(),
                 held_since: BTreeMap::new(),
             }),
@@ -177,7 +217,9 @@ impl Locks {
         wait: Wait,
         interrupted: BoxFuture<'a, ()>,
     ) -> BoxFuture<'a, Result<LockAnswer, DiskError>> {
-        Box::pin(async move { self.ask(target, owner, range, LockRequest::Lock { kind, pid, wait }, interrupted).await })
+        Box::pin(async move {
+            self.ask(LockClient::ask, target, owner, range, LockRequest::Lock { kind, pid, wait }, interrupted).await
+        })
     }
 
     /// Releases the locks of `owner` within the range. Sends no message if the owner has no lock on the object.
@@ -185,7 +227,7 @@ impl Locks {
     /// # Errors
     /// `Shutdown` when the service stops.
     pub fn unlock(&self, target: LockTarget, owner: u64, range: LockRange) -> BoxFuture<'_, Result<(), DiskError>> {
-        Box::pin(async move { self.ask(target, owner, range, LockRequest::Unlock, pending()).await.map(|_| ()) })
+        Box::pin(async move { self.ask(LockClient::ask, target, owner, range, LockRequest::Unlock, pending()).await.map(|_| ()) })
     }
 
     /// Returns the lock that would keep this one from being taken, if there is one.
@@ -199,20 +241,59 @@ impl Locks {
         range: LockRange,
         kind: LockKind,
     ) -> BoxFuture<'_, Result<LockAnswer, DiskError>> {
-        Box::pin(async move { self.ask(target, owner, range, LockRequest::Query { kind }, pending()).await })
+        Box::pin(async move { self.ask(LockClient::ask, target, owner, range, LockRequest::Query { kind }, pending()).await })
     }
 
-    /// Drops this node's locks, because its tokens are gone. The callbacks for lost locks have run when this returns,
-    /// even if the lock service has not begun the new epoch yet.
-    pub fn lose(&self) {
+    /// From now on the service parks its locks when the node is declared dead. The caller must end each parking with `unpark`.
+    pub(super) fn enable_parking(&self) {
+        self.node.state.lock().client.enable_parking();
+    }
+
+    /// The parked locks, if the node has departed. The callbacks for the locks that are never parked have run when this returns.
+    pub(super) fn parked(&self) -> Option<ParkedLocks> {
+        self.node.adopt();
+        let client = &self.node.state.lock().client;
+        let (epoch, departed) = client.departure()?;
+        let claim = |(target, HeldLock { owner, range, kind, pid }): (_, HeldLock<LockOwner>)| Claim {
+            target,
+            owner: owner.id,
+            range,
+            kind,
+            pid,
+        };
+        let claims = client.bequeath().into_iter().map(claim).collect();
+        Some(ParkedLocks { epoch, incarnation: client.incarnation(), departed: departed.iter().copied().collect(), claims })
+    }
+
+    /// Takes a parked lock again, without waiting. Returns whether that has worked.
+    pub(super) async fn retake(&self, claim: Claim) -> bool {
+        self.take(LockClient::ask_master, claim).await
+    }
+
+    async fn take(&self, route: Route, Claim { target, owner, range, kind, pid }: Claim) -> bool {
+        self.ask(route, target, owner, range, LockRequest::Lock { kind, pid, wait: Wait::No }, pending()).await
+            == Ok(LockAnswer::Done)
+    }
+
+    /// Gives up the parked locks on some objects. The callbacks have run when this returns.
+    pub(super) fn lose_parked(&self, is_lost: &dyn Fn(ObjectId) -> bool) {
         let _losing = self.node.losing.lock();
-        self.node.step(|s, out| s.client.lose(out));
+        self.node.step(|s, out| s.client.lose_parked(is_lost, out));
+    }
+
+    /// Lets the processes continue with the locks that an incarnation has taken again.
+    pub(super) fn unpark(&self, incarnation: Incarnation) {
+        self.node.step(|s, out| {
+            self.node.check_loans(s);
+            let State { client, membership, .. } = s;
+            client.unpark(incarnation, &|o| master_of(membership, o), out);
+        });
     }
 
     /// This node's locks, for its next daemon.
     pub fn bequeath(&self) -> Bequest {
         let state = self.node.state.lock();
-        Bequest { epoch: state.epoch, locks: state.client.bequeath() }
+        Bequest { epoch: state.epoch_of_locks(), locks: state.client.bequeath() }
     }
 
     /// Whether the locks of the previous daemon have passed to this one, and are not lost since.
@@ -222,7 +303,7 @@ impl Locks {
 
     /// The epoch in which this node holds its locks.
     pub fn epoch(&self) -> Epoch {
-        self.node.state.lock().epoch
+        self.node.state.lock().epoch_of_locks()
     }
 
     /// The locks that `owner` holds on an object.
@@ -237,7 +318,7 @@ impl Locks {
     }
 
     /// The locks that this node has got after an epoch. `None` if it does not remember all of them.
-    pub fn grants_after(&self, epoch: Epoch) -> Option<Vec<(LockTarget, LockKind)>> {
+    pub fn grants_after(&self, epoch: Epoch) -> Option<Vec<Grant>> {
         self.node.state.lock().grants.after(epoch)
     }
 
@@ -246,24 +327,20 @@ impl Locks {
     pub fn reclaim<'a>(
         &'a self,
         claims: Vec<Claim>,
-        others: BoxFuture<'a, Option<Vec<(LockTarget, LockKind)>>>,
+        others: BoxFuture<'a, Option<Vec<Grant>>>,
     ) -> BoxFuture<'a, BTreeSet<ObjectId>> {
         Box::pin(async move {
             let mut lost = BTreeSet::new();
             if claims.is_empty() {
                 return lost;
             }
-            for &Claim { target, owner, range, kind, pid } in &claims {
-                if self.lock(target, owner, range, kind, pid, Wait::No, Box::pin(pending())).await != Ok(LockAnswer::Done) {
-                    lost.insert(target.object);
+            for claim in &claims {
+                if !self.take(LockClient::ask, *claim).await {
+                    lost.insert(claim.target.object);
                 }
             }
             // The question follows the locks, so that no grant can fall between the two.
-            let granted: Option<BTreeSet<_>> = others.await.map(BTreeSet::from_iter);
-            let has = |target, kind| granted.as_ref().is_none_or(|granted| granted.contains(&(target, kind)));
-            let is_broken =
-                |c: &&Claim| has(c.target, LockKind::Write) || c.kind == LockKind::Write && has(c.target, LockKind::Read);
-            lost.extend(claims.iter().filter(is_broken).map(|claim| claim.target.object));
+            lost.extend(broken(claims.iter().map(|claim| (claim.target, claim.kind)), others.await));
             for claim in claims.iter().filter(|claim| lost.contains(&claim.target.object)) {
                 let _ = self.unlock(claim.target, claim.owner, LockRange::ALL).await;
             }
@@ -305,6 +382,7 @@ impl Locks {
 
     async fn ask(
         &self,
+        route: Route,
         target: LockTarget,
         owner: u64,
         range: LockRange,
@@ -315,11 +393,11 @@ impl Locks {
         let ticket = self.node.step(|s, out| {
             self.node.check_loans(s);
             let State { client, membership, waiters, .. } = s;
-            let ticket = client.ask(target, owner, range, request, &|o| master_of(membership, o), out);
+            let ticket = route(client, target, owner, range, request, &|o| master_of(membership, o), out);
             waiters.insert(ticket, Waiter { answer: tx, target, owner, range, request, since: self.node.cluster.now() });
             ticket
         });
-        let mut asking = Asking { node: &self.node, ticket, target, owner, range, request, answered: false };
+        let mut asking = Asking { node: &self.node, route, ticket, target, owner, range, request, answered: false };
         let mut rx = rx;
         let answer = tokio::select! {
             biased;
@@ -347,6 +425,7 @@ impl Drop for Locks {
 /// A request whose caller waits for the answer.
 struct Asking<'a> {
     node: &'a Arc<Node>,
+    route: Route,
     ticket: u64,
     target: LockTarget,
     owner: u64,
@@ -371,7 +450,7 @@ impl Drop for Asking<'_> {
             // The lock may have been granted, or may be granted before the cancellation arrives. No process would know of that
             // lock.
             if matches!(self.request, LockRequest::Lock { .. }) {
-                client.ask(self.target, self.owner, self.range, LockRequest::Unlock, &place, out);
+                (self.route)(client, self.target, self.owner, self.range, LockRequest::Unlock, &place, out);
             }
         });
     }
@@ -396,8 +475,7 @@ impl Node {
                     LockOutput::Answered(ticket, answer) => {
                         if let Some(w) = state.waiters.remove(&ticket) {
                             if let (LockRequest::Lock { kind, .. }, LockAnswer::Done) = (w.request, &answer) {
-                                let epoch = state.epoch;
-                                state.grants.add(w.target, kind, epoch);
+                                state.grants.note((w.target, kind));
                             }
                             if state.client.holds(w.target, w.owner).is_some() {
                                 state.held_since.entry((w.target, w.owner)).or_insert_with(|| self.cluster.now());
@@ -409,7 +487,7 @@ impl Node {
                     }
                     LockOutput::Lost(objects) => {
                         state.has_inherited = false;
-                        state.held_since.clear();
+                        state.held_since.retain(|(target, _), _| objects.binary_search(&target.object).is_err());
                         lost.extend(objects);
                     }
                 }
@@ -417,7 +495,7 @@ impl Node {
             r
         };
         if !lost.is_empty() {
-            tracing::warn!(objects = lost.len(), "this node was cut off from the cluster; it has lost its file locks");
+            tracing::warn!(objects = lost.len(), "this node was cut off from the cluster, and has lost locks");
             self.lost.lock().retain(|tell| tell(&lost));
         }
         r
@@ -449,17 +527,15 @@ impl Node {
         }
     }
 
-    fn adopt(&self, view: &View) {
-        if view.recovered < Layer::Sld && view.member {
-            return;
-        }
+    /// Follows the newest view.
+    fn adopt(&self) {
         let losing = self.losing.lock();
+        let view = self.cluster.view().borrow().clone();
         self.step(|s, out| {
-            if !view.member {
-                s.client.lose(out);
-                return;
+            if !view.member || view.config.life_of(view.me).1 != s.client.incarnation() {
+                s.client.depart(out);
             }
-            if s.epoch == view.epoch() {
+            if !view.member || view.recovered < Layer::Sld || s.epoch == view.epoch() {
                 return;
             }
             let membership = Membership::of(&view.config);
@@ -497,8 +573,8 @@ impl Node {
 async fn follow(node: Arc<Node>) {
     let mut view = node.cluster.view();
     loop {
-        let v = view.borrow_and_update().clone();
-        node.adopt(&v);
+        drop(view.borrow_and_update());
+        node.adopt();
         if view.changed().await.is_err() {
             return;
         }

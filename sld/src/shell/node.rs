@@ -6,13 +6,17 @@
 use super::disk::{DiskShared, PulsarDisk};
 use super::handover::Revoked;
 use super::meters;
+use super::parking::Kept;
+use crate::absence::{Courtesy, History, Used, UsedAfter};
 use crate::api::{DiskError, Mode, ObjectId, Purpose};
 use crate::blocks::allocator::Question;
 use crate::calls::{Calls, Cause, waiting_for};
 use crate::tokens::holder::{Event, Holder, Out, WaiterId};
 use crate::tokens::message::{Envelope, fs_of};
 use crate::tokens::{Step, Tokens};
-use cluster::{BoxFuture, Channel, Cluster, FsId, Layer, Message, NodeId, Peer, Receiver, Transport, VecMap, watch};
+use cluster::{
+    BoxFuture, Channel, Cluster, Config, FsId, Layer, Message, NodeId, Peer, Receiver, Transport, VecMap, View, watch,
+};
 use mirror::Mirrors;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -27,7 +31,7 @@ use tokio::task::JoinSet;
 /// Interval at which acknowledgements and late messages are sent.
 const TICK: Duration = Duration::from_millis(50);
 /// Pause before a lease that has expired is checked again.
-const LEASE_POLL: Duration = Duration::from_millis(10);
+pub(super) const LEASE_POLL: Duration = Duration::from_millis(10);
 /// A node keeps a token that several nodes keep asking for at least this long. After that, the turn ends if the token was idle for
 /// as long.
 const TURN_STEP: Duration = Duration::from_millis(3);
@@ -35,6 +39,8 @@ const TURN_STEP: Duration = Duration::from_millis(3);
 /// waits again for each of its operations. So a turn that only alternates with readers lasts as long as one flush.
 const TURN_FLUSHES: u32 = 8;
 const TURN_MAX: Duration = Duration::from_millis(100);
+/// The maximum number of objects whose last use a node remembers.
+const USES_MAX: usize = 262_144;
 /// Maximum time that a shutdown takes to release the tokens.
 const GOODBYE: Duration = Duration::from_secs(5);
 
@@ -71,6 +77,37 @@ impl Default for Options {
 pub(super) struct TokenState {
     pub(super) tokens: Tokens,
     waiters: BTreeMap<WaiterId, oneshot::Sender<()>>,
+    /// The newest configuration in which this node has held its tokens.
+    config: Option<Arc<Config>>,
+    /// Whether a task sorts the changes out when the node returns. Otherwise a departure drops them.
+    pub(super) has_return: bool,
+    /// Set from the node's departure until the end of its return. No operation gets a token meanwhile.
+    pub(super) absence: Option<Absence>,
+    courtesy: Courtesy,
+}
+
+/// The beginning of this node's absence. A second departure before the end of the return does not change it.
+#[derive(Clone)]
+pub(super) struct Absence {
+    /// The last configuration in which the node has held its tokens.
+    pub(super) config: Arc<Config>,
+    /// When the node has learnt of its death.
+    pub(super) since: cluster::Instant,
+}
+
+impl TokenState {
+    fn view(&mut self, now: cluster::Instant, view: &View, step: &mut Step) {
+        if let Some(before) = &self.config {
+            self.courtesy.follow(now, before, view, &|node| self.tokens.regions_of(node));
+        }
+        self.tokens.view(now, view, step);
+        if let Some(config) = self.config.take_if(|_| step.reset).filter(|_| self.has_return) {
+            self.absence.get_or_insert(Absence { config, since: now });
+        }
+        if view.member {
+            self.config = Some(view.config.clone());
+        }
+    }
 }
 
 /// State that all parts of this node share.
@@ -83,6 +120,8 @@ pub(super) struct Node {
     handle: Handle,
     tokens: Mutex<TokenState>,
     disks: Mutex<VecMap<FsId, Arc<DiskShared>>>,
+    /// The objects that operations have used, and the regions in which they have allocated. No other lock is taken under this one.
+    pub(super) uses: Mutex<History<ObjectId>>,
     tasks: Mutex<Option<JoinSet<()>>>,
     stopped: watch::Sender<bool>,
 }
@@ -111,12 +150,12 @@ impl Node {
     fn step_state<R>(self: &Arc<Self>, f: impl FnOnce(&mut TokenState, cluster::Instant, &mut Step) -> R) -> R {
         let now = self.cluster.now();
         let mut actions: Vec<(Arc<DiskShared>, Action)> = Vec::new();
-        let mut lost = Vec::new();
-        let (r, finished) = {
+        let mut parked = Vec::new();
+        let (r, finished, has_return) = {
             let mut state = self.tokens.lock();
             let mut step = Step::default();
             let r = f(&mut state, now, &mut step);
-            self.settle(&mut state, now, &mut step, &mut actions, &mut lost);
+            self.settle(&mut state, now, &mut step, &mut actions, &mut parked);
             // Envelopes are sent under the lock, because their order matters. Sending never blocks.
             for (to, mut envelope) in step.envelopes {
                 envelope.clock = self.mirrors.clock();
@@ -125,10 +164,13 @@ impl Node {
                     Err(error) => tracing::error!(%error, "cannot encode a token message"),
                 }
             }
-            (r, step.finished)
+            (r, step.finished, state.has_return)
         };
-        for (disk, objects) in lost {
-            disk.tell_reset(&objects);
+        for (disk, generation) in parked {
+            disk.tell_reset();
+            if !has_return {
+                disk.unpark(generation, &Kept::default());
+            }
         }
         for (disk, action) in actions {
             match action {
@@ -150,13 +192,14 @@ impl Node {
         now: cluster::Instant,
         step: &mut Step,
         actions: &mut Vec<(Arc<DiskShared>, Action)>,
-        lost: &mut Vec<(Arc<DiskShared>, Vec<ObjectId>)>,
+        parked: &mut Vec<(Arc<DiskShared>, u64)>,
     ) {
         if step.reset {
             state.waiters.clear();
             let generation = state.tokens.holder.generation();
             for disk in self.disks.lock().values() {
-                lost.push((disk.clone(), disk.reset(generation)));
+                disk.park(generation);
+                parked.push((disk.clone(), generation));
             }
         }
         while !step.events.is_empty() {
@@ -251,6 +294,22 @@ impl Node {
         f(&mut self.tokens.lock().tokens)
     }
 
+    /// Like `look`, with what the node knows of absences.
+    pub(super) fn look_state<R>(&self, f: impl FnOnce(&mut TokenState) -> R) -> R {
+        f(&mut self.tokens.lock())
+    }
+
+    /// Gives access to the other nodes that may return with unwritten changes. Never call this under a disk's lock.
+    pub(super) fn courtesy<R>(&self, f: impl FnOnce(&Courtesy) -> R) -> R {
+        let now = self.cluster.now();
+        f(self.tokens.lock().courtesy.tidy(now, &|life| self.cluster.has_exited(life)))
+    }
+
+    /// All open disks.
+    pub(super) fn disks(&self) -> Vec<Arc<DiskShared>> {
+        self.disks.lock().values().cloned().collect()
+    }
+
     /// Whether a node is an object's token master. Never call this under a disk's lock.
     pub(super) fn is_master(&self, node: NodeId, object: ObjectId) -> bool {
         self.tokens.lock().tokens.master_of(object) == Some(node)
@@ -321,11 +380,21 @@ impl Node {
 
     /// Waits until tokens that are granted from now on may be used. Returns their generation.
     pub(super) async fn wait_serving(&self) -> Result<u64, DiskError> {
+        self.wait_for(|_| true).await
+    }
+
+    /// Like `wait_serving`, and waits for the end of the node's return too. That return waits for the users of the old tokens, so
+    /// these must not call this.
+    pub(super) async fn wait_returned(&self) -> Result<u64, DiskError> {
+        self.wait_for(|state| state.absence.is_none()).await
+    }
+
+    async fn wait_for(&self, is_due: fn(&TokenState) -> bool) -> Result<u64, DiskError> {
         loop {
             if self.is_stopped() {
                 return Err(DiskError::Shutdown);
             }
-            let serving = || self.look(|t| t.serving().then(|| t.holder.generation()));
+            let serving = || self.look_state(|s| (s.tokens.serving() && is_due(s)).then(|| s.tokens.holder.generation()));
             if self.cluster.lease_valid()
                 && let Some(generation) = serving()
             {
@@ -354,9 +423,13 @@ impl Node {
         loop {
             if changed {
                 let v = view.borrow_and_update().clone();
-                let disks: Vec<_> = self.disks.lock().values().cloned().collect();
-                disks.iter().for_each(|disk| disk.look_around(&v.config));
-                self.step(|t, now, step| t.view(now, &v, step));
+                self.disks().iter().for_each(|disk| disk.look_around(&v.config));
+                self.step_state(|s, now, step| {
+                    if v.member {
+                        self.uses.lock().begin_epoch(v.epoch());
+                    }
+                    s.view(now, &v, step);
+                });
             }
             tokio::select! {
                 biased;
@@ -401,7 +474,7 @@ impl Receiver for Inbox {
 /// One node's part in the shared logical disk: token master, receiver of messages, and the disks of its file systems.
 /// Dropping it stops everything.
 pub struct Sld {
-    node: Arc<Node>,
+    pub(super) node: Arc<Node>,
 }
 
 impl Sld {
@@ -409,7 +482,15 @@ impl Sld {
     #[must_use]
     pub fn start(cluster: Arc<dyn Cluster>, mirrors: Arc<dyn Mirrors>, options: Options) -> Arc<Sld> {
         let node = Arc::new(Node {
-            tokens: Mutex::new(TokenState { tokens: Tokens::new(cluster.local(), options.tokens), waiters: BTreeMap::new() }),
+            tokens: Mutex::new(TokenState {
+                tokens: Tokens::new(cluster.local(), options.tokens),
+                waiters: BTreeMap::new(),
+                config: None,
+                has_return: false,
+                absence: None,
+                courtesy: Courtesy::default(),
+            }),
+            uses: Mutex::new(History::new(USES_MAX)),
             transport: cluster.transport(),
             cluster,
             mirrors,
@@ -451,9 +532,8 @@ impl Sld {
     /// `Lost` if dirty data was lost before.
     pub fn shutdown(&self) -> BoxFuture<'_, Result<(), DiskError>> {
         Box::pin(async move {
-            let disks: Vec<Arc<DiskShared>> = self.node.disks.lock().values().cloned().collect();
             let mut result = Ok(());
-            for disk in disks {
+            for disk in self.node.disks() {
                 result = result.and(disk.flush(&[crate::api::FlushTarget::All]).await);
             }
             let give_up = async {
@@ -481,6 +561,18 @@ impl Sld {
     /// How often a node (the first) had to wait until another one gave up a token that this node manages.
     pub fn waits(&self) -> Vec<(NodeId, NodeId, u64)> {
         self.node.look(|t| t.waits().iter().map(|((waits, held), times)| (*waits, *held, *times)).collect())
+    }
+
+    /// A node that was declared dead a moment ago, with the time for which it may still return with unwritten changes. A snapshot
+    /// would cost it these.
+    pub fn awaited(&self) -> Option<(NodeId, Duration)> {
+        self.node.courtesy(Courtesy::awaited).map(|(node, until)| (node, until.since(self.node.cluster.now())))
+    }
+
+    /// Answers the question of a node that returns. `None` if this node does not remember all that it has used since.
+    pub fn used_after(&self, question: &UsedAfter) -> Option<Used> {
+        let objects = self.node.uses.lock().among(question.objects.iter(), question.epoch)?;
+        Some(Used { objects, completions: self.node.mirrors.completions(question.node) })
     }
 
     /// The calls that wait on this node.

@@ -18,7 +18,7 @@ impl DiskShared {
         if !pays || !self.node.serving() {
             return None;
         }
-        let extent = state.allocator.alloc_beside(use_, inode, near, count);
+        let extent = self.used(state.allocator.alloc_beside(use_, inode, near, count));
         if extent.is_none() && state.allocator.is_missed_often() {
             drop(state);
             let (disk, wanted) = (self.clone(), Wanted::Region { use_, mirror: inode.mirror });

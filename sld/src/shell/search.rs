@@ -6,6 +6,7 @@ use super::view::is_within_reach;
 use crate::api::{DiskError, Extent, FlushTarget, InWindow, Use};
 use crate::blocks::search::{Found, Goal, Next, Search, Situation};
 use crate::calls::waiting_for;
+use crate::tokens::message::region_of;
 use cluster::config::Applied;
 use cluster::{BlockNo, Config, Layer, MirrorId, ProposeError, View};
 use std::pin::pin;
@@ -33,7 +34,7 @@ impl DiskShared {
         }
         let (extent, short) = {
             let mut state = self.state.lock();
-            let extent = state.allocator.alloc(use_, near, count)?;
+            let extent = self.used(state.allocator.alloc(use_, near, count))?;
             (extent, state.allocator.short(near.map(|n| n.mirror)))
         };
         if let Some((use_, mirror)) = short
@@ -91,16 +92,21 @@ impl DiskShared {
         }
     }
 
+    /// Notes an allocation as a use of its region. Call this under the disk's lock, so that the region cannot leave first.
+    pub(super) fn used(&self, extent: Option<Extent>) -> Option<Extent> {
+        extent.inspect(|extent| self.node.uses.lock().note(region_of(extent.start)))
+    }
+
     /// Allocates in the regions that this node has.
     pub(super) fn take(self: &Arc<Self>, wanted: Wanted, search: &Search) -> Option<Extent> {
         match wanted {
             _ if !self.node.serving() => None,
             Wanted::Blocks { use_, count, .. } if search.is_in_suspects() => {
                 let suspects = self.config().suspects(self.fs);
-                self.state.lock().allocator.alloc_despite(&suspects, use_, count)
+                self.used(self.state.lock().allocator.alloc_despite(&suspects, use_, count))
             }
             Wanted::Blocks { use_, near, count } => self.try_alloc(use_, near, count),
-            Wanted::Window { place, count } => self.state.lock().allocator.alloc_in_window(place, count),
+            Wanted::Window { place, count } => self.used(self.state.lock().allocator.alloc_in_window(place, count)),
             Wanted::Region { .. } => None,
         }
     }
@@ -174,7 +180,7 @@ impl DiskShared {
     async fn flush_freed(&self) -> Result<(), DiskError> {
         let blocks = self.state.lock().wb.freed_blocks();
         let targets: Vec<FlushTarget> = blocks.into_iter().map(FlushTarget::Block).collect();
-        match self.flush_quietly(&targets).await {
+        match self.flush_under_tokens(&targets).await {
             Err(DiskError::Shutdown) => Err(DiskError::Shutdown),
             _ => Ok(()),
         }

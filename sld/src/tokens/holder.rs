@@ -162,6 +162,8 @@ struct Entry {
     /// A prefetch that waits for `consent`.
     ahead: Option<Mode>,
     is_prefetched: bool,
+    /// Whether an operation has used the object since the last grant. A look-up is no use.
+    has_use: bool,
 }
 
 impl Entry {
@@ -308,6 +310,15 @@ impl Holder {
         self.objects.get_mut(&object).filter(|e| e.writer).map(|e| e.has_changed |= is_change).is_some()
     }
 
+    /// Records that an operation has got a token. Returns whether that is the first use of the object since its grant.
+    ///
+    /// A look-up counts if the node has the object open, because the kernel then answers reads by the attributes.
+    pub fn begins_use(&mut self, object: ObjectId, is_look_up: bool) -> bool {
+        let Some(e) = self.objects.get_mut(&object).filter(|e| !e.has_use) else { return false };
+        e.has_use = !is_look_up || self.opens.contains(&object);
+        e.has_use
+    }
+
     /// Whether `stamp` was called since another node could last read the object.
     pub fn is_stamped(&self, object: ObjectId) -> bool {
         self.objects.get(&object).is_some_and(|e| e.is_stamped)
@@ -451,7 +462,8 @@ impl Holder {
         if !known {
             (e.held, e.seq, e.open_elsewhere, e.untold) = (Some(Mode::Exclusive), 0, false, leased);
         }
-        e.writer = true;
+        // The allocation has counted as a use of the region.
+        (e.writer, e.has_use) = (true, true);
         if !known && !leased {
             self.send(object, Msg::Adopted { object }, out);
         }
@@ -531,7 +543,7 @@ impl Holder {
                 }
                 e.is_upgraded = e.held.is_some();
                 (e.held, e.seq, e.asked, e.open_elsewhere) = (Some(mode), seq, None, open_elsewhere);
-                (e.untold, e.is_wanted) = (false, false);
+                (e.untold, e.is_wanted, e.has_use) = (false, false, false);
                 e.revoke = None; // it was for an older grant, and the master has decided otherwise
                 e.owed = !e.queue.is_empty();
                 e.has_turn = mode == Mode::Exclusive && std::mem::take(&mut e.is_contended);

@@ -471,6 +471,12 @@ impl Master {
         self.objects.get(&object).into_iter().flat_map(|entry| &entry.holders.0).map(|(node, _)| *node).collect()
     }
 
+    /// The regions that a node has leased from this master.
+    pub fn regions_of(&self, node: NodeId) -> Vec<ObjectId> {
+        let regions = self.objects.range(ObjectId::Region(0, 0)..=ObjectId::Region(u32::MAX, u32::MAX));
+        regions.filter(|(_, entry)| entry.holders.get(node).is_some()).map(|(region, _)| *region).collect()
+    }
+
     /// Number of objects that the master knows.
     pub fn len(&self) -> usize {
         self.objects.len()

@@ -290,6 +290,16 @@ impl Tokens {
         self.master.holders(object)
     }
 
+    /// See [`Master::regions_of`](master::Master::regions_of).
+    pub fn regions_of(&self, node: NodeId) -> Vec<crate::api::ObjectId> {
+        self.master.regions_of(node)
+    }
+
+    /// The incarnation in which this node holds its tokens.
+    pub fn incarnation(&self) -> Incarnation {
+        self.incarnation
+    }
+
     /// The master of an object.
     pub fn master_of(&self, object: crate::api::ObjectId) -> Option<NodeId> {
         self.membership.master(object).map(|m| m.0)

@@ -1,5 +1,6 @@
 //! Tests of whole nodes of this layer. They are one program, because each further one would take a minute to build.
 
+mod absences;
 mod costs;
 mod disk;
 mod locks;

@@ -478,8 +478,12 @@ async fn freed_inodes_keep_tokens_while_dirty() {
         disk.commit(one(write(file, data, 2, vec![]))).unwrap();
         disk.flush(&[if is_written { FlushTarget::All } else { FlushTarget::Block(data) }]).await.unwrap();
         let free = |block, after| Write { content: Content::Free, ..write(file, block, 0, after) };
-        disk.commit(Operation { revision: 0, writes: vec![free(own, vec![]), free(data, vec![After::Write(sld::WriteId(0))])] })
-            .unwrap();
+        disk.commit(Operation {
+            revision: 0,
+            is_of_service: false,
+            writes: vec![free(own, vec![]), free(data, vec![After::Write(sld::WriteId(0))])],
+        })
+        .unwrap();
         drop(tokens);
         disk.flush(&[FlushTarget::Block(own)]).await.unwrap();
         let _tokens = world.disk(2).acquire(&[(file, Mode::Shared)]).await.unwrap();
@@ -511,7 +515,7 @@ async fn freed_inodes_follow_their_entries() {
     soon(disk.flush(&[FlushTarget::All])).await.unwrap();
     let _tokens = disk.acquire(&[(inode(dir), Mode::Exclusive), (inode(file), Mode::Exclusive)]).await.unwrap();
     let free = Write { content: Content::Free, ..write(inode(file), file, 0, vec![After::Write(sld::WriteId(0))]) };
-    disk.commit(Operation { revision: 0, writes: vec![write(inode(dir), dir, 3, vec![]), free] }).unwrap();
+    disk.commit(Operation { revision: 0, is_of_service: false, writes: vec![write(inode(dir), dir, 3, vec![]), free] }).unwrap();
     soon(disk.flush(&[FlushTarget::Object(inode(dir))])).await.unwrap();
     assert!(!store.allocated().contains(&file));
     disk.check_invariants();

@@ -150,6 +150,12 @@ impl Cluster for Wrapped {
     fn view(&self) -> watch::Receiver<Arc<View>> {
         self.view.clone()
     }
+    fn has_exited(&self, life: cluster::config::Life) -> bool {
+        self.inner.has_exited(life)
+    }
+    fn own_since(&self) -> cluster::Incarnation {
+        self.inner.own_since()
+    }
     fn lease_until(&self) -> Instant {
         if self.bug == Planted::EndlessLease { Instant(u64::MAX) } else { self.inner.lease_until() }
     }
@@ -181,8 +187,13 @@ impl Cluster for Wrapped {
 struct EarlyAck(Arc<dyn Mirrors>);
 
 impl Mirrors for EarlyAck {
-    fn submit(&self, mirror: MirrorId, group: WriteGroup) -> BoxFuture<'static, Result<Version, MirrorError>> {
-        let inner = self.0.submit(mirror, group);
+    fn submit_as(
+        &self,
+        writer: Option<cluster::Incarnation>,
+        mirror: MirrorId,
+        group: WriteGroup,
+    ) -> BoxFuture<'static, Result<Version, MirrorError>> {
+        let inner = self.0.submit_as(writer, mirror, group);
         let clock = self.0.clock();
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(100)).await;

@@ -132,7 +132,8 @@ impl WriteBack {
         while let Some(first) = self.tickets.keys().copied().find(|t| self.mirror_of(*t) == Some(mirror))
             && self.acked_early.remove(&first)
         {
-            self.settle(first, settled);
+            self.counters.remove(&first);
+            self.tickets.remove(&first).into_iter().flatten().for_each(|id| self.settle_version(id, settled));
         }
     }
 
@@ -147,32 +148,29 @@ impl WriteBack {
         self.versions.get(first).map(|v| v.block.mirror)
     }
 
-    fn settle(&mut self, ticket: Ticket, settled: &mut Settled) {
-        for id in self.tickets.remove(&ticket).unwrap_or_default() {
-            let Some(mut v) = self.remove(id, settled) else { continue };
-            self.drop_refused(id, &mut v, settled);
-            settled.durable.extend(v.extent().blocks());
-            let current = v.extent().blocks().filter(|block| !self.has(*block));
-            match &v.content {
-                Content::Data(data) => {
-                    let part = |n: u32, len: u32| data.slice(n as usize * BLOCK_SIZE..(n + len) as usize * BLOCK_SIZE);
-                    if v.len > 1 && !self.touches(v.extent()) {
-                        settled.clean.push((v.block, v.object, v.tag, part(0, v.len)));
-                    } else {
-                        let places = current.map(|block| (block, block.index - v.block.index));
-                        settled.clean.extend(places.map(|(block, n)| (block, v.object, v.tag.nth(n), part(n, 1))));
-                    }
+    pub(super) fn settle_version(&mut self, id: VersionId, settled: &mut Settled) {
+        let Some(mut v) = self.remove(id, settled) else { return };
+        self.drop_refused(id, &mut v, settled);
+        settled.durable.extend(v.extent().blocks());
+        let current = v.extent().blocks().filter(|block| !self.has(*block));
+        match &v.content {
+            Content::Data(data) => {
+                let part = |n: u32, len: u32| data.slice(n as usize * BLOCK_SIZE..(n + len) as usize * BLOCK_SIZE);
+                if v.len > 1 && !self.touches(v.extent()) {
+                    settled.clean.push((v.block, v.object, v.tag, part(0, v.len)));
+                } else {
+                    let places = current.map(|block| (block, block.index - v.block.index));
+                    settled.clean.extend(places.map(|(block, n)| (block, v.object, v.tag.nth(n), part(n, 1))));
                 }
-                // Such blocks are rarely read, so they must not displace others from the cache.
-                Content::Zeros => {}
-                Content::Free => {
-                    let is_dirty = self.objects.get(&v.object).is_some_and(|o| !o.all.is_empty());
-                    let (own, others): (Vec<_>, _) =
-                        current.partition(|block| is_dirty && v.object == ObjectId::Inode(block.pack()));
-                    settled.freed.extend(others.into_iter().map(|block| (block, v.object)));
-                    if let Some(block) = own.first() {
-                        self.objects.entry(v.object).or_default().freed = Some(*block);
-                    }
+            }
+            // Such blocks are rarely read, so they must not displace others from the cache.
+            Content::Zeros => {}
+            Content::Free => {
+                let is_dirty = self.objects.get(&v.object).is_some_and(|o| !o.all.is_empty());
+                let (own, others): (Vec<_>, _) = current.partition(|block| is_dirty && v.object == ObjectId::Inode(block.pack()));
+                settled.freed.extend(others.into_iter().map(|block| (block, v.object)));
+                if let Some(block) = own.first() {
+                    self.objects.entry(v.object).or_default().freed = Some(*block);
                 }
             }
         }

@@ -29,6 +29,7 @@ impl WriteBack {
             for d in &v.deps {
                 let w = self.versions.get(d).expect("an edge to a version that is gone");
                 assert!(w.dependents.contains(id));
+                assert_eq!(self.ties.set_of(v.object), self.ties.set_of(w.object), "{id:?} after {d:?} of another set");
                 let strict = u64::from(w.block.mirror != v.block.mirror);
                 assert!(v.level >= w.level + strict || w.ticket.is_some() && strict == 0, "{id:?} {v:?} after {d:?} {w:?}");
                 assert!(!v.wanted || w.wanted, "{id:?} wanted, {d:?} not");
@@ -40,6 +41,7 @@ impl WriteBack {
                 for (m, set) in self.objects.get(o).map(|o| &o.data).into_iter().flatten() {
                     for d in set.range(..=*upto) {
                         let w = &self.versions[d];
+                        assert_eq!(self.ties.set_of(v.object), self.ties.set_of(*o), "{id:?} after data of another set");
                         assert!(v.level >= w.level + u64::from(*m != v.block.mirror), "{id:?} {v:?} after data {d:?} {w:?}");
                         assert!(!v.wanted || w.wanted);
                         assert!(v.ticket.is_none() || w.ticket.is_some_and(|t| Some(t) <= v.ticket));
@@ -52,6 +54,7 @@ impl WriteBack {
             assert_eq!(o.essentials, self.essentials(*object).count(), "essential versions of {object:?}");
             assert_eq!(o.bytes, o.all.iter().map(|id| self.versions[id].bytes()).sum::<usize>(), "bytes of {object:?}");
         }
+        assert!(self.ties.len() <= self.objects.len(), "clean objects have ties");
         assert_eq!(batches, self.batches, "sizes of batches");
         for ((m, l), n) in &batches {
             assert!(*n <= WriteGroup::BLOCKS_MAX, "batch {m} {l} of {n} blocks");

@@ -9,8 +9,10 @@
 
 use bytes::Bytes;
 use cluster::testing::Rng;
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId, NodeId, VecMap};
-use mirror::{BlockRead, MirrorError, Mirrors, Ownership, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Incarnation, MirrorId, NodeId, VecMap};
+use mirror::{
+    BlockRead, Completion, MirrorError, Mirrors, Ownership, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup,
+};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,9 +29,13 @@ struct Stored {
 struct Store {
     blocks: BTreeMap<BlockNo, Stored>,
     sizes: VecMap<MirrorId, u32>,
-    queues: BTreeMap<(NodeId, u64, MirrorId), VecDeque<(u64, WriteGroup)>>,
+    queues: BTreeMap<(NodeId, u64, MirrorId), VecDeque<(u64, u64, WriteGroup)>>,
     clocks: VecMap<NodeId, u64>,
     lives: VecMap<NodeId, u64>,
+    /// What each node claims to have seen of the others' writes.
+    completions: VecMap<NodeId, Vec<Completion>>,
+    /// A node's groups below this number belong to an incarnation that has ended.
+    deaths: VecMap<NodeId, u64>,
     next: u64,
     rng: Rng,
     delay_us: u64,
@@ -57,6 +63,8 @@ impl FakeStore {
             queues: BTreeMap::new(),
             clocks: VecMap::new(),
             lives: VecMap::new(),
+            completions: VecMap::new(),
+            deaths: VecMap::new(),
             next: 0,
             rng: Rng::new(seed),
             delay_us,
@@ -82,6 +90,8 @@ impl FakeStore {
     pub(crate) fn kill(&self, node: NodeId) {
         let mut s = self.0.lock();
         s.lives.remove(&node);
+        let death = s.next + 1;
+        s.deaths.insert(node, death);
         let keys: Vec<_> = s.queues.keys().filter(|k| k.0 == node).copied().collect();
         for key in keys {
             let len = s.queues.get(&key).map_or(0, VecDeque::len) as u64;
@@ -91,6 +101,20 @@ impl FakeStore {
             }
             s.queues.remove(&key);
         }
+    }
+
+    /// Like `kill`, but all that the node has submitted becomes durable.
+    pub(crate) fn kill_after_writes(&self, node: NodeId) {
+        let mut s = self.0.lock();
+        while let Some(key) = s.queues.iter().find(|(key, groups)| key.0 == node && !groups.is_empty()).map(|(key, _)| *key) {
+            s.apply_first(key);
+        }
+        drop(s);
+        self.kill(node);
+    }
+
+    pub(crate) fn show_completion(&self, witness: NodeId, completion: Completion) {
+        self.0.lock().completions.entry(witness).or_default().push(completion);
     }
 
     /// Lets the node write again, as if the cluster had readmitted it.
@@ -141,10 +165,7 @@ impl FakeStore {
 
 impl Store {
     fn apply_first(&mut self, key: (NodeId, u64, MirrorId)) {
-        let Some((_, group)) = self.queues.get_mut(&key).and_then(VecDeque::pop_front) else { return };
-        let clock = self.clocks.entry(key.0).or_default();
-        *clock += 1;
-        let version = *clock;
+        let Some((_, version, group)) = self.queues.get_mut(&key).and_then(VecDeque::pop_front) else { return };
         let singles = |w: mirror::BlockWrite| {
             let blocks = sld::Extent { start: w.block, len: w.len }.blocks().zip(0..);
             blocks.map(move |(block, n)| mirror::BlockWrite { block, len: 1, tag: w.tag.nth(n), data: w.data.clone() })
@@ -189,25 +210,34 @@ impl FakeMirrors {
 
     fn alive(&self) -> Result<(), MirrorError> {
         let alive = self.store.0.lock().lives.get(&self.node) == Some(&self.life);
-        if alive { Ok(()) } else { Err(MirrorError::Fenced) }
+        if alive { Ok(()) } else { Err(MirrorError::Fenced { counter: 0 }) }
     }
 }
 
 impl Mirrors for FakeMirrors {
-    fn submit(&self, mirror: MirrorId, group: WriteGroup) -> BoxFuture<'static, Result<Version, MirrorError>> {
+    fn submit_as(
+        &self,
+        _: Option<Incarnation>,
+        mirror: MirrorId,
+        group: WriteGroup,
+    ) -> BoxFuture<'static, Result<Version, MirrorError>> {
         assert!(!group.writes.is_empty() && group.writes.len() <= WriteGroup::BLOCKS_MAX);
         assert!(group.writes.iter().all(|w| w.block.mirror == mirror));
         let mut once: Vec<BlockNo> = group.writes.iter().map(|w| w.block).collect();
         once.sort();
         once.dedup();
         assert_eq!(once.len(), group.writes.len(), "a block twice in a group");
+        if let Err(fenced) = self.alive() {
+            return Box::pin(std::future::ready(Err(fenced)));
+        }
         let key = (self.node, self.life, mirror);
+        let counter = self.witness(self.clock() + 1);
         let number = {
             let mut s = self.store.0.lock();
             s.next += 1;
             s.groups += 1;
             let n = s.next;
-            s.queues.entry(key).or_default().push_back((n, group));
+            s.queues.entry(key).or_default().push_back((n, counter, group));
             n
         };
         let (delay, back) = (self.delay(), self.delay());
@@ -217,18 +247,18 @@ impl Mirrors for FakeMirrors {
             tokio::time::sleep(delay).await;
             let version = {
                 let mut s = store.0.lock();
-                if s.lives.get(&node) != Some(&life) {
-                    return Err(MirrorError::Fenced);
+                if s.lives.get(&node) != Some(&life) || s.deaths.get(&node).is_some_and(|death| number < *death) {
+                    return Err(MirrorError::Fenced { counter });
                 }
                 if s.refuse {
                     let block = BlockNo::new(mirror, 0);
-                    s.queues.entry(key).or_default().retain(|(n, _)| *n != number);
+                    s.queues.entry(key).or_default().retain(|(n, ..)| *n != number);
                     return Err(MirrorError::NoSuchBlock { block });
                 }
-                while s.queues.get(&key).and_then(VecDeque::front).is_some_and(|(n, _)| *n <= number) {
+                while s.queues.get(&key).and_then(VecDeque::front).is_some_and(|(n, ..)| *n <= number) {
                     s.apply_first(key);
                 }
-                Version(s.clocks.get(&node).copied().unwrap_or(0).into())
+                Version(counter.into())
             };
             tokio::time::sleep(back).await;
             Ok(version)
@@ -328,6 +358,10 @@ impl Mirrors for FakeMirrors {
             s.offers += space.offers.len();
             Ok(space)
         })
+    }
+
+    fn completions(&self, _: NodeId) -> Vec<Completion> {
+        self.store.0.lock().completions.get(&self.node).cloned().unwrap_or_default()
     }
 
     fn witness(&self, seen: u64) -> u64 {

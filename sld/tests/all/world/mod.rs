@@ -160,7 +160,7 @@ pub(crate) fn write(object: ObjectId, block: BlockNo, fill: u64, after: Vec<Afte
 }
 
 pub(crate) fn one(w: Write) -> Operation {
-    Operation { revision: 0, writes: vec![w] }
+    Operation { revision: 0, is_of_service: false, writes: vec![w] }
 }
 
 /// Creates an object on a node, with a number in its block.

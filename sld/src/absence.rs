@@ -1,0 +1,36 @@
+//! What a node does for another one that is absent, so that this one can keep its changes and locks when it returns. Pure.
+//!
+//! It remembers what it has used (`history`), and for a minute it stays out of the absent node's way (`courtesy`).
+//!
+//! Excludes: the absent node's own part (`shell::parking` and `shell::returning`).
+
+mod courtesy;
+mod history;
+
+pub use courtesy::Courtesy;
+pub use history::History;
+
+use crate::api::ObjectId;
+use cluster::{Epoch, NodeId};
+use mirror::Completion;
+use serde::{Deserialize, Serialize};
+
+/// The question of a node that returns.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsedAfter {
+    /// The node that asks.
+    pub node: NodeId,
+    /// The last epoch in which it was a member.
+    pub epoch: Epoch,
+    /// The objects and regions of its unwritten changes.
+    pub objects: Vec<ObjectId>,
+}
+
+/// One node's answer to [`UsedAfter`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Used {
+    /// Those of the objects that it has used after the epoch.
+    pub objects: Vec<ObjectId>,
+    /// The writes of the asking node that its disks have seen.
+    pub completions: Vec<Completion>,
+}

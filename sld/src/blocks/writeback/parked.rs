@@ -1,0 +1,127 @@
+//! Sorts the write-behind out after an absence of the node: drops some sets of objects, and submits the others again.
+//!
+//! Invariant: a version that has survived the node's death is not written again. Its block would go back in time, or its free
+//! would hit a block that another node has allocated since.
+//!
+//! Excludes: which sets may stay (`shell::returning`).
+
+use super::ties::SetId;
+use super::{FlushId, Settled, Submission, Ticket, Version, VersionId, WriteBack};
+use crate::api::{Content, Extent, ObjectId, WriteClass};
+use crate::tokens::message::{region_of, region_of_object};
+use cluster::BlockNo;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Dirty objects that stay or go together.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TiedSet {
+    /// The objects with versions.
+    pub objects: BTreeSet<ObjectId>,
+    /// The regions of their new blocks. These look free to the other nodes.
+    pub allocates_in: BTreeSet<ObjectId>,
+    /// The regions of the inodes that they free. Another node may have given such a number to a new file.
+    pub frees_in: BTreeSet<ObjectId>,
+    /// See [`crate::Operation::is_of_service`].
+    pub is_of_service: bool,
+}
+
+impl TiedSet {
+    /// All that no other node may have used.
+    pub fn needs(&self) -> impl Iterator<Item = ObjectId> {
+        self.objects.iter().chain(&self.allocates_in).chain(&self.frees_in).copied()
+    }
+}
+
+/// The effects of dropped versions.
+#[derive(Debug, Default)]
+pub struct Dropped {
+    /// The blocks that programs will miss, each with its object.
+    pub lost: Vec<(BlockNo, ObjectId)>,
+    /// All blocks that the versions would have written or freed.
+    pub blocks: Vec<Extent>,
+    /// The flushes that have waited for a lost block.
+    pub broken: BTreeSet<FlushId>,
+    /// The flushes that have nothing left to wait for. Some of them are broken.
+    pub flushed: Vec<FlushId>,
+}
+
+impl WriteBack {
+    /// Records the counter with which a group has left this node.
+    pub fn sent(&mut self, ticket: Ticket, counter: u64) {
+        if counter > 0 && self.tickets.contains_key(&ticket) {
+            self.counters.insert(ticket, counter);
+        }
+    }
+
+    /// All sets. `is_new` says whether this node has allocated some blocks, and they are not durable yet.
+    pub fn sets(&self, is_new: &dyn Fn(Extent) -> bool) -> Vec<TiedSet> {
+        let mut sets: BTreeMap<SetId, TiedSet> = BTreeMap::new();
+        for v in self.versions.values() {
+            let (set, own) = (sets.entry(self.ties.set_of(v.object)).or_default(), self.objects.get(&v.object));
+            set.objects.insert(v.object);
+            set.allocates_in.extend(is_new(v.extent()).then(|| region_of(v.block)));
+            let frees_inode = v.content == Content::Free && v.object == ObjectId::Inode(v.block.pack());
+            if frees_inode || own.is_some_and(|own| own.freed.is_some()) {
+                set.frees_in.extend(region_of_object(v.object));
+            }
+            set.is_of_service |= own.is_some_and(|own| own.is_of_service);
+        }
+        sets.into_values().collect()
+    }
+
+    /// The blocks of these objects that the disks may or may not have got.
+    pub fn in_doubt(&self, objects: &BTreeSet<ObjectId>) -> Vec<Extent> {
+        let sent = self.counters.keys().filter_map(|ticket| self.tickets.get(ticket)).flatten();
+        sent.filter_map(|id| self.versions.get(id)).filter(|v| objects.contains(&v.object)).map(|v| v.extent()).collect()
+    }
+
+    /// Drops the versions of all objects but these, which must be whole sets. The caller must then call `resume`.
+    pub fn keep_only(&mut self, kept: &BTreeSet<ObjectId>) -> Dropped {
+        let (mut dropped, mut lost, mut ids) = (Dropped::default(), BTreeMap::new(), Vec::new());
+        for (id, v) in self.versions.iter().filter(|(_, v)| !kept.contains(&v.object)) {
+            if self.is_unsaved(v.object) {
+                lost.insert(v.block, v.object);
+                dropped.broken.extend(&v.flushes);
+            }
+            dropped.blocks.push(v.extent());
+            ids.push(*id);
+        }
+        let mut settled = Settled::default();
+        for id in ids {
+            self.remove(id, &mut settled);
+        }
+        dropped.blocks.extend(settled.freed.into_iter().map(|(start, _)| Extent { start, len: 1 }));
+        Dropped { lost: lost.into_iter().collect(), flushed: settled.flushed, ..dropped }
+    }
+
+    /// Settles the versions that the disks have got, and returns the rest of each group under a new ticket. The caller must submit
+    /// these before any others. `counter_of` has the counters on the disks for all blocks `in_doubt`.
+    pub fn resume(&mut self, counter_of: &dyn Fn(BlockNo) -> u64) -> (Settled, Vec<Submission>) {
+        let (mut settled, mut again, counters) = (Settled::default(), Vec::new(), std::mem::take(&mut self.counters));
+        self.acked_early.clear();
+        for (ticket, ids) in std::mem::take(&mut self.tickets) {
+            let (mut rest, mut fresh_blocks) = (Vec::new(), 0);
+            for id in ids {
+                let Some(v) = self.versions.get(&id) else { continue };
+                if counters.get(&ticket).is_some_and(|counter| self.has_survived((id, v), *counter, counter_of)) {
+                    self.settle_version(id, &mut settled);
+                } else {
+                    fresh_blocks += if v.class == WriteClass::FreshData { v.weight() } else { 0 };
+                    rest.push(id);
+                }
+            }
+            if !rest.is_empty() {
+                self.submit(rest, fresh_blocks, &mut again);
+            }
+        }
+        // The disks judge the claims again.
+        self.refused.clear();
+        (settled, again)
+    }
+
+    /// A block has a higher counter if a later group has survived too, or if another node has allocated it after this free.
+    fn has_survived(&self, (id, v): (VersionId, &Version), counter: u64, counter_of: &dyn Fn(BlockNo) -> u64) -> bool {
+        let len = self.refused.get(&id).copied().unwrap_or(v.len);
+        len > 0 && Extent { start: v.block, len }.blocks().all(|block| counter_of(block) >= counter)
+    }
+}

@@ -1,0 +1,123 @@
+//! Parks a disk's unwritten changes when the node is declared dead, and keeps or drops them when it has returned.
+//!
+//! Invariants:
+//! - While the changes are parked, the disk submits nothing and settles nothing. Flushes keep waiting.
+//! - The file system hears of no loss before the return has dropped something.
+//!
+//! Excludes: the decision (`returning`).
+
+use super::disk::DiskShared;
+use super::fetch::disk_error;
+use super::node::LEASE_POLL;
+use crate::api::{DiskError, FlushTarget, ObjectId};
+use crate::blocks::vetting::Vetting;
+use crate::blocks::writeback::TiedSet;
+use crate::blocks::young::Young;
+use crate::tokens::message::region_of;
+use cluster::{BlockNo, Incarnation};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The changes that a disk keeps.
+#[derive(Debug, Default)]
+pub(super) struct Kept {
+    /// Whole sets. The node holds their tokens and regions, and no other node has used them.
+    pub(super) objects: BTreeSet<ObjectId>,
+    /// The incarnation that holds the tokens.
+    incarnation: Incarnation,
+    /// The counters on the disks of the blocks that were in flight, in runs.
+    counters: BTreeMap<BlockNo, Vec<u64>>,
+}
+
+impl Kept {
+    fn counter_of(&self, block: BlockNo) -> u64 {
+        let run = self.counters.range(..=block).next_back().filter(|(start, _)| start.mirror == block.mirror);
+        run.and_then(|(start, counters)| counters.get((block.index - start.index) as usize)).copied().unwrap_or(0)
+    }
+}
+
+impl DiskShared {
+    /// Drops all that depends on a token, and parks the changes. Call this under the lock of the tokens.
+    pub(super) fn park(&self, generation: u64) {
+        let state = &mut *self.state.lock();
+        let uses = state.allocator.regions().into_iter().filter_map(|id| Some((id, state.allocator.use_of(id)?)));
+        state.parked.get_or_insert_default().extend(uses);
+        state.generation = generation;
+        state.vetting = Vetting::default();
+        state.again.clear();
+        state.cache.clear();
+        state.gate.young = Young::default();
+        state.allocator.park();
+        state.leases.clear();
+    }
+
+    pub(super) fn tell_reset(&self) {
+        self.room.notify_waiters();
+        self.upcalls.get().inspect(|upcalls| upcalls.reset());
+    }
+
+    pub(super) async fn flush_under_tokens(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
+        let parked = async {
+            loop {
+                let mut changed = std::pin::pin!(self.room.notified());
+                changed.as_mut().enable();
+                if self.state.lock().parked.is_some() {
+                    return;
+                }
+                changed.await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = parked => Err(DiskError::Lost),
+            flushed = self.flush_quietly(targets) => flushed,
+        }
+    }
+
+    /// The parked changes.
+    pub(super) fn sets(&self) -> Vec<TiedSet> {
+        let state = self.state.lock();
+        state.wb.sets(&|blocks| state.allocator.has_pending(blocks))
+    }
+
+    /// Prepares to keep some sets: asks the disks which of their groups have survived. Calls `step` after each request.
+    pub(super) async fn probe(&self, objects: BTreeSet<ObjectId>, step: &(dyn Fn() + Sync)) -> Result<Kept, DiskError> {
+        while self.state.lock().writing > 0 {
+            tokio::time::sleep(LEASE_POLL).await;
+        }
+        let mut spans: BTreeMap<ObjectId, (BlockNo, BlockNo)> = BTreeMap::new();
+        for blocks in self.state.lock().wb.in_doubt(&objects) {
+            let span = spans.entry(region_of(blocks.start)).or_insert((blocks.start, blocks.end()));
+            *span = (span.0.min(blocks.start), span.1.max(blocks.end()));
+        }
+        let mut counters = BTreeMap::new();
+        for (start, end) in spans.into_values() {
+            let tags = self.node.mirrors.tags(start, end.index - start.index).await.map_err(disk_error)?;
+            counters.insert(start, tags.into_iter().map(|(_, version)| version.counter()).collect());
+            step();
+        }
+        Ok(Kept { objects, incarnation: self.node.look(|t| t.incarnation()), counters })
+    }
+
+    /// Drops the other changes, and lets the kept ones go out. Does nothing if the node has departed again.
+    pub(super) fn unpark(self: &Arc<Self>, generation: u64, kept: &Kept) {
+        let mut state = self.state.lock();
+        if state.generation != generation || state.parked.take().is_none() {
+            return;
+        }
+        let dropped = state.wb.keep_only(&kept.objects);
+        dropped.blocks.into_iter().for_each(|blocks| state.allocator.abandon(blocks));
+        let broken = Vec::from_iter(dropped.broken.iter().filter_map(|flush| state.flushes.remove(flush)));
+        state.broken.extend(broken);
+        let (mut settled, again) = state.wb.resume(&|block| kept.counter_of(block));
+        (state.again, state.incarnation) = (again, kept.incarnation);
+        if !dropped.lost.is_empty() {
+            tracing::error!(fs = %self.fs, blocks = dropped.lost.len(), "this node was cut off, and has lost unwritten data");
+        }
+        settled.saved.extend(dropped.lost.iter().map(|(_, object)| *object).collect::<BTreeSet<_>>());
+        settled.lost.extend(dropped.lost);
+        settled.flushed.extend(dropped.flushed);
+        self.settle(state, settled);
+        self.kick.notify_one();
+    }
+}

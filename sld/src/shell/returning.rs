@@ -1,0 +1,341 @@
+//! Decides what a node keeps when it returns after the others have declared it dead. `docs/protocol.md` explains the rule.
+//!
+//! The node keeps an unwritten change unless another node has used its object, or one that is tied to it. It keeps a lock unless
+//! another node has had a conflicting one. Without proof it loses both.
+//!
+//! Invariants:
+//! - The node first takes its locks, tokens and regions again, and then asks. So no use falls between the answer and the write.
+//! - No operation gets a token, and no process a lock, before the file system knows of all losses.
+//!
+//! Excludes: the messages between the nodes (`node`), and the versions (`parking`).
+
+use super::disk::{DiskShared, Held, Wants};
+use super::locks::{Grant, Locks, ParkedLocks, broken};
+use super::node::{Absence, LEASE_POLL, Node, Sld};
+use super::parking::Kept;
+use crate::absence::{Used, UsedAfter};
+use crate::api::{Mode, ObjectId};
+use crate::blocks::writeback::TiedSet;
+use crate::tokens::message::fs_of;
+use cluster::{BoxFuture, Config, Epoch, FsId, Layer, VecMap};
+use mirror::Completion;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The return gives up after this time without progress in a cluster that works. That also ends a deadlock between two returns.
+const IDLE_MAX: Duration = Duration::from_secs(10);
+/// The interval between two looks at the progress.
+const LOOK: Duration = Duration::from_millis(250);
+/// The number of tokens that the return asks for at a time.
+const TOKENS_AHEAD: usize = 1024;
+/// The number of objects in one question.
+const QUESTION_MAX: usize = 65_536;
+
+/// The other nodes, as a node that returns sees them. Each call asks all that have been members after the epoch, for as long as
+/// that takes. It returns `None` if one of them cannot tell.
+pub trait Witnesses: Send + Sync + 'static {
+    /// The locks that they have got after an epoch.
+    fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Option<Vec<Grant>>>;
+
+    /// Their answers from [`Sld::used_after`].
+    fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>>;
+
+    /// The return has ended.
+    fn returned(&self, report: Return);
+}
+
+/// Why a node has lost changes or locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum Forfeit {
+    /// A real conflict.
+    #[error("another node has used the same files, or their space")]
+    Used,
+    /// The lock may have guarded any change of its file system.
+    #[error("another node has had one of its locks")]
+    Lock,
+    /// See [`crate::Operation::is_of_service`].
+    #[error("a service made the changes, and may run elsewhere by now")]
+    Service,
+    /// The versions have no copies for that snapshot.
+    #[error("a snapshot was taken meanwhile")]
+    Snapshot,
+    /// The versions build on blocks that are gone.
+    #[error("the file system was deleted, or has gone back to older copies")]
+    Reverted,
+    /// A witness is down, has restarted, has forgotten, or has an older version.
+    #[error("another node cannot tell what it has used meanwhile")]
+    NoProof,
+    /// The node would write old versions over its own later work.
+    #[error("its memory is from the past, as after the revert of a virtual machine")]
+    OldMemory,
+    /// See `IDLE_MAX`.
+    #[error("it could not take its files back in time")]
+    Stalled,
+}
+
+/// The result of a return.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Return {
+    /// The number of objects whose unwritten changes the node has kept.
+    pub kept: usize,
+    /// The number of those that have lost them.
+    pub dropped: usize,
+    /// The number of objects whose locks the node has kept.
+    pub kept_locks: usize,
+    /// The number of those that have lost them.
+    pub lost_locks: usize,
+    /// The reasons for all losses.
+    pub why: BTreeSet<Forfeit>,
+}
+
+/// What a return has proved so far. The node loses all else.
+#[derive(Default)]
+struct Proof {
+    /// The objects on which the node has taken its locks again, and no other node has had a conflicting one.
+    locks: BTreeSet<ObjectId>,
+    changes: VecMap<FsId, Kept>,
+    /// The reasons for all that is not proved, each with an object that it concerns. `None` stands for all.
+    why: Vec<(Forfeit, Option<ObjectId>)>,
+    tokens: Vec<Held>,
+}
+
+/// One attempt at a return. Another departure ends it.
+struct Returning<'a> {
+    node: &'a Arc<Node>,
+    locks: &'a Locks,
+    witnesses: &'a dyn Witnesses,
+    generation: u64,
+    absence: Option<Absence>,
+    parked_locks: Option<ParkedLocks>,
+    /// The time without progress.
+    idle: Mutex<Duration>,
+}
+
+/// The parked sets of one disk that may still stay.
+type Candidates = Vec<(Arc<DiskShared>, Vec<TiedSet>)>;
+
+impl Sld {
+    /// From now on this node keeps its changes and its locks when it is declared dead, as far as the witnesses allow that.
+    /// Otherwise it drops them at once.
+    pub fn keep_across_absences(&self, locks: Arc<Locks>, witnesses: Box<dyn Witnesses>) {
+        self.node.look_state(|state| state.has_return = true);
+        locks.enable_parking();
+        self.node.spawn(follow(self.node.clone(), locks, witnesses));
+    }
+}
+
+async fn follow(node: Arc<Node>, locks: Arc<Locks>, witnesses: Box<dyn Witnesses>) {
+    let mut views = node.cluster.view();
+    loop {
+        let view = views.borrow_and_update().clone();
+        if view.member && view.recovered >= Layer::Sld {
+            let life = view.config.life_of(view.me);
+            let (generation, absence) = node.look_state(|state| (state.tokens.holder.generation(), state.absence.clone()));
+            // This also ends the node's services, before any call of theirs can continue.
+            let parked_locks = locks.parked();
+            let (node, locks, witnesses) = (&node, &*locks, &*witnesses);
+            let returning = Returning { node, locks, witnesses, generation, absence, parked_locks, idle: Mutex::default() };
+            // The lock service may have missed this view, and wait for the recovery of a later one.
+            let is_due =
+                returning.parked_locks.as_ref().map_or(returning.absence.is_some(), |parked| parked.incarnation == life.1);
+            if is_due {
+                let mut proof = Proof::default();
+                let proved = tokio::select! {
+                    biased;
+                    _ = views.wait_for(|view| !view.member || view.config.life_of(view.me) != life) => None,
+                    proved = returning.prove(&mut proof) => Some(proved),
+                    () = returning.stalls() => Some(Err(Forfeit::Stalled)),
+                };
+                if let Some(proved) = proved {
+                    proof.why.extend(proved.err().map(|why| (why, None)));
+                    returning.conclude(proof);
+                }
+                if views.borrow().config.life_of(view.me) != life {
+                    continue;
+                }
+            }
+        }
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The number of nodes that have left the cluster for good.
+fn removed(config: &Config) -> usize {
+    (config.next.node as usize).saturating_sub(config.nodes.len())
+}
+
+impl Returning<'_> {
+    fn step(&self) {
+        *self.idle.lock() = Duration::ZERO;
+    }
+
+    /// Time counts only while this node can work, so a second outage costs nothing.
+    async fn stalls(&self) {
+        while *self.idle.lock() < IDLE_MAX {
+            tokio::time::sleep(LOOK).await;
+            if self.node.serving() && self.node.cluster.view().borrow().recovered >= Layer::Sld {
+                *self.idle.lock() += LOOK;
+            }
+        }
+    }
+
+    fn config(&self) -> Arc<Config> {
+        self.node.cluster.view().borrow().config.clone()
+    }
+
+    /// Fails if no answer of the present nodes is a proof.
+    fn check_witnesses(&self) -> Result<(), Forfeit> {
+        let Some(Absence { config: before, .. }) = &self.absence else { return Ok(()) };
+        if self.node.cluster.own_since() > before.life_of(self.node.cluster.local()).1 {
+            return Err(Forfeit::OldMemory);
+        }
+        if removed(before) == removed(&self.config()) { Ok(()) } else { Err(Forfeit::NoProof) }
+    }
+
+    async fn prove(&self, proof: &mut Proof) -> Result<(), Forfeit> {
+        let broken_locks = self.prove_locks(proof).await?;
+        let Some(Absence { config: before, .. }) = &self.absence else { return Ok(()) };
+        let candidates = self.candidates(before, &broken_locks, proof);
+        if candidates.is_empty() {
+            return Ok(());
+        }
+        self.take_back(&candidates, proof).await.ok_or(Forfeit::Stalled)?;
+        let used = self.ask(before, &candidates).await?;
+        for (disk, sets) in candidates {
+            let (conflicts, kept): (Vec<_>, Vec<_>) = sets.into_iter().partition(|set| set.needs().any(|o| used.contains(&o)));
+            proof.forfeit(Forfeit::Used, &conflicts);
+            let objects = kept.into_iter().flat_map(|set| set.objects).collect();
+            let kept = disk.probe(objects, &|| self.step()).await.map_err(|_| Forfeit::Stalled)?;
+            proof.changes.insert(disk.fs, kept);
+        }
+        Ok(())
+    }
+
+    /// Takes the parked locks again. Returns the objects of all locks at the departure that another node may have had since.
+    async fn prove_locks(&self, proof: &mut Proof) -> Result<BTreeSet<ObjectId>, Forfeit> {
+        let Some(parked) = self.parked_locks.as_ref().filter(|parked| !parked.departed.is_empty()) else {
+            return Ok(BTreeSet::new());
+        };
+        let mut lost = BTreeSet::new();
+        for claim in &parked.claims {
+            if !self.locks.retake(*claim).await {
+                lost.insert(claim.target.object);
+            }
+            self.step();
+        }
+        let granted = self.witnesses.grants_after(parked.epoch).await;
+        self.check_witnesses()?;
+        self.step();
+        let why = if granted.is_some() { Forfeit::Lock } else { Forfeit::NoProof };
+        lost.extend(broken(parked.departed.iter().copied(), granted));
+        proof.why.extend((!lost.is_empty()).then_some((why, None)));
+        proof.locks = parked.claims.iter().map(|claim| claim.target.object).filter(|object| !lost.contains(object)).collect();
+        Ok(lost)
+    }
+
+    /// The sets that stay unless another node has used them.
+    fn candidates(&self, before: &Config, broken_locks: &BTreeSet<ObjectId>, proof: &mut Proof) -> Candidates {
+        let (config, mut candidates) = (self.config(), Candidates::new());
+        for disk in self.node.disks() {
+            let (of_services, sets): (Vec<_>, Vec<_>) = disk.sets().into_iter().partition(|set| set.is_of_service);
+            proof.forfeit(Forfeit::Service, &of_services);
+            let reverts = config.safeguards.suspect.iter().chain(&config.safeguards.unacknowledged);
+            let mut reverts = reverts.filter(|(_, epoch)| **epoch > before.epoch).filter_map(|(id, _)| config.mirrors.get(id));
+            if !config.filesystems.contains_key(&disk.fs) || reverts.any(|mirror| mirror.fs == disk.fs) {
+                proof.forfeit(Forfeit::Reverted, &sets);
+            } else if config.snapshots_of(disk.fs).made != before.snapshots_of(disk.fs).made {
+                proof.forfeit(Forfeit::Snapshot, &sets);
+            } else if !sets.is_empty() && broken_locks.iter().all(|object| fs_of(&config, *object) != Some(disk.fs)) {
+                candidates.push((disk, sets));
+            }
+        }
+        candidates
+    }
+
+    /// Takes the tokens in their order, as any operation does, and then the regions.
+    async fn take_back(&self, candidates: &Candidates, proof: &mut Proof) -> Option<()> {
+        while self.node.look(|t| t.holder.zombies()) {
+            tokio::time::sleep(LEASE_POLL).await;
+        }
+        let objects: BTreeSet<ObjectId> =
+            candidates.iter().flat_map(|(_, sets)| sets).flat_map(|set| set.objects.clone()).collect();
+        let wants = Vec::from_iter(objects.into_iter().map(|object| (object, Mode::Exclusive)));
+        for some in wants.chunks(TOKENS_AHEAD) {
+            self.node.step(|t, now, step| t.with(now, step, |h, out| h.ask_ahead(some, out)));
+            for &(object, mode) in some {
+                self.node.wait_token(object, mode, self.generation).await?;
+                proof.tokens.push(Held {
+                    node: self.node.clone(),
+                    generation: self.generation,
+                    held: Wants::from_slice(&[(object, mode)]),
+                });
+                self.step();
+            }
+        }
+        for (disk, sets) in candidates {
+            for region in sets.iter().flat_map(|set| set.allocates_in.iter().copied()).collect::<BTreeSet<_>>() {
+                disk.steal(region).await.then(|| self.step())?;
+            }
+        }
+        Some(())
+    }
+
+    /// Returns the objects and regions of the candidates that other nodes have used.
+    async fn ask(&self, before: &Config, candidates: &Candidates) -> Result<BTreeSet<ObjectId>, Forfeit> {
+        let needs: BTreeSet<ObjectId> = candidates.iter().flat_map(|(_, sets)| sets).flat_map(TiedSet::needs).collect();
+        let (node, mut used) = (self.node.cluster.local(), BTreeSet::new());
+        let (own, absent) = (self.node.mirrors.completions(node), before.life_of(node).1..self.config().life_of(node).1);
+        let is_known = |seen: &Completion| {
+            !absent.contains(&seen.writer)
+                || own.iter().any(|own| (own.writer, own.mirror) == (seen.writer, seen.mirror) && own.groups >= seen.groups)
+        };
+        for some in Vec::from_iter(needs).chunks(QUESTION_MAX) {
+            let question = UsedAfter { node, epoch: before.epoch, objects: some.to_vec() };
+            for answer in self.witnesses.used_after(question).await.ok_or(Forfeit::NoProof)? {
+                if !answer.completions.iter().all(is_known) {
+                    return Err(Forfeit::OldMemory);
+                }
+                used.extend(answer.objects);
+            }
+            self.step();
+        }
+        self.check_witnesses().map(|()| used)
+    }
+
+    /// Drops all that is not proved, and lets the programs continue.
+    fn conclude(&self, proof: Proof) {
+        let (nothing, disks, mut report, mut losers) = (Kept::default(), self.node.disks(), Return::default(), BTreeSet::new());
+        let kept_by = |disk: &DiskShared| proof.changes.get(&disk.fs).unwrap_or(&nothing);
+        for disk in disks.iter().filter(|disk| disk.state.lock().parked.is_some()) {
+            let unsaved = disk.state.lock().wb.dirty_objects();
+            let (kept, dropped): (Vec<_>, Vec<_>) =
+                unsaved.into_iter().partition(|object| kept_by(disk).objects.contains(object));
+            report.kept += kept.len();
+            losers.extend(dropped);
+        }
+        // A database must not read old pages back under its lock.
+        let is_lost = |object| !proof.locks.contains(&object) || losers.contains(&object);
+        let claims = self.parked_locks.iter().flat_map(|parked| &parked.claims);
+        let locked: BTreeSet<ObjectId> = claims.map(|claim| claim.target.object).collect();
+        report.lost_locks = locked.iter().filter(|object| is_lost(**object)).count();
+        (report.kept_locks, report.dropped) = (locked.len() - report.lost_locks, losers.len());
+        let is_felt = |object: &Option<ObjectId>| object.map_or(report.dropped + report.lost_locks > 0, |o| losers.contains(&o));
+        let why = proof.why.iter().filter(|(_, object)| is_felt(object)).map(|(why, _)| *why).collect();
+        self.locks.lose_parked(&is_lost);
+        disks.iter().for_each(|disk| disk.unpark(self.generation, kept_by(disk)));
+        self.node.look_state(|state| state.absence.take_if(|_| state.tokens.holder.generation() == self.generation));
+        drop(proof.tokens);
+        self.parked_locks.iter().for_each(|parked| self.locks.unpark(parked.incarnation));
+        self.witnesses.returned(Return { why, ..report });
+    }
+}
+
+impl Proof {
+    fn forfeit(&mut self, why: Forfeit, sets: &[TiedSet]) {
+        self.why.extend(sets.iter().flat_map(|set| &set.objects).map(|object| (why, Some(*object))));
+    }
+}
