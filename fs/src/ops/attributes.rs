@@ -1,5 +1,6 @@
 //! Changing the attributes of inodes.
 
+use super::data::Parts;
 use super::data::Terms;
 use super::time::next_timestamp;
 use super::{Caller, FileSystem, Locks, xattr};
@@ -95,19 +96,20 @@ impl FileSystem {
         permit: Permit<'a>,
     ) -> BoxFuture<'a, Result<Attributes>> {
         Box::pin(async move {
+            let parts = Parts::new(self.disk(), terms);
+            let terms = Terms { allowed: &|| parts.allowed(), ..terms };
             if let Some(size) = set.size {
                 let terms = if set.kill { Terms { kill: true, is_privileged: &|| false, ..terms } } else { terms };
                 self.truncate_with(ino, size, terms).await?;
+                parts.done();
             }
-            // The truncation may be lost, so a retry must not build on it.
             let is_sized = set.size.is_some();
-            let again = if is_sized { &|| false } else { terms.allowed };
             let truncated_program = is_sized && self.inode(ino).await?.flags & HAS_CAPABILITY != 0;
             let set = SetAttributes { size: None, kill: set.kill && set.size.is_none(), ..set };
             if is_sized && set.is_empty() && !truncated_program {
                 return self.attributes(ino).await;
             }
-            self.again_if(again, || self.try_set_attributes(ino, set, truncated_program, terms, permit)).await
+            self.again_if(terms.allowed, || self.try_set_attributes(ino, set, truncated_program, terms, permit)).await
         })
     }
 

@@ -15,6 +15,7 @@
 
 mod beyond;
 mod copy;
+mod parts;
 mod put;
 mod read;
 mod resize;
@@ -27,6 +28,7 @@ use super::time::next_timestamp;
 use crate::store::inode::{FileKind, Inode, MENDED};
 use crate::{FileSystem, FsError, Result};
 use cluster::BLOCK_SIZE;
+pub(super) use parts::Parts;
 
 /// Size of a block, as a file offset.
 const BS: u64 = BLOCK_SIZE as u64;

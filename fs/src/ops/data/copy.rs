@@ -1,6 +1,6 @@
 //! Copies a range from one file to another.
 
-use super::{At, BS, CHUNK, Terms};
+use super::{At, BS, CHUNK, Parts, Terms};
 use crate::{FileSystem, FsError, Ino, Result};
 use cluster::BoxFuture;
 
@@ -33,6 +33,8 @@ impl FileSystem {
             }
             // Do not copy data that is appended to the source meanwhile, perhaps by this very copy.
             let len = len.min(self.attributes(from).await?.size.saturating_sub(from_offset));
+            let parts = Parts::new(self.disk(), terms);
+            let terms = Terms { allowed: &|| parts.allowed(), ..terms };
             let mut copied = 0;
             while copied < len {
                 let at = from_offset.saturating_add(copied);
@@ -44,9 +46,8 @@ impl FileSystem {
                         return Ok(0);
                     }
                     let at = At::Offset(to_offset.saturating_add(copied));
-                    // The parts before this one may be lost, so a retry must not build on them.
-                    let again = if copied == 0 { terms.allowed } else { &|| false };
-                    let written = self.write_parts(to, at, &data.into_payload(), terms, again).await.some()?;
+                    let written = self.write_parts(to, at, &data.into_payload(), terms).await.some()?;
+                    parts.done();
                     Ok::<u64, FsError>(written.1)
                 };
                 match step.await {

@@ -1,6 +1,7 @@
 //! Truncates files, reserves their space, and punches holes.
 
 use super::beyond::is_in_the_way;
+use super::parts::Parts;
 use super::put::{grow, put, zero_within_block};
 use super::{Allocate, BS, CHUNK, FREE_MAX, Fill, RESERVE_CHUNK, Step, Terms, blocks_of, check_file};
 use crate::store::extent::{self, RESIDUE};
@@ -114,15 +115,18 @@ impl FileSystem {
             if !self.again_if(terms.allowed, || self.may_fit(ino, offset, end)).await? {
                 return Err(FsError::NoSpace);
             }
+            let parts = Parts::new(self.disk(), terms);
+            let terms = Terms { allowed: &|| parts.allowed(), ..terms };
             let mut at = offset;
             while at < end {
                 let most = if what == Allocate::Reserve { RESERVE_CHUNK } else { CHUNK };
                 let to = end.min(at + (most - at % BS));
-                // The parts before this one may be lost, so a retry must not build on them.
-                let again = if at == offset { terms.allowed } else { &|| false };
-                match self.again_if(again, || self.try_allocate(ino, fill, at, to, keep_size, terms)).await? {
-                    Step::Done(()) => at = to,
-                    Step::InTheWay(end) => self.again_if(again, || self.hide(ino, end)).await?,
+                match self.again_if(terms.allowed, || self.try_allocate(ino, fill, at, to, keep_size, terms)).await? {
+                    Step::Done(()) => {
+                        parts.done();
+                        at = to;
+                    }
+                    Step::InTheWay(end) => self.again_if(terms.allowed, || self.hide(ino, end)).await?,
                 }
             }
             Ok(())
@@ -163,10 +167,12 @@ impl FileSystem {
     }
 
     async fn punch(&self, ino: Ino, offset: u64, end: u64, terms: Terms<'_>) -> Result<()> {
+        let parts = Parts::new(self.disk(), terms);
+        let terms = Terms { allowed: &|| parts.allowed(), ..terms };
         let mut done = self.again_if(terms.allowed, || self.try_punch(ino, offset, end, true, terms)).await?;
+        parts.done();
         while !done {
-            // The parts before this one may be lost, so a retry must not build on them.
-            done = self.again_if(&|| false, || self.try_punch(ino, offset, end, false, terms)).await?;
+            done = self.again_if(terms.allowed, || self.try_punch(ino, offset, end, false, terms)).await?;
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use super::beyond::in_the_way_of_write;
 use super::put::{Put, put};
-use super::{Allowed, At, BS, CHUNK, Fill, Payload, Step, Terms, Written, blocks_of, check_file};
+use super::{At, BS, CHUNK, Fill, Parts, Payload, Step, Terms, Written, blocks_of, check_file};
 use crate::ops::xattr::drop_capability;
 use crate::store::format::FILE_SIZE_MAX;
 use crate::store::inode::{APPEND_ONLY, IMMUTABLE};
@@ -19,7 +19,7 @@ impl FileSystem {
     /// `NoSpace` and `TooLarge` (a part of the payload may be written), and those of `read`.
     pub fn write(&self, ino: Ino, at: At, payload: Payload, kill: bool) -> BoxFuture<'_, Result<u64>> {
         Box::pin(async move {
-            let written = self.write_parts(ino, at, &payload, Terms { kill, ..Terms::NONE }, &|| true).await;
+            let written = self.write_parts(ino, at, &payload, Terms { kill, ..Terms::NONE }).await;
             written.rest.map_or(Ok(written.offset), Err)
         })
     }
@@ -31,12 +31,13 @@ impl FileSystem {
     /// `Disk(Lost)` if the terms do not allow the write, or no longer. This holds even after a partial write, because the
     /// written part may be lost. Those of `write` if nothing was written.
     pub fn write_with<'a>(&'a self, ino: Ino, at: At, payload: Payload, terms: Terms<'a>) -> BoxFuture<'a, Result<(u64, u64)>> {
-        Box::pin(async move { self.write_parts(ino, at, &payload, terms, terms.allowed).await.some() })
+        Box::pin(async move { self.write_parts(ino, at, &payload, terms).await.some() })
     }
 
-    /// Writes a payload part by part. If the node is cut off before anything is written, `again` decides whether the write
-    /// restarts.
-    pub(super) async fn write_parts(&self, ino: Ino, at: At, payload: &Payload, terms: Terms<'_>, again: Allowed<'_>) -> Written {
+    /// Writes a payload part by part.
+    pub(super) async fn write_parts(&self, ino: Ino, at: At, payload: &Payload, terms: Terms<'_>) -> Written {
+        let parts = Parts::new(self.disk(), terms);
+        let terms = Terms { allowed: &|| parts.allowed(), ..terms };
         let appends = at == At::End;
         let (mut at, mut done, mut began, mut most) = (at, 0, None, CHUNK);
         let mut lack = FsError::NoSpace;
@@ -48,12 +49,7 @@ impl FileSystem {
             };
             let len = (most - head).min(payload.len() - done);
             let fill = Fill::Payload(payload, done);
-            let result = match began {
-                None => self.again_if(again, || self.write_chunk(ino, at, fill, len, terms)).await,
-                // The parts before this one may be lost, so a retry must not build on them.
-                Some(_) => self.again_if(&|| false, || self.write_chunk(ino, at, fill, len, terms)).await,
-            };
-            let offset = match result {
+            let offset = match self.again_if(terms.allowed, || self.write_chunk(ino, at, fill, len, terms)).await {
                 Ok(offset) => offset,
                 Err(error @ (FsError::NoSpace | FsError::OverQuota)) if head + len > BS => {
                     lack = error;
@@ -63,6 +59,7 @@ impl FileSystem {
                 }
                 Err(error) => return Written { offset: began.unwrap_or(0), count: done, rest: Some(error) },
             };
+            parts.done();
             began.get_or_insert(offset);
             done += len;
             if appends && most < CHUNK {
