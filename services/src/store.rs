@@ -83,7 +83,10 @@ impl Store {
         let (_, fs) = Box::pin(node.filesystem(FS_NAME)).await?;
         // Readers would otherwise take the tokens from each other.
         fs.keep_access_times(AccessTimes { policy: AccessPolicy::Never, not_directories: true });
-        Ok(Store(fs))
+        // Nothing of an old owner may reach a file after this node's absence.
+        let fs = fs.for_call(None);
+        fs.call().inspect(|call| call.set_of_service());
+        Ok(Store(Arc::new(fs)))
     }
 
     /// Reads a value. `None` if no write of it has ever finished.

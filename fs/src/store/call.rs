@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use sld::{CommitMark, ObjectId, Operation};
 use smallvec::SmallVec;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Watches the commits of one call.
 pub trait Author: Send + Sync {
@@ -42,6 +43,7 @@ pub struct Call {
     /// A request names at most three inodes.
     expected: Mutex<SmallVec<[(Ino, u64); 3]>>,
     author: OnceLock<Box<dyn Author>>,
+    is_of_service: AtomicBool,
 }
 
 impl Call {
@@ -57,6 +59,15 @@ impl Call {
     /// Sets the author. The first one stays.
     pub fn set_author(&self, author: impl Author + 'static) {
         let _ = self.author.set(Box::new(author));
+    }
+
+    /// Declares that a service makes the call. See [`Operation::is_of_service`].
+    pub fn set_of_service(&self) {
+        self.is_of_service.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_of_service(&self) -> bool {
+        self.is_of_service.load(Ordering::Relaxed)
     }
 
     /// Fails if the call expects another generation of this inode.

@@ -323,7 +323,7 @@ impl<'a> Transaction<'a> {
 
     fn submit(&self, mut op: Operation, snapshots: &Snapshots, transfers: Vec<Transfer>) -> Result<()> {
         self.call.map_or(Ok(()), |call| call.check_commit(&op))?;
-        op.revision = snapshots.revision;
+        (op.revision, op.is_of_service) = (snapshots.revision, self.call.is_some_and(Call::is_of_service));
         let commit = || Ok(self.disk.commit_for(op, self.call.map(|call| call as _))?);
         match self.shares.filter(|_| !transfers.is_empty() && self.duty != Duty::Repair) {
             Some(shares) => shares.spend(self.disk.life(), snapshots.counting(), transfers, self.duty == Duty::Program, commit),
