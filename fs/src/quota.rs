@@ -78,7 +78,7 @@ impl FileSystem {
     }
 
     async fn within_quotas(&self, ino: Ino, mut stat: StatFs) -> Result<StatFs> {
-        let project = self.inode(ino).await?.project;
+        let project = self.for_look_up().inode(ino).await?.project;
         let ledger = Ledger::open(self, Mode::Shared).await?;
         let mut tightest = [u64::MAX; 2];
         for (who, account) in ledger.chain(project).await? {

@@ -74,6 +74,8 @@ type Misses = BTreeMap<Ino, BTreeMap<BlockNo, Vec<usize>>>;
 impl AsOf {
     /// The blocks of a snapshot of this disk.
     pub fn new(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
+        // A reader of the past misses no change of the present.
+        let disk = disk.for_purpose(sld::Purpose::LookUp).unwrap_or(disk);
         AsOf { disk, number: snapshot.number, counter: snapshot.counter }
     }
 
@@ -134,7 +136,7 @@ impl AsOf {
                 let found = if has_token {
                     let _tokens = self.disk.acquire(&[(ino.object(), Mode::Shared)]).await?;
                     // One disk may show this node's overwrite before another disk has the copy.
-                    let _ = self.disk.flush_quietly(&[FlushTarget::Object(ino.object())]).await;
+                    let _ = self.disk.flush_under_tokens(&[FlushTarget::Object(ino.object())]).await;
                     self.places(Source::disk(&*self.disk), *ino, &blocks).await?
                 } else {
                     self.places(Source::disk(&stored), *ino, &blocks).await?

@@ -261,7 +261,7 @@ impl FileSystem {
                     None => return Ok(()),
                 }
             }
-            if present(self.inode(ino).await)?.is_some_and(|inode| inode.is_orphan()) {
+            if present(self.for_look_up().inode(ino).await)?.is_some_and(|inode| inode.is_orphan()) {
                 self.free_later(vec![ino]).await;
             }
             Ok(())
@@ -347,6 +347,10 @@ impl FileSystem {
     }
 
     pub(crate) async fn records(&self, ino: Ino) -> Result<Vec<Parent>> {
+        self.again(|| self.try_records(ino)).await
+    }
+
+    async fn try_records(&self, ino: Ino) -> Result<Vec<Parent>> {
         let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
         let source = Source::disk(self.disk());
         parents::all(source, &self.load(source, ino).await?).await

@@ -105,10 +105,10 @@ impl FileSystem {
             }
             position = 2;
         }
-        let (mut again, mut shown_names) = (0, self.trees.listing(ino));
+        let (mut again, mut shown_names, fs) = (0, self.trees.listing(ino), self.for_look_up());
         loop {
             let (listed, end, access) = self.again(|| self.batch(ino, position)).await?;
-            let children = if plus { self.again(|| self.attributes_of(ino, &listed, detail)).await? } else { Some(Vec::new()) };
+            let children = if plus { self.again(|| fs.attributes_of(ino, &listed, detail)).await? } else { Some(Vec::new()) };
             let Some(children) = children else { return Ok(access) };
             let is_gone = |((_, entry), child): (&(u64, Option<Entry>), &Child)| entry.is_some() && matches!(child, Child::Gone);
             if again < AGAIN_MAX && listed.iter().zip(&children).any(is_gone) {

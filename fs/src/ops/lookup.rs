@@ -50,9 +50,10 @@ impl FileSystem {
                 return self.attributes(parent).await;
             }
             if name == b".." {
-                return self.attributes(self.directory_above(parent).await?).await;
+                return self.attributes(self.for_look_up().directory_above(parent).await?).await;
             }
-            self.again(|| self.try_lookup(parent, name)).await
+            let fs = self.for_look_up();
+            fs.again(|| fs.try_lookup(parent, name)).await
         })
     }
 
@@ -91,24 +92,26 @@ impl FileSystem {
     /// The inode and the generation that a name leads to. Like a listing, this mostly needs no token of that inode.
     pub fn leads_to<'a>(&'a self, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Option<(Ino, u64)>>> {
         Box::pin(async move {
-            {
-                let (_tokens, dir) = self.load_to_read(parent).await?;
-                let source = Source::disk(self.disk());
-                if !dir.is_directory() {
-                    return Err(FsError::NotDirectory);
-                }
-                let (bucket, _) = directory::bucket(source, &dir, self.hash.of(name)).await?;
-                match bucket.of(name).collect::<Vec<_>>()[..] {
-                    [] => return Ok(None),
-                    [entry] if !entry.flagged => return Ok(Some((entry.ino, entry.generation))),
-                    _ => {}
-                }
+            let fs = self.for_look_up();
+            let bucket = fs.again(|| fs.bucket_of(parent, name)).await?;
+            match bucket.of(name).collect::<Vec<_>>()[..] {
+                [] => return Ok(None),
+                [entry] if !entry.flagged => return Ok(Some((entry.ino, entry.generation))),
+                _ => {}
             }
             match self.lookup(parent, name).await {
                 Err(FsError::NotFound) => Ok(None),
                 found => found.map(|found| Some((found.ino, found.generation))),
             }
         })
+    }
+
+    async fn bucket_of(&self, parent: Ino, name: &[u8]) -> Result<directory::Bucket> {
+        let (_tokens, dir) = self.load_to_read(parent).await?;
+        if !dir.is_directory() {
+            return Err(FsError::NotDirectory);
+        }
+        Ok(directory::bucket(Source::disk(self.disk()), &dir, self.hash.of(name)).await?.0)
     }
 
     /// Stand-in attributes for a name whose inode is damaged, so that users can remove and replace the name. They contain
@@ -137,6 +140,10 @@ impl FileSystem {
     /// # Errors
     /// `NotDirectory`; `NotFound` if it was removed; `Stale`; those of the disk.
     pub(crate) async fn directory_above(&self, ino: Ino) -> Result<Ino> {
+        self.again(|| self.try_directory_above(ino)).await
+    }
+
+    async fn try_directory_above(&self, ino: Ino) -> Result<Ino> {
         let mut locks = Locks::new([(ino.object(), Mode::Shared)]);
         loop {
             let mut work = self.begin_read(&mut locks).await?;
@@ -152,12 +159,12 @@ impl FileSystem {
 
     /// An inode's attributes.
     pub fn attributes(&self, ino: Ino) -> BoxFuture<'_, Result<Attributes>> {
-        Box::pin(async move { Ok(self.inode(ino).await?.attributes()) })
+        Box::pin(async move { Ok(self.for_look_up().inode(ino).await?.attributes()) })
     }
 
     /// Whether an inode holds the accounts of the quotas, and so is no file of a user.
     pub fn is_ledger(&self, ino: Ino) -> BoxFuture<'_, bool> {
-        Box::pin(async move { self.inode(ino).await.is_ok_and(|inode| inode.is_ledger()) })
+        Box::pin(async move { self.for_look_up().inode(ino).await.is_ok_and(|inode| inode.is_ledger()) })
     }
 
     /// One of an inode's paths, relative to the root directory and without a leading slash. Returns `None` if the inode has
@@ -165,9 +172,9 @@ impl FileSystem {
     pub fn path_of(&self, ino: Ino) -> BoxFuture<'_, Result<Option<Vec<u8>>>> {
         Box::pin(async move {
             let mut names = Vec::new();
-            let mut at = ino;
+            let (mut at, fs) = (ino, self.for_look_up());
             while at != self.root() {
-                let Some((dir, name)) = self.name_of(at).await? else { return Ok(None) };
+                let Some((dir, name)) = fs.name_of(at).await? else { return Ok(None) };
                 names.push(name);
                 if names.len() > DEPTH_MAX {
                     return Ok(None);

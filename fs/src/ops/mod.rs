@@ -73,7 +73,7 @@ use cluster::config::Cut;
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use handles::Names;
 use parking_lot::Mutex;
-use sld::{Disk, FlushTarget, Kind, Mode, ObjectId, Tag, TokenSet, Want};
+use sld::{Disk, FlushTarget, Kind, Mode, ObjectId, Purpose, Tag, TokenSet, Want};
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -117,6 +117,8 @@ pub struct FormatParams {
 #[derive(Clone)]
 pub struct FileSystem {
     disk: Arc<dyn Disk>,
+    /// The handle for [`FileSystem::for_look_up`].
+    look_up: Arc<dyn Disk>,
     state: Arc<State>,
     call: Option<Arc<Call>>,
 }
@@ -233,7 +235,7 @@ impl FileSystem {
     /// Checks that programs can use the root directory.
     pub fn require_root(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            match self.inode(self.root()).await?.is_directory() {
+            match self.for_look_up().inode(self.root()).await?.is_directory() {
                 true => Ok(()),
                 false => Err(FsError::corrupt(self.root().block(), "the root is not a directory")),
             }
@@ -274,7 +276,8 @@ impl FileSystem {
             views: Default::default(),
             on_removal: OnceLock::new(),
         };
-        FileSystem { disk, state: Arc::new(state), call: None }
+        let look_up = disk.for_purpose(Purpose::LookUp).unwrap_or_else(|| disk.clone());
+        FileSystem { disk, look_up, state: Arc::new(state), call: None }
     }
 
     /// The same file system on another disk.
@@ -316,14 +319,30 @@ impl FileSystem {
 
     /// The same file system with the same state, for work to which the disk applies other rules.
     #[must_use]
-    pub fn for_purpose(&self, purpose: sld::Purpose) -> FileSystem {
-        FileSystem { disk: self.disk.for_purpose(purpose).unwrap_or_else(|| self.shared_disk()), ..self.clone() }
+    pub fn for_purpose(&self, purpose: Purpose) -> FileSystem {
+        let disk = self.disk.for_purpose(purpose).unwrap_or_else(|| self.shared_disk());
+        FileSystem { look_up: disk.clone(), disk, state: self.state.clone(), call: self.call.clone() }
+    }
+
+    /// The same file system for an operation that wants only names and attributes. See [`Purpose::LookUp`].
+    pub(crate) fn for_look_up(&self) -> FileSystem {
+        FileSystem {
+            disk: self.look_up.clone(),
+            look_up: self.look_up.clone(),
+            state: self.state.clone(),
+            call: self.call.clone(),
+        }
     }
 
     /// The same file system for one request of a program. Its operations follow the rules of its [`Call`].
     #[must_use]
     pub fn for_call(&self, mount: Option<MountId>) -> FileSystem {
-        FileSystem { disk: self.disk.clone(), state: self.state.clone(), call: Some(Arc::new(Call::new(mount))) }
+        FileSystem {
+            disk: self.disk.clone(),
+            look_up: self.look_up.clone(),
+            state: self.state.clone(),
+            call: Some(Arc::new(Call::new(mount))),
+        }
     }
 
     /// The request that this clone serves.

@@ -70,10 +70,11 @@ impl FileSystem {
     /// Prefetches for all programs that walk through trees. Never returns.
     pub fn prefetch(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            let fs = self.for_look_up();
             loop {
                 let wave = self.trees.wave().await;
                 let before = self.disk.contention();
-                let fetched = tokio::time::timeout(WAVE_TIME, self.fetch_wave(&wave)).await.ok().and_then(Result::ok);
+                let fetched = tokio::time::timeout(WAVE_TIME, fs.fetch_wave(&wave)).await.ok().and_then(Result::ok);
                 self.trees.fetched(&wave, fetched.filter(|_| self.disk.contention() - before < CONTENTION_MAX));
                 tokio::task::yield_now().await;
             }

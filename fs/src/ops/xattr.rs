@@ -180,7 +180,10 @@ impl FileSystem {
     pub fn get_xattr<'a>(&'a self, ino: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>>> {
         Box::pin(async move {
             check_name(name)?;
-            let attributes = self.again(|| self.xattrs(ino)).await?;
+            // The kernel reads the access lists and the labels of each directory on a path.
+            let fs =
+                if name.starts_with(b"system.") || name.starts_with(b"security.") { self.for_look_up() } else { self.clone() };
+            let attributes = fs.again(|| fs.xattrs(ino)).await?;
             attributes.get(name).map(|value| value.to_vec()).ok_or(FsError::NoData)
         })
     }

@@ -33,7 +33,7 @@ impl FileSystem {
     /// `NotDirectory`, `Stale`, those of the disk.
     pub fn project_at(&self, dir: Ino) -> BoxFuture<'_, Result<Option<u32>>> {
         Box::pin(async move {
-            let inode = self.inode(dir).await?;
+            let inode = self.for_look_up().inode(dir).await?;
             if !inode.is_directory() {
                 return Err(FsError::NotDirectory);
             }

@@ -28,7 +28,7 @@ pub(super) type Tagged = Vec<(BlockNo, Tag)>;
 impl FileSystem {
     /// Makes this node's allocations and frees for an inode visible in the tags.
     pub(crate) async fn show_in_tags(&self, ino: Ino) -> Result<()> {
-        match self.disk().flush_quietly(&[FlushTarget::Object(ino.object())]).await {
+        match self.disk().flush_under_tokens(&[FlushTarget::Object(ino.object())]).await {
             Ok(()) | Err(DiskError::Lost) => Ok(()),
             Err(error) => Err(error.into()),
         }
