@@ -6,26 +6,54 @@ use std::process::Command;
 use std::time::Duration;
 
 const SYSTEMD: &str = "/usr/lib/systemd/systemd";
+const POSTGRES: &str = "/usr/bin/pg_createcluster";
+const LIMIT: Duration = Duration::from_secs(400);
 
-fn script(name: &str, needs: &[&str]) {
+fn script(name: &str, args: &[&str], needs: &[&str], limit: Duration) {
     if let Some(path) = needs.iter().find(|path| !Path::new(path).exists() && std::env::var_os("PULSAR_TEST_ALL").is_none()) {
         return println!("not run, {path} is not installed");
     }
     let dir = tempfile::tempdir_in(base()).expect("a directory");
     let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clusters").join(name));
-    script.arg(pulsar()).current_dir(dir.path());
-    let output = run(script, Duration::from_secs(400)).expect("the script ends");
+    script.arg(pulsar()).args(args).current_dir(dir.path());
+    let output = run(script, limit).expect("the script ends");
     assert_eq!(output.code, 0, "{}{}", output.errors, output.text);
+    print!("{}", output.text);
+}
+
+/// `PULSAR_ROUNDS` sets the number of faults.
+fn drill(faults: &str) {
+    let rounds = std::env::var("PULSAR_ROUNDS").map_or(20, |text| text.parse().expect("PULSAR_ROUNDS is a whole number"));
+    let needs = [SYSTEMD, POSTGRES, "/usr/sbin/nginx", "/usr/bin/sqlite3", "/usr/bin/jq"];
+    script("long_drills.sh", &[faults, &rounds.to_string()], &needs, LIMIT + Duration::from_secs(150) * rounds);
 }
 
 #[test]
 #[ignore = "long: needs systemd; alone, because its private namespace keeps all mounts alive"]
 fn programs_outlive_what_systemd_does() {
-    script("long_systemd.sh", &[SYSTEMD]);
+    script("long_systemd.sh", &[], &[SYSTEMD], LIMIT);
 }
 
 #[test]
-#[ignore = "long: needs systemd and PostgreSQL; alone, because its private namespace keeps all mounts alive"]
+#[ignore = "long: needs systemd and PostgreSQL; alone, because it keeps all processors busy"]
 fn a_unit_outlives_its_machines() {
-    script("long_machines.sh", &[SYSTEMD, "/usr/bin/pg_createcluster"]);
+    script("long_machines.sh", &[], &[SYSTEMD, POSTGRES], LIMIT);
+}
+
+#[test]
+#[ignore = "long: needs systemd, PostgreSQL and nginx"]
+fn drill_of_cuts_shows_no_error() {
+    drill("cuts");
+}
+
+#[test]
+#[ignore = "long: needs systemd, PostgreSQL and nginx"]
+fn drill_of_freezes_shows_no_error() {
+    drill("freezes");
+}
+
+#[test]
+#[ignore = "long: needs systemd, PostgreSQL and nginx"]
+fn drill_of_crashes_needs_no_command() {
+    drill("crashes");
 }
