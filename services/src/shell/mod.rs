@@ -6,7 +6,9 @@ mod listeners;
 mod survey;
 pub(crate) mod wire;
 
+pub use crate::programs::shell::cgroup::Cgroup;
 pub use crate::programs::shell::traces::Keepers;
+pub use crate::programs::shell::unit::{Properties, has_systemd, systemctl};
 pub use crate::troupes::shell::call_from_member;
 pub use listeners::{Listeners, Paused};
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 /// A control group, which need not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Cgroup(PathBuf);
+pub struct Cgroup(PathBuf);
 
 /// Finds the directory of a group, from its path in the hierarchy.
 fn locate(mounts: &[Mounted], group: &str) -> Option<PathBuf> {
@@ -26,12 +26,12 @@ pub(crate) fn check() -> io::Result<()> {
 
 impl Cgroup {
     /// The group with this path in the hierarchy.
-    pub(super) fn at(group: &str) -> io::Result<Cgroup> {
+    pub fn at(group: &str) -> io::Result<Cgroup> {
         locate(&mounts::all()?, group).map(Cgroup).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
     }
 
     /// The group of this process.
-    pub(super) fn own() -> io::Result<Cgroup> {
+    pub fn own() -> io::Result<Cgroup> {
         let text = std::fs::read_to_string("/proc/self/cgroup")?;
         Cgroup::at(text.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/"))
     }
@@ -59,7 +59,7 @@ impl Cgroup {
     }
 
     /// Kills all processes in this group and below it.
-    pub(super) fn kill(&self) {
+    pub fn kill(&self) {
         // Linux has this file since 5.14. Before that, the caller's next round finds the processes that have forked meanwhile.
         if self.set("cgroup.kill", "1").is_err() {
             self.signal(Signal::SIGKILL);
@@ -81,7 +81,8 @@ impl Cgroup {
         entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| Cgroup(entry.path()))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    /// Whether no process is in this group or below it.
+    pub fn is_empty(&self) -> bool {
         match std::fs::read_to_string(self.0.join("cgroup.events")) {
             Ok(events) => events.lines().any(|line| line == "populated 0"),
             Err(error) => error.kind() == io::ErrorKind::NotFound,

@@ -14,8 +14,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 const RUNTIME_UNITS: &str = "/run/systemd/system";
+/// The file with the settings that Pulsar adds to a unit.
+const DROP_IN: &str = "zz-pulsar.conf";
 
-pub(crate) fn has_systemd() -> bool {
+/// Whether systemd runs this machine.
+pub fn has_systemd() -> bool {
     Path::new(RUNTIME_UNITS).is_dir()
 }
 
@@ -25,7 +28,8 @@ pub(crate) fn is_shutting_down() -> bool {
     output.is_ok_and(|output| output.stdout == b"stopping\n")
 }
 
-fn systemctl(args: &[&str]) -> io::Result<String> {
+/// Runs `systemctl`, and returns its output.
+pub fn systemctl(args: &[&str]) -> io::Result<String> {
     let output = Command::new("systemctl").args(args).stdin(Stdio::null()).output().map_err(failed("cannot run systemctl"))?;
     Ok(String::from_utf8_lossy(&printed_by("systemctl", output)?).into_owned())
 }
@@ -34,14 +38,22 @@ fn systemctl(args: &[&str]) -> io::Result<String> {
 const FAULT_PROPERTIES: &str = "Id,LoadState,UnitFileState,ActiveState";
 
 /// Some properties of a unit.
-struct Properties(String);
+#[derive(Debug)]
+pub struct Properties(pub String);
 
 impl Properties {
-    fn of(unit: &str, names: &str) -> io::Result<Properties> {
+    /// Asks systemd for the properties with these names, between commas.
+    pub fn of(unit: &str, names: &str) -> io::Result<Properties> {
         systemctl(&["show", "--property", names, "--", unit]).map(Properties)
     }
 
-    fn get(&self, name: &str) -> &str {
+    /// Whether a keeper runs the unit. This needs the property `DropInPaths`.
+    pub fn has_keeper(&self) -> bool {
+        self.get("DropInPaths").contains(DROP_IN)
+    }
+
+    /// The value of a property; empty if the unit lacks it.
+    pub fn get(&self, name: &str) -> &str {
         self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
     }
 
@@ -142,7 +154,7 @@ impl Unit {
     }
 
     fn drop_in_path(&self) -> PathBuf {
-        Path::new(RUNTIME_UNITS).join(format!("{}.d/zz-pulsar.conf", self.name))
+        Path::new(RUNTIME_UNITS).join(format!("{}.d/{DROP_IN}", self.name))
     }
 
     /// Adds Pulsar's settings. `keeper` is the keeper's own unit.
@@ -152,7 +164,7 @@ impl Unit {
         std::fs::write(&path, drop_in(keeper, env))?;
         // systemd forgets a unit that nothing uses, and then needs no reload.
         let loaded = Properties::of(&self.name, "NeedDaemonReload,DropInPaths")?;
-        if loaded.get("NeedDaemonReload") == "yes" || !loaded.get("DropInPaths").contains("zz-pulsar.conf") {
+        if loaded.get("NeedDaemonReload") == "yes" || !loaded.has_keeper() {
             systemctl(&["daemon-reload"])?;
         }
         Ok(())
