@@ -38,7 +38,7 @@ groups:
         expr: max by (cluster) (pulsar_problem{code="data_lost"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: Cluster {{ $labels.cluster }} has lost data that programs had written.
+          summary: Cluster {{ $labels.cluster }} has lost data or locks of programs.
           description: Run 'pulsar losses', and check the files. 'pulsar losses ack' then ends this alert.
 
       - alert: PulsarStalled

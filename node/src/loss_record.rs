@@ -12,7 +12,7 @@ use crate::node::Node;
 use crate::questions::{Heard, LossesReply, NodeFacts};
 use crate::report::events::Kind;
 use crate::report::losses::{Bars, Cause, Loss, LossReport, Marks, Record};
-use crate::report::status::SCHEMA_VERSION;
+use crate::report::status::{BarStatus, SCHEMA_VERSION, node_name};
 use cluster::config::{Command, PoolCommand};
 use cluster::{BoxFuture, FsId, NodeId, VecSet, watch};
 use parking_lot::Mutex;
@@ -154,7 +154,7 @@ impl Node {
 
     /// Records a loss of this node, and reports it as an event. Returns it as recorded.
     pub(crate) fn add_loss(&self, loss: Loss) -> Option<Loss> {
-        self.add_loss_as(&crate::report::status::node_name(&self.config(), self.cluster().local()), loss, None)
+        self.add_loss_as(&node_name(&self.config(), self.cluster().local()), loss, None)
     }
 
     fn add_loss_as(&self, name: &str, loss: Loss, key: Option<String>) -> Option<Loss> {
@@ -225,6 +225,13 @@ impl Node {
             }
         }
         losses
+    }
+
+    /// The programs that this node's mounts refuse, for the status.
+    pub(crate) fn local_bars(&self) -> Vec<BarStatus> {
+        let (Some(bars), config) = (self.losses.bars.get().and_then(Weak::upgrade), self.config()) else { return Vec::new() };
+        let name = node_name(&config, self.cluster().local());
+        BarStatus::sum_up(&name, config.filesystems.values().map(|fs| (fs.name.as_str(), bars.barred(&fs.name))))
     }
 
     /// The losses of all nodes.

@@ -1,4 +1,4 @@
-//! Records lost write-behind data, with the paths of its files, so that administrators can check them.
+//! Records lost write-behind data and lost locks, with the paths of their files, so that administrators can check them.
 //!
 //! Programs get `EIO`, which `sld` keeps track of. These reports are for administrators. They are bounded: only some of many
 //! files are named, but all are counted.
@@ -6,7 +6,7 @@
 use crate::loss_record::LossRecord;
 use crate::node::Node;
 use crate::report::events::Kind;
-use crate::report::losses::{Cause, Loss, LostFile};
+use crate::report::losses::{Cause, LockHolder, Loss, LostFile};
 use crate::report::names::show_path;
 use cluster::Layer;
 use fs::{FileSystem, Ino};
@@ -26,6 +26,19 @@ pub fn tell(node: &Arc<Node>, fs: &str, files: &[Ino]) {
         return;
     }
     if let Some(loss) = node.add_loss(loss_now(node, Cause::CutOff, fs, files)) {
+        node.spawn(find_paths(node.clone(), loss));
+    }
+}
+
+/// Like [`tell`], for locks that programs have lost, each with its file.
+pub fn tell_locks(node: &Arc<Node>, fs: &str, locks: Vec<(Ino, LockHolder)>) {
+    if locks.is_empty() {
+        return;
+    }
+    let has_crashed = node.losses.inherited.lock().iter().any(|(name, _)| name == fs);
+    let cause = if has_crashed { Cause::Crash } else { Cause::CutOff };
+    let locks = locks.into_iter().map(|(ino, holder)| (ino.0, holder)).collect();
+    if let Some(loss) = node.add_loss(Loss::of_locks(node.host.wall_ns() / 1_000_000, cause, fs, locks)) {
         node.spawn(find_paths(node.clone(), loss));
     }
 }
@@ -94,20 +107,25 @@ pub(crate) async fn name_files(node: &Node, fs: &FileSystem, loss: &Loss, mut pa
             None
         });
         if paths.len() < NAMED_MAX {
-            node.events().add(Kind::Lost, true, named(name, Ino(file.inode), path.as_deref()));
+            node.events().add(Kind::Lost, true, named(name, file, path.as_deref()));
         }
         paths.push(path.as_deref().map(show_path));
     }
     if let Some(more) = loss.file_count.and_then(|count| count.checked_sub(NAMED_MAX)).filter(|more| *more > 0) {
-        node.events().add(Kind::Lost, true, format!("{name}: {more} more files lost data; see 'pulsar losses'"));
+        let what = if loss.of_locks { "locks" } else { "data" };
+        node.events().add(Kind::Lost, true, format!("{name}: {more} more files lost {what}; see 'pulsar losses'"));
     }
     node.losses.change(|record| record.name(loss.time_ms, paths));
 }
 
-fn named(name: &str, ino: Ino, path: Option<&[u8]>) -> String {
-    match path {
-        Some(path) => format!("{name}: the newest data of {} (inode {}) is lost", show_path(path), ino.0),
-        None => format!("{name}: the newest data of inode {} is lost (path unknown)", ino.0),
+fn named(name: &str, file: &LostFile, path: Option<&[u8]>) -> String {
+    let (place, note) = match path {
+        Some(path) => (format!("{} (inode {})", show_path(path), file.inode), ""),
+        None => (format!("inode {}", file.inode), " (path unknown)"),
+    };
+    match file.held_by() {
+        Some(holders) => format!("{name}: the lock of {holders} on {place} is lost{note}"),
+        None => format!("{name}: the newest data of {place} is lost{note}"),
     }
 }
 
@@ -117,8 +135,16 @@ mod tests {
 
     #[test]
     fn printed_paths_are_unambiguous() {
-        assert_eq!(named("data", Ino(7), Some(b"a/\xc3\xa4")), "data: the newest data of /a/ä (inode 7) is lost");
-        assert_eq!(named("data", Ino(7), Some(b"a\nb\\\xff")), "data: the newest data of /a\\nb\\\\\\xff (inode 7) is lost");
-        assert_eq!(named("data", Ino(7), None), "data: the newest data of inode 7 is lost (path unknown)");
+        let file = LostFile { inode: 7, ..LostFile::default() };
+        assert_eq!(named("data", &file, Some(b"a/\xc3\xa4")), "data: the newest data of /a/ä (inode 7) is lost");
+        assert_eq!(named("data", &file, Some(b"a\nb\\\xff")), "data: the newest data of /a\\nb\\\\\\xff (inode 7) is lost");
+        assert_eq!(named("data", &file, None), "data: the newest data of inode 7 is lost (path unknown)");
+    }
+
+    #[test]
+    fn an_event_names_a_lost_lock() {
+        let file =
+            LostFile { inode: 7, holders: vec![LockHolder { pid: 9, command: Some("job".into()) }], ..LostFile::default() };
+        assert_eq!(named("data", &file, Some(b"lock")), "data: the lock of process 9 (job) on /lock (inode 7) is lost");
     }
 }

@@ -5,7 +5,7 @@
 use crate::report::answer::{TaskAction, TaskReport};
 use crate::report::locks::LockReport;
 use crate::report::losses::{Loss, Marks};
-use crate::report::status::{Build, DiskFacts, MountInfo, Resync};
+use crate::report::status::{BarStatus, Build, DiskFacts, MountInfo, Resync};
 use crate::stalls::Progress;
 use cluster::config::{Attempt, Level};
 use cluster::{FsId, MirrorId, NodeId, VecSet};
@@ -143,6 +143,9 @@ pub(crate) struct NodeFacts {
     /// Its marks of the losses of all nodes; `None` if its version keeps no record.
     #[serde(default)]
     pub loss_marks: Option<Marks>,
+    /// The programs that its mounts refuse after a loss.
+    #[serde(default)]
+    pub barred: Vec<BarStatus>,
     /// Its paths to the other nodes, and the digest of its configuration.
     #[serde(default)]
     pub findings: cluster::node::Findings,

@@ -168,7 +168,9 @@ impl Handler for Monitor {
 /// Replaces the text of an event that can name a file.
 fn without_names(event: Event) -> Event {
     let text = match event.kind {
-        Kind::Lost => "files have lost data; for their names, run 'pulsar losses' or 'pulsar events' as root on this node",
+        Kind::Lost => {
+            "files have lost data or locks; for their names, run 'pulsar losses' or 'pulsar events' as root on this node"
+        }
         Kind::Task if event.bad => "a scrub or the collector found a problem; run 'pulsar events' as root on this node",
         _ => return event,
     };

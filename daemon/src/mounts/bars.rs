@@ -25,7 +25,7 @@ impl MountBars {
 impl Bars for MountBars {
     fn barred(&self, fs: &str) -> Vec<BarredProgram> {
         let programs = self.servers(|name| name == fs).into_iter().flat_map(|server| server.barred());
-        programs.map(|p| BarredProgram { pid: p.pid, session: p.session, command: show_name(p.name.as_bytes()) }).collect()
+        programs.map(|p| BarredProgram { pid: p.pid, session: p.session, command: show_name(p.name.as_bytes()), ..Default::default() }).collect()
     }
 
     fn lift(&self) {

@@ -52,7 +52,8 @@ impl Note {
             return Some(Note::unbounded(Cause::Crash));
         };
         let unsaved = ledger.unsaved();
-        let file = |(ino, generation): (&u64, &Option<u64>)| LostFile { inode: *ino, generation: *generation, path: None };
+        let file =
+            |(ino, generation): (&u64, &Option<u64>)| LostFile { inode: *ino, generation: *generation, ..LostFile::default() };
         let loss = Loss::of(now_ms(), Cause::Crash, &mounted.fs, unsaved.iter().map(file).collect());
         // A daemon crashes only once, and all its ledgers of a file system have the same inodes.
         let identity = format!("{} {} {:?}", mounted.fs, ledger.signature(), unsaved.keys());

@@ -1,4 +1,4 @@
-//! Losses of data that programs had written: the report of `pulsar losses`, and the [`Record`] that each node keeps.
+//! Losses of the data and the locks of programs: the report of `pulsar losses`, and the [`Record`] that each node keeps.
 
 mod record;
 
@@ -10,6 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// The maximum number of files that one loss lists. It counts all.
 const FILES_MAX: usize = 1000;
+/// The maximum number of holders that one file lists.
+const HOLDERS_MAX: usize = 3;
 /// The end of the year 9999, in milliseconds since 1970. No later date can be printed.
 const TIME_MS_MAX: u64 = 253_402_300_799_000;
 
@@ -31,7 +33,7 @@ pub enum Cause {
     Unknown,
 }
 
-/// One event in which a node lost data.
+/// One event in which a node lost data or locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Loss {
     /// When the node learned of the loss, in milliseconds since 1970. It grows with each loss of a node.
@@ -46,11 +48,15 @@ pub struct Loss {
     pub file_count: Option<usize>,
     /// The first of these files. Only the node itself knows them.
     pub files: Vec<LostFile>,
-    /// The programs that may change nothing more, because the loss has undone their finished calls.
+    /// The programs whose calls the mounts refuse.
     pub barred: Vec<BarredProgram>,
+    /// Whether the files have lost locks, and no data. This is no cause of its own, because older daemons would take that for
+    /// damage of the record.
+    #[serde(default)]
+    pub of_locks: bool,
 }
 
-/// A file or directory that lost changes.
+/// A file or directory that lost changes or locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LostFile {
     /// The inode number.
@@ -59,9 +65,35 @@ pub struct LostFile {
     pub generation: Option<u64>,
     /// One of its paths in its file system; `None` if the name is lost as well, or out of reach.
     pub path: Option<String>,
+    /// The first of the processes that have lost a lock on it.
+    #[serde(default)]
+    pub holders: Vec<LockHolder>,
 }
 
-/// A running program whose changes fail until an administrator acknowledges the loss.
+/// A process that took a lock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LockHolder {
+    /// The process.
+    pub pid: u32,
+    /// The name of its program, with unprintable bytes escaped; `None` if it has exited, and left the lock to another process.
+    pub command: Option<String>,
+}
+
+/// Why a mount refuses calls of a program, the most lasting reason first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BarReason {
+    /// It could have seen data that a file has lost.
+    SpoiledFile,
+    /// It has lost a lock.
+    LostLock,
+    /// A loss has undone one of its calls. Older daemons know only this reason.
+    #[default]
+    #[serde(other)]
+    UndoneChange,
+}
+
+/// A running process whose calls a mount refuses after a loss.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BarredProgram {
     /// The process.
@@ -70,11 +102,17 @@ pub struct BarredProgram {
     pub session: u32,
     /// The name of its program, with unprintable bytes escaped.
     pub command: String,
+    /// Its systemd unit, if it has one.
+    #[serde(default)]
+    pub unit: Option<String>,
+    /// Why the mount refuses its calls.
+    #[serde(default)]
+    pub reason: BarReason,
 }
 
 /// The mounts of a node, which bar programs after a loss.
 pub trait Bars: Send + Sync {
-    /// The running programs that are barred from a file system.
+    /// The running programs that are barred from a file system. Must return at once.
     fn barred(&self, fs: &str) -> Vec<BarredProgram>;
 
     /// Lets all programs continue. Must return at once.
@@ -103,6 +141,17 @@ impl Loss {
         Loss { time_ms, cause, fs: Some(fs.into()), file_count, files, ..Loss::default() }
     }
 
+    /// A loss of locks, each with the inode of its file.
+    pub fn of_locks(time_ms: u64, cause: Cause, fs: &str, mut locks: Vec<(u64, LockHolder)>) -> Loss {
+        locks.sort();
+        locks.dedup();
+        let file = |locks: &[(u64, LockHolder)]| {
+            let holders = locks.iter().take(HOLDERS_MAX).map(|(_, holder)| holder.clone()).collect();
+            LostFile { inode: locks[0].0, holders, ..LostFile::default() }
+        };
+        Loss { of_locks: true, ..Loss::of(time_ms, cause, fs, locks.chunk_by(|a, b| a.0 == b.0).map(file).collect()) }
+    }
+
     /// Describes the loss and its cause, without the node, the time or the name of a file.
     pub fn what(&self) -> String {
         let fs = self.fs.as_ref().map_or_else(|| "any file system".into(), |fs| format!("file system {fs}"));
@@ -117,7 +166,29 @@ impl Loss {
             Cause::Accepted => return format!("'--accept-loss' has given up the newest data of {fs}"),
             Cause::Unknown => return "the record of losses is unreadable, so data may have been lost".into(),
         };
+        if self.of_locks {
+            return format!("programs have lost their locks on {files} of {fs}: {why}");
+        }
         format!("data written to {files} of {fs} and not yet fsync'd is lost: {why}")
+    }
+}
+
+impl LostFile {
+    /// Names the processes that have lost a lock on the file. `None` if it has lost data.
+    pub fn held_by(&self) -> Option<String> {
+        let name =
+            |LockHolder { pid, command }: &LockHolder| format!("process {pid} ({})", command.as_deref().unwrap_or("ended"));
+        (!self.holders.is_empty()).then(|| Vec::from_iter(self.holders.iter().map(name)).join(", "))
+    }
+}
+
+impl fmt::Display for BarReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            BarReason::SpoiledFile => "its file has lost data",
+            BarReason::LostLock => "it has lost a lock",
+            BarReason::UndoneChange => "its change was undone",
+        })
     }
 }
 
@@ -125,5 +196,34 @@ impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(self.time_ms.min(TIME_MS_MAX)));
         write!(f, "on node {} at {time}, {}", self.node, self.what())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn losses_of_older_daemons_stay_readable() {
+        let old = json!({
+            "time_ms": 1, "node": "n1", "cause": "crash", "fs": "data", "file_count": 1,
+            "files": [{ "inode": 7, "generation": null, "path": "/a" }], "barred": [{ "pid": 2, "session": 3, "command": "sh" }],
+        });
+        let loss: Loss = serde_json::from_value(old).unwrap();
+        assert_eq!((loss.of_locks, loss.files[0].held_by(), loss.barred[0].reason), (false, None, BarReason::UndoneChange));
+    }
+
+    #[test]
+    fn lost_locks_name_files_and_holders() {
+        let holder = |pid| LockHolder { pid, command: (pid == 1).then(|| "flock".into()) };
+        let locks = [(7, 2), (9, 1), (7, 1), (7, 1), (7, 3), (7, 4)].map(|(inode, pid)| (inode, holder(pid)));
+        let loss = Loss::of_locks(1, Cause::CutOff, "data", locks.into());
+        assert_eq!(loss.what(), "programs have lost their locks on 2 file(s) of file system data: the node was cut off");
+        assert_eq!(loss.files[0].held_by().unwrap(), "process 1 (flock), process 2 (ended), process 3 (ended)");
+        // An older daemon returns the mark without the keys that it does not know. That must not replace the mark.
+        let mut older = json!(loss);
+        older.as_object_mut().unwrap().remove("of_locks");
+        assert!(older["cause"] == "cut_off" && serde_json::from_value::<Loss>(older).unwrap() < loss);
     }
 }

@@ -7,6 +7,7 @@
 
 mod agreement;
 mod answers;
+mod barred;
 mod lists;
 mod lost;
 mod outside;
@@ -17,6 +18,7 @@ mod snapshots;
 pub mod stalls;
 
 pub use super::states::{CopyState, DiskState, ServiceState, Standing};
+pub use barred::BarStatus;
 pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, SnapshotSummary};
 
@@ -66,6 +68,8 @@ pub struct Facts {
     pub lost_block: Option<cluster::BlockNo>,
     /// The last loss of each node, unless it is acknowledged.
     pub losses: Vec<crate::report::losses::Loss>,
+    /// The programs that the nodes' mounts refuse after a loss.
+    pub barred: Vec<BarStatus>,
     /// The locations that are out of space: node, location, error.
     pub no_room: Vec<(NodeId, String, String)>,
     /// The stalls of all nodes.
@@ -356,6 +360,9 @@ pub struct Status {
     /// The state of each service. The layer above the node fills this in.
     #[serde(default)]
     pub services: Vec<ServiceStatus>,
+    /// The programs that the nodes' mounts refuse after a loss.
+    #[serde(default)]
+    pub barred: Vec<BarStatus>,
     /// Copies being brought up to date.
     pub resync: Vec<Resync>,
     /// Bytes of all disks together.
@@ -461,6 +468,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         mirrors: mirrors(config),
         filesystems: filesystems(config, facts),
         services: Vec::new(),
+        barred: Vec::new(),
         resync: facts.resync.clone(),
         raw_bytes: 0,
         raw_free_bytes: 0,
@@ -489,6 +497,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     agreement::describe(&mut status, view, facts);
     problems(view, facts, &lost, &mut status.problems);
     status.problems.extend(facts.losses.iter().map(lost::problem));
+    barred::report(&mut status, &facts.barred);
     stalls::report(&mut status, &facts.stalls);
     snapshots::add_problems(config, facts, &mut status.problems);
     reverted::add_problems(config, &mut status.problems);

@@ -299,7 +299,7 @@ impl RealCluster {
         for node in 1..=self.nodes {
             self.wait_status(node, what, Duration::from_secs(90), |s| {
                 (s["data_safe"]["level"] == "ok" || accepts_loss && s["problems"][0]["code"] == "blocks_lost")
-                    && s["writes_accepted"]["level"] == "ok"
+                    && accepts_writes(s)
                     && s["current"] == true
                     && s["nodes"].as_array().is_some_and(|n| n.iter().all(|n| n["up"] == true))
                     && s["mirrors"]
@@ -427,6 +427,12 @@ impl Drop for RealCluster {
             assert!(!mounted.contains(&ours), "'pulsar dev down' left mounts behind");
         }
     }
+}
+
+/// Whether a status says that the cluster accepts writes. A loss may have barred some programs, such as the test itself.
+fn accepts_writes(status: &serde_json::Value) -> bool {
+    let answer = &status["writes_accepted"];
+    answer["level"] == "ok" || answer["text"].as_str().is_some_and(|text| text.contains("barred program"))
 }
 
 /// The directory in which tests create their clusters.

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use daemon::control::Request;
 use node::failure::Outcome;
 use node::report::answer::Answer;
-use node::report::losses::{Cause, Loss};
+use node::report::losses::{BarredProgram, Cause, Loss};
 use std::time::Duration;
 
 /// The daemon waits for its admission to the cluster, and for the other nodes.
@@ -56,15 +56,18 @@ pub(super) fn run(place: &Place, args: &LossesArgs) -> Outcome<u8> {
 /// A loss with its files and programs, one on each line.
 pub(super) fn describe(loss: &Loss) -> String {
     let mut lines = vec![loss.to_string()];
-    lines.extend(loss.files.iter().map(|file| match &file.path {
-        Some(path) => format!("  {path}"),
-        None => format!("  inode {} (path unknown)", file.inode),
-    }));
+    for file in &loss.files {
+        let place = file.path.clone().unwrap_or_else(|| format!("inode {} (path unknown)", file.inode));
+        lines.push(format!("  {place}{}", file.held_by().map_or_else(String::new, |holders| format!(", locked by {holders}"))));
+    }
     let more = loss.file_count.unwrap_or(0).saturating_sub(loss.files.len());
     lines.extend((more > 0).then(|| format!("  {more} file(s) are not listed")));
     lines.extend(
         (loss.cause == Cause::Accepted).then(|| "  files that have only returned to older contents are not listed".into()),
     );
-    lines.extend(loss.barred.iter().map(|p| format!("  barred: process {} ({}) of session {}", p.pid, p.command, p.session)));
+    for BarredProgram { pid, session, command, unit, reason } in &loss.barred {
+        let unit = unit.as_ref().map_or_else(String::new, |unit| format!(" in {unit}"));
+        lines.push(format!("  barred: process {pid} ({command}) of session {session}{unit}: {reason}"));
+    }
     lines.join("\n")
 }

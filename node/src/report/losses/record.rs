@@ -155,13 +155,14 @@ fn shorten(path: String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::losses::{Cause, LostFile};
+    use crate::report::losses::{Cause, LockHolder, LostFile};
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
     fn loss(time_ms: u64, files: usize) -> Loss {
-        Loss::of(time_ms, Cause::Crash, "data", vec![LostFile::default(); files])
+        let holders = vec![LockHolder { pid: u32::MAX, command: Some("\\xff".repeat(15)) }; super::super::HOLDERS_MAX];
+        Loss::of(time_ms, Cause::Crash, "data", vec![LostFile { holders, ..LostFile::default() }; files])
     }
 
     fn open(record: &Record) -> Vec<u64> {
