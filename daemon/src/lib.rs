@@ -4,6 +4,7 @@
 //! - [`control`] carries the commands of this machine to the daemon, and `commands` handles them.
 //! - [`disks`] opens the devices, and [`mounts`] serves the mounts and lets them outlive the daemon.
 //! - `monitor` serves the status page and the metrics.
+//! - `units` restarts the systemd units whose programs a loss has barred.
 
 pub mod address;
 mod commands;
@@ -22,6 +23,7 @@ pub mod rates;
 pub mod settings;
 mod timeouts;
 pub mod transfer;
+mod units;
 pub mod warnings;
 mod watchdog;
 

@@ -4,9 +4,12 @@
 mod allow;
 mod disks;
 mod text;
+mod units;
 
 pub use allow::set_allowed;
 pub(crate) use disks::{add_disk, remove_disk};
+pub use units::UnitPattern;
+pub(crate) use units::matches_unit;
 
 use node::failure::{Context, Failure, Outcome};
 use serde::{Deserialize, Serialize};
@@ -109,6 +112,9 @@ pub struct Settings {
     /// The users as whom this node runs services; `root` includes all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<String>,
+    /// The systemd units that the daemon restarts when a loss bars their programs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restart_units: Vec<UnitPattern>,
     /// Accepted from files of older versions, without effect. The timing belongs to the cluster, and is fixed when the cluster
     /// is created.
     #[serde(default, skip_serializing)]
@@ -214,6 +220,7 @@ fn in_plain_words(error: &toml::de::Error) -> String {
         .replace("`timings`, ", "")
         .replace("expected u32", "expected a whole number such as 1024, without quotes or unit")
         .replace("invalid type: map, expected a sequence", "write this heading with double brackets, such as [[disk]]")
+        .replace("expected a sequence", r#"expected a list of names in brackets, such as ["a", "b"]"#)
         .replace("expected `path`", "a section [[disk]] takes only `path`; put other settings above the first [[disk]]")
 }
 
@@ -253,6 +260,7 @@ mod tests {
             locks_per_user: std::num::NonZeroU32::new(9),
             http: Some("::1".to_owned().try_into().unwrap()),
             allow: vec!["www-data".into()],
+            restart_units: vec!["db@*".to_owned().try_into().unwrap()],
             timings: None,
             disks: vec![DiskSetting { path: "/dev/sdb".into() }],
         };
@@ -284,7 +292,13 @@ mod tests {
         let path = dir.path().join("p.toml");
         std::fs::write(&path, "name = \"a\"\nlisten = \"x:1\"\ncash_mib = 3\n").unwrap();
         assert!(Settings::load(&path).is_err_and(|e| e.message.contains("cash_mib") && !e.message.contains("timings")));
-        for (line, advice) in [("cache_mib = '1G'", "whole number"), ("[disk]", "[[disk]]"), ("[[disk]]\nhold_s = 1", "above")] {
+        for (line, advice) in [
+            ("cache_mib = '1G'", "whole number"),
+            ("[disk]", "[[disk]]"),
+            ("[[disk]]\nhold_s = 1", "above"),
+            ("restart_units = true", "a list"),
+            ("restart_units = ['a.scope']", "only services"),
+        ] {
             std::fs::write(&path, line).unwrap();
             assert!(Settings::load(&path).unwrap_err().message.contains(advice), "{line}");
         }

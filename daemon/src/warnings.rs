@@ -16,6 +16,9 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
             settings.name, node.name
         ));
     }
+    found.extend(crate::units::obstacle().filter(|_| !settings.restart_units.is_empty()).map(|why| {
+        format!("restart_units has no effect, because {why}; restart barred programs yourself, and delete the setting")
+    }));
     let memory = nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |machine| machine.ram_total());
     if u64::from(settings.cache_mib) << 20 > memory {
         let (cache, memory) = (settings.cache_mib, human(memory));

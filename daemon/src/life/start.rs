@@ -12,7 +12,7 @@ use crate::mounts::restart::{Handed, Inherited};
 use crate::mounts::{Held, Mounts, loss_notes};
 use crate::process::{Process, pid_files};
 use crate::settings::Settings;
-use crate::{consent, hooks, monitor, warnings};
+use crate::{consent, hooks, monitor, units, warnings};
 use consensus::shell::launch::{self, Running};
 use consensus::shell::state::{self, StateDir};
 use fs::ops::Opens;
@@ -83,7 +83,7 @@ pub(super) async fn start(
         tracing::warn!("cannot tell systemd that pulsard is ready: {e}");
     }
     failed_handover.into_iter().for_each(|text| commands.mounts.note_failed_handover(text));
-    let restore = restore(&commands, left);
+    let restore = restore(&commands, &settings, left);
     node.spawn(commands.clone().follow_leavers());
     node.spawn(commands.clone().follow_replicas());
     Ok(Some(Daemon { server, commands, running, settings, stopped, restore }))
@@ -210,17 +210,22 @@ fn join_tokens(running: Arc<Running>) -> JoinTokens {
     })
 }
 
-/// Resumes the services and the mounts in the background.
-fn restore(commands: &Commands, Left { handed, held, opens, had_locks, had_seats }: Left) -> AbortHandle {
+/// Resumes the services and the mounts in the background, and then restarts the barred units.
+fn restore(commands: &Commands, settings: &Settings, Left { handed, held, opens, had_locks, had_seats }: Left) -> AbortHandle {
     let (mounts, services, calls) = (commands.mounts.clone(), commands.services.clone(), commands.node.sld().calls().clone());
     mounts.note_holders(&handed, &held);
+    let restarts = units::restart_barred(settings.clone(), mounts.bars.clone(), commands.node.events().clone());
     let task = tokio::spawn(async move {
         // Programs wait in the kernel meanwhile, where nothing else can see them.
         let restoring = Box::pin(async {
             services.resume(had_seats).await;
             mounts.restore(handed, opens, had_locks, held).await;
         });
-        tokio::join!(calls.watch("resume the mounts", restoring), mounts.replace_holders())
+        let resuming = async {
+            calls.watch("resume the mounts", restoring).await;
+            restarts.await;
+        };
+        tokio::join!(resuming, mounts.replace_holders())
     });
     task.abort_handle()
 }

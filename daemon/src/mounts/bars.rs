@@ -1,34 +1,121 @@
-//! Lets `pulsar losses` list and lift the bars of this daemon's mounts.
+//! Finds the programs that this daemon's mounts refuse after a loss, for the reports and for the restarts of units.
+//!
+//! Invariant: only a thread of its own searches, because a read in `/proc` can wait for a mount. The reports get the last result.
 
+use crate::units::{self, Sightings};
 use fuse::Server;
-use node::report::losses::{BarredProgram, Bars};
+use node::report::losses::{BarReason, BarredProgram, Bars};
 use node::report::names::show_name;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::Notify;
 
-/// The servers of the mounts, each with the name under which it reports losses.
+/// The time between two searches, unless a loss comes first.
+const SEARCH: Duration = Duration::from_secs(1);
+/// The maximum number of processes that the reports get for one file system.
+const LISTED_MAX: usize = 1000;
+
+/// The bars of all mounts.
 #[derive(Default)]
-pub(super) struct MountBars(Mutex<Vec<(String, Weak<Server>)>>);
+pub(crate) struct MountBars {
+    /// The servers of the mounts, each with the name under which it reports losses.
+    servers: Mutex<Vec<(String, Weak<Server>)>>,
+    found: Mutex<Found>,
+    has_lost: Notify,
+}
+
+#[derive(Default)]
+struct Found {
+    /// By file system.
+    programs: BTreeMap<String, Vec<BarredProgram>>,
+    sightings: Sightings,
+    /// When the newest of the finished searches began, or an administrator lifted the bars.
+    as_of: Duration,
+}
 
 impl MountBars {
     pub(super) fn add(&self, fs: &str, server: &Arc<Server>) {
-        let mut servers = self.0.lock();
+        let mut servers = self.servers.lock();
         servers.retain(|(_, server)| server.strong_count() > 0);
         servers.push((fs.to_owned(), Arc::downgrade(server)));
     }
 
-    fn servers(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Arc<Server>> {
-        self.0.lock().iter().filter(|(fs, _)| is_wanted(fs)).filter_map(|(_, server)| server.upgrade()).collect()
+    fn servers(&self) -> Vec<(String, Arc<Server>)> {
+        self.servers.lock().iter().filter_map(|(fs, server)| Some((fs.clone(), server.upgrade()?))).collect()
+    }
+
+    /// A mount has reported a loss. Returns at once.
+    pub(super) fn lost(&self) {
+        self.found.lock().sightings.losses += 1;
+        self.has_lost.notify_one();
+    }
+
+    /// The units that had barred processes since the last call.
+    pub(crate) fn take_sightings(&self) -> Sightings {
+        let sightings = &mut self.found.lock().sightings;
+        Sightings { losses: sightings.losses, units: std::mem::take(&mut sightings.units) }
+    }
+
+    /// Keeps the result current. Never returns.
+    pub(super) async fn follow(self: Arc<Self>) {
+        loop {
+            let _ = tokio::time::timeout(SEARCH, self.has_lost.notified()).await;
+            self.clone().search().await;
+        }
+    }
+
+    pub(super) async fn search(self: Arc<Self>) {
+        let _ = tokio::task::spawn_blocking(move || {
+            let (begun, mut programs) = (units::now(), BTreeMap::<_, Vec<_>>::new());
+            for (fs, server) in self.servers() {
+                programs.entry(fs).or_default().extend(server.barred().into_iter().map(describe));
+            }
+            self.found.lock().replace(begun, programs);
+        })
+        .await;
+    }
+}
+
+impl Found {
+    fn replace(&mut self, begun: Duration, mut programs: BTreeMap<String, Vec<BarredProgram>>) {
+        if begun < self.as_of {
+            return;
+        }
+        programs.values().flatten().filter_map(|program| program.unit.as_ref()).for_each(|unit| self.sightings.add(unit, begun));
+        for programs in programs.values_mut() {
+            programs.sort_by_key(|program| (program.pid, program.reason));
+            programs.dedup_by_key(|program| program.pid);
+            programs.truncate(LISTED_MAX);
+        }
+        (self.programs, self.as_of) = (programs, begun);
+    }
+}
+
+fn describe(program: fuse::BarredProgram) -> BarredProgram {
+    BarredProgram {
+        pid: program.pid,
+        session: program.session,
+        command: show_name(program.name.as_bytes()),
+        unit: program.control_group.as_deref().and_then(units::unit_of).map(String::from),
+        reason: match program.reason {
+            fuse::BarReason::UndoneChange => BarReason::UndoneChange,
+            fuse::BarReason::SpoiledFile => BarReason::SpoiledFile,
+            fuse::BarReason::LostLock => BarReason::LostLock,
+        },
     }
 }
 
 impl Bars for MountBars {
     fn barred(&self, fs: &str) -> Vec<BarredProgram> {
-        let programs = self.servers(|name| name == fs).into_iter().flat_map(|server| server.barred());
-        programs.map(|p| BarredProgram { pid: p.pid, session: p.session, command: show_name(p.name.as_bytes()), ..Default::default() }).collect()
+        self.found.lock().programs.get(fs).cloned().unwrap_or_default()
     }
 
     fn lift(&self) {
-        self.servers(|_| true).iter().for_each(|server| server.lift_bars());
+        self.servers().iter().for_each(|(_, server)| server.lift_bars());
+        let mut found = self.found.lock();
+        found.replace(units::now(), BTreeMap::new());
+        found.sightings.units.clear();
     }
 }

@@ -25,6 +25,7 @@ pub mod table;
 pub mod utab;
 mod writable;
 
+pub(crate) use bars::MountBars;
 pub(super) use crash::Held;
 pub(super) use record::Record;
 pub use record::{are_left, take_away};
@@ -55,7 +56,7 @@ pub struct Mounts {
     state: Mutex<State>,
     holds: Arc<tokio::sync::Mutex<BTreeMap<u64, holds::Hold>>>,
     servers: tokio::sync::Mutex<VecMap<FsId, Arc<Server>>>,
-    bars: Arc<bars::MountBars>,
+    pub(crate) bars: Arc<MountBars>,
     detached: Mutex<writable::Detached>,
 }
 
@@ -75,8 +76,9 @@ struct State {
 impl Mounts {
     /// Starts without mounts. The record is kept in the state directory.
     pub fn new(node: Arc<Node>, settings: &Settings, holders: MountHolders) -> Arc<Mounts> {
-        let bars = Arc::new(bars::MountBars::default());
-        node.set_bars(Arc::<bars::MountBars>::downgrade(&bars));
+        let bars = Arc::new(MountBars::default());
+        node.set_bars(Arc::<MountBars>::downgrade(&bars));
+        node.spawn(bars.clone().follow());
         Arc::new(Mounts {
             node,
             holders,

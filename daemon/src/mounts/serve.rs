@@ -17,6 +17,8 @@ use std::time::Duration;
 
 /// How long the kernel may take to start the session of a mount.
 const GREETING: Duration = Duration::from_secs(10);
+/// How long a mount that continues waits for the search of its barred programs.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(1);
 /// The delay before the daemon restores a mount whose session failed.
 const AGAIN: Duration = Duration::from_secs(1);
 
@@ -105,6 +107,7 @@ impl Mounts {
         let Session { fuse, predecessor, ledger, holder, hidden_root } = session;
         let for_holder = fuse.try_clone().context(what)?;
         let has_crashed = predecessor.as_ref().is_some_and(Remains::is_of_crash);
+        let continues = predecessor.is_some();
         let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
         let handle = Arc::new(Served(Some(handle)));
         if let Err(failure) = until_greeted(fs, &handle).await {
@@ -114,6 +117,10 @@ impl Mounts {
                 stop::end(dir, None, handle).await;
             }
             return Err(failure);
+        }
+        if continues {
+            // A program that exits at its first error must have been seen by then, or its unit would stay down.
+            let _ = tokio::time::timeout(SEARCH_TIME_MAX, self.bars.clone().search()).await;
         }
         let (mut holds, mut delay) = (self.holds().await, Some(delay));
         if let Some(hidden_root) = hidden_root {

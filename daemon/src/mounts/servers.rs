@@ -2,9 +2,12 @@
 
 use super::Mounts;
 use cluster::config::Config;
-use fuse::{Lost, Server};
+use fuse::{Lost, LostLock, Server};
+use node::Node;
 use node::failure::{Context, Outcome};
 use node::losses;
+use node::report::losses::LockHolder;
+use node::report::names::show_name;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
@@ -24,11 +27,12 @@ impl Mounts {
         let (node, runtime) = (Arc::downgrade(&self.node), Handle::current());
         let server = Arc::new(Server::new(fs));
         self.bars.add(&name, &server);
+        let bars = Arc::downgrade(&self.bars);
         server.on_loss(Box::new(move |lost| {
-            let Lost::Data(files) = lost else { return };
             // Any thread may report a loss.
             let _runtime = runtime.enter();
-            node.upgrade().iter().for_each(|node| losses::tell(node, &name, &files));
+            bars.upgrade().iter().for_each(|bars| bars.lost());
+            node.upgrade().iter().for_each(|node| tell(node, &name, &lost));
         }));
         servers.insert(id, server.clone());
         Ok(server)
@@ -37,5 +41,15 @@ impl Mounts {
     /// Drops the servers of file systems that were deleted.
     pub(crate) async fn close_deleted(&self, config: &Config) {
         self.servers.lock().await.retain(|fs, _| config.filesystems.contains_key(fs));
+    }
+}
+
+fn tell(node: &Arc<Node>, fs: &str, lost: &Lost) {
+    let held = |lock: &LostLock| {
+        (lock.ino, LockHolder { pid: lock.pid, command: lock.name.as_ref().map(|name| show_name(name.as_bytes())) })
+    };
+    match lost {
+        Lost::Data(files) => losses::tell(node, fs, files),
+        Lost::Locks(locks) => losses::tell_locks(node, fs, locks.iter().map(held).collect()),
     }
 }

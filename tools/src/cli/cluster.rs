@@ -176,6 +176,7 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
         locks_per_user: None,
         http: None,
         allow: args.allow.clone(),
+        restart_units: Vec::new(),
         timings: None,
         disks: Vec::new(),
     })

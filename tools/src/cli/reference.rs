@@ -85,7 +85,7 @@ fn commands_page() -> String {
 }
 
 /// Each key with its default and its meaning, in the order of [`Settings`].
-fn setting_rows() -> [(&'static str, String, &'static str); 14] {
+fn setting_rows() -> [(&'static str, String, &'static str); 15] {
     let default: Settings = toml::from_str("name = ''\nlisten = ''").unwrap();
     let value = |value: &dyn std::fmt::Debug| format!("`{value:?}`");
     let ports = settings::HTTP_PORTS;
@@ -133,6 +133,11 @@ fn setting_rows() -> [(&'static str, String, &'static str); 14] {
             "allow",
             "none".into(),
             "The users as whom this node runs [services](services.md); `\"root\"` includes all. `pulsar allow` writes it, and needs no restart.",
+        ),
+        (
+            "restart_units",
+            "none".into(),
+            "The systemd services that the daemon [kills and starts again](failures.md#restarting-barred-units) when a loss bars their programs. A `*` in a name stands for any text.",
         ),
         (
             "timings",

@@ -51,6 +51,50 @@ show() { systemctl show --value -p "$1" pulsard; }
 has_failed_since() { [ "$(show NRestarts)" -gt "$1" ]; }
 configure() { printf '[Service]\n%s\n' "$2" > "/etc/systemd/system/pulsard.service.d/$1.conf"; systemctl daemon-reload; }
 
+# Defines and starts a unit whose program notes each start, and each orderly stop.
+program() {
+    printf '[Unit]\n%s\n[Service]\nExecStart=/test %s %s\n%s\n' "${4:-}" "$2" "$1" "${3:-}" > "/etc/systemd/system/$1.service"
+    systemctl start "$1"
+}
+
+idle() {
+    trap 'echo stop >> "/run/$1.notes"; exit' TERM
+    echo start >> "/run/$1.notes"
+    while sleep 0.1; do ${2:-:} "$1"; done
+}
+
+# It always has unwritten data. Only db-exits minds an error.
+write() {
+    exec 3>> "/data/$1.log"
+    append() { echo line >&3 || [ "$1" != db-exits ]; }
+    idle "$1" append
+}
+
+has_notes() { [ "$(xargs < "/run/$1.notes")" = "$2" ]; }
+has_event() { pulsar events | grep -F "$1"; }
+
+restart_barred_units() {
+    sed -i '1i restart_units = ["db*", "ssh"]' /etc/pulsar/pulsar.toml
+    pulsar restart
+    program db write
+    program db-exits write
+    program db-always write Restart=always
+    program db-guests write KillMode=process
+    program companion idle '' BindsTo=db.service
+    program ssh write
+    program unnamed write
+    sleep 1
+    kill -KILL "$(show MainPID)"
+    for unit in db db-exits db-always; do eventually has_notes $unit 'start start'; done
+    eventually has_notes companion 'start stop start'
+    eventually has_event 'pulsard has restarted db.service'
+    for unit in ssh db-guests; do has_event "barred $unit.service, but pulsard does not restart it"; done
+    sleep 2
+    for unit in db db-exits db-always; do systemctl is-active $unit; has_notes $unit 'start start'; done
+    for unit in ssh db-guests unnamed; do has_notes $unit start; done
+    systemctl stop companion 'db*' ssh unnamed
+}
+
 inside() {
     set -x
     eventually systemctl is-active default.target
@@ -112,9 +156,13 @@ inside() {
     (sleep 2; touch /first) &
     mount /data
     test -s /data/file
+    configure once ""
+
+    : After a loss, the daemon restarts the barred units that the settings name, and no others.
+    restart_barred_units
 }
 
 case $1 in
-    boot | inside) "$@" ;;
+    boot | inside | idle | write) "$@" ;;
     *) outside "$(realpath "$1")" ;;
 esac

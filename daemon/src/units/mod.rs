@@ -1,0 +1,137 @@
+//! Restarts the systemd units whose programs a loss has barred, if the setting `restart_units` names them.
+//!
+//! - `rules` says which units the daemon must leave alone.
+//! - `restarts` takes each of the others from its kill to its start.
+//! - This file finds the unit of a process, and runs `systemctl`.
+
+mod restarts;
+mod rules;
+
+use crate::mounts::MountBars;
+use crate::settings::{Settings, write_atomically};
+use nix::time::{ClockId, clock_gettime};
+use node::report::events::{EventLog, Kind};
+use restarts::{Restarts, Systemd};
+use services::shell::{Cgroup, Properties, has_systemd, systemctl};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The time between two steps.
+const STEP: Duration = Duration::from_millis(500);
+/// The maximum number of units that the daemon looks at after one loss.
+const UNITS_MAX: usize = 4096;
+
+/// The units that had barred processes.
+#[derive(Debug, Default)]
+pub(crate) struct Sightings {
+    /// The number of losses that this daemon's mounts have reported.
+    pub losses: u64,
+    /// Each unit with the last time at which it had such a process, or an earlier one.
+    pub units: BTreeMap<String, Duration>,
+}
+
+impl Sightings {
+    pub(crate) fn add(&mut self, unit: &str, at: Duration) {
+        if self.units.len() < UNITS_MAX {
+            self.units.insert(unit.to_owned(), at);
+        }
+    }
+}
+
+/// The time on the clock of systemd's timestamps.
+pub(crate) fn now() -> Duration {
+    clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from).unwrap_or_default()
+}
+
+/// Whether a text can be the name of a unit. Such a text is safe to print, and is no option or pattern for `systemctl`.
+pub(crate) fn is_name(text: &str) -> bool {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:@\\".contains(&byte));
+    is_plain && (1..=255).contains(&text.len()) && !text.starts_with('-')
+}
+
+/// The unit that a control group belongs to. Users and containers name the groups below it, so those do not count.
+pub(crate) fn unit_of(group: &str) -> Option<&str> {
+    let name = group.split('/').find(|name| !name.is_empty() && !name.ends_with(".slice"))?;
+    // systemd puts this in front of a name that the kernel could use for a file.
+    let name = name.strip_prefix('_').unwrap_or(name);
+    (is_name(name) && (name.ends_with(".service") || name.ends_with(".scope"))).then_some(name)
+}
+
+/// Why the daemon cannot restart units on this machine.
+pub(crate) fn obstacle() -> Option<String> {
+    if has_systemd() { Cgroup::own().err().map(|error| error.to_string()) } else { Some("systemd does not run here".into()) }
+}
+
+/// The machine's systemd.
+struct Machine;
+
+impl Systemd for Machine {
+    fn show(&self, unit: &str) -> io::Result<Properties> {
+        Properties::of(unit, rules::PROPERTIES)
+    }
+
+    fn kill(&self, group: &str) -> io::Result<()> {
+        Cgroup::at(group).map(|group| group.kill())
+    }
+
+    fn is_empty(&self, group: &str) -> bool {
+        Cgroup::at(group).is_ok_and(|group| group.is_empty())
+    }
+
+    fn start(&self, unit: &str) -> io::Result<()> {
+        // The unit may have used up its starts while its files were spoiled.
+        let _ = systemctl(&["reset-failed", "--", unit]);
+        // This mode cancels no stop that an administrator or a shutdown has queued.
+        systemctl(&["start", "--no-block", "--job-mode=fail", "--", unit]).map(drop)
+    }
+}
+
+/// Restarts barred units until the daemon stops. Returns at once if the settings name none.
+pub(crate) async fn restart_barred(settings: Settings, bars: Arc<MountBars>, events: Arc<EventLog>) {
+    if settings.restart_units.is_empty() || obstacle().is_some() {
+        return;
+    }
+    // If the daemon ends between a kill and a start, the next one finds the unit here. A reboot empties this directory.
+    let file = settings.control.with_extension("units");
+    let mut noted: BTreeMap<String, Duration> =
+        std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+    let mut restarts = Restarts::new(settings.restart_units);
+    restarts.add(Sightings { losses: 0, units: noted.clone() });
+    loop {
+        restarts.add(bars.take_sightings());
+        if restarts.is_busy() || !noted.is_empty() {
+            let (file, events) = (file.clone(), events.clone());
+            let step = tokio::task::spawn_blocking(move || {
+                let mut note = |units: BTreeMap<String, Duration>| {
+                    if units != noted
+                        && serde_json::to_vec(&units).is_ok_and(|text| write_atomically(&file, &text, 0o600).is_ok())
+                    {
+                        noted = units;
+                    }
+                };
+                note(restarts.unfinished());
+                restarts.step(&Machine, now()).into_iter().for_each(|(bad, text)| events.add(Kind::Daemon, bad, text));
+                note(restarts.unfinished());
+                (restarts, noted)
+            });
+            let Ok(state) = step.await else { return };
+            (restarts, noted) = state;
+        }
+        tokio::time::sleep(STEP).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_systemd_names_a_unit() {
+        assert_eq!(unit_of("/system.slice/system-pg.slice/pg@15-main.service"), Some("pg@15-main.service"));
+        assert_eq!(unit_of("/user.slice/user-5.slice/user@5.service/app.slice/nginx.service"), Some("user@5.service"));
+        assert_eq!(unit_of("/system.slice/_cpu.service"), Some("cpu.service"));
+        assert_eq!(["/docker/a.service", "/system.slice", "/*.service", "/a\nb.service"].map(unit_of), [None; 4]);
+    }
+}
