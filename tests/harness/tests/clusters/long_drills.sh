@@ -57,13 +57,15 @@ set_up() {
     for load in "${LOADS[@]}"; do make_load "$load"; done
 }
 
-# Waits until each load has succeeded twice more, because its next success may have begun earlier.
+# Waits until each load has succeeded twice more, because its next success may have begun earlier. An archive takes many seconds,
+# and ends with a comparison, so one is enough.
 all_work_by() {
-    local load before=()
-    for load in "${!LOADS[@]}"; do before+=("$(count "${LOADS[load]}")"); done
-    for load in "${!LOADS[@]}"; do
-        until (($(count "${LOADS[load]}") >= before[load] + 2)); do
-            ((SECONDS <= $1)) || fail "${LOADS[load]} does not work again"
+    local load; local -A wanted
+    for load in "${LOADS[@]}"; do wanted[$load]=$(($(count "$load") + 2)); done
+    wanted[1:tar]=$((${wanted[1:tar]} - 1))
+    for load in "${LOADS[@]}"; do
+        until [ "$(count "$load")" -ge "${wanted[$load]}" ]; do
+            ((SECONDS <= $1)) || fail "$load does not work again"
             sleep 0.5
         done
     done

@@ -64,7 +64,7 @@ make_cluster() {
         [ $node = 1 ] || how=(join "$(on 1 pulsar token)")
         on $node pulsar "${how[@]}" --name n$node --listen 10.88.0.$node --disk /var/tmp/disk:1G --sparse --allow root --start >/dev/null
     done
-    on 1 mkfs.pulsarfs data
+    on 1 mkfs.pulsarfs data >/dev/null
     for node in 1 2 3; do
         echo 'data /mnt pulsarfs _netdev 0 0' >"root$node/etc/fstab"
         on $node sh -c 'systemctl daemon-reload; mount /mnt'
