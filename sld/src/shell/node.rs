@@ -77,7 +77,7 @@ impl Default for Options {
 pub(super) struct TokenState {
     pub(super) tokens: Tokens,
     waiters: BTreeMap<WaiterId, oneshot::Sender<()>>,
-    /// The newest configuration in which this node has held its tokens.
+    /// The configuration of the last view, once this daemon has been a member.
     config: Option<Arc<Config>>,
     /// Whether a task sorts the changes out when the node returns. Otherwise a departure drops them.
     pub(super) has_return: bool,
@@ -101,10 +101,10 @@ impl TokenState {
             self.courtesy.follow(now, before, view, &|node| self.tokens.regions_of(node));
         }
         self.tokens.view(now, view, step);
-        if let Some(config) = self.config.take_if(|_| step.reset).filter(|_| self.has_return) {
+        if let Some(config) = self.config.clone().filter(|_| step.reset && self.has_return) {
             self.absence.get_or_insert(Absence { config, since: now });
         }
-        if view.member {
+        if view.member || self.config.is_some() {
             self.config = Some(view.config.clone());
         }
     }

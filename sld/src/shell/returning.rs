@@ -199,16 +199,13 @@ impl Returning<'_> {
     async fn prove(&self, proof: &mut Proof) -> Result<(), Forfeit> {
         let broken_locks = self.prove_locks(proof).await?;
         let Some(Absence { config: before, .. }) = &self.absence else { return Ok(()) };
-        let candidates = self.candidates(before, &broken_locks, proof);
-        if candidates.is_empty() {
-            return Ok(());
-        }
+        let mut candidates = self.candidates(before, &broken_locks, proof);
+        // The first answer proves nothing. It spares the wait for tokens that other nodes are busy with.
+        self.forfeit_used(before, &mut candidates, proof).await?;
         self.take_back(&candidates, proof).await.ok_or(Forfeit::Stalled)?;
-        let used = self.ask(before, &candidates).await?;
+        self.forfeit_used(before, &mut candidates, proof).await?;
         for (disk, sets) in candidates {
-            let (conflicts, kept): (Vec<_>, Vec<_>) = sets.into_iter().partition(|set| set.needs().any(|o| used.contains(&o)));
-            proof.forfeit(Forfeit::Used, &conflicts);
-            let objects = kept.into_iter().flat_map(|set| set.objects).collect();
+            let objects = sets.into_iter().flat_map(|set| set.objects).collect();
             let kept = disk.probe(objects, &|| self.step()).await.map_err(|_| Forfeit::Stalled)?;
             proof.changes.insert(disk.fs, kept);
         }
@@ -258,7 +255,7 @@ impl Returning<'_> {
 
     /// Takes the tokens in their order, as any operation does, and then the regions.
     async fn take_back(&self, candidates: &Candidates, proof: &mut Proof) -> Option<()> {
-        while self.node.look(|t| t.holder.zombies()) {
+        while !candidates.is_empty() && self.node.look(|t| t.holder.zombies()) {
             tokio::time::sleep(LEASE_POLL).await;
         }
         let objects: BTreeSet<ObjectId> =
@@ -284,8 +281,8 @@ impl Returning<'_> {
         Some(())
     }
 
-    /// Returns the objects and regions of the candidates that other nodes have used.
-    async fn ask(&self, before: &Config, candidates: &Candidates) -> Result<BTreeSet<ObjectId>, Forfeit> {
+    /// Removes the sets whose objects or regions other nodes have used.
+    async fn forfeit_used(&self, before: &Config, candidates: &mut Candidates, proof: &mut Proof) -> Result<(), Forfeit> {
         let needs: BTreeSet<ObjectId> = candidates.iter().flat_map(|(_, sets)| sets).flat_map(TiedSet::needs).collect();
         let (node, mut used) = (self.node.cluster.local(), BTreeSet::new());
         let (own, absent) = (self.node.mirrors.completions(node), before.life_of(node).1..self.config().life_of(node).1);
@@ -303,7 +300,12 @@ impl Returning<'_> {
             }
             self.step();
         }
-        self.check_witnesses().map(|()| used)
+        self.check_witnesses()?;
+        candidates.retain_mut(|(_, sets)| {
+            proof.forfeit(Forfeit::Used, &Vec::from_iter(sets.extract_if(.., |set| set.needs().any(|o| used.contains(&o)))));
+            !sets.is_empty()
+        });
+        Ok(())
     }
 
     /// Drops all that is not proved, and lets the programs continue.

@@ -10,6 +10,7 @@ use sld::{
     Witnesses, Write,
 };
 use std::future::pending;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -21,7 +22,9 @@ const ABSENT: NodeId = NodeId(1);
 struct Others {
     nodes: Vec<(Weak<Sld>, Weak<Locks>)>,
     returns: Arc<Mutex<Vec<Return>>>,
+    /// Holds up every second question, which follows the tokens.
     is_silent: Arc<Mutex<bool>>,
+    questions: Arc<AtomicU32>,
 }
 
 impl Witnesses for Others {
@@ -32,7 +35,8 @@ impl Witnesses for Others {
 
     fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>> {
         Box::pin(async move {
-            while *self.is_silent.lock() {
+            let has_tokens = self.questions.fetch_add(1, Ordering::Relaxed) % 2 == 1;
+            while has_tokens && *self.is_silent.lock() {
                 sleep(Duration::from_millis(10)).await;
             }
             self.nodes.iter().map(|(sld, _)| sld.upgrade()?.used_after(&question)).collect()
@@ -291,6 +295,20 @@ async fn a_second_departure_costs_nothing() {
     assert_eq!(scene.come_back().await, Return { kept_locks: 1, ..report(2, 1, &[Forfeit::Used]) });
     assert_eq!(scene.numbers([file, used, new]).await, [7, 0, 7]);
     assert!(matches!(scene.lock(2, file, 1, Wait::No).await, LockAnswer::Conflict(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_conflict_spares_the_rest() {
+    let scene = Scene::new(11).await;
+    let files @ [busy, _] = scene.files().await;
+    for file in files {
+        change(&scene.world.disk(1), file, 7).await;
+    }
+    scene.depart().await;
+    let tokens = scene.world.disk(2).acquire(&[(inode(busy), Mode::Exclusive)]).await.unwrap();
+    assert_eq!(scene.come_back().await, report(1, 1, &[Forfeit::Used]));
+    drop(tokens);
+    assert_eq!(scene.numbers(files).await, [0, 7]);
 }
 
 #[tokio::test(start_paused = true)]
